@@ -3,32 +3,13 @@
 //! The system account can list all streams, but can neither read nor change them. The agent therefore has a login in each
 //! account, and a client of the default account connects to the others when it first needs them.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use forest_core::account::{DEFAULT_ACCOUNT, split_qualified};
-use forest_core::node_key::NodeKey;
-use tokio::sync::Mutex;
 
 use crate::api::API_REQUEST_TIMEOUT;
-use crate::client::NatsClient;
+use crate::client::{AccountLogins, NatsClient, OtherAccounts};
 use crate::error::NatsServerRequestError;
-
-/// The accounts besides the default one that a node's server has, and the key from which the logins to them are derived.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct AccountLogins {
-    /// The node's key.
-    pub key: NodeKey,
-    /// The names of the accounts.
-    pub accounts: BTreeSet<String>,
-}
-
-/// A client's way to the other accounts. Clones share the connections.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct OtherAccounts {
-    logins: Option<Arc<AccountLogins>>,
-    connections: Arc<Mutex<BTreeMap<String, NatsClient>>>,
-}
 
 impl NatsClient {
     /// Lets this client of the default account reach the accounts in `logins`.

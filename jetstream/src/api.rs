@@ -40,6 +40,15 @@ impl NatsClient {
         )
     }
 
+    /// Deletes a stream if it exists.
+    pub(crate) async fn delete_stream(&self, name: &str) -> Result<(), NatsServerRequestError> {
+        match self.stream_request("STREAM.DELETE", name, None, &Value::Null).await {
+            // The meta leader also removes a stream whose own servers are unable to confirm it.
+            Err(err) if self.stream_names().await?.iter().any(|listed| listed == name) => Err(err),
+            _ => Ok(()),
+        }
+    }
+
     /// Returns the leader's report on a `consumer` of `stream`.
     ///
     /// # Errors

@@ -1,6 +1,7 @@
 //! The agent's NATS client: connection handling and request-reply. JetStream API and system account requests both use
 //! it.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,9 +19,9 @@ use futures::StreamExt as _;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use tokio::sync::Mutex;
 use tokio::time::timeout;
 
-use crate::accounts::OtherAccounts;
 use crate::error::{NatsApiError, NatsRequestErrorCause, NatsServerRequestError};
 use crate::monitor::dial_address;
 
@@ -46,6 +47,22 @@ pub struct NatsClient {
     /// Set when a request has timed out.
     had_timeout: Arc<AtomicBool>,
     pub(crate) other_accounts: OtherAccounts,
+}
+
+/// The accounts besides the default one that a node's server has, and the key from which the logins to them are derived.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AccountLogins {
+    /// The node's key.
+    pub key: NodeKey,
+    /// The names of the accounts.
+    pub accounts: BTreeSet<String>,
+}
+
+/// A client's way to the other accounts. Clones share the connections.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct OtherAccounts {
+    pub(crate) logins: Option<Arc<AccountLogins>>,
+    pub(crate) connections: Arc<Mutex<BTreeMap<String, NatsClient>>>,
 }
 
 /// The result of [`NatsClient::round_trip`].

@@ -15,7 +15,7 @@ use forest_core::signed_document::{
     AcknowledgedLoss, ExternalClientSettings, ForestDocument, SignedDocumentVersion, TrustedDocument,
 };
 use forest_core::spec::AccountSpec;
-use forest_jetstream::accounts::AccountLogins;
+use forest_jetstream::client::AccountLogins;
 use serde_json::{Map, Value};
 
 use crate::config::AgentSettings;

@@ -36,7 +36,6 @@ use serde_json::{Value, json};
 use crate::client::NatsClient;
 use crate::error::NatsServerRequestError;
 use crate::mover::{ReplicaCountGoal, ReplicaGoal, ReplicaMover};
-use crate::snapshot::restore::stream::delete_stream;
 pub(crate) use config::describe_config_differences;
 use plan::{DeclarationSteps, ExistingStream, StreamStep, defaults_for};
 pub use reachability::await_streams;
@@ -246,10 +245,7 @@ impl DeclaredStreams {
     /// Sends the requests of one round, and describes those that have failed.
     async fn run(&self, plan: &DeclarationSteps) -> Vec<String> {
         let deletions = stream::iter(&plan.deletions).map(async |stream| {
-            delete_stream(&self.nats, stream)
-                .await
-                .err()
-                .map(|err| format!("stream {stream} ({})", err.cause))
+            self.nats.delete_stream(stream).await.err().map(|err| format!("stream {stream} ({})", err.cause))
         });
         let mut failures: Vec<_> = deletions.buffer_unordered(MAX_CONCURRENT_STREAMS).collect().await;
         // An update may free the subjects of a new stream. A stream that finds no origin retries only after ten seconds.

@@ -16,7 +16,7 @@ use super::format::frames::{ChunkSource, FrameReader, SnapshotFile};
 use super::progress::TransferMeter;
 use super::record::SnapshotFormat;
 use super::restore::plan::{StreamRestoreStep, check_server_version};
-use super::restore::stream::{StreamRestorer, delete_stream};
+use super::restore::stream::StreamRestorer;
 use super::transfer::SnapshotDownload;
 use super::{ProgressCallback, SnapshotError, SnapshotSource, StreamBackupRecord};
 use crate::client::NatsClient;
@@ -48,7 +48,7 @@ pub async fn verify_snapshots(
             consumers: record.consumers.len(),
             problem: result.err().map(|err| err.to_string()),
         });
-        delete_stream(nats, &local.name).await?;
+        nats.delete_stream(&local.name).await?;
     }
     Ok(results)
 }

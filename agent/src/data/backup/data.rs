@@ -8,8 +8,7 @@ use std::time::Duration;
 
 use forest_core::reason::Reason;
 use forest_core::streams::restore::SnapshotVerification;
-use forest_jetstream::accounts::AccountLogins;
-use forest_jetstream::client::NatsClient;
+use forest_jetstream::client::{AccountLogins, NatsClient};
 use forest_jetstream::monitor::MonitoringClient;
 use forest_jetstream::snapshot::restore::{self, PreparedRestore};
 use forest_jetstream::snapshot::{self, ProgressCallback, SnapshotSource, StreamBackupRecord};

@@ -25,6 +25,7 @@ pub mod launch_digest;
 pub mod launch_options;
 pub mod launch_spec;
 pub mod log_cursor;
+mod login_option;
 pub mod nats_config;
 pub mod nats_server;
 pub mod nimsforest;

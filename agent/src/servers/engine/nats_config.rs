@@ -27,6 +27,7 @@ use serde_json::{Map, Value};
 
 use crate::config::IngressClientLimits;
 use crate::servers::engine::config_files::CLIENT_GATE_FILE_NAME;
+use crate::servers::engine::login_option::agent_login_option;
 use crate::servers::engine::route_pooling::{NO_POOL_OPTION, RoutePooling};
 use crate::servers::engine::server_options::NodeServerOptions;
 use crate::servers::engine::store::options::JetStreamStoreOptions;
@@ -34,7 +35,6 @@ use crate::servers::engine::tls_files::ServerTlsFiles;
 
 pub(crate) use forest_core::server_config::quote;
 
-pub use self::accounts::agent_login_option;
 pub use self::permissions::IngressSubjectRules;
 
 /// Name of the file with the engine's sync policy and store limits, next to its configuration file.

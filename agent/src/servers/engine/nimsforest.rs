@@ -12,7 +12,6 @@ pub mod standby;
 pub mod stream_names;
 pub mod watched_subjects;
 
-use std::ffi::OsStr;
 use std::fs::File;
 use std::io::BufReader;
 use std::net::{IpAddr, Ipv6Addr};

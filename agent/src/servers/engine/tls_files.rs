@@ -24,7 +24,7 @@ use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::host::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
 use crate::servers::engine::config_files::{is_written_for_user, write_for_user};
-use crate::servers::engine::nats_config::agent_login_option;
+use crate::servers::engine::login_option::agent_login_option;
 use crate::servers::engine::{EngineProperties, config_files};
 
 /// The keys that a server accepts on routes. There is always the node's own, because nats-server takes an empty list to

@@ -45,9 +45,7 @@ use crate::source_position::SourcePinOutcome;
 use adjustments::RestoreTarget;
 use marker::{RESTORED_FROM_KEY, is_being_restored};
 use plan::{RestoreDestination, StreamRestoreStep, plan_backup_restore};
-use stream::{
-    MAX_CONCURRENT_STREAMS, REQUEST_RETRY_TIMEOUT, StreamRestorer, delete_stream, read_existing_config,
-};
+use stream::{MAX_CONCURRENT_STREAMS, REQUEST_RETRY_TIMEOUT, StreamRestorer, read_existing_config};
 
 /// Maximum wait for the sources of a restored stream to connect to their origins.
 const SOURCE_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -326,7 +324,7 @@ impl PreparedRestore {
         {
             return Err(SnapshotError::Mismatch("it has been created in the meantime".to_owned()));
         }
-        Ok(delete_stream(&self.nats, name).await?)
+        Ok(self.nats.delete_stream(name).await?)
     }
 }
 

@@ -8,7 +8,7 @@ use forest_core::streams::StreamContents;
 use forest_core::streams::restore::TransferStage;
 use forest_core::wait::Poller;
 use futures::{StreamExt as _, stream};
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
 use super::confirm::{StreamFailures, check_contents, wait_for_consumers, wait_for_replicas};
@@ -18,7 +18,7 @@ use super::plan::with_replica_count;
 use super::replicate::add_replicas;
 use super::send::send_snapshot;
 use crate::client::NatsClient;
-use crate::error::{NatsApiErrorKind, NatsRequestErrorCause, NatsServerRequestError};
+use crate::error::{NatsApiErrorKind, NatsRequestErrorCause};
 use crate::hedge::hedge_request;
 use crate::observer::ClusterObserver;
 use crate::snapshot::capture::fetch_info_if_exists;
@@ -188,7 +188,7 @@ impl StreamRestorer<'_> {
                 || read_existing_config(self.nats, name)
                     .await
                     .is_some_and(|config| restore_id(&config) == Some(id));
-            if is_own && let Err(err) = delete_stream(self.nats, name).await {
+            if is_own && let Err(err) = self.nats.delete_stream(name).await {
                 tracing::warn!(stream = name, "failed to delete the unfinished stream: {err}");
             }
         };
@@ -270,13 +270,4 @@ async fn has_restore_subject(nats: &NatsClient, name: &str, id: &str) -> bool {
     let subject = restore_subject(id);
     listens_on(subject.clone()).await == Some(true)
         && listens_on(format!("_NOT{subject}")).await == Some(false)
-}
-
-/// Deletes a stream if it exists.
-pub(crate) async fn delete_stream(nats: &NatsClient, name: &str) -> Result<(), NatsServerRequestError> {
-    match nats.stream_request("STREAM.DELETE", name, None, &Value::Null).await {
-        // The meta leader also removes a stream whose own servers are unable to confirm it.
-        Err(err) if nats.stream_names().await?.iter().any(|listed| listed == name) => Err(err),
-        _ => Ok(()),
-    }
 }

@@ -12,8 +12,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use crate::machines::GuestVm;
-use crate::machines::lab::STORAGE_BOX_IP;
-use crate::machines::storage_box::{PASSWORD, USER};
+use crate::machines::storage_box::{PASSWORD, STORAGE_BOX_IP, USER};
 use anyhow::{Context, bail, ensure};
 use forest_core::registry::{
     Clock as _, DocumentUpdateOptions, FsRegistryBackend, ProcessIdentity, Registry, RegistryTimeouts,

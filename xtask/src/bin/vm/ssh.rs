@@ -21,8 +21,7 @@ use forest_tests::executables::{built_binary, write_script};
 use forest_tests::nats;
 
 use crate::fixture::{FOREST, VmNetworkAndBinariesFixture, print_observation};
-use crate::machines::lab::STORAGE_BOX_IP;
-use crate::machines::storage_box::{PASSWORD, USER};
+use crate::machines::storage_box::{PASSWORD, STORAGE_BOX_IP, USER};
 use crate::machines::{self, GuestVm};
 use crate::unit::unit_property;
 

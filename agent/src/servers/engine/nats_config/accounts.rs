@@ -12,6 +12,7 @@ use serde_json::{Map, Value, json};
 
 use super::protocols::domain_mappings;
 use super::{IngressSubjectRules, NatsConfigTextBuilder, logins, quote};
+use crate::servers::engine::login_option::{agent_login_option, nkey_login_option};
 use crate::servers::engine::server_options::NodeServerOptions;
 
 /// The login that an engine gives to clients without one. It is the nkey of 32 zero bytes, because the server would log a
@@ -20,15 +21,6 @@ const ANONYMOUS_LOGIN: &str = "UAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA
 /// Starts the comment that lists the accounts of a configuration.
 pub(super) const ACCOUNTS_COMMENT: &str = "# accounts: ";
 const JETSTREAM_API: &str = "$JS.API.>";
-
-/// Returns the option that admits the agent to `account` on the server whose client port is `port`.
-pub fn agent_login_option(key: &NodeKey, account: &str, port: u16) -> String {
-    nkey_login_option(&key.account_nkey(account, port).public_key)
-}
-
-fn nkey_login_option(public_key: &str) -> String {
-    format!("users: [{{nkey: {}}}]", quote(public_key.as_bytes()))
-}
 
 /// Renders the accounts of a server for local clients, whose client port is `port`. `system_login` is the line that
 /// admits the agent to the system account.

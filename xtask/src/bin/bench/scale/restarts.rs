@@ -6,12 +6,8 @@ use std::time::Instant;
 
 use super::SMALL_FOREST_NODES;
 use super::forest::PlantedForest;
-use super::results::{Metric, ScaleResults, megabytes};
+use super::results::{Metric, RESTARTS_PER_SAMPLE, ScaleResults, megabytes};
 use crate::build::BenchmarkedBinaries;
-
-/// The number of restarts between two recorded samples. The first sample is the reference for growth, because the
-/// first restarts load the code that performs them.
-pub(super) const RESTARTS_PER_SAMPLE: u16 = 20;
 
 /// The engine restarts of every build, which run at the same time and can be paused.
 pub(super) struct EngineRestartSeries {

@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 
 use anyhow::ensure;
 
-use super::restarts::RESTARTS_PER_SAMPLE;
+/// The number of restarts between two recorded samples. The first sample is the reference for growth, because the
+/// first restarts load the code that performs them.
+pub(super) const RESTARTS_PER_SAMPLE: u16 = 20;
 
 /// The error of a failed plant lists every node, so only this many characters of an error are printed.
 const MAX_ERROR_CHARS: usize = 600;

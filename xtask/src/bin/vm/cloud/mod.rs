@@ -16,8 +16,7 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::machines::lab::STORAGE_BOX_IP;
-use crate::machines::storage_box::{SUBACCOUNT_PORT, USER};
+use crate::machines::storage_box::{STORAGE_BOX_IP, SUBACCOUNT_PORT, USER};
 use crate::machines::{GuestKernel, GuestVm};
 use anyhow::{Context, ensure};
 use forest_tests::fake_hetzner::{STORAGE_BOX_DOMAIN, StorageBoxSubaccountLogin, SubaccountDelays};

@@ -21,7 +21,7 @@ use serde_json::Value;
 use super::project::FakeHetznerCloudProject;
 use super::{check_machines, check_user_data, override_name_resolution, report_and_check_success};
 use crate::fixture::{FOREST, VmNetworkAndBinariesFixture, print_observation, strip};
-use crate::machines::lab::STORAGE_BOX_IP;
+use crate::machines::storage_box::STORAGE_BOX_IP;
 use crate::machines::{self, GuestKernel, GuestVm};
 use crate::nimsforest::connect_client;
 

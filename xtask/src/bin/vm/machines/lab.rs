@@ -7,11 +7,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, ensure};
 
 use super::guest::VmNetworkIdentity;
-use super::storage_box::SimulatedHetznerStorageBox;
+use super::storage_box::{STORAGE_BOX_IP, SimulatedHetznerStorageBox};
 use super::{GuestKernel, GuestVm, run};
-
-/// The host's address on the bridge, where the Storage Box listens. The image's `/etc/hosts` maps `box.test` to it.
-pub(crate) const STORAGE_BOX_IP: &str = "fd77::1";
 
 /// The VM test environment: a network bridge with a simulated Hetzner Storage Box.
 #[derive(Debug)]

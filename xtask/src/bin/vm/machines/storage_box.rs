@@ -13,9 +13,11 @@ use std::process::{Child, Command, Stdio};
 use anyhow::{Context, ensure};
 use rustix::process::{Pid, Signal};
 
-use super::lab::STORAGE_BOX_IP;
 use super::run;
 use forest_tests::wait::wait_until;
+
+/// The host's address on the bridge, where the Storage Box listens. The image's `/etc/hosts` maps `box.test` to it.
+pub(crate) const STORAGE_BOX_IP: &str = "fd77::1";
 
 /// The simulated Storage Box's main account's user name, for both SMB and WebDAV.
 pub(crate) const USER: &str = "u12345";

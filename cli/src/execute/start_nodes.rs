@@ -11,8 +11,8 @@ use forest_core::signed_document::{ForestLifecycleStatus, MemberState};
 
 use crate::error::CliError;
 use crate::execute::{Executor, monitoring_access};
+use crate::machines::NodeAwaitingReadiness;
 use crate::machines::discovery::LocatedForest;
-use crate::machines::{NodeAwaitingReadiness, unmanaged_forest_error};
 use crate::observe::readiness::NodeReadinessCriteria;
 use crate::observe::wait::NodeReadinessOutcome;
 use crate::plan::{NodeStart, Operation, journal};
@@ -28,7 +28,12 @@ impl Executor<'_> {
     ) -> Result<(), CliError> {
         let provider = self.forest.provider;
         let record = self.forest.record.clone();
-        let order = self.inputs.order.as_ref().ok_or_else(|| unmanaged_forest_error(&record.id))?;
+        let order = self.inputs.order.as_ref().ok_or_else(|| {
+            CliError::new(
+                Reason::LocalState,
+                "internal error: no machines were ordered; please report it as a bug",
+            )
+        })?;
         let created = order.create(&record, &start.nodes, progress).await?;
         if self.document.share.is_some() {
             // The forest may have had no machines when it was last located.

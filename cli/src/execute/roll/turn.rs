@@ -13,7 +13,6 @@ use forest_core::wait::Poller;
 
 use crate::error::CliError;
 use crate::execute::{Executor, OperationError};
-use crate::machines::unmanaged_forest_error;
 use crate::observe::state::is_engine_running;
 use crate::plan::{NodeChange, RollingChange};
 use crate::sanitize;
@@ -107,7 +106,9 @@ impl<'a> NodeTurn<'a> {
                         .await
                 }
                 (NodeChange::Binaries(_), None) => {
-                    Err(unmanaged_forest_error(&executor.document.forest).into())
+                    let message =
+                        "the signed document names no binaries to install; run `morpheus doctor FOREST`";
+                    Err(CliError::new(Reason::BinaryMissing, message).into())
                 }
             }
         };

@@ -23,7 +23,7 @@ use crate::config::operator_key;
 use crate::error::CliError;
 use crate::execute::ExecutionOptions;
 use crate::machines::context::CliCommandContext;
-use crate::machines::{dispatch, unmanaged_forest_error};
+use crate::machines::dispatch;
 use crate::observe::backup::OpenedBackup;
 use crate::observe::doctor::root_ca::{is_ca_used_by_clients, rotation_note};
 use crate::record::ForestLifecycleStatus;
@@ -73,7 +73,12 @@ pub(super) async fn recreate_if_lost(
     }
     let document = read_unsealed_document(backup, cx)?;
     let Some(kind) = document.spec.provider else {
-        return Err(unmanaged_forest_error(&args.forest));
+        let message = format!(
+            "cannot recreate {}, because the spec in its backup names no provider; create the forest with \
+             `morpheus apply -f FILE`, and run this command again",
+            args.forest
+        );
+        return Err(CliError::new(Reason::NotSupported, message));
     };
     let provider = &dispatch::open_provider(kind, &args.forest, load_config(cx)?.engine, cx)?;
     let RestoreBackupArgs { forest, recreate, dry_run, .. } = args;

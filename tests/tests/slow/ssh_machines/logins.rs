@@ -95,7 +95,7 @@ fn unusable_machine_is_refused_with_the_cause_and_a_dry_run_changes_nothing() {
     let same = format!("plant ssh root@m1 root@{} --name grove", machines.network.address(2));
     assert!(run_plant(&machines, &same).assert_exit_code(2).stderr.contains("are the same machine"));
     let config = format!("machines: ['root@m1', 'root@{}']", machines.network.address(2));
-    std::fs::write(machines.path("same.yaml"), config).unwrap();
+    fs::write(machines.path("same.yaml"), config).unwrap();
     let check = run_command(&mut machines.morpheus(&["config", "check", "ssh", "--config", "same.yaml"]));
     assert!(check.stdout.contains("are the same machine"), "{check:?}");
 

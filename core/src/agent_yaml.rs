@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
-use serde::{Serialize, Serializer};
+use serde::{Deserialize, Serialize, Serializer};
 use serde_saphyr::FlowMap;
 
 use crate::binary::{BinaryDownloadUrlAndDigest, EngineKind};
@@ -49,8 +49,10 @@ crate::config_sections! {
     /// The configuration of forest-agent, agent.yaml.
     AgentYaml {
         /// Name of the forest.
+        #[schemars(example = &"grove")]
         forest_id: ForestId as "ID",
         /// Name of the node, and its NATS `server_name`.
+        #[schemars(example = &"grove-node-1")]
         node_id: NodeId as "ID",
         /// Address at which the other nodes reach this one. With `auto`, the agent selects it.
         #[schemars(with = "Option<String>")]
@@ -96,6 +98,8 @@ crate::config_sections! {
     /// The `operator` section of agent.yaml.
     OperatorSection {
         /// Public keys of the operators, as `morpheus auth operator list` prints them.
+        #[schemars(length(min = 1), example = ["OPERATOR_KEY"])]
+        #[schemars(extend("x-remedy" = "list the keys that `morpheus auth operator list FOREST` prints"))]
         keys: Vec<String>,
         /// Instance that the signed document must name. Default: that of the first accepted document.
         instance: Option<String>,
@@ -106,10 +110,12 @@ crate::config_sections! {
     /// The `share` section of agent.yaml.
     ShareSection {
         /// Location of the share, as `//host/share` or `//host/share/directory`.
+        #[schemars(example = &"//host/share")]
         source: String,
         /// Directory on which the share is mounted.
         mountpoint: Option<PathBuf> as "path" = "/mnt/forest",
         /// SMB user, without `,` or `%`.
+        #[schemars(example = &"u12345")]
         username: String,
         /// File that contains only the SMB password, mode 0600.
         password_file: Option<PathBuf> as "path" = DEFAULT_SHARE_PASSWORD_FILE,
@@ -175,6 +181,7 @@ crate::config_sections! {
         /// Default: `forest-ingress` if the agent is root and has an `engine.user`, and otherwise the agent's own user.
         user: Option<String>,
         /// Maximum number of client connections, including those that have not authenticated yet.
+        #[schemars(range(min = 1, max = 1_000_000))]
         max_connections: Option<u32> = 4096,
         /// Maximum size of the data that waits to be sent to one client, at least `1MiB`. A slower client is disconnected.
         #[schemars(extend("type" = ["string", "integer"]))]
@@ -182,11 +189,13 @@ crate::config_sections! {
     }
 
     /// Listen addresses of an auxiliary server: the witness (`witness.listen`) or the ingress server.
-    #[derive(Copy)]
+    #[derive(Copy, Deserialize)]
     AuxServerListenAddresses {
         /// Address for this server's NATS clients.
+        #[schemars(example = &"127.0.0.1:4223")]
         client: SocketAddr as "address",
         /// Address for this server's NATS routes.
+        #[schemars(example = &"[::]:6223")]
         cluster: SocketAddr as "address",
     }
 
@@ -207,6 +216,7 @@ crate::config_sections! {
         /// Whether the agent manages nftables, and ufw if it is active. `false` removes the rules.
         manage: Option<bool> = true,
         /// Sources that may reach the monitoring and health ports: `any`, `peers`, IP addresses or networks.
+        #[schemars(extend("x-remedy" = "use `any`, `peers`, an IP address, or a network such as 10.0.0.0/8"))]
         monitoring_from: Option<Vec<String>> = ["peers"],
     }
 }

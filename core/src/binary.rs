@@ -28,9 +28,6 @@ pub enum EngineKind {
 }
 
 impl EngineKind {
-    /// The names of all engine kinds, as written in configuration files.
-    pub const NAMES: [&'static str; 2] = [Self::NatsServer.as_str(), Self::Nimsforest.as_str()];
-
     /// Returns the engine kind's name used in configuration files, reports and records.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
@@ -88,10 +85,10 @@ pub struct WrongEngineKindError {
 #[schemars(deny_unknown_fields)]
 pub struct BinaryDownloadUrlAndDigest {
     /// Location from which the binary (not an archive) is downloaded if it is missing.
-    #[schemars(with = "String", extend("x-type" = "URL"))]
+    #[schemars(with = "String", example = &"https://…", extend("x-type" = "URL"))]
     pub url: Url,
     /// SHA-256 digest of the download.
-    #[schemars(extend("x-type" = "digest"))]
+    #[schemars(extend("x-type" = "digest", "x-remedy" = "use the digest printed by `sha256sum FILE`"))]
     pub sha256: Sha256,
 }
 
@@ -214,7 +211,7 @@ mod tests {
 
     #[test]
     fn names_of_the_server_engine_kinds_match_their_serde_form() {
-        for name in EngineKind::NAMES {
+        for name in ["nats-server", "nimsforest"] {
             let kind = EngineKind::from_name(name).unwrap();
             assert_eq!(serde_json::to_value(kind).unwrap(), name);
         }

@@ -8,9 +8,9 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use jiff::SignedDuration;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
-use crate::yaml::{ConfigField, ConfigProblem, KeyCheckedYamlMapping};
+use crate::serde_text::serde_as_text;
 
 /// The units of a size, largest first, each with its power of 1000 or 1024.
 const SIZE_UNITS: [(&str, u32); 4] = [("T", 4), ("G", 3), ("M", 2), ("K", 1)];
@@ -38,21 +38,6 @@ crate::config_sections! {
 }
 
 impl JetStreamSection {
-    /// Reads the section from its mapping. `text_of` returns the text of a value, and may expand variables in it.
-    ///
-    /// # Errors
-    /// Returns [`ConfigProblem`] for the first invalid value.
-    pub fn parse(
-        table: &KeyCheckedYamlMapping<'_>,
-        text_of: impl Fn(&ConfigField<'_>) -> Result<String, ConfigProblem>,
-    ) -> Result<Self, ConfigProblem> {
-        Ok(Self {
-            sync: parse_optional(table, "sync", &text_of)?,
-            max_file_store: parse_optional(table, "max_file_store", &text_of)?,
-            max_memory_store: parse_optional(table, "max_memory_store", &text_of)?,
-        })
-    }
-
     /// Returns this section with its unset keys taken from `fallback`.
     #[must_use]
     pub fn or(self, fallback: Self) -> Self {
@@ -103,16 +88,6 @@ impl JetStreamSection {
     }
 }
 
-fn parse_optional<T: FromStr<Err = ParseJetStreamValueError>>(
-    table: &KeyCheckedYamlMapping<'_>,
-    key: &str,
-    text_of: impl Fn(&ConfigField<'_>) -> Result<String, ConfigProblem>,
-) -> Result<Option<T>, ConfigProblem> {
-    let Some(field) = table.get(key) else { return Ok(None) };
-    let value = text_of(&field)?.parse::<T>().map_err(|err| field.problem(err.problem, err.remedy))?;
-    Ok(Some(value))
-}
-
 /// An invalid value in the `jetstream` section. The message does not repeat the value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("{problem}; {remedy}")]
@@ -122,8 +97,7 @@ pub struct ParseJetStreamValueError {
 }
 
 /// The policy for syncing a server's store to disk, which is nats-server's `sync_interval`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(into = "String", try_from = "String")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum JetStreamSyncPolicy {
     /// The server syncs a message before it acknowledges it.
     Always,
@@ -164,26 +138,13 @@ impl fmt::Display for JetStreamSyncPolicy {
     }
 }
 
-impl From<JetStreamSyncPolicy> for String {
-    fn from(policy: JetStreamSyncPolicy) -> Self {
-        policy.to_string()
-    }
-}
-
-impl TryFrom<String> for JetStreamSyncPolicy {
-    type Error = ParseJetStreamValueError;
-
-    fn try_from(text: String) -> Result<Self, Self::Error> {
-        text.parse()
-    }
-}
+serde_as_text! { JetStreamSyncPolicy }
 
 /// A limit for file or memory streams.
 ///
 /// Units mean what they do in [nats-server's configuration](https://docs.nats.io/running-a-nats-service/configuration),
 /// so that a value can be copied from there: `G` is a power of 1000, and `GB`, `Gi` and `GiB` are powers of 1024.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(into = "String", try_from = "String")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StoreSizeLimit {
     /// A fixed number of bytes, at least [`Self::MIN_BYTES`].
     Bytes(u64),
@@ -264,19 +225,7 @@ impl fmt::Display for StoreSizeLimit {
     }
 }
 
-impl From<StoreSizeLimit> for String {
-    fn from(limit: StoreSizeLimit) -> Self {
-        limit.to_string()
-    }
-}
-
-impl TryFrom<String> for StoreSizeLimit {
-    type Error = ParseJetStreamValueError;
-
-    fn try_from(text: String) -> Result<Self, Self::Error> {
-        text.parse()
-    }
-}
+serde_as_text! { StoreSizeLimit }
 
 #[cfg(test)]
 mod tests {

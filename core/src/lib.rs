@@ -42,6 +42,7 @@ pub mod rpc;
 pub mod sanitize;
 pub mod seal;
 pub mod secret;
+mod serde_text;
 pub mod server_config;
 pub mod signed_document;
 pub mod size;

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use crate::serde_text::serde_as_text;
 
 /// The first character of a user's public nkey.
 const USER_NKEY_PREFIX: char = 'U';
@@ -106,6 +106,11 @@ impl FromStr for PublicNkey {
 
     /// Validates the public nkey, because one invalid key makes nats-server reject its whole configuration.
     fn from_str(text: &str) -> Result<Self, InvalidUserField> {
+        if text.starts_with("SU") {
+            return Err(InvalidUserField(
+                "is a secret seed; write its public key, which starts with U, and replace the seed",
+            ));
+        }
         let is_valid = text.starts_with(USER_NKEY_PREFIX) && nkeys::from_public_key(text).is_ok();
         is_valid.then(|| Self(text.to_owned())).ok_or(InvalidUserField("not a valid public user nkey"))
     }
@@ -127,17 +132,7 @@ macro_rules! text {
             }
         }
 
-        impl Serialize for $name {
-            fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-                serializer.serialize_str(&self.0)
-            }
-        }
-
-        impl<'de> Deserialize<'de> for $name {
-            fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-                String::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)
-            }
-        }
+        serde_as_text! { $name }
     )*};
 }
 

@@ -6,7 +6,7 @@ use std::fmt;
 use std::io::{self, BufRead};
 use std::str::FromStr;
 
-use serde::{Deserialize, Serialize};
+use crate::serde_text::serde_as_text;
 
 /// The oldest nats-server that a forest may run, as its engine, its witness or inside NimsForest.
 ///
@@ -33,8 +33,7 @@ pub struct UnsupportedNatsVersion {
 }
 
 /// A `major.minor.patch` version. Parsing ignores any pre-release or build suffix.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(into = "String", try_from = "String")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct NatsVersion {
     major: u32,
     minor: u32,
@@ -62,19 +61,7 @@ impl FromStr for NatsVersion {
     }
 }
 
-impl TryFrom<String> for NatsVersion {
-    type Error = ParseVersionError;
-
-    fn try_from(text: String) -> Result<Self, ParseVersionError> {
-        text.parse()
-    }
-}
-
-impl From<NatsVersion> for String {
-    fn from(version: NatsVersion) -> Self {
-        version.to_string()
-    }
-}
+serde_as_text! { NatsVersion }
 
 impl fmt::Display for NatsVersion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

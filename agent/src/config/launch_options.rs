@@ -3,26 +3,21 @@
 
 use forest_core::env_var;
 use forest_core::secret::Secret;
-use forest_core::yaml::{ConfigField, ConfigProblem, KeyCheckedYamlMapping};
+use forest_core::yaml::{ConfigField, ConfigProblem};
 
 use super::EngineLaunchSettings;
-use super::value;
 
 /// The arguments allowed for nats-server. Everything else is set in the configuration file that the agent writes.
 const ALLOWED_NATS_SERVER_ARGS: [&str; 7] = ["-D", "-V", "-VV", "-DV", "-DVV", "--debug", "--trace"];
 
 /// Validates the engine's launch options in agent.yaml: `env`, `env_file`, `secrets` and `args`.
-pub(super) fn parse_launch_options(
-    table: &KeyCheckedYamlMapping<'_>,
-) -> Result<EngineLaunchSettings, ConfigProblem> {
-    let env = table.get_or_default("env").pairs()?;
+pub(super) fn parse_launch_options(table: &ConfigField<'_>) -> Result<EngineLaunchSettings, ConfigProblem> {
+    let env = table.at("env").pairs()?;
     Ok(EngineLaunchSettings {
         env: env.iter().map(|(name, value)| parse_variable(name, value)).collect::<Result<_, _>>()?,
-        env_file: value::parse_optional_path(table, "env_file")?,
-        secrets: table
-            .get_or_default("secrets")
-            .parse_list(|item| parse_variable_name(item, item.text()?))?,
-        args: parse_args(&table.get_or_default("args"))?,
+        env_file: table.at("env_file").decode()?,
+        secrets: table.check("secrets", |item| parse_variable_name(item, item.text()?))?,
+        args: table.at("args").decode()?,
     })
 }
 
@@ -40,14 +35,10 @@ fn parse_variable_name(field: &ConfigField<'_>, name: &str) -> Result<String, Co
     }
 }
 
-fn parse_args(field: &ConfigField<'_>) -> Result<Vec<String>, ConfigProblem> {
-    field.parse_list(|item| item.text().map(str::to_owned))
-}
-
 /// Rejects the launch options that would bypass the configuration that the agent generates for a nats-server.
-pub(super) fn check_nats_server_options(table: &KeyCheckedYamlMapping<'_>) -> Result<(), ConfigProblem> {
+pub(super) fn check_nats_server_options(table: &ConfigField<'_>) -> Result<(), ConfigProblem> {
     if let Some(field) = table.get("args")
-        && !parse_args(&field)?.iter().all(|arg| ALLOWED_NATS_SERVER_ARGS.contains(&arg.as_str()))
+        && !field.decode::<Vec<String>>()?.iter().all(|arg| ALLOWED_NATS_SERVER_ARGS.contains(&arg.as_str()))
     {
         return Err(field.problem(
             "nats-server accepts only debug flags here, because the agent generates its configuration",

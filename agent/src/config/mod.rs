@@ -24,6 +24,7 @@ use forest_core::secret::Secret;
 use forest_core::signed_document::OperatorPins;
 use forest_core::spec::ServerOptions;
 use ipnet::IpNet;
+use serde::Deserialize;
 
 pub use forest_core::agent_yaml::AuxServerListenAddresses;
 pub use forest_core::binary::BinaryDownloadUrlAndDigest;
@@ -229,7 +230,7 @@ pub struct BinaryPathAndDownloadSource {
 }
 
 /// `witness:` of agent.yaml. It applies only while this node runs the witness.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct QuorumWitnessSettings {
     /// Path of a nats-server binary for the witness. Defaults to the engine's binary if that is nats-server, or else to
     /// the standby server's.
@@ -241,7 +242,7 @@ pub struct QuorumWitnessSettings {
 }
 
 /// `listen:` of agent.yaml.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 pub struct ListenAddresses {
     /// Listen address for NATS clients.
     pub client: SocketAddr,
@@ -254,7 +255,7 @@ pub struct ListenAddresses {
 }
 
 /// `firewall:` of agent.yaml.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct FirewallSettings {
     /// Whether the agent may write firewall rules.
     pub manage: bool,
@@ -264,7 +265,8 @@ pub struct FirewallSettings {
 }
 
 /// The sources from which the firewall allows connections to a port.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(from = "Vec<value::AllowedSource>")]
 pub enum FirewallAllowedSources {
     /// The firewall allows any source address.
     Any,

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use forest_core::yaml::{ConfigProblem, KeyCheckedYamlMapping};
+use forest_core::yaml::{ConfigField, ConfigProblem};
 
 use super::AgentSettings;
 
@@ -14,7 +14,7 @@ const FOREST_CONFIG_VAR: &str = "FOREST_CONFIG";
 
 /// Checks that none of the listen `addresses` conflicts with a port that NimsForest opens.
 pub(super) fn check_nimsforest_ports(
-    root: &KeyCheckedYamlMapping<'_>,
+    root: &ConfigField<'_>,
     settings: &AgentSettings,
     addresses: &[(&'static str, SocketAddr)],
 ) -> Result<(), ConfigProblem> {
@@ -38,7 +38,7 @@ pub(super) fn check_nimsforest_ports(
         if let Some((name, _)) = addresses.iter().find(conflicts) {
             let message =
                 format!("port {} conflicts with NimsForest, which listens on {reserved}", reserved.port());
-            return Err(root.problem(name, message, "use another port"));
+            return Err(root.problem_at(name, message, "use another port"));
         }
     }
     Ok(())

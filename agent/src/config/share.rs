@@ -7,7 +7,6 @@ use std::path::PathBuf;
 use forest_core::yaml::{ConfigField, ConfigProblem};
 
 use super::ShareSettings;
-use super::value;
 
 /// Mount options that the agent sets itself, each with the agent.yaml key that provides its value.
 const RESERVED_MOUNT_OPTIONS: [(&str, &str); 15] = [
@@ -29,21 +28,21 @@ const RESERVED_MOUNT_OPTIONS: [(&str, &str); 15] = [
 ];
 
 /// Validates the `share` section of agent.yaml.
-pub(super) fn parse_share(field: ConfigField<'_>) -> Result<ShareSettings, ConfigProblem> {
-    let table = field.table()?;
-    let (host, path) = parse_source(&table.require("source", "//host/share")?)?;
+pub(super) fn parse_share(section: &ConfigField<'_>) -> Result<ShareSettings, ConfigProblem> {
+    let (host, path) = parse_source(&section.at("source"))?;
+    section.check("options", check_mount_option)?;
     Ok(ShareSettings {
         host,
         path,
-        mountpoint: parse_mountpoint(&table.get_or_default("mountpoint"))?,
-        username: parse_username(&table.require("username", "u12345")?)?,
-        password_file: value::parse_absolute_path(&table.get_or_default("password_file"))?,
-        options: table.get_or_default("options").parse_list(parse_mount_option)?,
+        mountpoint: parse_mountpoint(&section.at("mountpoint"))?,
+        username: parse_username(&section.at("username"))?,
+        password_file: section.at("password_file").decode()?,
+        options: section.at("options").decode()?,
     })
 }
 
 fn parse_mountpoint(field: &ConfigField<'_>) -> Result<PathBuf, ConfigProblem> {
-    let path = value::parse_absolute_path(field)?;
+    let path: PathBuf = field.decode()?;
     match path.parent() {
         Some(_) => Ok(path),
         None => Err(field.problem(
@@ -103,7 +102,7 @@ fn parse_username(field: &ConfigField<'_>) -> Result<String, ConfigProblem> {
 }
 
 /// Validates a mount option, `name` or `name=value`. Errors do not show the value.
-fn parse_mount_option(field: &ConfigField<'_>) -> Result<String, ConfigProblem> {
+fn check_mount_option(field: &ConfigField<'_>) -> Result<(), ConfigProblem> {
     let text = field.text()?;
     let name = text.split_once('=').map_or(text, |(name, _)| name);
     if let Some((reserved, key)) =
@@ -120,5 +119,5 @@ fn parse_mount_option(field: &ConfigField<'_>) -> Result<String, ConfigProblem> 
     if name.is_empty() || !name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_') {
         return Err(field.problem("a mount option has an invalid name", "use the form name or name=value"));
     }
-    Ok(text.to_owned())
+    Ok(())
 }

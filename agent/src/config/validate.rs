@@ -1,57 +1,54 @@
 //! Converts the YAML tree to [`AgentSettings`], applying the defaults and all cross-field rules.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use forest_core::agent_yaml::AgentYaml;
 use forest_core::binary::EngineKind;
-use forest_core::jetstream_config::{EMBEDDED_SERVER_RESTRICTION, JetStreamSection, StoreSizeLimit};
-use forest_core::signed_document::{InvalidOperatorKey, OperatorPins};
+use forest_core::jetstream_config::{EMBEDDED_SERVER_RESTRICTION, StoreSizeLimit};
+use forest_core::signed_document::OperatorPins;
 use forest_core::spec::ServerOptions;
 use forest_core::yaml::raw::YamlNode;
-use forest_core::yaml::{ConfigField, ConfigFile, ConfigProblem, KeyCheckedYamlMapping};
+use forest_core::yaml::{ConfigField, ConfigFile, ConfigProblem};
 
 use super::reserved_ports::{self, addresses_conflict};
 use super::{
-    AgentSettings, AuxServerListenAddresses, BinaryDownloadUrlAndDigest, BinaryPathAndDownloadSource,
-    EngineSettings, FirewallAllowedSources, FirewallSettings, IngressClientLimits, IngressServerSettings,
-    ListenAddresses, NodeAddressSetting, QuorumWitnessSettings, ShareSettings, launch_options, share, value,
+    AgentSettings, BinaryPathAndDownloadSource, EngineSettings, IngressClientLimits, IngressServerSettings,
+    ListenAddresses, NodeAddressSetting, ShareSettings, launch_options, share, value,
 };
 
 /// Validates all of agent.yaml, stopping at the first problem.
 pub(super) fn parse_settings(node: &YamlNode) -> Result<AgentSettings, ConfigProblem> {
     let keys = AgentYaml::key_schema();
-    let root = KeyCheckedYamlMapping::root(node, &keys)?;
-    let share = root.get("share").map(share::parse_share).transpose()?;
-    let path = |key| value::parse_absolute_path(&root.get_or_default(key));
+    let root = keys.check(node)?;
+    value::check_by_type(&keys, &root)?;
+    let share = root.get("share").as_ref().map(share::parse_share).transpose()?;
     let mut settings = AgentSettings {
-        forest: root.require("forest_id", "grove")?.parse("")?,
-        node: root.require("node_id", "grove-node-1")?.parse("")?,
-        address: parse_address(&root.get_or_default("address"))?,
+        forest: root.at("forest_id").decode()?,
+        node: root.at("node_id").decode()?,
+        address: parse_address(&root.at("address"))?,
         registry: match &share {
             Some(share) if root.get("registry").is_none() => share.mountpoint.join("registry.json"),
-            _ => path("registry")?,
+            _ => root.at("registry").decode()?,
         },
-        poll_interval: value::parse_poll_interval(&root.get_or_default("poll_interval"))?,
-        hung_after: value::parse_hang_timeout(&root.get_or_default("hung_after"))?,
-        certificate_lifetime: value::parse_certificate_lifetime(
-            &root.get_or_default("certificate_lifetime"),
-        )?,
-        operator: root.get("operator").map(parse_operator).transpose()?.unwrap_or_default(),
+        poll_interval: value::parse_poll_interval(&root.at("poll_interval"))?,
+        hung_after: value::parse_hang_timeout(&root.at("hung_after"))?,
+        certificate_lifetime: value::parse_certificate_lifetime(&root.at("certificate_lifetime"))?,
+        operator: root.at("operator").decode::<Option<OperatorPins>>()?.unwrap_or_default(),
         share,
-        has_built_in_share: root.get_or_default("built_in_share").as_bool()?,
+        has_built_in_share: root.at("built_in_share").decode()?,
         engine: parse_engine(&root)?,
-        witness: parse_witness(&root.section("witness")?)?,
-        listen: parse_listen(&root.section("listen")?)?,
-        ingress: parse_ingress(&root.section("ingress")?)?,
-        firewall: parse_firewall(&root.section("firewall")?)?,
-        state_dir: path("state_dir")?,
-        runtime_dir: path("runtime_dir")?,
-        node_info: path("node_info")?,
+        witness: root.at("witness").decode()?,
+        listen: root.at("listen").decode()?,
+        ingress: parse_ingress(&root.at("ingress"))?,
+        firewall: root.at("firewall").decode()?,
+        state_dir: root.at("state_dir").decode()?,
+        runtime_dir: root.at("runtime_dir").decode()?,
+        node_info: root.at("node_info").decode()?,
     };
     // Check the cross-field rules only after each value is known to be valid.
     if settings.has_built_in_share && (settings.share.is_some() || settings.operator.keys.is_empty()) {
         let message = "needs an `operator` section, and excludes a `share` section";
-        return Err(root.problem(
+        return Err(root.problem_at(
             "built_in_share",
             message,
             "remove it, unless `morpheus plant ssh` has set it",
@@ -80,28 +77,10 @@ fn parse_address(field: &ConfigField<'_>) -> Result<NodeAddressSetting, ConfigPr
     }
 }
 
-fn parse_operator(field: ConfigField<'_>) -> Result<OperatorPins, ConfigProblem> {
-    const KEY_REMEDY: &str = "list the keys that `morpheus auth operator list FOREST` prints";
-    let table = field.table()?;
-    let keys_field = table.require("keys", "[OPERATOR_KEY]")?;
-    // The generic error for a value would repeat it, and it may be a seed that was pasted by mistake.
-    let keys = keys_field.parse_list(|key| {
-        key.text()?.parse().map_err(|err: InvalidOperatorKey| key.problem(err.to_string(), KEY_REMEDY))
-    })?;
-    if keys.is_empty() {
-        return Err(keys_field.problem("is empty", KEY_REMEDY));
-    }
-    Ok(OperatorPins {
-        keys,
-        instance: table.get("instance").map(|field| field.text().map(str::to_owned)).transpose()?,
-        min_counter: table.get_or_default("min_counter").parse("use a whole number")?,
-    })
-}
-
 /// Parses the `engine` section of agent.yaml, with `jetstream` and `server`. The default binary depends on the kind.
-fn parse_engine(root: &KeyCheckedYamlMapping<'_>) -> Result<EngineSettings, ConfigProblem> {
-    let table = &root.section("engine")?;
-    let kind = parse_engine_kind(&table.get_or_default("kind"))?;
+fn parse_engine(root: &ConfigField<'_>) -> Result<EngineSettings, ConfigProblem> {
+    let table = &root.at("engine");
+    let kind = table.at("kind").decode()?;
     let binary = match kind {
         EngineKind::NatsServer => {
             launch_options::check_nats_server_options(table)?;
@@ -111,33 +90,28 @@ fn parse_engine(root: &KeyCheckedYamlMapping<'_>) -> Result<EngineSettings, Conf
     };
     Ok(EngineSettings {
         kind,
-        binary: value::parse_optional_path(table, "binary")?.unwrap_or_else(|| binary.into()),
-        download: table.get("download").map(parse_download).transpose()?,
-        server: table.get("server").map(parse_standby_server).transpose()?.flatten(),
-        data_dir: value::parse_absolute_path(&table.get_or_default("data_dir"))?,
-        jetstream: parse_jetstream(&root.section("jetstream")?)?,
-        options: root
-            .get("server")
-            .map(|field| ServerOptions::parse(&field))
-            .transpose()?
-            .unwrap_or_default(),
+        binary: table.at("binary").decode::<Option<PathBuf>>()?.unwrap_or_else(|| binary.into()),
+        download: table.at("download").decode()?,
+        server: BinaryPathAndDownloadSource::from_keys(
+            table.at("server.binary").decode()?,
+            table.at("server.download").decode()?,
+        ),
+        data_dir: table.at("data_dir").decode()?,
+        jetstream: root.at("jetstream").decode()?,
+        options: ServerOptions::parse(&root.at("server"))?,
         user: table.get("user").map(|field| parse_user(&field)).transpose()?,
         launch_options: launch_options::parse_launch_options(table)?,
     })
 }
 
-fn parse_jetstream(table: &KeyCheckedYamlMapping<'_>) -> Result<JetStreamSection, ConfigProblem> {
-    JetStreamSection::parse(table, |field| field.text().map(str::to_owned))
-}
-
 /// Rejects server settings that NimsForest would ignore, so that the operator does not rely on them.
 fn check_server_is_configurable(
-    root: &KeyCheckedYamlMapping<'_>,
+    root: &ConfigField<'_>,
     settings: &AgentSettings,
 ) -> Result<(), ConfigProblem> {
     let server_key = (!settings.engine.options.is_empty()).then_some("server");
     match settings.engine.jetstream.key_ignored_by_embedded_server().or(server_key) {
-        Some(key) if settings.engine.kind == EngineKind::Nimsforest => Err(root.problem(
+        Some(key) if settings.engine.kind == EngineKind::Nimsforest => Err(root.problem_at(
             key,
             if key == "server" {
                 "NimsForest's embedded server cannot be configured"
@@ -150,18 +124,10 @@ fn check_server_is_configurable(
     }
 }
 
-fn parse_standby_server(
-    field: ConfigField<'_>,
-) -> Result<Option<BinaryPathAndDownloadSource>, ConfigProblem> {
-    let table = field.table()?;
-    let binary = value::parse_optional_path(&table, "binary")?;
-    Ok(BinaryPathAndDownloadSource::from_keys(binary, table.get("download").map(parse_download).transpose()?))
-}
-
 fn parse_user(field: &ConfigField<'_>) -> Result<String, ConfigProblem> {
     let text = field.text()?;
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "_-.".contains(c);
-    match !text.is_empty() && text.chars().all(is_allowed) {
+    match text.chars().all(is_allowed) {
         true => Ok(text.to_owned()),
         false => {
             Err(field.problem("is not a valid user name", "use a user from /etc/passwd, such as nimsforest"))
@@ -169,38 +135,9 @@ fn parse_user(field: &ConfigField<'_>) -> Result<String, ConfigProblem> {
     }
 }
 
-fn parse_engine_kind(field: &ConfigField<'_>) -> Result<EngineKind, ConfigProblem> {
-    let text = field.text()?;
-    EngineKind::from_name(text).ok_or_else(|| {
-        let remedy = format!("use {}", EngineKind::NAMES.join(" or "));
-        field.problem(format!("`{text}` is not a supported engine kind"), remedy)
-    })
-}
-
-/// Parses a download source. The SHA-256 digest is mandatory, because the file is executed as root.
-fn parse_download(field: ConfigField<'_>) -> Result<BinaryDownloadUrlAndDigest, ConfigProblem> {
-    let table = field.table()?;
-    Ok(BinaryDownloadUrlAndDigest {
-        url: value::parse_download_url(&table.require("url", "https://…")?)?,
-        sha256: value::parse_sha256(&table.require("sha256", "…")?)?,
-    })
-}
-
-/// Parses the `witness` section of agent.yaml. Omitted values are derived later from the engine and `listen`.
-fn parse_witness(table: &KeyCheckedYamlMapping<'_>) -> Result<QuorumWitnessSettings, ConfigProblem> {
-    Ok(QuorumWitnessSettings {
-        binary: value::parse_optional_path(table, "binary")?,
-        download: table.get("download").map(parse_download).transpose()?,
-        listen: table.get("listen").map(parse_aux_addresses).transpose()?,
-    })
-}
-
 /// Rejects a witness download that targets the engine's binary, because two downloads would keep overwriting each
 /// other.
-fn check_witness_download(
-    root: &KeyCheckedYamlMapping<'_>,
-    settings: &AgentSettings,
-) -> Result<(), ConfigProblem> {
+fn check_witness_download(root: &ConfigField<'_>, settings: &AgentSettings) -> Result<(), ConfigProblem> {
     let engine = &settings.engine;
     let witness = &settings.witness;
     let has_own_binary = witness.binary.as_ref().is_some_and(|binary| *binary != engine.binary);
@@ -211,7 +148,7 @@ fn check_witness_download(
         return Ok(());
     }
     let message = "the download would overwrite the engine's binary, which the witness also uses";
-    Err(root.problem(
+    Err(root.problem_at(
         "witness.download",
         message,
         "move witness.download to engine.download, or set a separate witness.binary",
@@ -220,14 +157,11 @@ fn check_witness_download(
 
 /// Validates `engine.server`. Only NimsForest has a standby server, and its download must not conflict with the
 /// witness's.
-fn check_standby_server(
-    root: &KeyCheckedYamlMapping<'_>,
-    settings: &AgentSettings,
-) -> Result<(), ConfigProblem> {
+fn check_standby_server(root: &ConfigField<'_>, settings: &AgentSettings) -> Result<(), ConfigProblem> {
     let Some(server) = &settings.engine.server else { return Ok(()) };
     if settings.engine.kind == EngineKind::NatsServer {
         let message = "configures the standby server, which only `engine.kind: nimsforest` uses";
-        return Err(root.problem(
+        return Err(root.problem_at(
             "engine.server",
             message,
             "remove engine.server, and set the nats-server path in engine.binary",
@@ -241,7 +175,7 @@ fn check_standby_server(
                 && witness.download != server.download =>
         {
             let message = "conflicts with witness.download, which downloads to the same path";
-            Err(root.problem(
+            Err(root.problem_at(
                 "engine.server.download",
                 message,
                 "remove one of the two downloads; the witness and the standby server use the same binary",
@@ -251,68 +185,25 @@ fn check_standby_server(
     }
 }
 
-/// Parses the listen addresses of the witness or the ingress server.
-fn parse_aux_addresses(field: ConfigField<'_>) -> Result<AuxServerListenAddresses, ConfigProblem> {
-    let table = field.table()?;
-    Ok(AuxServerListenAddresses {
-        client: value::parse_listen_address(&table.require("client", "\"127.0.0.1:4223\"")?)?,
-        cluster: value::parse_listen_address(&table.require("cluster", "\"[::]:6223\"")?)?,
-    })
-}
-
-fn parse_ingress(table: &KeyCheckedYamlMapping<'_>) -> Result<IngressServerSettings, ConfigProblem> {
-    let address = |key| table.get(key).map(|field| value::parse_listen_address(&field)).transpose();
-    let max_connections = table.get_or_default("max_connections");
-    let count = max_connections.text()?.parse().ok().filter(|count| (1..=1_000_000).contains(count));
-    let count = count.ok_or_else(|| {
-        max_connections.problem("the value is not a connection limit", "use a number from 1 to 1000000")
-    })?;
+fn parse_ingress(table: &ConfigField<'_>) -> Result<IngressServerSettings, ConfigProblem> {
     // nats-server refuses a limit below its maximum payload of 1 MiB, which is also the smallest store limit.
-    let max_pending = table.get_or_default("max_pending");
+    let max_pending = table.at("max_pending");
     let Ok(StoreSizeLimit::Bytes(max_pending_bytes)) = max_pending.text()?.parse::<StoreSizeLimit>() else {
         return Err(max_pending.problem("the value is not a valid size", "use at least 1MiB, such as 64MiB"));
     };
     Ok(IngressServerSettings {
-        client: address("client")?,
-        cluster: address("cluster")?,
+        client: table.at("client").decode()?,
+        cluster: table.at("cluster").decode()?,
         user: table.get("user").map(|field| parse_user(&field)).transpose()?,
-        limits: IngressClientLimits { max_connections: count, max_pending_bytes },
+        limits: IngressClientLimits {
+            max_connections: table.at("max_connections").decode()?,
+            max_pending_bytes,
+        },
     })
-}
-
-fn parse_listen(table: &KeyCheckedYamlMapping<'_>) -> Result<ListenAddresses, ConfigProblem> {
-    let get = |key| value::parse_listen_address(&table.get_or_default(key));
-    Ok(ListenAddresses {
-        client: get("client")?,
-        cluster: get("cluster")?,
-        monitor: get("monitor")?,
-        health: get("health")?,
-    })
-}
-
-/// Parses the `firewall` section of agent.yaml. An empty `monitoring_from` is valid and allows only peers.
-fn parse_firewall(table: &KeyCheckedYamlMapping<'_>) -> Result<FirewallSettings, ConfigProblem> {
-    Ok(FirewallSettings {
-        manage: table.get_or_default("manage").as_bool()?,
-        monitoring_from: parse_allowed_sources(&table.get_or_default("monitoring_from"))?,
-    })
-}
-
-fn parse_allowed_sources(field: &ConfigField<'_>) -> Result<FirewallAllowedSources, ConfigProblem> {
-    let items = field.list()?;
-    let (peers, items): (Vec<_>, Vec<_>) =
-        items.iter().partition(|item| item.text().is_ok_and(|text| text == "peers"));
-    let items: Vec<_> = items.into_iter().map(value::parse_network).collect::<Result<_, _>>()?;
-    let nets = if peers.is_empty() { FirewallAllowedSources::Nets } else { FirewallAllowedSources::Peers };
-    // A `None` item means `any`, which allows every source regardless of the other items.
-    Ok(items.into_iter().collect::<Option<Vec<_>>>().map_or(FirewallAllowedSources::Any, nets))
 }
 
 /// Checks that no two listen addresses conflict. The error names a key that agent.yaml sets in preference to a default.
-fn check_port_conflicts(
-    root: &KeyCheckedYamlMapping<'_>,
-    settings: &AgentSettings,
-) -> Result<(), ConfigProblem> {
+fn check_port_conflicts(root: &ConfigField<'_>, settings: &AgentSettings) -> Result<(), ConfigProblem> {
     let ListenAddresses { client, cluster, monitor, health } = settings.listen;
     let witness = settings.witness_listen();
     let ingress = settings.ingress_listen();
@@ -331,8 +222,8 @@ fn check_port_conflicts(
         for (other, other_address) in &addresses[..index] {
             if addresses_conflict(*address, *other_address) {
                 let (key, conflicting_key) =
-                    if root.find(name).is_some() { (name, other) } else { (other, name) };
-                return Err(root.problem(
+                    if root.get(name).is_some() { (name, other) } else { (other, name) };
+                return Err(root.problem_at(
                     key,
                     format!("port {} conflicts with {conflicting_key}", other_address.port()),
                     "use different ports",
@@ -348,10 +239,10 @@ fn check_port_conflicts(
 
 /// Checks that the state and runtime directories differ, that the registry is on the share if there is one, and that no
 /// node-local path is. Errors do not show the mountpoint, because it comes from another line of agent.yaml.
-fn check_paths(root: &KeyCheckedYamlMapping<'_>, settings: &AgentSettings) -> Result<(), ConfigProblem> {
+fn check_paths(root: &ConfigField<'_>, settings: &AgentSettings) -> Result<(), ConfigProblem> {
     if settings.state_dir == settings.runtime_dir {
-        let key = if root.find("runtime_dir").is_some() { "runtime_dir" } else { "state_dir" };
-        return Err(root.problem(
+        let key = if root.get("runtime_dir").is_some() { "runtime_dir" } else { "state_dir" };
+        return Err(root.problem_at(
             key,
             "state_dir and runtime_dir are the same directory",
             "use different directories",
@@ -364,7 +255,7 @@ fn check_paths(root: &KeyCheckedYamlMapping<'_>, settings: &AgentSettings) -> Re
     let is_on_share = |path: &Path| path.starts_with(mountpoint);
     if !is_on_share(&settings.registry) || settings.registry == *mountpoint {
         let message = format!("`{}` is not below the share's mountpoint", settings.registry.display());
-        return Err(root.problem(
+        return Err(root.problem_at(
             "registry",
             message,
             "put it below share.mountpoint, or remove the `share` section",
@@ -382,17 +273,14 @@ fn check_paths(root: &KeyCheckedYamlMapping<'_>, settings: &AgentSettings) -> Re
     match local_paths.into_iter().find(|(_, path)| is_on_share(path)) {
         Some((key, path)) => {
             let message = format!("`{}` is on the share, which every node can write to", path.display());
-            Err(root.problem(key, message, "use a path on a local disk"))
+            Err(root.problem_at(key, message, "use a path on a local disk"))
         }
         None => Ok(()),
     }
 }
 
 /// Checks that no file that the agent trusts is inside `engine.data_dir`, where the engine's user could replace it.
-fn check_outside_data_dir(
-    root: &KeyCheckedYamlMapping<'_>,
-    settings: &AgentSettings,
-) -> Result<(), ConfigProblem> {
+fn check_outside_data_dir(root: &ConfigField<'_>, settings: &AgentSettings) -> Result<(), ConfigProblem> {
     let engine = &settings.engine;
     let trusted_paths = [
         ("state_dir", Some(&settings.state_dir)),
@@ -412,7 +300,7 @@ fn check_outside_data_dir(
                 "`{}` contains {key}, which the engine's user must not control",
                 engine.data_dir.display()
             );
-            Err(root.problem("engine.data_dir", message, "give the store a directory of its own"))
+            Err(root.problem_at("engine.data_dir", message, "give the store a directory of its own"))
         }
         None => Ok(()),
     }

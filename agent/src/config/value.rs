@@ -4,15 +4,31 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Component, PathBuf};
 use std::time::Duration;
 
-use forest_core::address::NodeAddress;
-use forest_core::binary::Sha256;
-use forest_core::yaml::{ConfigField, ConfigProblem, KeyCheckedYamlMapping};
+use forest_core::address::{NodeAddress, ParseNodeAddressError};
+use forest_core::yaml::{ConfigField, ConfigKeySchema, ConfigProblem};
 use ipnet::IpNet;
 use jiff::SignedDuration;
+use serde::Deserialize;
 use url::Url;
 
-/// Parses an absolute path without `..`, so that containment can be checked lexically.
-pub(super) fn parse_absolute_path(field: &ConfigField<'_>) -> Result<PathBuf, ConfigProblem> {
+use super::FirewallAllowedSources;
+
+/// Checks every value that agent.yaml defines as a path, an address or a URL.
+pub(super) fn check_by_type(keys: &ConfigKeySchema, root: &ConfigField<'_>) -> Result<(), ConfigProblem> {
+    for key in keys.value_keys() {
+        let rule = match key.schema["x-type"].as_str() {
+            Some("path") => check_absolute_path,
+            Some("address") => check_listen_address,
+            Some("URL") => check_download_url,
+            _ => continue,
+        };
+        root.check(&key.name, rule)?;
+    }
+    Ok(())
+}
+
+/// Checks for an absolute path without `..`, so that containment can be checked lexically.
+fn check_absolute_path(field: &ConfigField<'_>) -> Result<(), ConfigProblem> {
     let text = field.text()?;
     let path = PathBuf::from(text);
     if !path.is_absolute() {
@@ -21,15 +37,7 @@ pub(super) fn parse_absolute_path(field: &ConfigField<'_>) -> Result<PathBuf, Co
     if path.components().any(|part| part == Component::ParentDir) {
         return Err(field.problem(format!("`{text}` contains `..`"), "use a path without `..`"));
     }
-    Ok(path)
-}
-
-/// Parses the absolute path at `key`, if the mapping has that key.
-pub(super) fn parse_optional_path(
-    table: &KeyCheckedYamlMapping<'_>,
-    key: &str,
-) -> Result<Option<PathBuf>, ConfigProblem> {
-    table.get(key).map(|field| parse_absolute_path(&field)).transpose()
+    Ok(())
 }
 
 /// Parses a poll interval from 100 ms to 10 min.
@@ -77,8 +85,8 @@ fn out_of_range(field: &ConfigField<'_>, remedy: &str) -> ConfigProblem {
     field.problem(format!("`{text}` is out of range"), remedy)
 }
 
-/// Parses a listen address with a non-zero port.
-pub(super) fn parse_listen_address(field: &ConfigField<'_>) -> Result<SocketAddr, ConfigProblem> {
+/// Checks for a listen address with a non-zero port.
+fn check_listen_address(field: &ConfigField<'_>) -> Result<(), ConfigProblem> {
     let text = field.text()?;
     let address: SocketAddr = text.parse().map_err(|_| {
         field.problem(
@@ -92,30 +100,63 @@ pub(super) fn parse_listen_address(field: &ConfigField<'_>) -> Result<SocketAddr
             "use a port from 1 to 65535",
         ));
     }
-    Ok(address)
+    Ok(())
 }
 
-/// Parses an allowed source for the firewall: an address, or a network with its host bits cleared. Returns `None` for
-/// `any`.
-pub(super) fn parse_network(field: &ConfigField<'_>) -> Result<Option<IpNet>, ConfigProblem> {
-    let text = field.text()?;
-    let remedy = "use `any`, `peers`, an IP address, or a network such as 10.0.0.0/8";
-    if text == "any" {
-        return Ok(None);
+/// An item of `firewall.monitoring_from`.
+#[derive(PartialEq, Deserialize)]
+#[serde(try_from = "String")]
+pub(super) enum AllowedSource {
+    Any,
+    Peers,
+    /// An address, or a network with its host bits cleared.
+    Net(IpNet),
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum InvalidSource {
+    #[error(transparent)]
+    Address(#[from] ParseNodeAddressError),
+    #[error("`{0}` is not a network")]
+    Network(String),
+    #[error("`{0}` needs a prefix length from 0 to {1}")]
+    PrefixLength(String, u8),
+}
+
+impl TryFrom<String> for AllowedSource {
+    type Error = InvalidSource;
+
+    fn try_from(text: String) -> Result<Self, InvalidSource> {
+        let Some((ip, prefix)) = text.split_once('/') else {
+            return Ok(match text.as_str() {
+                "any" => Self::Any,
+                "peers" => Self::Peers,
+                _ => Self::Net(text.parse::<NodeAddress>()?.ip().into()),
+            });
+        };
+        let ip: IpAddr = ip.parse().map_err(|_| InvalidSource::Network(text.clone()))?;
+        let net = prefix.parse().ok().and_then(|bits| IpNet::new(ip, bits).ok());
+        let max_prefix_len = if ip.is_ipv4() { 32 } else { 128 };
+        Ok(Self::Net(net.ok_or(InvalidSource::PrefixLength(text, max_prefix_len))?.trunc()))
     }
-    let Some((ip, prefix)) = text.split_once('/') else {
-        return Ok(Some(field.parse::<NodeAddress>(remedy)?.ip().into()));
-    };
-    let ip: IpAddr = ip.parse().map_err(|_| field.problem(format!("`{text}` is not a network"), remedy))?;
-    let net = prefix.parse().ok().and_then(|bits| IpNet::new(ip, bits).ok());
-    let max_prefix_len = if ip.is_ipv4() { 32 } else { 128 };
-    let invalid =
-        || field.problem(format!("`{text}` needs a prefix length from 0 to {max_prefix_len}"), remedy);
-    Ok(Some(net.ok_or_else(invalid)?.trunc()))
 }
 
-/// Parses a download URL. Errors never show it, because it may contain a token.
-pub(super) fn parse_download_url(field: &ConfigField<'_>) -> Result<Url, ConfigProblem> {
+impl From<Vec<AllowedSource>> for FirewallAllowedSources {
+    fn from(sources: Vec<AllowedSource>) -> Self {
+        let mut nets = Vec::new();
+        for source in &sources {
+            match source {
+                AllowedSource::Any => return Self::Any,
+                AllowedSource::Peers => {}
+                AllowedSource::Net(net) => nets.push(*net),
+            }
+        }
+        if sources.contains(&AllowedSource::Peers) { Self::Peers(nets) } else { Self::Nets(nets) }
+    }
+}
+
+/// Checks a download URL. Errors never show it, because it may contain a token.
+fn check_download_url(field: &ConfigField<'_>) -> Result<(), ConfigProblem> {
     let url: Url = field.text()?.parse().map_err(|err| {
         field.problem(format!("is not a URL: {err}"), "use https://host/path or file:///path")
     })?;
@@ -131,10 +172,5 @@ pub(super) fn parse_download_url(field: &ConfigField<'_>) -> Result<Url, ConfigP
     if url.scheme() == "file" && url.host().is_some() {
         return Err(field.problem("the file URL contains a host", "use file:///path, with three slashes"));
     }
-    Ok(url)
-}
-
-/// Parses a digest in the format that `sha256sum` prints.
-pub(super) fn parse_sha256(field: &ConfigField<'_>) -> Result<Sha256, ConfigProblem> {
-    field.parse("use the digest printed by `sha256sum FILE`")
+    Ok(())
 }

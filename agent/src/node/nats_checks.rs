@@ -157,7 +157,7 @@ impl EngineProbeResult {
             storage_limit_bytes: jsz.config.max_storage,
             memory_bytes: jsz.memory,
             memory_limit_bytes: jsz.config.max_memory,
-            sync: jsz.config.sync_policy().map(String::from),
+            sync: jsz.config.sync_policy().map(|policy| policy.to_string()),
             streams: jsz.streams,
             consumers: jsz.consumers,
             messages: jsz.messages,

@@ -228,7 +228,7 @@ fn nimsforest_role(inputs: &HealthCheckInputs<'_>) -> NimsforestRole {
 fn jetstream_usage(inputs: &HealthCheckInputs<'_>) -> Option<Arc<JetStreamUsageReport>> {
     let mut usage = inputs.probe?.jetstream.clone()?;
     if let Some(interval) = inputs.observed.store_sync_interval(inputs.settings) {
-        Arc::make_mut(&mut usage).sync = Some(JetStreamSyncPolicy::Interval(interval).into());
+        Arc::make_mut(&mut usage).sync = Some(JetStreamSyncPolicy::Interval(interval).to_string());
     }
     Some(usage)
 }

@@ -190,7 +190,7 @@ fn agent_config_rejects_invalid_smb_share_sources_and_mount_options() {
 
 #[test]
 fn agent_config_rejects_unknown_server_kinds_and_invalid_download_urls_or_checksums() {
-    insta::assert_snapshot!(parse_error_with_ids("engine: { kind: nats }\n"), @"3:17: engine.kind: `nats` is not a supported engine kind; use nats-server or nimsforest");
+    insta::assert_snapshot!(parse_error_with_ids("engine: { kind: nats }\n"), @"3:17: engine.kind: unknown value; valid values: nats-server, nimsforest");
     let download = |url: &str, sha256: &str| {
         parse_error_with_ids(&format!("engine: {{ download: {{ url: \"{url}\", sha256: {sha256} }} }}\n"))
     };

@@ -8,7 +8,7 @@ use forest_core::binary::{EngineKind, Sha256};
 use forest_core::engine_files::EngineFiles;
 use forest_core::reason::Reason;
 use forest_core::rpc::ExportDeclarations;
-use forest_core::signed_document::ForestDocument;
+use forest_core::signed_document::{ForestDocument, OperatorPublicKey};
 use forest_core::yaml::to_yaml;
 
 use crate::error::CliError;
@@ -83,13 +83,16 @@ impl ExportSpecArgs {
 
 /// Returns the operators' keys under the names that the stored spec gives them, or else under a part of the key. A sole
 /// operator is listed only if the spec has a list.
-fn name_operators(ForestDocument { operators, spec, .. }: &ForestDocument) -> BTreeMap<String, String> {
-    let name = |key: String| {
+fn name_operators(
+    ForestDocument { operators, spec, .. }: &ForestDocument,
+) -> BTreeMap<String, OperatorPublicKey> {
+    let name = |key: OperatorPublicKey| {
         let stored = spec.operators.iter().find(|(_, listed)| **listed == key);
-        (stored.map_or_else(|| format!("operator-{:.8}", key.to_lowercase()), |(name, _)| name.clone()), key)
+        let generated = || format!("operator-{:.8}", key.to_string().to_lowercase());
+        (stored.map_or_else(generated, |(name, _)| name.clone()), key)
     };
     let is_listed = operators.len() > 1 || !spec.operators.is_empty();
-    operators.iter().filter(|_| is_listed).map(ToString::to_string).map(name).collect()
+    operators.iter().filter(|_| is_listed).cloned().map(name).collect()
 }
 
 /// Writes the text of the `spec` and the `files` to `dir`, and returns the output for people.

@@ -2,25 +2,19 @@
 //! intended for morpheus are allowed, so a configuration from an untrusted source cannot exfiltrate the operator's
 //! other secrets.
 
-use forest_core::yaml::{ConfigField, ConfigProblem, KeyCheckedYamlMapping};
+use forest_core::yaml::{ConfigField, ConfigProblem};
+use serde::de::DeserializeOwned;
 
 use crate::host::environment::{EnvironmentVariables, is_reserved};
 
-/// Returns a configuration field's text with every `${NAME}` expanded.
-pub(super) fn expand_field(
+/// Decodes a value or a section, with every `${NAME}` in it expanded.
+pub(super) fn decode<T: DeserializeOwned>(
     field: &ConfigField<'_>,
     env: &EnvironmentVariables,
-) -> Result<String, ConfigProblem> {
-    expand(field.text()?, env).map_err(|(problem, remedy)| field.problem(problem, remedy))
-}
-
-/// Returns the expanded text of `key`, if the mapping has that key.
-pub(super) fn expand_optional(
-    table: &KeyCheckedYamlMapping<'_>,
-    key: &str,
-    env: &EnvironmentVariables,
-) -> Result<Option<String>, ConfigProblem> {
-    table.get(key).map(|field| expand_field(&field, env)).transpose()
+) -> Result<T, ConfigProblem> {
+    field.decode_with(&|field| {
+        expand(field.text()?, env).map_err(|(problem, remedy)| field.problem(problem, remedy))
+    })
 }
 
 /// Expands every `${NAME}` in `text`. An error holds the problem and the remedy.

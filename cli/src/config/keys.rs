@@ -47,6 +47,7 @@ forest_core::config_sections! {
     }
 
     /// The `machine.hetzner` section of config.yaml.
+    #[derive(Deserialize)]
     HetznerSection {
         /// Server type, such as `cx23`. Default: the cheapest with 2 cores and 4 GB of memory.
         server_type: Option<String>,
@@ -60,6 +61,7 @@ forest_core::config_sections! {
     }
 
     /// The `machine.ssh` section of config.yaml.
+    #[derive(Deserialize)]
     SshKeySection {
         /// Name of the SSH key in the Hetzner project. Default: automatic.
         key_name: Option<String>,
@@ -80,18 +82,22 @@ forest_core::config_sections! {
         r#type: Option<RegistryStorageKind>,
         /// For `storagebox`: WebDAV URL of `registry.json`.
         /// Default: `https://<storagebox_host>/morpheus/registry.json`.
+        #[schemars(example = &"https://u12345.your-storagebox.de/morpheus/registry.json")]
         url: Option<String> as "URL",
         /// For `local`: absolute path of the registry's `.json` file.
         path: Option<PathBuf> as "path",
         /// For `storagebox`: SMB host that the nodes mount. Default: the host of `url`.
         storagebox_host: Option<String>,
         /// Account name, required for `storagebox`.
+        #[schemars(example = &"u12345")]
         username: Option<String>,
         /// Account password, required for `storagebox`.
+        #[schemars(example = &"${STORAGEBOX_PASSWORD}")]
         password: Option<String>,
     }
 
     /// The `engine` section of config.yaml.
+    #[derive(Deserialize)]
     EngineBinarySection {
         /// Program that provides the NATS server. Default: `nats-server`.
         kind: Option<EngineKind>,
@@ -100,6 +106,7 @@ forest_core::config_sections! {
         /// `https`, `http` or `file` URL of the binary, without credentials.
         download_url: Option<String> as "URL",
         /// SHA-256 digest of the download, required with `download_url`.
+        #[schemars(extend("x-remedy" = "use the output of `sha256sum FILE`"))]
         sha256: Option<Sha256>,
     }
 

@@ -4,10 +4,10 @@
 use std::path::{Path, PathBuf};
 
 use forest_core::secret::Secret;
-use forest_core::yaml::{ConfigError, ConfigProblem, KeyCheckedYamlMapping};
+use forest_core::yaml::{ConfigError, ConfigField, ConfigProblem};
 
-use super::expand::{expand_field, expand_optional};
-use super::keys::{DEFAULT_IMAGE, DEFAULT_LOCATION};
+use super::expand::decode;
+use super::keys::{DEFAULT_IMAGE, DEFAULT_LOCATION, HetznerSection, SshKeySection};
 use super::{load_with, with_root};
 use crate::host::environment::EnvironmentVariables;
 
@@ -47,7 +47,7 @@ pub fn load_machine_config(
     path: &Path,
     env: &EnvironmentVariables,
 ) -> Result<CloudMachineConfig, ConfigError> {
-    load_with(path, |text| with_root(text, |root| parse_machine_section(&root.section("machine")?, env)))
+    load_with(path, |text| with_root(text, |root| parse_machine_section(&root.at("machine"), env)))
 }
 
 /// Reads the Hetzner API token from the configuration file at `path`. Returns `None` if the file has none or
@@ -57,34 +57,32 @@ pub fn load_api_token(path: &Path, env: &EnvironmentVariables) -> Result<Option<
 }
 
 fn parse_machine_section(
-    machine: &KeyCheckedYamlMapping<'_>,
+    machine: &ConfigField<'_>,
     env: &EnvironmentVariables,
 ) -> Result<CloudMachineConfig, ConfigProblem> {
-    let hetzner = machine.section("hetzner")?;
-    let ssh = machine.section("ssh")?;
+    let hetzner: HetznerSection = decode(&machine.at("hetzner"), env)?;
+    let SshKeySection { key_name, key_path } = decode(&machine.at("ssh"), env)?;
     Ok(CloudMachineConfig {
-        server_type: expand_optional(&hetzner, "server_type", env)?,
-        fallback_types: hetzner
-            .get_or_default("server_type_fallback")
-            .parse_list(|item| expand_field(item, env))?,
-        image: expand_field(&hetzner.get_or_default("image"), env)?,
-        location: expand_field(&hetzner.get_or_default("location"), env)?,
-        ipv4: machine.section("ipv4")?.get_or_default("enabled").as_bool()?,
-        key_name: expand_optional(&ssh, "key_name", env)?,
-        key_path: expand_optional(&ssh, "key_path", env)?.map(PathBuf::from),
+        server_type: hetzner.server_type,
+        fallback_types: hetzner.server_type_fallback.unwrap_or_default(),
+        image: hetzner.image.unwrap_or_else(|| DEFAULT_IMAGE.to_owned()),
+        location: hetzner.location.unwrap_or_else(|| DEFAULT_LOCATION.to_owned()),
+        ipv4: machine.at("ipv4.enabled").decode()?,
+        key_name,
+        key_path,
     })
 }
 
 /// Reads the configured Hetzner API token unless `HCLOUD_TOKEN` overrides it. An overridden value may refer to an unset
 /// variable.
 fn configured_token(
-    root: &KeyCheckedYamlMapping<'_>,
+    root: &ConfigField<'_>,
     env: &EnvironmentVariables,
 ) -> Result<Option<Secret>, ConfigProblem> {
     if env.get("HCLOUD_TOKEN").is_some() {
         return Ok(None);
     }
-    Ok(expand_optional(&root.section("secrets")?, "hetzner_api_token", env)?.map(Secret::from))
+    Ok(decode::<Option<String>>(&root.at("secrets.hetzner_api_token"), env)?.map(Secret::from))
 }
 
 #[cfg(test)]

@@ -17,10 +17,8 @@ mod upload_guard;
 
 use std::path::{Path, PathBuf};
 
-use forest_core::binary::ParseSha256Error;
 use forest_core::jetstream_config::JetStreamSection;
-use forest_core::yaml::{ConfigError, ConfigKey, ConfigProblem, KeyCheckedYamlMapping};
-use serde::de::DeserializeOwned;
+use forest_core::yaml::{ConfigError, ConfigField, ConfigProblem};
 use url::Url;
 
 pub use expand::find_disallowed_variable;
@@ -85,9 +83,9 @@ impl CliConfig {
 /// Parses the configuration `text`, in the current or the legacy format, and passes its top level to `read`.
 fn with_root<T>(
     text: &str,
-    read: impl FnOnce(&KeyCheckedYamlMapping<'_>) -> Result<T, ConfigProblem>,
+    read: impl FnOnce(&ConfigField<'_>) -> Result<T, ConfigProblem>,
 ) -> Result<T, ConfigProblem> {
-    read(&KeyCheckedYamlMapping::root(&legacy::parse_config(text)?, &CONFIG_KEYS)?)
+    read(&CONFIG_KEYS.check(&legacy::parse_config(text)?)?)
 }
 
 /// Reads the configuration file at `path`, and passes its text to `parse`.
@@ -95,93 +93,54 @@ fn load_with<T>(path: &Path, parse: impl FnOnce(&str) -> Result<T, ConfigProblem
     parse(&read_config_file(path)?).map_err(|problem| ConfigError::invalid(path, problem))
 }
 
-fn parse_root(
-    root: &KeyCheckedYamlMapping<'_>,
-    env: &EnvironmentVariables,
-) -> Result<CliConfig, ConfigProblem> {
-    root.check_types()?;
-    parse_choice::<keys::RegistryStorageKind>(&root.section("registry")?, "type", env)?;
+fn parse_root(root: &ConfigField<'_>, env: &EnvironmentVariables) -> Result<CliConfig, ConfigProblem> {
+    expand::decode::<Option<keys::RegistryStorageKind>>(&root.at("registry.type"), env)?;
     Ok(CliConfig {
-        provider: parse_choice(&root.section("machine")?, "provider", env)?,
-        engine: parse_engine(&root.section("engine")?, env)?,
-        jetstream: JetStreamSection::parse(&root.section("jetstream")?, |field| {
-            expand::expand_field(field, env)
-        })?,
-        machines: root.get_or_default("machines").parse_list(|item| expand::expand_field(item, env))?,
-    })
-}
-
-/// Parses the value of `key`, if present, as a variant of the enum `T`.
-fn parse_choice<T: DeserializeOwned>(
-    table: &KeyCheckedYamlMapping<'_>,
-    key: &str,
-    env: &EnvironmentVariables,
-) -> Result<Option<T>, ConfigProblem> {
-    let Some(field) = table.get(key) else { return Ok(None) };
-    let text = expand::expand_field(&field, env)?;
-    serde_json::from_value(text.as_str().into()).map_err(|_| {
-        let allowed = field.key().map(ConfigKey::allowed_values).unwrap_or_default();
-        field.problem(format!("unknown value `{text}`"), format!("use {}", allowed.join(" or ")))
+        provider: expand::decode(&root.at("machine.provider"), env)?,
+        engine: parse_engine(&root.at("engine"), env)?,
+        jetstream: expand::decode(&root.at("jetstream"), env)?,
+        machines: expand::decode(&root.at("machines"), env)?,
     })
 }
 
 fn parse_engine(
-    table: &KeyCheckedYamlMapping<'_>,
+    section: &ConfigField<'_>,
     env: &EnvironmentVariables,
 ) -> Result<EngineBinarySelectionConfig, ConfigProblem> {
-    let text = |key| expand::expand_optional(table, key, env);
-    let kind = parse_choice(table, "kind", env)?;
-    let binary = text("binary")?.map(PathBuf::from);
+    let keys::EngineBinarySection { kind, binary, download_url, sha256 } = expand::decode(section, env)?;
     if binary.as_ref().is_some_and(|path| !path.is_absolute()) {
-        return Err(table.problem(
-            "engine.binary",
-            "the value is not an absolute path",
-            "use a path that starts with /",
-        ));
+        let remedy = "use a path that starts with /";
+        return Err(section.problem_at("binary", "the value is not an absolute path", remedy));
     }
-    let download = match (text("download_url")?, text("sha256")?) {
+    let url = download_url.map(|url| parse_download_url(&section.at("download_url"), &url)).transpose()?;
+    let download = match (url, sha256) {
         (None, None) => None,
-        (Some(url), Some(sha256)) => Some(parse_download(table, &url, &sha256)?),
+        (Some(url), Some(sha256)) => Some(BinaryDownloadUrlAndDigest { url, sha256 }),
         (Some(_), None) => {
-            return Err(table.problem(
-                "engine.sha256",
-                "missing",
-                "set engine.sha256 to the output of `sha256sum FILE`, so that the download can be verified",
-            ));
+            let remedy =
+                "set engine.sha256 to the output of `sha256sum FILE`, so that the download can be verified";
+            return Err(section.problem_at("sha256", "missing", remedy));
         }
         (None, Some(_)) => {
-            return Err(table.problem(
-                "engine.download_url",
-                "missing",
-                "set engine.download_url to the URL of the engine binary",
-            ));
+            let remedy = "set engine.download_url to the URL of the engine binary";
+            return Err(section.problem_at("download_url", "missing", remedy));
         }
     };
     Ok(EngineBinarySelectionConfig { kind, binary, download })
 }
 
-/// Validates the engine's download URL and checksum. Errors never include the URL because it may contain a token.
-fn parse_download(
-    table: &KeyCheckedYamlMapping<'_>,
-    url: &str,
-    sha256: &str,
-) -> Result<BinaryDownloadUrlAndDigest, ConfigProblem> {
-    let parsed = Url::parse(url).ok().filter(|url| matches!(url.scheme(), "https" | "http" | "file"));
-    let Some(url) = parsed else {
-        return Err(table.problem(
-            "engine.download_url",
-            "the value is not an https, http or file URL",
-            "use the form https://host/path",
-        ));
+/// Parses `url`, which is the expanded text of `field`. Errors never include it because it may contain a token.
+fn parse_download_url(field: &ConfigField<'_>, url: &str) -> Result<Url, ConfigProblem> {
+    let Some(url) = Url::parse(url).ok().filter(|url| matches!(url.scheme(), "https" | "http" | "file"))
+    else {
+        let problem = "the value is not an https, http or file URL";
+        return Err(field.problem(problem, "use the form https://host/path"));
     };
     if !url.username().is_empty() || url.password().is_some() {
         let problem = "the URL contains a user name or a password, which would end up in logs";
-        return Err(table.problem("engine.download_url", problem, "use a URL without credentials"));
+        return Err(field.problem(problem, "use a URL without credentials"));
     }
-    let sha256 = sha256.parse().map_err(|err: ParseSha256Error| {
-        table.problem("engine.sha256", err.to_string(), "use the output of `sha256sum FILE`")
-    })?;
-    Ok(BinaryDownloadUrlAndDigest { url, sha256 })
+    Ok(url)
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use forest_core::secret::Secret;
 use forest_core::signed_document::{InvalidOperatorKey, OperatorKey};
 use forest_core::wait::Poller;
 
-use super::expand::expand_optional;
+use super::expand::decode;
 use super::{edit, load_with, locate_config, read_config_file, with_root};
 use crate::error::{CliError, format_error_chain};
 use crate::host::atomic_file;
@@ -40,7 +40,7 @@ pub fn load(config_path: Option<&Path>, env: &EnvironmentVariables) -> Result<Op
         return Ok(None);
     };
     let seed = load_with(&path, |text| {
-        with_root(text, |root| expand_optional(&root.section("secrets")?, "operator_key", env))
+        with_root(text, |root| decode::<Option<String>>(&root.at("secrets.operator_key"), env))
     })?;
     seed.map(|seed| parse(&format!("{}: {CONFIG_KEY}", path.display()), &seed.into())).transpose()
 }

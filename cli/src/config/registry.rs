@@ -4,10 +4,10 @@
 use std::path::{Path, PathBuf};
 
 use forest_core::secret::Secret;
-use forest_core::yaml::{ConfigError, ConfigProblem, KeyCheckedYamlMapping};
+use forest_core::yaml::{ConfigError, ConfigField, ConfigProblem};
 
 use super::keys::RegistryStorageKind;
-use super::{expand, load_with, parse_choice, with_root};
+use super::{expand, load_with, with_root};
 use crate::host::environment::EnvironmentVariables;
 use crate::webdav::{WebDavCredentials, WebDavRegistryUrl};
 
@@ -28,8 +28,8 @@ pub fn load(path: &Path, env: &EnvironmentVariables) -> Result<Option<RegistryCo
 
 pub(super) fn parse(text: &str, env: &EnvironmentVariables) -> Result<Option<RegistryConfig>, ConfigProblem> {
     with_root(text, |root| {
-        let table = root.section("registry")?;
-        match parse_choice(&table, "type", env)? {
+        let table = root.at("registry");
+        match expand::decode(&table.at("type"), env)? {
             None => Ok(None),
             Some(RegistryStorageKind::Local) => parse_directory_registry(&table, env),
             Some(RegistryStorageKind::Storagebox) => parse_webdav_registry(&table, env).map(Some),
@@ -48,7 +48,7 @@ fn expanded_value(
     key: &str,
     env: &EnvironmentVariables,
 ) -> Result<Option<String>, ConfigProblem> {
-    with_root(text, |root| expand::expand_optional(&root.section("registry")?, key, env))
+    with_root(text, |root| expand::decode(&root.at("registry").at(key), env))
 }
 
 /// SMB access to the registry's directory, which nodes use to mount the share.
@@ -95,13 +95,13 @@ pub fn smb_source(host: &str, username: &str, dir_segments: &[String]) -> String
 }
 
 fn parse_directory_registry(
-    table: &KeyCheckedYamlMapping<'_>,
+    table: &ConfigField<'_>,
     env: &EnvironmentVariables,
 ) -> Result<Option<RegistryConfig>, ConfigProblem> {
     let Some(field) = table.get("path") else {
         return Ok(None);
     };
-    let path = PathBuf::from(expand::expand_field(&field, env)?);
+    let path: PathBuf = expand::decode(&field, env)?;
     if !path.is_absolute() || path.extension().is_none_or(|extension| extension != "json") {
         let remedy = "use the file's full path, such as /mnt/forest/registry.json";
         return Err(field.problem("the value is not the absolute path of a .json file", remedy));
@@ -110,16 +110,12 @@ fn parse_directory_registry(
 }
 
 fn parse_webdav_registry(
-    table: &KeyCheckedYamlMapping<'_>,
+    table: &ConfigField<'_>,
     env: &EnvironmentVariables,
 ) -> Result<RegistryConfig, ConfigProblem> {
-    let text = |key, example| {
-        let field = table.require(key, example)?;
-        Ok((expand::expand_field(&field, env)?, field))
-    };
-    let (url, field) = text("url", "https://u12345.your-storagebox.de/morpheus/registry.json")?;
-    let location = WebDavRegistryUrl::parse(&url).map_err(|err| field.problem(err.problem, err.remedy))?;
-    let (username, _) = text("username", "u12345")?;
-    let (password, _) = text("password", "\"${STORAGEBOX_PASSWORD}\"")?;
-    Ok(RegistryConfig::Storagebox(location, WebDavCredentials { username, password: Secret::from(password) }))
+    let text = |key| expand::decode::<String>(&table.require(key)?, env);
+    let location = WebDavRegistryUrl::parse(&text("url")?)
+        .map_err(|err| table.problem_at("url", err.problem, err.remedy))?;
+    let credentials = WebDavCredentials { username: text("username")?, password: text("password")?.into() };
+    Ok(RegistryConfig::Storagebox(location, credentials))
 }

@@ -9,7 +9,7 @@ fn parse(text: &str) -> Result<CliConfig, ConfigError> {
     CliConfig::parse(
         text,
         Path::new("config.yaml"),
-        &EnvironmentVariables::from([("MORPHEUS_BIN", "/opt/nats-server")]),
+        &EnvironmentVariables::from([("MORPHEUS_BIN", "/opt/nats-server"), ("HCLOUD_TOKEN", "hunter2")]),
     )
 }
 
@@ -38,20 +38,22 @@ fn config_errors_name_the_key_line_and_column_but_never_a_secret() {
     let password = "registry:\n  password: hunter2\n";
     for (lines, part) in [
         ("machin: {}", ":3:1: machin: unknown key; did you mean `machine`?"),
-        ("machine: { provider: aws }", ":3:22: machine.provider: unknown value `aws`; use hetzner or local"),
+        (
+            "machine: { provider: aws }",
+            ":3:22: machine.provider: unknown value; valid values: hetzner, local",
+        ),
+        ("machine: { provider: \"${HCLOUD_TOKEN}\" }", ":3:22: machine.provider: unknown value"),
+        ("engine:\n  binary: nats", ":4:11: engine.binary: "),
         ("engine: { binary: nats }", "engine.binary: the value is not an absolute path"),
         ("engine: { binary: \"${MORPHEUS_NOPE}\" }", "the variable MORPHEUS_NOPE is not set"),
         ("engine: { download_url: \"https://x/y\" }", "engine.sha256: missing"),
-        (
-            "engine: { download_url: \"https://u:hunter2@x/y\", sha256: \"00\" }",
-            "contains a user name or a password",
-        ),
+        ("engine: { download_url: \"https://u:hunter2@x/y\" }", "contains a user name or a password"),
         ("engine: { download_url: \"https://x/y\", sha256: \"00\" }", "engine.sha256: has 2 characters"),
         ("machine: { ipv4: { enabled: perhaps } }", "neither true nor false"),
         ("machine: { hetzner: { imag: x } }", "machine.hetzner.imag: unknown key; did you mean `image`?"),
         ("machine: { hetzner: { server_type_fallback: [[a]] } }", "server_type_fallback: is a list"),
         ("secrets: { hetzner_api_token: [hunter2] }", "secrets.hetzner_api_token: is a list"),
-        ("  type: nfs", "registry.type: unknown value `nfs`; use storagebox or local"),
+        ("  type: nfs", "registry.type: unknown value; valid values: storagebox, local"),
         ("machine: [", "invalid YAML"),
     ] {
         let message = error_message(&format!("{password}{lines}\n"));

@@ -1,6 +1,5 @@
 //! Validates the name of an account.
 
-use std::fmt;
 use std::str::FromStr;
 
 use crate::account::DEFAULT_ACCOUNT;
@@ -9,9 +8,8 @@ use crate::spec::InvalidSpecValue;
 /// Maximum length of an account name, which becomes the name of a directory in the store.
 const MAX_NAME_LEN: usize = 64;
 
-/// The name of an account other than the default one.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct AccountName(String);
+/// The syntax of the name of an account other than the default one.
+pub(crate) struct AccountName;
 
 impl FromStr for AccountName {
     type Err = InvalidSpecValue;
@@ -21,15 +19,9 @@ impl FromStr for AccountName {
         if text == DEFAULT_ACCOUNT {
             Err(InvalidSpecValue("write the keys of the default account at the top level of the spec"))
         } else if (1..=MAX_NAME_LEN).contains(&text.len()) && text.bytes().all(is_allowed) {
-            Ok(Self(text.to_owned()))
+            Ok(Self)
         } else {
             Err(InvalidSpecValue("an account name must be 1 to 64 letters, digits, - and _"))
         }
-    }
-}
-
-impl fmt::Display for AccountName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
     }
 }

@@ -9,10 +9,10 @@ use serde_json::{Map, Value};
 use super::fields::FieldKind::{Choice, Flag, Limit, List, Section, Size, Subject, Text};
 use super::fields::{Field, FieldKind, FieldValues, section_schema, to_schema};
 use super::streams::{self, StreamKind, StreamSpec};
-use super::{ConsumerGrant, ForestSpec, UserSpec, is_default, list, optional, users};
+use super::{ConsumerGrant, ForestSpec, UserSpec, is_default};
 use crate::account::{DEFAULT_ACCOUNT, qualify};
 use crate::nats_names::NatsUserName;
-use crate::yaml::{ConfigField, ConfigProblem, KeyCheckedYamlMapping};
+use crate::yaml::{ConfigField, ConfigProblem};
 
 const LIMIT_FIELDS: &[Field] = &[
     Field::new("max_file", Size, "Maximum size of the account's file streams. Every replica counts."),
@@ -178,28 +178,31 @@ impl AccountSpec {
         options
     }
 
-    pub(super) fn parse(table: &KeyCheckedYamlMapping<'_>) -> Result<Self, ConfigProblem> {
-        Ok(Self {
-            users: optional(table, "users", users::parse)?.unwrap_or_default(),
-            streams: StreamKind::Stream.parse(table)?,
-            kv: StreamKind::KeyValue.parse(table)?,
-            objects: StreamKind::ObjectStore.parse(table)?,
-            limits: FieldValues::parse(LIMIT_FIELDS, &table.section("limits")?)?,
-            exports: list(table, "exports", |field| parse_sharing(EXPORT_FIELDS, field))?,
-            imports: list(table, "imports", |field| parse_sharing(IMPORT_FIELDS, field))?,
-        })
+    /// Decodes and validates the keys of an account. The tables of fields give their values the canonical spelling.
+    pub(super) fn read(section: &ConfigField<'_>) -> Result<Self, ConfigProblem> {
+        section.check_names::<NatsUserName>("users")?;
+        let mut account: Self = section.decode()?;
+        for (name, user) in &account.users {
+            user.validate(&section.at("users").at(name.as_str()))?;
+        }
+        for kind in StreamKind::ALL {
+            *account.declarations_mut(kind) = kind.parse(section)?;
+        }
+        account.limits = FieldValues::parse(LIMIT_FIELDS, &section.at("limits"))?;
+        account.exports = section.check("exports", |field| parse_sharing(EXPORT_FIELDS, field))?;
+        account.imports = section.check("imports", |field| parse_sharing(IMPORT_FIELDS, field))?;
+        Ok(account)
     }
 }
 
 /// Parses an export or an import.
 fn parse_sharing(fields: &[Field], field: &ConfigField<'_>) -> Result<FieldValues, ConfigProblem> {
-    let table = field.clone().table()?;
-    let values = FieldValues::parse(fields, &table)?;
+    let values = FieldValues::parse(fields, field)?;
     if SHARING_KINDS.iter().filter(|kind| values.get(kind).is_some()).count() != 1 {
         return Err(field.problem("needs either `stream` or `service`", "write one item for each"));
     }
     // The server takes an empty list to mean that every account may import.
-    match table.get("accounts").filter(|_| values.get("accounts").is_none()) {
+    match field.get("accounts").filter(|_| values.get("accounts").is_none()) {
         Some(accounts) => Err(accounts.problem("is empty", "list the accounts, or remove the export")),
         None => Ok(values),
     }

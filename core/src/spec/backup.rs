@@ -1,22 +1,18 @@
 //! The `backup` section of the forest spec.
 
-use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use jiff::{Span, SpanRelativeTo};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use url::Url;
 
-use super::server::{parse_secret_reference, secret_name};
-use super::{is_default, list, optional};
+use super::server::{check_secret_reference, secret_name};
+use super::{Interval, is_default};
 use crate::backup::{BackupRecipient, BucketUrl};
-use crate::yaml::{ConfigField, ConfigProblem, KeyCheckedYamlMapping};
+use crate::yaml::{ConfigField, ConfigProblem};
 
 const BUCKET_KEYS: [&str; 5] = ["to", "endpoint", "region", "access_key_id", "secret_access_key"];
 const DEFAULT_KEEP: usize = 14;
-const KEEP_RANGE: RangeInclusive<usize> = 1..=1000;
-const INTERVAL_RANGE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_hours(365 * 24);
 
 /// The schedule, the target and the keys of a forest's backups.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -24,7 +20,9 @@ const INTERVAL_RANGE: RangeInclusive<Duration> = Duration::from_secs(1)..=Durati
 pub struct BackupSpec {
     /// Time between two backups, such as `30m`, `6h` or `1d`. Default: no backups are scheduled.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub every: Option<String>,
+    #[schemars(with = "Option<String>", example = &"6h")]
+    #[schemars(extend("x-remedy" = "use a duration from 1s to 365d, such as 6h"))]
+    pub every: Option<Interval>,
     /// Number of scheduled backups to keep. Backups that you create yourself stay until you delete them. Default: 14.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 1, max = 1000))]
@@ -34,6 +32,7 @@ pub struct BackupSpec {
     pub recipients: Vec<String>,
     /// An S3-compatible bucket for the backups, as `s3://BUCKET/PREFIX`. Default: the share.
     #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(example = &"s3://BUCKET/PREFIX")]
     pub to: Option<String>,
     /// The URL of the bucket's server, such as `https://nbg1.your-objectstorage.com`. Default: Amazon S3.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -43,9 +42,11 @@ pub struct BackupSpec {
     pub region: Option<String>,
     /// The variable with the id of the nodes' access key, as `"${NAME}"`. The key needs no permission to delete.
     #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(example = &"${BACKUP_KEY_ID}")]
     pub access_key_id: Option<String>,
     /// The variable with the secret of that key, as `"${NAME}"`.
     #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(example = &"${BACKUP_SECRET}")]
     pub secret_access_key: Option<String>,
 }
 
@@ -62,10 +63,7 @@ impl BackupSpec {
     /// Returns the schedule, or `None` if no backups are scheduled.
     #[must_use]
     pub fn schedule(&self) -> Option<BackupSchedule> {
-        Some(BackupSchedule {
-            every: parse_interval(self.every.as_ref()?)?,
-            keep: self.keep.unwrap_or(DEFAULT_KEEP),
-        })
+        Some(BackupSchedule { every: self.every?.duration()?, keep: self.keep.unwrap_or(DEFAULT_KEEP) })
     }
 
     /// Returns the names of the variables with the id and the secret of the access key, if backups go to a bucket.
@@ -74,44 +72,34 @@ impl BackupSpec {
         Some([secret_name(self.access_key_id.as_ref()?)?, secret_name(self.secret_access_key.as_ref()?)?])
     }
 
-    pub(super) fn parse(table: &KeyCheckedYamlMapping<'_>) -> Result<Self, ConfigProblem> {
-        let spec = Self {
-            every: optional(table, "every", parse_every)?,
-            keep: optional(table, "keep", parse_keep)?,
-            recipients: list(table, "recipients", |field| {
-                Ok(field.parse::<BackupRecipient>("use the public key that age-keygen prints")?.to_string())
-            })?,
-            to: optional(table, "to", |field| {
-                Ok(field.parse::<BucketUrl>("leave the key out to use the share")?.to_string())
-            })?,
-            endpoint: optional(table, "endpoint", parse_endpoint)?,
-            region: optional(table, "region", parse_region)?,
-            access_key_id: optional(table, "access_key_id", parse_secret_reference)?,
-            secret_access_key: optional(table, "secret_access_key", parse_secret_reference)?,
-        };
-        if BUCKET_KEYS.iter().any(|key| table.get(key).is_some()) {
-            table.require("to", "s3://BUCKET/PREFIX")?;
-            table.require("access_key_id", "\"${BACKUP_KEY_ID}\"")?;
-            table.require("secret_access_key", "\"${BACKUP_SECRET}\"")?;
+    pub(super) fn validate(&mut self, section: &ConfigField<'_>) -> Result<(), ConfigProblem> {
+        if let Some(every) = self.every {
+            every.check_range(&section.at("every"))?;
+        }
+        // These two stay text, so that an agent that does not know a later kind of key or URL fails only its backups.
+        self.recipients = section.check("recipients", |field| {
+            Ok(field.parse::<BackupRecipient>("use the public key that age-keygen prints")?.to_string())
+        })?;
+        if BUCKET_KEYS.iter().any(|key| section.get(key).is_some()) {
+            let url: BucketUrl = section.require("to")?.parse("leave the key out to use the share")?;
+            self.to = Some(url.to_string());
+            self.endpoint = section.get("endpoint").as_ref().map(parse_endpoint).transpose()?;
+            if self
+                .region
+                .as_ref()
+                .is_some_and(|name| !name.chars().all(|c| c.is_ascii_alphanumeric() || c == '-'))
+            {
+                let remedy = "use a name such as eu-central-1";
+                return Err(section.problem_at("region", "is not a valid region", remedy));
+            }
+            check_secret_reference(&section.require("access_key_id")?)?;
+            check_secret_reference(&section.require("secret_access_key")?)?;
         }
         // Without an interval, the section would look like a schedule and do nothing.
-        if spec.keep.is_some() || (spec.recipients.is_empty() && spec.to.is_none()) {
-            table.require("every", "6h")?;
+        if self.keep.is_some() || (self.recipients.is_empty() && self.to.is_none()) {
+            section.require("every")?;
         }
-        Ok(spec)
-    }
-}
-
-pub(super) fn parse_interval(text: &str) -> Option<Duration> {
-    let duration = text.parse::<Span>().ok()?.to_duration(SpanRelativeTo::days_are_24_hours()).ok()?;
-    Duration::try_from(duration).ok().filter(|duration| INTERVAL_RANGE.contains(duration))
-}
-
-fn parse_every(field: &ConfigField<'_>) -> Result<String, ConfigProblem> {
-    let text = field.text()?;
-    match parse_interval(text) {
-        Some(_) => Ok(text.to_owned()),
-        None => Err(field.problem("is not a valid interval", "use a duration from 1s to 365d, such as 6h")),
+        Ok(())
     }
 }
 
@@ -123,20 +111,6 @@ fn parse_endpoint(field: &ConfigField<'_>) -> Result<String, ConfigProblem> {
     url.map(|url| url.as_str().trim_end_matches('/').to_owned()).ok_or_else(|| {
         field.problem("is not a valid endpoint", "use https://HOST, without a login or the bucket")
     })
-}
-
-fn parse_region(field: &ConfigField<'_>) -> Result<String, ConfigProblem> {
-    let text = field.text()?;
-    match !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || c == '-') {
-        true => Ok(text.to_owned()),
-        false => Err(field.problem("is not a valid region", "use a name such as eu-central-1")),
-    }
-}
-
-fn parse_keep(field: &ConfigField<'_>) -> Result<usize, ConfigProblem> {
-    let count = field.text()?.parse().ok().filter(|count| KEEP_RANGE.contains(count));
-    count
-        .ok_or_else(|| field.problem("is not a valid number of backups", "use a whole number from 1 to 1000"))
 }
 
 #[cfg(test)]

@@ -9,8 +9,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::{UserProtocol, flag, is_default, list, networks, optional};
-use crate::yaml::{ConfigField, ConfigProblem, KeyCheckedYamlMapping};
+use super::{InvalidSpecValue, UserProtocol, format_value, is_default, networks};
+use crate::yaml::{ConfigField, ConfigProblem};
 
 /// The ports that a node uses by default for its clients, routes, monitoring and health.
 const NODE_PORTS: [u16; 9] = [4222, 4223, 4224, 6222, 6223, 6224, 8222, 8223, 8224];
@@ -18,6 +18,8 @@ const NODE_PORTS: [u16; 9] = [4222, 4223, 4224, 6222, 6223, 6224, 8222, 8223, 82
 pub const MIN_UNPRIVILEGED_PORT: u16 = 1024;
 /// The lower ports that a listener may have. The firewall would apply `clients.from` to any other, such as that of ssh.
 const WEB_PORTS: [u16; 2] = [80, 443];
+const UNUSABLE_PORT: &str =
+    "is neither a boolean nor a usable port; write true, false, 80, 443 or a port from 1024 to 65535";
 /// Maximum length of a host name, from RFC 1035.
 const MAX_HOST_NAME_LEN: usize = 253;
 /// Maximum length of one label of a host name, from RFC 1035.
@@ -66,10 +68,10 @@ pub struct ClientsSpec {
 #[schemars(deny_unknown_fields)]
 pub struct CertificateFilesSpec {
     /// The certificate, followed by any intermediate certificates.
-    #[schemars(extend("x-type" = "path"))]
+    #[schemars(example = &"fullchain.pem", extend("x-type" = "path"))]
     pub cert_file: PathBuf,
     /// The certificate's private key, without a passphrase.
-    #[schemars(extend("x-type" = "path"))]
+    #[schemars(example = &"privkey.pem", extend("x-type" = "path"))]
     pub key_file: PathBuf,
     /// The CA that issued the certificate. Default: the CAs that the operating system trusts.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -131,24 +133,6 @@ pub enum ListenerSetting {
     Port(u16),
 }
 
-impl ListenerSetting {
-    fn parse(field: &ConfigField<'_>) -> Result<Self, ConfigProblem> {
-        match field.text()? {
-            "false" => Ok(Self::Disabled),
-            "true" => Ok(Self::DefaultPort),
-            text => {
-                let is_allowed = |port: &u16| *port >= MIN_UNPRIVILEGED_PORT || WEB_PORTS.contains(port);
-                text.parse().ok().filter(is_allowed).map(Self::Port).ok_or_else(|| {
-                    field.problem(
-                        "is neither a boolean nor a usable port",
-                        format!("write true, false, 80, 443 or a port from {MIN_UNPRIVILEGED_PORT} to 65535"),
-                    )
-                })
-            }
-        }
-    }
-}
-
 impl Serialize for ListenerSetting {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self {
@@ -159,13 +143,14 @@ impl Serialize for ListenerSetting {
 }
 
 impl TryFrom<Value> for ListenerSetting {
-    type Error = serde_json::Error;
+    type Error = InvalidSpecValue;
 
     fn try_from(value: Value) -> Result<Self, Self::Error> {
-        match value {
-            Value::Bool(false) => Ok(Self::Disabled),
-            Value::Bool(true) => Ok(Self::DefaultPort),
-            port => serde_json::from_value(port).map(Self::Port),
+        // The value is text in a file, and a boolean or a number in the signed document.
+        match format_value(&value).as_str() {
+            "false" => Ok(Self::Disabled),
+            "true" => Ok(Self::DefaultPort),
+            port => port.parse().map(Self::Port).map_err(|_| InvalidSpecValue(UNUSABLE_PORT)),
         }
     }
 }
@@ -194,39 +179,36 @@ impl ClientsSpec {
         protocol.or((!self.hostnames.is_empty()).then_some("hostnames"))
     }
 
-    pub(super) fn parse(table: &KeyCheckedYamlMapping<'_>) -> Result<Self, ConfigProblem> {
-        let listener =
-            |key: &str| optional(table, key, ListenerSetting::parse).map(Option::unwrap_or_default);
-        let certificate = table.get("certificate").map(|field| CertificateFilesSpec::parse(&field.table()?));
-        let spec = Self {
-            hostnames: list(table, "hostnames", parse_host)?,
-            from: optional(table, "from", networks::parse)?,
-            websocket: listener("websocket")?,
-            websocket_no_tls: flag(table, "websocket_no_tls")?,
-            mqtt: listener("mqtt")?,
-            leafnodes: listener("leafnodes")?,
-            certificate: certificate.transpose()?,
-            local_users: optional(table, "local_users", |field| field.parse_list(parse_unix_user))?,
-        };
-        if let Some(field) = table.get("certificate").filter(|_| spec.hostnames.is_empty()) {
+    pub(super) fn validate(&mut self, section: &ConfigField<'_>) -> Result<(), ConfigProblem> {
+        self.hostnames = section.check("hostnames", parse_host)?;
+        self.from = networks::parse(section, "from")?;
+        section.check("local_users", check_unix_user)?;
+        for (_, path) in section.at("certificate").pairs()? {
+            // A later error would print the "path".
+            if path.text()?.contains("-----BEGIN") {
+                let remedy = "save the text in a file, and write the file's path";
+                return Err(path.problem("contains PEM text", remedy));
+            }
+        }
+        if let Some(field) = section.get("certificate").filter(|_| self.hostnames.is_empty()) {
             return Err(field.problem("needs `clients.hostnames`", "list the names that clients connect to"));
         }
-        if let Some(field) = table.get("websocket_no_tls")
-            && spec.websocket_no_tls
-            && spec.websocket == ListenerSetting::Disabled
-        {
-            return Err(field.problem("needs `clients.websocket`", "add a port, as in `websocket: 8080`"));
+        if self.websocket_no_tls && self.websocket == ListenerSetting::Disabled {
+            let remedy = "add a port, as in `websocket: 8080`";
+            return Err(section.problem_at("websocket_no_tls", "needs `clients.websocket`", remedy));
         }
         let mut used_ports = NODE_PORTS.to_vec();
-        for (protocol, port) in spec.listeners() {
-            if let Some(field) = table.get(protocol.key()).filter(|_| used_ports.contains(&port)) {
-                return Err(
-                    field.problem(format!("the forest already uses port {port}"), "choose another port")
-                );
+        for (protocol, port) in self.listeners() {
+            if port < MIN_UNPRIVILEGED_PORT && !WEB_PORTS.contains(&port) {
+                return Err(section.problem_at(protocol.key(), UNUSABLE_PORT, ""));
+            }
+            if used_ports.contains(&port) {
+                let message = format!("the forest already uses port {port}");
+                return Err(section.problem_at(protocol.key(), message, "choose another port"));
             }
             used_ports.push(port);
         }
-        Ok(spec)
+        Ok(())
     }
 }
 
@@ -244,37 +226,20 @@ impl CertificateFilesSpec {
             ca_file: self.ca_file.as_deref().map(convert),
         }
     }
-
-    fn parse(table: &KeyCheckedYamlMapping<'_>) -> Result<Self, ConfigProblem> {
-        Ok(Self {
-            cert_file: parse_pem_path(&table.require("cert_file", "fullchain.pem")?)?,
-            key_file: parse_pem_path(&table.require("key_file", "privkey.pem")?)?,
-            ca_file: optional(table, "ca_file", parse_pem_path)?,
-        })
-    }
 }
 
-/// Parses the path of a PEM file. The file's contents are rejected here, because a later error would print the "path".
-fn parse_pem_path(field: &ConfigField<'_>) -> Result<PathBuf, ConfigProblem> {
-    let text = field.text()?;
-    if text.contains("-----BEGIN") {
-        return Err(field.problem("contains PEM text", "save the text in a file, and write the file's path"));
-    }
-    Ok(text.into())
-}
-
-fn parse_unix_user(field: &ConfigField<'_>) -> Result<String, ConfigProblem> {
+fn check_unix_user(field: &ConfigField<'_>) -> Result<(), ConfigProblem> {
     let text = field.text()?;
     // The lists of networks accept this word, but here it would reject every user.
     if text == networks::ANY_NETWORK {
         return Err(field.problem("is not a user", "remove `local_users` to allow every user"));
     }
-    if text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-.".contains(&byte)) {
+    if !text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-.".contains(&byte)) {
         return Err(
             field.problem("is not a valid user", "write a name from /etc/passwd or a numeric user ID")
         );
     }
-    Ok(text.to_owned())
+    Ok(())
 }
 
 /// Parses a DNS name or an IP address, and returns its canonical spelling.

@@ -5,11 +5,11 @@ use std::path::PathBuf;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{is_default, list, optional, parse_variant};
+use super::is_default;
 use crate::binary::EngineKind;
 use crate::env_var;
 use crate::version::{MIN_SUPPORTED_VERSION, NatsVersion};
-use crate::yaml::{ConfigField, ConfigProblem, KeyCheckedYamlMapping};
+use crate::yaml::{ConfigField, ConfigProblem};
 
 /// The program that provides each node's NATS server.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -22,7 +22,7 @@ pub struct EngineSpec {
     /// The release of nats-server, such as `2.15.1`. It is taken from `PATH` or downloaded. A change upgrades the
     /// nodes one at a time. Default: the current version.
     #[serde(default, skip_serializing_if = "is_default")]
-    #[schemars(with = "Option<String>", extend("x-type" = "version"))]
+    #[schemars(with = "Option<String>", extend("x-type" = "version", "x-remedy" = "write all three numbers"))]
     pub version: Option<NatsVersion>,
     /// The engine's binary, instead of `version`. If its contents change, the nodes are upgraded one at a time.
     /// Default: the current binary.
@@ -54,37 +54,19 @@ impl EngineSpec {
         Self { kind: self.kind, version: self.version, ..Self::default() }
     }
 
-    pub(super) fn parse(table: &KeyCheckedYamlMapping<'_>) -> Result<Self, ConfigProblem> {
-        Ok(Self {
-            kind: optional(table, "kind", parse_variant)?,
-            version: optional(table, "version", parse_version)?,
-            binary: optional(table, "binary", parse_path)?,
-            standby_binary: optional(table, "standby_binary", parse_path)?,
-            env: list(table, "env", parse_variable_name)?,
-            files: list(table, "files", parse_path)?,
-        })
-    }
-}
-
-fn parse_version(field: &ConfigField<'_>) -> Result<NatsVersion, ConfigProblem> {
-    let version: NatsVersion = field.parse("write all three numbers")?;
-    if version < MIN_SUPPORTED_VERSION {
-        return Err(field.problem("is too old", format!("use {MIN_SUPPORTED_VERSION} or newer")));
-    }
-    Ok(version)
-}
-
-fn parse_path(field: &ConfigField<'_>) -> Result<PathBuf, ConfigProblem> {
-    field.text().map(PathBuf::from)
-}
-
-/// Parses the name of a variable. The error does not repeat the text, which may include a secret value.
-fn parse_variable_name(field: &ConfigField<'_>) -> Result<String, ConfigProblem> {
-    let name = field.text()?;
-    match env_var::name_error(name) {
-        None => Ok(name.to_owned()),
-        Some(cause) => {
-            Err(field.problem(cause, "list only names, and export their values in your environment"))
+    pub(super) fn validate(&self, section: &ConfigField<'_>) -> Result<(), ConfigProblem> {
+        if self.version.is_some_and(|version| version < MIN_SUPPORTED_VERSION) {
+            let remedy = format!("use {MIN_SUPPORTED_VERSION} or newer");
+            return Err(section.problem_at("version", "is too old", remedy));
         }
+        for name in section.at("env").list()? {
+            // The error does not repeat the text, which may include a secret value.
+            if let Some(cause) = env_var::name_error(name.text()?) {
+                return Err(
+                    name.problem(cause, "list only names, and export their values in your environment")
+                );
+            }
+        }
+        Ok(())
     }
 }

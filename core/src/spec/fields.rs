@@ -14,13 +14,12 @@ use schemars::Schema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-use super::unknown_value_problem;
 use crate::jetstream_config::parse_size;
 use crate::nats_names::NatsSubject;
-use crate::yaml::{ConfigField, ConfigProblem, KeyCheckedYamlMapping, PlainNumberJsonSerializer};
+use crate::yaml::{ConfigField, ConfigProblem, PlainNumberJsonSerializer};
 
 /// The units of a duration in nanoseconds, the largest first.
-const DURATION_UNITS: [(&str, i64); 7] = [
+pub(super) const DURATION_UNITS: [(&str, i64); 7] = [
     ("d", 86_400_000_000_000),
     ("h", 3_600_000_000_000),
     ("m", 60_000_000_000),
@@ -186,19 +185,17 @@ impl FieldValues {
         self.get(name).and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str)
     }
 
-    pub(super) fn parse(fields: &[Field], table: &KeyCheckedYamlMapping<'_>) -> Result<Self, ConfigProblem> {
+    pub(super) fn parse(fields: &[Field], table: &ConfigField<'_>) -> Result<Self, ConfigProblem> {
         Ok(Self::read_from(fields, &parse_section(fields, table)?))
     }
 }
 
 /// Reads a section into the server's JSON.
-fn parse_section(fields: &[Field], table: &KeyCheckedYamlMapping<'_>) -> Result<Value, ConfigProblem> {
+fn parse_section(fields: &[Field], table: &ConfigField<'_>) -> Result<Value, ConfigProblem> {
     let mut config = Map::new();
     for field in fields {
-        let value =
-            if field.is_required { Some(table.require(field.name, "…")?) } else { table.get(field.name) };
-        if let Some(value) = value {
-            config.insert(field.api_name.to_owned(), field.kind.parse(value)?);
+        if let Some(value) = table.get(field.name) {
+            config.insert(field.api_name.to_owned(), field.kind.parse(&value)?);
         }
     }
     Ok(config.into())
@@ -226,22 +223,10 @@ fn is_reserved_metadata(key: &str) -> bool {
 
 impl FieldKind {
     /// Reads a value of the spec, and returns it as the server has it.
-    fn parse(self, field: ConfigField<'_>) -> Result<Value, ConfigProblem> {
+    fn parse(self, field: &ConfigField<'_>) -> Result<Value, ConfigProblem> {
         Ok(match self {
-            Self::Text => field.text()?.into(),
+            Self::Text | Self::Flag | Self::Choice(_) | Self::Integer(..) | Self::Limit => field.decode()?,
             Self::Subject => field.parse::<NatsSubject>("")?.as_str().into(),
-            Self::Flag => field.as_bool()?.into(),
-            Self::Choice(words) if words.contains(&field.text()?) => field.text()?.into(),
-            Self::Choice(words) => return Err(unknown_value_problem(&field, field.text()?, words)),
-            Self::Integer(min, max) => {
-                let remedy = match max {
-                    i64::MAX => format!("use a whole number of at least {min}"),
-                    _ => format!("use a whole number from {min} to {max}"),
-                };
-                let number = field.text()?.parse::<i64>().ok().filter(|number| (min..=max).contains(number));
-                number.ok_or_else(|| field.problem("is not a valid number", remedy))?.into()
-            }
-            Self::Limit => Self::Integer(-1, i64::MAX).parse(field)?,
             Self::Size => parse_bytes(field.text()?)
                 .ok_or_else(|| {
                     field.problem("is not a valid size", "use a whole number with a unit, such as 512MiB")
@@ -264,9 +249,9 @@ impl FieldKind {
                     };
                 field.pairs()?.into_iter().map(parse_entry).collect::<Result<Map<_, _>, _>>()?.into()
             }
-            Self::Section(fields) => parse_section(fields, &field.table()?)?,
+            Self::Section(fields) => parse_section(fields, field)?,
             Self::List(item) => {
-                field.list()?.into_iter().map(|field| item.parse(field)).collect::<Result<_, _>>()?
+                field.list()?.iter().map(|field| item.parse(field)).collect::<Result<_, _>>()?
             }
         })
     }
@@ -313,7 +298,9 @@ impl FieldKind {
             Self::Subject => json!({"type": "string", "x-type": "subject"}),
             Self::Flag => json!({"type": "boolean", "default": false}),
             Self::Choice(words) => json!({"enum": words, "default": words[0]}),
-            Self::Integer(..) | Self::Limit => json!({"type": "integer"}),
+            Self::Integer(min, i64::MAX) => json!({"type": "integer", "minimum": min}),
+            Self::Integer(min, max) => json!({"type": "integer", "minimum": min, "maximum": max}),
+            Self::Limit => Self::Integer(-1, i64::MAX).schema(),
             Self::Size => json!({"type": ["string", "integer"], "x-type": "size"}),
             Self::Duration => json!({"type": ["string", "integer"], "x-type": "duration"}),
             Self::Time => json!({"type": "string", "x-type": "time"}),
@@ -332,7 +319,7 @@ fn parse_bytes(text: &str) -> Option<i64> {
     if text == "-1" { Some(0) } else { parse_size(text)?.try_into().ok() }
 }
 
-fn parse_nanos(text: &str) -> Option<i64> {
+pub(super) fn parse_nanos(text: &str) -> Option<i64> {
     if text == "0" {
         return Some(0);
     }
@@ -341,7 +328,7 @@ fn parse_nanos(text: &str) -> Option<i64> {
 }
 
 /// Writes `number` in the largest of `units` that divides it, or as it is.
-fn format_in_units(number: i64, units: &[(&str, i64)]) -> Value {
+pub(super) fn format_in_units(number: i64, units: &[(&str, i64)]) -> Value {
     let unit = units.iter().find(|(_, size)| number % size == 0);
     unit.map_or(number.into(), |(name, size)| format!("{}{name}", number / size).into())
 }

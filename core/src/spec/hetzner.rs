@@ -3,8 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{is_default, list, optional, parse_text};
-use crate::yaml::{ConfigProblem, KeyCheckedYamlMapping};
+use super::is_default;
 
 /// The servers of a forest on Hetzner Cloud.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -19,13 +18,4 @@ pub struct HetznerSpec {
     /// Default: the forest's current location, and for a new forest that of config.yaml.
     #[serde(default, skip_serializing_if = "is_default")]
     pub locations: Vec<String>,
-}
-
-impl HetznerSpec {
-    pub(super) fn parse(table: &KeyCheckedYamlMapping<'_>) -> Result<Self, ConfigProblem> {
-        Ok(Self {
-            server_type: optional(table, "server_type", parse_text)?,
-            locations: list(table, "locations", parse_text)?,
-        })
-    }
 }

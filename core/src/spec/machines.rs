@@ -1,13 +1,11 @@
 //! The `machines` section of the forest spec: the existing machines of a forest with the provider `ssh`. Each is an SSH
 //! destination, followed by options after commas.
 
-use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::str::FromStr;
 
-use super::parse_text;
 use crate::id::NodeId;
 use crate::yaml::{ConfigField, ConfigProblem};
 
@@ -70,22 +68,22 @@ impl FromStr for MachineSpec {
     }
 }
 
-pub(super) fn parse(field: &ConfigField<'_>) -> Result<Vec<String>, ConfigProblem> {
-    let destinations = RefCell::new(BTreeSet::new());
-    field.parse_list(|item| {
+pub(super) fn validate(field: &ConfigField<'_>) -> Result<(), ConfigProblem> {
+    let mut destinations = BTreeSet::new();
+    for item in field.list()? {
         let machine: MachineSpec = item.parse("write it as USER@HOST[:PORT][,address=IP][,data_dir=PATH]")?;
         if machine.node.is_some() {
             return Err(
                 item.problem("names a node", "remove node=, which applies only to `morpheus node repair`")
             );
         }
-        if !destinations.borrow_mut().insert(machine.destination) {
+        if !destinations.insert(machine.destination) {
             return Err(
                 item.problem("is listed twice", "remove one entry, because a machine hosts only one node")
             );
         }
-        parse_text(item)
-    })
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -5,9 +5,11 @@
 //!   forest.yaml ──ForestSpec::parse──► ForestSpec ──serde──► the signed document ──► every agent
 //! ```
 //!
-//! Each section has its own file with its type and its parser. The parsers report the line and column of a problem.
-//! `Deserialize` reads only what morpheus has stored, and ignores unknown keys so that an older agent can follow a newer
-//! spec. Doc comments of keys are shown to operators, in the JSON schema and on the reference page.
+//! Each section has its own file with its type. The derived `Deserialize` reads both the file and the signed document.
+//! It ignores unknown keys and checks only what a value needs in order to be used, so that an older agent can follow a
+//! newer spec. Every other rule applies only to a file: those of the JSON schema, and each section's `validate`, which
+//! also gives values their canonical spelling. Doc comments of keys are shown to operators, in the JSON schema and on
+//! the reference page.
 
 mod account_name;
 mod accounts;
@@ -17,6 +19,7 @@ mod diff;
 mod engine;
 mod fields;
 mod hetzner;
+mod interval;
 mod machines;
 mod monitoring;
 mod networks;
@@ -33,9 +36,7 @@ mod users;
 mod validate;
 
 use std::collections::BTreeMap;
-use std::fmt::Display;
 use std::path::Path;
-use std::str::FromStr;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -44,8 +45,7 @@ use crate::id::ForestId;
 use crate::jetstream_config::JetStreamSection;
 use crate::signed_document::OperatorPublicKey;
 use crate::spec::account_name::AccountName;
-use crate::suggest::closest_match;
-use crate::yaml::{ConfigField, ConfigFile, ConfigKey, ConfigProblem, KeyCheckedYamlMapping, raw};
+use crate::yaml::{ConfigField, ConfigFile, ConfigProblem, raw};
 
 pub use accounts::{AccountSpec, DeclaredStream, account_key};
 pub use backup::{BackupSchedule, BackupSpec};
@@ -56,6 +56,7 @@ pub use diff::{SpecDifference, SpecDifferenceKind};
 pub use engine::EngineSpec;
 pub use fields::{Field, FieldValues, Mutability, format_value};
 pub use hetzner::HetznerSpec;
+pub use interval::Interval;
 pub use machines::{InvalidMachineSpec, MachineSpec};
 pub use monitoring::{MetricsSpec, NotifySpec, NotifyUrls, VerifySpec};
 pub use networks::ANY_NETWORK;
@@ -78,7 +79,7 @@ const MAX_YAML_NODES: usize = 200_000;
 #[schemars(deny_unknown_fields)]
 pub struct ForestSpec {
     /// Name of the forest, with at most 40 characters.
-    #[schemars(extend("x-type" = "ID"))]
+    #[schemars(example = &"grove", extend("x-type" = "ID"))]
     pub name: ForestId,
     /// Where the nodes run. It cannot be changed later. Default: the provider that `machines` or `hetzner` implies, or
     /// else `machine.provider` of config.yaml, or else `local`.
@@ -86,7 +87,7 @@ pub struct ForestSpec {
     pub provider: Option<MachineProviderKind>,
     /// Number of nodes. Default: the number of `machines`, or else the current number, which is 1 for a new forest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(range(min = 1, max = 100))]
+    #[schemars(range(min = 1, max = MAX_NODES))]
     pub nodes: Option<u8>,
     /// The servers of a forest with the provider `hetzner`.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -111,8 +112,9 @@ pub struct ForestSpec {
     /// The public keys of the forest's operators, each under a name of your choice. morpheus accepts their signatures,
     /// and `apply` refuses a list that differs from the forest's. Default: the list is not checked.
     #[serde(default, skip_serializing_if = "is_default")]
-    #[schemars(extend("x-type" = "map of public keys"))]
-    pub operators: BTreeMap<String, String>,
+    #[schemars(with = "BTreeMap<String, String>", extend("x-type" = "map of public keys"))]
+    #[schemars(extend("x-remedy" = "`morpheus auth operator list FOREST` prints the keys"))]
+    pub operators: BTreeMap<String, OperatorPublicKey>,
     /// The default account, which local clients use without a login.
     #[serde(flatten)]
     pub default_account: AccountSpec,
@@ -227,29 +229,25 @@ impl ForestSpec {
     pub fn parse(text: &str) -> Result<Self, ConfigProblem> {
         let document = raw::parse_with_limit(text, MAX_YAML_NODES)?;
         let schema = Self::key_schema();
-        let root = KeyCheckedYamlMapping::root(&document, &schema)?;
-        let mut spec = Self {
-            name: parse_name(&root.require("name", "grove")?)?,
-            provider: optional(&root, "provider", parse_variant)?,
-            nodes: optional(&root, "nodes", parse_node_count)?,
-            hetzner: HetznerSpec::parse(&root.section("hetzner")?)?,
-            machines: optional(&root, "machines", machines::parse)?.unwrap_or_default(),
-            engine: EngineSpec::parse(&root.section("engine")?)?,
-            jetstream: JetStreamSection::parse(&root.section("jetstream")?, parse_text)?,
-            server: optional(&root, "server", ServerOptions::parse)?.unwrap_or_default(),
-            clients: ClientsSpec::parse(&root.section("clients")?)?,
-            operators: optional(&root, "operators", parse_operators)?.unwrap_or_default(),
-            default_account: AccountSpec::parse(&root)?,
-            accounts: optional(&root, "accounts", |field| {
-                named_sections::<AccountName, _>(field, AccountSpec::parse)
-            })?
-            .unwrap_or_default(),
-            monitoring_from: optional(&root, "monitoring_from", networks::parse)?,
-            backup: root.get("backup").map(|field| BackupSpec::parse(&field.table()?)).transpose()?,
-            notify: NotifySpec::parse(&root.section("notify")?)?,
-            verify: VerifySpec::parse(&root.section("verify")?)?,
-            metrics: MetricsSpec::parse(&root.section("metrics")?)?,
-        };
+        let root = schema.check(&document)?;
+        root.check_names::<AccountName>("accounts")?;
+        // serde loses the key path of an error in a flattened struct, so the accounts are decoded on their own first.
+        let default_account = AccountSpec::read(&root)?;
+        let accounts = named_sections(&root.at("accounts"), AccountSpec::read)?;
+        let mut spec = Self { default_account, accounts, ..root.decode()? };
+        if spec.name.as_str().len() > MAX_FOREST_NAME_LEN {
+            let remedy = format!("use at most {MAX_FOREST_NAME_LEN} characters");
+            return Err(root.problem_at("name", "is too long", remedy));
+        }
+        machines::validate(&root.at("machines"))?;
+        spec.engine.validate(&root.at("engine"))?;
+        spec.server = ServerOptions::parse(&root.at("server"))?;
+        spec.clients.validate(&root.at("clients"))?;
+        spec.monitoring_from = networks::parse(&root, "monitoring_from")?;
+        if let Some(backup) = &mut spec.backup {
+            backup.validate(&root.at("backup"))?;
+        }
+        monitoring::validate(&spec, &root)?;
         spec.provider = spec.provider.or(spec.implied_provider());
         validate::check_combinations(&spec, &root)?;
         Ok(spec)
@@ -258,7 +256,7 @@ impl ForestSpec {
     /// Returns the keys under `operators`.
     #[must_use]
     pub fn operator_keys(&self) -> Vec<OperatorPublicKey> {
-        self.operators.values().filter_map(|key| key.parse().ok()).collect()
+        self.operators.values().cloned().collect()
     }
 
     fn implied_provider(&self) -> Option<MachineProviderKind> {
@@ -302,82 +300,10 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// Converts the value of `key` with `parse`, if the key is present.
-fn optional<'a, T>(
-    table: &KeyCheckedYamlMapping<'a>,
-    key: &str,
-    parse: impl FnOnce(&ConfigField<'a>) -> Result<T, ConfigProblem>,
-) -> Result<Option<T>, ConfigProblem> {
-    table.get(key).map(|field| parse(&field)).transpose()
-}
-
-/// Converts each item of the list at `key` with `parse`. An absent list is empty.
-fn list<'a, T>(
-    table: &KeyCheckedYamlMapping<'a>,
-    key: &str,
-    parse: impl Fn(&ConfigField<'a>) -> Result<T, ConfigProblem>,
-) -> Result<Vec<T>, ConfigProblem> {
-    Ok(optional(table, key, |field| field.parse_list(parse))?.unwrap_or_default())
-}
-
-/// Converts a mapping whose names have the syntax of `N`, and whose sections `parse` converts.
-fn named_sections<'a, N: FromStr<Err: Display> + Display, T>(
-    field: &ConfigField<'a>,
-    parse: impl Fn(&KeyCheckedYamlMapping<'a>) -> Result<T, ConfigProblem>,
+/// Reads each section of a mapping whose names the operator chooses.
+fn named_sections<T>(
+    field: &ConfigField<'_>,
+    read: impl Fn(&ConfigField<'_>) -> Result<T, ConfigProblem>,
 ) -> Result<BTreeMap<String, T>, ConfigProblem> {
-    let sections = field.parse_named_sections::<N, T>(parse)?;
-    Ok(sections.into_iter().map(|(name, section)| (name.to_string(), section)).collect())
-}
-
-/// Returns the boolean at `key`. An absent key is `false`.
-fn flag(table: &KeyCheckedYamlMapping<'_>, key: &str) -> Result<bool, ConfigProblem> {
-    Ok(optional(table, key, ConfigField::as_bool)?.unwrap_or_default())
-}
-
-fn parse_text(field: &ConfigField<'_>) -> Result<String, ConfigProblem> {
-    field.text().map(str::to_owned)
-}
-
-/// Parses the name of an enum's variant, and suggests the closest name if it is unknown.
-fn parse_variant<T: serde::de::DeserializeOwned>(field: &ConfigField<'_>) -> Result<T, ConfigProblem> {
-    let text = field.text()?;
-    serde_json::from_value(text.into()).map_err(|_| {
-        unknown_value_problem(field, text, &field.key().map(ConfigKey::allowed_values).unwrap_or_default())
-    })
-}
-
-fn unknown_value_problem(field: &ConfigField<'_>, text: &str, allowed: &[&str]) -> ConfigProblem {
-    let remedy = match closest_match(text, allowed.iter().copied()) {
-        Some(suggestion) => format!("did you mean `{suggestion}`?"),
-        None => format!("valid values: {}", allowed.join(", ")),
-    };
-    field.problem("unknown value", remedy)
-}
-
-fn parse_operators(field: &ConfigField<'_>) -> Result<BTreeMap<String, String>, ConfigProblem> {
-    let mut operators = BTreeMap::new();
-    for (name, field) in field.pairs()? {
-        let key = field
-            .parse::<OperatorPublicKey>("`morpheus auth operator list FOREST` prints the keys")?
-            .to_string();
-        if operators.values().any(|other| *other == key) {
-            return Err(field.problem("repeats the key of another operator", "keep only one of them"));
-        }
-        operators.insert(name.to_owned(), key);
-    }
-    Ok(operators)
-}
-
-fn parse_name(field: &ConfigField<'_>) -> Result<ForestId, ConfigProblem> {
-    if field.text()?.len() > MAX_FOREST_NAME_LEN {
-        return Err(field.problem("is too long", format!("use at most {MAX_FOREST_NAME_LEN} characters")));
-    }
-    field.parse("")
-}
-
-fn parse_node_count(field: &ConfigField<'_>) -> Result<u8, ConfigProblem> {
-    let count = field.text()?.parse::<u8>().ok().filter(|count| (1..=MAX_NODES).contains(count));
-    count.ok_or_else(|| {
-        field.problem("is not a valid number of nodes", format!("use a whole number from 1 to {MAX_NODES}"))
-    })
+    field.pairs()?.into_iter().map(|(name, section)| Ok((name.to_owned(), read(&section)?))).collect()
 }

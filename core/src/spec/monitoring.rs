@@ -7,11 +7,10 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use url::Url;
 
-use super::backup::parse_interval;
-use super::server::{parse_secret_reference, secret_name};
-use super::{is_default, optional};
+use super::server::{check_secret_reference, secret_name};
+use super::{ForestSpec, Interval, is_default};
 use crate::secret::Secret;
-use crate::yaml::{ConfigField, ConfigProblem, KeyCheckedYamlMapping};
+use crate::yaml::{ConfigField, ConfigProblem};
 
 const DEFAULT_VERIFY_INTERVAL: Duration = Duration::from_hours(7 * 24);
 /// Enough for 1,000 streams and 5,000 consumers on one node.
@@ -64,21 +63,6 @@ impl NotifySpec {
         let url = Url::parse(url).ok().filter(|url| ["http", "https"].contains(&url.scheme()))?;
         Some(url.origin().ascii_serialization())
     }
-
-    pub(super) fn parse(table: &KeyCheckedYamlMapping<'_>) -> Result<Self, ConfigProblem> {
-        Ok(Self {
-            url: optional(table, "url", parse_url)?,
-            heartbeat_url: optional(table, "heartbeat_url", parse_url)?,
-        })
-    }
-}
-
-fn parse_url(field: &ConfigField<'_>) -> Result<String, ConfigProblem> {
-    match field.text()? {
-        text if text.contains("${") => parse_secret_reference(field),
-        text if NotifySpec::origin_of(text).is_some() => Ok(text.to_owned()),
-        _ => Err(field.problem("is not a valid URL", "use https://HOST/PATH, or a variable as \"${NAME}\"")),
-    }
 }
 
 /// The schedule on which a node compares the replicas of all streams.
@@ -87,22 +71,15 @@ fn parse_url(field: &ConfigField<'_>) -> Result<String, ConfigProblem> {
 pub struct VerifySpec {
     /// Time between two comparisons, such as `1d`, or `never`. Default: `7d`.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub every: Option<String>,
+    #[schemars(with = "Option<String>", extend("x-remedy" = "use a duration from 1s to 365d, or `never`"))]
+    pub every: Option<Interval>,
 }
 
 impl VerifySpec {
     /// Returns the time between two comparisons, or `None` if none is scheduled.
     #[must_use]
     pub fn interval(&self) -> Option<Duration> {
-        self.every.as_deref().map_or(Some(DEFAULT_VERIFY_INTERVAL), parse_interval)
-    }
-
-    pub(super) fn parse(table: &KeyCheckedYamlMapping<'_>) -> Result<Self, ConfigProblem> {
-        let every = optional(table, "every", |field| match field.text()? {
-            text if text == "never" || parse_interval(text).is_some() => Ok(text.to_owned()),
-            _ => Err(field.problem("is not a valid interval", "use a duration from 1s to 365d, or `never`")),
-        })?;
-        Ok(Self { every })
+        self.every.map_or(Some(DEFAULT_VERIFY_INTERVAL), Interval::duration)
     }
 }
 
@@ -121,20 +98,25 @@ impl MetricsSpec {
     pub fn series_limit(&self) -> usize {
         self.max_series.unwrap_or(DEFAULT_MAX_SERIES)
     }
+}
 
-    pub(super) fn parse(table: &KeyCheckedYamlMapping<'_>) -> Result<Self, ConfigProblem> {
-        Ok(Self {
-            max_series: optional(table, "max_series", |field| {
-                field.parse("use a whole number, or 0 for none")
-            })?,
-        })
+pub(super) fn validate(spec: &ForestSpec, root: &ConfigField<'_>) -> Result<(), ConfigProblem> {
+    for (_, url) in root.at("notify").pairs()? {
+        if url.text()?.contains("${") {
+            check_secret_reference(&url)?;
+        } else if NotifySpec::origin_of(url.text()?).is_none() {
+            return Err(
+                url.problem("is not a valid URL", "use https://HOST/PATH, or a variable as \"${NAME}\"")
+            );
+        }
     }
+    let every = spec.verify.every.filter(|every| every.duration().is_some());
+    every.map_or(Ok(()), |every| every.check_range(&root.at("verify.every")))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::spec::ForestSpec;
 
     fn parse(line: &str) -> Result<ForestSpec, ConfigProblem> {
         ForestSpec::parse(&format!("name: grove\n{line}\n"))

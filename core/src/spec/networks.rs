@@ -9,13 +9,14 @@ use crate::yaml::{ConfigField, ConfigProblem};
 /// The item of a list of networks that stands for every address.
 pub const ANY_NETWORK: &str = "any";
 
-/// Parses a list of networks into canonical CIDR notation, or into [`ANY_NETWORK`] alone.
-pub(super) fn parse(field: &ConfigField<'_>) -> Result<Vec<String>, ConfigProblem> {
-    let networks = field.parse_list(parse_network)?;
+/// Returns the networks at `key` in canonical CIDR notation, or [`ANY_NETWORK`] alone, if `section` has that key.
+pub(super) fn parse(section: &ConfigField<'_>, key: &str) -> Result<Option<Vec<String>>, ConfigProblem> {
+    let Some(field) = section.get(key) else { return Ok(None) };
+    let networks = section.check(key, parse_network)?;
     if networks.len() > 1 && networks.iter().any(|network| network == ANY_NETWORK) {
         return Err(field.problem("`any` already includes every network", "remove `any` or the other items"));
     }
-    Ok(networks)
+    Ok(Some(networks))
 }
 
 fn parse_network(field: &ConfigField<'_>) -> Result<String, ConfigProblem> {

@@ -37,9 +37,6 @@ impl ServerOptions {
     /// # Errors
     /// Returns [`ConfigProblem`] for the first option that is refused, is set twice, or contains a literal secret.
     pub fn parse(field: &ConfigField<'_>) -> Result<Self, ConfigProblem> {
-        if field.is_unset() {
-            return Ok(Self::default());
-        }
         parse_block(field, None).map(Self)
     }
 
@@ -147,11 +144,10 @@ pub(super) fn secret_name(text: &str) -> Option<&str> {
     text.strip_prefix("${")?.strip_suffix('}').filter(|name| env_var::is_valid_name(name))
 }
 
-/// Parses `${NAME}`, for a secret that comes from the operator's environment.
-pub(super) fn parse_secret_reference(field: &ConfigField<'_>) -> Result<String, ConfigProblem> {
-    let text = field.text()?;
-    match secret_name(text) {
-        Some(name) if env_var::name_error(name).is_none() => Ok(text.to_owned()),
+/// Checks that a value is `${NAME}`, for a secret that comes from the operator's environment.
+pub(super) fn check_secret_reference(field: &ConfigField<'_>) -> Result<(), ConfigProblem> {
+    match secret_name(field.text()?) {
+        Some(name) if env_var::name_error(name).is_none() => Ok(()),
         _ => Err(literal_secret_problem(field, "export NAME")),
     }
 }
@@ -164,7 +160,7 @@ fn parse_secret(field: &ConfigField<'_>) -> Result<Value, ConfigProblem> {
 }
 
 /// Refuses a secret in the file. `source` says how to supply its value instead.
-pub(super) fn literal_secret_problem(field: &ConfigField<'_>, source: &str) -> ConfigProblem {
+fn literal_secret_problem(field: &ConfigField<'_>, source: &str) -> ConfigProblem {
     field.problem(
         "holds a secret, which must not be written in this file",
         format!("write \"${{NAME}}\" in its place, and {source}"),

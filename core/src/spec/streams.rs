@@ -17,9 +17,9 @@ use super::fields::FieldKind::{
 };
 use super::fields::Mutability::{FixedPresence, OnlyOn};
 use super::fields::{Field, FieldKind, FieldValues, named_sections_schema, section_schema, to_schema};
-use super::{named_sections, optional};
+use super::named_sections;
 use crate::spec::InvalidSpecValue;
-use crate::yaml::{ConfigProblem, KeyCheckedYamlMapping};
+use crate::yaml::{ConfigField, ConfigProblem};
 
 /// The prefixes of the streams that the servers and the agents create for themselves.
 const RESERVED_STREAM_PREFIXES: [&str; 2] = ["$MQTT_", "FOREST_AGENT"];
@@ -312,14 +312,13 @@ impl StreamKind {
     /// Reads the declarations of this kind in the section of an `account`.
     pub(super) fn parse(
         self,
-        account: &KeyCheckedYamlMapping<'_>,
+        account: &ConfigField<'_>,
     ) -> Result<BTreeMap<String, StreamSpec>, ConfigProblem> {
-        let parse = |table: &KeyCheckedYamlMapping<'_>| StreamSpec::parse(self, table);
-        let declared = optional(account, self.key(), |field| match self {
-            Self::Stream => named_sections::<StreamName, _>(field, parse),
-            Self::KeyValue | Self::ObjectStore => named_sections::<BucketName, _>(field, parse),
-        });
-        Ok(declared?.unwrap_or_default())
+        match self {
+            Self::Stream => account.check_names::<StreamName>(self.key())?,
+            Self::KeyValue | Self::ObjectStore => account.check_names::<BucketName>(self.key())?,
+        }
+        named_sections(&account.at(self.key()), |table| StreamSpec::parse(self, table))
     }
 }
 
@@ -352,7 +351,7 @@ impl StreamSpec {
         self.values.get("mirror").or(self.values.get("sources")).is_some()
     }
 
-    fn parse(kind: StreamKind, table: &KeyCheckedYamlMapping<'_>) -> Result<Self, ConfigProblem> {
+    fn parse(kind: StreamKind, table: &ConfigField<'_>) -> Result<Self, ConfigProblem> {
         let values = FieldValues::parse(kind.fields(), table)?;
         let config = values.to_api(kind.fields());
         if let Some(field) = table.get("duplicate_window")
@@ -366,13 +365,12 @@ impl StreamSpec {
         {
             return Err(field.problem("must be 1 with `persist_mode: async`", "remove one of the two keys"));
         }
-        let consumers =
-            optional(table, "consumers", |field| named_sections::<ConsumerName, _>(field, parse_consumer))?;
-        Ok(Self { values, consumers: consumers.unwrap_or_default() })
+        table.check_names::<ConsumerName>("consumers")?;
+        Ok(Self { values, consumers: named_sections(&table.at("consumers"), parse_consumer)? })
     }
 }
 
-fn parse_consumer(table: &KeyCheckedYamlMapping<'_>) -> Result<FieldValues, ConfigProblem> {
+fn parse_consumer(table: &ConfigField<'_>) -> Result<FieldValues, ConfigProblem> {
     for (key, other) in [("ack_wait", "backoff"), ("filter_subject", "filter_subjects")] {
         if let Some(field) = table.get(key).filter(|_| table.get(other).is_some()) {
             return Err(field.problem(format!("conflicts with {other}"), "keep only one of them"));

@@ -39,8 +39,14 @@ monitoring_from: []",
 fn spec_error_has_a_line_a_column_and_a_suggestion() {
     for (keys, expected) in [
         ("node: 3", ":2:1: node: unknown key; did you mean `nodes`?"),
-        ("nodes: 0", ":2:8: nodes: is not a valid number of nodes; use a whole number from 1 to 100"),
+        ("nodes: 0", ":2:8: nodes: is not a valid number; use a whole number from 1 to 100"),
         ("provider: hetzer", ":2:11: provider: unknown value; did you mean `hetzner`?"),
+        ("backup: { every: 6 }", ":2:18: backup.every: is not a valid interval; use a duration from 1s"),
+        ("backup: { every: never }", ":2:18: backup.every: is out of range; use a duration from 1s"),
+        ("verify: { every: 366d }", ":2:18: verify.every: is out of range; use a duration from 1s"),
+        ("users:\n  a: { keys: [] }", ":3:14: users.a.keys: is empty; "),
+        ("users:\n  a: { protocols: [] }", ":3:19: users.a.protocols: is empty; list at least one"),
+        ("users:\n  a: { respond: [_INBOX, b] }", ":3:26: users.a.respond: an inbox prefix is"),
         ("sync: 2m", ":2:1: sync: unknown key; `sync` belongs under `jetstream`"),
         ("users:\n  a-b: { pubilsh: [a] }", ":3:10: users.a-b.pubilsh: unknown key; did you mean `publish`?"),
         ("users:\n  a b: {}", ":3:3: users: invalid name; a user name must be"),
@@ -48,7 +54,10 @@ fn spec_error_has_a_line_a_column_and_a_suggestion() {
         ("users:\n  a: { publish: [a], unrestricted: true }", ":3:17: users.a.publish: has no effect"),
         ("users:\n  a: { system: true, publish: [a] }", ":3:16: users.a.system: cannot be combined"),
         ("users:\n  a: { password: hunter2 }", ":3:18: users.a.password: "),
-        ("users:\n  a: { publish: { deny: [b] } }", ":3:17: users.a.publish: has no `allow` list"),
+        (
+            "users:\n  a: { publish: { deny: [b] } }",
+            ":3:17: users.a.publish.allow: missing; add `allow: [\">\"]`",
+        ),
         ("users:\n  a: { consume: [ORDERS] }", ":3:18: users.a.consume: expected STREAM/CONSUMER"),
         (
             "users: { a: {} }\naccounts: { b: { users: { a: {} } } }",
@@ -131,4 +140,23 @@ fn nats_user_with_a_misspelled_publish_key_gets_no_permissions() {
 fn server_option_at_the_top_level_is_pointed_to_the_server_section() {
     let error = ForestSpec::parse("name: grove\nmax_payload: 8MB").unwrap_err();
     assert!(error.to_string().contains("put it under `server:`"), "{error}");
+}
+
+#[test]
+fn stored_spec_of_a_later_release_is_read_although_a_file_with_its_values_is_refused() {
+    for (key, value) in [
+        ("zones", json!(["a"])),
+        ("nodes", json!(200)),
+        ("engine", json!({"version": "2.9.0"})),
+        ("clients", json!({"hostnames": ["*.example.org"]})),
+        ("clients", json!({"mqtt": 883})),
+        ("backup", json!({"every": "400d"})),
+        ("backup", json!({"to": "gs://bucket"})),
+        ("server", json!({"gateway": {"name": "a"}})),
+        ("streams", json!({"A": {"storage": "tiered"}})),
+    ] {
+        let stored = json!({"name": "grove", key: value});
+        assert!(ForestSpec::parse(&stored.to_string()).unwrap_err().key.starts_with(key), "{stored}");
+        serde_json::from_value::<ForestSpec>(stored).unwrap();
+    }
 }

@@ -9,11 +9,11 @@ use std::str::FromStr;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::server::{parse_secret_reference, secret_name};
-use super::{BucketName, flag, is_default, list, optional, parse_variant};
-use crate::nats_names::{InboxPrefix, NatsSubject, NatsUserName, PublicNkey};
+use super::server::{check_secret_reference, secret_name};
+use super::{BucketName, is_default};
+use crate::nats_names::{InboxPrefix, NatsSubject, PublicNkey};
 use crate::spec::InvalidSpecValue;
-use crate::yaml::{ConfigField, ConfigProblem, KeyCheckedYamlMapping};
+use crate::yaml::{ConfigField, ConfigProblem};
 
 pub use permissions::{BucketAccess, ConsumerGrant, SubjectPermissions, SubjectRules, SubscriptionSubject};
 
@@ -30,11 +30,13 @@ pub struct UserSpec {
     /// The public NKeys with which the user may log in. Default: unless the user has a password, a key that morpheus
     /// generates on the machine that adds the user.
     #[serde(default, skip_serializing_if = "is_default")]
-    #[schemars(with = "Vec<String>", extend("x-type" = "list of public NKeys"))]
+    // An empty list of keys or protocols would silently stand for the default, which allows more.
+    #[schemars(with = "Vec<String>", length(min = 1), extend("x-type" = "list of public NKeys"))]
+    #[schemars(extend("x-remedy" = "`nats auth nkey show FILE` prints the public key of a seed"))]
     pub keys: Vec<PublicNkey>,
     /// The protocols over which the user may connect. Default: all that are enabled.
     #[serde(default, skip_serializing_if = "is_default")]
-    #[schemars(extend("x-type" = "list of `nats`, `websocket`, `mqtt` and `leafnodes`"))]
+    #[schemars(length(min = 1), extend("x-type" = "list of `nats`, `websocket`, `mqtt` and `leafnodes`"))]
     pub protocols: Vec<UserProtocol>,
     /// Subjects that the user may publish to, or a mapping with the lists `allow` and `deny`.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -135,45 +137,30 @@ impl UserSpec {
         *self == Self { password, keys, protocols, ..Self::default() }
     }
 
-    fn parse(table: &KeyCheckedYamlMapping<'_>) -> Result<Self, ConfigProblem> {
-        let user = Self {
-            password: optional(table, "password", parse_secret_reference)?,
-            keys: list(table, "keys", parse_key)?,
-            protocols: list(table, "protocols", parse_variant)?,
-            publish: optional(table, "publish", SubjectRules::parse::<NatsSubject>)?.unwrap_or_default(),
-            subscribe: optional(table, "subscribe", SubjectRules::parse::<SubscriptionSubject>)?
-                .unwrap_or_default(),
-            respond: list(table, "respond", |field| field.parse(""))?,
-            consume: list(table, "consume", |field| field.parse(""))?,
-            kv: optional(table, "kv", parse_buckets)?.unwrap_or_default(),
-            objects: optional(table, "objects", parse_buckets)?.unwrap_or_default(),
-            unrestricted: flag(table, "unrestricted")?,
-            system: flag(table, "system")?,
-        };
-        // An empty list would silently stand for the default, which allows more.
-        for (key, is_empty) in [("keys", user.keys.is_empty()), ("protocols", user.protocols.is_empty())] {
-            if let Some(field) = table.get(key).filter(|_| is_empty) {
-                return Err(field.problem("is empty", "list at least one, or remove the key"));
-            }
-        }
-        let grant = GRANT_KEYS.into_iter().find_map(|key| table.get(key));
+    pub(super) fn validate(&self, section: &ConfigField<'_>) -> Result<(), ConfigProblem> {
+        section.check("password", check_secret_reference)?;
+        SubjectRules::validate::<NatsSubject>(&section.at("publish"))?;
+        SubjectRules::validate::<SubscriptionSubject>(&section.at("subscribe"))?;
+        section.check_names::<BucketName>("kv")?;
+        section.check_names::<BucketName>("objects")?;
+        let grant = GRANT_KEYS.into_iter().find_map(|key| section.get(key));
         if let Some(field) =
-            table.get("system").filter(|_| user.system && (grant.is_some() || user.unrestricted))
+            section.get("system").filter(|_| self.system && (grant.is_some() || self.unrestricted))
         {
             return Err(field.problem(
                 "cannot be combined with other permissions",
                 "use one user for monitoring and another for the application",
             ));
         }
-        if let Some(field) = grant.filter(|_| user.unrestricted) {
+        if let Some(field) = grant.filter(|_| self.unrestricted) {
             return Err(
                 field.problem("has no effect on an unrestricted user", "remove it, or remove `unrestricted`")
             );
         }
-        if let Some(field) = table.get("protocols")
-            && !user.protocols.iter().all(|protocol| user.may_use(*protocol))
+        if let Some(field) = section.get("protocols")
+            && !self.protocols.iter().all(|protocol| self.may_use(*protocol))
         {
-            return Err(match user.system {
+            return Err(match self.system {
                 true => {
                     field.problem("names one that a system user cannot use", "keep only nats and websocket")
                 }
@@ -182,26 +169,6 @@ impl UserSpec {
                 }
             });
         }
-        Ok(user)
+        Ok(())
     }
-}
-
-fn parse_key(field: &ConfigField<'_>) -> Result<PublicNkey, ConfigProblem> {
-    if field.text()?.starts_with("SU") {
-        return Err(field
-            .problem("is a secret seed", "write its public key, which starts with U, and replace the seed"));
-    }
-    field.parse("`nats auth nkey show FILE` prints the public key of a seed")
-}
-
-fn parse_buckets(field: &ConfigField<'_>) -> Result<BTreeMap<String, BucketAccess>, ConfigProblem> {
-    let parse_grant = |(name, access): (&str, ConfigField<'_>)| {
-        name.parse::<BucketName>().map_err(|remedy| access.problem("has an invalid name", remedy.0))?;
-        Ok((name.to_owned(), access.parse("")?))
-    };
-    field.pairs()?.into_iter().map(parse_grant).collect()
-}
-
-pub(super) fn parse(field: &ConfigField<'_>) -> Result<BTreeMap<NatsUserName, UserSpec>, ConfigProblem> {
-    Ok(field.parse_named_sections(UserSpec::parse)?.into_iter().collect())
 }

@@ -9,15 +9,13 @@ use crate::binary::EngineKind;
 use crate::jetstream_config::EMBEDDED_SERVER_RESTRICTION;
 use crate::size::format_bytes;
 use crate::subjects::{subject_covers, subjects_overlap};
-use crate::yaml::{ConfigProblem, KeyCheckedYamlMapping};
+use crate::yaml::{ConfigField, ConfigProblem};
 
 /// Returns the first contradiction in `spec`, at the position that its key has in the file's `root` mapping.
-pub(super) fn check_combinations(
-    spec: &ForestSpec,
-    root: &KeyCheckedYamlMapping<'_>,
-) -> Result<(), ConfigProblem> {
+pub(super) fn check_combinations(spec: &ForestSpec, root: &ConfigField<'_>) -> Result<(), ConfigProblem> {
     check_machines(spec, root)?;
     check_server_options(spec, root)?;
+    check_operators(root)?;
     check_users(spec, root)?;
     check_streams(spec, root)?;
     check_work_queues(spec, root)?;
@@ -26,29 +24,39 @@ pub(super) fn check_combinations(
     check_engine(spec, root)
 }
 
+fn check_operators(root: &ConfigField<'_>) -> Result<(), ConfigProblem> {
+    let mut keys = BTreeSet::new();
+    for (_, key) in root.at("operators").pairs()? {
+        if !keys.insert(key.text()?) {
+            return Err(key.problem("repeats the key of another operator", "keep only one of them"));
+        }
+    }
+    Ok(())
+}
+
 /// A server identifies a user by its name or its key, in whichever account it is.
-fn check_users(spec: &ForestSpec, root: &KeyCheckedYamlMapping<'_>) -> Result<(), ConfigProblem> {
+fn check_users(spec: &ForestSpec, root: &ConfigField<'_>) -> Result<(), ConfigProblem> {
     let mut names = BTreeSet::new();
     let mut keys = BTreeSet::new();
     for (account, users) in spec.all_accounts().map(|(name, account)| (name, &account.users)) {
         for (name, user) in users {
             let key = account_key(account, &format!("users.{name}"));
             if !names.insert(name) {
-                return Err(root.problem(
+                return Err(root.problem_at(
                     &key,
                     "has the name of a user in another account",
                     "rename one of them",
                 ));
             }
             if !user.keys.iter().all(|key| keys.insert(key.as_str())) {
-                return Err(root.problem(
+                return Err(root.problem_at(
                     &format!("{key}.keys"),
                     "repeats a key",
                     "give each user its own keys",
                 ));
             }
             if user.system && account != DEFAULT_ACCOUNT {
-                return Err(root.problem(
+                return Err(root.problem_at(
                     &key,
                     "belongs to the system account",
                     "move it to the top-level `users`",
@@ -59,13 +67,13 @@ fn check_users(spec: &ForestSpec, root: &KeyCheckedYamlMapping<'_>) -> Result<()
     Ok(())
 }
 
-fn check_streams(spec: &ForestSpec, root: &KeyCheckedYamlMapping<'_>) -> Result<(), ConfigProblem> {
+fn check_streams(spec: &ForestSpec, root: &ConfigField<'_>) -> Result<(), ConfigProblem> {
     let mut keys_by_stream = BTreeMap::new();
     let mut stored: Vec<(&str, String, String)> = Vec::new();
     for stream in spec.declared_streams() {
         let key = stream.key();
         if let Some(other) = keys_by_stream.insert(stream.stream_name(), key.clone()) {
-            return Err(root.problem(
+            return Err(root.problem_at(
                 &key,
                 format!("is the same stream as {other}"),
                 "keep only one of them",
@@ -77,7 +85,7 @@ fn check_streams(spec: &ForestSpec, root: &KeyCheckedYamlMapping<'_>) -> Result<
                 .find(|(account, theirs, _)| *account == stream.account && subjects_overlap(&subject, theirs))
             {
                 let message = format!("has the subject {subject}, which overlaps with {theirs} of {other}");
-                return Err(root.problem(
+                return Err(root.problem_at(
                     &key,
                     message,
                     "give each subject to only one stream of an account",
@@ -90,7 +98,7 @@ fn check_streams(spec: &ForestSpec, root: &KeyCheckedYamlMapping<'_>) -> Result<
 }
 
 /// A work queue gives each message to one consumer, so the server refuses consumers whose filters overlap.
-fn check_work_queues(spec: &ForestSpec, root: &KeyCheckedYamlMapping<'_>) -> Result<(), ConfigProblem> {
+fn check_work_queues(spec: &ForestSpec, root: &ConfigField<'_>) -> Result<(), ConfigProblem> {
     let is_work_queue =
         |values: &FieldValues| values.get("retention").is_some_and(|retention| retention == "workqueue");
     for stream in spec.declared_streams().filter(|stream| is_work_queue(&stream.spec.values)) {
@@ -103,7 +111,7 @@ fn check_work_queues(spec: &ForestSpec, root: &KeyCheckedYamlMapping<'_>) -> Res
                 taken.iter().find(|(theirs, _)| filters.iter().any(|own| subjects_overlap(own, theirs)))
             {
                 let remedy = "give each consumer of a work queue its own filter_subject, or let the workers share one consumer";
-                return Err(root.problem(
+                return Err(root.problem_at(
                     &stream.consumer_key(name),
                     format!("overlaps with {other}"),
                     remedy,
@@ -116,7 +124,7 @@ fn check_work_queues(spec: &ForestSpec, root: &KeyCheckedYamlMapping<'_>) -> Res
 }
 
 /// Checks that the limits of each account have room for its own declarations.
-fn check_limits(spec: &ForestSpec, root: &KeyCheckedYamlMapping<'_>) -> Result<(), ConfigProblem> {
+fn check_limits(spec: &ForestSpec, root: &ConfigField<'_>) -> Result<(), ConfigProblem> {
     let nodes = spec.node_count().map_or(1, usize::from);
     for (name, account) in spec.all_accounts() {
         let limits = account.api_limits();
@@ -126,7 +134,7 @@ fn check_limits(spec: &ForestSpec, root: &KeyCheckedYamlMapping<'_>) -> Result<(
             let config = stream.spec.values.to_api(stream.kind.fields());
             let bytes = config["max_bytes"].as_u64().unwrap_or_default();
             if bytes == 0 && limits["max_bytes_required"] == true {
-                return Err(root.problem(
+                return Err(root.problem_at(
                     &stream.key(),
                     "has no max_bytes",
                     "add it, because the account has max_bytes_required",
@@ -166,7 +174,7 @@ fn check_limits(spec: &ForestSpec, root: &KeyCheckedYamlMapping<'_>) -> Result<(
                 _ => amount.to_string(),
             };
             let message = format!("is below the {amount} that the account declares");
-            return Err(root.problem(
+            return Err(root.problem_at(
                 &account_key(name, &format!("limits.{key}")),
                 message,
                 "raise it, or declare less",
@@ -177,7 +185,7 @@ fn check_limits(spec: &ForestSpec, root: &KeyCheckedYamlMapping<'_>) -> Result<(
 }
 
 /// Checks that exports and imports name other accounts of the spec, and that an export covers each import.
-fn check_sharing(spec: &ForestSpec, root: &KeyCheckedYamlMapping<'_>) -> Result<(), ConfigProblem> {
+fn check_sharing(spec: &ForestSpec, root: &ConfigField<'_>) -> Result<(), ConfigProblem> {
     for (name, account) in spec.all_accounts() {
         let find_other = |other: &str, key: &str| {
             spec.account(other).filter(|_| other != name).ok_or_else(|| {
@@ -187,7 +195,7 @@ fn check_sharing(spec: &ForestSpec, root: &KeyCheckedYamlMapping<'_>) -> Result<
                     true => "add it under `accounts`".to_owned(),
                     false => format!("the other accounts are {}", others.join(", ")),
                 };
-                root.problem(&account_key(name, key), format!("names the account {other}"), remedy)
+                root.problem_at(&account_key(name, key), format!("names the account {other}"), remedy)
             })
         };
         for importer in account.exports.iter().flat_map(|export| export.texts("accounts")) {
@@ -204,7 +212,7 @@ fn check_sharing(spec: &ForestSpec, root: &KeyCheckedYamlMapping<'_>) -> Result<
                             || export.texts("accounts").any(|other| other == name))
                 };
                 if !find_other(exporter, "imports")?.exports.iter().any(admits) {
-                    return Err(root.problem(
+                    return Err(root.problem_at(
                         &account_key(name, "imports"),
                         format!("has the {kind} {subject}, which {exporter} does not export to {name}"),
                         format!("add it under `{}`", account_key(exporter, "exports")),
@@ -216,36 +224,40 @@ fn check_sharing(spec: &ForestSpec, root: &KeyCheckedYamlMapping<'_>) -> Result<
     Ok(())
 }
 
-fn check_machines(spec: &ForestSpec, root: &KeyCheckedYamlMapping<'_>) -> Result<(), ConfigProblem> {
+fn check_machines(spec: &ForestSpec, root: &ConfigField<'_>) -> Result<(), ConfigProblem> {
     for (key, provider) in [("machines", MachineProviderKind::Ssh), ("hetzner", MachineProviderKind::Hetzner)]
     {
         if root.get(key).is_some() && spec.provider != Some(provider) {
             let name = provider.as_str();
             let remedy = format!("remove it, or set `provider: {name}`");
-            return Err(root.problem(key, format!("applies only to the provider {name}"), remedy));
+            return Err(root.problem_at(key, format!("applies only to the provider {name}"), remedy));
         }
     }
     let machines = spec.machines.len();
     if machines > usize::from(MAX_NODES) {
-        return Err(root.problem("machines", "has too many items", format!("list at most {MAX_NODES}")));
+        return Err(root.problem_at("machines", "has too many items", format!("list at most {MAX_NODES}")));
     }
     if machines > 0 && spec.nodes.is_some_and(|nodes| usize::from(nodes) != machines) {
         let message = format!("differs from the number of machines, which is {machines}");
-        return Err(root.problem("nodes", message, "remove `nodes`, because each machine becomes one node"));
+        return Err(root.problem_at(
+            "nodes",
+            message,
+            "remove `nodes`, because each machine becomes one node",
+        ));
     }
     Ok(())
 }
 
-fn check_server_options(spec: &ForestSpec, root: &KeyCheckedYamlMapping<'_>) -> Result<(), ConfigProblem> {
+fn check_server_options(spec: &ForestSpec, root: &ConfigField<'_>) -> Result<(), ConfigProblem> {
     if spec.engine.kind == Some(EngineKind::Nimsforest) && !spec.server.is_empty() {
         let message = "NimsForest's embedded server reads no configuration";
-        return Err(root.problem("server", message, "remove the section, or use nats-server"));
+        return Err(root.problem_at("server", message, "remove the section, or use nats-server"));
     }
     for protocol in [ClientProtocol::WebSocket, ClientProtocol::Mqtt] {
         let key = protocol.key();
         if spec.server.0.contains_key(key) && !spec.clients.listeners().contains_key(&protocol) {
             let remedy = format!("remove it, or add `{key}: true` under `clients`");
-            return Err(root.problem(
+            return Err(root.problem_at(
                 &format!("server.{key}"),
                 "configures a listener that is not enabled",
                 remedy,
@@ -255,13 +267,17 @@ fn check_server_options(spec: &ForestSpec, root: &KeyCheckedYamlMapping<'_>) -> 
     Ok(())
 }
 
-fn check_engine(spec: &ForestSpec, root: &KeyCheckedYamlMapping<'_>) -> Result<(), ConfigProblem> {
+fn check_engine(spec: &ForestSpec, root: &ConfigField<'_>) -> Result<(), ConfigProblem> {
     let engine = &spec.engine;
     if engine.version.is_some() && engine.binary.is_some() {
-        return Err(root.problem("engine.version", "conflicts with engine.binary", "keep only one of them"));
+        return Err(root.problem_at(
+            "engine.version",
+            "conflicts with engine.binary",
+            "keep only one of them",
+        ));
     }
     if engine.kind != Some(EngineKind::Nimsforest) {
-        return match ["engine.standby_binary", "engine.files"].into_iter().find_map(|key| root.find(key)) {
+        return match ["engine.standby_binary", "engine.files"].into_iter().find_map(|key| root.get(key)) {
             Some(field) => {
                 Err(field.problem("applies only to NimsForest", "remove it, or set `kind: nimsforest`"))
             }
@@ -269,14 +285,14 @@ fn check_engine(spec: &ForestSpec, root: &KeyCheckedYamlMapping<'_>) -> Result<(
         };
     }
     if engine.version.is_some() {
-        return Err(root.problem(
+        return Err(root.problem_at(
             "engine.version",
             "applies only to nats-server",
             "set engine.binary instead",
         ));
     }
     if let Some(key) = spec.jetstream.key_ignored_by_embedded_server() {
-        return Err(root.problem(key, EMBEDDED_SERVER_RESTRICTION, "remove the key, or use nats-server"));
+        return Err(root.problem_at(key, EMBEDDED_SERVER_RESTRICTION, "remove the key, or use nats-server"));
     }
     Ok(())
 }

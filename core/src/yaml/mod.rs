@@ -1,14 +1,19 @@
 //! Reads YAML configuration files. Every error names the key, line and column, and never shows another line.
 //!
-//! The text is parsed into an unvalidated tree ([`raw`]). A [`KeyCheckedYamlMapping`] checks its keys against the
-//! file's definition ([`ConfigFile`]), and each program converts the fields to its validated settings. Invalid input
-//! yields a [`ConfigProblem`], which becomes a [`ConfigError`] once the file's path is added.
+//! ```text
+//!   text ──raw::parse──► tree ──ConfigKeySchema::check──► ConfigField ──decode──► typed structs
+//! ```
+//!
+//! The structs define the file ([`ConfigFile`]). The tree keeps the positions for rules that are checked after decoding,
+//! and for the commands that edit a file. Invalid input yields a [`ConfigProblem`], which becomes a [`ConfigError`] once
+//! the file's path is added.
 
+mod decode;
 mod error;
+mod field;
 mod plain_numbers;
 pub mod raw;
 mod schema;
-mod table;
 
 use std::fs::{File, Metadata};
 use std::io::{self, Read};
@@ -17,10 +22,10 @@ use std::path::Path;
 use serde::Serialize;
 
 pub use error::{ConfigError, ConfigProblem, YamlLineAndColumn};
+pub use field::ConfigField;
 pub use plain_numbers::PlainNumberJsonSerializer;
 pub use schema::{ConfigFile, ConfigKey, ConfigKeySchema, is_unset};
 pub use serde_saphyr::SerializeError as YamlWriteError;
-pub use table::{ConfigField, KeyCheckedYamlMapping};
 
 /// Maximum size of a configuration file, in bytes. A larger file is assumed to be the wrong file.
 const MAX_FILE_BYTES: u64 = 1 << 20;

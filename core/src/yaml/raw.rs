@@ -7,7 +7,6 @@
 use std::fmt;
 
 use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
-use serde_json::Value;
 use serde_saphyr::budget::BudgetBreach;
 use serde_saphyr::options::{MergeKeyPolicy, NonFiniteFloatPolicy, Options};
 use serde_saphyr::{Error, Location, Spanned};
@@ -113,21 +112,6 @@ impl YamlNode {
             YamlValue::Text(text) => Some(text),
             _ => None,
         }
-    }
-
-    /// Converts a default value from a JSON schema, so that it can be read like a value from a file.
-    pub(super) fn from_json(value: &Value) -> Self {
-        let position = YamlLineAndColumn::START;
-        let entry =
-            |(name, value): (&String, _)| (YamlKey { position, name: name.clone() }, Self::from_json(value));
-        let kind = match value {
-            Value::Null => YamlValue::Empty,
-            Value::String(text) => YamlValue::Text(text.clone()),
-            Value::Bool(_) | Value::Number(_) => YamlValue::Text(value.to_string()),
-            Value::Array(items) => YamlValue::List(items.iter().map(Self::from_json).collect()),
-            Value::Object(entries) => YamlValue::Map(entries.iter().map(entry).collect()),
-        };
-        Self { position, kind }
     }
 
     fn new(yaml: Spanned<ParsedYaml>, source: &str) -> Self {

@@ -8,7 +8,6 @@ use schemars::{JsonSchema, Schema};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::raw::YamlNode;
 use crate::format_version;
 
 /// Stands for the name of a section that the operator chooses, as in the dotted key `users.NAME.publish`.
@@ -67,8 +66,10 @@ pub trait ConfigFile: JsonSchema + Sized {
     /// Generates the list of the file's keys. It is not cached, so that a daemon frees it after reading the file.
     #[must_use]
     fn key_schema() -> ConfigKeySchema {
+        let schema = settings_schema::<Self>().to_value();
         ConfigKeySchema {
-            keys: keys_below("", settings_schema::<Self>().as_value()),
+            keys: keys_below("", &schema),
+            schema,
             empty_file_remedy: Self::EMPTY_FILE_REMEDY,
             unsupported_keys: Self::UNSUPPORTED_KEYS,
         }
@@ -84,6 +85,7 @@ fn settings_schema<T: JsonSchema>() -> Schema {
 /// The valid keys of one kind of configuration file.
 #[derive(Debug)]
 pub struct ConfigKeySchema {
+    pub(super) schema: Value,
     /// The keys of each mapping in the order of their definition, followed by those of its nested mappings.
     pub(super) keys: Vec<ConfigKey>,
     pub(super) empty_file_remedy: &'static str,
@@ -99,7 +101,7 @@ impl ConfigKeySchema {
 
     /// Returns all keys that are not mappings of further keys, in order.
     pub fn value_keys(&self) -> impl Iterator<Item = &ConfigKey> {
-        self.keys.iter().filter(|key| key.schema.get("properties").is_none())
+        self.keys.iter().filter(|key| !is_section(&key.schema))
     }
 }
 
@@ -112,8 +114,6 @@ pub struct ConfigKey {
     pub is_required: bool,
     /// The JSON schema of the value.
     pub schema: Value,
-    /// The default value, which is empty if the key has none.
-    pub(super) default: YamlNode,
 }
 
 impl ConfigKey {
@@ -123,12 +123,10 @@ impl ConfigKey {
         self.name.rsplit_once('.').unwrap_or(("", &self.name))
     }
 
-    /// Returns the JSON type of the value, such as `boolean`. It is `string` for an enum.
+    /// Returns the JSON type of the value, such as `boolean`. It is `string` for an enum and for a choice of types.
     #[must_use]
     pub fn json_type(&self) -> &str {
-        // An optional value has the two types `[type, "null"]`.
-        let types = &self.schema["type"];
-        types.as_str().or(types[0].as_str()).unwrap_or("string")
+        json_type(&self.schema)
     }
 
     /// Returns the names of the variants if the value is an enum or a list of one, and otherwise an empty list.
@@ -145,18 +143,32 @@ fn keys_below(section: &str, schema: &Value) -> Vec<ConfigKey> {
         name: join(section, key),
         is_required: mapping["required"].as_array().is_some_and(|keys| keys.contains(&key.as_str().into())),
         schema: schema.clone(),
-        default: YamlNode::from_json(&schema["default"]),
     };
-    let mut keys: Vec<_> = mapping["properties"].as_object().into_iter().flatten().map(to_key).collect();
+    let mut keys: Vec<_> = properties(mapping).map(to_key).collect();
     let named_section = &mapping["additionalProperties"];
-    if named_section.get("properties").is_some() {
+    if is_section(named_section) {
         keys.push(to_key((&NAME_PLACEHOLDER.to_owned(), named_section)));
     }
     let nested: Vec<_> = keys.iter().flat_map(|key| keys_below(&key.name, &key.schema)).collect();
     keys.into_iter().chain(nested).collect()
 }
 
-fn string_constants(schema: &Value) -> Vec<&str> {
+/// Returns whether `schema` describes a mapping with known keys.
+pub(super) fn is_section(schema: &Value) -> bool {
+    schema.get("properties").is_some()
+}
+
+pub(super) fn properties(schema: &Value) -> impl Iterator<Item = (&String, &Value)> {
+    schema["properties"].as_object().into_iter().flatten()
+}
+
+pub(super) fn json_type(schema: &Value) -> &str {
+    // An optional value has the two types `[type, "null"]`.
+    let types = &schema["type"];
+    types.as_str().or(types[0].as_str().filter(|_| types[1] == "null")).unwrap_or("string")
+}
+
+pub(super) fn string_constants(schema: &Value) -> Vec<&str> {
     let alternatives =
         ["anyOf", "oneOf", "enum"].into_iter().filter_map(|keyword| schema[keyword].as_array());
     let constant = schema.as_str().or(schema["const"].as_str());

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::UserSpec;
 use crate::nats_names::{InboxPrefix, NatsSubject};
+use crate::serde_text::serde_as_text;
 use crate::spec::streams::ConsumerName;
 use crate::spec::{InvalidSpecValue, StreamKind};
 use crate::subjects::{subject_covers, subjects_overlap};
@@ -44,7 +45,11 @@ pub struct SubjectRules {
 #[serde(untagged)]
 enum WrittenSubjectRules {
     Allow(Vec<String>),
-    AllowExcept { allow: Vec<String>, deny: Vec<String> },
+    AllowExcept {
+        allow: Vec<String>,
+        #[serde(default)]
+        deny: Vec<String>,
+    },
 }
 
 impl From<WrittenSubjectRules> for SubjectRules {
@@ -69,9 +74,11 @@ impl JsonSchema for SubjectRules {
 
     fn json_schema(_: &mut SchemaGenerator) -> Schema {
         let list = json_schema!({"type": "array", "items": {"type": "string"}});
+        // In the server's own configuration, a mapping without `allow` would allow all other subjects.
+        let allow = json_schema!({"type": "array", "items": {"type": "string"}, "examples": [[">"]]});
         let lists = json_schema!({
             "type": "object",
-            "properties": {"allow": list, "deny": list},
+            "properties": {"allow": allow, "deny": list},
             "required": ["allow"],
             "additionalProperties": false,
         });
@@ -80,30 +87,10 @@ impl JsonSchema for SubjectRules {
 }
 
 impl SubjectRules {
-    /// Reads a list or a mapping whose subjects have the syntax of `S`.
-    pub(super) fn parse<S: FromStr<Err: Display> + Display>(
-        field: &ConfigField<'_>,
-    ) -> Result<Self, ConfigProblem> {
-        let parse_list =
-            |list: &ConfigField<'_>| list.parse_list(|item| Ok(item.parse::<S>("")?.to_string()));
-        let Ok(pairs) = field.pairs() else {
-            return Ok(Self { allow: parse_list(field)?, deny: Vec::new() });
-        };
-        let mut rules = Self::default();
-        for (key, list) in &pairs {
-            match *key {
-                "allow" => rules.allow = parse_list(list)?,
-                "deny" => rules.deny = parse_list(list)?,
-                _ => return Err(list.problem("unknown key", "valid keys: allow, deny")),
-            }
-        }
-        // In the server's own configuration, this would allow all other subjects.
-        if pairs.iter().all(|(key, _)| *key != "allow") {
-            return Err(
-                field.problem("has no `allow` list", "add `allow: [\">\"]` to allow all other subjects")
-            );
-        }
-        Ok(rules)
+    /// Checks that the subjects of a list or a mapping have the syntax of `S`.
+    pub(super) fn validate<S: FromStr<Err: Display>>(field: &ConfigField<'_>) -> Result<(), ConfigProblem> {
+        let lists = [field.list().unwrap_or_default(), field.at("allow").list()?, field.at("deny").list()?];
+        lists.iter().flatten().try_for_each(|subject| subject.parse::<S>("").map(drop))
     }
 }
 
@@ -128,8 +115,7 @@ impl Display for SubscriptionSubject {
 }
 
 /// The right to read from one pull consumer. It is written as `STREAM/CONSUMER`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConsumerGrant {
     /// The name of the stream in the user's account.
     pub stream: String,
@@ -155,19 +141,7 @@ impl Display for ConsumerGrant {
     }
 }
 
-impl TryFrom<String> for ConsumerGrant {
-    type Error = InvalidSpecValue;
-
-    fn try_from(text: String) -> Result<Self, Self::Error> {
-        text.parse()
-    }
-}
-
-impl From<ConsumerGrant> for String {
-    fn from(grant: ConsumerGrant) -> Self {
-        grant.to_string()
-    }
-}
+serde_as_text! { ConsumerGrant }
 
 /// What a user may do with a key-value bucket or an object store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

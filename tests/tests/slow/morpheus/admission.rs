@@ -56,7 +56,7 @@ fn agent_logs_in_with_its_new_key_while_its_engine_waits_for_a_restart() {
     });
     let output = run_with_timeout(cli.command(&["env", "grove", "TOKEN"]).env("TOKEN", "canary"));
     assert!(output.status.success(), "{output:?}");
-    let first_reason = || cli.run(&["doctor", "grove"]).1["findings"][0]["reason"].take();
+    let first_reason = || cli.run(&["doctor", "grove"]).1["findings"][0]["reason"].clone();
     wait_for_value("a restart is pending", first_reason, |reason| reason == "engine_restart_needed");
 
     fs::remove_file(cli.share_dir().join("forests/grove/grove-node-1/state/node.key")).unwrap();

@@ -58,7 +58,8 @@ fn assert_local_users_need_a_managed_firewall(machines: &SimulatedSshMachines, n
 
     let settings = super::read_agent_yaml(machines, n) + "firewall: { manage: false }\n";
     fs::write(machines.disk_path(n, "etc/morpheus/agent.yaml"), settings).unwrap();
-    machines.run(n, "systemctl restart forest-agent").assert_exit_code(0);
+    // The service manager starts the agent again, which then reads the file.
+    machines.run(n, "systemctl kill forest-agent").assert_exit_code(0);
     let status = || run_morpheus(machines, "status grove --json").stdout;
     wait_for_value("the node reports the gap", status, |status| status.contains("local_users_unenforced"));
     for clients in [limit, "local_users: []"] {

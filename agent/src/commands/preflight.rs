@@ -9,7 +9,7 @@ use forest_core::reason::Reason;
 use crate::config::AgentSettings;
 use crate::fault::{Fault, format_chain};
 use crate::host::atomic_file;
-use crate::host::state_file::format;
+use crate::host::state_file::{StateFileKind, format};
 use crate::membership::plan::ClusterJoinWaitReason;
 use crate::reconciler::steps::{ReconcileStepSyncStatus, ensure_dir_creatable};
 use crate::servers::engine::configured_engine;
@@ -96,7 +96,7 @@ fn port_in_use_fault(key: &str, address: SocketAddr, holder: &PortOwner) -> Faul
 
 /// Returns the pids of the child processes that the last agent recorded.
 fn recorded_child_pids(settings: &AgentSettings) -> BTreeSet<u32> {
-    let text = std::fs::read(settings.runtime_dir.join("children.json")).unwrap_or_default();
+    let text = std::fs::read(StateFileKind::PidRecords.path(settings)).unwrap_or_default();
     let record: serde_json::Value = serde_json::from_slice(&text).unwrap_or_default();
     let children = record["children"].as_object().into_iter().flat_map(|children| children.values());
     children.filter_map(|child| u32::try_from(child["process"]["pid"].as_u64()?).ok()).collect()

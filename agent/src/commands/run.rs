@@ -30,7 +30,7 @@ use crate::health::notifier::Notifier;
 use crate::health::{HealthServer, TlsAcceptorCache};
 use crate::host::atomic_file::{allow_traversal, create_trusted_dir};
 use crate::host::signals::{BlockedSignals, SignalListener, StopOrReloadSignal, exec_replace};
-use crate::host::state_file::format;
+use crate::host::state_file::{StateFileKind, format};
 use crate::logging;
 use crate::membership::first_joins::expedite_first_joins;
 use crate::membership::gate::NodeGate;
@@ -95,7 +95,7 @@ pub(super) fn run(
         }
     }
     witness::allow_store_traversal(settings)?;
-    let lock = acquire_instance_lock(&settings.state_dir.join("agent.lock"))?;
+    let lock = acquire_instance_lock(&StateFileKind::InstanceLock.path(settings))?;
     // Check again under the lock: another agent may have migrated the state since the first check.
     super::require_readable_state(&settings.state_dir)?;
     if let Err(err) = format::record(&settings.state_dir) {

@@ -24,57 +24,12 @@ use crate::fault::{Fault, SUDO_REMEDY, format_chain};
 use crate::firewall::tools::SystemFirewallTools;
 use crate::host::engine_dir::{EngineOwnedDir, remove_path};
 use crate::host::share::ShareMountStep;
+use crate::host::state_file::{StateFileKind, StateFileScope};
 use crate::membership::removal_marker::RemovalMarker;
 use crate::reconciler::steps::remove_firewall_rules;
 use crate::servers::supervisor::{SupervisorFactory, SupervisorLimits};
 
-/// Names of the agent's files in `state_dir`. Separate lists cover `runtime_dir` and `data_dir`. An entry matches a
-/// file name up to its first dot, or as a prefix if the entry ends with a dash. Nothing else is deleted from the
-/// directories that `agent.yaml` names.
-const STATE_DIR_FILES: &[&str] = &[
-    "agent",
-    "backup-history",
-    "bootstrap",
-    "cluster",
-    "engine-version",
-    "events",
-    "format",
-    "gate",
-    "instance",
-    "leave",
-    "memory-streams",
-    "nimsforest-version",
-    "notifications",
-    "registry",
-    "removed",
-    "restart",
-    "store",
-    "stream-history",
-    "upgrade",
-    "verification-history",
-    "witness",
-];
-/// The other files in `state_dir`, which hold secrets and are therefore always deleted. A server's log contains
-/// whatever the engine printed of its variables.
-const SECRET_STATE_DIR_FILES: &[&str] =
-    &["certificate", "files", "log", "node", "secrets", "share", "signed-document"];
-const RUNTIME_DIR_FILES: &[&str] = &[
-    "admin-server",
-    "children",
-    "client-gate",
-    "control",
-    "engine-binary",
-    "ingress",
-    "launch-digest",
-    "lease",
-    "nats-server",
-    "registry",
-    "registry-queue-",
-    "routes",
-    "store-options",
-    "witness",
-];
-/// nats-server 2.12 creates `ocsp` next to its store, even if OCSP is not configured.
+/// The files in `data_dir`. nats-server 2.12 creates `ocsp` next to its store, even if OCSP is not configured.
 const DATA_DIR_FILES: &[&str] = &["forest-store", "jetstream", "ocsp"];
 /// Directories that belong to the forest and are removed once they are empty.
 const FOREST_DIRS: [&str; 2] = ["/opt/nimsforest", "/var/lib/nimsforest"];
@@ -142,7 +97,7 @@ pub(super) fn perform(
     }
     let mut report = UninstallReport { config: config.to_owned(), ..UninstallReport::default() };
     remove_units(&mut report).map_err(|err| AgentCliCommandError::new(Reason::UninstallFailed, err))?;
-    let log_dir = settings.state_dir.join("log");
+    let log_dir = StateFileKind::Logs.path(settings);
     let had_logs = log_dir.exists();
     let _lock = block_on(stop_orphaned_children(settings, environment))??;
     let tools = Arc::new(SystemFirewallTools::new(environment.search_path()));
@@ -161,12 +116,12 @@ pub(super) fn perform(
     delete_downloaded_binaries(settings, &mut report);
     // An interrupted `remount` leaves this file behind.
     report.delete(&settings.runtime_dir.join("share.trial.password"));
-    report.delete_agent_files(&settings.runtime_dir, RUNTIME_DIR_FILES);
+    report.delete_agent_files(&settings.runtime_dir, &StateFileScope::Runtime.file_names());
     if !had_logs {
         // The search for orphaned children has created empty logs, which are not worth reporting.
         let _ = remove_path(&log_dir);
     }
-    report.delete_agent_files(&settings.state_dir, SECRET_STATE_DIR_FILES);
+    report.delete_agent_files(&settings.state_dir, &StateFileScope::Secret.file_names());
     // The password belongs to the operator's configuration, which is kept as long as the node may return.
     if let Some(share) = &settings.share {
         if delete_data || RemovalMarker::new(settings).removed_at().is_some() {
@@ -182,7 +137,7 @@ pub(super) fn perform(
     }
     if delete_data {
         report.delete_agent_files(&settings.engine.data_dir, DATA_DIR_FILES);
-        report.delete_agent_files(&settings.state_dir, STATE_DIR_FILES);
+        report.delete_agent_files(&settings.state_dir, &StateFileScope::State.file_names());
         report.delete_agent_files(Path::new(HOME_PARENT_DIR), &["home"]);
         report.delete(&settings.node_info);
     }
@@ -219,7 +174,7 @@ async fn stop_orphaned_children(
     settings: &AgentSettings,
     environment: &ProcessEnv,
 ) -> Result<Option<SingleInstanceLock>, AgentCliCommandError> {
-    let lock = settings.state_dir.join("agent.lock");
+    let lock = StateFileKind::InstanceLock.path(settings);
     // Without the lock file, no agent has ever run here.
     if !lock.exists() {
         return Ok(None);
@@ -251,6 +206,11 @@ fn delete_downloaded_binaries(settings: &AgentSettings, report: &mut UninstallRe
     }
 }
 
+/// Returns a file name without its extensions, and without the leading dot of an atomic write's temporary file.
+fn stem(name: &str) -> &str {
+    name.trim_start_matches('.').split('.').next().unwrap_or_default()
+}
+
 impl UninstallReport {
     fn record(&mut self, item: &str, result: Result<bool, Fault>) {
         match result {
@@ -276,14 +236,9 @@ impl UninstallReport {
 
     /// Deletes the agent's files in `dir`, and then `dir` itself if it is empty.
     fn delete_agent_files(&mut self, dir: &Path, agent_files: &[&str]) {
-        // A temporary file from an atomic write starts with a dot.
         let is_agent_file = |path: &PathBuf| {
             let name = path.file_name().unwrap_or_default().to_string_lossy();
-            let name = name.trim_start_matches('.').split('.').next().unwrap_or_default();
-            *path != self.config
-                && agent_files
-                    .iter()
-                    .any(|stem| name == *stem || stem.ends_with('-') && name.starts_with(stem))
+            *path != self.config && agent_files.iter().any(|file| stem(file) == stem(&name))
         };
         let names = EngineOwnedDir::open(dir).and_then(|dir| dir.list()).unwrap_or_default();
         let entries = names.iter().map(|name| dir.join(name));

@@ -32,7 +32,7 @@ use crate::config::{AgentSettings, BinaryDownloadUrlAndDigest};
 use crate::control::ControlRequest;
 use crate::fault::{Fault, SUDO_REMEDY, format_chain};
 use crate::host::atomic_file;
-use crate::host::state_file::format;
+use crate::host::state_file::{StateFileKind, format};
 use crate::servers::engine::binary::{BinaryInspectionResult, BinaryInspector};
 use crate::servers::engine::download::{DownloadLimits, copy, fetch_http, file_path};
 use crate::servers::engine::require_configured_engine;
@@ -114,7 +114,7 @@ pub(super) async fn acquire_upgrade_lock(
 ) -> Result<SingleInstanceLock, AgentCliCommandError> {
     let poller = Poller::new(wait, LOCK_POLL_INTERVAL);
     loop {
-        match SingleInstanceLock::acquire(&settings.state_dir.join("upgrade.lock")) {
+        match SingleInstanceLock::acquire(&StateFileKind::UpgradeLock.path(settings)) {
             Ok(lock) => return Ok(lock),
             Err(err @ SingleInstanceLockError::Held { .. }) => {
                 let error = anyhow!(
@@ -381,7 +381,7 @@ impl NodeBinariesUpgradeCommand<'_> {
 
 /// Returns the pid of the daemon.
 fn daemon_pid(settings: &AgentSettings) -> Result<u32, AgentCliCommandError> {
-    let lock = settings.state_dir.join("agent.lock");
+    let lock = StateFileKind::InstanceLock.path(settings);
     let pid = match SingleInstanceLock::acquire(&lock) {
         Err(SingleInstanceLockError::Held { pid, .. }) => pid,
         Err(err @ SingleInstanceLockError::Io { .. }) => return Err(agent_update_error(&format_chain(&err))),

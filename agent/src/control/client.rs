@@ -17,6 +17,7 @@ use super::protocol::{
 use super::socket;
 use crate::config::AgentSettings;
 use crate::fault::Fault;
+use crate::host::state_file::StateFileKind;
 
 /// Maximum wait for a running daemon to respond. It may be executing a newer binary, or its machine may be busy.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -86,7 +87,7 @@ async fn connect(settings: &AgentSettings, startup_timeout: Duration) -> Result<
     let is_daemon_expected = || {
         poller.elapsed() < startup_timeout
             || poller.elapsed() < RESPONSE_TIMEOUT
-                && SingleInstanceLock::holder(&settings.state_dir.join("agent.lock")).is_some()
+                && SingleInstanceLock::holder(&StateFileKind::InstanceLock.path(settings)).is_some()
     };
     loop {
         let err = match receive_greeting(settings).await {

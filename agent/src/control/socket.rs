@@ -16,13 +16,13 @@ use tokio::net::{UnixListener, UnixSocket, UnixStream};
 
 use crate::config::AgentSettings;
 use crate::fault::{Fault, SUDO_REMEDY};
+use crate::host::state_file::StateFileKind;
 
-const FILE_NAME: &str = "control.sock";
 /// Maximum number of connections that wait to be accepted.
 const BACKLOG: u32 = 64;
 
 pub(super) fn path(settings: &AgentSettings) -> PathBuf {
-    settings.runtime_dir.join(FILE_NAME)
+    StateFileKind::ControlSocket.path(settings)
 }
 
 /// Opens `runtime_dir` and returns an address of the socket that is valid while the descriptor is open. An address is
@@ -30,7 +30,7 @@ pub(super) fn path(settings: &AgentSettings) -> PathBuf {
 fn short_address(runtime_dir: &Path) -> io::Result<(OwnedFd, PathBuf)> {
     let dir =
         rustix::fs::open(runtime_dir, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
-    let address = format!("/proc/self/fd/{}/{FILE_NAME}", dir.as_raw_fd());
+    let address = format!("/proc/self/fd/{}/{}", dir.as_raw_fd(), StateFileKind::ControlSocket.name());
     Ok((dir, address.into()))
 }
 

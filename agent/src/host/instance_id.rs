@@ -8,11 +8,12 @@ use std::path::Path;
 use std::sync::LazyLock;
 
 use crate::host::atomic_file::{FileError, write_atomic};
+use crate::host::state_file::StateFileKind;
 
 /// Returns the instance id stored in `state_dir` (16 hexadecimal digits). If there is no valid id, creates one durably
 /// with mode 0600 if `may_create` is set, and returns `None` otherwise.
 pub fn load_or_create(state_dir: &Path, may_create: bool) -> Result<Option<String>, FileError> {
-    let path = state_dir.join("instance");
+    let path = state_dir.join(StateFileKind::InstanceId.name());
     match std::fs::read_to_string(&path) {
         Ok(text) if is_valid_id(text.trim()) => return Ok(Some(text.trim().to_owned())),
         Ok(_) => tracing::warn!(path = %path.display(), "ignoring corrupt instance id file"),

@@ -1,9 +1,8 @@
 //! The file that holds the node's private keys. Nothing here overwrites a key, and every function blocks.
 
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use forest_core::node_key::{NODE_KEY_FILE, NodeKey};
+use forest_core::node_key::NodeKey;
 use forest_core::reason::Reason;
 use forest_core::registry::{Clock as _, SingleInstanceLock, SingleInstanceLockError, SystemClock};
 use jiff::Timestamp;
@@ -11,6 +10,7 @@ use jiff::Timestamp;
 use crate::config::AgentSettings;
 use crate::fault::{Fault, SUDO_REMEDY, format_chain};
 use crate::host::atomic_file::{SecretFileError, create_trusted_dir, read_secret_file, write_atomic};
+use crate::host::state_file::StateFileKind;
 
 /// About ten times the size of a key.
 const MAX_KEY_BYTES: usize = 4096;
@@ -18,16 +18,12 @@ const MAX_KEY_BYTES: usize = 4096;
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(10);
 
-fn path(settings: &AgentSettings) -> PathBuf {
-    settings.state_dir.join(NODE_KEY_FILE)
-}
-
 /// Returns the key, or `None` if it is missing or damaged. A file that still holds `known` is not parsed again.
 ///
 /// # Errors
 /// Fails with `state_dir` if the file cannot be read, or if other users can read it.
 pub fn read(settings: &AgentSettings, known: Option<&NodeKey>) -> Result<Option<NodeKey>, Fault> {
-    match read_secret_file(&path(settings), MAX_KEY_BYTES) {
+    match read_secret_file(&StateFileKind::NodeKey.path(settings), MAX_KEY_BYTES) {
         Ok(text) => {
             let unchanged = known.filter(|key| key.to_secret().expose() == text.expose().trim());
             Ok(unchanged.cloned().or_else(|| text.expose().parse().ok()))
@@ -36,8 +32,10 @@ pub fn read(settings: &AgentSettings, known: Option<&NodeKey>) -> Result<Option<
             Ok(None)
         }
         Err(err) => {
-            let fault =
-                Fault::new(Reason::StateDir, format!("the node's key {} {err}", path(settings).display()));
+            let fault = Fault::new(
+                Reason::StateDir,
+                format!("the node's key {} {err}", StateFileKind::NodeKey.path(settings).display()),
+            );
             Err(match err {
                 SecretFileError::Unreadable(err) if err.kind() == std::io::ErrorKind::PermissionDenied => {
                     fault.with_remedy(SUDO_REMEDY)
@@ -56,7 +54,10 @@ pub fn load(settings: &AgentSettings) -> Result<NodeKey, Fault> {
     read(settings, None)?.ok_or_else(|| {
         Fault::new(
             Reason::NotAdmitted,
-            format!("the node's key {} is missing or damaged", path(settings).display()),
+            format!(
+                "the node's key {} is missing or damaged",
+                StateFileKind::NodeKey.path(settings).display()
+            ),
         )
     })
 }
@@ -73,7 +74,7 @@ pub fn load_or_create(settings: &AgentSettings) -> Result<NodeKey, Fault> {
     if let Some(key) = read(settings, None)? {
         return Ok(key);
     }
-    let path = path(settings);
+    let path = StateFileKind::NodeKey.path(settings);
     if path.symlink_metadata().is_ok() {
         let damaged = path.with_extension(format!("key.damaged-{}", Timestamp::now().as_millisecond()));
         std::fs::rename(&path, &damaged).map_err(|err| {
@@ -102,7 +103,7 @@ pub fn lock(settings: &AgentSettings) -> Result<SingleInstanceLock, Fault> {
     create_trusted_dir(&settings.state_dir).map_err(|err| state_dir_fault(&err))?;
     let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {
-        match SingleInstanceLock::acquire(&settings.state_dir.join("node.lock")) {
+        match SingleInstanceLock::acquire(&StateFileKind::NodeKey.path(settings).with_extension("lock")) {
             Err(SingleInstanceLockError::Held { .. }) if Instant::now() < deadline => {
                 SystemClock.sleep(LOCK_RETRY_DELAY);
             }

@@ -17,84 +17,9 @@ use crate::fault::{Fault, format_chain};
 use crate::host::atomic_file::write_atomic;
 
 pub mod format;
+mod kind;
 
-/// All state files. Each variant describes its file and what happens if the file is lost.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum StateFileKind {
-    /// Marker that this node has joined its cluster. If it is lost, the store shows whether this node is a member, and
-    /// no bootstrap happens without consulting the store.
-    JoinMarker,
-    /// The memory that the node's memory streams hold or reserve. If it is lost, the running server reports it again,
-    /// and a start before that uses the configured limit.
-    MemoryStreamDemand,
-    /// Identity of this node's JetStream store. If it is lost, the marker inside the store is used.
-    StoreIdentity,
-    /// Digest of the key of an encrypted store. If it is lost, the running server's key is recorded again.
-    StoreEncryption,
-    /// Server version that last used the store, kept to prevent downgrades. If it is lost, the server's log and the
-    /// store are used.
-    EngineVersion,
-    /// Version of the server embedded in NimsForest. If it is lost, the next run of NimsForest supplies it.
-    NimsforestVersion,
-    /// The node's certificate. If it is lost, a new one is issued.
-    Certificate,
-    /// The newest signed document that the node has accepted. If it is lost, the one on the share is verified against
-    /// agent.yaml alone.
-    SignedDocument,
-    /// Marker that this node was removed from its forest. If it is lost, the tombstone in the registry is used.
-    RemovalMarker,
-    /// Request for this node to leave the forest. If it is lost, the request is dropped.
-    LeaveRequest,
-    /// Request to restart the engine. If it is lost, the request is dropped.
-    RestartRequest,
-    /// The state before a change that has not passed the gate. If it is lost, the change counts as passed.
-    Gate,
-    /// The highest sequence numbers of the forest's streams. If it is lost, this node cannot report an earlier rollback.
-    StreamHistory,
-    /// The time of the last good backup. If it is lost, it is read from the share again.
-    BackupHistory,
-    /// The time and result of the last scheduled verification. If it is lost, the other nodes keep the schedule.
-    VerificationHistory,
-    /// The notifications that were sent. If it is lost, they are copied from the other nodes.
-    Notifications,
-    /// Hash of the configuration that the engine was started with, kept until reboot. If it is lost, the process is
-    /// assumed to match the current configuration.
-    LaunchDigest,
-    /// Digest of the binary that the engine was started from, kept until reboot. If it is lost, it is determined again.
-    EngineBinary,
-    /// Digests of the operator's options that a server cannot reload, kept until reboot. If the file is lost, a server
-    /// with such options needs a restart.
-    LoadedServerOptions,
-    /// Digest of the TLS files that a server has loaded, kept until reboot. If the file is lost, the server is reloaded.
-    LoadedTlsFiles,
-}
-
-impl StateFileKind {
-    fn path(self, AgentSettings { state_dir, runtime_dir, .. }: &AgentSettings) -> PathBuf {
-        match self {
-            Self::JoinMarker => state_dir.join("cluster.json"),
-            Self::MemoryStreamDemand => state_dir.join("memory-streams.json"),
-            Self::StoreIdentity => state_dir.join("store.json"),
-            Self::StoreEncryption => state_dir.join("store.encryption.json"),
-            Self::EngineVersion => state_dir.join("engine-version.json"),
-            Self::NimsforestVersion => state_dir.join("nimsforest-version.json"),
-            Self::Certificate => state_dir.join("certificate.json"),
-            Self::SignedDocument => state_dir.join("signed-document.json"),
-            Self::RemovalMarker => state_dir.join("removed"),
-            Self::LeaveRequest => state_dir.join("leave.json"),
-            Self::RestartRequest => state_dir.join("restart.json"),
-            Self::Gate => state_dir.join("gate.json"),
-            Self::StreamHistory => state_dir.join("stream-history.json"),
-            Self::BackupHistory => state_dir.join("backup-history.json"),
-            Self::VerificationHistory => state_dir.join("verification-history.json"),
-            Self::Notifications => state_dir.join("notifications.json"),
-            Self::EngineBinary => runtime_dir.join("engine-binary.json"),
-            Self::LaunchDigest => runtime_dir.join("launch-digest.json"),
-            Self::LoadedServerOptions => runtime_dir.join("nats-server.options.json"),
-            Self::LoadedTlsFiles => runtime_dir.join("nats-server.tls.json"),
-        }
-    }
-}
+pub use kind::{StateFileKind, StateFileScope};
 
 /// A value that is persisted in a state file.
 pub trait AgentStateFileContents: Serialize + DeserializeOwned {

@@ -18,6 +18,7 @@ use futures::future::BoxFuture;
 
 use crate::config::AgentSettings;
 use crate::fault::Fault;
+use crate::host::state_file::StateFileKind;
 use crate::node::{ChildProcessName, DesiredRunSender};
 use crate::servers::engine::launch_spec::ServerLaunchSpec;
 use crate::servers::engine::nats_config::{
@@ -27,8 +28,6 @@ use crate::servers::engine::nats_server;
 use crate::servers::engine::route_pooling::RoutePooling;
 use crate::servers::supervisor::ChildProcessControlRequest;
 
-/// Name of the admin server's configuration file in `runtime_dir`.
-const CONFIG_FILE_NAME: &str = "admin-server.conf";
 /// Timeout for the temporary admin nats-server to start, join the cluster and get a response. This normally takes a
 /// fraction of a second.
 const ADMIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -136,7 +135,7 @@ impl TempSystemAccountServerLauncher {
                 tls: None,
             }),
         };
-        let config_path = settings.runtime_dir.join(CONFIG_FILE_NAME);
+        let config_path = StateFileKind::AdminServerConfig.path(settings);
         // The admin server has no store and needs no writable directory.
         let command = nats_server::command(&self.binary, &config_path, Path::new("/"));
         let command = command.run_as(settings.engine.user.as_deref(), None);

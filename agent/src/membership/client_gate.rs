@@ -26,10 +26,10 @@ use tokio::time::Instant;
 
 use crate::config::AgentSettings;
 use crate::fault::Fault;
+use crate::host::state_file::StateFileKind;
 use crate::membership::stale_raft_logs::RaftLogsAtStart;
 use crate::node::ObservedNodeState;
 use crate::servers::engine::EngineProperties;
-use crate::servers::engine::config_files::CLIENT_GATE_FILE_NAME;
 use crate::servers::engine::config_files::{is_written_for_user, write_for_user};
 use crate::servers::engine::store::{self, JetStreamStoreContentKind};
 use crate::servers::ingress::INGRESS_NAME_PREFIX;
@@ -61,7 +61,7 @@ pub struct ClientAdmissionGate {
 impl ClientAdmissionGate {
     /// Returns the client gate of this node's engine, which keeps clients out until the server has caught up.
     pub fn new(settings: &AgentSettings) -> Self {
-        let file = settings.runtime_dir.join(CLIENT_GATE_FILE_NAME);
+        let file = StateFileKind::ClientGate.path(settings);
         let engine = &settings.engine;
         Self { file, user: engine.user.clone(), data_dir: engine.data_dir.clone() }
     }

@@ -58,7 +58,7 @@ pub fn delete_credentials(settings: &AgentSettings) -> Result<(), Fault> {
     let mut paths = runtime_files
         .map(|entry| entry.path())
         .filter(holds_secrets)
-        .chain([settings.state_dir.join("files")]);
+        .chain([StateFileKind::EngineFiles.path(settings)]);
     paths.try_for_each(|path| match remove_path(&path) {
         Err(err) if err.kind() != std::io::ErrorKind::NotFound => {
             Err(Fault::new(Reason::StateDir, format!("failed to delete {}: {err}", path.display())))

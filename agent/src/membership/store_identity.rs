@@ -24,7 +24,7 @@ use crate::fault::{Fault, format_chain};
 use crate::host::atomic_file::device_and_inode;
 use crate::host::engine_dir::{self, EngineOwnedDir, if_exists};
 use crate::host::share::mountinfo;
-use crate::host::state_file::{self, AgentStateFile, AgentStateFileContents};
+use crate::host::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
 use crate::membership::client_gate::ClientAdmissionGate;
 use crate::membership::join_marker::{JoinMarkerFile, MetaGroupJoinPhase};
 use crate::servers::engine::nats_server::NatsServerEngine;
@@ -32,7 +32,7 @@ use crate::servers::engine::store::downgrade_guard::StoreDowngradeGuard;
 use crate::servers::engine::store::options_file::StoreOptionsFile;
 use crate::servers::engine::store::{self, JetStreamStoreContentKind};
 use crate::servers::engine::version::BinaryVersionCache;
-use crate::servers::engine::{EngineProperties, config_files, configured_engine};
+use crate::servers::engine::{EngineProperties, configured_engine};
 use crate::servers::supervisor::PreStartHook;
 use verify::{NodeStoreIdentityEvidence, verify_store};
 
@@ -70,7 +70,7 @@ pub(crate) struct ExpectedStoreIdentity {
 }
 
 impl AgentStateFileContents for ExpectedStoreIdentity {
-    const KIND: state_file::StateFileKind = state_file::StateFileKind::StoreIdentity;
+    const KIND: StateFileKind = StateFileKind::StoreIdentity;
 }
 
 /// A file system other than the root file system, as described by `mountinfo`.
@@ -100,7 +100,7 @@ pub struct NodeStoreIdentityChecker {
 pub fn engine_pre_start_hook(settings: &AgentSettings, versions: &BinaryVersionCache) -> PreStartHook {
     let identity = NodeStoreIdentityChecker::new(settings);
     let downgrade_guard = StoreDowngradeGuard::for_engine(settings, versions);
-    let config = settings.runtime_dir.join(config_files::CONFIG_FILE_NAME);
+    let config = StateFileKind::EngineConfig.path(settings);
     let gate = ClientAdmissionGate::new(settings);
     let settings = settings.clone();
     let versions = versions.clone();

@@ -12,10 +12,11 @@ use tokio_util::sync::CancellationToken;
 
 use crate::fault::format_chain;
 use crate::host::atomic_file::write_atomic_unsynced;
+use crate::host::state_file::StateFileKind;
 use crate::node::{AgentEventLog, NodeStatusSnapshot};
 
 /// Name of the event log file in `state_dir`.
-pub const FILE_NAME: &str = "events.json";
+pub const FILE_NAME: &str = StateFileKind::EventLog.name();
 /// Delay before writing the event log, so that a burst of events is written once.
 const WRITE_DEBOUNCE_DELAY: Duration = Duration::from_secs(2);
 

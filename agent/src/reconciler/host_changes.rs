@@ -17,8 +17,8 @@ use crate::config::AgentSettings;
 use crate::firewall::tools::UFW_CONF_PATH;
 use crate::host::file_events::FileChangeSubscriber;
 use crate::host::service_user::PASSWD_PATH;
+use crate::host::state_file::StateFileKind;
 use crate::reconciler::kernel_events::{self, HostChange, KernelEventStream};
-use crate::servers::engine;
 use crate::servers::engine::store::META_GROUP_SUBDIR;
 
 /// Time for which passes continue after a change. It exceeds the 15 s for which the node waits for a lost address.
@@ -159,7 +159,7 @@ fn step_input_paths(settings: &AgentSettings) -> Vec<PathBuf> {
     let mut paths = vec![
         settings.state_dir.clone(),
         settings.runtime_dir.clone(),
-        engine::files::directory(settings),
+        StateFileKind::EngineFiles.path(settings),
         engine.data_dir.clone(),
         // This file changes only when the meta group's data is deleted. Its directory changes with every commit.
         engine.data_dir.join(META_GROUP_SUBDIR).join("meta.inf"),

@@ -62,7 +62,7 @@ const CALLS_OUTSIDE_STORES: &[(&str, &[&str])] = &[
     ("store/options_file.rs", &["fs::read_to_string(path)"]),
     ("engine/nats_server.rs", &["fs::write(file.path()"]),
     ("service_user.rs", &["PASSWD_PATH"]),
-    ("steps/secrets.rs", &["BOOTSTRAP_CONSENT_FILE"]),
+    ("steps/secrets.rs", &["BootstrapConsent"]),
     ("steps/local_files.rs", &["fs::read(&self.path)", "fs::create_dir_all(parent)"]),
     ("backup/temp_server.rs", &["File::create(&log)", "File::open(&self.log)"]),
 ];
@@ -87,6 +87,15 @@ fn jetstream_crate_uses_neither_the_registry_nor_the_signed_document() {
     for module in ["registry", "signed_document"] {
         assert_eq!(lines_with("jetstream", module), [""; 0], "pass in what the crate needs as a value");
     }
+}
+
+/// `uninstall` deletes only the files that the table lists.
+#[test]
+fn agent_takes_the_names_of_its_state_files_from_one_table() {
+    let mut files = ["state_dir.join(\"", "runtime_dir.join(\""].map(production_files_with).concat();
+    files.retain(|file| file.starts_with("agent/"));
+    // It names the password of a trial mount. A row for that would also match the mount point.
+    assert_eq!(files, ["agent/src/commands/uninstall.rs"], "add the file to `StateFileKind`");
 }
 
 #[test]

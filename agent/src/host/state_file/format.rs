@@ -17,18 +17,18 @@ use serde_json::{Value, json};
 
 use crate::fault::{Fault, SUDO_REMEDY};
 use crate::host::atomic_file::{FileError, write_atomic};
+use crate::host::state_file::StateFileKind;
 
 /// Version of the state file format that this build reads and writes.
 pub const VERSION: u64 = 1;
 
-const FILE_NAME: &str = "format.json";
 const VERSION_KEY: &str = "format_version";
 
 /// Maximum time for another binary's `check-state`. Loading a binary took over 10 s on a slow, busy machine.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn path(state_dir: &Path) -> PathBuf {
-    state_dir.join(FILE_NAME)
+    state_dir.join(StateFileKind::FormatVersion.name())
 }
 
 /// Checks that this build can read the state in `state_dir`. Writes nothing.

@@ -16,15 +16,13 @@ use super::stream::LeaderLeaseStreamClient;
 use super::{HeldNimsforestLeaderLease, LeaderLease, LeaderLeaseTracker};
 use crate::config::AgentSettings;
 use crate::host::atomic_file;
+use crate::host::state_file::StateFileKind;
 use crate::nimsforest::plan::MIN_NODES_FOR_FAILOVER;
 use crate::node::ObservedNodeState;
 
 /// Interval between checks whether a renewal is due, and between attempts after one has failed.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// File in `runtime_dir` that persists the lease that this node holds, for a later run of the agent during the same
-/// boot.
-const HELD_LEASE_FILE_NAME: &str = "lease.json";
 
 /// The fields of the [`LeaderLease`] that the holder may change with a renewal.
 #[derive(Debug, Clone)]
@@ -48,7 +46,7 @@ pub(in crate::nimsforest) struct LeaderLeaseKeeper {
 impl LeaderLeaseKeeper {
     /// Creates the keeper, with the lease that a previous run of the agent held during this boot.
     pub fn load(settings: &AgentSettings) -> Self {
-        let held_lease_file = settings.runtime_dir.join(HELD_LEASE_FILE_NAME);
+        let held_lease_file = StateFileKind::HeldLease.path(settings);
         let persisted: Option<(String, HeldNimsforestLeaderLease)> =
             std::fs::read(&held_lease_file).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
         let held = persisted.filter(|(boot, _)| *boot == boot_id()).map(|(_, held)| held);

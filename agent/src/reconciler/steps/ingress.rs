@@ -31,6 +31,7 @@ use super::server_binary::AuxiliaryServerBinary;
 use super::server_launch::{AuxiliaryServerControl, validate_and_stage};
 use crate::config::AgentSettings;
 use crate::fault::Fault;
+use crate::host::state_file::StateFileKind;
 use crate::membership::inputs::route_addresses;
 use crate::membership::route_mesh::RouteMesh;
 use crate::node::{
@@ -343,7 +344,7 @@ impl IngressServerReconcileStep {
         if is_responding {
             return Ok(());
         }
-        let log = self.settings.state_dir.join("log/ingress.log");
+        let log = StateFileKind::Logs.path(&self.settings).join("ingress.log");
         let last_error = last_logged_error(&log)
             .map(|last_error| format!("; last logged error: {last_error}"))
             .unwrap_or_default();

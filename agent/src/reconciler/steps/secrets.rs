@@ -21,6 +21,7 @@ use super::registry::cache::cache_record;
 use super::registry::verified::{ShareVerifier, no_document_fault};
 use crate::fault::{Fault, format_chain};
 use crate::host::share::OpenedShare;
+use crate::host::state_file::StateFileKind;
 use crate::membership::join_marker::{JoinMarkerFile, MetaGroupJoinPhase};
 use crate::membership::plan::MIN_NODES_WITHOUT_WITNESS;
 use crate::membership::removal_marker::removed_fault;
@@ -30,9 +31,6 @@ use crate::node::{
 use crate::reconciler::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 use crate::servers::engine::EngineProperties;
 use crate::servers::engine::store::{self, JetStreamStoreContentKind};
-
-/// The file in `state_dir` with which an administrator lets this node bootstrap a closed forest again, once.
-const BOOTSTRAP_CONSENT_FILE: &str = "bootstrap";
 
 /// One node's access to the cluster record, on the share and in the local cache.
 #[derive(Debug, Clone)]
@@ -192,8 +190,7 @@ impl SecretsStore {
 
     fn require_founder(&self, document: &ForestDocument) -> Result<(), Fault> {
         let settings = &self.registrar.settings;
-        if document.may_bootstrap(&settings.node) || settings.state_dir.join(BOOTSTRAP_CONSENT_FILE).exists()
-        {
+        if document.may_bootstrap(&settings.node) || StateFileKind::BootstrapConsent.path(settings).exists() {
             return Ok(());
         }
         if document.membership.status == ForestLifecycleStatus::Active {
@@ -270,7 +267,7 @@ impl SecretsStore {
             if let Some(signed) = view.signed() {
                 cache_record(&settings.state_dir, signed);
                 // The file rarely exists, and the next pass tries again.
-                let _ = std::fs::remove_file(settings.state_dir.join(BOOTSTRAP_CONSENT_FILE));
+                let _ = std::fs::remove_file(StateFileKind::BootstrapConsent.path(&settings));
             }
             Ok(Vec::new())
         }))

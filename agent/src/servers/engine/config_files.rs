@@ -11,19 +11,17 @@ use crate::config::AgentSettings;
 use crate::fault::{Fault, format_chain};
 use crate::host::atomic_file::create_private_dir;
 use crate::host::service_user::ServiceUser;
+use crate::host::state_file::StateFileKind;
 
 /// Name of nats-server's config file in `runtime_dir`.
-pub const CONFIG_FILE_NAME: &str = "nats-server.conf";
-/// Name of the client gate file, which the config includes from the same directory. It controls whether clients are
-/// admitted.
-pub const CLIENT_GATE_FILE_NAME: &str = "client-gate.conf";
+pub const CONFIG_FILE_NAME: &str = StateFileKind::EngineConfig.name();
 
 /// Returns the path of the configuration file that `server` reads.
 pub fn config_path(settings: &AgentSettings, server: ConfiguredServer) -> PathBuf {
     settings.runtime_dir.join(match server {
         ConfiguredServer::Engine => CONFIG_FILE_NAME,
-        ConfiguredServer::Witness => "witness.conf",
-        ConfiguredServer::Ingress => "ingress.conf",
+        ConfiguredServer::Witness => StateFileKind::WitnessConfig.name(),
+        ConfiguredServer::Ingress => StateFileKind::IngressConfig.name(),
     })
 }
 

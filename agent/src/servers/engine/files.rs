@@ -3,7 +3,7 @@
 //! They are written only directly before a start, and NimsForest starts only if all were written. It therefore never sees
 //! a mix of two versions, and the directory shows which version the running process has loaded.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::{fs, io};
 
 use forest_core::engine_files::EngineFiles;
@@ -13,16 +13,12 @@ use crate::config::AgentSettings;
 use crate::fault::{Fault, format_chain};
 use crate::host::atomic_file::allow_traversal;
 use crate::host::engine_dir::if_exists;
+use crate::host::state_file::StateFileKind;
 use crate::servers::engine::config_files::{is_written_for_user, write_for_user};
-
-/// Returns the directory that holds the files. Only the agent can write it.
-pub fn directory(settings: &AgentSettings) -> PathBuf {
-    settings.state_dir.join("files")
-}
 
 /// Returns whether the directory holds exactly `files`, and the engine's user can read them. Blocks.
 pub fn are_installed(settings: &AgentSettings, files: &EngineFiles) -> bool {
-    let dir = directory(settings);
+    let dir = StateFileKind::EngineFiles.path(settings);
     let user = settings.engine.user.as_deref();
     count_files(&dir).is_ok_and(|count| count == files.iter().count())
         && files.iter().all(|(path, text)| is_written_for_user(user, &dir.join(path), text))
@@ -33,7 +29,7 @@ pub fn are_installed(settings: &AgentSettings, files: &EngineFiles) -> bool {
 /// # Errors
 /// Fails with `engine_files` if the directory cannot be written.
 pub fn install(settings: &AgentSettings, files: &EngineFiles) -> Result<(), Fault> {
-    let dir = directory(settings);
+    let dir = StateFileKind::EngineFiles.path(settings);
     let user = settings.engine.user.as_deref();
     let fault = |cause: String| {
         Fault::new(
@@ -81,7 +77,7 @@ mod tests {
         let settings = AgentSettings::parse(&text, Path::new("agent.yaml")).unwrap();
         let [old, new] = [json!({"forest.yaml": "old", "scripts/a.lua": ""}), json!({"forest.yaml": "new"})]
             .map(|files| serde_json::from_value::<EngineFiles>(files).unwrap());
-        let forest_yaml = directory(&settings).join("forest.yaml");
+        let forest_yaml = StateFileKind::EngineFiles.path(&settings).join("forest.yaml");
         assert!(are_installed(&settings, &EngineFiles::default()));
         install(&settings, &old).unwrap();
         assert!(are_installed(&settings, &old));
@@ -90,7 +86,10 @@ mod tests {
         assert!(!are_installed(&settings, &old) && !are_installed(&settings, &new));
 
         install(&settings, &new).unwrap();
-        assert!(are_installed(&settings, &new) && !directory(&settings).join("scripts").exists());
+        assert!(
+            are_installed(&settings, &new)
+                && !StateFileKind::EngineFiles.path(&settings).join("scripts").exists()
+        );
         assert_eq!(fs::metadata(forest_yaml).unwrap().permissions().mode() & 0o777, 0o600);
     }
 }

@@ -11,7 +11,8 @@ use forest_core::secret::Secret;
 use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::host::atomic_file::read_secret_file;
-use crate::servers::engine::{EngineProperties, files};
+use crate::host::state_file::StateFileKind;
+use crate::servers::engine::EngineProperties;
 use crate::servers::supervisor::{ChildCommand, OperatorChildProcessOptions};
 
 /// Maximum size of the engine's environment variable file, in bytes.
@@ -32,7 +33,7 @@ pub fn apply_launch_options(
         .args(&options.args)
         .with_launch_options(OperatorChildProcessOptions { env: resolve_env(settings, secrets)? });
     Ok(match signed_files.forest_yaml() {
-        Some(path) => command.env("FOREST_CONFIG", files::directory(settings).join(path)),
+        Some(path) => command.env("FOREST_CONFIG", StateFileKind::EngineFiles.path(settings).join(path)),
         None => command,
     })
 }

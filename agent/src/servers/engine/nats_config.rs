@@ -26,7 +26,7 @@ use forest_jetstream::api::node_tag;
 use serde_json::{Map, Value};
 
 use crate::config::IngressClientLimits;
-use crate::servers::engine::config_files::CLIENT_GATE_FILE_NAME;
+use crate::host::state_file::StateFileKind;
 use crate::servers::engine::login_option::agent_login_option;
 use crate::servers::engine::route_pooling::{NO_POOL_OPTION, RoutePooling};
 use crate::servers::engine::server_options::NodeServerOptions;
@@ -38,7 +38,7 @@ pub(crate) use forest_core::server_config::quote;
 pub use self::permissions::IngressSubjectRules;
 
 /// Name of the file with the engine's sync policy and store limits, next to its configuration file.
-pub const STORE_OPTIONS_FILE_NAME: &str = "store-options.conf";
+pub const STORE_OPTIONS_FILE_NAME: &str = StateFileKind::StoreOptions.name();
 
 /// Inputs from which a server's configuration is rendered.
 #[derive(Debug, Clone, Copy)]
@@ -172,7 +172,7 @@ impl NatsServerConfigInputs<'_> {
         text.value("listen", &quote(self.client_listen.to_string().as_bytes()));
         if let NatsServerRole::Engine { monitor, accepts_streams, has_client_gate } = self.role {
             if has_client_gate {
-                text.line(&format!("include {}", quote(CLIENT_GATE_FILE_NAME.as_bytes())));
+                text.line(&format!("include {}", quote(StateFileKind::ClientGate.name().as_bytes())));
             }
             text.value("http", &quote(monitor.to_string().as_bytes()));
             let tag = if accepts_streams { quote(node_tag(self.name).as_bytes()) } else { String::new() };

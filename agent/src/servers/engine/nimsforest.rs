@@ -29,6 +29,7 @@ use serde_json::{Value, json};
 use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::host::network::netlink;
+use crate::host::state_file::StateFileKind;
 use crate::servers::engine::diagnose::{self, EngineLogDiagnosisRule};
 use crate::servers::engine::launch_spec::ServerLaunchSpec;
 use crate::servers::engine::nats_server::NatsServerEngine;
@@ -36,8 +37,6 @@ use crate::servers::engine::version::BinaryVersionCache;
 use crate::servers::engine::{Engine, EngineProperties};
 use crate::servers::supervisor::{ChildCommand, RetainedLogLine};
 
-/// Name of the file in `runtime_dir` that lists this node and its peers for NimsForest.
-const REGISTRY_VIEW_FILE_NAME: &str = "registry.json";
 /// The environment variable that names NimsForest's store directory.
 pub const STORE_VARIABLE: &str = "JETSTREAM_DIR";
 
@@ -81,7 +80,7 @@ impl Engine for NimsforestEngine {
     ) -> Result<Option<ServerLaunchSpec>, Fault> {
         let AgentSettings { forest, node, engine, .. } = settings;
         let view = render_registry_view(forest, node, address, own_ipv6()?, peers);
-        let config_path = settings.runtime_dir.join(REGISTRY_VIEW_FILE_NAME);
+        let config_path = StateFileKind::RegistryView.path(settings);
         let paths = NimsforestPaths {
             binary: &engine.binary,
             node_info: &settings.node_info,

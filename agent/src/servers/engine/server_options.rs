@@ -115,7 +115,7 @@ pub fn configured_jetstream_section(settings: &AgentSettings) -> JetStreamSectio
     if EngineProperties::of(settings).has_standby_server {
         return JetStreamSection::default();
     }
-    let config = config_files::read_newest(&settings.runtime_dir.join(config_files::CONFIG_FILE_NAME));
+    let config = config_files::read_newest(&StateFileKind::EngineConfig.path(settings));
     settings.engine.jetstream.or(from_comment(JETSTREAM_COMMENT, &config.unwrap_or_default()))
 }
 

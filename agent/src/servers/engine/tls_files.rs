@@ -102,11 +102,13 @@ impl ServerTlsFiles {
 
     fn new(settings: &AgentSettings, server: ConfiguredServer) -> Self {
         // The ingress server has copies, because its user cannot read the files of the other servers.
-        let (stem, user) = match server {
-            ConfiguredServer::Engine | ConfiguredServer::Witness => ("routes", &settings.engine.user),
-            ConfiguredServer::Ingress => ("ingress", &settings.ingress.user),
+        let (file, user) = match server {
+            ConfiguredServer::Engine | ConfiguredServer::Witness => {
+                (StateFileKind::RouteCertificate, &settings.engine.user)
+            }
+            ConfiguredServer::Ingress => (StateFileKind::IngressConfig, &settings.ingress.user),
         };
-        let path = |extension| settings.runtime_dir.join(stem).with_extension(extension);
+        let path = |extension| file.path(settings).with_extension(extension);
         let config_path = config_files::config_path(settings, server);
         Self {
             cert_and_key: path("pem"),

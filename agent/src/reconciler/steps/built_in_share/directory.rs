@@ -11,6 +11,7 @@ use forest_core::rpc::document_files;
 use crate::config::AgentSettings;
 use crate::fault::{Fault, format_chain};
 use crate::host::atomic_file::{self, file_identity};
+use crate::host::state_file::StateFileKind;
 use crate::node::AcceptedDocument;
 
 /// Maximum size of the directory in bytes, so that no member can fill the host's disk.
@@ -85,7 +86,7 @@ impl<'a> HostedDirectory<'a> {
 }
 
 fn path_of(settings: &AgentSettings, generation: u64) -> PathBuf {
-    settings.state_dir.join("share").join(generation.to_string())
+    StateFileKind::BuiltInShare.path(settings).join(generation.to_string())
 }
 
 fn used_bytes(path: &Path) -> io::Result<u64> {
@@ -118,7 +119,7 @@ pub(super) fn seed(
 }
 
 pub(super) fn delete_before(settings: &AgentSettings, generation: u64) {
-    for entry in fs::read_dir(settings.state_dir.join("share")).into_iter().flatten().flatten() {
+    for entry in fs::read_dir(StateFileKind::BuiltInShare.path(settings)).into_iter().flatten().flatten() {
         if entry.file_name().to_string_lossy().parse().is_ok_and(|number: u64| number < generation)
             && let Err(err) = fs::remove_dir_all(entry.path())
         {

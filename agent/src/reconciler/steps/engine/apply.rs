@@ -11,6 +11,7 @@ use super::decide::{EngineProcessAction, EngineRunOrStopRequest};
 use super::desired::{DesiredEngine, EngineRunSpec};
 use super::store_options::RunningEngineStore;
 use crate::fault::Fault;
+use crate::host::state_file::StateFileKind;
 use crate::membership::client_gate::ClientAdmissionGate;
 use crate::membership::join_marker::JoinMarkerFile;
 use crate::membership::plan::complete_join;
@@ -49,7 +50,8 @@ impl EngineReconcileStep {
                 if let Some(pid) =
                     observed.engine.pid().filter(|_| observed.engine.runs_generated_config(&self.settings))
                 {
-                    lame_duck::shut_down(pid, &self.settings.state_dir.join("log/engine.log")).await;
+                    lame_duck::shut_down(pid, &StateFileKind::Logs.path(&self.settings).join("engine.log"))
+                        .await;
                 }
                 self.request_stop(&cause);
                 Ok(format!("stopping the engine after lame duck mode: {cause}"))

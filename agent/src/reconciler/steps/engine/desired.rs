@@ -11,6 +11,7 @@ use forest_core::server_config::ConfiguredServer;
 
 use crate::config::AgentSettings;
 use crate::fault::Fault;
+use crate::host::state_file::StateFileKind;
 use crate::membership::inputs::MembershipPlanWithInputs;
 use crate::membership::join_marker::MetaGroupJoinPhase;
 use crate::membership::plan::{ClusterJoinWaitReason, NextClusterJoinAction, expected_voter_count};
@@ -23,9 +24,7 @@ use crate::servers::engine::nats_config::{
 use crate::servers::engine::route_pooling::RoutePooling;
 use crate::servers::engine::server_options::NodeServerOptions;
 use crate::servers::engine::tls_files::ServerTlsFiles;
-use crate::servers::engine::{
-    Engine, EngineProperties, config_files, configured_engine, launch_options, nats_server,
-};
+use crate::servers::engine::{Engine, EngineProperties, configured_engine, launch_options, nats_server};
 
 /// The engine's desired state.
 pub(super) enum DesiredEngine {
@@ -211,7 +210,7 @@ fn member_spec(
         advertise: SocketAddr::new(address.ip(), listen.cluster.port()),
         routes: &membership.routes,
         expected_voters: membership.plan.expected_voters.unwrap_or_default(),
-        pooling: mesh.pooling_of(pooling, &settings.runtime_dir.join(config_files::CONFIG_FILE_NAME)),
+        pooling: mesh.pooling_of(pooling, &StateFileKind::EngineConfig.path(settings)),
         auxiliary_routes: &auxiliary_routes,
         key,
         tls: tls.as_ref(),
@@ -225,7 +224,7 @@ fn member_spec(
         store_options: StoreOptionsSource::IncludeFile,
         cluster: Some(cluster),
     };
-    let config_path = settings.runtime_dir.join(config_files::CONFIG_FILE_NAME);
+    let config_path = StateFileKind::EngineConfig.path(settings);
     let command = nats_server::command(binary, &config_path, &engine.data_dir)
         .run_as(engine.user.as_deref(), Some(&engine.data_dir));
     let config =

@@ -17,6 +17,7 @@ use super::server_options::witness_restart_fault;
 use crate::fault::Fault;
 use crate::host::engine_dir::EngineOwnedDir;
 use crate::host::service_user::ServiceUser;
+use crate::host::state_file::StateFileKind;
 use crate::membership::inputs::MembershipPlanWithInputs;
 use crate::membership::restart_order::{RollingRestartAction, RollingRestartInputs, next_restart_action};
 use crate::node::{DetectedServerHang, NatsServerHangKind, ObservedClusterMember};
@@ -214,7 +215,7 @@ impl EngineReconcileStep {
     /// Stops the engine process, killing it if necessary. With `use_lame_duck`, it first enters lame duck mode so that
     /// clients can move.
     async fn stop_process(&self, pid: u32, use_lame_duck: bool) {
-        let log = self.settings.state_dir.join("log/engine.log");
+        let log = StateFileKind::Logs.path(&self.settings).join("engine.log");
         if !(use_lame_duck && lame_duck::shut_down(pid, &log).await) {
             self.request_run(ChildProcessControlRequest::Replace { pid });
         }

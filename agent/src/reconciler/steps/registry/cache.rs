@@ -11,11 +11,12 @@ use forest_core::registry::{Registry, SharedDocument};
 use crate::config::AgentSettings;
 use crate::fault::format_chain;
 use crate::host::atomic_file::{create_parent_dirs, write_atomic};
+use crate::host::state_file::StateFileKind;
 use crate::membership::removal_marker::RemovalMarker;
 use crate::reconciler::steps::run_blocking;
 
 /// Name of the cached cluster record in `state_dir`.
-const RECORD_CACHE_FILE: &str = "secrets.json";
+const RECORD_CACHE_FILE: &str = StateFileKind::ClusterRecordCache.name();
 
 /// Returns the cached cluster record as it was signed.
 pub(in crate::reconciler::steps) fn read_cached_record(state_dir: &Path) -> Option<ClusterRecordDocument> {
@@ -57,7 +58,7 @@ struct RegistryCacheState {
 
 impl RegistryCache {
     pub fn new(settings: &AgentSettings) -> Self {
-        let path = settings.state_dir.join("registry.json");
+        let path = StateFileKind::RegistryCache.path(settings);
         let cached = std::fs::read(&path).ok().and_then(|bytes| Registry::parse(&bytes).ok());
         Self {
             registry: path,

@@ -9,6 +9,7 @@ use forest_core::binary::Sha256;
 use rustix::fs::Access;
 
 use crate::config::AgentSettings;
+use crate::host::state_file::StateFileKind;
 
 /// Directory for machine-wide locks.
 const MACHINE_LOCK_DIR: &str = "/run/lock";
@@ -26,7 +27,7 @@ pub fn lock_path(settings: &AgentSettings) -> PathBuf {
     };
     let name = Sha256::digest(identity.as_os_str().as_encoded_bytes()).hex_prefix(8);
     let dir = machine_lock_dir(Path::new(MACHINE_LOCK_DIR)).unwrap_or_else(|| settings.runtime_dir.clone());
-    dir.join(format!("registry-queue-{name}.lock"))
+    dir.join(format!("{}.{name}.lock", StateFileKind::RegistryQueueLock.name()))
 }
 
 /// Returns the lock directory shared by this user's agents, if only this user can write to it or it can be created.

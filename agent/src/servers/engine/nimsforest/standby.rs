@@ -15,7 +15,6 @@ use serde::{Deserialize, Serialize};
 use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::host::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
-use crate::servers::engine::config_files;
 use crate::servers::engine::nats_server::NatsServerEngine;
 use crate::servers::engine::nimsforest::NimsforestEngine;
 use crate::servers::engine::version::BinaryVersionCache;
@@ -26,7 +25,7 @@ const MAX_CMDLINE_READS: u32 = 1000;
 /// Returns whether the engine process `pid` is the standby server, read from `/proc`. Returns `None` during an exec.
 pub(super) fn is_standby_process(settings: &AgentSettings, pid: u32) -> Option<bool> {
     is_standby_cmdline(
-        &settings.runtime_dir.join(config_files::CONFIG_FILE_NAME),
+        &StateFileKind::EngineConfig.path(settings),
         || fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default(),
         || forest_core::platform::proc::stat(pid).is_ok_and(|stat| stat.state != 'Z'),
     )

@@ -37,7 +37,7 @@ pub struct StoreWriterVersions {
 
 /// Returns the directory that holds the stores of all witnesses that this node has run.
 pub fn witness_stores_dir(settings: &AgentSettings) -> PathBuf {
-    settings.state_dir.join("witness")
+    StateFileKind::WitnessStores.path(settings)
 }
 
 /// Returns a pre-start hook that refuses to start a witness on a store that a newer nats-server wrote. The store is the
@@ -91,7 +91,7 @@ impl StoreDowngradeGuard {
         Self {
             dir: settings.engine.data_dir.clone(),
             version_file: AgentStateFile::new(settings),
-            log: settings.state_dir.join("log/engine.log"),
+            log: StateFileKind::Logs.path(settings).join("engine.log"),
             program: engine,
             allows_same_minor: engine.properties().has_standby_server,
             versions: versions.clone(),
@@ -113,7 +113,7 @@ impl StoreDowngradeGuard {
             dir: dir.to_owned(),
             version_file: AgentStateFile::new(settings)
                 .with_path(dir.with_added_extension(WITNESS_VERSION_FILE_EXTENSION)),
-            log: settings.state_dir.join("log/witness.log"),
+            log: StateFileKind::Logs.path(settings).join("witness.log"),
             program: &NatsServerEngine,
             allows_same_minor: false,
             versions: versions.clone(),

@@ -28,6 +28,7 @@ pub(super) use self::thread::LogThread;
 pub use forest_core::redact::Redactor;
 
 use self::thread::{LogSyncOrCloseRequest, LogTailerThreadCommand};
+use crate::host::state_file::StateFileKind;
 use crate::logging::CHILD_OUTPUT_TARGET;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -56,7 +57,7 @@ pub(super) fn tracing_sink(child: &str) -> LineSink {
 }
 
 pub(super) fn path(state_dir: &Path, name: &str) -> PathBuf {
-    state_dir.join("log").join(format!("{name}.log"))
+    state_dir.join(StateFileKind::Logs.name()).join(format!("{name}.log"))
 }
 
 /// Creates the log directory for its owner only, because a child process's output may contain secrets.
@@ -64,7 +65,7 @@ pub(super) fn create_dir(state_dir: &Path) -> io::Result<()> {
     use std::os::unix::fs::DirBuilderExt;
 
     let mut builder = std::fs::DirBuilder::new();
-    builder.recursive(true).mode(0o700).create(state_dir.join("log"))
+    builder.recursive(true).mode(0o700).create(state_dir.join(StateFileKind::Logs.name()))
 }
 
 /// Handle of a tailed log. Dropping it polls the file once more, saves the position and stops tailing.

@@ -13,21 +13,18 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
 
-use super::checks::{self, SetupCheckArea};
-use super::common_setup::CommonSetup;
+use super::checks::{SetupCheckArea, SetupCheckCollector};
 use super::context::{CliCommandContext, ForestAccess, OpenedForest, open_configured_registry};
 use super::hetzner;
 use super::hetzner::accounts::{ShareAccount, StorageBoxSubaccountManager};
 use super::hetzner::api::storage::StorageBoxClient;
 use super::hetzner::api::{HetznerApiCredentials, HetznerClient, credentials};
-use super::hetzner::check::{ApiResponses, CheckPurpose, CloudSetup};
 use super::hetzner::context::HetznerProvider;
 use super::hetzner::storage_box::{self, DesiredStorageBox};
 use super::local::LocalForestProvider;
 use super::shutdown::ForestShutdown;
-use super::ssh::check::SshSetup;
 use super::ssh::{self, SshProvider};
-use super::{Machines as _, Provider, name_generator, unmanaged};
+use super::{Machines as _, Provider, unmanaged};
 use crate::config::{self, EngineBinarySelectionConfig, locate_config, registry};
 use crate::error::CliError;
 use crate::host::environment::EnvironmentVariables;
@@ -116,43 +113,35 @@ pub(crate) async fn check_setup(
     fix: bool,
     cx: &CliCommandContext<'_>,
 ) -> CliCommandResult {
-    let env = cx.env;
-    let config_path = locate_config(cx.config_path, env).path;
-    let config_path = config_path.as_deref();
-    let config = config_path.map(|path| config::CliConfig::load(path, env)).transpose();
-    let config = config.map(Option::unwrap_or_default).map_err(CliError::from);
-    let mut common = CommonSetup { cx, config_path, config, share: open_configured_registry(cx) };
-    let Ok(config) = &common.config else {
-        return checks::report(&mut [&mut common], Some(SetupCheckArea::Config)).await;
-    };
+    let CliCommandContext { config_path, env, .. } = *cx;
+    let mut checks = SetupCheckCollector::new(config_path, env);
+    let is_selected = |area| selected_area.is_none_or(|selected_area| selected_area == area);
+    let config =
+        locate_config(config_path, env).path.and_then(|path| config::CliConfig::load(&path, env).ok());
+    let engine = config.as_ref().map(|config| &config.engine).filter(|engine| engine.download.is_none());
+    if let Some(binary) =
+        engine.and_then(|engine| engine.binary.as_deref()).filter(|_| is_selected(SetupCheckArea::Config))
+    {
+        let supported = crate::binaries::upgrade_check::require_supported_file(binary);
+        checks.record("config", "engine.binary", supported.map(|()| binary.display().to_string()));
+    }
     let has_api_token = || {
         env.get("HCLOUD_TOKEN").or(env.get("HETZNER_API_TOKEN")).is_some()
-            || config_path.is_some_and(|path| !matches!(config::load_api_token(path, env), Ok(None)))
+            || config.is_some()
+                && locate_config(config_path, env)
+                    .path
+                    .is_some_and(|path| !matches!(config::load_api_token(&path, env), Ok(None)))
     };
-    if config.provider.map_or_else(has_api_token, |provider| provider == MachineProviderKind::Hetzner) {
-        let provider = HetznerProvider::open(cx.config_path, env);
-        // The API can be checked without a share, and without a configuration if the token is in the environment.
-        let api = hetzner::context::open_cloud_client(config_path, env);
-        let machine = config_path.map(|path| config::load_machine_config(path, env)).transpose();
-        let mut cloud = CloudSetup {
-            env,
-            provider: provider.as_ref().map_err(Clone::clone),
-            api: api.as_ref().map_err(Clone::clone),
-            machine: machine.map(Option::unwrap_or_default).map_err(CliError::from),
-            purpose: CheckPurpose::Report { fix, is_default_provider: config.provider.is_some() },
-            responses: ApiResponses::default(),
-        };
-        return checks::report(&mut [&mut common, &mut cloud], selected_area).await;
+    let provider = config.as_ref().and_then(|config| config.provider);
+    if provider.map_or_else(has_api_token, |provider| provider == MachineProviderKind::Hetzner) {
+        hetzner::check::check_setup(&mut checks, is_selected, fix).await;
+    } else {
+        ssh::check::check_setup(&mut checks, is_selected, cx).await;
     }
-    if config.machines.is_empty() {
-        return checks::report(&mut [&mut common], selected_area).await;
+    if is_selected(SetupCheckArea::Storage) {
+        ssh::check::check_built_in_shares(&mut checks, cx);
     }
-    // Without a configured share, the machines are checked as those of a new forest.
-    let new_share = || ssh::share::own_copies(&name_generator::generate_unused(0, |_| false), cx);
-    let provider =
-        common.share.clone().and_then(|share| SshProvider::open(share.unwrap_or_else(new_share), cx));
-    let mut machines = SshSetup::new(provider.as_ref().map_err(Clone::clone), None);
-    checks::report(&mut [&mut common, &mut machines], selected_area).await
+    checks.into_output()
 }
 
 /// Waits until the configured share accepts the account that was just created for it.

@@ -6,7 +6,6 @@
 pub(crate) mod backups;
 pub(crate) mod binary_selection;
 pub(crate) mod checks;
-mod common_setup;
 pub(crate) mod context;
 pub mod cost;
 pub(crate) mod discovery;

@@ -95,6 +95,10 @@ impl StorageBoxSubaccountManager {
         Self { api, storage_box, home_dir, created: RefCell::default() }
     }
 
+    pub fn storage_box(&self) -> &StorageBox {
+        &self.storage_box
+    }
+
     /// Returns placeholder access details for a node's Storage Box subaccount that does not exist yet, for dry runs.
     pub fn placeholder_account(&self, password: Secret) -> Option<(SmbShare, WebDavRegistryUrl)> {
         let main = self.storage_box.username.as_deref()?;

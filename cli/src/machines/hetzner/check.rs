@@ -1,31 +1,24 @@
-//! The Hetzner provider's part of the setup checks: this machine, the project and the Storage Box. The checks change
-//! nothing, except that `config check --fix` enables the Storage Box's access settings.
+//! Checks that the CLI host, the Hetzner project and the Storage Box meet the requirements of cloud forests. The checks
+//! change nothing, with two exceptions. They write temporary files to the share in the same way as the registry, and
+//! delete them immediately. On request they also enable the Storage Box's access settings.
 
 use std::time::Duration;
 
-use async_trait::async_trait;
-use forest_core::id::NodeId;
 use forest_core::reason::Reason;
-use forest_core::registry::Registry;
-use forest_core::spec::HetznerSpec;
-use jiff::Timestamp;
-use tokio::sync::OnceCell;
 
-use super::accounts::StorageBoxSubaccountManager;
 use super::api::HetznerClient;
-use super::api::types::CloudServer;
-use super::context::{HetznerProvider, MAX_SHARE_CONNECTIONS};
-use super::create::plan::SshPublicKey;
-use super::labels::{ForestCloudLabels, MANAGED_BY_LABEL};
-use super::offers::{HetznerServerCatalogue, HetznerServerOffer, rank_offers, rank_offers_for_spec};
-use super::storage_box::check_access_settings;
+use super::api::endpoints::label_selector;
+use super::context::{self, HetznerProvider, MAX_SHARE_CONNECTIONS};
+use super::labels::MANAGED_BY_LABEL;
+use super::offers::{HetznerServerCatalogue, rank_offers};
+use super::storage_box::{check_access_settings, require_access};
 use super::{ssh, ssh_key};
-use crate::config::CloudMachineConfig;
+use crate::config::{
+    CliConfig, CloudMachineConfig, MachineProviderKind, load_machine_config, locate_config, registry,
+};
 use crate::error::CliError;
-use crate::host::environment::EnvironmentVariables;
-use crate::machines::checks::{Finding, Setup, SetupCheck};
-use crate::record::artifacts::share_connection_count;
-use crate::record::{ForestLifecycleStatus, ForestRecord};
+use crate::machines::checks::{SetupCheckArea, SetupCheckCollector};
+use crate::record::artifacts;
 use crate::transport::probe::has_ipv6;
 use crate::transport::ssh::find_ssh_binary;
 use crate::ui::pluralize;
@@ -34,258 +27,196 @@ use crate::ui::pluralize;
 /// troubleshooting should not have to wait.
 const API_CHECK_TIMEOUT: Duration = Duration::from_secs(12);
 
-/// The setup for cloud forests. A part that could not be opened fails only the checks that need it.
-pub(in crate::machines) struct CloudSetup<'a> {
-    pub env: &'a EnvironmentVariables,
-    pub provider: Result<&'a HetznerProvider, CliError>,
-    pub api: Result<&'a HetznerClient, CliError>,
-    pub machine: Result<CloudMachineConfig, CliError>,
-    pub purpose: CheckPurpose<'a>,
-    pub responses: ApiResponses,
+/// Runs the selected checks of the operator's Hetzner setup. With `fix`, also enables the Storage Box access settings
+/// that forests require.
+pub(in crate::machines) async fn check_setup(
+    checks: &mut SetupCheckCollector<'_>,
+    is_selected: impl Fn(SetupCheckArea) -> bool,
+    fix: bool,
+) {
+    if is_selected(SetupCheckArea::Config) {
+        check_config(checks);
+    }
+    if is_selected(SetupCheckArea::Network) {
+        check_network(checks).await;
+    }
+    if is_selected(SetupCheckArea::Ssh) {
+        check_ssh(checks).await;
+    }
+    if is_selected(SetupCheckArea::Storage) {
+        record_access_settings_check(checks, fix).await;
+        check_storage(checks);
+    }
 }
 
-/// The command for which the setup is checked.
-#[derive(Clone, Copy)]
-pub(in crate::machines) enum CheckPurpose<'a> {
-    /// `config check`.
-    Report { fix: bool, is_default_provider: bool },
-    /// An order of servers for `nodes`.
-    Order {
-        registry: &'a Registry,
-        record: &'a ForestRecord,
-        nodes: &'a [NodeId],
-        requested: &'a HetznerSpec,
-    },
+/// Checks the configuration file and its contents.
+fn check_config(checks: &mut SetupCheckCollector<'_>) {
+    let path = match checks.find_config_file() {
+        Ok(path) => path,
+        Err(err) => return checks.record("config", "file", Err(err)),
+    };
+    let config = CliConfig::load(&path, checks.env).map_err(CliError::from);
+    let path_text = path.display().to_string();
+    let provider = config.as_ref().ok().and_then(|config| config.provider);
+    checks.record("config", "file", config.map(|_| path_text));
+    match provider {
+        Some(MachineProviderKind::Hetzner) => {}
+        _ => checks.warn(
+            "config",
+            "machine.provider",
+            "the provider is not set to hetzner, so `morpheus plant` does not use the cloud unless you run \
+             `morpheus plant cloud`"
+                .to_owned(),
+        ),
+    }
+    checks.check_file_permissions(&path);
+    let machine = load_machine_config(&path, checks.env).map_err(CliError::from);
+    checks.record("config", "machine", machine.map(|machine| describe_machine_config(&machine)));
+    let storage = registry::load_storage_box(&path, checks.env).map_err(CliError::from).and_then(|storage| {
+        let (location, _, share) = storage.ok_or_else(|| {
+            let message = "registry.type is not storagebox; cloud forests need a share that both the CLI \
+                           and the nodes can reach";
+            CliError::new(Reason::ConfigInvalid, message)
+        })?;
+        Ok(format!("the CLI uses the share at {}, and nodes mount {}", location.dir(), share.source))
+    });
+    checks.record("config", "registry", storage);
 }
 
-/// The responses that an order needs too, so that it does not repeat the requests.
-#[derive(Default)]
-pub(in crate::machines) struct ApiResponses {
-    offers: OnceCell<(HetznerServerCatalogue, Vec<HetznerServerOffer>)>,
-    pub(super) accounts: Option<StorageBoxSubaccountManager>,
-}
-
-#[async_trait(?Send)]
-impl Setup for CloudSetup<'_> {
-    async fn check(&mut self, check: SetupCheck) -> Result<Finding, CliError> {
-        match (self.purpose, check) {
-            (CheckPurpose::Order { .. }, _)
-            | (CheckPurpose::Report { fix: true, .. }, SetupCheck::AccessSettings) => self.run(check).await,
-            (CheckPurpose::Report { .. }, _) => with_check_timeout(self.run(check)).await,
+/// Checks connectivity to the nodes and to the Hetzner API.
+async fn check_network(checks: &mut SetupCheckCollector<'_>) {
+    let path = locate_config(checks.config_path, checks.env).path;
+    let machine = path.as_deref().map(|path| load_machine_config(path, checks.env)).transpose();
+    let ipv4 = machine.as_ref().is_ok_and(|machine| machine.as_ref().is_some_and(|machine| machine.ipv4));
+    match (has_ipv6(), ipv4) {
+        (true, _) => {
+            let detail = "this machine has IPv6 connectivity";
+            checks.record("network", "ipv6", Ok(detail.to_owned()));
+        }
+        (false, true) => {
+            checks.record(
+                "network",
+                "ipv6",
+                Ok("this machine has no IPv6 connectivity, so the nodes' IPv4 addresses are used".to_owned()),
+            );
+        }
+        (false, false) => {
+            let message = format!(
+                "this machine has no IPv6 connectivity, and the nodes are IPv6-only; {}",
+                Reason::NoIpv6.remedy()
+            );
+            checks.record("network", "ipv6", Err(CliError::new(Reason::NoIpv6, message)));
         }
     }
+    // This check needs no share, and no configuration if the token is in the environment.
+    let result = async {
+        let api = context::open_cloud_client(path.as_deref(), checks.env)?;
+        let machine = machine?.unwrap_or_default();
+        with_check_timeout(check_api(&api, &machine)).await
+    };
+    let result = result.await;
+    checks.record("network", "hetzner", result);
 }
 
-impl CloudSetup<'_> {
-    async fn run(&mut self, check: SetupCheck) -> Result<Finding, CliError> {
-        Ok(match check {
-            SetupCheck::DefaultProvider
-                if matches!(self.purpose, CheckPurpose::Report { is_default_provider: false, .. }) =>
-            {
-                let warning = "the provider is not set to hetzner, so `morpheus plant` does not use the cloud unless \
-                               you run `morpheus plant cloud`";
-                Finding::Warn(warning.to_owned())
-            }
-            SetupCheck::MachineConfig => Finding::Pass(describe_machine_config(self.machine()?)),
-            SetupCheck::ShareConfig => {
-                let HetznerProvider { location, share, .. } = self.provider.clone()?;
-                Finding::Pass(format!(
-                    "the CLI uses the share at {}, and nodes mount {}",
-                    location.dir(),
-                    share.source
-                ))
-            }
-            SetupCheck::Ipv6 => check_ipv6(self.machine()?)?,
-            SetupCheck::CloudProject => self.check_project().await?,
-            SetupCheck::Image => {
-                let (catalogue, offers) = self.offers().await?;
-                catalogue.image_warning(&offers[0]).map_or(Finding::NotApplicable, Finding::Warn)
-            }
-            SetupCheck::SshBinary => Finding::Pass(find_ssh_binary(self.env)?.display().to_string()),
-            SetupCheck::PublicKey => Finding::Pass(self.public_key()?.name),
-            SetupCheck::PrivateKey
-                if self.machine()?.key_path.is_some() && ssh::private_key_path(self.machine()?).is_none() =>
-            {
-                let warning = "the private key is not next to the public key, so ssh must find it elsewhere, such as \
-                               in ssh-agent";
-                Finding::Warn(warning.to_owned())
-            }
-            SetupCheck::UploadedKey if self.api.is_ok() => self.check_uploaded_key().await?,
-            SetupCheck::AccessSettings => self.check_storage_box().await?,
-            SetupCheck::Subaccounts if self.api.is_ok() => self.check_subaccounts().await?,
-            SetupCheck::Connections => self.check_connections()?,
-            _ => Finding::NotApplicable,
-        })
-    }
-
-    fn machine(&self) -> Result<&CloudMachineConfig, CliError> {
-        self.machine.as_ref().map_err(Clone::clone)
-    }
-
-    /// Returns the key that may log in to new servers.
-    pub(super) fn public_key(&self) -> Result<SshPublicKey, CliError> {
-        ssh_key::find_public_key(self.machine()?, self.env)?
-            .ok_or_else(|| failure(Reason::SshNoKey, "no SSH public key found for the new servers"))
-    }
-
-    /// Returns the catalogue and at least one offer, best first.
-    pub(super) async fn offers(
-        &self,
-    ) -> Result<&(HetznerServerCatalogue, Vec<HetznerServerOffer>), CliError> {
-        let fetch = || async {
-            let catalogue = HetznerServerCatalogue::fetch(self.api.clone()?, &self.machine()?.image).await?;
-            let offers = match self.purpose {
-                CheckPurpose::Report { .. } => rank_offers(self.machine()?, &catalogue, Timestamp::now())?,
-                CheckPurpose::Order { registry, record, requested, .. } => {
-                    let labels = registry.forest(&record.id).map(|_| record.forest_labels());
-                    self.provider.clone()?.find_offers(&catalogue, labels.as_ref(), requested).await?
-                }
-            };
-            Ok((catalogue, offers))
+/// Checks the `ssh` binary and the key for new machines.
+async fn check_ssh(checks: &mut SetupCheckCollector<'_>) {
+    let binary = find_ssh_binary(checks.env).map(|path| path.display().to_string());
+    checks.record("ssh", "binary", binary);
+    let machine = checks
+        .find_config_file()
+        .ok()
+        .and_then(|path| load_machine_config(&path, checks.env).ok())
+        .unwrap_or_default();
+    let key = ssh_key::find_public_key(&machine, checks.env).and_then(|key| {
+        let missing = || {
+            let message = format!("no SSH public key found; {}", Reason::SshNoKey.remedy());
+            CliError::new(Reason::SshNoKey, message)
         };
-        self.responses.offers.get_or_try_init(fetch).await
+        key.ok_or_else(missing)
+    });
+    checks.record("ssh", "key", key.as_ref().map(|key| key.name.clone()).map_err(Clone::clone));
+    if machine.key_path.is_some() && ssh::private_key_path(&machine).is_none() {
+        let detail = "the private key is not next to the public key, so ssh must find it elsewhere, such as \
+                      in ssh-agent";
+        checks.warn("ssh", "private key", detail.to_owned());
     }
+    let (Ok(key), Ok(provider)) = (key, HetznerProvider::open(checks.config_path, checks.env)) else {
+        return;
+    };
+    let Ok(api) = provider.api() else { return };
+    let keys = with_check_timeout(async { Ok(api.ssh_keys().await?) }).await;
+    let key_status = keys.map(|keys| match key.find_in(&keys) {
+        Some(uploaded_key) => format!("the SSH key is in the Hetzner project as {}", uploaded_key.name),
+        None => "the SSH key is not in the Hetzner project yet; `morpheus plant` uploads it".to_owned(),
+    });
+    checks.record("ssh", "project", key_status);
+}
 
-    /// Checks that the token is valid, that the server types are offered, and that the names of new nodes are free.
-    async fn check_project(&self) -> Result<Finding, CliError> {
-        let (catalogue, offers) = self.offers().await?;
-        let servers = self.api.clone()?.servers("").await?;
-        if let CheckPurpose::Order { record, nodes, .. } = self.purpose {
-            let labels = record.forest_labels();
-            let mut unrelated = servers.iter().filter(|server| !labels.matches(&server.labels));
-            if let Some(server) =
-                unrelated.find(|server| nodes.iter().any(|node| node.as_str() == server.name))
-            {
-                let cause = format!(
-                    "Hetzner Cloud: the project already has an unrelated server named {}",
-                    server.name
-                );
-                return Err(failure(Reason::HetznerNameTaken, &cause));
-            }
+/// Checks the Storage Box's access settings through the API. If the API does not list the box, the other storage checks
+/// suffice.
+async fn record_access_settings_check(checks: &mut SetupCheckCollector<'_>, fix: bool) {
+    let path = locate_config(checks.config_path, checks.env).path;
+    let env = checks.env;
+    let Some((path, username)) = path.and_then(|path| {
+        let (_, credentials, _) = registry::load_storage_box(&path, env).ok().flatten()?;
+        Some((path, credentials.username))
+    }) else {
+        return;
+    };
+    let Ok(api) = context::open_storage_client(&path, env) else { return };
+    match with_check_timeout(check_access_settings(&api, &username, fix)).await {
+        Ok(Some(disabled)) => {
+            let detail = "WebDAV, SMB and external reachability are enabled".to_owned();
+            checks.record("storage", "access settings", require_access(&disabled).map(|()| detail));
         }
-        let owners = servers.iter().filter_map(|server| server.labels.get(MANAGED_BY_LABEL.0));
-        let HetznerServerOffer { server_type, location, hourly, .. } = &offers[0];
-        Ok(Finding::Pass(format!(
-            "the token is valid; a {server_type} in {location} costs {} {} per hour; morpheus manages {} in the project",
-            hourly.net,
-            catalogue.currency,
-            pluralize(owners.filter(|owner| *owner == MANAGED_BY_LABEL.1).count(), "server")
-        )))
-    }
-
-    async fn check_uploaded_key(&self) -> Result<Finding, CliError> {
-        let key = self.public_key()?;
-        let keys = self.api.clone()?.ssh_keys().await?;
-        Ok(Finding::Pass(match key.find_in(&keys) {
-            Some(uploaded) => format!("the SSH key is in the Hetzner project as {}", uploaded.name),
-            None => "the SSH key is not in the Hetzner project yet; `morpheus plant` uploads it".to_owned(),
-        }))
-    }
-
-    /// Checks that the Storage Box is not locked, and has the access settings that forests require.
-    async fn check_storage_box(&self) -> Result<Finding, CliError> {
-        let provider = self.provider.clone()?;
-        let Ok(api) = provider.storage_client() else { return Ok(Finding::NotApplicable) };
-        let fix = matches!(self.purpose, CheckPurpose::Report { fix: true, .. });
-        let disabled = match check_access_settings(&api, &provider.share.username, fix).await {
-            Ok(Some(disabled)) => disabled,
-            Err(error) if fix || error.reason == Reason::StorageboxLocked => return Err(error),
-            // The token may be limited to servers, or the box may be in another project.
-            Ok(None) | Err(_) => return Ok(Finding::NotApplicable),
-        };
-        if disabled.is_empty() {
-            return Ok(Finding::Pass("WebDAV, SMB and external reachability are enabled".to_owned()));
-        }
-        let cause = format!("disabled on the Storage Box: {}", disabled.join(", "));
-        let error = failure(Reason::StorageboxAccessDisabled, &cause);
-        match self.purpose {
-            // Existing nodes start without the share, so their repair must not depend on it.
-            CheckPurpose::Order { record, .. } if record.status == ForestLifecycleStatus::Active => {
-                Ok(Finding::Warn(error.message))
-            }
-            _ => Err(error),
-        }
-    }
-
-    async fn check_subaccounts(&mut self) -> Result<Finding, CliError> {
-        let provider = self.provider.clone()?;
-        self.responses.accounts = provider.accounts().await?;
-        if self.responses.accounts.is_some() {
-            return Ok(Finding::Pass("each node gets its own subaccount".to_owned()));
-        }
-        let username = &provider.share.username;
-        Ok(Finding::Warn(format!(
-            "every node receives the password of {username} and can access everything that {username} can; \
-             per-node subaccounts are unavailable because the Storage Box is not in the API token's project \
-             or the registry is in its root directory"
-        )))
-    }
-
-    fn check_connections(&self) -> Result<Finding, CliError> {
-        let count = match self.purpose {
-            CheckPurpose::Report { .. } => {
-                share_connection_count(&self.provider.clone()?.registry_client.read_or_empty()?)
-            }
-            CheckPurpose::Order { registry, record, .. } => {
-                let listed =
-                    ForestRecord::from_registry(registry, &record.id).map_or(0, |copy| copy.members.len());
-                share_connection_count(registry) + record.members.len().saturating_sub(listed)
-            }
-        };
-        let usage = format!("{} and the CLI need one share connection each", pluralize(count, "node"));
-        if count < MAX_SHARE_CONNECTIONS {
-            return Ok(Finding::Pass(format!("{usage}, out of about {MAX_SHARE_CONNECTIONS}")));
-        }
-        Ok(Finding::Warn(format!(
-            "{usage}, but a Storage Box accepts only about {MAX_SHARE_CONNECTIONS} concurrent connections per \
-             account; ask Hetzner for a higher limit, or spread forests over several accounts"
-        )))
+        Err(err) if err.reason == Reason::StorageboxLocked => checks.record("storage", "status", Err(err)),
+        Err(err) if fix => checks.record("storage", "access settings", Err(err)),
+        // The token may be limited to servers, or the box may be in another project.
+        Ok(None) | Err(_) => {}
     }
 }
 
-impl HetznerProvider {
-    /// Returns the offers for new nodes, best first. `forest_labels` is set if the forest may already have servers.
-    async fn find_offers(
-        &self,
-        catalogue: &HetznerServerCatalogue,
-        forest_labels: Option<&ForestCloudLabels>,
-        requested: &HetznerSpec,
-    ) -> Result<Vec<HetznerServerOffer>, CliError> {
-        let now = Timestamp::now();
-        let mut machine = self.machine.clone();
-        let mut spec = requested.clone();
-        if let Some(forest_labels) = forest_labels {
-            let mut servers = self.api()?.servers(&forest_labels.forest_selector()).await?;
-            servers.retain(|server| forest_labels.matches(&server.labels));
-            // A plant may have been interrupted before it signed the document.
-            let document = self.registry_client.read_signed(&forest_labels.forest);
-            let stored = document.map(|document| document.spec.hetzner).unwrap_or_default();
-            let has_stored_type =
-                |server: &&CloudServer| Some(&server.server_type.name) == stored.server_type.as_ref();
-            if let Some(server) = servers.iter().find(has_stored_type).or(servers.first()) {
-                machine = catalogue.config_for_forest(&machine, server, now);
-            }
-            // The stored type keeps its fallbacks, so that a sold-out type cannot prevent a repair.
-            machine.server_type = stored.server_type.or(machine.server_type);
-            if spec.locations.is_empty() {
-                spec.locations = stored.locations;
-            }
+/// Checks that the share's directory and the registry are usable, as far as WebDAV access allows.
+fn check_storage(checks: &mut SetupCheckCollector<'_>) {
+    let provider = match HetznerProvider::open(checks.config_path, checks.env) {
+        Ok(provider) => provider,
+        Err(err) => return checks.record("storage", "registry", Err(err)),
+    };
+    match provider.registry_client.directory_exists() {
+        Ok(true) => {
+            checks.record("storage", "directory", Ok(provider.artifact_store.url("").to_string()));
+            checks.check_write_access(&provider.registry_client);
         }
-        rank_offers_for_spec(machine, &spec, catalogue, now)
+        Ok(false) => {
+            let detail = format!(
+                "{} does not exist yet; `morpheus plant` creates it",
+                provider.artifact_store.url("")
+            );
+            checks.warn("storage", "directory", detail);
+        }
+        Err(err) => return checks.record("storage", "directory", Err(err)),
     }
-}
-
-fn check_ipv6(machine: &CloudMachineConfig) -> Result<Finding, CliError> {
-    let cause = "this machine has no IPv6 connectivity";
-    match (has_ipv6(), machine.ipv4) {
-        (true, _) => Ok(Finding::Pass("this machine has IPv6 connectivity".to_owned())),
-        (false, true) => Ok(Finding::Pass(format!("{cause}, so the nodes' IPv4 addresses are used"))),
-        (false, false) => Err(failure(Reason::NoIpv6, &format!("{cause}, and the nodes are IPv6-only"))),
+    let registry = provider.registry_client.read_or_empty();
+    if let Ok(registry) = &registry {
+        let nodes = artifacts::share_connection_count(registry);
+        let detail = format!(
+            "{} and the CLI use one share connection each, out of about {MAX_SHARE_CONNECTIONS}",
+            pluralize(nodes, "node")
+        );
+        match nodes + 1 > MAX_SHARE_CONNECTIONS {
+            true => checks.warn(
+                "storage",
+                "connections",
+                format!("{detail}; this exceeds the known Storage Box limit"),
+            ),
+            false => checks.record("storage", "connections", Ok(detail)),
+        }
     }
-}
-
-fn failure(reason: Reason, cause: &str) -> CliError {
-    CliError::new(reason, format!("{cause}; {}", reason.remedy()))
+    checks.record(
+        "storage",
+        "registry",
+        registry.map(|registry| pluralize(registry.forest_names().len(), "forest")),
+    );
 }
 
 fn describe_machine_config(machine: &CloudMachineConfig) -> String {
@@ -297,7 +228,29 @@ fn describe_machine_config(machine: &CloudMachineConfig) -> String {
 /// Runs Hetzner API requests under the short timeout of `morpheus config check`.
 async fn with_check_timeout<T>(future: impl Future<Output = Result<T, CliError>>) -> Result<T, CliError> {
     tokio::time::timeout(API_CHECK_TIMEOUT, future).await.unwrap_or_else(|_| {
-        let cause = format!("Hetzner Cloud: no response within {} s", API_CHECK_TIMEOUT.as_secs());
-        Err(failure(Reason::HetznerUnreachable, &cause))
+        let reason = Reason::HetznerUnreachable;
+        let message = format!(
+            "Hetzner Cloud: no response within {} s; {}",
+            API_CHECK_TIMEOUT.as_secs(),
+            reason.remedy()
+        );
+        Err(CliError::new(reason, message))
     })
+}
+
+/// Checks that the Hetzner API token is valid and that the configured server types are offered.
+async fn check_api(api: &HetznerClient, machine: &CloudMachineConfig) -> Result<String, CliError> {
+    let managed_servers = api.servers(&label_selector(&[MANAGED_BY_LABEL])).await?.len();
+    let catalogue = HetznerServerCatalogue::fetch(api, &machine.image).await?;
+    let offers = rank_offers(machine, &catalogue, jiff::Timestamp::now())?;
+    let best = &offers[0];
+    let currency = &catalogue.currency;
+    let warning = catalogue.image_warning(best).map(|warning| format!("; {warning}")).unwrap_or_default();
+    Ok(format!(
+        "the token is valid; a {} in {} costs {} {currency} per hour; morpheus manages {} in the project{warning}",
+        best.server_type,
+        best.location,
+        best.hourly.net,
+        pluralize(managed_servers, "server")
+    ))
 }

@@ -113,7 +113,7 @@ impl HetznerProvider {
 }
 
 /// Creates a Storage Box API client, with the same token as the Cloud API client.
-fn open_storage_client(path: &Path, env: &EnvironmentVariables) -> Result<StorageBoxClient, CliError> {
+pub fn open_storage_client(path: &Path, env: &EnvironmentVariables) -> Result<StorageBoxClient, CliError> {
     StorageBoxClient::new(
         HetznerApiCredentials::for_storage_api(env, load_api_token(path, env)?)?,
         credentials::timing_from_env(env)?,

@@ -1,4 +1,4 @@
-//! Creates, rebuilds or starts the servers of nodes that have passed the setup checks.
+//! Creates, rebuilds or starts the servers of nodes that have passed the preflight checks.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use super::context::HetznerProvider;
 use super::host_key::GeneratedSshHostKey;
 use super::hosts::probe_target;
 use super::node_accounts::CloudInitDataBuilder;
-use super::selection::HetznerSelection;
+use super::preflight::HetznerPreflightResult;
 use super::servers::{CloudServerProvisioner, CloudServerTemplate};
 use super::user_data::CloudInitDataInputs;
 use crate::binaries::cache::ArtifactCache;
@@ -27,7 +27,7 @@ const SERVER_CREATE_TIMEOUT: Duration = Duration::from_secs(900);
 /// Cloud servers that can be created.
 pub(super) struct HetznerOrder<'a> {
     pub(super) provider: &'a HetznerProvider,
-    pub(super) selection: HetznerSelection,
+    pub(super) preflight: HetznerPreflightResult,
     pub(super) quote: MachineQuote,
 }
 
@@ -43,10 +43,10 @@ impl MachineOrder for HetznerOrder<'_> {
         nodes: &[NodeId],
         progress: &mut ProgressReporter,
     ) -> Result<Vec<NodeAwaitingReadiness>, CliError> {
-        let Self { provider, selection, .. } = self;
-        let binaries = &selection.files.binaries;
+        let Self { provider, preflight, .. } = self;
+        let binaries = &preflight.files.binaries;
         let cache = ArtifactCache::of(record, &provider.env)?;
-        selection.files.store(&cache, progress).await?;
+        preflight.files.store(&cache, progress).await?;
         for artifact in record.artifacts() {
             cache.stage(artifact, &provider.artifact_store, progress).await?;
         }
@@ -69,16 +69,16 @@ impl MachineOrder for HetznerOrder<'_> {
             )?;
             keys.insert(node.clone(), key);
         }
-        let accounts = selection.accounts.as_ref();
+        let accounts = preflight.accounts.as_ref();
         let previous_accounts = match accounts {
             Some(accounts) => accounts.list_node_accounts(&record.forest_labels()).await?,
             None => Vec::new(),
         };
         let forest_labels = record.forest_labels();
         let template = CloudServerTemplate {
-            offers: &selection.offers,
-            confirm_price: &|offer| selection.confirm_price(offer),
-            key: Some(selection.key.clone()),
+            offers: &preflight.offers,
+            confirm_price: &|offer| preflight.confirm_price(offer),
+            key: Some(preflight.key.clone()),
             user_data_source: &CloudInitDataBuilder {
                 provider,
                 inputs,
@@ -89,7 +89,7 @@ impl MachineOrder for HetznerOrder<'_> {
             ipv4: provider.machine.ipv4,
         };
         provider
-            .rebuild_servers(record, nodes, selection.offers[0].image_id, template.user_data_source, progress)
+            .rebuild_servers(record, nodes, preflight.offers[0].image_id, template.user_data_source, progress)
             .await?;
         let provisioner =
             CloudServerProvisioner { api: provider.api()?, registry_client: &provider.registry_client };

@@ -6,7 +6,7 @@ use super::api::types::PriceAmount;
 use super::artifacts::SHARE_BIN_DIR;
 use super::context::HetznerProvider;
 use super::offers::HetznerServerOffer;
-use super::selection::HetznerSelection;
+use super::preflight::HetznerPreflightResult;
 use super::user_data::{CloudInitDataInputs, MASK};
 use crate::config::registry::SmbShare;
 use crate::error::CliError;
@@ -23,9 +23,9 @@ pub(super) fn render(
     provider: &HetznerProvider,
     record: &ForestRecord,
     nodes: &[NodeId],
-    selection: &HetznerSelection,
+    preflight: &HetznerPreflightResult,
 ) -> Result<(CloudPlantPreview, String), CliError> {
-    let binaries = &selection.files.binaries;
+    let binaries = &preflight.files.binaries;
     let launch_options = &record.launch_options;
     let inputs = CloudInitDataInputs {
         forest: &record.id,
@@ -33,7 +33,7 @@ pub(super) fn render(
         binaries,
         launch_options,
     };
-    let example = selection.accounts.as_ref().and_then(|accounts| accounts.placeholder_account(MASK.into()));
+    let example = preflight.accounts.as_ref().and_then(|accounts| accounts.placeholder_account(MASK.into()));
     let configured_account =
         || (SmbShare { password: MASK.into(), ..provider.share.clone() }, provider.location.clone());
     let (share, location) = example.unwrap_or_else(configured_account);
@@ -44,7 +44,7 @@ pub(super) fn render(
             inputs.render(node, &share, &location, MASK.into(), MASK.into())?.expose().to_owned(),
         ));
     }
-    let offer = &selection.offers[0];
+    let offer = &preflight.offers[0];
     let servers = node_user_data.iter().map(|(node, text)| PlannedCloudServer {
         offer: describe_offer(offer),
         node_id: (*node).clone(),
@@ -52,30 +52,30 @@ pub(super) fn render(
     });
     let count = node_user_data.len();
     let preview = CloudPlantPreview {
-        currency: selection.currency.clone(),
+        currency: preflight.currency.clone(),
         servers: servers.collect(),
         total: ServerPrices {
             hourly: multiply_price(&offer.hourly, count),
             monthly: multiply_price(&offer.monthly, count),
         },
-        alternatives: selection.offers[1..].iter().map(describe_offer).collect(),
-        ssh_key: selection.key.name.clone(),
+        alternatives: preflight.offers[1..].iter().map(describe_offer).collect(),
+        ssh_key: preflight.key.name.clone(),
         image: provider.machine.image.clone(),
         ipv4: provider.machine.ipv4,
         binaries: binaries.all().map(|binary| format!("{SHARE_BIN_DIR}/{}", binary.file)).collect(),
-        notes: selection.notes.clone(),
+        notes: preflight.notes.clone(),
     };
-    Ok((preview, render_text(provider, record, selection, &node_user_data)))
+    Ok((preview, render_text(provider, record, preflight, &node_user_data)))
 }
 
 fn render_text(
     provider: &HetznerProvider,
     record: &ForestRecord,
-    selection: &HetznerSelection,
+    preflight: &HetznerPreflightResult,
     node_user_data: &[(&NodeId, String)],
 ) -> String {
-    let offer = &selection.offers[0];
-    let currency = &selection.currency;
+    let offer = &preflight.offers[0];
+    let currency = &preflight.currency;
     let rows = node_user_data.iter().map(|(node, _)| {
         vec![
             node.to_string(),
@@ -99,7 +99,7 @@ fn render_text(
     if provider.machine.ipv4 {
         text.push_str(", plus the cost of the IPv4 addresses");
     }
-    let alternatives: Vec<String> = selection.offers[1..]
+    let alternatives: Vec<String> = preflight.offers[1..]
         .iter()
         .map(|offer| {
             format!("{} in {} ({})", offer.server_type, offer.location, round_price(&offer.monthly.net))
@@ -108,14 +108,14 @@ fn render_text(
     if !alternatives.is_empty() {
         text.push_str(&format!("\nalternative server types if sold out: {}", alternatives.join(", ")));
     }
-    for binary in &selection.files.sources {
+    for binary in &preflight.files.sources {
         text.push_str(&format!(
             "\nbinary: {SHARE_BIN_DIR}/{} from {}",
             binary.artifact.file,
             binary.describe_source()
         ));
     }
-    text.push_str(&format!("\nSSH key: {}", selection.key.name));
+    text.push_str(&format!("\nSSH key: {}", preflight.key.name));
     if let Some((node, user_data)) = node_user_data.first() {
         text.push_str(&format!("\n\nuser data of {node} (secrets masked):\n{}", user_data.trim_end()));
     }

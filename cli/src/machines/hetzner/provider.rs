@@ -157,20 +157,21 @@ impl Machines for HetznerProvider {
         args: &NodeBinaryAndMachineArgs,
         downloader: NatsServerDownloader<'_>,
     ) -> Result<Box<dyn MachineOrder + 'a>, CliError> {
-        let selection = self.select_servers(registry, record, nodes, args, downloader).await?;
+        let preflight = self.run_preflight(registry, record, args, downloader).await?;
+        self.check_names_available(&record.forest_labels(), nodes).await?;
         // A server that exists already costs nothing more.
         let new_nodes: Vec<NodeId> =
             nodes.iter().filter(|node| self.located_server(record, node).is_none()).cloned().collect();
-        let cloud = (!new_nodes.is_empty()).then(|| preview::render(self, record, &new_nodes, &selection));
+        let cloud = (!new_nodes.is_empty()).then(|| preview::render(self, record, &new_nodes, &preflight));
         let quote = MachineQuote {
-            binaries: selection.files.binaries.clone(),
-            location: selection.offers[0].location.clone(),
-            local_engine: selection.local_engine.clone(),
+            binaries: preflight.files.binaries.clone(),
+            location: preflight.offers[0].location.clone(),
+            local_engine: preflight.local_engine.clone(),
             installs: Vec::new(),
             cloud: cloud.transpose()?,
-            notes: selection.notes.clone(),
+            notes: preflight.notes.clone(),
         };
-        Ok(Box::new(HetznerOrder { provider: self, selection, quote }))
+        Ok(Box::new(HetznerOrder { provider: self, preflight, quote }))
     }
 
     async fn access<'a>(

@@ -91,7 +91,7 @@ fn next_step(
 ///
 /// # Errors
 /// Fails with `storagebox_locked` if it has.
-fn require_unlocked(storage_box: &StorageBox) -> Result<(), CliError> {
+pub fn require_unlocked(storage_box: &StorageBox) -> Result<(), CliError> {
     if storage_box.status != "locked" {
         return Ok(());
     }
@@ -233,6 +233,19 @@ pub async fn check_access_settings(
     missing.sort_unstable();
     missing.dedup();
     Ok(Some(missing))
+}
+
+/// Checks that `disabled`, which lists required access settings, is empty.
+///
+/// # Errors
+/// Fails with `storagebox_access_disabled` otherwise.
+pub fn require_access(disabled: &[&str]) -> Result<(), CliError> {
+    if disabled.is_empty() {
+        return Ok(());
+    }
+    let reason = Reason::StorageboxAccessDisabled;
+    let message = format!("disabled on the Storage Box: {}; {}", disabled.join(", "), reason.remedy());
+    Err(CliError::new(reason, message))
 }
 
 async fn wait_for_success(api: &StorageBoxClient, action: HetznerAction) -> Result<(), CliError> {

@@ -1,49 +1,74 @@
-//! The SSH provider's part of the setup checks.
+//! Checks the operator's setup for the SSH provider.
 
-use async_trait::async_trait;
+use forest_core::suggested_command::fill_placeholder;
 
-use super::SshProvider;
-use super::survey::{MachineSurvey, SurveyScope};
+use super::{SshProvider, share};
+use crate::config::CliConfig;
 use crate::error::CliError;
-use crate::machines::checks::{Finding, Setup, SetupCheck};
+use crate::machines::checks::{SetupCheckArea, SetupCheckCollector};
+use crate::machines::context::{CliCommandContext, open_configured_registry};
+use crate::machines::name_generator;
+use crate::ui::pluralize;
 
-/// The machines of an order, or else those in the configuration.
-pub(in crate::machines) struct SshSetup<'a> {
-    provider: Result<&'a SshProvider, CliError>,
-    order: Option<&'a SurveyScope<'a>>,
-    /// The findings so far. An order installs from them, so that no machine is asked twice.
-    pub(super) survey: MachineSurvey,
-}
-
-impl<'a> SshSetup<'a> {
-    pub(in crate::machines) fn new(
-        provider: Result<&'a SshProvider, CliError>,
-        order: Option<&'a SurveyScope<'a>>,
-    ) -> Self {
-        Self { provider, order, survey: MachineSurvey::default() }
+/// Checks that the configuration is valid, and that the configured machines and the shares in use are reachable.
+pub(in crate::machines) async fn check_setup(
+    checks: &mut SetupCheckCollector<'_>,
+    is_selected: impl Fn(SetupCheckArea) -> bool,
+    cx: &CliCommandContext<'_>,
+) {
+    let path = checks.find_config_file().ok();
+    let config = match path.as_ref().map(|path| CliConfig::load(path, cx.env)).transpose() {
+        Ok(config) => config.unwrap_or_default(),
+        Err(err) => return checks.record("config", "file", Err(err.into())),
+    };
+    let configured = match open_configured_registry(cx) {
+        Ok(share) => share,
+        Err(err) => return checks.record("config", "registry", Err(err)),
+    };
+    if is_selected(SetupCheckArea::Config) {
+        let none = "there is none, and only cloud forests need one".to_owned();
+        checks.record("config", "file", Ok(path.as_ref().map_or(none, |path| path.display().to_string())));
+        path.inspect(|path| checks.check_file_permissions(path));
+    }
+    if is_selected(SetupCheckArea::Ssh) && !config.machines.is_empty() {
+        // Without a configured share, the machines are checked as those of a new forest.
+        let new_share = || share::own_copies(&name_generator::generate_unused(0, |_| false), cx);
+        match SshProvider::open(configured.clone().unwrap_or_else(new_share), cx) {
+            Ok(provider) => provider.check_configured_machines(checks).await,
+            Err(err) => checks.record("ssh", "machine", Err(err)),
+        }
+    }
+    if let Some(share) = configured.filter(|_| is_selected(SetupCheckArea::Storage)) {
+        match share.directory_exists() {
+            Ok(true) => checks.check_write_access(&share),
+            Ok(false) => {
+                let detail = "this cannot be tested until the share's directory exists";
+                checks.warn("storage", "write access", detail.to_owned());
+            }
+            Err(err) => return checks.record("storage", "directory", Err(err)),
+        }
+        let forests = share.read_or_empty().map(|registry| registry.forest_names());
+        let counted = forests.clone().map(|forests| pluralize(forests.len(), "forest"));
+        checks.record("storage", "registry", counted);
+        // The agents write these as root.
+        let forests = forests.into_iter().flatten().filter_map(|name| name.parse().ok());
+        let backups: Result<usize, CliError> =
+            forests.map(|forest| Ok(share.backups(&forest).ids()?.len())).sum();
+        checks.record("storage", "backups", backups.map(|count| pluralize(count, "backup")));
     }
 }
 
-#[async_trait(?Send)]
-impl Setup for SshSetup<'_> {
-    async fn check(&mut self, check: SetupCheck) -> Result<Finding, CliError> {
-        Ok(match (check, self.order) {
-            (SetupCheck::EachMachine, Some(scope)) => {
-                self.survey = self.provider.clone()?.survey(scope).await?;
-                Finding::Pass("the machines can be used".to_owned())
-            }
-            (SetupCheck::EachMachine, None) => {
-                Finding::Each(self.provider.clone()?.survey_configured(&mut self.survey).await)
-            }
-            (SetupCheck::MachineCompatibility, order) if self.survey.plans().count() > 1 => {
-                match self.survey.reject_duplicates().and_then(|()| self.survey.architecture(None)) {
-                    Ok(_) => Finding::Pass("the machines are distinct, and have one architecture".to_owned()),
-                    // The configured machines may be meant for several forests.
-                    Err(error) if order.is_none() => Finding::Warn(error.message),
-                    Err(error) => return Err(error),
-                }
-            }
-            _ => Finding::NotApplicable,
-        })
+/// Checks that the host of each built-in share responds.
+pub(in crate::machines) fn check_built_in_shares(
+    checks: &mut SetupCheckCollector<'_>,
+    cx: &CliCommandContext<'_>,
+) {
+    for forest in share::known_forests(cx.env) {
+        let result = share::open(&forest, cx)
+            .and_then(|share| share.outage().map_or(Ok(format!("that of {forest} responds")), Err));
+        let result = result.map_err(|error| {
+            CliError::new(error.reason, fill_placeholder(&error.message, "FOREST", forest.as_str()))
+        });
+        checks.record("storage", "built-in share", result);
     }
 }

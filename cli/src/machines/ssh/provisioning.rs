@@ -13,7 +13,6 @@ use forest_core::spec::MachineSpec;
 use futures::future::join_all;
 
 use super::SshProvider;
-use super::check::SshSetup;
 use super::facts::InstalledAgentConfig;
 use super::inventory::{SshMachine, SshMachineInventory};
 use super::paths::REMOTE_ARTIFACT_DIR;
@@ -25,10 +24,10 @@ use crate::binaries::cache::ArtifactCache;
 use crate::binaries::server_download::NatsServerDownloader;
 use crate::binaries::set::{NodeBinarySet, TargetPlatform};
 use crate::error::CliError;
+use crate::machines::NodeAwaitingReadiness;
 use crate::machines::binary_selection::BinarySelection;
 use crate::machines::plant_preview::{PlannedMachineInstall, PlannedStoreUse, placeholder_operator_section};
 use crate::machines::{MachineDrift, MachineOrder, MachineQuote, Machines, silent_machine_advice};
-use crate::machines::{NodeAwaitingReadiness, checks};
 use crate::record::ForestLifecycleStatus;
 use crate::record::ForestRecord;
 use crate::record::artifacts::NodeBinaries;
@@ -133,9 +132,7 @@ impl SshProvider {
             nodes.iter().filter(|node| record.is_pending(node) && !machines.contains_key(*node)).count();
         let scope =
             SurveyScope { record: existing, is_repair, new_nodes, named: &args.machines, running: &running };
-        let mut setup = SshSetup::new(Ok(self), Some(&scope));
-        let notes = checks::require(&mut setup).await?;
-        let survey = setup.survey;
+        let survey = self.survey(&scope).await?;
         let architecture =
             survey.architecture(record.binaries.as_ref().map(|signed| signed.architecture.as_str()))?;
         let selection = BinarySelection {
@@ -159,7 +156,7 @@ impl SshProvider {
             local_engine,
             installs: installs.collect::<Result<_, _>>()?,
             cloud: None,
-            notes: survey.plans().flat_map(MachinePlan::notes).chain(notes).collect(),
+            notes: survey.plans().flat_map(MachinePlan::notes).collect(),
         };
         Ok(SshOrder { provider: self, plans, files, quote })
     }

@@ -20,6 +20,7 @@ use super::plan::{MachineOwnerEvidence, identify_node, merge_peer_address, plan_
 use super::{NodeRegistryAccessMethod, SshProvider};
 use crate::binaries::elf::CpuArchitecture;
 use crate::error::CliError;
+use crate::machines::checks::SetupCheckCollector;
 use crate::machines::plant_preview::PlannedStoreUse;
 use crate::record::ForestRecord;
 use crate::ui::pluralize;
@@ -37,7 +38,7 @@ pub(super) struct MachinePlan {
 }
 
 /// The plans for all machines that a command concerns.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct MachineSurvey {
     /// The machines of existing nodes, or why a node cannot be repaired.
     pub(super) members: BTreeMap<NodeId, Result<MachinePlan, CliError>>,
@@ -46,7 +47,7 @@ pub(super) struct MachineSurvey {
 }
 
 /// The machines that a command concerns.
-pub(in crate::machines) struct SurveyScope<'a> {
+pub(super) struct SurveyScope<'a> {
     pub(super) record: Option<&'a ForestRecord>,
     /// Whether all members are inspected. Otherwise only those that are still being created are.
     pub(super) is_repair: bool,
@@ -301,11 +302,8 @@ impl SshProvider {
         connection.gather_facts(registry_dir.unwrap_or(Path::new("/"))).await
     }
 
-    /// Returns for each configured machine whether it is a node or can become one, and adds the latter to `survey`.
-    pub(super) async fn survey_configured(
-        &self,
-        survey: &mut MachineSurvey,
-    ) -> Vec<Result<String, CliError>> {
+    /// Records for each configured machine whether it is a node or can become one, by the rules of a plant.
+    pub(super) async fn check_configured_machines(&self, checks: &mut SetupCheckCollector<'_>) {
         // This machine may know their host keys only from the inventories.
         self.load_all_machines();
         let probe = async |text: &String| {
@@ -322,8 +320,17 @@ impl SshProvider {
             Ok::<_, CliError>((format!("{machine}, no node installed"), Some(plan)))
         };
         let results = join_all(self.configured_machines.iter().map(probe)).await;
-        survey.unused.extend(results.iter().flatten().filter_map(|(_, plan)| plan.clone()));
-        results.into_iter().map(|result| result.map(|(detail, _)| detail)).collect()
+        let unused = results.iter().flatten().filter_map(|(_, plan)| plan.clone()).collect();
+        let survey = MachineSurvey { members: BTreeMap::new(), unused };
+        for result in results {
+            checks.record("ssh", "machine", result.map(|(detail, _)| detail));
+        }
+        if survey.unused.len() > 1
+            && let Err(error) = survey.reject_duplicates().and_then(|()| survey.architecture(None))
+        {
+            // The configured machines may be meant for several forests.
+            checks.warn("ssh", "compatibility", error.message);
+        }
     }
 }
 
@@ -420,7 +427,7 @@ impl MachineSurvey {
     }
 
     /// Fails if two destinations lead to one machine. Clones share a machine-id, and containers a boot ID.
-    pub(super) fn reject_duplicates(&self) -> Result<(), CliError> {
+    fn reject_duplicates(&self) -> Result<(), CliError> {
         let plans: Vec<&MachinePlan> = self.plans().collect();
         for (index, plan) in plans.iter().enumerate() {
             let is_same = |other: &&&MachinePlan| {

@@ -1,0 +1,267 @@
+//! Checks that new nodes can be created before any cost is incurred: token, server types, SSH key, binaries,
+//! connectivity and names. The checks change nothing.
+
+use std::path::PathBuf;
+
+use forest_core::id::NodeId;
+use forest_core::reason::Reason;
+use forest_core::registry::Registry;
+use forest_core::spec::HetznerSpec;
+use jiff::Timestamp;
+
+use super::accounts::StorageBoxSubaccountManager;
+use super::api::types::CloudServer;
+use super::context::{HetznerProvider, MAX_SHARE_CONNECTIONS};
+use super::create::plan::SshPublicKey;
+use super::labels::ForestCloudLabels;
+use super::offers::{HetznerServerCatalogue, HetznerServerOffer, rank_offers_for_spec};
+use super::ssh_key;
+use super::storage_box::{require_access, require_unlocked};
+use crate::args;
+use crate::binaries::elf::CpuArchitecture;
+use crate::binaries::server_download::NatsServerDownloader;
+use crate::binaries::set::{NodeBinarySet, TargetPlatform};
+use crate::config::EngineKind;
+use crate::error::CliError;
+use crate::machines::binary_selection::BinarySelection;
+use crate::record::artifacts;
+use crate::record::{ForestLifecycleStatus, ForestRecord};
+use crate::sanitize;
+use crate::transport::probe::has_ipv6;
+use crate::ui::{Ui, pluralize};
+
+/// Results of the checks that run before Hetzner servers are created.
+pub struct HetznerPreflightResult {
+    /// Candidate server types and locations, best first.
+    pub offers: Vec<HetznerServerOffer>,
+    /// Currency of the prices of the candidate server types.
+    pub currency: String,
+    /// SSH key that may log in to the new servers.
+    pub key: SshPublicKey,
+    /// The binaries for the new nodes.
+    pub(super) files: NodeBinarySet,
+    /// The engine's binary, if it is a file on this machine.
+    pub local_engine: Option<PathBuf>,
+    /// Manager of the per-node Storage Box accounts, or `None` if the nodes use the configured account.
+    pub accounts: Option<StorageBoxSubaccountManager>,
+    /// Notes for the operator from the checks that run before servers are created.
+    pub notes: Vec<String>,
+    /// The user interface of the command, for the question that comes up if the planned offer is sold out.
+    ui: Ui,
+}
+
+impl HetznerPreflightResult {
+    /// Asks the operator to agree to `offer` in place of the first one.
+    ///
+    /// # Errors
+    /// Fails with `confirmation_needed` if the operator declines or cannot be asked.
+    pub(super) fn confirm_price(&self, offer: &HetznerServerOffer) -> Result<(), CliError> {
+        let describe = |offer: &HetznerServerOffer| {
+            let price = offer.monthly_price();
+            format!("{} in {} ({price:.2} {} per month)", offer.server_type, offer.location, self.currency)
+        };
+        let situation = format!(
+            "{} and all similarly priced offers are sold out; the next offer for each server is {}",
+            describe(&self.offers[0]),
+            describe(offer)
+        );
+        if self.ui.ask_unless_assume_yes(&format!("{situation}\norder it?")) {
+            return Ok(());
+        }
+        let message =
+            format!("{situation}; it was not ordered: add --yes to accept its price, or try again later");
+        Err(CliError::new(Reason::ConfirmationNeeded, message))
+    }
+}
+
+impl HetznerProvider {
+    /// Checks that servers can be created for the members of `record`, which need not be signed yet.
+    ///
+    /// # Errors
+    /// Returns a [`CliError`] with the first problem found and its remedy.
+    pub(super) async fn run_preflight(
+        &self,
+        registry: &Registry,
+        record: &ForestRecord,
+        args: &args::NodeBinaryAndMachineArgs,
+        downloader: NatsServerDownloader<'_>,
+    ) -> Result<HetznerPreflightResult, CliError> {
+        let catalogue = HetznerServerCatalogue::fetch(self.api()?, &self.machine.image).await?;
+        let forest_labels = registry.forest(&record.id).map(|_| record.forest_labels());
+        let mut offers = self.find_offers(&catalogue, forest_labels.as_ref(), &args.hetzner).await?;
+        if !has_ipv6() && !self.machine.ipv4 {
+            let message = format!(
+                "this machine has no IPv6 connectivity, and the nodes are IPv6-only; {}",
+                Reason::NoIpv6.remedy()
+            );
+            return Err(CliError::new(Reason::NoIpv6, message));
+        }
+        let Some(key) = ssh_key::find_public_key(&self.machine, &self.env)? else {
+            let message =
+                format!("no SSH public key found for the new servers; {}", Reason::SshNoKey.remedy());
+            return Err(CliError::new(Reason::SshNoKey, message));
+        };
+        let key = self.avoid_key_name_collision(key).await?;
+        if let Some(binaries) = &record.binaries {
+            offers.retain(|offer| has_architecture(offer, &binaries.architecture));
+            if offers.is_empty() {
+                let message = format!(
+                    "the nodes of this forest are {} machines, and a forest cannot mix architectures; choose such a \
+                     type with hetzner.server_type in the spec or machine.hetzner.server_type in the configuration",
+                    sanitize::line(&binaries.architecture)
+                );
+                return Err(CliError::new(Reason::ConfigInvalid, message));
+            }
+        }
+        let offer = &offers[0];
+        let architecture = CpuArchitecture::from_api_name(&offer.architecture).ok_or_else(|| {
+            let message = format!(
+                "server type {} has an unsupported architecture: {}",
+                offer.server_type, offer.architecture
+            );
+            CliError::new(Reason::ConfigInvalid, message)
+        })?;
+        let platform = TargetPlatform { architecture, image: self.machine.image.clone(), is_local: false };
+        let selection = BinarySelection {
+            machines: self,
+            record,
+            args,
+            config: &self.engine,
+            platform,
+            prefers_named: false,
+            downloader,
+        };
+        let (files, local_engine) = selection.select(registry).await?;
+        let total_nodes = record.members.len();
+        let listed_nodes =
+            ForestRecord::from_registry(registry, &record.id).map_or(0, |copy| copy.members.len());
+        let accounts = self.accounts().await?;
+        if let Some(accounts) = &accounts {
+            require_unlocked(accounts.storage_box())?;
+            // Existing nodes start without the share, so their repair must not depend on it.
+            if record.status != ForestLifecycleStatus::Active {
+                require_access(&accounts.storage_box().access_settings.disabled_names())?;
+            }
+        }
+        let account_warning = accounts.is_none().then(|| self.shared_account_warning());
+        let notes = connection_limit_warning(registry, total_nodes.saturating_sub(listed_nodes))
+            .into_iter()
+            .chain(nimsforest_note(files.binaries.engine_kind, total_nodes));
+        let notes = notes.chain(account_warning).chain(catalogue.image_warning(&offers[0])).collect();
+        let currency = catalogue.currency;
+        Ok(HetznerPreflightResult {
+            offers,
+            currency,
+            key,
+            files,
+            local_engine,
+            accounts,
+            notes,
+            ui: downloader.ui.clone(),
+        })
+    }
+
+    /// Returns the offers for new nodes, best first. `forest_labels` is set if the forest may already have servers.
+    async fn find_offers(
+        &self,
+        catalogue: &HetznerServerCatalogue,
+        forest_labels: Option<&ForestCloudLabels>,
+        requested: &HetznerSpec,
+    ) -> Result<Vec<HetznerServerOffer>, CliError> {
+        let now = Timestamp::now();
+        let mut machine = self.machine.clone();
+        let mut spec = requested.clone();
+        if let Some(forest_labels) = forest_labels {
+            let mut servers = self.api()?.servers(&forest_labels.forest_selector()).await?;
+            servers.retain(|server| forest_labels.matches(&server.labels));
+            // A plant may have been interrupted before it signed the document.
+            let document = self.registry_client.read_signed(&forest_labels.forest);
+            let stored = document.map(|document| document.spec.hetzner).unwrap_or_default();
+            let has_stored_type =
+                |server: &&CloudServer| Some(&server.server_type.name) == stored.server_type.as_ref();
+            if let Some(server) = servers.iter().find(has_stored_type).or(servers.first()) {
+                machine = catalogue.config_for_forest(&machine, server, now);
+            }
+            // The stored type keeps its fallbacks, so that a sold-out type cannot prevent a repair.
+            machine.server_type = stored.server_type.or(machine.server_type);
+            if spec.locations.is_empty() {
+                spec.locations = stored.locations;
+            }
+        }
+        rank_offers_for_spec(machine, &spec, catalogue, now)
+    }
+
+    /// Renames the SSH key if the project has another key under the configured name. A derived name is unique already.
+    async fn avoid_key_name_collision(&self, key: SshPublicKey) -> Result<SshPublicKey, CliError> {
+        if self.machine.key_name.is_none() {
+            return Ok(key);
+        }
+        let keys = self.api()?.ssh_keys().await?;
+        let is_taken = key.find_in(&keys).is_none() && keys.iter().any(|other| other.name == key.name);
+        Ok(if is_taken { key.with_unique_name() } else { key })
+    }
+
+    /// Returns the warning that all nodes will share the configured Storage Box account.
+    fn shared_account_warning(&self) -> String {
+        let username = &self.share.username;
+        format!(
+            "every node receives the password of {username} and can access everything that {username} can; \
+             per-node subaccounts are unavailable because the Storage Box is not in the API token's project \
+             or the registry is in its root directory"
+        )
+    }
+
+    /// Checks that no unrelated server in the Hetzner project has the name of one of the given nodes.
+    ///
+    /// # Errors
+    /// Returns a [`CliError`] that names the conflicting server.
+    pub async fn check_names_available(
+        &self,
+        forest_labels: &ForestCloudLabels,
+        nodes: &[NodeId],
+    ) -> Result<(), CliError> {
+        let servers = self.api()?.servers("").await?;
+        let is_owned = |server: &CloudServer| forest_labels.matches(&server.labels);
+        let conflict = servers
+            .iter()
+            .find(|server| nodes.iter().any(|node| node.as_str() == server.name) && !is_owned(server));
+        conflict.map_or(Ok(()), |server| {
+            let reason = Reason::HetznerNameTaken;
+            let message = format!(
+                "Hetzner Cloud: the project already has an unrelated server named {}; {}",
+                server.name,
+                reason.remedy()
+            );
+            Err(CliError::new(reason, message))
+        })
+    }
+}
+
+/// Returns whether an offered server type has this CPU architecture, given as a target name such as `x86_64`.
+fn has_architecture(offer: &HetznerServerOffer, architecture: &str) -> bool {
+    CpuArchitecture::from_api_name(&offer.architecture).is_some_and(|offered| offered.name() == architecture)
+}
+
+/// Returns a note on how NimsForest behaves in a forest of `total_nodes` nodes, if there is more than one.
+fn nimsforest_note(kind: EngineKind, total_nodes: usize) -> Option<String> {
+    (kind == EngineKind::Nimsforest && total_nodes > 1).then(|| {
+        format!(
+            "NimsForest runs on one of the {total_nodes} nodes at a time, and the others run a standby nats-server. \
+             NimsForest supports neither passwords nor TLS on routes, so traffic between nodes is \
+             unencrypted and protected only by the firewall"
+        )
+    })
+}
+
+fn connection_limit_warning(registry: &Registry, new_nodes: usize) -> Option<String> {
+    let planned = artifacts::share_connection_count(registry) + new_nodes;
+    // The CLI needs one connection too.
+    (planned + 1 > MAX_SHARE_CONNECTIONS).then(|| {
+        format!(
+            "{} will each hold a connection to the share, but a Storage Box accepts only about \
+             {MAX_SHARE_CONNECTIONS} concurrent connections per account, including the CLI's; ask Hetzner for a \
+             higher limit, or spread forests over several accounts",
+            pluralize(planned, "node")
+        )
+    })
+}

@@ -14,6 +14,7 @@ use crate::config::{
 };
 use crate::error::CliError;
 use crate::host::atomic_file;
+use crate::host::environment::OPERATOR_KEY_VARIABLE;
 use crate::machines::context::CliCommandContext;
 use crate::machines::dispatch::ProvisionedShare;
 use crate::machines::local::REMOTE_FOREST_ADVICE;
@@ -97,7 +98,7 @@ fn with_operator_key(
     let root = config::legacy::parse_config(existing).ok();
     let seed = match root.as_ref().and_then(|root| root.find(operator_key::CONFIG_KEY)?.text()) {
         Some(seed) => Secret::from(seed),
-        None if cx.env.get(operator_key::ENV_VAR).is_some() => return Ok(text.to_owned()),
+        None if cx.env.get(OPERATOR_KEY_VARIABLE).is_some() => return Ok(text.to_owned()),
         None => operator_key::generate()?.seed().clone(),
     };
     with_values(text, path, &[(operator_key::CONFIG_KEY, seed.expose())])

@@ -5,7 +5,10 @@
 use forest_core::yaml::{ConfigField, ConfigProblem};
 use serde::de::DeserializeOwned;
 
-use crate::host::environment::{EnvironmentVariables, is_reserved};
+use super::keys::is_secret;
+use crate::host::environment::{
+    CREDENTIAL_VARIABLES, EnvironmentVariables, OPERATOR_KEY_VARIABLE, is_reserved,
+};
 
 /// Decodes a value or a section, with every `${NAME}` in it expanded.
 pub(super) fn decode<T: DeserializeOwned>(
@@ -13,7 +16,15 @@ pub(super) fn decode<T: DeserializeOwned>(
     env: &EnvironmentVariables,
 ) -> Result<T, ConfigProblem> {
     field.decode_with(&|field| {
-        expand(field.text()?, env).map_err(|(problem, remedy)| field.problem(problem, remedy))
+        let text = field.text()?;
+        // Plans and errors display the other settings, such as a server type that does not exist.
+        if !is_secret(&field.path)
+            && let Some(name) = referenced_variables(text).find(|name| is_credential(name))
+        {
+            let remedy = "use it only in `registry.password` or under `secrets`";
+            return Err(field.problem(format!("the variable {name} holds a secret"), remedy));
+        }
+        expand(text, env).map_err(|(problem, remedy)| field.problem(problem, remedy))
     })
 }
 
@@ -64,6 +75,10 @@ fn disallowed_variable_problem(name: &str) -> (String, String) {
          names that start with MORPHEUS_ are expanded"
     );
     (problem, format!("export the variable as MORPHEUS_{name}, and use ${{MORPHEUS_{name}}}"))
+}
+
+fn is_credential(name: &str) -> bool {
+    CREDENTIAL_VARIABLES.contains(&name) || name == OPERATOR_KEY_VARIABLE
 }
 
 fn is_variable_name(name: &str) -> bool {

@@ -13,12 +13,10 @@ use super::expand::decode;
 use super::{edit, load_with, locate_config, read_config_file, with_root};
 use crate::error::{CliError, format_error_chain};
 use crate::host::atomic_file;
-use crate::host::environment::EnvironmentVariables;
+use crate::host::environment::{EnvironmentVariables, OPERATOR_KEY_VARIABLE};
 
 /// The key's name in the configuration file.
 pub const CONFIG_KEY: &str = "secrets.operator_key";
-/// The environment variable that overrides the configuration file.
-pub const ENV_VAR: &str = "MORPHEUS_OPERATOR_KEY";
 /// Maximum wait for another command that is creating the key.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -33,8 +31,8 @@ pub fn load(config_path: Option<&Path>, env: &EnvironmentVariables) -> Result<Op
             CliError::new(Reason::ConfigInvalid, format!("{source}: {err}; restore it from your copy"))
         })
     };
-    if let Some(seed) = env.get(ENV_VAR) {
-        return parse(ENV_VAR, &seed.into()).map(Some);
+    if let Some(seed) = env.get(OPERATOR_KEY_VARIABLE) {
+        return parse(OPERATOR_KEY_VARIABLE, &seed.into()).map(Some);
     }
     let Some(path) = locate_config(config_path, env).path.filter(|path| path.exists()) else {
         return Ok(None);
@@ -47,8 +45,8 @@ pub fn load(config_path: Option<&Path>, env: &EnvironmentVariables) -> Result<Op
 
 /// Returns the sentence that tells the operator which key their backups depend on, and where it is stored.
 pub fn backup_key_notice(config_path: Option<&Path>, env: &EnvironmentVariables) -> String {
-    let place = match (env.get(ENV_VAR), locate_config(config_path, env).path) {
-        (Some(_), _) => format!("the variable {ENV_VAR}"),
+    let place = match (env.get(OPERATOR_KEY_VARIABLE), locate_config(config_path, env).path) {
+        (Some(_), _) => format!("the variable {OPERATOR_KEY_VARIABLE}"),
         (None, Some(path)) => format!("{CONFIG_KEY} in {}", path.display()),
         (None, None) => format!("{CONFIG_KEY} in config.yaml"),
     };
@@ -89,7 +87,7 @@ pub async fn load_or_create(
         None => create(config_path, env).map_err(|err| {
             let message = format!(
                 "failed to store a new operator key: {}; make the file writable, or create a key with `morpheus \
-                 --config FILE auth operator key` and pass its seed in {ENV_VAR}",
+                 --config FILE auth operator key` and pass its seed in {OPERATOR_KEY_VARIABLE}",
                 err.message
             );
             CliError::new(err.reason, message)
@@ -161,7 +159,11 @@ mod tests {
 
     #[test]
     fn invalid_operator_key_is_reported_without_its_value() {
-        let error = load(None, &EnvironmentVariables::from([(ENV_VAR, "SOs3cret")])).unwrap_err();
-        assert!(error.message.contains(ENV_VAR) && !error.message.contains("s3cret"), "{error}");
+        let error =
+            load(None, &EnvironmentVariables::from([(OPERATOR_KEY_VARIABLE, "SOs3cret")])).unwrap_err();
+        assert!(
+            error.message.contains(OPERATOR_KEY_VARIABLE) && !error.message.contains("s3cret"),
+            "{error}"
+        );
     }
 }

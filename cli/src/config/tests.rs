@@ -9,7 +9,11 @@ fn parse(text: &str) -> Result<CliConfig, ConfigError> {
     CliConfig::parse(
         text,
         Path::new("config.yaml"),
-        &EnvironmentVariables::from([("MORPHEUS_BIN", "/opt/nats-server"), ("HCLOUD_TOKEN", "hunter2")]),
+        &EnvironmentVariables::from([
+            ("MORPHEUS_BIN", "/opt/nats-server"),
+            ("HCLOUD_TOKEN", "hunter2"),
+            ("MORPHEUS_TOKEN", "hunter2"),
+        ]),
     )
 }
 
@@ -42,7 +46,8 @@ fn config_errors_name_the_key_line_and_column_but_never_a_secret() {
             "machine: { provider: aws }",
             ":3:22: machine.provider: unknown value; valid values: hetzner, local",
         ),
-        ("machine: { provider: \"${HCLOUD_TOKEN}\" }", ":3:22: machine.provider: unknown value"),
+        ("machine: { provider: \"${MORPHEUS_TOKEN}\" }", ":3:22: machine.provider: unknown value"),
+        ("machines: [\"${HCLOUD_TOKEN}\"]", "machines: the variable HCLOUD_TOKEN holds a secret"),
         ("engine:\n  binary: nats", ":4:11: engine.binary: "),
         ("engine: { binary: nats }", "engine.binary: the value is not an absolute path"),
         ("engine: { binary: \"${MORPHEUS_NOPE}\" }", "the variable MORPHEUS_NOPE is not set"),

@@ -11,6 +11,8 @@ use crate::error::CliError;
 
 /// The variables that hold a token or a password of morpheus.
 pub const CREDENTIAL_VARIABLES: [&str; 3] = ["STORAGEBOX_PASSWORD", "HETZNER_API_TOKEN", "HCLOUD_TOKEN"];
+/// The variable that overrides the operator key in the configuration.
+pub const OPERATOR_KEY_VARIABLE: &str = "MORPHEUS_OPERATOR_KEY";
 
 /// Returns whether an environment variable is reserved for morpheus. The configuration may refer to such a variable,
 /// and it is not passed on to other programs.

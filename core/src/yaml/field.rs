@@ -15,7 +15,8 @@ use crate::env_var;
 pub struct ConfigField<'a> {
     /// The JSON schema of the value. It is not an object below a key that takes values of any shape.
     pub(super) schema: &'a Value,
-    pub(super) path: String,
+    /// The dotted key of the value, such as `machine.provider`.
+    pub path: String,
     /// The position of the value, or of the closest section around it if it is omitted.
     pub(super) position: YamlLineAndColumn,
     pub(super) node: Option<&'a YamlNode>,

@@ -8,6 +8,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::config::RegistryConfig;
+use crate::host::environment::OPERATOR_KEY_VARIABLE;
 
 /// A share in a directory, with the first document of the forest `grove`.
 struct SignedShare {
@@ -23,7 +24,7 @@ fn grove() -> ForestId {
 /// Returns the client of the machine `name`, which has `key` and its own state directory.
 fn machine(dir: &Path, name: &str, key: &OperatorKey) -> RegistryClient {
     let home = dir.join(name);
-    let env = [("HOME", home.to_str().unwrap()), (operator_key::ENV_VAR, key.seed().expose())];
+    let env = [("HOME", home.to_str().unwrap()), (OPERATOR_KEY_VARIABLE, key.seed().expose())];
     let client =
         RegistryClient::open_configured(RegistryConfig::Directory(dir.join("registry.json"))).unwrap();
     client.with_operator(None, &env.into())

@@ -134,7 +134,7 @@ mod tests {
         let fault = resolve().unwrap_err();
         assert!(fault.message.ends_with("line 2: is not NAME=value"), "{fault}");
         let fault = resolve_env(&settings, None).unwrap_err();
-        assert!(fault.remedy().ends_with("morpheus env grove A`"), "{}", fault.remedy());
+        assert!(fault.remedy().contains("remove A from engine.secrets"), "{}", fault.remedy());
     }
 
     #[test]

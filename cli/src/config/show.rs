@@ -1,5 +1,6 @@
 //! Looks up configuration values for display. Values appear as written, with secrets masked.
 
+use forest_core::redact::mask_url_passwords;
 use forest_core::yaml::raw::{YamlNode, YamlValue};
 
 use super::expand::is_reference;
@@ -27,7 +28,7 @@ pub fn display_value(root: &YamlNode, name: &str) -> Option<RedactedConfigValue>
     let text = match (is_secret(name), is_reference(&text)) {
         (true, true) => format!("{MASK} (from {text})"),
         (true, false) => MASK.to_owned(),
-        (false, _) => text,
+        (false, _) => mask_url_passwords(&text),
     };
     Some(RedactedConfigValue { name: name.to_owned(), text })
 }

@@ -87,7 +87,7 @@ crate::config_sections! {
         ingress: Option<IngressSection>,
         /// Host firewall settings.
         firewall: Option<FirewallSection>,
-        /// Directory for state that survives a reboot.
+        /// Directory for state that survives a reboot. Keep no other files in it or in `runtime_dir`.
         state_dir: Option<PathBuf> as "path" = "/var/lib/forest-agent",
         /// Directory for state that lasts until the next boot. It must differ from `state_dir`.
         runtime_dir: Option<PathBuf> as "path" = "/run/forest-agent",

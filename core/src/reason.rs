@@ -285,7 +285,7 @@ reasons! {
     /// The node is hand-made, because it pins no operator key, but morpheus has planted the forest on its share.
     OperatorUnpinned = "operator_unpinned",
         "uninstall this node and list its machine under `machines:` in the forest's spec, or choose another forest_id; if \
-         nobody has planted the forest, a client of the share is compromised (docs/guides/runbook.md)";
+         the forest was never planted, a client of the share is compromised (docs/guides/runbook.md)";
     /// The share holds a document that no trusted operator key has signed. It is ignored.
     UnsignedChange = "unsigned_change",
         "run `morpheus auth operator sign FOREST` to restore the signed document; if no operator made the change, a \
@@ -620,7 +620,7 @@ reasons! {
     /// about it.
     RoutesUnencrypted = "routes_unencrypted",
         "a forest that runs NimsForest cannot use TLS on routes: connect the nodes \
-         over WireGuard, or plant a new forest with nats-server and restore a backup into it";
+         over WireGuard, or plant a new forest with nats-server and move the streams to it";
     /// Some of this forest's registry entries are ignored, because they are invalid or exceed the maximum
     /// number of peers.
     PeersIgnored = "peers_ignored",

@@ -77,7 +77,7 @@ pub(super) fn run(
     if !delete_data {
         print(
             "the node's data was kept: `forest-agent install` reuses it, and `forest-agent uninstall \
-                 --data` deletes it; its key was deleted, so a closed forest must admit it again",
+                 --data` deletes it; its key was deleted, so a planted forest must admit it again",
         );
     }
     Ok(ExitCode::SUCCESS)

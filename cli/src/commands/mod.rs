@@ -144,7 +144,7 @@ pub enum Command {
     /// Print the spec of a forest, for `morpheus apply`
     #[command(display_order = HelpGroup::Administration as usize)]
     Export(export::ExportSpecArgs),
-    /// Manage operator keys, admit or revoke nodes, and rotate secrets
+    /// Manage operator keys, revoke nodes, and rotate secrets
     #[command(subcommand, display_order = HelpGroup::Administration as usize)]
     Auth(nested::AuthCommand),
     /// Create, check and edit this machine's configuration

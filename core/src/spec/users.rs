@@ -32,7 +32,7 @@ pub struct UserSpec {
     #[serde(default, skip_serializing_if = "is_default")]
     // An empty list of keys or protocols would silently stand for the default, which allows more.
     #[schemars(with = "Vec<String>", length(min = 1), extend("x-type" = "list of public NKeys"))]
-    #[schemars(extend("x-remedy" = "`nats auth nkey show FILE` prints the public key of a seed"))]
+    #[schemars(extend("x-remedy" = "list public keys; `nats auth nkey show FILE` prints that of a seed"))]
     pub keys: Vec<PublicNkey>,
     /// The protocols over which the user may connect. Default: all that are enabled.
     #[serde(default, skip_serializing_if = "is_default")]

@@ -109,7 +109,8 @@ impl<'a> ConfigField<'a> {
     /// Fails like [`Self::decode`], and if `text_of` fails.
     pub fn decode_with<T: DeserializeOwned>(&self, text_of: TextOf<'_>) -> Result<T, ConfigProblem> {
         serde_path_to_error::deserialize(self.to_json(text_of)?).map_err(|err| {
-            let (mut field, mut remedy) = (self.clone(), self.remedy());
+            let mut field = self.clone();
+            let mut remedy = self.remedy();
             for segment in err.path() {
                 let Some(inner) = field.follow(segment) else { break };
                 remedy = inner.remedy().or(remedy);
@@ -193,7 +194,8 @@ mod tests {
 
     #[test]
     fn value_is_not_quoted_even_if_its_type_disagrees_with_the_schema() {
-        let (keys, node) = (AgentYaml::key_schema(), raw::parse("forest_id: a\nnode_id: canary").unwrap());
+        let keys = AgentYaml::key_schema();
+        let node = raw::parse("forest_id: a\nnode_id: canary").unwrap();
         let field = keys.check(&node).unwrap().at("node_id");
         for problem in
             [field.decode::<bool>().err(), field.decode::<char>().err(), field.decode::<EngineKind>().err()]

@@ -105,8 +105,12 @@ pub(super) fn desired_engine(
         return Err(Fault::new(Reason::EngineWaitsForRegistry, message));
     }
     if observed.share.admitted().is_none() {
-        let reason =
-            if observed.share.document.is_some() { Reason::NotAdmitted } else { Reason::SecretsMissing };
+        let reason = match &observed.share.document {
+            // A hand-made node admits itself, and the registry step reports it if that fails.
+            Some(document) if document.is_open() => Reason::EngineWaitsForRegistry,
+            Some(_) => Reason::NotAdmitted,
+            None => Reason::SecretsMissing,
+        };
         return Err(Fault::new(reason, "no signed document admits this node yet"));
     }
     let Some(address) = observed.address() else {

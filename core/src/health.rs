@@ -28,7 +28,7 @@ use crate::server_config::ServerConfigProgress;
 use crate::signed_document::SignedDocumentVersion;
 use crate::time::Rfc3339Schema;
 
-pub use aggregate::{forest_status, role_labels};
+pub use aggregate::{forest_status, nimsforest_status, role_labels};
 pub use backup::BackupHealthReport;
 pub use crash::EngineCrashReport;
 pub use headline::{

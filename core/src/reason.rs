@@ -396,7 +396,7 @@ reasons! {
     /// NimsForest is stopped while a command restores or repairs its streams.
     NimsforestSuspended = "nimsforest_suspended",
         "wait for the command to finish; if it was interrupted, run `morpheus node repair FOREST`";
-    /// NimsForest is running, but its application is not fully operational.
+    /// NimsForest is running but not fully operational, or no node has taken it over yet.
     NimsforestNotReady = "nimsforest_not_ready", "wait; if this persists, check the NimsForest log";
     /// NimsForest cannot start, because its standby nats-server is missing or lacks the minor version that it embeds.
     NimsforestNoServer = "nimsforest_no_server",

@@ -355,11 +355,13 @@ fn is_reached_by_peers(node: &str, health_by_node: &BTreeMap<NodeId, Option<Node
 
 /// Returns the overall status of the forest, computed as in `morpheus status`.
 fn forest_status(health_by_node: &BTreeMap<NodeId, Option<NodeHealth>>) -> HealthStatus {
-    let statuses: Vec<_> =
-        health_by_node.values().map(|health| health.as_ref().map(|health| health.report.status)).collect();
+    let reports = health_by_node.values().map(|health| health.as_ref().map(|health| &health.report));
+    let statuses: Vec<_> = reports.clone().map(|report| report.map(|report| report.status)).collect();
     let streams = StreamHealthReport::select(health_by_node.values().flatten().map(|health| &health.report));
     let streams = streams.map_or(HealthStatus::Pass, |(_, health)| health.forest_status());
-    forest_core::health::forest_status(&statuses).max(streams)
+    forest_core::health::forest_status(&statuses)
+        .max(forest_core::health::nimsforest_status(reports))
+        .max(streams)
 }
 
 /// `GET /streams`: the current inventory of the forest's streams and consumers, for trusted callers only.

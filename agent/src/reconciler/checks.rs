@@ -87,7 +87,7 @@ fn check_engine_process(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
                 let failover_note =
                     if is_two_node_standby { "; a two-node forest has no automatic failover" } else { "" };
                 format!(
-                    "standby nats-server is running (pid {pid}, {detail}); another node runs NimsForest{failover_note}"
+                    "standby nats-server is running (pid {pid}, {detail}); NimsForest does not run on this node{failover_note}"
                 )
             } else {
                 format!("{} is running (pid {pid}, {detail})", engine.name)

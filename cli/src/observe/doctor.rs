@@ -8,7 +8,7 @@ use forest_core::binary::EngineKind;
 use forest_core::clock_skew::ClockSkew;
 use forest_core::health::{
     BackupHealthReport, HealthCheckName, HealthReport, HealthStatus, ReportedHealthCheckResult,
-    ScheduledVerificationReport,
+    ScheduledVerificationReport, nimsforest_status,
 };
 use forest_core::reason::{Reason, ReceivedReasonCode};
 use forest_core::streams::StreamProblem;
@@ -134,6 +134,10 @@ impl ObservedForestState<'_> {
         findings.extend(self.clock_skew_finding());
         findings.extend(self.unreachable_node_findings());
         findings.extend(self.failing_check_findings());
+        // A node that has failed is the better explanation.
+        if findings.iter().all(|finding| finding.status != HealthStatus::Fail) {
+            findings.extend(self.no_active_node_finding());
+        }
         findings.extend(self.stream_findings());
         findings.extend_from_slice(self.client_url_findings);
         findings.extend(self.backup_finding());
@@ -154,6 +158,17 @@ impl ObservedForestState<'_> {
             reason: Some(Reason::ForestEmpty.into()),
             message: "the forest has no nodes".to_owned(),
             next: self.remedy(Reason::ForestEmpty),
+        })
+    }
+
+    fn no_active_node_finding(&self) -> Option<DoctorFinding> {
+        let status = nimsforest_status(self.probes.iter().map(|probe| probe.observation().report()));
+        (status != HealthStatus::Pass).then(|| DoctorFinding {
+            status,
+            nodes: Vec::new(),
+            reason: Some(Reason::NimsforestNotReady.into()),
+            message: "no node runs NimsForest".to_owned(),
+            next: format!("wait for a node to take over; if none does, run `morpheus logs {}`", self.forest),
         })
     }
 

@@ -6,6 +6,7 @@ use std::fmt;
 use forest_core::error::ReportedError;
 use forest_core::health::{
     ForestHeadline, HealthReport, HealthStatus, NodeObservation, forest_headline, forest_status,
+    nimsforest_status,
 };
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
@@ -199,9 +200,10 @@ pub fn status_report(
         error: probe.health.as_ref().err().map(ToString::to_string),
         status: probe.health.as_ref().ok().map(|health| health.report.status),
     };
+    let reports = probes.iter().map(|probe| probe.observation().report());
     StatusReport {
         forest_id: forest.to_owned(),
-        status: forest_status(&agent_statuses(probes)),
+        status: forest_status(&agent_statuses(probes)).max(nimsforest_status(reports)),
         stopped: false,
         provider: provider.to_owned(),
         client_urls: client_urls(probes),
@@ -352,7 +354,8 @@ impl StatusReport {
             error: Some(node.error),
         }));
         self.nodes.sort_by_key(|node| node_number(&node.node_id).unwrap_or(u64::MAX));
-        self.status = forest_status(&self.nodes.iter().map(|node| node.status).collect::<Vec<_>>());
+        let statuses: Vec<_> = self.nodes.iter().map(|node| node.status).collect();
+        self.status = self.status.max(forest_status(&statuses));
         self
     }
 

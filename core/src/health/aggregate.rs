@@ -20,6 +20,18 @@ pub fn forest_status(nodes: &[Option<HealthStatus>]) -> HealthStatus {
     }
 }
 
+/// Returns `warn` if every node reports that it is a NimsForest standby, and otherwise `pass`. `None` stands for a node
+/// without a report, which may be the active one.
+///
+/// A standby node is healthy on its own, so only the reports of all nodes show that the application is not running.
+pub fn nimsforest_status<'a>(nodes: impl IntoIterator<Item = Option<&'a HealthReport>>) -> HealthStatus {
+    let status = |report: Option<&HealthReport>| match report.map(|report| report.role) {
+        Some(NimsforestRole::Standby) => HealthStatus::Warn,
+        _ => HealthStatus::Pass,
+    };
+    nodes.into_iter().map(status).min().unwrap_or(HealthStatus::Pass)
+}
+
 /// Returns a node's role labels for display, such as leader. `is_leader` is separate from the report, because other
 /// nodes may name an unreachable node as the leader.
 #[must_use]

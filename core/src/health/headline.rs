@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use super::{HealthCheckName, HealthReport, HealthStatus, ReportedHealthCheckResult};
+use super::{HealthCheckName, HealthReport, HealthStatus, ReportedHealthCheckResult, nimsforest_status};
 use crate::reason::{Reason, ReceivedReasonCode};
 use crate::sanitize;
 use crate::streams::{InventoryCompleteness, StreamHealthReport, StreamProblem, format_count};
@@ -47,7 +47,9 @@ impl<'a> From<Option<&'a HealthReport>> for NodeObservation<'a> {
 }
 
 impl<'a> NodeObservation<'a> {
-    pub(crate) fn report(self) -> Option<&'a HealthReport> {
+    /// Returns the report of the agent, if there is one.
+    #[must_use]
+    pub fn report(self) -> Option<&'a HealthReport> {
         match self {
             Self::Reported(report) => Some(report),
             Self::Responding | Self::Unverified | Self::Silent => None,
@@ -114,6 +116,9 @@ pub fn forest_headline(nodes: &[(&str, NodeObservation<'_>)]) -> ForestHeadline 
         nodes_by_problem.iter().map(|(problem, nodes)| problem.describe(nodes, &reports)).collect();
     if nodes.is_empty() {
         causes.push("the forest has no nodes".to_owned());
+    }
+    if nimsforest_status(nodes.iter().map(|(_, observation)| observation.report())) != HealthStatus::Pass {
+        causes.push("no node runs NimsForest".to_owned());
     }
     if has_outage && nodes_up > 0 && reports.iter().any(|report| has_lost_quorum(report)) {
         causes.push("no quorum".to_owned());

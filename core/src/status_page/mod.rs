@@ -17,6 +17,7 @@ use maud::{DOCTYPE, Markup, PreEscaped, html};
 
 use crate::health::{
     ForestHeadline, HealthReport, HealthStatus, NodeObservation, forest_headline, forest_status,
+    nimsforest_status,
 };
 use crate::output::AgentEventLogEntry;
 use crate::size::format_bytes;
@@ -190,6 +191,7 @@ impl StatusPage<'_> {
         let statuses: Vec<_> =
             self.nodes.iter().map(|node| node.observation.report().map(|report| report.status)).collect();
         let status = forest_status(&statuses)
+            .max(nimsforest_status(self.nodes.iter().map(|node| node.observation.report())))
             .max(streams.map_or(HealthStatus::Pass, StreamHealthReport::forest_status));
         let tone = StatusTone::from(status);
         let label = match status {

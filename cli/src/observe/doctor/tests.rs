@@ -1,8 +1,10 @@
+use forest_core::health::NimsforestRole;
 use forest_core::id::NodeId;
 use forest_core::nats_monitor::Varz;
 use serde_json::{Value, json};
 
 use super::*;
+use crate::observe::report::{headline, status_report};
 use crate::transport::probe::{FetchedAgentHealthReport, NodeProbeAddress, NodeProbeError};
 
 use HealthCheckName::{EngineProcess, FirewallRules, NatsJetstream, NatsServer, RegistryEntry, ShareMounted};
@@ -420,4 +422,23 @@ fn doctor_command_compares_only_minor_versions_in_a_nimsforest_forest() {
     assert_eq!(mixed.message, "the nodes run different engines: nats-server, nimsforest");
     let patch = &findings_for([("nats-server", "2.12.3"), ("nats-server", "2.12.8")])[0];
     assert!(patch.next.contains("--engine-binary"), "{patch:?}");
+}
+
+#[test]
+fn forest_of_healthy_standby_nodes_is_unhealthy_until_one_runs_nimsforest() {
+    let mut probes = [1, 2, 3].map(healthy_probe);
+    for probe in &mut probes {
+        report_mut(probe).role = NimsforestRole::Standby;
+    }
+    let status = |probes: &[NodeProbeResult]| {
+        status_report("grove", "ssh", probes, Vec::new()).with_absent(Vec::new()).status
+    };
+    assert_eq!(status(&probes), Warn);
+    assert_eq!(headline(&probes, &[]).causes, ["no node runs NimsForest"]);
+    assert!(findings(&probes)[0].has_reason(Reason::NimsforestNotReady));
+
+    report_mut(&mut probes[1]).role = NimsforestRole::Active;
+
+    assert_eq!(status(&probes), HealthStatus::Pass);
+    assert_eq!(findings(&probes), []);
 }

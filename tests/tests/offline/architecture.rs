@@ -56,6 +56,7 @@ const CALLS_OUTSIDE_STORES: &[(&str, &[&str])] = &[
     ("membership/client_gate.rs", &["fs::read(&self.file)"]),
     ("membership/store_identity.rs", &["/proc/self/mountinfo"]),
     ("reconciler/host_changes.rs", &["/proc/self/mountinfo"]),
+    ("commands/preflight.rs", &["PidRecords"]),
     ("commands/uninstall.rs", &["fs::remove_dir(dir)"]),
     ("engine/nimsforest.rs", &["File::open(binary)"]),
     ("store/downgrade_guard.rs", &["let files = fs::read_dir", "log_files", "fs::read_dir(root)"]),

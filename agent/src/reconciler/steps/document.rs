@@ -338,6 +338,15 @@ impl SignedDocumentStore {
         })
     }
 
+    /// Fails if a new hand-made node would reject the share's document. The check does not read it without a key.
+    async fn run_preflight(self, share: ObservedShare) -> Result<(), Fault> {
+        let settings = &self.registrar.settings;
+        let is_new = share.document.is_none() && settings.operator.keys.is_empty();
+        let Some(dir) = share.dir.filter(|_| is_new) else { return Ok(()) };
+        let comparison = self.compare(node_key::generate()?, None, self.registrar.read_signed(&dir).await?);
+        comparison.ignored_change(settings).map_or(Ok(()), Err)
+    }
+
     async fn run_apply(self, share: ObservedShare) -> Result<String, Fault> {
         let settings = Arc::clone(&self.registrar.settings);
         let existing_key = run_blocking(move || match node_key::read(&settings, None)? {
@@ -501,6 +510,10 @@ impl ReconcileStep for SignedDocumentStore {
 
     fn apply(&self, share: ObservedShare) -> BoxFuture<'static, Result<String, Fault>> {
         self.clone().run_apply(share).boxed()
+    }
+
+    fn preflight(&self, share: ObservedShare, _: bool) -> BoxFuture<'static, Result<(), Fault>> {
+        self.clone().run_preflight(share).boxed()
     }
 }
 

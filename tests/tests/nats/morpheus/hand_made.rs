@@ -63,6 +63,10 @@ fn hand_made_forest_is_listed_and_observed_but_every_change_is_refused() {
 fn hand_made_node_does_not_join_a_planted_forest_and_says_why() {
     let mut node = node_builder("edge-1", &nats::server()).prepare();
     let mut document = signed::new_document("grove");
+    signed::write_document(&node.path("share"), &document, &OPERATOR_KEY);
+    let without_key = node.run(&["check"]);
+    assert!(!without_key.status.success(), "{without_key:?}");
+    assert!(String::from_utf8_lossy(&without_key.stdout).contains("`machines:`"), "{without_key:?}");
     // Not even a listed key makes up for the missing pin.
     signed::admit(&mut document, &node.id, &node.path("state"));
     signed::write_document(&node.path("share"), &document, &OPERATOR_KEY);

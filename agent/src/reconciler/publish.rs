@@ -184,7 +184,7 @@ impl NodeStatusPublisher {
     /// Records an event for an action of the agent itself.
     pub(super) fn record_event(&self, subject: EventSubject, reason: Option<Reason>, message: &str) {
         self.outputs.snapshots.send_modify(|snapshot| {
-            Arc::make_mut(snapshot).events.push(subject, EventStatus::Info, reason, message)
+            Arc::make_mut(snapshot).events.push(subject, EventStatus::Info, reason, message);
         });
     }
 }

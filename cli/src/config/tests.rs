@@ -172,5 +172,5 @@ fn storage_box_smb_mount_path_names_the_same_directory_as_the_configured_webdav_
 #[test]
 fn password_in_a_url_is_not_displayed() {
     let root = raw::parse("registry: { url: 'https://u:hunter2@box/registry.json' }").unwrap();
-    assert_eq!(show::display_value(&root, "registry.url").unwrap().text, "https://u:***@box/registry.json");
+    assert_eq!(display_value(&root, "registry.url").unwrap().text, "https://u:***@box/registry.json");
 }

@@ -5,9 +5,9 @@ use std::io::{self, Read};
 use std::str::FromStr;
 
 use memchr::memmem;
+use ring::digest;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use sha2::{Digest as _, Sha256 as Hasher};
 use url::Url;
 
 /// The variable from which NimsForest reads the path of node-info.json. The agent cannot start a NimsForest that lacks
@@ -125,7 +125,9 @@ impl Sha256 {
     /// Computes the digest of `bytes`.
     #[must_use]
     pub fn digest(bytes: impl AsRef<[u8]>) -> Self {
-        Self(Hasher::digest(bytes).into())
+        let mut hasher = Sha256Hasher::default();
+        hasher.update(bytes.as_ref());
+        hasher.finish()
     }
 
     /// Computes the digest of everything that `source` yields.
@@ -133,11 +135,11 @@ impl Sha256 {
     /// # Errors
     /// Returns the error of the reader.
     pub fn digest_reader(mut source: impl Read) -> io::Result<Self> {
-        let mut hasher = Hasher::new();
+        let mut hasher = Sha256Hasher::default();
         let mut buffer = [0; 16 << 10];
         loop {
             match source.read(&mut buffer) {
-                Ok(0) => return Ok(Self(hasher.finalize().into())),
+                Ok(0) => return Ok(hasher.finish()),
                 Ok(length) => hasher.update(&buffer[..length]),
                 Err(err) if err.kind() == io::ErrorKind::Interrupted => {}
                 Err(err) => return Err(err),
@@ -149,6 +151,33 @@ impl Sha256 {
     #[must_use]
     pub fn hex_prefix(&self, bytes: usize) -> String {
         const_hex::encode(&self.0[..bytes])
+    }
+}
+
+/// Computes a [`Sha256`] of data that arrives in parts.
+///
+/// It uses ring, which is much faster than the crate `sha2` on a CPU without SHA instructions.
+#[derive(Clone)]
+pub struct Sha256Hasher(digest::Context);
+
+impl Default for Sha256Hasher {
+    fn default() -> Self {
+        Self(digest::Context::new(&digest::SHA256))
+    }
+}
+
+impl Sha256Hasher {
+    /// Appends `bytes` to the data.
+    pub fn update(&mut self, bytes: &[u8]) {
+        self.0.update(bytes);
+    }
+
+    /// Returns the digest of all data.
+    #[must_use]
+    pub fn finish(self) -> Sha256 {
+        let mut bytes = [0; 32];
+        bytes.copy_from_slice(self.0.finish().as_ref());
+        Sha256(bytes)
     }
 }
 

@@ -8,12 +8,11 @@ use std::io::{self, Write};
 use std::str::FromStr;
 
 use jiff::{SignedDuration, Timestamp};
-use ring::digest;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::BackupError;
-use crate::binary::Sha256;
+use crate::binary::{Sha256, Sha256Hasher};
 use crate::id::ForestId;
 use crate::reason::Reason;
 use crate::signed_document::StatementSignature;
@@ -293,22 +292,19 @@ pub struct FileDigest {
 /// A writer that computes the [`FileDigest`] of what passes through it.
 pub struct DigestingWriter<W> {
     inner: W,
-    /// On a CPU without SHA instructions, this implementation is much faster than that of the crate `sha2`.
-    hasher: digest::Context,
+    hasher: Sha256Hasher,
     bytes: u64,
 }
 
 impl<W> DigestingWriter<W> {
     /// Wraps `inner`.
     pub fn new(inner: W) -> Self {
-        Self { inner, hasher: digest::Context::new(&digest::SHA256), bytes: 0 }
+        Self { inner, hasher: Sha256Hasher::default(), bytes: 0 }
     }
 
     /// Returns the inner writer, and the digest of everything that it has accepted.
     pub fn finish(self) -> (W, FileDigest) {
-        let mut sha256 = Sha256([0; 32]);
-        sha256.0.copy_from_slice(self.hasher.finish().as_ref());
-        (self.inner, FileDigest { bytes: self.bytes, sha256 })
+        (self.inner, FileDigest { bytes: self.bytes, sha256: self.hasher.finish() })
     }
 }
 

@@ -5,7 +5,6 @@ use std::fmt;
 use std::io::{self, BufReader, Read, Write};
 use std::sync::Arc;
 
-use ring::digest;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
@@ -13,6 +12,7 @@ use super::{
     BackupError, BackupId, BackupManifest, BackupStorage, BackupSummary, FileDigest, MANIFEST_FORMAT,
     SHARE_BACKUP_DIR, WritableBackupStorage,
 };
+use crate::binary::Sha256Hasher;
 use crate::id::ForestId;
 use crate::reason::Reason;
 
@@ -222,7 +222,7 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
             input: self.open(path)?,
             path: self.display_path(path),
             expected,
-            hasher: digest::Context::new(&digest::SHA256),
+            hasher: Sha256Hasher::default(),
             bytes: 0,
         }))
     }
@@ -232,7 +232,7 @@ struct DigestCheckingReader {
     input: Box<dyn Read + Send>,
     path: String,
     expected: FileDigest,
-    hasher: digest::Context,
+    hasher: Sha256Hasher,
     bytes: u64,
 }
 
@@ -242,7 +242,7 @@ impl Read for DigestCheckingReader {
         self.hasher.update(&buffer[..length]);
         self.bytes += length as u64;
         let is_at_end = self.bytes >= self.expected.bytes || (length == 0 && !buffer.is_empty());
-        if is_at_end && self.hasher.clone().finish().as_ref() != self.expected.sha256.0 {
+        if is_at_end && self.hasher.clone().finish() != self.expected.sha256 {
             return Err(BackupError::corrupt(&self.path, "its digest differs from the manifest's").into());
         }
         Ok(length)

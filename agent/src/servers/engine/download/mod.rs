@@ -5,11 +5,10 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use forest_core::binary::{Sha256, redact_url};
+use forest_core::binary::{Sha256Hasher, redact_url};
 use forest_core::http::{self, ProxyPolicy, TrustRoots};
 use forest_core::reason::Reason;
 use reqwest::{Client, Response, StatusCode, redirect};
-use sha2::{Digest as _, Sha256 as Hasher};
 use tokio::sync::mpsc;
 use url::Url;
 
@@ -178,7 +177,7 @@ fn write_chunks(
 struct DownloadSink<'a> {
     download: &'a BinaryDownloadUrlAndDigest,
     pending_file: AtomicFile,
-    hasher: Hasher,
+    hasher: Sha256Hasher,
     remaining_bytes: u64,
     max_bytes: u64,
 }
@@ -193,7 +192,7 @@ impl<'a> DownloadSink<'a> {
         Ok(Self {
             download,
             pending_file: AtomicFile::create(target, 0o755).map_err(disk_fault(&download.url))?,
-            hasher: Hasher::new(),
+            hasher: Sha256Hasher::default(),
             remaining_bytes: max_bytes,
             max_bytes,
         })
@@ -208,7 +207,7 @@ impl<'a> DownloadSink<'a> {
     }
 
     fn finish(self) -> Result<(), Fault> {
-        let actual = Sha256(self.hasher.finalize().into());
+        let actual = self.hasher.finish();
         let expected = self.download.sha256;
         if actual != expected {
             let url = redact_url(&self.download.url);

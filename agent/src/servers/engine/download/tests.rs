@@ -5,6 +5,8 @@ use std::io::{self, Write};
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 
+use forest_core::binary::Sha256;
+
 use super::*;
 
 /// Serves one request with `bytes` and closes the connection. Returns a URL with secrets in its user info and query.

@@ -11,6 +11,7 @@ mod report;
 mod shard;
 mod tier;
 
+use std::collections::BTreeSet;
 use std::num::{NonZeroU32, NonZeroUsize};
 use std::path::PathBuf;
 
@@ -45,7 +46,7 @@ pub(crate) struct XtaskTestCommandArgs {
     /// Run only part K of N. The virtual machines belong to the first part
     #[arg(long, value_name = "K/N", default_value = "1/1")]
     shard: Shard,
-    /// Skip the tests that passed in the previous run of this tier and shard
+    /// Skip the tests that passed in the previous run of this tier and shard, if it had the same binaries
     #[arg(long, conflicts_with = "repeat")]
     resume: bool,
     /// Install what the tier needs, and run nothing
@@ -111,7 +112,9 @@ fn prepare(tier: TestTier, with_vms: bool) -> anyhow::Result<()> {
     system_packages::install(&[&tier.packages(), vm_packages].concat())?;
     workspace::run("tools/install.sh", &["s3"])?;
     if tier.suites().contains(&TestSuite::Slow) {
-        workspace::run("make", &["--no-print-directory", "build"])?;
+        if std::env::var_os("FOREST_TEST_PROGRAMS").is_none() {
+            workspace::run("make", &["--no-print-directory", "build"])?;
+        }
         workspace::run("tools/install.sh", &["webdav"])?;
         workspace::run("tools/install.sh", &["clients"])?;
     }
@@ -147,7 +150,7 @@ fn run_tests<'a>(
     report: &mut TestReport<'a>,
 ) -> anyhow::Result<()> {
     let directory = results_dir(args);
-    let mut journal = TestJournal::open(&directory, args.resume)?;
+    let mut journal = TestJournal::open(&directory, &binaries_of(tests), args.resume)?;
     let pending: Vec<_> = tests.iter().filter(|test| !journal.has_passed_earlier(&test.id)).collect();
     if args.resume {
         println!("{} of {} tests have passed already.", tests.len() - pending.len(), tests.len());
@@ -171,6 +174,18 @@ fn run_tests<'a>(
         run(&retries, NonZeroUsize::MIN, report)?;
     }
     Ok(())
+}
+
+/// Returns the executables of `tests`, and the programs that they test. The helper programs and the versions of
+/// nats-server come from the test kit, which is part of those executables.
+fn binaries_of(tests: &[TestCase]) -> BTreeSet<PathBuf> {
+    let mut binaries = BTreeSet::new();
+    binaries.extend(std::env::var_os("FOREST_TEST_NIMSFOREST").map(PathBuf::from));
+    for test in tests {
+        binaries.insert(test.executable.clone());
+        binaries.extend(["forest-agent", "morpheus"].map(|name| test.suite.programs_dir().join(name)));
+    }
+    binaries
 }
 
 /// Returns the directory for the journal and the logs. A filtered run has its own, so that trying a fix keeps the

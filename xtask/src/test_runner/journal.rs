@@ -1,6 +1,6 @@
 //! Records each test as it passes, so that a run can resume even after it was killed.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
@@ -16,14 +16,22 @@ pub(super) struct TestJournal {
 }
 
 impl TestJournal {
-    /// Opens the journal in `directory`. Unless `resume` is set, everything in that directory is deleted first.
-    pub(super) fn open(directory: &Path, resume: bool) -> anyhow::Result<Self> {
+    /// Opens the journal in `directory` for a run of `binaries`. Everything in that directory is deleted first, unless
+    /// `resume` is set and the earlier run had the same binaries.
+    pub(super) fn open(directory: &Path, binaries: &BTreeSet<PathBuf>, resume: bool) -> anyhow::Result<Self> {
+        let versions_path = directory.join("binaries.txt");
+        let versions: String = binaries.iter().map(|binary| describe_version(binary)).collect();
+        let is_same_build = fs::read_to_string(&versions_path).is_ok_and(|earlier| earlier == versions);
+        if resume && !is_same_build && directory.exists() {
+            println!("The binaries have changed since the previous run, so its results are discarded.");
+        }
         let path = directory.join("passed.txt");
         let open = || -> io::Result<Self> {
-            if !resume && directory.exists() {
+            if !(resume && is_same_build) && directory.exists() {
                 fs::remove_dir_all(directory)?;
             }
             fs::create_dir_all(directory)?;
+            fs::write(&versions_path, &versions)?;
             let file = File::options().read(true).append(true).create(true).open(&path)?;
             let text = io::read_to_string(&file)?;
             let ids = text.lines().filter_map(|line| Some(line.split_once(' ')?.1.to_owned()));
@@ -46,19 +54,33 @@ impl TestJournal {
     }
 }
 
+/// Returns a line that changes whenever `binary` is rebuilt. Hashing the binaries would delay every run by seconds.
+fn describe_version(binary: &Path) -> String {
+    let version = fs::metadata(binary).and_then(|file| Ok((file.len(), file.modified()?)));
+    format!("{} {:?}\n", binary.display(), version.ok())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn resumed_runs_keep_earlier_results_and_a_new_run_discards_them() {
+    fn only_a_resumed_run_of_the_same_binaries_keeps_earlier_results() {
         let directory = tempfile::tempdir().unwrap();
-        let open = |resume| TestJournal::open(directory.path(), resume).unwrap();
+        let binary = directory.path().join("morpheus");
+        fs::write(&binary, "first build").unwrap();
+        let results = directory.path().join("results");
+        let open = |resume| TestJournal::open(&results, &[binary.clone()].into(), resume).unwrap();
         let passed = |journal: TestJournal| ["a", "b", "c"].map(|id| journal.has_passed_earlier(id));
         open(false).record_pass("a", Duration::ZERO).unwrap();
         open(true).record_pass("b", Duration::ZERO).unwrap();
 
         assert_eq!(passed(open(true)), [true, true, false]);
         assert_eq!(passed(open(false)), [false; 3]);
+
+        open(true).record_pass("a", Duration::ZERO).unwrap();
+        fs::write(&binary, "second build").unwrap();
+        open(true).record_pass("c", Duration::ZERO).unwrap();
+        assert_eq!(passed(open(true)), [false, false, true]);
     }
 }

@@ -15,7 +15,6 @@ use rustix::process::Pid;
 
 use super::discovery::TestCase;
 use super::orphans;
-use super::tier::TestSuite;
 use crate::{interrupt, workspace};
 
 /// Interval at which the pool checks for an interrupt and for exited processes.
@@ -94,10 +93,7 @@ fn spawn(test: &TestCase, log: &Path) -> anyhow::Result<Pid> {
     command.env("RUST_TEST_THREADS", "2");
     // Otherwise each snapshot test would ask Cargo for the path.
     command.env("INSTA_WORKSPACE_ROOT", workspace::root());
-    if test.suite == TestSuite::Slow {
-        // These scenarios are limited by the CPU, of which unoptimized agents would take more than half.
-        command.env("FOREST_TEST_PROGRAMS", workspace::root().join("target/release"));
-    }
+    command.env("FOREST_TEST_PROGRAMS", test.suite.programs_dir());
     let child = command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output).spawn();
     Ok(Pid::from_child(&child.with_context(|| format!("failed to start {}", test.executable.display()))?))
 }

@@ -1,6 +1,9 @@
 //! The test tiers: which Cargo test targets each one runs, and what it needs from the machine.
 
+use std::path::PathBuf;
 use std::process::Command;
+
+use crate::workspace;
 
 const SYSTEM_TEST_PACKAGES: &[&str] = &[
     "apache2-bin",
@@ -111,6 +114,16 @@ impl TestSuite {
             Self::Nats => "--test=nats",
             Self::System => "--test=system",
             Self::Slow => "--test=slow",
+        }
+    }
+
+    /// Returns the directory of the forest-agent and the morpheus that the suite tests.
+    pub(super) fn programs_dir(self) -> PathBuf {
+        match std::env::var_os("FOREST_TEST_PROGRAMS") {
+            Some(dir) => dir.into(),
+            // These scenarios are limited by the CPU, of which unoptimized agents would take more than half.
+            None if self == Self::Slow => workspace::root().join("target/release"),
+            None => workspace::root().join("target/debug"),
         }
     }
 

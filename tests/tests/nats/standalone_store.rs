@@ -9,7 +9,7 @@ use forest_tests::client::{BlockingJetStreamTestClient, create_stream_with_retry
 use forest_tests::nats;
 use forest_tests::node::node_builder;
 use forest_tests::plain_snapshot::{restore_plain_snapshot, take_plain_snapshot};
-use forest_tests::wait::wait_until;
+use forest_tests::wait::{wait_for_value, wait_until};
 use futures::StreamExt as _;
 
 use crate::common::standalone_server::{
@@ -67,11 +67,12 @@ fn standalone_store_stays_untouched_and_snapshots_of_a_copy_move_its_streams_and
     let worker: PullConsumer = wait_until("the consumer is restored after its stream", || {
         client.run(async |js| js.get_consumer_from_stream("worker", "orders").await.ok())
     });
-    let info = worker.cached_info();
-    assert_eq!(
-        (info.ack_floor.stream_sequence, info.delivered.stream_sequence, info.num_ack_pending),
-        (1, 4, 1)
-    );
+    // The server creates a restored consumer before it loads the consumer's position.
+    let position = || {
+        let info = client.run(async |_| worker.get_info().await).ok()?;
+        Some((info.ack_floor.stream_sequence, info.delivered.stream_sequence, info.num_ack_pending))
+    };
+    wait_for_value("the consumer has its position", position, |position| *position == Some((1, 4, 1)));
     client.run(async |_| {
         let mut messages = worker.fetch().max_messages(1).messages().await.unwrap();
         assert_eq!(messages.next().await.unwrap().unwrap().payload, "5");

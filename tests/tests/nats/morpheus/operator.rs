@@ -26,6 +26,10 @@ fn root_that_an_attacker_wrote_to_the_share_is_reported_and_never_takes_effect()
         wait_for_value("the node reports the change", health, is_reported)
     };
 
+    // The forgery would hide the last document of the plant from a node that has not read it yet.
+    wait_for_value("the node has the genuine document", health, |health| {
+        health["signed_document"]["counter"] == genuine.counter
+    });
     let mut forged = genuine.clone();
     forged.counter = u64::MAX;
     forged.prepare_next_root(jiff::Timestamp::now()).unwrap();

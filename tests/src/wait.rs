@@ -11,6 +11,8 @@ pub const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum multiple of the base poll interval, reached after a wait has lasted this many seconds.
 const MAX_BACKOFF_FACTOR: u64 = 5;
+/// Maximum pause after a slow poll.
+const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 static BACKOFF_DISABLED: AtomicBool = AtomicBool::new(false);
 
@@ -28,6 +30,7 @@ pub fn disable_backoff() {
 pub fn wait_until<T>(description: &str, mut condition: impl FnMut() -> Option<T>) -> T {
     let start = Instant::now();
     loop {
+        let polled_at = Instant::now();
         if let Some(value) = condition() {
             return value;
         }
@@ -36,7 +39,7 @@ pub fn wait_until<T>(description: &str, mut condition: impl FnMut() -> Option<T>
             "timed out after {} s waiting until {description}",
             WAIT_TIMEOUT.as_secs()
         );
-        sleep_with_backoff(start);
+        sleep_with_backoff(start, polled_at.elapsed());
     }
 }
 
@@ -52,6 +55,7 @@ pub fn wait_for_value<T: Debug>(
 ) -> T {
     let start = Instant::now();
     loop {
+        let polled_at = Instant::now();
         let value = poll();
         if condition(&value) {
             return value;
@@ -61,13 +65,16 @@ pub fn wait_for_value<T: Debug>(
             start.elapsed() < WAIT_TIMEOUT,
             "timed out after {seconds} s waiting until {description}; last value: {value:#?}"
         );
-        sleep_with_backoff(start);
+        sleep_with_backoff(start, polled_at.elapsed());
     }
 }
 
-/// Sleeps longer as the wait goes on, because each poll takes CPU time from the process under test.
-fn sleep_with_backoff(start: Instant) {
-    sleep_poll_intervals(start.elapsed().as_secs().clamp(1, MAX_BACKOFF_FACTOR));
+/// Sleeps longer as the wait goes on and after a slow poll, because each poll takes CPU time from the processes under
+/// test. A poll that runs morpheus would otherwise occupy most of a core.
+fn sleep_with_backoff(start: Instant, poll_duration: Duration) {
+    let for_long_wait = start.elapsed().as_secs().clamp(1, MAX_BACKOFF_FACTOR);
+    let for_slow_poll = (poll_duration * 3).min(MAX_PAUSE).as_millis() / POLL_INTERVAL.as_millis();
+    sleep_poll_intervals(for_long_wait.max(for_slow_poll.try_into().unwrap_or_default()));
 }
 
 /// Sleeps for `count` poll intervals, or for only one if [`disable_backoff`] was called.

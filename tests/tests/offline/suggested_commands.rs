@@ -23,16 +23,22 @@ fn messages() -> Vec<(String, String)> {
 fn string_literals(source: &str) -> Vec<String> {
     let mut literals = Vec::new();
     let mut rest = source;
-    while let Some(first) = rest.chars().next() {
-        let skipped = [("//", "\n"), ("'\"", "'"), ("r#\"", "\"#"), (" r\"", "\""), ("(r\"", "\"")];
-        if let Some((start, end)) = skipped.into_iter().find(|(start, _)| rest.starts_with(start)) {
-            rest = rest[start.len()..].split_once(end).unwrap_or_default().1;
-            continue;
-        }
-        rest = &rest[first.len_utf8()..];
-        if first == '"' {
-            literals.push(take_literal(&mut rest));
-        }
+    while let Some(position) = memchr::memchr2(b'"', b'/', rest.as_bytes()) {
+        let scanned;
+        (scanned, rest) = rest.split_at(position + 1);
+        // Comments, character literals and raw strings are skipped up to their end.
+        let end = match scanned.as_bytes() {
+            [.., b'/'] if rest.starts_with('/') => "\n",
+            [.., b'/'] => continue,
+            [.., b'\'', _] => "'",
+            [.., b'r', b'#', _] => "\"#",
+            [.., b' ' | b'(', b'r', _] => "\"",
+            _ => {
+                literals.push(take_literal(&mut rest));
+                continue;
+            }
+        };
+        rest = rest.split_once(end).unwrap_or_default().1;
     }
     literals
 }
@@ -157,9 +163,10 @@ fn check_of_suggestions_rejects_an_unknown_option_and_a_missing_forest() {
 /// A command without backticks would be neither checked nor adapted to the reader.
 #[test]
 fn no_message_suggests_a_command_without_backticks() {
+    let messages = messages();
     let mut unmarked = Vec::new();
     for parser in [morpheus::testing::command_line(), forest_agent::testing::command_line()] {
-        for (file, message) in messages() {
+        for (file, message) in messages.iter().filter(|(_, message)| message.contains(parser.get_name())) {
             for subcommand in parser.get_subcommands() {
                 let command = format!("{} {}", parser.get_name(), subcommand.get_name());
                 let leads = ["run ", "run: ", "with ", "check ", "then ", "or ", "in ", "("];

@@ -41,7 +41,7 @@ macro_rules! scenario_test {
         const _: fn() = || $body;
     };
 }
-#[path = "../common/scenarios/mod.rs"]
+#[path = "../common/journeys/mod.rs"]
 mod scenarios;
 
 #[path = "../common/mod.rs"]

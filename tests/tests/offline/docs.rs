@@ -91,7 +91,7 @@ fn production_guide_has_fewer_than_3000_words() {
 fn every_promise_of_the_threat_model_names_a_test_that_exists() {
     let sources: Vec<String> =
         files().iter().filter(|file| file.ends_with(".rs")).map(|file| read(file)).collect();
-    let scenarios = read("tests/tests/common/scenarios/mod.rs");
+    let scenarios = read("tests/tests/common/journeys/mod.rs");
     let page = read("docs/design/security.md");
     let tables = page.split("| Promise | Tests |\n| --- | --- |\n").skip(1);
     let rows: Vec<&str> =

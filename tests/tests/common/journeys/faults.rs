@@ -1,5 +1,5 @@
-//! The steps of the rows that cause a fault, which the forest must report. Some then follow the remedy that
-//! `doctor` names. Once the product prevents or repairs a fault, its row expects a healthy forest instead.
+//! The steps that cause a fault, which the forest must report. Some then follow the remedy that
+//! `doctor` names. Once the product prevents or repairs a fault, its step expects a healthy forest instead.
 
 use std::fs;
 use std::path::Path;
@@ -17,67 +17,67 @@ use futures::StreamExt as _;
 use rustix::process::Signal;
 use serde_json::json;
 
-use super::agreement::{Expectation, Scenario};
-use super::forest::ScenarioForest;
+use super::agreement::{Expectation, Journey};
+use super::forest::JourneyForest;
 use crate::common::backup::add_large_messages;
 use crate::common::cli_host::kill_matching;
 
 const RESTORE: &str = "backup restore grove --from latest --overwrite";
 
 /// The default duplicate window of a stream is two minutes, and a server does not load a stream above its limit.
-pub(super) fn limit_keeps_streams_from_loading(scenario: &mut Scenario) {
+pub(super) fn limit_keeps_streams_from_loading(journey: &mut Journey) {
     let since = Instant::now();
-    restart_with_limit(&scenario.forest, "duplicate_window: 30s");
-    scenario.assert_reported("stream_offline", SINGLE_STREAM, since);
-    scenario.expect(Expectation::Broken(SINGLE_STREAM));
+    restart_with_limit(&journey.forest, "duplicate_window: 30s");
+    journey.assert_reported("stream_offline", SINGLE_STREAM, since);
+    journey.expect(Expectation::Broken(SINGLE_STREAM));
 }
 
-pub(super) fn limit_stops_a_consumer_replica(scenario: &mut Scenario) {
+pub(super) fn limit_stops_a_consumer_replica(journey: &mut Journey) {
     let config =
         pull::Config { durable_name: Some("bulk".to_owned()), max_ack_pending: 20_000, ..<_>::default() };
-    scenario.forest.connect().run(async |js| {
+    journey.forest.connect().run(async |js| {
         retry("create the consumer", || js.create_consumer_on_stream(config.clone(), REPLICATED_STREAM))
             .await;
     });
     let since = Instant::now();
-    restart_with_limit(&scenario.forest, "max_ack_pending: 10000");
-    scenario.assert_reported("consumer_replica_down", &format!("{REPLICATED_STREAM} > bulk"), since);
-    scenario.expect(Expectation::Degraded);
+    restart_with_limit(&journey.forest, "max_ack_pending: 10000");
+    journey.assert_reported("consumer_replica_down", &format!("{REPLICATED_STREAM} > bulk"), since);
+    journey.expect(Expectation::Degraded);
 }
 
-pub(super) fn killed_restore_leaves_a_stream_closed(scenario: &mut Scenario) {
+pub(super) fn killed_restore_leaves_a_stream_closed(journey: &mut Journey) {
     // The replication of these messages takes long enough for the kill to interrupt it.
-    add_large_messages(&scenario.forest.connect(), REPLICATED_STREAM, 3, 4);
-    scenario.forest.run_ok(&format!("backup create grove --stream {REPLICATED_STREAM}"));
-    kill_restore_while_it_replicates(&scenario.forest);
+    add_large_messages(&journey.forest.connect(), REPLICATED_STREAM, 3, 4);
+    journey.forest.run_ok(&format!("backup create grove --stream {REPLICATED_STREAM}"));
+    kill_restore_while_it_replicates(&journey.forest);
 
-    scenario.assert_reported("stream_closed", REPLICATED_STREAM, Instant::now());
-    scenario.expect(Expectation::Broken(REPLICATED_STREAM));
-    scenario.assert_agreement();
+    journey.assert_reported("stream_closed", REPLICATED_STREAM, Instant::now());
+    journey.expect(Expectation::Broken(REPLICATED_STREAM));
+    journey.assert_agreement();
 
-    scenario.forest.run_ok(RESTORE);
-    scenario.expect(Expectation::Healthy);
+    journey.forest.run_ok(RESTORE);
+    journey.expect(Expectation::Healthy);
 }
 
-pub(super) fn client_deletes_the_mqtt_consumers(scenario: &mut Scenario) {
-    let client = scenario.forest.connect();
+pub(super) fn client_deletes_the_mqtt_consumers(journey: &mut Journey) {
+    let client = journey.forest.connect();
     let names = client.request(&format!("CONSUMER.NAMES.{RETAINED_STREAM}"), &json!({}));
     for name in names["consumers"].as_array().unwrap() {
         client
             .request(&format!("CONSUMER.DELETE.{RETAINED_STREAM}.{}", name.as_str().unwrap()), &json!(null));
     }
-    scenario.assert_reported("consumer_missing", RETAINED_STREAM, Instant::now());
-    scenario.expect(Expectation::Broken(RETAINED_STREAM));
-    scenario.assert_agreement();
+    journey.assert_reported("consumer_missing", RETAINED_STREAM, Instant::now());
+    journey.expect(Expectation::Broken(RETAINED_STREAM));
+    journey.assert_agreement();
 
     let without_mqtt = "name: grove\nusers: { probe: { unrestricted: true } }";
-    scenario.forest.local().apply_expecting("applied", without_mqtt, &[]);
-    scenario.forest.apply("").assert_exit_code(0);
-    scenario.expect(Expectation::Healthy);
+    journey.forest.local().apply_expecting("applied", without_mqtt, &[]);
+    journey.forest.apply("").assert_exit_code(0);
+    journey.expect(Expectation::Healthy);
 }
 
-pub(super) fn old_disk_snapshot_rolls_a_stream_back(scenario: &mut Scenario) {
-    let forest = &scenario.forest;
+pub(super) fn old_disk_snapshot_rolls_a_stream_back(journey: &mut Journey) {
+    let forest = &journey.forest;
     let node = forest.leader_of(SINGLE_STREAM);
     // The node's own history goes back with its disk, so only its peers can notice the loss.
     let snapshots = [
@@ -86,34 +86,34 @@ pub(super) fn old_disk_snapshot_rolls_a_stream_back(scenario: &mut Scenario) {
     ];
     forest.while_frozen(&node, || snapshots.iter().for_each(|(dir, snapshot)| copy_dir(dir, snapshot)));
     add_messages(forest, SINGLE_STREAM, 100);
-    scenario.assert_agreement();
-    scenario.forest.wait_until_sequence_is_recorded(SINGLE_STREAM);
+    journey.assert_agreement();
+    journey.forest.wait_until_sequence_is_recorded(SINGLE_STREAM);
 
-    scenario.forest.kill(&node);
+    journey.forest.kill(&node);
     snapshots.iter().for_each(|(dir, snapshot)| replace_dir(dir, snapshot));
     let since = Instant::now();
-    scenario.forest.repair(&[node]);
-    scenario.assert_reported("stream_rolled_back", SINGLE_STREAM, since);
+    journey.forest.repair(&[node]);
+    journey.assert_reported("stream_rolled_back", SINGLE_STREAM, since);
 
     // The report outlasts the reuse of the lost sequence numbers, and a restart of all agents.
-    add_messages(&scenario.forest, SINGLE_STREAM, 200);
-    scenario.forest.wait_until_sequence_is_recorded(SINGLE_STREAM);
-    kill_matching(scenario.forest.local(), "agent.yaml");
-    scenario.forest.repair(&[]);
-    scenario.assert_reported("stream_rolled_back", SINGLE_STREAM, Instant::now());
-    scenario.expect(Expectation::Broken(SINGLE_STREAM));
-    scenario.assert_agreement();
+    add_messages(&journey.forest, SINGLE_STREAM, 200);
+    journey.forest.wait_until_sequence_is_recorded(SINGLE_STREAM);
+    kill_matching(journey.forest.local(), "agent.yaml");
+    journey.forest.repair(&[]);
+    journey.assert_reported("stream_rolled_back", SINGLE_STREAM, Instant::now());
+    journey.expect(Expectation::Broken(SINGLE_STREAM));
+    journey.assert_agreement();
 
-    scenario.forest.run_ok("doctor grove --acknowledge");
-    scenario.probe.accept_loss_in_single_stream();
-    scenario.expect(Expectation::Healthy);
+    journey.forest.run_ok("doctor grove --acknowledge");
+    journey.probe.accept_loss_in_single_stream();
+    journey.expect(Expectation::Healthy);
 }
 
 /// The pauses are too short for an election, so the server keeps leading. The report must end when they do.
-pub(super) fn frozen_leader_answers_late(scenario: &mut Scenario) {
-    let leader = scenario.forest.leader_of(REPLICATED_STREAM);
+pub(super) fn frozen_leader_answers_late(journey: &mut Journey) {
+    let leader = journey.forest.leader_of(REPLICATED_STREAM);
     let engine_pid =
-        || u32::try_from(scenario.forest.health(&leader)["engine"]["pid"].as_u64().unwrap()).unwrap();
+        || u32::try_from(journey.forest.health(&leader)["engine"]["pid"].as_u64().unwrap()).unwrap();
     let pid = engine_pid();
     std::thread::scope(|scope| {
         // The sender is also dropped by a failed assertion, which must end the thread.
@@ -126,13 +126,13 @@ pub(super) fn frozen_leader_answers_late(scenario: &mut Scenario) {
                 sleep_before_fault(Duration::from_millis(500));
             }
         });
-        scenario.assert_reported("server_slow", &leader.id, Instant::now());
+        journey.assert_reported("server_slow", &leader.id, Instant::now());
     });
     assert_eq!(engine_pid(), pid, "a slow server should not be restarted");
 }
 
 /// Adds `count` messages to one of the probe's streams. The probe neither records nor consumes them.
-pub(super) fn add_messages(forest: &ScenarioForest, stream: &str, count: usize) {
+pub(super) fn add_messages(forest: &JourneyForest, stream: &str, count: usize) {
     forest.connect().run(async |js| {
         for _ in 0..count {
             publish_with_retry(&js, &format!("{stream}.other"), "other").await;
@@ -142,7 +142,7 @@ pub(super) fn add_messages(forest: &ScenarioForest, stream: &str, count: usize) 
 
 /// Sets a JetStream limit in the last node's agent.yaml, where no plan can refuse it, and stops that node's server. Its
 /// agent starts it again with the limit.
-fn restart_with_limit(forest: &ScenarioForest, limit: &str) {
+fn restart_with_limit(forest: &JourneyForest, limit: &str) {
     let node = forest.nodes().pop().unwrap();
     let path = forest.state_dir(&node).with_file_name("agent.yaml");
     let config = fs::read_to_string(&path).unwrap();
@@ -156,7 +156,7 @@ fn restart_with_limit(forest: &ScenarioForest, limit: &str) {
 }
 
 /// Starts a restore, and kills it when it asks for more replicas of the stream that it has restored with one.
-pub(super) fn kill_restore_while_it_replicates(forest: &ScenarioForest) {
+pub(super) fn kill_restore_while_it_replicates(forest: &JourneyForest) {
     forest.connect().run(async |js| {
         let mut requests =
             js.client().subscribe(format!("$JS.API.STREAM.*.{REPLICATED_STREAM}")).await.unwrap();

@@ -1,4 +1,4 @@
-//! The steps of the rows in which a forest loses most of its nodes permanently.
+//! The steps in which a forest loses most of its nodes permanently.
 
 use std::fs;
 
@@ -8,13 +8,13 @@ use forest_tests::nats;
 use forest_tests::wait::{wait_for_value, wait_until};
 use serde_json::Value;
 
-use super::agreement::{Scenario, doctor_findings};
+use super::agreement::{Journey, doctor_findings};
 use super::commands::wait_for_replicated_mqtt_feeds;
-use super::forest::{ScenarioForest, ScenarioNode};
+use super::forest::{JourneyForest, JourneyNode};
 use crate::common::schema::assert_matches_schema;
 
-pub(super) fn rescue_keeps_the_survivors_data(scenario: &mut Scenario) {
-    let forest = &mut scenario.forest;
+pub(super) fn rescue_keeps_the_survivors_data(journey: &mut Journey) {
+    let forest = &mut journey.forest;
     wait_for_replicated_mqtt_feeds(forest);
     let (survivor, lost) = choose_majority(forest);
     let rescue = rescue_command(&lost);
@@ -37,15 +37,15 @@ pub(super) fn rescue_keeps_the_survivors_data(scenario: &mut Scenario) {
     assert_eq!(forest.nodes(), [survivor]);
     let doctor = forest.run("doctor grove").json();
     assert!(doctor["notes"].to_string().contains("quorum is lowered"), "{doctor:#}");
-    scenario.assert_agreement();
+    journey.assert_agreement();
 
-    scenario.forest.run_ok("grow grove --nodes 2 --timeout 5m");
-    let info = || scenario.forest.stream_info(REPLICATED_STREAM);
+    journey.forest.run_ok("grow grove --nodes 2 --timeout 5m");
+    let info = || journey.forest.stream_info(REPLICATED_STREAM);
     wait_for_value("the stream has three replicas again", info, |info| info["config"]["num_replicas"] == 3);
 }
 
-pub(super) fn rescue_moves_the_share(scenario: &mut Scenario) {
-    let forest = &mut scenario.forest;
+pub(super) fn rescue_moves_the_share(journey: &mut Journey) {
+    let forest = &mut journey.forest;
     wait_for_replicated_mqtt_feeds(forest);
     let (survivor, lost) = choose_majority(forest);
     assert!(lost.contains(&forest.share_host().unwrap()));
@@ -61,12 +61,12 @@ pub(super) fn rescue_moves_the_share(scenario: &mut Scenario) {
     forest.run_ok(&rescue_command(&lost));
 
     assert_eq!(forest.share_host(), Some(survivor));
-    scenario.assert_agreement();
-    scenario.forest.run_ok("grow grove --nodes 2 --machine m4 --machine m5 --timeout 5m");
+    journey.assert_agreement();
+    journey.forest.run_ok("grow grove --nodes 2 --machine m4 --machine m5 --timeout 5m");
 }
 
-pub(super) fn killed_rescue_is_resumed(scenario: &mut Scenario) {
-    let forest = &mut scenario.forest;
+pub(super) fn killed_rescue_is_resumed(journey: &mut Journey) {
+    let forest = &mut journey.forest;
     wait_for_replicated_mqtt_feeds(forest);
     let (survivor, lost) = choose_majority(forest);
     destroy(forest, &lost);
@@ -97,8 +97,8 @@ pub(super) fn killed_rescue_is_resumed(scenario: &mut Scenario) {
     assert!(forest.run_ok("events grove").to_string().contains("finished: change quorum"));
 }
 
-pub(super) fn restarted_survivor_needs_a_restore(scenario: &mut Scenario) {
-    let forest = &mut scenario.forest;
+pub(super) fn restarted_survivor_needs_a_restore(journey: &mut Journey) {
+    let forest = &mut journey.forest;
     forest.run_ok("backup create grove");
     // The route to an ingress server would let the survivor hold an election.
     forest.local().apply_expecting("applied", "name: grove", &["--prune"]);
@@ -123,28 +123,28 @@ pub(super) fn restarted_survivor_needs_a_restore(scenario: &mut Scenario) {
 }
 
 /// Returns the node with the probe's single replica, and a majority of the nodes that does not include it.
-fn choose_majority(forest: &ScenarioForest) -> (ScenarioNode, Vec<ScenarioNode>) {
+fn choose_majority(forest: &JourneyForest) -> (JourneyNode, Vec<JourneyNode>) {
     let survivor = forest.leader_of(SINGLE_STREAM);
     let nodes = forest.nodes();
     let lost = nodes.iter().filter(|node| **node != survivor).take(nodes.len() / 2 + 1).cloned().collect();
     (survivor, lost)
 }
 
-fn destroy(forest: &mut ScenarioForest, nodes: &[ScenarioNode]) {
+fn destroy(forest: &mut JourneyForest, nodes: &[JourneyNode]) {
     for node in nodes {
         forest.kill(node);
         fs::remove_dir_all(forest.state_dir(node).parent().unwrap()).unwrap();
     }
 }
 
-fn rescue_command(lost: &[ScenarioNode]) -> String {
+fn rescue_command(lost: &[JourneyNode]) -> String {
     let names: Vec<&str> = lost.iter().map(|node| node.id.as_str()).collect();
     format!("node repair grove --lost {} --accept-data-loss", names.join(" --lost "))
 }
 
 /// Waits until the first suggestion of `doctor` contains `text`, and returns that finding.
 #[track_caller]
-fn wait_for_advice(forest: &ScenarioForest, text: &str) -> Value {
+fn wait_for_advice(forest: &JourneyForest, text: &str) -> Value {
     let first = || doctor_findings(forest).into_iter().next().unwrap_or_default();
     wait_for_value(&format!("doctor says: {text}"), first, |finding| {
         finding["next"].to_string().contains(text)
@@ -152,7 +152,7 @@ fn wait_for_advice(forest: &ScenarioForest, text: &str) -> Value {
 }
 
 #[track_caller]
-fn assert_refused(forest: &ScenarioForest, line: &str, reason: &str) {
+fn assert_refused(forest: &JourneyForest, line: &str, reason: &str) {
     let output = forest.run(line).json();
     assert_eq!(output["error"]["reason"], reason, "{line}: {output:#}");
 }

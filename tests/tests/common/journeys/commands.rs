@@ -1,4 +1,4 @@
-//! The steps of the rows in which an operator changes a forest, and applications must keep working.
+//! The steps in which an operator changes a forest, and applications must keep working.
 
 use std::fs;
 use std::io::Write as _;
@@ -12,14 +12,14 @@ use forest_tests::wait::{wait_for_value, wait_until};
 use forest_tests::{executables, nats, nimsforest};
 use serde_json::{Value, json};
 
-use super::agreement::Scenario;
+use super::agreement::Journey;
 use super::faults::{add_messages, copy_dir};
-use super::forest::{ScenarioForest, ScenarioHosts, ScenarioNode};
+use super::forest::{JourneyForest, JourneyHosts, JourneyNode};
 use crate::common::backup::{add_large_messages, flip_bit};
 use crate::common::schema::assert_matches_schema;
 
-pub(super) fn apply_settings_and_another_node(scenario: &mut Scenario) {
-    let forest = &scenario.forest;
+pub(super) fn apply_settings_and_another_node(journey: &mut Journey) {
+    let forest = &journey.forest;
     let machines = forest.if_ssh("machines: [m1, m2, m3, m4]");
     // The server that NimsForest embeds takes no options.
     let options =
@@ -29,21 +29,21 @@ pub(super) fn apply_settings_and_another_node(scenario: &mut Scenario) {
     assert_eq!(forest.nodes().len(), 4);
 }
 
-pub(super) fn grow_then_repair_a_killed_node(scenario: &mut Scenario) {
-    let machines = scenario.forest.if_ssh("--machine m2 --machine m3");
-    scenario.forest.run_ok(&format!("grow grove --nodes 2 {machines} --timeout 5m"));
-    let nodes = scenario.forest.nodes();
+pub(super) fn grow_then_repair_a_killed_node(journey: &mut Journey) {
+    let machines = journey.forest.if_ssh("--machine m2 --machine m3");
+    journey.forest.run_ok(&format!("grow grove --nodes 2 {machines} --timeout 5m"));
+    let nodes = journey.forest.nodes();
     assert_eq!(nodes.len(), 3);
-    scenario.assert_agreement();
+    journey.assert_agreement();
 
-    scenario.forest.kill(&nodes[0]);
-    scenario.forest.run("status grove").assert_exit_code(4);
-    scenario.forest.repair(&nodes[..1]);
-    assert_eq!(scenario.forest.nodes(), nodes);
+    journey.forest.kill(&nodes[0]);
+    journey.forest.run("status grove").assert_exit_code(4);
+    journey.forest.repair(&nodes[..1]);
+    assert_eq!(journey.forest.nodes(), nodes);
 }
 
-pub(super) fn repair_a_grow_that_timed_out(scenario: &mut Scenario) {
-    let forest = &scenario.forest;
+pub(super) fn repair_a_grow_that_timed_out(journey: &mut Journey) {
+    let forest = &journey.forest;
     // A joining node waits for the founder.
     let grown = forest.while_frozen(&forest.nodes()[0], || forest.run("grow grove --nodes 1 --timeout 1"));
     let grown = grown.assert_exit_code(4).json();
@@ -55,8 +55,8 @@ pub(super) fn repair_a_grow_that_timed_out(scenario: &mut Scenario) {
     assert_eq!(forest.nodes().len(), 2);
 }
 
-pub(super) fn repair_after_all_nodes_are_killed(scenario: &mut Scenario) {
-    let forest = &mut scenario.forest;
+pub(super) fn repair_after_all_nodes_are_killed(journey: &mut Journey) {
+    let forest = &mut journey.forest;
     let nodes = forest.nodes();
     nodes.iter().for_each(|node| forest.kill(node));
     forest.run("status grove").assert_exit_code(4);
@@ -64,33 +64,33 @@ pub(super) fn repair_after_all_nodes_are_killed(scenario: &mut Scenario) {
     assert_eq!(forest.nodes(), nodes);
 }
 
-pub(super) fn shrink_to_one_node(scenario: &mut Scenario) {
-    scenario.forest.run_ok(&format!("shrink grove {}", busiest_node(&scenario.forest).id));
-    scenario.assert_agreement();
-    scenario.forest.run_ok(&format!("shrink grove {}", busiest_node(&scenario.forest).id));
-    assert_eq!(scenario.forest.nodes().len(), 1);
+pub(super) fn shrink_to_one_node(journey: &mut Journey) {
+    journey.forest.run_ok(&format!("shrink grove {}", busiest_node(&journey.forest).id));
+    journey.assert_agreement();
+    journey.forest.run_ok(&format!("shrink grove {}", busiest_node(&journey.forest).id));
+    assert_eq!(journey.forest.nodes().len(), 1);
 }
 
-pub(super) fn replace_a_running_node(scenario: &mut Scenario) {
-    replace(&scenario.forest, &busiest_node(&scenario.forest));
+pub(super) fn replace_a_running_node(journey: &mut Journey) {
+    replace(&journey.forest, &busiest_node(&journey.forest));
 }
 
-pub(super) fn replace_a_dead_node(scenario: &mut Scenario) {
-    let node = expendable_node(&scenario.forest);
-    scenario.forest.kill(&node);
-    replace(&scenario.forest, &node);
+pub(super) fn replace_a_dead_node(journey: &mut Journey) {
+    let node = expendable_node(&journey.forest);
+    journey.forest.kill(&node);
+    replace(&journey.forest, &node);
 }
 
-pub(super) fn shrink_by_a_dead_node(scenario: &mut Scenario) {
-    let forest = &mut scenario.forest;
+pub(super) fn shrink_by_a_dead_node(journey: &mut Journey) {
+    let forest = &mut journey.forest;
     let node = expendable_node(forest);
     forest.kill(&node);
     forest.run_ok(&format!("shrink grove {} --force", node.id));
     assert!(!forest.nodes().contains(&node));
 }
 
-pub(super) fn tell_leftover_consumers_from_data(scenario: &mut Scenario) {
-    let forest = &mut scenario.forest;
+pub(super) fn tell_leftover_consumers_from_data(journey: &mut Journey) {
+    let forest = &mut journey.forest;
     let node = expendable_node(forest);
     // A server that stops moves its meta log into a snapshot, so that both places are searched.
     for other in forest.nodes().iter().filter(|other| **other != node) {
@@ -126,7 +126,7 @@ pub(super) fn tell_leftover_consumers_from_data(scenario: &mut Scenario) {
 }
 
 /// Creates a consumer of the replicated stream that outlasts the test, and whose only replica is on `node`.
-fn create_consumer_on(forest: &ScenarioForest, node: &ScenarioNode, mut config: Value) {
+fn create_consumer_on(forest: &JourneyForest, node: &JourneyNode, mut config: Value) {
     config["num_replicas"] = 1.into();
     config["inactive_threshold"] = json!(Duration::from_hours(1).as_nanos());
     let name = config["name"].as_str().unwrap();
@@ -142,10 +142,10 @@ fn create_consumer_on(forest: &ScenarioForest, node: &ScenarioNode, mut config: 
     });
 }
 
-pub(super) fn revoke_a_node(scenario: &mut Scenario) {
-    let forest = &mut scenario.forest;
+pub(super) fn revoke_a_node(journey: &mut Journey) {
+    let forest = &mut journey.forest;
     let node = expendable_node(forest);
-    let engine_pids = |forest: &ScenarioForest| -> Vec<_> {
+    let engine_pids = |forest: &JourneyForest| -> Vec<_> {
         forest.nodes().iter().map(|node| forest.health(node)["engine"]["pid"].take()).collect()
     };
     let before = engine_pids(forest);
@@ -158,8 +158,8 @@ pub(super) fn revoke_a_node(scenario: &mut Scenario) {
     assert!(!forest.nodes().contains(&node));
 }
 
-pub(super) fn set_a_variable_and_restart(scenario: &mut Scenario) {
-    let forest = &scenario.forest;
+pub(super) fn set_a_variable_and_restart(journey: &mut Journey) {
+    let forest = &journey.forest;
     // Remote nodes pass on only the variables that they were planted with.
     run_command(forest.command("env grove ANTHROPIC_API_KEY").env("ANTHROPIC_API_KEY", "changed"))
         .assert_exit_code(0);
@@ -169,29 +169,29 @@ pub(super) fn set_a_variable_and_restart(scenario: &mut Scenario) {
     forest.run_ok("node restart grove --timeout 5m");
 }
 
-pub(super) fn upgrade_the_agent_and_the_engine(scenario: &mut Scenario) {
-    let forest = &scenario.forest;
+pub(super) fn upgrade_the_agent_and_the_engine(journey: &mut Journey) {
+    let forest = &journey.forest;
     let engine = if forest.runs_nimsforest { nimsforest::binary() } else { nats::server() };
     copy_with_another_digest(&engine, &forest.home().join("new-engine"));
     copy_with_another_digest(&stripped_agent_binary(), &forest.home().join("new-agent"));
     forest.run_ok("upgrade grove --agent-binary new-agent --timeout 5m");
-    scenario.assert_agreement();
-    scenario.forest.run_ok("upgrade grove --engine-binary new-engine --timeout 5m");
+    journey.assert_agreement();
+    journey.forest.run_ok("upgrade grove --engine-binary new-engine --timeout 5m");
 }
 
-pub(super) fn stop_and_start(scenario: &mut Scenario) {
-    scenario.forest.run_ok("node stop grove");
-    assert_eq!(scenario.forest.local().processes(), []);
-    scenario.forest.run_ok("node start grove --timeout 5m");
+pub(super) fn stop_and_start(journey: &mut Journey) {
+    journey.forest.run_ok("node stop grove");
+    assert_eq!(journey.forest.local().processes(), []);
+    journey.forest.run_ok("node start grove --timeout 5m");
 }
 
-pub(super) fn verify_and_repair_a_replica(scenario: &mut Scenario) {
-    damage_a_replica(&scenario.forest);
-    scenario.forest.run_ok(&format!("stream verify grove --stream {REPLICATED_STREAM} --repair"));
+pub(super) fn verify_and_repair_a_replica(journey: &mut Journey) {
+    damage_a_replica(&journey.forest);
+    journey.forest.run_ok(&format!("stream verify grove --stream {REPLICATED_STREAM} --repair"));
 }
 
 /// Flips a bit in a follower's copy of the replicated stream.
-pub(super) fn damage_a_replica(forest: &ScenarioForest) {
+pub(super) fn damage_a_replica(forest: &JourneyForest) {
     // These messages fill the first block, which the server then neither writes again nor keeps in memory.
     add_large_messages(&forest.connect(), REPLICATED_STREAM, 3, 20);
     let leader = forest.leader_of(REPLICATED_STREAM);
@@ -206,8 +206,8 @@ pub(super) fn damage_a_replica(forest: &ScenarioForest) {
 }
 
 /// The restore takes the streams back behind the sequences that the nodes remember, which must raise no alarm.
-pub(super) fn back_up_and_restore_streams(scenario: &mut Scenario) {
-    let forest = &scenario.forest;
+pub(super) fn back_up_and_restore_streams(journey: &mut Journey) {
+    let forest = &journey.forest;
     let streams = format!("--stream {REPLICATED_STREAM} --stream {SINGLE_STREAM} --stream {BUCKET_STREAM}");
     let created = forest.run_ok(&format!("backup create grove {streams}"));
     let id = created["backup"]["id"].as_str().unwrap();
@@ -220,8 +220,8 @@ pub(super) fn back_up_and_restore_streams(scenario: &mut Scenario) {
 }
 
 /// The built-in share holds no backups.
-pub(super) fn back_up_only_outside_the_forest(scenario: &mut Scenario) {
-    let forest = &scenario.forest;
+pub(super) fn back_up_only_outside_the_forest(journey: &mut Journey) {
+    let forest = &journey.forest;
     for refused in [forest.apply("backup: { every: 6h }"), forest.run("backup create grove")] {
         assert_eq!(refused.json()["error"]["reason"], "backup_target_missing", "{refused:?}");
     }
@@ -239,8 +239,8 @@ pub(super) fn back_up_only_outside_the_forest(scenario: &mut Scenario) {
     assert!(!forest.share_dir().join("backups").exists());
 }
 
-pub(super) fn recreate_from_a_directory(scenario: &mut Scenario) {
-    let forest = &scenario.forest;
+pub(super) fn recreate_from_a_directory(journey: &mut Journey) {
+    let forest = &journey.forest;
     forest.run_ok("backup create grove --to ./backups");
     // No backup holds the users' private keys, and teardown knows of no backup to keep them for.
     copy_dir(&forest.config_dir(), &forest.home().join("kept-config"));
@@ -254,14 +254,14 @@ pub(super) fn recreate_from_a_directory(scenario: &mut Scenario) {
 }
 
 /// The check that follows publishes a new retained message, and reads it and the restored ones at every node.
-pub(super) fn restore_over_the_mqtt_streams(scenario: &mut Scenario) {
-    scenario.forest.run_ok("backup create grove");
-    scenario.forest.run_ok("backup restore grove --from latest --overwrite");
+pub(super) fn restore_over_the_mqtt_streams(journey: &mut Journey) {
+    journey.forest.run_ok("backup create grove");
+    journey.forest.run_ok("backup restore grove --from latest --overwrite");
 }
 
 /// The probe keeps its login, because the forest keeps its identity.
-pub(super) fn tear_down_and_restore(scenario: &mut Scenario) {
-    let forest = &scenario.forest;
+pub(super) fn tear_down_and_restore(journey: &mut Journey) {
+    let forest = &journey.forest;
     forest.run_ok("backup create grove");
     forest.run_ok("teardown grove");
     let engine = nats::server();
@@ -271,20 +271,20 @@ pub(super) fn tear_down_and_restore(scenario: &mut Scenario) {
     ));
 }
 
-pub(super) fn tear_down_and_plant_again(scenario: &mut Scenario) {
-    let forest = &scenario.forest;
+pub(super) fn tear_down_and_plant_again(journey: &mut Journey) {
+    let forest = &journey.forest;
     forest.run_ok(&format!("teardown grove {}", forest.if_ssh("--data")));
     assert_eq!(forest.run_ok("list")["forests"], json!([]));
-    if let ScenarioHosts::Local(cli) = &forest.hosts {
+    if let JourneyHosts::Local(cli) = &forest.hosts {
         assert_eq!(cli.processes(), []);
         assert!(!forest.home().join("morpheus/local/secrets").exists());
     }
     forest.plant(1);
-    scenario.install_new_probe(1);
+    journey.install_new_probe(1);
 }
 
-pub(super) fn change_the_operators(scenario: &mut Scenario) {
-    let forest = &scenario.forest;
+pub(super) fn change_the_operators(journey: &mut Journey) {
+    let forest = &journey.forest;
     let key = OperatorKey::generate().unwrap().public_key().to_string();
     forest.run_ok(&format!("auth operator add grove {key}"));
     forest.run_ok(&format!("auth operator remove grove {key}"));
@@ -292,8 +292,8 @@ pub(super) fn change_the_operators(scenario: &mut Scenario) {
     forest.run_ok("auth operator recover grove");
 }
 
-pub(super) fn add_and_remove_a_user(scenario: &mut Scenario) {
-    let forest = &scenario.forest;
+pub(super) fn add_and_remove_a_user(journey: &mut Journey) {
+    let forest = &journey.forest;
     forest.run_ok("user add grove shop --publish orders.> --respond");
     let before = forest.run_ok("user show grove shop");
     assert_matches_schema("user-show", &before);
@@ -309,13 +309,13 @@ pub(super) fn add_and_remove_a_user(scenario: &mut Scenario) {
     forest.run_ok("user remove grove shop");
 }
 
-pub(super) fn rotate_the_root_ca(scenario: &mut Scenario) {
-    scenario.forest.run_ok("auth rotate grove --ca --timeout 5m");
-    scenario.forest.run_ok("auth rotate grove --switch-ca --timeout 5m");
+pub(super) fn rotate_the_root_ca(journey: &mut Journey) {
+    journey.forest.run_ok("auth rotate grove --ca --timeout 5m");
+    journey.forest.run_ok("auth rotate grove --switch-ca --timeout 5m");
 }
 
-pub(super) fn change_the_sync_interval(scenario: &mut Scenario) {
-    let forest = &scenario.forest;
+pub(super) fn change_the_sync_interval(journey: &mut Journey) {
+    let forest = &journey.forest;
     let reports = || forest.nodes().into_iter().map(|node| forest.health(&node));
     let engine_pids = || -> Vec<_> {
         reports()
@@ -333,27 +333,27 @@ pub(super) fn change_the_sync_interval(scenario: &mut Scenario) {
     }
 }
 
-pub(super) fn promote_a_standby_node(scenario: &mut Scenario) {
-    let forest = &scenario.forest;
+pub(super) fn promote_a_standby_node(journey: &mut Journey) {
+    let forest = &journey.forest;
     let standby = forest.nodes().into_iter().find(|node| forest.health(node)["role"] == "standby").unwrap();
     forest.run_ok(&format!("node promote grove {} --timeout 5m", standby.id));
     assert_eq!(forest.health(&standby)["role"], "active");
 }
 
 #[track_caller]
-fn replace(forest: &ScenarioForest, node: &ScenarioNode) {
+fn replace(forest: &JourneyForest, node: &JourneyNode) {
     forest.run_ok(&format!("node replace grove {} {} --timeout 5m", node.id, forest.if_ssh("--machine m4")));
     let nodes = forest.nodes();
     assert!(nodes.len() == 3 && !nodes.contains(node), "{nodes:?}");
 }
 
 /// Returns the node that has the most to hand over: the built-in share, or else the probe's single replica.
-fn busiest_node(forest: &ScenarioForest) -> ScenarioNode {
+fn busiest_node(forest: &JourneyForest) -> JourneyNode {
     forest.share_host().unwrap_or_else(|| forest.leader_of(SINGLE_STREAM))
 }
 
 /// Returns a node whose loss costs no data, although it has the only replica of a client's leftover consumer.
-pub(super) fn expendable_node(forest: &ScenarioForest) -> ScenarioNode {
+pub(super) fn expendable_node(forest: &JourneyForest) -> JourneyNode {
     wait_for_replicated_mqtt_feeds(forest);
     let keeper = forest.leader_of(SINGLE_STREAM);
     // A consumer can be placed only on a node that has a replica of its stream.
@@ -370,7 +370,7 @@ pub(super) fn copy_with_another_digest(from: &Path, to: &Path) {
 }
 
 /// MQTT's feeds are not data, but a server that loses its feed stops serving new retained messages.
-pub(super) fn wait_for_replicated_mqtt_feeds(forest: &ScenarioForest) {
+pub(super) fn wait_for_replicated_mqtt_feeds(forest: &JourneyForest) {
     wait_until("an agent has replicated the feeds of MQTT", || {
         let inventory = forest.run("stream list grove").json();
         let streams = inventory["streams"].as_array()?.iter();

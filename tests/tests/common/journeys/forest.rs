@@ -1,4 +1,4 @@
-//! The forest `grove` of a scenario. It lets a row use the same steps on local processes and on ssh machines.
+//! The forest `grove` of a journey. It lets a step use the same steps on local processes and on ssh machines.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
@@ -22,40 +22,40 @@ const INGRESS_KEYS: &str =
     "clients: { mqtt: true, leafnodes: true }\nusers: { probe: { unrestricted: true } }";
 
 /// The place where the nodes run.
-pub(super) enum ScenarioHosts {
+pub(super) enum JourneyHosts {
     Local(LocalForestCliFixture),
     Ssh(SimulatedSshMachines),
 }
 
 /// A member of the forest.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct ScenarioNode {
+pub(super) struct JourneyNode {
     pub(super) id: String,
     pub(super) ip: IpAddr,
 }
 
-impl ScenarioNode {
+impl JourneyNode {
     pub(super) fn number(&self) -> usize {
         self.id.strip_prefix("grove-node-").unwrap().parse().unwrap()
     }
 }
 
 /// A forest with either engine. Dropping it ends all of its processes.
-pub(super) struct ScenarioForest {
-    pub(super) hosts: ScenarioHosts,
+pub(super) struct JourneyForest {
+    pub(super) hosts: JourneyHosts,
     pub(super) runs_nimsforest: bool,
     /// Whether the spec has the accounts of the example.
     pub(super) has_accounts: bool,
 }
 
-impl ScenarioForest {
+impl JourneyForest {
     pub(super) fn plant(&self, nodes: usize) {
         let target = match &self.hosts {
-            ScenarioHosts::Local(_) if self.runs_nimsforest => {
+            JourneyHosts::Local(_) if self.runs_nimsforest => {
                 format!("local --nodes {nodes} --accept-exposure")
             }
-            ScenarioHosts::Local(_) => format!("local --nodes {nodes}"),
-            ScenarioHosts::Ssh(_) => {
+            JourneyHosts::Local(_) => format!("local --nodes {nodes}"),
+            JourneyHosts::Ssh(_) => {
                 let machines: Vec<_> = (1..=nodes).map(|n| format!("m{n}")).collect();
                 format!("ssh {} --agent-binary {}", machines.join(" "), stripped_agent_binary().display())
             }
@@ -78,8 +78,8 @@ impl ScenarioForest {
     pub(super) fn command(&self, line: &str) -> Command {
         let args: Vec<_> = line.split_whitespace().chain(["--json", "--yes"]).collect();
         let mut command = match &self.hosts {
-            ScenarioHosts::Local(cli) => cli.raw_command(&args),
-            ScenarioHosts::Ssh(machines) => machines.morpheus(&args),
+            JourneyHosts::Local(cli) => cli.raw_command(&args),
+            JourneyHosts::Ssh(machines) => machines.morpheus(&args),
         };
         command.env("FAKE_NIMSFOREST_NATS_SERVER", nats::nimsforest_embedded());
         command.env("STAGING_PASSWORD", STAGING_PASSWORD);
@@ -113,52 +113,52 @@ impl ScenarioForest {
     /// Returns the operator's home directory, in which morpheus runs.
     pub(super) fn home(&self) -> &Path {
         match &self.hosts {
-            ScenarioHosts::Local(cli) => cli.state.path(),
-            ScenarioHosts::Ssh(machines) => machines.home.path(),
+            JourneyHosts::Local(cli) => cli.state.path(),
+            JourneyHosts::Ssh(machines) => machines.home.path(),
         }
     }
 
     /// Returns the directory of the registry and the signed document.
     pub(super) fn share_dir(&self) -> PathBuf {
         match &self.hosts {
-            ScenarioHosts::Local(cli) => cli.share_dir(),
-            ScenarioHosts::Ssh(machines) => {
+            JourneyHosts::Local(cli) => cli.share_dir(),
+            JourneyHosts::Ssh(machines) => {
                 machines.find_built_in_share().map_or_else(|| machines.path("share"), |(_, dir)| dir)
             }
         }
     }
 
     pub(super) fn has_built_in_share(&self) -> bool {
-        matches!(&self.hosts, ScenarioHosts::Ssh(machines) if !machines.has_config())
+        matches!(&self.hosts, JourneyHosts::Ssh(machines) if !machines.has_config())
     }
 
     /// Returns the member that hosts the built-in share, if there is one.
-    pub(super) fn share_host(&self) -> Option<ScenarioNode> {
-        let ScenarioHosts::Ssh(machines) = &self.hosts else { return None };
+    pub(super) fn share_host(&self) -> Option<JourneyNode> {
+        let JourneyHosts::Ssh(machines) = &self.hosts else { return None };
         let (number, _) = machines.find_built_in_share()?;
         self.nodes().into_iter().find(|node| node.number() == number)
     }
 
     /// Returns the operator's XDG configuration directory.
     pub(super) fn config_dir(&self) -> PathBuf {
-        self.home().join(if matches!(self.hosts, ScenarioHosts::Ssh(_)) { ".config" } else { "config" })
+        self.home().join(if matches!(self.hosts, JourneyHosts::Ssh(_)) { ".config" } else { "config" })
     }
 
     /// Returns `text` for a forest on ssh machines, and nothing for a local one.
     pub(super) fn if_ssh<'a>(&self, text: &'a str) -> &'a str {
-        if matches!(self.hosts, ScenarioHosts::Ssh(_)) { text } else { "" }
+        if matches!(self.hosts, JourneyHosts::Ssh(_)) { text } else { "" }
     }
 
     /// Returns the fixture of a local forest, and panics for another one.
     #[track_caller]
     pub(super) fn local(&self) -> &LocalForestCliFixture {
-        let ScenarioHosts::Local(cli) = &self.hosts else { panic!("this row needs a local forest") };
+        let JourneyHosts::Local(cli) = &self.hosts else { panic!("this step needs a local forest") };
         cli
     }
 
-    pub(super) fn nodes(&self) -> Vec<ScenarioNode> {
+    pub(super) fn nodes(&self) -> Vec<JourneyNode> {
         let status = self.run("status grove").json();
-        let parse = |node: &Value| ScenarioNode {
+        let parse = |node: &Value| JourneyNode {
             id: node["node_id"].as_str().unwrap().to_owned(),
             ip: node["ip"].as_str().unwrap().parse().unwrap(),
         };
@@ -166,16 +166,16 @@ impl ScenarioForest {
     }
 
     /// Runs `work` on the host of `node`, with the address at which programs there reach the node.
-    fn on_host<T: Send>(&self, node: &ScenarioNode, work: impl FnOnce(IpAddr) -> T + Send) -> T {
+    fn on_host<T: Send>(&self, node: &JourneyNode, work: impl FnOnce(IpAddr) -> T + Send) -> T {
         match &self.hosts {
-            ScenarioHosts::Local(_) => work(node.ip),
-            ScenarioHosts::Ssh(machines) => {
+            JourneyHosts::Local(_) => work(node.ip),
+            JourneyHosts::Ssh(machines) => {
                 machines.network.in_namespace(node.number() + 1, || work(Ipv4Addr::LOCALHOST.into()))
             }
         }
     }
 
-    pub(super) fn connect_to(&self, node: &ScenarioNode) -> BlockingJetStreamTestClient {
+    pub(super) fn connect_to(&self, node: &JourneyNode) -> BlockingJetStreamTestClient {
         self.on_host(node, |ip| BlockingJetStreamTestClient::connect(&[(ip, 4222).into()]))
     }
 
@@ -185,13 +185,13 @@ impl ScenarioForest {
     }
 
     /// Returns the body of the agent's response to `GET path`, which is empty if the agent does not respond.
-    pub(super) fn get(&self, node: &ScenarioNode, path: &str) -> String {
+    pub(super) fn get(&self, node: &JourneyNode, path: &str) -> String {
         let response = self.on_host(node, |ip| http::get((ip, 8223).into(), path));
         response.map(|response| response.body).unwrap_or_default()
     }
 
     /// Returns the node's `/health`, or null.
-    pub(super) fn health(&self, node: &ScenarioNode) -> Value {
+    pub(super) fn health(&self, node: &JourneyNode) -> Value {
         serde_json::from_str(&self.get(node, "/health")).unwrap_or_default()
     }
 
@@ -206,7 +206,7 @@ impl ScenarioForest {
         wait_for_value("the stream has a leader", request, |info| info["cluster"]["leader"].is_string())
     }
 
-    pub(super) fn leader_of(&self, stream: &str) -> ScenarioNode {
+    pub(super) fn leader_of(&self, stream: &str) -> JourneyNode {
         let info = self.stream_info(stream);
         self.nodes().into_iter().find(|node| info["cluster"]["leader"] == node.id).unwrap()
     }
@@ -223,33 +223,33 @@ impl ScenarioForest {
         }
     }
 
-    pub(super) fn state_dir(&self, node: &ScenarioNode) -> PathBuf {
+    pub(super) fn state_dir(&self, node: &JourneyNode) -> PathBuf {
         self.node_dir(node, "state", "var-lib/forest-agent")
     }
 
-    pub(super) fn data_dir(&self, node: &ScenarioNode) -> PathBuf {
+    pub(super) fn data_dir(&self, node: &JourneyNode) -> PathBuf {
         self.node_dir(node, "data", "var-lib/nimsforest/jetstream")
     }
 
     /// Returns the directory of the message blocks of the replica of `stream` on `node`.
-    pub(super) fn blocks_dir(&self, node: &ScenarioNode, stream: &str) -> PathBuf {
+    pub(super) fn blocks_dir(&self, node: &JourneyNode, stream: &str) -> PathBuf {
         let accounts = fs::read_dir(self.data_dir(node).join("jetstream")).unwrap();
         let mut dirs =
             accounts.map(|account| account.unwrap().path().join("streams").join(stream).join("msgs"));
         dirs.find(|dir| dir.is_dir()).unwrap()
     }
 
-    fn node_dir(&self, node: &ScenarioNode, local: &str, on_machine: &str) -> PathBuf {
+    fn node_dir(&self, node: &JourneyNode, local: &str, on_machine: &str) -> PathBuf {
         match &self.hosts {
-            ScenarioHosts::Local(_) => {
+            JourneyHosts::Local(_) => {
                 self.home().join("morpheus/local/forests/grove").join(&node.id).join(local)
             }
-            ScenarioHosts::Ssh(machines) => machines.disk_path(node.number(), on_machine),
+            JourneyHosts::Ssh(machines) => machines.disk_path(node.number(), on_machine),
         }
     }
 
     /// Runs `work` while all processes of a local `node` are stopped.
-    pub(super) fn while_frozen<T>(&self, node: &ScenarioNode, work: impl FnOnce() -> T) -> T {
+    pub(super) fn while_frozen<T>(&self, node: &JourneyNode, work: impl FnOnce() -> T) -> T {
         let mut processes = self.local().processes();
         processes.retain(|(_, line)| line.contains(&format!("/{}/", node.id)));
         processes.iter().for_each(|(pid, _)| process::signal(*pid, Signal::STOP));
@@ -259,20 +259,20 @@ impl ScenarioForest {
     }
 
     /// Kills all processes of `node`.
-    pub(super) fn kill(&mut self, node: &ScenarioNode) {
+    pub(super) fn kill(&mut self, node: &JourneyNode) {
         match &mut self.hosts {
             // NimsForest has the node's directory only in its environment, but it is the only node.
-            ScenarioHosts::Local(cli) if self.runs_nimsforest => kill_matching(cli, ""),
-            ScenarioHosts::Local(cli) => kill_matching(cli, &format!("/{}/", node.id)),
-            ScenarioHosts::Ssh(machines) => machines.kill(node.number()),
+            JourneyHosts::Local(cli) if self.runs_nimsforest => kill_matching(cli, ""),
+            JourneyHosts::Local(cli) => kill_matching(cli, &format!("/{}/", node.id)),
+            JourneyHosts::Ssh(machines) => machines.kill(node.number()),
         }
         wait_until("the agent has exited", || self.health(node).is_null().then_some(()));
     }
 
     /// Boots the machines of the `killed` nodes, if they have any, and runs `morpheus node repair`.
     #[track_caller]
-    pub(super) fn repair(&mut self, killed: &[ScenarioNode]) -> Value {
-        if let ScenarioHosts::Ssh(machines) = &mut self.hosts {
+    pub(super) fn repair(&mut self, killed: &[JourneyNode]) -> Value {
+        if let JourneyHosts::Ssh(machines) = &mut self.hosts {
             for node in killed {
                 machines.power_on(node.number());
                 machines.wait_for_sshd(node.number());

@@ -1,4 +1,4 @@
-//! The steps of the rows that kill every changing command at two stages, and then do only what `doctor` suggests. The
+//! The steps that kill every changing command at two stages, and then do only what `doctor` suggests. The
 //! planner's model test covers all other stages.
 
 use std::fs;
@@ -16,10 +16,10 @@ use serde_json::{Value, json};
 use self::KillStage::{
     EngineStopped, Locked, NodeRegistered, ProcessStarted, Signed, SignedAgain, SignedOrDone,
 };
-use super::agreement::Scenario;
+use super::agreement::Journey;
 use super::commands::{copy_with_another_digest, damage_a_replica, expendable_node};
 use super::faults::{add_messages, kill_restore_while_it_replicates};
-use super::forest::ScenarioForest;
+use super::forest::JourneyForest;
 use crate::common::server_options::varz_values;
 use crate::common::ssh::dir_entry_names;
 
@@ -44,9 +44,9 @@ pub(super) enum KillStage {
     ProcessStarted,
 }
 
-pub(super) fn killed_changes_of_members(scenario: &mut Scenario) {
+pub(super) fn killed_changes_of_members(journey: &mut Journey) {
     kill_and_recover(
-        scenario,
+        journey,
         &[
             ("grow grove --nodes 1", Signed),
             ("grow grove --nodes 1", NodeRegistered),
@@ -58,31 +58,31 @@ pub(super) fn killed_changes_of_members(scenario: &mut Scenario) {
             ("node replace grove grove-node-4", SignedAgain),
         ],
     );
-    let nodes: Vec<_> = scenario.forest.nodes().into_iter().map(|node| node.id).collect();
+    let nodes: Vec<_> = journey.forest.nodes().into_iter().map(|node| node.id).collect();
     assert_eq!(nodes, ["grove-node-5", "grove-node-6", "grove-node-7"]);
-    assert_eq!(scenario.forest.run_ok("status grove")["orphans"], json!([]));
+    assert_eq!(journey.forest.run_ok("status grove")["orphans"], json!([]));
 }
 
-pub(super) fn killed_changes_of_the_host(scenario: &mut Scenario) {
+pub(super) fn killed_changes_of_the_host(journey: &mut Journey) {
     kill_and_recover(
-        scenario,
+        journey,
         &[
             ("grow grove --nodes 1 --machine m4", NodeRegistered),
             ("shrink grove grove-node-1", SignedAgain),
             ("node replace grove grove-node-2 --machine m5", SignedAgain),
         ],
     );
-    let nodes: Vec<_> = scenario.forest.nodes().into_iter().map(|node| node.id).collect();
+    let nodes: Vec<_> = journey.forest.nodes().into_iter().map(|node| node.id).collect();
     assert_eq!(nodes, ["grove-node-3", "grove-node-4", "grove-node-5"]);
-    assert_eq!(scenario.forest.share_host().unwrap().id, "grove-node-3");
+    assert_eq!(journey.forest.share_host().unwrap().id, "grove-node-3");
 }
 
-pub(super) fn killed_rolling_changes(scenario: &mut Scenario) {
-    let home = scenario.forest.home().to_owned();
+pub(super) fn killed_rolling_changes(journey: &mut Journey) {
+    let home = journey.forest.home().to_owned();
     copy_with_another_digest(&nats::server(), &home.join("engine-2"));
     copy_with_another_digest(&home.join("engine-2"), &home.join("engine-3"));
     for limit in [8000, 9000] {
-        let mut spec = json!(document(&scenario.forest).unwrap().spec);
+        let mut spec = json!(document(&journey.forest).unwrap().spec);
         spec["server"] = json!({"max_subs": limit});
         fs::write(home.join(format!("{limit}.yaml")), spec.to_string()).unwrap();
     }
@@ -94,18 +94,18 @@ pub(super) fn killed_rolling_changes(scenario: &mut Scenario) {
         ("upgrade grove --engine-binary engine-2", EngineStopped),
         ("upgrade grove --engine-binary engine-3", SignedAgain),
     ] {
-        let before = scenario.forest.local().engine_pids();
-        kill_and_recover(scenario, &[case]);
-        assert!(scenario.forest.local().engine_pids().iter().all(|pid| !before.contains(pid)), "{case:?}");
+        let before = journey.forest.local().engine_pids();
+        kill_and_recover(journey, &[case]);
+        assert!(journey.forest.local().engine_pids().iter().all(|pid| !before.contains(pid)), "{case:?}");
     }
-    assert_eq!(varz_values(scenario.forest.local(), "/max_subscriptions"), [9000; 3]);
-    assert_eq!(scenario.forest.run_ok("upgrade grove --engine-binary engine-3")["result"], "unchanged");
+    assert_eq!(varz_values(journey.forest.local(), "/max_subscriptions"), [9000; 3]);
+    assert_eq!(journey.forest.run_ok("upgrade grove --engine-binary engine-3")["result"], "unchanged");
 }
 
-pub(super) fn killed_changes_of_credentials(scenario: &mut Scenario) {
+pub(super) fn killed_changes_of_credentials(journey: &mut Journey) {
     let key = OperatorKey::generate().unwrap().public_key().to_string();
     kill_and_recover(
-        scenario,
+        journey,
         &[
             ("user add grove shop", Locked),
             ("user add grove shop", Signed),
@@ -119,32 +119,32 @@ pub(super) fn killed_changes_of_credentials(scenario: &mut Scenario) {
         ],
     );
     // The killed command may not have written the bundle that the probe needs.
-    scenario.forest.run_ok("auth rotate grove --ca");
-    let prepared = document(&scenario.forest).unwrap().next_root;
-    kill_at(&scenario.forest, "auth rotate grove --switch-ca", Signed);
-    kill_and_recover(scenario, &[("node repair grove", SignedOrDone)]);
+    journey.forest.run_ok("auth rotate grove --ca");
+    let prepared = document(&journey.forest).unwrap().next_root;
+    kill_at(&journey.forest, "auth rotate grove --switch-ca", Signed);
+    kill_and_recover(journey, &[("node repair grove", SignedOrDone)]);
 
-    let ForestDocument { root, spec, operators, .. } = document(&scenario.forest).unwrap();
+    let ForestDocument { root, spec, operators, .. } = document(&journey.forest).unwrap();
     assert_eq!(Some(root), prepared);
     assert_eq!((spec.users().len(), operators.len()), (1, 1));
 
     // Even a finished `env` leaves the restart of the engines to the operator.
-    kill_and_recover(scenario, &[("env grove ANTHROPIC_API_KEY", SignedOrDone)]);
+    kill_and_recover(journey, &[("env grove ANTHROPIC_API_KEY", SignedOrDone)]);
 }
 
-pub(super) fn killed_changes_of_streams(scenario: &mut Scenario) {
-    damage_a_replica(&scenario.forest);
+pub(super) fn killed_changes_of_streams(journey: &mut Journey) {
+    damage_a_replica(&journey.forest);
     let verify = format!("stream verify grove --stream {REPLICATED_STREAM}");
-    kill_at(&scenario.forest, &format!("{verify} --repair"), Locked);
-    kill_and_recover(scenario, &[(&format!("{verify} --repair"), Signed)]);
-    scenario.forest.run_ok(&verify);
+    kill_at(&journey.forest, &format!("{verify} --repair"), Locked);
+    kill_and_recover(journey, &[(&format!("{verify} --repair"), Signed)]);
+    journey.forest.run_ok(&verify);
 
-    let kills: [fn(&ScenarioForest); 2] = [
+    let kills: [fn(&JourneyForest); 2] = [
         |forest| kill_at(forest, "backup restore grove --from latest --overwrite", Signed),
         kill_restore_while_it_replicates,
     ];
     for kill in kills {
-        let forest = &scenario.forest;
+        let forest = &journey.forest;
         let messages = || forest.stream_info(REPLICATED_STREAM)["state"]["messages"].take();
         let backed_up = messages();
         forest.run_ok(&format!("backup create grove --stream {REPLICATED_STREAM}"));
@@ -152,31 +152,31 @@ pub(super) fn killed_changes_of_streams(scenario: &mut Scenario) {
         kill(forest);
         follow_doctor(forest);
         assert_eq!(messages(), backed_up);
-        scenario.assert_agreement();
+        journey.assert_agreement();
     }
 }
 
-pub(super) fn killed_revocations(scenario: &mut Scenario) {
+pub(super) fn killed_revocations(journey: &mut Journey) {
     for stage in [Signed, SignedAgain] {
-        let forest = &mut scenario.forest;
+        let forest = &mut journey.forest;
         let node = expendable_node(forest);
         forest.kill(&node);
         kill_at(forest, &format!("auth revoke grove {}", node.id), stage);
         follow_doctor(forest);
         assert!(!forest.nodes().contains(&node));
-        scenario.assert_agreement();
+        journey.assert_agreement();
     }
 }
 
-pub(super) fn killed_stops_teardowns_and_plants(scenario: &mut Scenario) {
-    kill_and_recover(scenario, &[("node stop grove", Locked), ("node stop grove", EngineStopped)]);
+pub(super) fn killed_stops_teardowns_and_plants(journey: &mut Journey) {
+    kill_and_recover(journey, &[("node stop grove", Locked), ("node stop grove", EngineStopped)]);
     for stage in [Locked, ProcessStarted] {
-        scenario.forest.run_ok("node stop grove");
-        kill_and_recover(scenario, &[("node start grove", stage)]);
+        journey.forest.run_ok("node stop grove");
+        kill_and_recover(journey, &[("node start grove", stage)]);
     }
     let plant = format!("plant local medium --name grove --engine-binary {}", nats::server().display());
     for (teardown_stage, plant_stage) in [(Signed, ProcessStarted), (EngineStopped, NodeRegistered)] {
-        let forest = &scenario.forest;
+        let forest = &journey.forest;
         kill_at(forest, "teardown grove", teardown_stage);
         follow_doctor(forest);
         assert_eq!(forest.run_ok("list")["forests"], json!([]));
@@ -186,22 +186,22 @@ pub(super) fn killed_stops_teardowns_and_plants(scenario: &mut Scenario) {
         follow_doctor(forest);
         assert_eq!(forest.nodes().len(), 3);
         forest.apply("").assert_exit_code(0);
-        scenario.install_new_probe(3);
-        scenario.assert_agreement();
+        journey.install_new_probe(3);
+        journey.assert_agreement();
     }
 }
 
-pub(super) fn killed_promotions(scenario: &mut Scenario) {
-    let forest = &scenario.forest;
+pub(super) fn killed_promotions(journey: &mut Journey) {
+    let forest = &journey.forest;
     let standby = forest.nodes().into_iter().find(|node| forest.health(node)["role"] == "standby").unwrap();
     let promote = format!("node promote grove {}", standby.id);
-    kill_and_recover(scenario, &[(&promote, Locked), (&promote, Signed)]);
-    assert_eq!(scenario.forest.health(&standby)["role"], "active");
+    kill_and_recover(journey, &[(&promote, Locked), (&promote, Signed)]);
+    assert_eq!(journey.forest.health(&standby)["role"], "active");
 }
 
 /// The second device has the configuration and the keys, but neither the first one's state nor the new binary.
-pub(super) fn second_device_resumes_an_upgrade(scenario: &mut Scenario) {
-    let forest = &scenario.forest;
+pub(super) fn second_device_resumes_an_upgrade(journey: &mut Journey) {
+    let forest = &journey.forest;
     let agent = forest.home().join("new-agent");
     copy_with_another_digest(&stripped_agent_binary(), &agent);
     kill_at(forest, "upgrade grove --agent-binary new-agent", SignedAgain);
@@ -218,22 +218,22 @@ pub(super) fn second_device_resumes_an_upgrade(scenario: &mut Scenario) {
     assert_eq!(forest.run_ok("upgrade grove --agent-binary new-agent")["result"], "unchanged");
 }
 
-fn document(forest: &ScenarioForest) -> Option<ForestDocument> {
+fn document(forest: &JourneyForest) -> Option<ForestDocument> {
     signed::try_read_document(&forest.share_dir(), "grove")
 }
 
 #[track_caller]
-fn kill_and_recover(scenario: &mut Scenario, cases: &[(&str, KillStage)]) {
+fn kill_and_recover(journey: &mut Journey, cases: &[(&str, KillStage)]) {
     for (line, stage) in cases {
-        kill_at(&scenario.forest, line, *stage);
-        follow_doctor(&scenario.forest);
-        scenario.assert_agreement();
+        kill_at(&journey.forest, line, *stage);
+        follow_doctor(&journey.forest);
+        journey.assert_agreement();
     }
 }
 
 /// Starts `morpheus LINE`, and kills it at `stage`.
 #[track_caller]
-pub(super) fn kill_at(forest: &ScenarioForest, line: &str, stage: KillStage) {
+pub(super) fn kill_at(forest: &JourneyForest, line: &str, stage: KillStage) {
     println!("{} morpheus {line}, until {stage:?}", jiff::Timestamp::now());
     let has_reached_stage = watch_for(forest, stage);
     let mut command = RunningCommand::new(&mut forest.command(line));
@@ -251,7 +251,7 @@ pub(super) fn kill_at(forest: &ScenarioForest, line: &str, stage: KillStage) {
 }
 
 /// Returns the condition that a command which starts now has reached `stage`.
-fn watch_for(forest: &ScenarioForest, stage: KillStage) -> Box<dyn Fn() -> bool + '_> {
+fn watch_for(forest: &JourneyForest, stage: KillStage) -> Box<dyn Fn() -> bool + '_> {
     match stage {
         Locked => {
             let names = || dir_entry_names(&forest.share_dir());
@@ -287,7 +287,7 @@ fn watch_for(forest: &ScenarioForest, stage: KillStage) -> Box<dyn Fn() -> bool 
 
 /// Runs the first suggestion of `doctor` until it finds nothing, or the forest is gone.
 #[track_caller]
-pub(super) fn follow_doctor(forest: &ScenarioForest) {
+pub(super) fn follow_doctor(forest: &JourneyForest) {
     let is_unfinished =
         || document(forest).is_some_and(|document| document.unfinished_operations().next().is_some());
     let was_unfinished = is_unfinished();

@@ -7,8 +7,8 @@ use forest_tests::wait::wait_for_value;
 use futures::{FutureExt as _, StreamExt as _};
 use serde_json::{Value, json};
 
-use super::agreement::Scenario;
-use super::forest::ScenarioForest;
+use super::agreement::Journey;
+use super::forest::JourneyForest;
 
 /// The value of the example's variable `STAGING_PASSWORD`.
 pub(super) const STAGING_PASSWORD: &str = "a-password-for-staging";
@@ -19,7 +19,7 @@ pub(super) fn example_accounts() -> &'static str {
     &example[example.find("\naccounts:").unwrap()..]
 }
 
-fn connect_as(forest: &ScenarioForest, user: &str) -> BlockingJetStreamTestClient {
+fn connect_as(forest: &JourneyForest, user: &str) -> BlockingJetStreamTestClient {
     let login: ExternalLogin =
         serde_json::from_value(forest.run_ok(&format!("user show grove {user}"))).unwrap();
     BlockingJetStreamTestClient::connect_as(&login.with_password(STAGING_PASSWORD))
@@ -31,7 +31,7 @@ pub(super) struct OrderCounts([u64; 2]);
 
 impl OrderCounts {
     /// Asserts that each account has kept its own orders, takes new ones, and sees only the other's export.
-    pub(super) fn assert_applications_work(&mut self, forest: &ScenarioForest) {
+    pub(super) fn assert_applications_work(&mut self, forest: &JourneyForest) {
         let [storefront, billing, tester] =
             ["storefront", "billing", "tester"].map(|user| connect_as(forest, user));
         let mut overheard = tester.run(async |jetstream| jetstream.client().subscribe(">").await.unwrap());
@@ -70,8 +70,8 @@ fn take_subject(subscriber: &mut Subscriber) -> Option<String> {
 }
 
 /// One account's stream is restored alone, and then both are.
-pub(super) fn restore_the_streams_of_two_accounts(scenario: &mut Scenario) {
-    let forest = &scenario.forest;
+pub(super) fn restore_the_streams_of_two_accounts(journey: &mut Journey) {
+    let forest = &journey.forest;
     forest.run_ok("backup create grove");
     forest.run_ok("backup verify grove --from latest");
     let [storefront, tester] = ["storefront", "tester"].map(|user| connect_as(forest, user));

@@ -1,4 +1,4 @@
-//! The rows in which a power loss keeps a consumer's position and loses the end of its stream. They leave the same files
+//! The steps in which a power loss keeps a consumer's position and loses the end of its stream. They leave the same files
 //! by putting an earlier copy of the stream back.
 
 use std::path::PathBuf;
@@ -16,28 +16,28 @@ use futures::StreamExt as _;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::agreement::Scenario;
+use super::agreement::Journey;
 use super::faults::{copy_dir, replace_dir};
-use super::forest::{ScenarioForest, ScenarioHosts, ScenarioNode};
+use super::forest::{JourneyForest, JourneyHosts, JourneyNode};
 use crate::common::cli_host::planned_subjects;
 
 /// The number of lost messages. It takes more than one batch of fillers.
 const LOST: u64 = 250;
 const ORDERS: &str = "ORDERS";
 
-pub(super) fn nimsforest_skips_no_task(scenario: &mut Scenario) {
-    let (nodes, deliveries) = lose_tasks(scenario);
-    let report = scenario.forest.repair(&nodes);
+pub(super) fn nimsforest_skips_no_task(journey: &mut Journey) {
+    let (nodes, deliveries) = lose_tasks(journey);
+    let report = journey.forest.repair(&nodes);
     assert!(
         planned_subjects(&report, "change").is_empty(),
         "the agent has left the correction to the repair"
     );
-    assert_only_new_tasks_are_delivered(&scenario.forest, deliveries);
+    assert_only_new_tasks_are_delivered(&journey.forest, deliveries);
 }
 
-pub(super) fn killed_agent_finishes_advancing(scenario: &mut Scenario) {
-    let (nodes, deliveries) = lose_tasks(scenario);
-    let forest = &mut scenario.forest;
+pub(super) fn killed_agent_finishes_advancing(journey: &mut Journey) {
+    let (nodes, deliveries) = lose_tasks(journey);
+    let forest = &mut journey.forest;
     let mut start = RunningCommand::new(&mut forest.command("node start grove --timeout 5m"));
     // This reaches the standby server, before it has a meta leader.
     let client = forest.connect_to(&nodes[0]);
@@ -57,8 +57,8 @@ pub(super) fn killed_agent_finishes_advancing(scenario: &mut Scenario) {
     assert_only_new_tasks_are_delivered(forest, deliveries);
 }
 
-pub(super) fn repair_corrects_a_consumer(scenario: &mut Scenario) {
-    let forest = &mut scenario.forest;
+pub(super) fn repair_corrects_a_consumer(journey: &mut Journey) {
+    let forest = &mut journey.forest;
     forest.connect().run(async |js| {
         let stream = json!({"name": ORDERS, "num_replicas": 3});
         retry("create the stream", || api(&js, "STREAM.CREATE.ORDERS", &stream)).await;
@@ -78,8 +78,8 @@ pub(super) fn repair_corrects_a_consumer(scenario: &mut Scenario) {
     // In a running forest, doctor names the repair, which is then killed.
     lose_end_of(forest, ORDERS, |forest| bill_orders(forest, LOST));
     forest.run_ok("node start grove --timeout 5m");
-    scenario.assert_reported("consumer_ahead", "ORDERS > billing", Instant::now());
-    let forest = &scenario.forest;
+    journey.assert_reported("consumer_ahead", "ORDERS > billing", Instant::now());
+    let forest = &journey.forest;
     assert_eq!(
         planned_subjects(&forest.run("doctor grove").json()["repair"]["plan"], "change"),
         ["stream ORDERS"]
@@ -108,10 +108,10 @@ pub(super) fn repair_corrects_a_consumer(scenario: &mut Scenario) {
 
 /// Runs `work`, kills all nodes, and takes `stream` back to its state before the work. Returns the nodes.
 fn lose_end_of(
-    forest: &mut ScenarioForest,
+    forest: &mut JourneyForest,
     stream: &str,
-    work: impl FnOnce(&ScenarioForest),
-) -> Vec<ScenarioNode> {
+    work: impl FnOnce(&JourneyForest),
+) -> Vec<JourneyNode> {
     let nodes = forest.nodes();
     let is_replicated = |info: &Value| {
         let followers = info["cluster"]["replicas"].as_array().into_iter().flatten();
@@ -127,7 +127,7 @@ fn lose_end_of(
     let copies: Vec<_> = (0..dirs.len()).map(|index| forest.home().join(format!("synced-{index}"))).collect();
     dirs.iter().zip(&copies).for_each(|(dir, copy)| copy_dir(dir, copy));
     work(forest);
-    if matches!(forest.hosts, ScenarioHosts::Local(_)) {
+    if matches!(forest.hosts, JourneyHosts::Local(_)) {
         // A clean stop ensures that the position of a consumer without a Raft log is on disk.
         forest.run_ok("node stop grove");
     } else {
@@ -138,13 +138,13 @@ fn lose_end_of(
 }
 
 /// Returns the killed nodes, and the number of the decomposer's deliveries.
-fn lose_tasks(scenario: &mut Scenario) -> (Vec<ScenarioNode>, u64) {
+fn lose_tasks(journey: &mut Journey) -> (Vec<JourneyNode>, u64) {
     let mut deliveries = 0;
-    let nodes = lose_end_of(&mut scenario.forest, "HUMUS", |forest| deliveries = pay(forest, 0..LOST));
+    let nodes = lose_end_of(&mut journey.forest, "HUMUS", |forest| deliveries = pay(forest, 0..LOST));
     (nodes, deliveries)
 }
 
-fn assert_only_new_tasks_are_delivered(forest: &ScenarioForest, earlier_deliveries: u64) {
+fn assert_only_new_tasks_are_delivered(forest: &JourneyForest, earlier_deliveries: u64) {
     assert_eq!(pay(forest, LOST..LOST + 10), earlier_deliveries + 10);
     let humus = forest.stream_info("HUMUS");
     assert_eq!(humus["state"]["num_deleted"], LOST, "{humus}");
@@ -153,7 +153,7 @@ fn assert_only_new_tasks_are_delivered(forest: &ScenarioForest, earlier_deliveri
 }
 
 /// Sends payments and waits until each has a task in KV_SOIL. Returns the number of the decomposer's deliveries.
-fn pay(forest: &ScenarioForest, numbers: std::ops::Range<u64>) -> u64 {
+fn pay(forest: &JourneyForest, numbers: std::ops::Range<u64>) -> u64 {
     let tasks = || forest.stream_info("KV_SOIL")["state"]["messages"].as_u64().unwrap();
     let expected = tasks() + numbers.end - numbers.start;
     forest.connect().run(async |js| {
@@ -168,7 +168,7 @@ fn pay(forest: &ScenarioForest, numbers: std::ops::Range<u64>) -> u64 {
 }
 
 /// Publishes `count` orders, and asserts that each is the next message that the consumer delivers.
-fn bill_orders(forest: &ScenarioForest, count: u64) {
+fn bill_orders(forest: &JourneyForest, count: u64) {
     forest.connect().run(async |js| {
         let consumer: PullConsumer =
             retry("find the consumer", || js.get_consumer_from_stream("billing", ORDERS)).await;
@@ -183,18 +183,18 @@ fn bill_orders(forest: &ScenarioForest, count: u64) {
     });
 }
 
-fn consumer_info(forest: &ScenarioForest, stream_and_name: &str) -> Value {
+fn consumer_info(forest: &JourneyForest, stream_and_name: &str) -> Value {
     let subject = format!("CONSUMER.INFO.{stream_and_name}");
     let body = json!({});
     forest.connect().run(async |js| retry("read the consumer", || api(&js, &subject, &body)).await)
 }
 
-fn process_with(forest: &ScenarioForest, argument: &str) -> u32 {
+fn process_with(forest: &JourneyForest, argument: &str) -> u32 {
     forest.local().processes().into_iter().find(|(_, line)| line.contains(argument)).unwrap().0
 }
 
 /// The agents report that `stream` has gone back if they have read it before it was advanced.
-fn acknowledge_loss(forest: &ScenarioForest, stream: &str) {
+fn acknowledge_loss(forest: &JourneyForest, stream: &str) {
     forest.wait_until_sequence_is_recorded(stream);
     forest.run("doctor grove --acknowledge");
 }

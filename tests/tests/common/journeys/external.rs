@@ -14,20 +14,20 @@ use forest_tests::nimsforest::{
 use forest_tests::wait::{wait_for_value, wait_until};
 use serde_json::{Value, json};
 
-use super::agreement::Scenario;
+use super::agreement::Journey;
 use super::commands;
-use super::forest::{ScenarioForest, ScenarioHosts, ScenarioNode};
+use super::forest::{JourneyForest, JourneyHosts, JourneyNode};
 
 const CLIENT_HOST: usize = 1;
 const SHOP_USER: &str = "shop --publish river.stripe.*";
 
-pub(super) fn external_payments_outlast_restarts(scenario: &mut Scenario) {
-    let forest = &scenario.forest;
+pub(super) fn external_payments_outlast_restarts(journey: &mut Journey) {
+    let forest = &journey.forest;
     assert_internals_are_out_of_reach(forest, &add_user(forest, "admin --unrestricted"));
     let login = add_user(forest, SHOP_USER);
 
     let payments = pay_during(forest, &login, || {
-        let count = |node: &ScenarioNode| forest.health(node)["load"]["external_connections"].as_u64();
+        let count = |node: &JourneyNode| forest.health(node)["load"]["external_connections"].as_u64();
         let nodes = forest.nodes();
         let total = || nodes.iter().map(count).sum::<Option<u64>>();
         wait_for_value("every node counts its external clients", total, |total| *total == Some(1));
@@ -40,7 +40,7 @@ pub(super) fn external_payments_outlast_restarts(scenario: &mut Scenario) {
     let engine_pid = || forest.health(&active)["engine"]["pid"].as_u64();
     let payments = pay_during(forest, &login, || {
         let pid = wait_until("NimsForest has a pid", engine_pid);
-        let ScenarioHosts::Ssh(machines) = &forest.hosts else { unreachable!() };
+        let JourneyHosts::Ssh(machines) = &forest.hosts else { unreachable!() };
         machines.run(active.number(), &format!("kill -9 {pid}")).assert_exit_code(0);
         wait_until("the process is replaced", || engine_pid().filter(|new| *new != pid));
         wait_until("the node is healthy", || (forest.health(&active)["status"] == "pass").then_some(()));
@@ -51,8 +51,8 @@ pub(super) fn external_payments_outlast_restarts(scenario: &mut Scenario) {
     println!("kill -9: {lost} of {} payments were lost in NimsForest's memory", payments.len());
 }
 
-pub(super) fn every_protocol_passes_through_held(scenario: &mut Scenario) {
-    let forest = &scenario.forest;
+pub(super) fn every_protocol_passes_through_held(journey: &mut Journey) {
+    let forest = &journey.forest;
     forest.apply("clients: { websocket: true, mqtt: true, leafnodes: true }").assert_exit_code(0);
     pay_with_every_protocol(forest);
     forest.run_ok("grow grove --nodes 1 --machine m2 --timeout 5m");
@@ -60,8 +60,8 @@ pub(super) fn every_protocol_passes_through_held(scenario: &mut Scenario) {
     pay_with_every_protocol(forest);
 }
 
-pub(super) fn ingress_server_waits_for_held(scenario: &mut Scenario) {
-    let forest = &mut scenario.forest;
+pub(super) fn ingress_server_waits_for_held(journey: &mut Journey) {
+    let forest = &mut journey.forest;
     let login = add_user(forest, SHOP_USER);
     let first = node_with_role(forest, "standby");
     let mut others = forest.nodes();
@@ -70,7 +70,7 @@ pub(super) fn ingress_server_waits_for_held(scenario: &mut Scenario) {
     }
     others.retain(|node| *node != first);
 
-    let ScenarioHosts::Ssh(machines) = &mut forest.hosts else { unreachable!() };
+    let JourneyHosts::Ssh(machines) = &mut forest.hosts else { unreachable!() };
     machines.power_on(first.number());
     // Without a quorum, the standby server admits local clients only after a delay, and HELD has no leader.
     drop(forest.connect_to(&first));
@@ -80,10 +80,10 @@ pub(super) fn ingress_server_waits_for_held(scenario: &mut Scenario) {
     wait_for_soil(forest, &pay_during(forest, &login, || ()), &HashSet::new());
 }
 
-pub(super) fn revoke_restarts_no_ingress_server(scenario: &mut Scenario) {
-    add_user(&scenario.forest, SHOP_USER);
-    commands::revoke_a_node(scenario);
-    let forest = &scenario.forest;
+pub(super) fn revoke_restarts_no_ingress_server(journey: &mut Journey) {
+    add_user(&journey.forest, SHOP_USER);
+    commands::revoke_a_node(journey);
+    let forest = &journey.forest;
     for node in forest.nodes() {
         let starts = read_log(forest, &node, "ingress").matches("Starting nats-server").count();
         assert_eq!(starts, 1, "the ingress server of {} was restarted", node.id);
@@ -92,7 +92,7 @@ pub(super) fn revoke_restarts_no_ingress_server(scenario: &mut Scenario) {
 }
 
 /// Sends a payment in each way as a limited user, and asserts that HELD stores it and that it becomes a task.
-fn pay_with_every_protocol(forest: &ScenarioForest) {
+fn pay_with_every_protocol(forest: &JourneyForest) {
     let login = add_user(forest, SHOP_USER);
     let held_sequence = || forest.stream_info("HELD")["state"]["last_seq"].as_u64().unwrap();
     let pay = |protocol: &str, publish: &(dyn Fn(&str) -> anyhow::Result<()> + Sync)| {
@@ -126,7 +126,7 @@ fn pay_with_every_protocol(forest: &ScenarioForest) {
 }
 
 /// Asserts that an unrestricted user can neither find nor use NimsForest's own port and the agents' subjects.
-fn assert_internals_are_out_of_reach(forest: &ScenarioForest, login: &ExternalLogin) {
+fn assert_internals_are_out_of_reach(forest: &JourneyForest, login: &ExternalLogin) {
     let forbidden = [
         "FOREST_AGENTS.promote",
         "_FOREST_AGENT.webhook",
@@ -162,7 +162,7 @@ fn assert_internals_are_out_of_reach(forest: &ScenarioForest, login: &ExternalLo
 }
 
 /// Publishes before, during and after `work`, and returns the numbers of the acknowledged payments.
-fn pay_during(forest: &ScenarioForest, login: &ExternalLogin, work: impl FnOnce()) -> Vec<u64> {
+fn pay_during(forest: &JourneyForest, login: &ExternalLogin, work: impl FnOnce()) -> Vec<u64> {
     let publisher = NimsforestLoadPublisher::start_external(network(forest), CLIENT_HOST, login);
     let wait_for_more = || {
         let goal = publisher.acknowledged_count() + 20;
@@ -180,7 +180,7 @@ fn pay_during(forest: &ScenarioForest, login: &ExternalLogin, work: impl FnOnce(
 
 /// Waits until each of `payments` has a task in `KV_SOIL` or is `excused`, and returns the number without a task.
 #[track_caller]
-fn wait_for_soil(forest: &ScenarioForest, payments: &[u64], excused: &HashSet<u64>) -> usize {
+fn wait_for_soil(forest: &JourneyForest, payments: &[u64], excused: &HashSet<u64>) -> usize {
     let client = forest.connect();
     let payments: HashSet<u64> = payments.iter().copied().collect();
     let missing = || &payments - &payments_in_soil(&client).unwrap_or_default();
@@ -189,7 +189,7 @@ fn wait_for_soil(forest: &ScenarioForest, payments: &[u64], excused: &HashSet<u6
 
 /// Starts a leaf node on `port`, and returns the guard of its process and a client of it.
 fn connect_through_leaf(
-    forest: &ScenarioForest,
+    forest: &JourneyForest,
     login: &ExternalLogin,
     port: u16,
 ) -> (RunningCommand, BlockingJetStreamTestClient) {
@@ -199,22 +199,22 @@ fn connect_through_leaf(
     })
 }
 
-fn add_user(forest: &ScenarioForest, arguments: &str) -> ExternalLogin {
+fn add_user(forest: &JourneyForest, arguments: &str) -> ExternalLogin {
     serde_json::from_value(forest.run_ok(&format!("user add grove {arguments}"))["details"].take()).unwrap()
 }
 
-fn node_with_role(forest: &ScenarioForest, role: &str) -> ScenarioNode {
+fn node_with_role(forest: &JourneyForest, role: &str) -> JourneyNode {
     wait_until(&format!("a node is {role}"), || {
         forest.nodes().into_iter().find(|node| forest.health(node)["role"] == role)
     })
 }
 
-fn read_log(forest: &ScenarioForest, node: &ScenarioNode, server: &str) -> String {
+fn read_log(forest: &JourneyForest, node: &JourneyNode, server: &str) -> String {
     fs::read_to_string(forest.state_dir(node).join(format!("log/{server}.log"))).unwrap()
 }
 
-fn network(forest: &ScenarioForest) -> &SimulatedHostsBridgeNetwork {
-    let ScenarioHosts::Ssh(machines) = &forest.hosts else { panic!("this row needs ssh machines") };
+fn network(forest: &JourneyForest) -> &SimulatedHostsBridgeNetwork {
+    let JourneyHosts::Ssh(machines) = &forest.hosts else { panic!("this step needs ssh machines") };
     &machines.network
 }
 

@@ -1,4 +1,4 @@
-//! The steps of the rows that check what a command shows and asks before it changes anything.
+//! The steps that check what a command shows and asks before it changes anything.
 
 use std::fs;
 
@@ -8,15 +8,15 @@ use forest_tests::wait::wait_for_value;
 use forest_tests::{nats, signed};
 use serde_json::{Value, json};
 
-use super::agreement::Scenario;
+use super::agreement::Journey;
 use super::commands::copy_with_another_digest;
-use super::forest::ScenarioForest;
+use super::forest::JourneyForest;
 use crate::common::cli_host::planned_subjects;
 use crate::common::cloud::reported_node_ids;
 use crate::common::schema::assert_matches_schema;
 
-pub(super) fn shortcuts_plan_the_same_as_apply(scenario: &mut Scenario) {
-    let forest = &scenario.forest;
+pub(super) fn shortcuts_plan_the_same_as_apply(journey: &mut Journey) {
+    let forest = &journey.forest;
     let document = || signed::read_document(&forest.share_dir(), "grove");
     let before = document();
     copy_with_another_digest(&nats::server(), &forest.home().join("new-engine"));
@@ -41,13 +41,13 @@ pub(super) fn shortcuts_plan_the_same_as_apply(scenario: &mut Scenario) {
 }
 
 /// Only a list of machines can say which node is to be replaced.
-pub(super) fn replace_plans_the_same_as_apply(scenario: &mut Scenario) {
+pub(super) fn replace_plans_the_same_as_apply(journey: &mut Journey) {
     let spec = json!({"name": "grove", "machines": ["m4"]});
-    assert_same_plan(&scenario.forest, "node replace grove grove-node-1 --machine m4", &spec);
+    assert_same_plan(&journey.forest, "node replace grove grove-node-1 --machine m4", &spec);
 }
 
-pub(super) fn upgrade_asks_and_ends_at_the_leader(scenario: &mut Scenario) {
-    let forest = &scenario.forest;
+pub(super) fn upgrade_asks_and_ends_at_the_leader(journey: &mut Journey) {
+    let forest = &journey.forest;
     let cli = forest.local();
     let engine = forest.home().join("new-engine");
     copy_with_another_digest(&nats::server(), &engine);
@@ -79,7 +79,7 @@ pub(super) fn upgrade_asks_and_ends_at_the_leader(scenario: &mut Scenario) {
 }
 
 #[track_caller]
-fn assert_same_plan(forest: &ScenarioForest, shortcut: &str, spec: &Value) {
+fn assert_same_plan(forest: &JourneyForest, shortcut: &str, spec: &Value) {
     fs::write(forest.home().join("spec.yaml"), spec.to_string()).unwrap();
     let plan_of = |line: &str| {
         let mut plan = forest.run_ok(&format!("{line} --dry-run"));

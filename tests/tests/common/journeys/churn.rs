@@ -10,7 +10,7 @@ use forest_tests::wait::sleep_poll_intervals;
 use futures::StreamExt as _;
 use serde_json::{Value, json};
 
-use super::agreement::{Scenario, doctor_findings};
+use super::agreement::{Journey, doctor_findings};
 
 const CHURN_DURATION: Duration = Duration::from_secs(600);
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(100);
@@ -23,8 +23,8 @@ const STREAMS: [(&str, Duration); 4] = [
     ("LONG", Duration::from_secs(30)),
 ];
 
-pub(super) fn ten_minutes_of_churn_raise_no_alarm(scenario: &mut Scenario) {
-    let forest = &scenario.forest;
+pub(super) fn ten_minutes_of_churn_raise_no_alarm(journey: &mut Journey) {
+    let forest = &journey.forest;
     let client = &forest.connect();
     let start = Instant::now();
     let mut alarms = 0;

@@ -1,4 +1,4 @@
-//! The scenario table: every command that changes a forest, and every fault that must be reported.
+//! The journey table: every command that changes a forest, and every fault that must be reported.
 //!
 //! Each row plants a forest, runs the application probe, takes its steps, and ends with the check that the probe and
 //! `doctor` agree. The targets `nats` and `slow` both compile this module. Each defines `scenario_test!`, which makes

@@ -1,4 +1,4 @@
-//! The steps of the rows in which new nodes take their share of the load.
+//! The steps in which new nodes take their share of the load.
 
 use std::sync::mpsc::{self, TryRecvError};
 use std::time::Duration;
@@ -12,15 +12,15 @@ use forest_tests::wait::wait_until;
 use futures::StreamExt as _;
 use serde_json::json;
 
-use super::agreement::Scenario;
-use super::forest::ScenarioForest;
+use super::agreement::Journey;
+use super::forest::JourneyForest;
 use crate::common::schema::assert_matches_schema;
 
 /// Time after which the traffic repeats a request that a change of leader has swallowed.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub(super) fn grow_and_rebalance(scenario: &mut Scenario) {
-    let forest = &scenario.forest;
+pub(super) fn grow_and_rebalance(journey: &mut Journey) {
+    let forest = &journey.forest;
     create_streams(&forest.connect(), 12);
     let grown =
         forest.run_ok(&format!("grow grove --nodes 1 {} --timeout 5m", forest.if_ssh("--machine m4")));
@@ -38,16 +38,16 @@ pub(super) fn grow_and_rebalance(scenario: &mut Scenario) {
     }
 }
 
-pub(super) fn restart_leaves_the_leaders_even(scenario: &mut Scenario) {
-    let forest = &scenario.forest;
+pub(super) fn restart_leaves_the_leaders_even(journey: &mut Journey) {
+    let forest = &journey.forest;
     create_streams(&forest.connect(), 18);
     forest.run_ok("node restart grove --timeout 5m");
     assert_even("stream leaders", &count_by_node(forest, stream_leaders));
     assert_even("consumer leaders", &count_by_node(forest, consumer_leaders));
 }
 
-pub(super) fn rebalance_sixty_busy_streams(scenario: &mut Scenario) {
-    let forest = &scenario.forest;
+pub(super) fn rebalance_sixty_busy_streams(journey: &mut Journey) {
+    let forest = &journey.forest;
     let client = forest.connect();
     let streams = create_streams(&client, 60);
 
@@ -121,7 +121,7 @@ async fn pass_message(js: &Context, stream: &str, round: u64) -> Option<()> {
     Some(())
 }
 
-fn count_by_node(forest: &ScenarioForest, count: fn(&InventoryStream, &str) -> usize) -> Vec<usize> {
+fn count_by_node(forest: &JourneyForest, count: fn(&InventoryStream, &str) -> usize) -> Vec<usize> {
     let inventory = wait_until("all servers are read", || {
         let inventory: StreamInventory =
             serde_json::from_value(forest.run("stream list grove").json()).ok()?;

@@ -1,4 +1,4 @@
-//! The steps of the rows in which a change would damage data, so that the plan or a node's gate must stop it.
+//! The steps in which a change would damage data, so that the plan or a node's gate must stop it.
 
 use async_nats::jetstream::stream::{Config, Placement};
 use forest_tests::application_probe::REPLICATED_STREAM;
@@ -10,17 +10,17 @@ use forest_tests::wait::{wait_for_value, wait_until};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use super::agreement::Scenario;
+use super::agreement::Journey;
 use super::faults::add_messages;
-use super::forest::{ScenarioForest, ScenarioNode};
+use super::forest::{JourneyForest, JourneyNode};
 use crate::common::backup::add_large_messages;
 use crate::common::cli_host::kill_matching;
 
 const STREAM: &str = "LEDGER";
 const RESTART: &str = "node restart grove --timeout 2m";
 
-pub(super) fn limits_below_what_exists_are_refused(scenario: &mut Scenario) {
-    let forest = &scenario.forest;
+pub(super) fn limits_below_what_exists_are_refused(journey: &mut Journey) {
+    let forest = &journey.forest;
     add_large_messages(&forest.connect(), REPLICATED_STREAM, 3, 8);
     let pids = engine_pids(forest);
     for (keys, object) in [
@@ -33,14 +33,14 @@ pub(super) fn limits_below_what_exists_are_refused(scenario: &mut Scenario) {
     assert_eq!(engine_pids(forest), pids);
 }
 
-pub(super) fn emptied_replica_stops_a_restart(scenario: &mut Scenario) {
-    let damaged = empty_one_replica(&scenario.forest);
-    let pids = engine_pids(&scenario.forest);
+pub(super) fn emptied_replica_stops_a_restart(journey: &mut Journey) {
+    let damaged = empty_one_replica(&journey.forest);
+    let pids = engine_pids(&journey.forest);
 
     // The failure outlasts the agents, and protects the other nodes from any further restart.
-    kill_matching(scenario.forest.local(), "agent.yaml");
-    scenario.forest.run("node start grove --timeout 2m");
-    let forest = &scenario.forest;
+    kill_matching(journey.forest.local(), "agent.yaml");
+    journey.forest.run("node start grove --timeout 2m");
+    let forest = &journey.forest;
     wait_for_value(
         "the failure is reported again",
         || forest.health(&damaged),
@@ -60,8 +60,8 @@ pub(super) fn emptied_replica_stops_a_restart(scenario: &mut Scenario) {
     assert_eq!(message_counts(forest), [10, 10, 10]);
 }
 
-pub(super) fn acknowledging_clears_a_failed_gate(scenario: &mut Scenario) {
-    let forest = &scenario.forest;
+pub(super) fn acknowledging_clears_a_failed_gate(journey: &mut Journey) {
+    let forest = &journey.forest;
     let damaged = empty_one_replica(forest);
 
     // The command may still fail, because the replicas differ.
@@ -73,8 +73,8 @@ pub(super) fn acknowledging_clears_a_failed_gate(scenario: &mut Scenario) {
 }
 
 /// The plan cannot know of a stream that a client creates during the rollout.
-pub(super) fn option_that_stops_a_stream_is_undone(scenario: &mut Scenario) {
-    let forest = &scenario.forest;
+pub(super) fn option_that_stops_a_stream_is_undone(journey: &mut Journey) {
+    let forest = &journey.forest;
     let nodes = forest.nodes();
     let client =
         forest.connect_to(nodes.iter().find(|node| forest.health(node)["leader"] == node.id).unwrap());
@@ -102,7 +102,7 @@ pub(super) fn option_that_stops_a_stream_is_undone(scenario: &mut Scenario) {
 }
 
 /// A server empties a stream at its start if `first_seq` is above the first message. Returns the node that did so.
-fn empty_one_replica(forest: &ScenarioForest) -> ScenarioNode {
+fn empty_one_replica(forest: &JourneyForest) -> JourneyNode {
     forest.connect().run(async |js| retry("create the stream", || js.create_stream(stream_config())).await);
     add_messages(forest, STREAM, 10);
     set_first_sequence(forest, 5);
@@ -116,7 +116,7 @@ fn empty_one_replica(forest: &ScenarioForest) -> ScenarioNode {
 }
 
 /// Makes `node` the leader of an intact stream, and waits until it has handed that over.
-fn assert_leadership_is_given_up(forest: &ScenarioForest, node: &ScenarioNode) {
+fn assert_leadership_is_given_up(forest: &JourneyForest, node: &JourneyNode) {
     let client = forest.connect();
     let subject = format!("STREAM.LEADER.STEPDOWN.{REPLICATED_STREAM}");
     let request = serde_json::json!({"placement": {"preferred": node.id}});
@@ -136,13 +136,13 @@ fn stream_config() -> Config {
     }
 }
 
-fn set_first_sequence(forest: &ScenarioForest, sequence: u64) {
+fn set_first_sequence(forest: &JourneyForest, sequence: u64) {
     let config = Config { first_sequence: Some(sequence), ..stream_config() };
     forest.connect().run(async |js| retry("update the stream", || js.update_stream(config.clone())).await);
 }
 
 /// Returns the number of messages in each replica of the stream, in ascending order.
-fn message_counts(forest: &ScenarioForest) -> Vec<u64> {
+fn message_counts(forest: &JourneyForest) -> Vec<u64> {
     let inventory: Value = serde_json::from_str(&forest.get(&forest.nodes()[0], "/streams")).unwrap();
     let stream =
         inventory["streams"].as_array().unwrap().iter().find(|stream| stream["name"] == STREAM).unwrap();
@@ -153,7 +153,7 @@ fn message_counts(forest: &ScenarioForest) -> Vec<u64> {
     counts
 }
 
-fn engine_pids(forest: &ScenarioForest) -> Vec<Value> {
+fn engine_pids(forest: &JourneyForest) -> Vec<Value> {
     forest.nodes().iter().map(|node| forest.health(node)["engine"]["pid"].take()).collect()
 }
 

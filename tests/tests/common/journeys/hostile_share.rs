@@ -14,8 +14,8 @@ use forest_tests::{http, nats, signed};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::agreement::Scenario;
-use super::forest::{ScenarioForest, ScenarioNode};
+use super::agreement::Journey;
+use super::forest::{JourneyForest, JourneyNode};
 use crate::common::schema::assert_matches_schema;
 
 const REGISTRY: [&str; 2] = ["registry.json", ".registry.last-good.json"];
@@ -33,8 +33,8 @@ const DESTRUCTIVE: [&str; 9] = [
     "--overwrite",
 ];
 
-pub(super) fn forgeries_change_nothing(scenario: &mut Scenario) {
-    let forest = &scenario.forest;
+pub(super) fn forgeries_change_nothing(journey: &mut Journey) {
+    let forest = &journey.forest;
     let nodes = forest.nodes();
     let engines = forest.local().engine_pids();
     let outside_ip = format!("{}.200", nodes[0].ip.to_string().rsplit_once('.').unwrap().0);
@@ -89,12 +89,12 @@ pub(super) fn forgeries_change_nothing(scenario: &mut Scenario) {
         || read(forest, CLUSTER_RECORD),
         |record| record["founder"].is_string() && record["leaving"].is_null(),
     );
-    scenario.assert_agreement();
-    scenario.forest.local().assert_engines_not_restarted(&engines);
+    journey.assert_agreement();
+    journey.forest.local().assert_engines_not_restarted(&engines);
 }
 
-pub(super) fn replays_and_deletions_only_delay(scenario: &mut Scenario) {
-    let forest = &scenario.forest;
+pub(super) fn replays_and_deletions_only_delay(journey: &mut Journey) {
+    let forest = &journey.forest;
     let share = forest.share_dir();
     // The old copy has a member that is gone, and an unfinished operation that may lose data.
     let replacement = RunningCommand::new(
@@ -142,18 +142,18 @@ pub(super) fn replays_and_deletions_only_delay(scenario: &mut Scenario) {
     attacker.release_lease();
 
     wait_until_share_is_restored(forest, current.counter);
-    scenario.assert_agreement();
-    scenario.forest.local().assert_engines_not_restarted(&engines);
+    journey.assert_agreement();
+    journey.forest.local().assert_engines_not_restarted(&engines);
 }
 
 /// A client of the share that holds the registry lease, so that the nodes cannot take its changes back.
 struct Attacker<'a> {
-    forest: &'a ScenarioForest,
+    forest: &'a JourneyForest,
     lease_file: PathBuf,
 }
 
 impl<'a> Attacker<'a> {
-    fn take_lease(forest: &'a ScenarioForest) -> Self {
+    fn take_lease(forest: &'a JourneyForest) -> Self {
         let prepared = forest.home().join("lease");
         let lease = forest.share_dir().join(".registry.lease");
         let nonce = "c".repeat(32);
@@ -215,17 +215,17 @@ impl<'a> Attacker<'a> {
 }
 
 /// Makes morpheus a second computer, which has the operator key and has never seen the forest.
-fn delete_own_copy(forest: &ScenarioForest) {
+fn delete_own_copy(forest: &JourneyForest) {
     fs::remove_dir_all(forest.home().join("morpheus/documents")).unwrap();
 }
 
 /// Returns the content of a document on the share, or null.
-fn read(forest: &ScenarioForest, [file, _]: [&str; 2]) -> Value {
+fn read(forest: &JourneyForest, [file, _]: [&str; 2]) -> Value {
     serde_json::from_slice(&fs::read(forest.share_dir().join(file)).unwrap_or_default()).unwrap_or_default()
 }
 
 #[track_caller]
-fn wait_until_share_is_restored(forest: &ScenarioForest, counter: u64) {
+fn wait_until_share_is_restored(forest: &JourneyForest, counter: u64) {
     let entries = || read(forest, REGISTRY)["nodes"]["grove"].to_string();
     wait_for_value("exactly the members have entries", entries, |entries| {
         (1..=4).all(|n| entries.contains(&format!("grove-node-{n}")) == (n != 3))
@@ -237,7 +237,7 @@ fn wait_until_share_is_restored(forest: &ScenarioForest, counter: u64) {
 }
 
 /// Starts a server at `ip` that has everything that the share reveals, and asserts that each node refuses its route.
-fn assert_outside_server_is_refused(forest: &ScenarioForest, nodes: &[ScenarioNode], ip: &str) {
+fn assert_outside_server_is_refused(forest: &JourneyForest, nodes: &[JourneyNode], ip: &str) {
     let [pem, ca, log, config] =
         ["pem", "ca", "log", "conf"].map(|name| forest.home().join(format!("canary.{name}")));
     let key = NodeKey::generate().unwrap();

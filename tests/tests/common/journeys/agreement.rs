@@ -7,21 +7,21 @@ use forest_tests::wait::wait_for_value;
 use serde_json::{Value, json};
 
 use super::accounts::OrderCounts;
-use super::forest::{ScenarioForest, ScenarioNode};
+use super::forest::{JourneyForest, JourneyNode};
 use crate::common::schema::assert_matches_schema;
 use crate::common::streams::replicated_stream_config;
 
 /// A planted forest with applications on it.
-pub(super) struct Scenario {
-    pub(super) forest: ScenarioForest,
+pub(super) struct Journey {
+    pub(super) forest: JourneyForest,
     pub(super) probe: ApplicationProbe,
-    /// The probe's login, and the nodes whose URLs it has. The rows for NimsForest add their own users.
-    login: Option<(ExternalLogin, Vec<ScenarioNode>)>,
+    /// The probe's login, and the nodes whose URLs it has. The steps for NimsForest add their own users.
+    login: Option<(ExternalLogin, Vec<JourneyNode>)>,
     orders: OrderCounts,
     expectation: Expectation,
 }
 
-/// The state in which a row has left its forest.
+/// The state in which a step has left its forest.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Expectation {
     /// The probe and `doctor` pass.
@@ -32,8 +32,8 @@ pub(super) enum Expectation {
     Broken(&'static str),
 }
 
-impl Scenario {
-    pub(super) fn plant(forest: ScenarioForest, nodes: usize) -> Self {
+impl Journey {
+    pub(super) fn plant(forest: JourneyForest, nodes: usize) -> Self {
         forest.plant(nodes);
         let probe = install_probe(&forest, nodes);
         Self { forest, probe, login: None, orders: OrderCounts::default(), expectation: Expectation::Healthy }
@@ -50,7 +50,7 @@ impl Scenario {
         self.login = None;
     }
 
-    /// Sets what all later checks expect, including the one that ends the row.
+    /// Sets what all later checks expect, including the one that ends the step.
     pub(super) fn expect(&mut self, expectation: Expectation) {
         self.expectation = expectation;
     }
@@ -87,7 +87,7 @@ impl Scenario {
     }
 
     /// Asserts that a healthy forest still passes once the agents have seen the probe's last work. An earlier `doctor`
-    /// may have read reports from before the row's steps.
+    /// may have read reports from before the step's steps.
     pub(super) fn assert_no_late_alarm(&self) {
         if self.expectation == Expectation::Healthy {
             self.forest.wait_until_sequence_is_recorded(SINGLE_STREAM);
@@ -127,7 +127,7 @@ impl Scenario {
     }
 
     /// Fetches the login only if the nodes have changed, because clients keep theirs through every other operation.
-    fn update_login(&mut self, nodes: &[ScenarioNode]) {
+    fn update_login(&mut self, nodes: &[JourneyNode]) {
         if !self.forest.runs_nimsforest && self.login.as_ref().is_none_or(|(_, known)| known != nodes) {
             let printed = self.forest.run_ok("user add grove probe --no-test")["details"].take();
             self.login = Some((serde_json::from_value(printed).unwrap(), nodes.to_vec()));
@@ -135,7 +135,7 @@ impl Scenario {
     }
 }
 
-fn install_probe(forest: &ScenarioForest, nodes: usize) -> ApplicationProbe {
+fn install_probe(forest: &JourneyForest, nodes: usize) -> ApplicationProbe {
     let client = forest.connect();
     // The single replica is kept off the share's host, so that the rows which lose a node lose that one. The server
     // that NimsForest embeds has no tags.
@@ -150,19 +150,19 @@ fn install_probe(forest: &ScenarioForest, nodes: usize) -> ApplicationProbe {
 }
 
 /// Runs `doctor`, asserts that it fails exactly if it has findings, and returns them.
-pub(super) fn doctor_findings(forest: &ScenarioForest) -> Vec<Value> {
+pub(super) fn doctor_findings(forest: &JourneyForest) -> Vec<Value> {
     let output = forest.run("doctor grove");
     let findings = output.json()["findings"].as_array().cloned().unwrap_or_default();
     output.assert_exit_code(if findings.is_empty() { 0 } else { 4 });
     findings
 }
 
-fn wait_until_doctor_passes(forest: &ScenarioForest) {
+fn wait_until_doctor_passes(forest: &JourneyForest) {
     wait_for_value("doctor passes, as the probe has", || doctor_findings(forest), Vec::is_empty);
 }
 
 /// Returns the stream problems in the `/health` of `node`, and the check of its server.
-fn health_problems(forest: &ScenarioForest, node: &ScenarioNode) -> Vec<Value> {
+fn health_problems(forest: &JourneyForest, node: &JourneyNode) -> Vec<Value> {
     let health = forest.health(node);
     let mut problems =
         health["jetstream"]["stream_health"]["problems"].as_array().cloned().unwrap_or_default();

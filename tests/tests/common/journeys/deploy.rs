@@ -1,4 +1,4 @@
-//! The steps of the rows that deploy NimsForest's files, and that bring them back from a backup.
+//! The steps that deploy NimsForest's files, and that bring them back from a backup.
 
 use std::fs;
 use std::time::Duration;
@@ -13,8 +13,8 @@ use forest_tests::{nats, nimsforest};
 use futures::StreamExt as _;
 use serde_json::{Value, json};
 
-use super::agreement::Scenario;
-use super::forest::{ScenarioForest, ScenarioHosts, ScenarioNode};
+use super::agreement::Journey;
+use super::forest::{JourneyForest, JourneyHosts, JourneyNode};
 use super::interrupted::{KillStage, follow_doctor, kill_at};
 
 const FOREST_YAML_PATH: &str = "config/forest.yaml";
@@ -28,8 +28,8 @@ const BROKEN_SCRIPT: &str = "function process(input\n";
 /// Time after which an order that got no result is sent again.
 const ORDER_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) fn deployments_lose_no_payment(scenario: &mut Scenario) {
-    let forest = &scenario.forest;
+pub(super) fn deployments_lose_no_payment(journey: &mut Journey) {
+    let forest = &journey.forest;
     deploy(forest, &script(1)).assert_exit_code(0);
     assert_eq!(running_version(forest), 1);
     let publisher = start_external_publisher(forest);
@@ -51,8 +51,8 @@ pub(super) fn deployments_lose_no_payment(scenario: &mut Scenario) {
     assert_all_payments_finish(forest, publisher);
 }
 
-pub(super) fn files_that_do_not_work_are_rolled_back(scenario: &mut Scenario) {
-    let forest = &scenario.forest;
+pub(super) fn files_that_do_not_work_are_rolled_back(journey: &mut Journey) {
+    let forest = &journey.forest;
     deploy(forest, &script(1)).assert_exit_code(0);
     assert_rolled_back(deploy(forest, "os.exit(1)\n"), "has not started");
     assert_eq!(running_version(forest), 1);
@@ -92,8 +92,8 @@ pub(super) fn files_that_do_not_work_are_rolled_back(scenario: &mut Scenario) {
 }
 
 /// The second device has the configuration and the keys, but neither the first one's state nor any version of the files.
-pub(super) fn second_device_ends_killed_deployments(scenario: &mut Scenario) {
-    let forest = &scenario.forest;
+pub(super) fn second_device_ends_killed_deployments(journey: &mut Journey) {
+    let forest = &journey.forest;
     deploy(forest, &script(1)).assert_exit_code(0);
     let kill_deployment = |script: &str| {
         write_application(forest, script);
@@ -120,21 +120,21 @@ pub(super) fn second_device_ends_killed_deployments(scenario: &mut Scenario) {
     assert_eq!(running_version(forest), 2);
 }
 
-pub(super) fn backup_brings_the_application_back(scenario: &mut Scenario) {
-    deploy(&scenario.forest, &script(1)).assert_exit_code(0);
-    scenario.forest.run_ok("backup create grove");
-    scenario.forest.run_ok("backup restore grove --from latest --overwrite --timeout 5m");
-    assert_eq!(running_version(&scenario.forest), 1);
-    scenario.assert_agreement();
+pub(super) fn backup_brings_the_application_back(journey: &mut Journey) {
+    deploy(&journey.forest, &script(1)).assert_exit_code(0);
+    journey.forest.run_ok("backup create grove");
+    journey.forest.run_ok("backup restore grove --from latest --overwrite --timeout 5m");
+    assert_eq!(running_version(&journey.forest), 1);
+    journey.assert_agreement();
 
     // The streams are copied one after another while payments move through them.
-    let forest = &scenario.forest;
-    let is_local = matches!(forest.hosts, ScenarioHosts::Local(_));
+    let forest = &journey.forest;
+    let is_local = matches!(forest.hosts, JourneyHosts::Local(_));
     let publisher = (!is_local).then(|| start_external_publisher(forest));
     let count_before_backup = publisher.as_ref().map_or(0, wait_for_more_payments);
     forest.run_ok("backup create grove");
     let payments = publisher.map(|publisher| publisher.stop().acknowledged).unwrap_or_default();
-    // Unlike the loss of a forest, a teardown deletes the cached binaries. The local row gets them back below.
+    // Unlike the loss of a forest, a teardown deletes the cached binaries. The local journey gets them back below.
     let [cache, kept_cache] = ["morpheus/artifacts", "kept-artifacts"].map(|dir| forest.home().join(dir));
     if is_local {
         fs::rename(&cache, &kept_cache).unwrap();
@@ -162,8 +162,8 @@ pub(super) fn backup_brings_the_application_back(scenario: &mut Scenario) {
     wait_until_in_soil(forest, &payments[..count_before_backup]);
 }
 
-pub(super) fn killed_restore_keeps_nimsforest_stopped(scenario: &mut Scenario) {
-    let forest = &scenario.forest;
+pub(super) fn killed_restore_keeps_nimsforest_stopped(journey: &mut Journey) {
+    let forest = &journey.forest;
     deploy(forest, &script(1)).assert_exit_code(0);
     forest.run_ok("backup create grove");
     kill_at(forest, "backup restore grove --from latest --overwrite", KillStage::Signed);
@@ -187,18 +187,18 @@ fn script(version: u64) -> String {
     format!("function process(input)\n  input.version = {version}\n  return input\nend\n")
 }
 
-fn write_file(forest: &ScenarioForest, path: &str, text: &str) {
+fn write_file(forest: &JourneyForest, path: &str, text: &str) {
     let path = forest.home().join("app").join(path);
     fs::create_dir_all(path.parent().unwrap()).unwrap();
     fs::write(path, text).unwrap();
 }
 
-fn write_application(forest: &ScenarioForest, script: &str) {
+fn write_application(forest: &JourneyForest, script: &str) {
     write_file(forest, FOREST_YAML_PATH, FOREST_YAML);
     write_file(forest, SCRIPT_PATH, script);
 }
 
-fn deploy(forest: &ScenarioForest, script: &str) -> CapturedCommandOutput {
+fn deploy(forest: &JourneyForest, script: &str) -> CapturedCommandOutput {
     println!("{} deploying {script:?}", jiff::Timestamp::now());
     write_application(forest, script);
     forest.apply(&format!("{ENGINE_KEYS}\n{}", forest.if_ssh(USER_KEYS)))
@@ -217,7 +217,7 @@ fn assert_rolled_back(output: CapturedCommandOutput, cause: &str) {
     assert!(message.contains(cause) && message.contains("was rolled back"), "{message}");
 }
 
-fn engine_pids(forest: &ScenarioForest) -> Vec<u64> {
+fn engine_pids(forest: &JourneyForest) -> Vec<u64> {
     let status = forest.run("status grove").json();
     status["nodes"]
         .as_array()
@@ -227,13 +227,13 @@ fn engine_pids(forest: &ScenarioForest) -> Vec<u64> {
         .collect()
 }
 
-fn last_standby(forest: &ScenarioForest) -> ScenarioNode {
+fn last_standby(forest: &JourneyForest) -> JourneyNode {
     forest.nodes().into_iter().rfind(|node| forest.health(node)["role"] == "standby").unwrap()
 }
 
 /// Sends an order through the tree, and returns the version of the script that has processed it.
 #[track_caller]
-fn running_version(forest: &ScenarioForest) -> u64 {
+fn running_version(forest: &JourneyForest) -> u64 {
     let client = forest.connect();
     let order = json!({"subject": "river.orders", "data": BASE64.encode("{}")}).to_string();
     wait_until("the tree has processed an order", || {
@@ -247,8 +247,8 @@ fn running_version(forest: &ScenarioForest) -> u64 {
 }
 
 /// Starts sending payments from the operator's host through the ingress servers.
-fn start_external_publisher(forest: &ScenarioForest) -> NimsforestLoadPublisher {
-    let ScenarioHosts::Ssh(machines) = &forest.hosts else { panic!("this row needs ssh machines") };
+fn start_external_publisher(forest: &JourneyForest) -> NimsforestLoadPublisher {
+    let JourneyHosts::Ssh(machines) = &forest.hosts else { panic!("this step needs ssh machines") };
     let login = forest.run_ok("user add grove probe --unrestricted --no-test")["details"].take();
     NimsforestLoadPublisher::start_external(&machines.network, 1, &serde_json::from_value(login).unwrap())
 }
@@ -260,7 +260,7 @@ fn wait_for_more_payments(publisher: &NimsforestLoadPublisher) -> usize {
 }
 
 #[track_caller]
-fn assert_all_payments_finish(forest: &ScenarioForest, publisher: NimsforestLoadPublisher) {
+fn assert_all_payments_finish(forest: &JourneyForest, publisher: NimsforestLoadPublisher) {
     wait_for_more_payments(&publisher);
     let stats = publisher.stop();
     println!(
@@ -272,7 +272,7 @@ fn assert_all_payments_finish(forest: &ScenarioForest, publisher: NimsforestLoad
 }
 
 #[track_caller]
-fn wait_until_in_soil(forest: &ScenarioForest, payments: &[u64]) {
+fn wait_until_in_soil(forest: &JourneyForest, payments: &[u64]) {
     let client = forest.connect();
     let count_missing = || {
         let finished = payments_in_soil(&client).unwrap_or_default();

@@ -323,17 +323,15 @@ pub(super) fn verify_snapshots(
 
 /// Returns the signed document, which decides who can read the backup. An open forest has no key that is secret.
 fn require_document(settings: &AgentSettings) -> Result<TrustedDocument, Fault> {
-    steps::accepted_document(settings).filter(|document| document.content().open_key.is_none()).ok_or_else(
-        || {
-            Fault::new(
-                Reason::BackupKey,
-                "this node knows no operator, so it has no key to encrypt a backup to",
-            )
-            .with_remedy(
-                "run with sudo; a hand-made forest has no backups, so plant one from `machines:` in a spec",
-            )
-        },
-    )
+    let refusal = |remedy| {
+        Fault::new(Reason::BackupKey, "this node knows no operator, so it has no key to encrypt a backup to")
+            .with_remedy(remedy)
+    };
+    match steps::accepted_document(settings) {
+        Some(document) if document.content().open_key.is_none() => Ok(document),
+        Some(_) => Err(refusal("a hand-made forest has no backups, so plant one from `machines:` in a spec")),
+        None => Err(refusal("run with sudo, after the node has joined its forest")),
+    }
 }
 
 /// Runs `future` on this thread, and triggers `cancel` at a signal. The future blocks on files, so a worker thread serves

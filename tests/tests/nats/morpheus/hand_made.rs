@@ -53,6 +53,9 @@ fn hand_made_forest_is_listed_and_observed_but_every_change_is_refused() {
 
     let refused = node.run(&["pin", "--key", &key]);
     assert!(String::from_utf8_lossy(&refused.stderr).contains("`machines:`"), "{refused:?}");
+    let refused = node.run(&["backup", "create"]);
+    let message = String::from_utf8_lossy(&refused.stderr);
+    assert!(message.contains("`machines:`") && !message.contains("sudo"), "{refused:?}");
     let pins = serde_json::from_slice(&node.run(&["pin", "--json"]).stdout).unwrap();
     assert_matches_schema("pin", &pins);
     assert_eq!(pins["keys"], serde_json::json!([]));

@@ -11,7 +11,7 @@ use forest_agent::ProcessEnv;
 static ALLOCATOR: dlmalloc::GlobalDlmalloc = dlmalloc::GlobalDlmalloc;
 
 /// Lets morpheus warn before it uploads a development build.
-#[cfg(debug_assertions)]
+#[cfg(unoptimized)]
 #[used]
 static BUILD_PROFILE: &str = forest_core::build::UNOPTIMIZED_AGENT_MARKER;
 

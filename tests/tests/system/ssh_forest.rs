@@ -12,7 +12,7 @@ use crate::common::ssh::{
 fn cluster_on_existing_machines_is_created_grown_shrunk_and_torn_down_over_ssh() {
     let mut machines = machines_with_share(4);
     let plan = run_plant(&machines, "plant ssh root@m1 --name grove --dry-run").assert_exit_code(0);
-    assert_eq!(plan.stderr.contains("is an unoptimized build"), cfg!(debug_assertions), "{plan:?}");
+    assert!(plan.stderr.contains("is an unoptimized build"), "{plan:?}");
     let planted = run_plant(&machines, "plant ssh root@m1 root@m2 root@m3 --name grove --json --yes")
         .assert_exit_code(0)
         .json();

@@ -113,7 +113,7 @@ impl<S: ChunkSource> FrameReader<S> {
 
     /// Drops `length` bytes that have been peeked at. After [`Self::keep`], call [`Self::flush_kept`] first.
     pub(crate) fn skip(&mut self, length: usize) {
-        debug_assert_eq!(self.kept_from, self.position, "kept bytes would be lost");
+        assert_eq!(self.kept_from, self.position, "kept bytes would be lost");
         self.position += length;
         while self.pop_consumed_frame().is_some() {}
         self.kept_from = self.position;

@@ -53,7 +53,7 @@ fn walk(path: &Path, secrets: &[String], violations: &mut Vec<String>) -> usize 
     let mode = meta.mode() & 0o7777;
     let contains_secret = |secret: &String| {
         let bytes = fs::read(path).unwrap_or_default();
-        bytes.windows(secret.len()).any(|part| part == secret.as_bytes())
+        memchr::memmem::find(&bytes, secret.as_bytes()).is_some()
     };
     let exposes_secret = mode & 0o077 != 0 && meta.is_file() && secrets.iter().any(contains_secret);
     if meta.uid() != geteuid().as_raw() || mode & 0o022 != 0 || exposes_secret {

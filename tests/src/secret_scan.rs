@@ -20,9 +20,9 @@ pub fn files_containing(dir: &Path, texts: &[&str]) -> Vec<String> {
             } else if kind.is_file() {
                 // A file that was deleted in the meantime counts as empty.
                 let bytes = fs::read(&path).unwrap_or_default();
-                let text = String::from_utf8_lossy(&bytes);
-                matches
-                    .extend(texts.iter().any(|part| text.contains(part)).then(|| path.display().to_string()));
+                if texts.iter().any(|text| memchr::memmem::find(&bytes, text.as_bytes()).is_some()) {
+                    matches.push(path.display().to_string());
+                }
             }
         }
     }

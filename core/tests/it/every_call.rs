@@ -3,6 +3,9 @@
 //! In each case the registry must parse at all times, an update that returned `Ok` must be present, and the next
 //! updater must succeed and clean up all leftovers.
 
+use std::fs;
+use std::path::Path;
+
 use forest_core::registry::{
     Clock, ProcessIdentity, Registry, RegistryBackendOp, RegistryTimeouts, SharedDocument,
 };
@@ -122,16 +125,14 @@ fn crash_updaters_until(
 
 /// Runs a registry update with a fault at storage call `fault_at`, then verifies recovery. Returns `false` if the
 /// update makes fewer calls.
-fn run_with_fault<B: RegistryFixture>(
-    new_fixture: &impl Fn() -> B,
+fn run_with_fault(
+    fixture: &impl RegistryFixture,
+    clock: &VirtualClock,
     start: InitialRegistryState,
     fault: TestInjectedFault,
     fault_at: usize,
 ) -> bool {
-    let fixture = new_fixture();
-    let clock = VirtualClock::new(Timestamp::now());
     let timeouts = RegistryTimeouts::default();
-    prepare(&fixture, &clock, &timeouts, start);
     let case = format!("{start:?}, {fault:?} at call {fault_at}");
 
     // In these cases the registry is restored before its copy is replaced, so only one of the two is always valid.
@@ -153,7 +154,7 @@ fn run_with_fault<B: RegistryFixture>(
     };
     let faulty = fixture.faulty_backend(fault_at, fault, &after_call);
     let owner = if fault_at.is_multiple_of(2) { dead_owner("faulty") } else { remote_owner("faulty") };
-    let result = write_marker(faulty.backend(), &clock, &owner, &timeouts, "second");
+    let result = write_marker(faulty.backend(), clock, &owner, &timeouts, "second");
     if !faulty.was_triggered() {
         result.unwrap_or_else(|err| panic!("{case}: {err}"));
         return false;
@@ -167,7 +168,7 @@ fn run_with_fault<B: RegistryFixture>(
 
     drop(faulty);
     let backend = fixture.other_backend();
-    write_marker(&*backend, &clock, &remote_owner("next"), &timeouts, "third")
+    write_marker(&*backend, clock, &remote_owner("next"), &timeouts, "third")
         .unwrap_or_else(|err| panic!("{case}: the next update failed: {err}"));
     let registry = fixture.registry();
     assert!(has_marker(&registry, "third"), "{case}");
@@ -196,7 +197,7 @@ fn run_with_fault<B: RegistryFixture>(
     }
 
     clock.advance(leftover_expiry(&timeouts));
-    write_marker(&*backend, &clock, &remote_owner("sweeper"), &timeouts, "fourth")
+    write_marker(&*backend, clock, &remote_owner("sweeper"), &timeouts, "fourth")
         .unwrap_or_else(|err| panic!("{case}: {err}"));
     assert_eq!(fixture.leftovers(), fixture.quarantined_files(), "{case}: leftovers were not cleaned up");
     assert_eq!(
@@ -229,8 +230,34 @@ pub(crate) fn inject_faults_at_every_call<B: RegistryFixture>(
     new_fixture: &impl Fn() -> B,
     start: InitialRegistryState,
 ) {
+    // Reaching a state takes dozens of updates, so each case starts from a copy.
+    let original = new_fixture();
+    let original_clock = VirtualClock::new(Timestamp::now());
+    prepare(&original, &original_clock, &RegistryTimeouts::default(), start);
+    let run_on_copy = |fault, fault_at| {
+        let fixture = new_fixture();
+        copy_entries(&original.dir(), &fixture.dir());
+        let clock = VirtualClock::new(Timestamp::now());
+        clock.advance(original_clock.boottime());
+        run_with_fault(&fixture, &clock, start, fault, fault_at)
+    };
     for fault in TestInjectedFault::ALL {
-        let calls = (0..).take_while(|fault_at| run_with_fault(new_fixture, start, fault, *fault_at)).count();
+        let calls = (0..).take_while(|fault_at| run_on_copy(fault, *fault_at)).count();
         assert!((10..200).contains(&calls), "{start:?}, {fault:?}: {calls} calls");
+    }
+}
+
+/// Copies the contents of a directory with their permissions, which a WebDAV server with another user depends on.
+fn copy_entries(from: &Path, to: &Path) {
+    for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
+        let copy = to.join(entry.file_name());
+        let metadata = entry.metadata().unwrap();
+        if metadata.is_dir() {
+            fs::create_dir(&copy).unwrap();
+            fs::set_permissions(&copy, metadata.permissions()).unwrap();
+            copy_entries(&entry.path(), &copy);
+        } else {
+            fs::copy(entry.path(), copy).unwrap();
+        }
     }
 }

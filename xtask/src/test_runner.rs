@@ -124,7 +124,7 @@ fn prepare(tier: TestTier, with_vms: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Builds the tier, and returns the tests that the filters and the shard select.
+/// Builds the tier, and returns the tests that the filters and the shard select, in the order in which they start.
 fn select_tests(args: &XtaskTestCommandArgs) -> anyhow::Result<Vec<TestCase>> {
     let mut tests = Vec::new();
     for suite in args.tier.suites() {
@@ -141,7 +141,10 @@ fn select_tests(args: &XtaskTestCommandArgs) -> anyhow::Result<Vec<TestCase>> {
     if !args.filters.is_empty() {
         tests.retain(|test| args.filters.iter().any(|filter| test.name.contains(filter)));
     }
-    Ok(args.shard.select(tests.into_iter()).collect())
+    let mut tests: Vec<_> = args.shard.select(tests.into_iter()).collect();
+    // A long test that started last would keep the run waiting while the other cores are idle.
+    tests.sort_by_key(|test| (!test.name.starts_with("journeys::"), test.suite == TestSuite::Offline));
+    Ok(tests)
 }
 
 fn run_tests<'a>(

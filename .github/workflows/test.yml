@@ -33,17 +33,23 @@ jobs:
       - uses: Swatinem/rust-cache@v2
       - run: make test
 
-  # Pushes and pull requests run the system tier. The weekly and manual runs add the slow scenarios.
+  # Pushes and pull requests run the system tier. The weekly and manual runs add the slow tier in shards, and all
+  # regular virtual machine scenarios.
   system:
-    name: System tests
+    name: make ${{ matrix.target }}
+    strategy:
+      fail-fast: false
+      matrix:
+        target: >-
+          ${{ fromJSON((github.event_name == 'schedule' || github.event_name == 'workflow_dispatch')
+          && '["test-system", "vm", "test-slow SHARD=1/4", "test-slow SHARD=2/4", "test-slow SHARD=3/4", "test-slow SHARD=4/4"]'
+          || '["test-system"]') }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 180
+    timeout-minutes: 90
     container:
       # The virtual machines use Debian's User-Mode Linux kernel, and the tests create namespaces and mounts.
       image: rust:1.95-bookworm
       options: --privileged --init --shm-size 4g
-    env:
-      TIER: ${{ (github.event_name == 'schedule' || github.event_name == 'workflow_dispatch') && 'test-full' || 'test-system' }}
     steps:
       - uses: actions/checkout@v4
         with:
@@ -53,11 +59,11 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
-      - run: make "$TIER"
+      - run: make ${{ matrix.target }}
       - name: Upload the consoles and journals of failed virtual machines
         if: failure()
         uses: actions/upload-artifact@v4
         with:
-          name: vm-logs
+          name: vm-logs-${{ strategy.job-index }}
           path: target/vm/kept
           if-no-files-found: ignore

@@ -472,6 +472,17 @@ impl Node {
         self.wait_for_exit()
     }
 
+    /// Kills the agent and its servers, as a power failure would.
+    pub fn kill(&mut self) {
+        if let Some(mut agent) = self.agent.take() {
+            let _ = agent.kill();
+            let _ = agent.wait();
+        }
+        for (pid, _) in self.processes() {
+            process::signal(pid, Signal::KILL);
+        }
+    }
+
     /// Returns the pid and command line of each running process of this node.
     #[must_use]
     pub fn processes(&self) -> Vec<(u32, String)> {
@@ -499,12 +510,6 @@ impl Drop for Node {
         if std::thread::panicking() {
             self.print_diagnostics();
         }
-        if let Some(mut agent) = self.agent.take() {
-            let _ = agent.kill();
-            let _ = agent.wait();
-        }
-        for (pid, _) in self.processes() {
-            process::signal(pid, Signal::KILL);
-        }
+        self.kill();
     }
 }

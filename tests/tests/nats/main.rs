@@ -30,19 +30,19 @@ mod stream_health;
 mod versions;
 mod witness_binary;
 
-/// Makes a test of an entry of the scenario table that is in this tier. Any other entry is only type-checked.
-macro_rules! scenario_test {
+/// Makes a test of a journey that is in this tier. Any other journey is only type-checked.
+macro_rules! journey_test {
     (Default, $name:ident, $body:block) => {
         #[test]
         #[ignore = "needs nats-server: make test"]
         fn $name() $body
     };
-    (Slow, $name:ident, $body:block) => {
+    ($tier:ident, $name:ident, $body:block) => {
         const _: fn() = || $body;
     };
 }
 #[path = "../common/journeys/mod.rs"]
-mod scenarios;
+mod journeys;
 
 #[path = "../common/mod.rs"]
 #[expect(dead_code, reason = "other test targets use the rest")]

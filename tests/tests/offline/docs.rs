@@ -91,7 +91,7 @@ fn production_guide_has_fewer_than_3000_words() {
 fn every_promise_of_the_threat_model_names_a_test_that_exists() {
     let sources: Vec<String> =
         files().iter().filter(|file| file.ends_with(".rs")).map(|file| read(file)).collect();
-    let scenarios = read("tests/tests/common/journeys/mod.rs");
+    let journeys = read("tests/tests/common/journeys/mod.rs");
     let page = read("docs/design/security.md");
     let tables = page.split("| Promise | Tests |\n| --- | --- |\n").skip(1);
     let rows: Vec<&str> =
@@ -102,8 +102,8 @@ fn every_promise_of_the_threat_model_names_a_test_that_exists() {
         let names: Vec<&str> = cell.split('`').skip(1).step_by(2).collect();
         assert!(!names.is_empty(), "this promise names no test: {row}");
         for name in names {
-            let exists = match name.strip_prefix("scenarios::") {
-                Some(scenario) => scenarios.contains(&format!("::{scenario}: ")),
+            let exists = match name.strip_prefix("journeys::") {
+                Some(journey) => journeys.contains(&format!(" {journey} on ")),
                 None => sources.iter().any(|source| defines_test(source, name)),
             };
             assert!(exists, "there is no test named {name}");

@@ -27,19 +27,19 @@ mod state_files;
 mod watchdog;
 mod webdav;
 
-/// Makes a test of an entry of the scenario table that is in this tier. Any other entry is only type-checked.
-macro_rules! scenario_test {
+/// Makes a test of a journey that is in this tier. Any other journey is only type-checked.
+macro_rules! journey_test {
     (Slow, $name:ident, $body:block) => {
         #[test]
         #[ignore = "slow: make test-slow"]
         fn $name() $body
     };
-    (Default, $name:ident, $body:block) => {
+    ($tier:ident, $name:ident, $body:block) => {
         const _: fn() = || $body;
     };
 }
 #[path = "../common/journeys/mod.rs"]
-mod scenarios;
+mod journeys;
 
 #[path = "../common/mod.rs"]
 #[expect(dead_code, reason = "other test targets use the rest")]

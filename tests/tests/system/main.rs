@@ -26,6 +26,20 @@ mod uninstall;
 mod volume;
 mod webdav;
 
+/// Makes a test of a journey that is in this tier. Any other journey is only type-checked.
+macro_rules! journey_test {
+    (System, $name:ident, $body:block) => {
+        #[test]
+        #[ignore = "needs root and system packages: make test-system"]
+        fn $name() $body
+    };
+    ($tier:ident, $name:ident, $body:block) => {
+        const _: fn() = || $body;
+    };
+}
+#[path = "../common/journeys/mod.rs"]
+mod journeys;
+
 #[path = "../common/mod.rs"]
 #[expect(dead_code, reason = "other test targets use the rest")]
 mod common;

@@ -1,4 +1,4 @@
-//! The applications of `examples/accounts.yaml`, which run beside the probe in the rows with the setup `accounts`.
+//! The applications of `examples/accounts.yaml`, which run beside the probe in a forest that has those accounts.
 
 use async_nats::Subscriber;
 use forest_tests::application_probe::ExternalLogin;
@@ -19,7 +19,7 @@ pub(super) fn example_accounts() -> &'static str {
     &example[example.find("\naccounts:").unwrap()..]
 }
 
-fn connect_as(forest: &JourneyForest, user: &str) -> BlockingJetStreamTestClient {
+pub(super) fn connect_as(forest: &JourneyForest, user: &str) -> BlockingJetStreamTestClient {
     let login: ExternalLogin =
         serde_json::from_value(forest.run_ok(&format!("user show grove {user}"))).unwrap();
     BlockingJetStreamTestClient::connect_as(&login.with_password(STAGING_PASSWORD))
@@ -72,7 +72,7 @@ fn take_subject(subscriber: &mut Subscriber) -> Option<String> {
 /// One account's stream is restored alone, and then both are.
 pub(super) fn restore_the_streams_of_two_accounts(journey: &mut Journey) {
     let forest = &journey.forest;
-    forest.run_ok("backup create grove");
+    forest.create_backup("");
     forest.run_ok("backup verify grove --from latest");
     let [storefront, tester] = ["storefront", "tester"].map(|user| connect_as(forest, user));
     storefront.publish_numbered("orders.production", 3);

@@ -2,12 +2,17 @@
 
 use std::time::Instant;
 
-use forest_tests::application_probe::{ApplicationProbe, ExternalLogin, ProbeFailure, SINGLE_STREAM};
+use forest_core::signed_document::OperatorPublicKey;
+use forest_tests::application_probe::{
+    ApplicationProbe, BUCKET_STREAM, ExternalLogin, ProbeFailure, REPLICATED_STREAM, SINGLE_STREAM,
+};
+use forest_tests::client::retry;
+use forest_tests::jetstream_fixture::api;
 use forest_tests::wait::wait_for_value;
 use serde_json::{Value, json};
 
 use super::accounts::OrderCounts;
-use super::forest::{JourneyForest, JourneyNode};
+use super::forest::{JourneyForest, JourneyHosts, JourneyNode};
 use crate::common::schema::assert_matches_schema;
 use crate::common::streams::replicated_stream_config;
 
@@ -17,6 +22,8 @@ pub(super) struct Journey {
     pub(super) probe: ApplicationProbe,
     /// The probe's login, and the nodes whose URLs it has. The steps for NimsForest add their own users.
     login: Option<(ExternalLogin, Vec<JourneyNode>)>,
+    /// The key of the operator who has signed last, if that is not the one who planted the forest.
+    pub(super) other_signer: Option<OperatorPublicKey>,
     orders: OrderCounts,
     expectation: Expectation,
 }
@@ -30,19 +37,46 @@ pub(super) enum Expectation {
     Degraded,
     /// `doctor` fails, and so does the probe, at least for this object.
     Broken(&'static str),
+    /// `doctor` does not know the forest.
+    TornDown,
 }
 
 impl Journey {
-    pub(super) fn plant(forest: JourneyForest, nodes: usize) -> Self {
+    pub(super) fn plant(mut forest: JourneyForest, nodes: usize) -> Self {
         forest.plant(nodes);
         let probe = install_probe(&forest, nodes);
-        Self { forest, probe, login: None, orders: OrderCounts::default(), expectation: Expectation::Healthy }
+        Self {
+            forest,
+            probe,
+            login: None,
+            other_signer: None,
+            orders: OrderCounts::default(),
+            expectation: Expectation::Healthy,
+        }
     }
 
     /// Starts new applications, after the forest was torn down and planted again.
     pub(super) fn install_new_probe(&mut self, nodes: usize) {
         self.probe = install_probe(&self.forest, nodes);
         self.discard_login();
+    }
+
+    /// Gives the probe's replicated streams three replicas, as their owner would after the forest has grown.
+    pub(super) fn replicate_probe(&self) {
+        let client = self.forest.connect();
+        for stream in [REPLICATED_STREAM, BUCKET_STREAM] {
+            let mut config = self.forest.stream_info(stream)["config"].take();
+            config["num_replicas"] = 3.into();
+            let subject = format!("STREAM.UPDATE.{stream}");
+            client.run(async |js| retry("add replicas", || api(&js, &subject, &config)).await);
+        }
+    }
+
+    /// Waits until the probe passes through `nodes`, whatever the state of the other nodes.
+    #[track_caller]
+    pub(super) fn assert_applications_work_on(&mut self, nodes: &[JourneyNode]) {
+        let clients: Vec<_> = nodes.iter().map(|node| self.forest.connect_to(node)).collect();
+        wait_for_value("the probe passes", || self.probe.run(&clients, None), Vec::is_empty);
     }
 
     /// Makes the probe fetch its login again, as clients must after their forest was recreated.
@@ -58,6 +92,10 @@ impl Journey {
     /// Waits until the probe and `doctor` meet the expectation, and `doctor` names every object that fails the probe.
     #[track_caller]
     pub(super) fn assert_agreement(&mut self) {
+        if self.expectation == Expectation::TornDown {
+            self.forest.run("doctor grove").assert_exit_code(3);
+            return;
+        }
         let nodes = self.forest.nodes();
         self.update_login(&nodes);
         let clients: Vec<_> = nodes.iter().map(|node| self.forest.connect_to(node)).collect();
@@ -77,6 +115,7 @@ impl Journey {
                 Expectation::Healthy => failures.is_empty(),
                 Expectation::Degraded => !findings.is_empty(),
                 Expectation::Broken(object) => failures.iter().any(|failure| failure.object == object),
+                Expectation::TornDown => unreachable!("there is no forest to observe"),
             };
             is_expected && failures.iter().all(is_named)
         };
@@ -128,7 +167,9 @@ impl Journey {
 
     /// Fetches the login only if the nodes have changed, because clients keep theirs through every other operation.
     fn update_login(&mut self, nodes: &[JourneyNode]) {
-        if !self.forest.runs_nimsforest && self.login.as_ref().is_none_or(|(_, known)| known != nodes) {
+        let has_user =
+            !self.forest.runs_nimsforest && !matches!(self.forest.hosts, JourneyHosts::HandMade(_));
+        if has_user && self.login.as_ref().is_none_or(|(_, known)| known != nodes) {
             let printed = self.forest.run_ok("user add grove probe --no-test")["details"].take();
             self.login = Some((serde_json::from_value(printed).unwrap(), nodes.to_vec()));
         }
@@ -137,7 +178,7 @@ impl Journey {
 
 fn install_probe(forest: &JourneyForest, nodes: usize) -> ApplicationProbe {
     let client = forest.connect();
-    // The single replica is kept off the share's host, so that the rows which lose a node lose that one. The server
+    // The single replica is kept off the share's host, so that the steps which lose a node lose that one. The server
     // that NimsForest embeds has no tags.
     if forest.has_built_in_share() && nodes > 1 && !forest.runs_nimsforest {
         let config = json!(replicated_stream_config(SINGLE_STREAM, 1));

@@ -21,9 +21,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) fn grow_and_rebalance(journey: &mut Journey) {
     let forest = &journey.forest;
-    create_streams(&forest.connect(), 12);
-    let grown =
-        forest.run_ok(&format!("grow grove --nodes 1 {} --timeout 5m", forest.if_ssh("--machine m4")));
+    let streams = create_streams(&forest.connect(), 12);
+    let grown = forest.run_ok(&format!("grow grove --nodes 1 {} --timeout 5m", forest.take_machine_flags(1)));
     assert!(grown["notes"].to_string().contains("morpheus stream rebalance grove"), "{grown:#}");
 
     let planned = forest.run_ok("stream rebalance grove --dry-run")["details"].take();
@@ -36,14 +35,16 @@ pub(super) fn grow_and_rebalance(journey: &mut Journey) {
     for stream in NIMSFOREST_STREAMS {
         assert_eq!(result["left_alone"][stream].is_string(), forest.runs_nimsforest, "{result:#}");
     }
+    forest.delete_streams(&streams);
 }
 
 pub(super) fn restart_leaves_the_leaders_even(journey: &mut Journey) {
     let forest = &journey.forest;
-    create_streams(&forest.connect(), 18);
+    let streams = create_streams(&forest.connect(), 18);
     forest.run_ok("node restart grove --timeout 5m");
     assert_even("stream leaders", &count_by_node(forest, stream_leaders));
     assert_even("consumer leaders", &count_by_node(forest, consumer_leaders));
+    forest.delete_streams(&streams);
 }
 
 pub(super) fn rebalance_sixty_busy_streams(journey: &mut Journey) {

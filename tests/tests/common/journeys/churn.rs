@@ -12,7 +12,8 @@ use serde_json::{Value, json};
 
 use super::agreement::{Journey, doctor_findings};
 
-const CHURN_DURATION: Duration = Duration::from_secs(600);
+/// The agents check the streams several times within this time.
+const CHURN_DURATION: Duration = Duration::from_mins(3);
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(100);
 /// Each stream, with the longest time between two changes to it. Some are recreated several times between two checks
 /// by the agents, and others live long enough to be remembered.
@@ -23,7 +24,7 @@ const STREAMS: [(&str, Duration); 4] = [
     ("LONG", Duration::from_secs(30)),
 ];
 
-pub(super) fn ten_minutes_of_churn_raise_no_alarm(journey: &mut Journey) {
+pub(super) fn churn_raises_no_alarm(journey: &mut Journey) {
     let forest = &journey.forest;
     let client = &forest.connect();
     let start = Instant::now();

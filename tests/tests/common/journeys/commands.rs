@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::Write as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use forest_core::signed_document::OperatorKey;
@@ -12,34 +12,44 @@ use forest_tests::wait::{wait_for_value, wait_until};
 use forest_tests::{executables, nats, nimsforest};
 use serde_json::{Value, json};
 
-use super::agreement::Journey;
+use super::agreement::{Expectation, Journey};
 use super::faults::{add_messages, copy_dir};
 use super::forest::{JourneyForest, JourneyHosts, JourneyNode};
 use crate::common::backup::{add_large_messages, flip_bit};
+use crate::common::cloud::assert_no_leftovers;
 use crate::common::schema::assert_matches_schema;
+use crate::common::ssh::dir_entry_names;
 
 pub(super) fn apply_settings_and_another_node(journey: &mut Journey) {
     let forest = &journey.forest;
-    let machines = forest.if_ssh("machines: [m1, m2, m3, m4]");
-    // The server that NimsForest embeds takes no options.
-    let options =
-        if forest.runs_nimsforest { "" } else { "server: { max_payload: 2MB }\njetstream: { sync: 1s }" };
-    let backup = if forest.has_built_in_share() { "" } else { "backup: { every: 6h }" };
-    forest.apply(&format!("nodes: 4\n{machines}\n{options}\n{backup}")).assert_exit_code(0);
-    assert_eq!(forest.nodes().len(), 4);
+    let options = "server: { max_payload: 2MB }\njetstream: { sync: 1s }";
+    forest.apply(&format!("{}\n{options}", forest.member_keys(1))).assert_exit_code(0);
+    let nodes = forest.nodes();
+    assert_eq!(nodes.len(), 4);
+    for node in &nodes {
+        assert_eq!(forest.connect_to(node).run(async |js| js.client().server_info().max_payload), 2 << 20);
+    }
 }
 
-pub(super) fn grow_then_repair_a_killed_node(journey: &mut Journey) {
-    let machines = journey.forest.if_ssh("--machine m2 --machine m3");
-    journey.forest.run_ok(&format!("grow grove --nodes 2 {machines} --timeout 5m"));
-    let nodes = journey.forest.nodes();
-    assert_eq!(nodes.len(), 3);
-    journey.assert_agreement();
+pub(super) fn grow_to_three_nodes(journey: &mut Journey) {
+    let forest = &journey.forest;
+    forest.run_ok(&format!("grow grove --nodes 2 {} --timeout 5m", forest.take_machine_flags(2)));
+    assert_eq!(forest.nodes().len(), 3);
+    journey.replicate_probe();
+}
 
-    journey.forest.kill(&nodes[0]);
-    journey.forest.run("status grove").assert_exit_code(4);
-    journey.forest.repair(&nodes[..1]);
-    assert_eq!(journey.forest.nodes(), nodes);
+pub(super) fn add_a_node(journey: &mut Journey) {
+    let forest = &journey.forest;
+    forest.run_ok(&format!("grow grove --nodes 1 {} --timeout 5m", forest.take_machine_flags(1)));
+}
+
+pub(super) fn repair_a_killed_node(journey: &mut Journey) {
+    let forest = &mut journey.forest;
+    let nodes = forest.nodes();
+    forest.kill(&nodes[0]);
+    forest.run("status grove").assert_exit_code(4);
+    forest.repair(&nodes[..1]);
+    assert_eq!(forest.nodes(), nodes);
 }
 
 pub(super) fn repair_a_grow_that_timed_out(journey: &mut Journey) {
@@ -64,11 +74,11 @@ pub(super) fn repair_after_all_nodes_are_killed(journey: &mut Journey) {
     assert_eq!(forest.nodes(), nodes);
 }
 
-pub(super) fn shrink_to_one_node(journey: &mut Journey) {
-    journey.forest.run_ok(&format!("shrink grove {}", busiest_node(&journey.forest).id));
-    journey.assert_agreement();
-    journey.forest.run_ok(&format!("shrink grove {}", busiest_node(&journey.forest).id));
-    assert_eq!(journey.forest.nodes().len(), 1);
+pub(super) fn shrink_by_the_busiest_node(journey: &mut Journey) {
+    let forest = &journey.forest;
+    let node = busiest_node(forest);
+    forest.run_ok(&format!("shrink grove {}", node.id));
+    assert!(!forest.nodes().contains(&node));
 }
 
 pub(super) fn replace_a_running_node(journey: &mut Journey) {
@@ -109,7 +119,7 @@ pub(super) fn tell_leftover_consumers_from_data(journey: &mut Journey) {
     create_consumer_on(forest, &node, json!({"name": "named", "ack_policy": "explicit"}));
     forest.kill(&node);
 
-    let dry_run = format!("node replace grove {} {} --dry-run", node.id, forest.if_ssh("--machine m4"));
+    let dry_run = format!("node replace grove {} {} --dry-run", node.id, forest.take_machine_flags(1));
     let lost_consumers = || {
         let plan = forest.run(&dry_run).json();
         let losses = plan["streams"]["effects"]
@@ -169,14 +179,17 @@ pub(super) fn set_a_variable_and_restart(journey: &mut Journey) {
     forest.run_ok("node restart grove --timeout 5m");
 }
 
-pub(super) fn upgrade_the_agent_and_the_engine(journey: &mut Journey) {
+pub(super) fn upgrade_the_agent(journey: &mut Journey) {
+    let forest = &journey.forest;
+    copy_with_another_digest(&stripped_agent_binary(), &forest.home().join("new-agent"));
+    assert_eq!(forest.run_ok("upgrade grove --agent-binary new-agent --timeout 5m")["result"], "applied");
+}
+
+pub(super) fn upgrade_the_engine(journey: &mut Journey) {
     let forest = &journey.forest;
     let engine = if forest.runs_nimsforest { nimsforest::binary() } else { nats::server() };
     copy_with_another_digest(&engine, &forest.home().join("new-engine"));
-    copy_with_another_digest(&stripped_agent_binary(), &forest.home().join("new-agent"));
-    forest.run_ok("upgrade grove --agent-binary new-agent --timeout 5m");
-    journey.assert_agreement();
-    journey.forest.run_ok("upgrade grove --engine-binary new-engine --timeout 5m");
+    assert_eq!(forest.run_ok("upgrade grove --engine-binary new-engine --timeout 5m")["result"], "applied");
 }
 
 pub(super) fn stop_and_start(journey: &mut Journey) {
@@ -192,17 +205,25 @@ pub(super) fn verify_and_repair_a_replica(journey: &mut Journey) {
 
 /// Flips a bit in a follower's copy of the replicated stream.
 pub(super) fn damage_a_replica(forest: &JourneyForest) {
-    // These messages fill the first block, which the server then neither writes again nor keeps in memory.
+    // These messages fill a block, which the server then neither writes again nor keeps in memory.
     add_large_messages(&forest.connect(), REPLICATED_STREAM, 3, 20);
     let leader = forest.leader_of(REPLICATED_STREAM);
     let follower = forest.nodes().into_iter().rfind(|node| *node != leader).unwrap();
     let blocks = forest.blocks_dir(&follower, REPLICATED_STREAM);
-    wait_until("the follower has a second block", || blocks.join("2.blk").exists().then_some(()));
-    flip_bit(&blocks.join("1.blk"));
+    flip_bit(&wait_until("the follower has a full block", || find_full_block(&blocks)));
     forest.run_ok(&format!("node restart grove {} --timeout 5m", follower.id));
 
     let verify = format!("stream verify grove --stream {REPLICATED_STREAM}");
     assert_ne!(forest.run(&verify).code, Some(0), "the replica should be damaged");
+}
+
+/// Returns the last message block in `dir` but one. A replica that has been moved has no block with the number 1.
+fn find_full_block(dir: &Path) -> Option<PathBuf> {
+    let names = dir_entry_names(dir);
+    let mut numbers: Vec<u32> =
+        names.iter().filter_map(|name| name.strip_suffix(".blk")?.parse().ok()).collect();
+    numbers.sort_unstable();
+    numbers.iter().nth_back(1).map(|number| dir.join(format!("{number}.blk")))
 }
 
 /// The restore takes the streams back behind the sequences that the nodes remember, which must raise no alarm.
@@ -271,7 +292,7 @@ pub(super) fn tear_down_and_restore(journey: &mut Journey) {
     ));
 }
 
-pub(super) fn tear_down_and_plant_again(journey: &mut Journey) {
+pub(super) fn tear_down(journey: &mut Journey) {
     let forest = &journey.forest;
     forest.run_ok(&format!("teardown grove {}", forest.if_ssh("--data")));
     assert_eq!(forest.run_ok("list")["forests"], json!([]));
@@ -279,8 +300,17 @@ pub(super) fn tear_down_and_plant_again(journey: &mut Journey) {
         assert_eq!(cli.processes(), []);
         assert!(!forest.home().join("morpheus/local/secrets").exists());
     }
-    forest.plant(1);
+    if let JourneyHosts::Cloud { cloud, .. } = &forest.hosts {
+        assert_no_leftovers(cloud);
+    }
+    journey.expect(Expectation::TornDown);
+}
+
+pub(super) fn tear_down_and_plant_again(journey: &mut Journey) {
+    tear_down(journey);
+    journey.forest.plant(1);
     journey.install_new_probe(1);
+    journey.expect(Expectation::Healthy);
 }
 
 pub(super) fn change_the_operators(journey: &mut Journey) {
@@ -324,7 +354,7 @@ pub(super) fn change_the_sync_interval(journey: &mut Journey) {
     };
     let pids_before = engine_pids();
 
-    forest.apply("nodes: 3\nmachines: [m1, m2, m3]\njetstream: { sync: 250ms }").assert_exit_code(0);
+    forest.apply(&format!("{}\njetstream: {{ sync: 250ms }}", forest.member_keys(0))).assert_exit_code(0);
 
     assert_eq!(engine_pids(), pids_before, "no server should restart");
     for health in reports() {
@@ -336,13 +366,42 @@ pub(super) fn change_the_sync_interval(journey: &mut Journey) {
 pub(super) fn promote_a_standby_node(journey: &mut Journey) {
     let forest = &journey.forest;
     let standby = forest.nodes().into_iter().find(|node| forest.health(node)["role"] == "standby").unwrap();
-    forest.run_ok(&format!("node promote grove {} --timeout 5m", standby.id));
+    let promote = format!("node promote grove {} --timeout 5m", standby.id);
+
+    let result = forest.run_ok(&promote);
+
+    assert_matches_schema("change", &result);
+    assert!(result["details"]["seconds"].is_number(), "{result}");
     assert_eq!(forest.health(&standby)["role"], "active");
+    assert_eq!(forest.run_ok(&promote)["result"], "unchanged");
+    let refused = forest.run("node promote grove grove-node-99").assert_exit_code(3).json();
+    assert_eq!(refused["error"]["reason"], "node_unknown", "{refused}");
+}
+
+pub(super) fn fail_over_and_replace_the_active_node(journey: &mut Journey) {
+    let forest = &mut journey.forest;
+    // The probe's single replica must survive.
+    let keeper = forest.leader_of(SINGLE_STREAM);
+    let mut survivors = forest.nodes();
+    let active = survivors.remove(survivors.iter().rposition(|node| *node != keeper).unwrap());
+    forest.run_ok(&format!("node promote grove {} --timeout 5m", active.id));
+
+    forest.kill(&active);
+
+    wait_until("a survivor runs NimsForest", || {
+        let mut reports = survivors.iter().map(|node| forest.health(node));
+        reports.find(|health| {
+            health["role"] == "active" && health["checks"]["engine:process"][0]["status"] == "pass"
+        })
+    });
+    journey.assert_applications_work_on(&survivors);
+    journey.forest.run("doctor grove").assert_exit_code(4);
+    replace(&journey.forest, &active);
 }
 
 #[track_caller]
 fn replace(forest: &JourneyForest, node: &JourneyNode) {
-    forest.run_ok(&format!("node replace grove {} {} --timeout 5m", node.id, forest.if_ssh("--machine m4")));
+    forest.run_ok(&format!("node replace grove {} {} --timeout 5m", node.id, forest.take_machine_flags(1)));
     let nodes = forest.nodes();
     assert!(nodes.len() == 3 && !nodes.contains(node), "{nodes:?}");
 }

@@ -14,7 +14,7 @@ use futures::StreamExt as _;
 use serde_json::{Value, json};
 
 use super::agreement::Journey;
-use super::forest::{JourneyForest, JourneyHosts, JourneyNode};
+use super::forest::{JourneyForest, JourneyNode, OPERATOR_HOST};
 use super::interrupted::{KillStage, follow_doctor, kill_at};
 
 const FOREST_YAML_PATH: &str = "config/forest.yaml";
@@ -115,7 +115,7 @@ pub(super) fn second_device_ends_killed_deployments(journey: &mut Journey) {
     forest.run_ok("node repair grove --cancel");
     assert_eq!(engine_pids(forest), pids, "files that were never loaded should need no restart");
 
-    forest.run_ok("grow grove --nodes 1 --machine m4 --timeout 5m");
+    forest.run_ok(&format!("grow grove --nodes 1 {} --timeout 5m", forest.take_machine_flags(1)));
     forest.run_ok("node promote grove grove-node-4");
     assert_eq!(running_version(forest), 2);
 }
@@ -129,7 +129,7 @@ pub(super) fn backup_brings_the_application_back(journey: &mut Journey) {
 
     // The streams are copied one after another while payments move through them.
     let forest = &journey.forest;
-    let is_local = matches!(forest.hosts, JourneyHosts::Local(_));
+    let is_local = !forest.is_remote();
     let publisher = (!is_local).then(|| start_external_publisher(forest));
     let count_before_backup = publisher.as_ref().map_or(0, wait_for_more_payments);
     forest.run_ok("backup create grove");
@@ -201,7 +201,7 @@ fn write_application(forest: &JourneyForest, script: &str) {
 fn deploy(forest: &JourneyForest, script: &str) -> CapturedCommandOutput {
     println!("{} deploying {script:?}", jiff::Timestamp::now());
     write_application(forest, script);
-    forest.apply(&format!("{ENGINE_KEYS}\n{}", forest.if_ssh(USER_KEYS)))
+    forest.apply(&format!("{ENGINE_KEYS}\n{}", if forest.is_remote() { USER_KEYS } else { "" }))
 }
 
 /// Returns the action and the subject of each line of the plan.
@@ -248,9 +248,12 @@ fn running_version(forest: &JourneyForest) -> u64 {
 
 /// Starts sending payments from the operator's host through the ingress servers.
 fn start_external_publisher(forest: &JourneyForest) -> NimsforestLoadPublisher {
-    let JourneyHosts::Ssh(machines) = &forest.hosts else { panic!("this step needs ssh machines") };
     let login = forest.run_ok("user add grove probe --unrestricted --no-test")["details"].take();
-    NimsforestLoadPublisher::start_external(&machines.network, 1, &serde_json::from_value(login).unwrap())
+    NimsforestLoadPublisher::start_external(
+        forest.network(),
+        OPERATOR_HOST,
+        &serde_json::from_value(login).unwrap(),
+    )
 }
 
 /// Waits until the forest has acknowledged further payments, and returns the total.

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use forest_tests::application_probe::ExternalLogin;
 use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::command::RunningCommand;
-use forest_tests::netns::{SimulatedHostsBridgeNetwork, TcpConnectOutcome};
+use forest_tests::netns::TcpConnectOutcome;
 use forest_tests::nimsforest::{
     NimsforestLoadPublisher, PAYMENT_SUBJECT, payment_message, payments_in_flight, payments_in_soil,
 };
@@ -16,9 +16,8 @@ use serde_json::{Value, json};
 
 use super::agreement::Journey;
 use super::commands;
-use super::forest::{JourneyForest, JourneyHosts, JourneyNode};
+use super::forest::{JourneyForest, JourneyHosts, JourneyNode, OPERATOR_HOST};
 
-const CLIENT_HOST: usize = 1;
 const SHOP_USER: &str = "shop --publish river.stripe.*";
 
 pub(super) fn external_payments_outlast_restarts(journey: &mut Journey) {
@@ -41,7 +40,7 @@ pub(super) fn external_payments_outlast_restarts(journey: &mut Journey) {
     let payments = pay_during(forest, &login, || {
         let pid = wait_until("NimsForest has a pid", engine_pid);
         let JourneyHosts::Ssh(machines) = &forest.hosts else { unreachable!() };
-        machines.run(active.number(), &format!("kill -9 {pid}")).assert_exit_code(0);
+        machines.run(forest.machine_of(&active), &format!("kill -9 {pid}")).assert_exit_code(0);
         wait_until("the process is replaced", || engine_pid().filter(|new| *new != pid));
         wait_until("the node is healthy", || (forest.health(&active)["status"] == "pass").then_some(()));
     });
@@ -55,7 +54,7 @@ pub(super) fn every_protocol_passes_through_held(journey: &mut Journey) {
     let forest = &journey.forest;
     forest.apply("clients: { websocket: true, mqtt: true, leafnodes: true }").assert_exit_code(0);
     pay_with_every_protocol(forest);
-    forest.run_ok("grow grove --nodes 1 --machine m2 --timeout 5m");
+    forest.run_ok(&format!("grow grove --nodes 1 {} --timeout 5m", forest.take_machine_flags(1)));
     assert_eq!(forest.nodes().len(), 2);
     pay_with_every_protocol(forest);
 }
@@ -70,11 +69,10 @@ pub(super) fn ingress_server_waits_for_held(journey: &mut Journey) {
     }
     others.retain(|node| *node != first);
 
-    let JourneyHosts::Ssh(machines) = &mut forest.hosts else { unreachable!() };
-    machines.power_on(first.number());
+    forest.power_on(&first);
     // Without a quorum, the standby server admits local clients only after a delay, and HELD has no leader.
     drop(forest.connect_to(&first));
-    assert_eq!(network(forest).try_connect(CLIENT_HOST, (first.ip, 4224)), TcpConnectOutcome::Refused);
+    assert_eq!(forest.network().try_connect(OPERATOR_HOST, (first.ip, 4224)), TcpConnectOutcome::Refused);
 
     forest.repair(&others);
     wait_for_soil(forest, &pay_during(forest, &login, || ()), &HashSet::new());
@@ -98,7 +96,7 @@ fn pay_with_every_protocol(forest: &JourneyForest) {
     let pay = |protocol: &str, publish: &(dyn Fn(&str) -> anyhow::Result<()> + Sync)| {
         let before = held_sequence();
         let number = rand::random();
-        let attempt = || network(forest).in_namespace(CLIENT_HOST, || publish(&payment_message(number)));
+        let attempt = || forest.network().in_namespace(OPERATOR_HOST, || publish(&payment_message(number)));
         wait_for_value(&format!("a payment is accepted over {protocol}"), attempt, Result::is_ok).unwrap();
         wait_for_soil(forest, &[number], &HashSet::new());
         assert!(held_sequence() > before, "a payment over {protocol} has bypassed HELD");
@@ -115,7 +113,7 @@ fn pay_with_every_protocol(forest: &JourneyForest) {
     pay("a leaf node", &|payment| leaf_client.run(|js| request(js.client(), payment)));
 
     let publish_elsewhere = || login.publish_over_websocket("river.general.api", "{}");
-    let refusal = network(forest).in_namespace(CLIENT_HOST, publish_elsewhere).unwrap_err();
+    let refusal = forest.network().in_namespace(OPERATOR_HOST, publish_elsewhere).unwrap_err();
     assert!(refusal.to_string().contains("Permissions Violation"), "{refusal}");
 
     // The mappings of the JetStream domain must survive next to the one for HELD.
@@ -133,7 +131,7 @@ fn assert_internals_are_out_of_reach(forest: &JourneyForest, login: &ExternalLog
         "$JS.API.STREAM.INFO.FOREST_AGENTS",
         "$JS.API.STREAM.MSG.GET.FOREST_AGENTS",
     ];
-    network(forest).in_namespace(CLIENT_HOST, || {
+    forest.network().in_namespace(OPERATOR_HOST, || {
         block_on(async {
             let client = login.connect().await.unwrap();
             let _subscription = client.subscribe("FOREST_AGENTS.lease").await.unwrap();
@@ -156,14 +154,14 @@ fn assert_internals_are_out_of_reach(forest: &JourneyForest, login: &ExternalLog
     let active = node_with_role(forest, "active");
     let own_port = forest.connect_to(&active).run(async |js| js.client().server_info().port);
     for port in [own_port, 6224, 8224] {
-        let outcome = network(forest).try_connect(CLIENT_HOST, SocketAddr::new(active.ip, port));
+        let outcome = forest.network().try_connect(OPERATOR_HOST, SocketAddr::new(active.ip, port));
         assert_ne!(outcome, TcpConnectOutcome::Open, "port {port}");
     }
 }
 
 /// Publishes before, during and after `work`, and returns the numbers of the acknowledged payments.
 fn pay_during(forest: &JourneyForest, login: &ExternalLogin, work: impl FnOnce()) -> Vec<u64> {
-    let publisher = NimsforestLoadPublisher::start_external(network(forest), CLIENT_HOST, login);
+    let publisher = NimsforestLoadPublisher::start_external(forest.network(), OPERATOR_HOST, login);
     let wait_for_more = || {
         let goal = publisher.acknowledged_count() + 20;
         wait_for_value(
@@ -193,7 +191,7 @@ fn connect_through_leaf(
     login: &ExternalLogin,
     port: u16,
 ) -> (RunningCommand, BlockingJetStreamTestClient) {
-    network(forest).in_namespace(CLIENT_HOST, || {
+    forest.network().in_namespace(OPERATOR_HOST, || {
         let (leaf, address) = login.start_leaf_node(port).unwrap();
         (leaf, BlockingJetStreamTestClient::connect(&[address]))
     })
@@ -211,11 +209,6 @@ fn node_with_role(forest: &JourneyForest, role: &str) -> JourneyNode {
 
 fn read_log(forest: &JourneyForest, node: &JourneyNode, server: &str) -> String {
     fs::read_to_string(forest.state_dir(node).join(format!("log/{server}.log"))).unwrap()
-}
-
-fn network(forest: &JourneyForest) -> &SimulatedHostsBridgeNetwork {
-    let JourneyHosts::Ssh(machines) = &forest.hosts else { panic!("this step needs ssh machines") };
-    &machines.network
 }
 
 /// Runs `work` on a new runtime, whose threads are in the caller's network namespace.

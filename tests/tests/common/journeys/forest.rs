@@ -1,13 +1,16 @@
-//! The forest `grove` of a journey. It lets a step use the same steps on local processes and on ssh machines.
+//! The forest `grove` of a journey. It lets a step run on every kind of host.
 
+use std::cell::Cell;
+use std::collections::HashMap;
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use forest_tests::client::BlockingJetStreamTestClient;
-use forest_tests::cloud::CapturedCommandOutput;
 use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary};
+use forest_tests::cloud::{CapturedCommandOutput, OperatorMachineFixture, SimulatedCloud};
+use forest_tests::netns::SimulatedHostsBridgeNetwork;
 use forest_tests::ssh::SimulatedSshMachines;
 use forest_tests::wait::{wait_for_value, wait_until};
 use forest_tests::{http, nats, nimsforest, process};
@@ -15,16 +18,23 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::accounts::{STAGING_PASSWORD, example_accounts};
+use super::hand_made::HandMadeHosts;
+use super::team::BackupBucket;
 use crate::common::cli_host::{LocalForestCliFixture, kill_matching};
 
 /// The part of the spec that admits the probe's external clients.
 const INGRESS_KEYS: &str =
     "clients: { mqtt: true, leafnodes: true }\nusers: { probe: { unrestricted: true } }";
 
+/// The number of the operator's host in a simulated network.
+pub(super) const OPERATOR_HOST: usize = 1;
+
 /// The place where the nodes run.
 pub(super) enum JourneyHosts {
     Local(LocalForestCliFixture),
     Ssh(SimulatedSshMachines),
+    Cloud { cloud: Box<SimulatedCloud>, cli: OperatorMachineFixture },
+    HandMade(HandMadeHosts),
 }
 
 /// A member of the forest.
@@ -34,31 +44,34 @@ pub(super) struct JourneyNode {
     pub(super) ip: IpAddr,
 }
 
-impl JourneyNode {
-    pub(super) fn number(&self) -> usize {
-        self.id.strip_prefix("grove-node-").unwrap().parse().unwrap()
-    }
-}
-
 /// A forest with either engine. Dropping it ends all of its processes.
 pub(super) struct JourneyForest {
     pub(super) hosts: JourneyHosts,
     pub(super) runs_nimsforest: bool,
     /// Whether the spec has the accounts of the example.
     pub(super) has_accounts: bool,
+    pub(super) bucket: Option<BackupBucket>,
+    /// The number of ssh machines that have been given to a node.
+    pub(super) used_machines: Cell<usize>,
 }
 
 impl JourneyForest {
-    pub(super) fn plant(&self, nodes: usize) {
-        let target = match &self.hosts {
+    /// Returns a forest of nats-servers without named accounts, which is yet to be planted.
+    pub(super) fn on(hosts: JourneyHosts) -> Self {
+        Self { hosts, runs_nimsforest: false, has_accounts: false, bucket: None, used_machines: Cell::new(0) }
+    }
+
+    pub(super) fn plant(&mut self, nodes: usize) {
+        let agent = || format!("--agent-binary {}", stripped_agent_binary().display());
+        let target = match &mut self.hosts {
+            JourneyHosts::HandMade(hosts) => return hosts.start_nodes(nodes),
+            JourneyHosts::Ssh(_) if !self.runs_nimsforest => return self.plant_from_spec(nodes),
+            JourneyHosts::Ssh(_) => format!("ssh {} {}", self.take_machines(nodes).join(" "), agent()),
+            JourneyHosts::Cloud { .. } => format!("cloud --nodes {nodes} {}", agent()),
             JourneyHosts::Local(_) if self.runs_nimsforest => {
                 format!("local --nodes {nodes} --accept-exposure")
             }
             JourneyHosts::Local(_) => format!("local --nodes {nodes}"),
-            JourneyHosts::Ssh(_) => {
-                let machines: Vec<_> = (1..=nodes).map(|n| format!("m{n}")).collect();
-                format!("ssh {} --agent-binary {}", machines.join(" "), stripped_agent_binary().display())
-            }
         };
         let plant = format!("plant {target} --name grove --timeout 5m");
         if self.runs_nimsforest {
@@ -68,9 +81,58 @@ impl JourneyForest {
                 nats::oldest_supported().display()
             ));
         } else {
-            let variable = self.if_ssh("--env ANTHROPIC_API_KEY");
-            self.run_ok(&format!("{plant} {variable} --engine-binary {}", nats::server().display()));
+            self.run_ok(&format!("{plant} --engine-binary {}", nats::server().display()));
             self.apply("").assert_exit_code(0);
+        }
+    }
+
+    /// Plants a forest on ssh machines as the production guide does.
+    fn plant_from_spec(&self, nodes: usize) {
+        let machines = self.take_machines(nodes).join(", ");
+        let engine = format!("engine: {{ binary: {}, env: [ANTHROPIC_API_KEY] }}", nats::server().display());
+        let mut apply = self.apply_command(&format!("machines: [{machines}]\n{engine}"));
+        run_command(apply.arg("--agent-binary").arg(stripped_agent_binary())).assert_exit_code(0);
+    }
+
+    /// Returns the names of `count` ssh machines that no node has had. Other providers need none.
+    pub(super) fn take_machines(&self, count: usize) -> Vec<String> {
+        if !matches!(self.hosts, JourneyHosts::Ssh(_)) {
+            return Vec::new();
+        }
+        let used = self.used_machines.replace(self.used_machines.get() + count);
+        (used + 1..=used + count).map(|number| format!("m{number}")).collect()
+    }
+
+    /// Returns a `--machine` flag for each machine of [`Self::take_machines`].
+    pub(super) fn take_machine_flags(&self, count: usize) -> String {
+        let flags: Vec<_> =
+            self.take_machines(count).iter().map(|name| format!("--machine {name}")).collect();
+        flags.join(" ")
+    }
+
+    /// Returns the keys of a spec that keep the members and add `count` nodes.
+    pub(super) fn member_keys(&self, count: usize) -> String {
+        let members = self.nodes();
+        if !matches!(self.hosts, JourneyHosts::Ssh(_)) {
+            return format!("nodes: {}", members.len() + count);
+        }
+        let mut machines: Vec<_> = members.iter().map(|node| format!("m{}", self.machine_of(node))).collect();
+        machines.extend(self.take_machines(count));
+        format!("machines: [{}]", machines.join(", "))
+    }
+
+    /// Returns the number of the ssh machine of `node`.
+    pub(super) fn machine_of(&self, node: &JourneyNode) -> usize {
+        (1..=self.used_machines.get()).find(|number| self.network().address(number + 1) == node.ip).unwrap()
+    }
+
+    /// Returns the network of a forest on ssh machines or in the cloud, and panics for another one.
+    #[track_caller]
+    pub(super) fn network(&self) -> &SimulatedHostsBridgeNetwork {
+        match &self.hosts {
+            JourneyHosts::Ssh(machines) => &machines.network,
+            JourneyHosts::Cloud { cloud, .. } => cloud.network(),
+            JourneyHosts::Local(_) | JourneyHosts::HandMade(_) => panic!("this step needs remote machines"),
         }
     }
 
@@ -80,7 +142,13 @@ impl JourneyForest {
         let mut command = match &self.hosts {
             JourneyHosts::Local(cli) => cli.raw_command(&args),
             JourneyHosts::Ssh(machines) => machines.morpheus(&args),
+            JourneyHosts::Cloud { cloud, cli } => {
+                cloud.grant_ssh_access(cli);
+                cli.command(&args)
+            }
+            JourneyHosts::HandMade(hosts) => hosts.morpheus(&args),
         };
+        command.envs(self.bucket.iter().flat_map(BackupBucket::variables));
         command.env("FAKE_NIMSFOREST_NATS_SERVER", nats::nimsforest_embedded());
         command.env("STAGING_PASSWORD", STAGING_PASSWORD);
         command.env("ANTHROPIC_API_KEY", "unused").current_dir(self.home());
@@ -101,8 +169,9 @@ impl JourneyForest {
     pub(super) fn apply_command(&self, keys: &str) -> Command {
         let ingress = if self.runs_nimsforest { "" } else { INGRESS_KEYS };
         let accounts = if self.has_accounts { example_accounts() } else { "" };
-        fs::write(self.home().join("spec.yaml"), format!("name: grove\n{ingress}\n{accounts}\n{keys}\n"))
-            .unwrap();
+        let backup = self.bucket.as_ref().map(BackupBucket::spec_section).unwrap_or_default();
+        let spec = format!("name: grove\n{ingress}\n{accounts}\n{backup}\n{keys}\n");
+        fs::write(self.home().join("spec.yaml"), spec).unwrap();
         self.command("apply -f spec.yaml --timeout 5m")
     }
 
@@ -110,11 +179,21 @@ impl JourneyForest {
         run_command(&mut self.apply_command(keys))
     }
 
+    /// Runs `morpheus backup create grove FLAGS` once no scheduled backup is in progress, and returns its output.
+    #[track_caller]
+    pub(super) fn create_backup(&self, flags: &str) -> Value {
+        let create = || self.run(&format!("backup create grove {flags}"));
+        let has_run = |output: &CapturedCommandOutput| output.json()["error"]["reason"] != "backup_running";
+        wait_for_value("no other backup is in progress", create, has_run).assert_exit_code(0).json()
+    }
+
     /// Returns the operator's home directory, in which morpheus runs.
     pub(super) fn home(&self) -> &Path {
         match &self.hosts {
             JourneyHosts::Local(cli) => cli.state.path(),
             JourneyHosts::Ssh(machines) => machines.home.path(),
+            JourneyHosts::Cloud { cli, .. } => cli.home.path(),
+            JourneyHosts::HandMade(hosts) => hosts.cli.state.path(),
         }
     }
 
@@ -125,6 +204,8 @@ impl JourneyForest {
             JourneyHosts::Ssh(machines) => {
                 machines.find_built_in_share().map_or_else(|| machines.path("share"), |(_, dir)| dir)
             }
+            JourneyHosts::Cloud { cloud, .. } => cloud.share_dir(),
+            JourneyHosts::HandMade(hosts) => hosts.registry().with_file_name(""),
         }
     }
 
@@ -136,15 +217,20 @@ impl JourneyForest {
     pub(super) fn share_host(&self) -> Option<JourneyNode> {
         let JourneyHosts::Ssh(machines) = &self.hosts else { return None };
         let (number, _) = machines.find_built_in_share()?;
-        self.nodes().into_iter().find(|node| node.number() == number)
+        self.nodes().into_iter().find(|node| self.machine_of(node) == number)
     }
 
     /// Returns the operator's XDG configuration directory.
     pub(super) fn config_dir(&self) -> PathBuf {
-        self.home().join(if matches!(self.hosts, JourneyHosts::Ssh(_)) { ".config" } else { "config" })
+        self.home().join(if self.is_remote() { ".config" } else { "config" })
     }
 
-    /// Returns `text` for a forest on ssh machines, and nothing for a local one.
+    /// Returns whether the nodes run on other hosts than the operator's.
+    pub(super) fn is_remote(&self) -> bool {
+        matches!(self.hosts, JourneyHosts::Ssh(_) | JourneyHosts::Cloud { .. })
+    }
+
+    /// Returns `text` for a forest on ssh machines, and nothing for another one.
     pub(super) fn if_ssh<'a>(&self, text: &'a str) -> &'a str {
         if matches!(self.hosts, JourneyHosts::Ssh(_)) { text } else { "" }
     }
@@ -167,12 +253,14 @@ impl JourneyForest {
 
     /// Runs `work` on the host of `node`, with the address at which programs there reach the node.
     fn on_host<T: Send>(&self, node: &JourneyNode, work: impl FnOnce(IpAddr) -> T + Send) -> T {
-        match &self.hosts {
-            JourneyHosts::Local(_) => work(node.ip),
-            JourneyHosts::Ssh(machines) => {
-                machines.network.in_namespace(node.number() + 1, || work(Ipv4Addr::LOCALHOST.into()))
+        let host = match &self.hosts {
+            JourneyHosts::Local(_) | JourneyHosts::HandMade(_) => return work(node.ip),
+            JourneyHosts::Ssh(_) => self.machine_of(node) + 1,
+            JourneyHosts::Cloud { cloud, .. } => {
+                cloud.server_hosts().into_iter().find(|(_, ip)| *ip == node.ip).unwrap().0
             }
-        }
+        };
+        self.network().in_namespace(host, || work(Ipv4Addr::LOCALHOST.into()))
     }
 
     pub(super) fn connect_to(&self, node: &JourneyNode) -> BlockingJetStreamTestClient {
@@ -204,6 +292,22 @@ impl JourneyForest {
             })
         };
         wait_for_value("the stream has a leader", request, |info| info["cluster"]["leader"].is_string())
+    }
+
+    /// Deletes streams that would be in the way of later steps.
+    pub(super) fn delete_streams(&self, names: &[impl AsRef<str>]) {
+        let client = self.connect();
+        for name in names {
+            let subject = format!("$JS.API.STREAM.DELETE.{}", name.as_ref());
+            let delete = || {
+                let response = client.run(async |js| js.client().request(subject.clone(), "".into()).await);
+                response.map_or(Value::Null, |response| serde_json::from_slice(&response.payload).unwrap())
+            };
+            // An earlier attempt can have deleted the stream although its response was late.
+            wait_for_value(&subject, delete, |response| {
+                response["success"] == true || response["error"]["code"] == 404
+            });
+        }
     }
 
     pub(super) fn leader_of(&self, stream: &str) -> JourneyNode {
@@ -244,7 +348,17 @@ impl JourneyForest {
             JourneyHosts::Local(_) => {
                 self.home().join("morpheus/local/forests/grove").join(&node.id).join(local)
             }
-            JourneyHosts::Ssh(machines) => machines.disk_path(node.number(), on_machine),
+            JourneyHosts::Ssh(machines) => machines.disk_path(self.machine_of(node), on_machine),
+            JourneyHosts::Cloud { cloud, .. } => {
+                let mut disks = HashMap::new();
+                cloud.for_each_machine(|machine| {
+                    disks.insert(machine.name.clone(), machine.disk_dir().to_owned());
+                });
+                disks[&node.id].join(on_machine)
+            }
+            JourneyHosts::HandMade(hosts) => {
+                hosts.node(node).path(if local == "data" { "jetstream" } else { local })
+            }
         }
     }
 
@@ -258,26 +372,39 @@ impl JourneyForest {
         result
     }
 
-    /// Kills all processes of `node`.
+    /// Kills all processes of `node`. A machine in the cloud never returns.
     pub(super) fn kill(&mut self, node: &JourneyNode) {
+        let machine = matches!(self.hosts, JourneyHosts::Ssh(_)).then(|| self.machine_of(node));
         match &mut self.hosts {
             // NimsForest has the node's directory only in its environment, but it is the only node.
             JourneyHosts::Local(cli) if self.runs_nimsforest => kill_matching(cli, ""),
             JourneyHosts::Local(cli) => kill_matching(cli, &format!("/{}/", node.id)),
-            JourneyHosts::Ssh(machines) => machines.kill(node.number()),
+            JourneyHosts::Ssh(machines) => machines.kill(machine.unwrap()),
+            JourneyHosts::Cloud { cloud, .. } => return cloud.crash_machine(&node.id),
+            JourneyHosts::HandMade(hosts) => hosts.node_mut(node).kill(),
         }
         wait_until("the agent has exited", || self.health(node).is_null().then_some(()));
+    }
+
+    /// Kills `node`, and deletes its state and its store.
+    pub(super) fn destroy(&mut self, node: &JourneyNode) {
+        self.kill(node);
+        fs::remove_dir_all(self.state_dir(node).parent().unwrap()).unwrap();
+    }
+
+    /// Boots the ssh machine of a killed node. A local node has none.
+    pub(super) fn power_on(&mut self, node: &JourneyNode) {
+        let machine = matches!(self.hosts, JourneyHosts::Ssh(_)).then(|| self.machine_of(node));
+        if let (JourneyHosts::Ssh(machines), Some(machine)) = (&mut self.hosts, machine) {
+            machines.power_on(machine);
+            machines.wait_for_sshd(machine);
+        }
     }
 
     /// Boots the machines of the `killed` nodes, if they have any, and runs `morpheus node repair`.
     #[track_caller]
     pub(super) fn repair(&mut self, killed: &[JourneyNode]) -> Value {
-        if let JourneyHosts::Ssh(machines) = &mut self.hosts {
-            for node in killed {
-                machines.power_on(node.number());
-                machines.wait_for_sshd(node.number());
-            }
-        }
+        killed.iter().for_each(|node| self.power_on(node));
         let result = self.run_ok("node repair grove --timeout 5m");
         let reports: Vec<Value> =
             self.nodes().iter().map(|node| self.health(node)).filter(Value::is_object).collect();

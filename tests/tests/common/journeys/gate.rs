@@ -58,6 +58,7 @@ pub(super) fn emptied_replica_stops_a_restart(journey: &mut Journey) {
     forest.run_ok("stream verify grove --repair");
     forest.run_ok(RESTART);
     assert_eq!(message_counts(forest), [10, 10, 10]);
+    forest.delete_streams(&[STREAM]);
 }
 
 pub(super) fn acknowledging_clears_a_failed_gate(journey: &mut Journey) {
@@ -68,7 +69,7 @@ pub(super) fn acknowledging_clears_a_failed_gate(journey: &mut Journey) {
     forest.run("doctor grove --acknowledge");
     assert_eq!(forest.health(&damaged).get("gate"), Some(&Value::Null));
 
-    forest.connect().run(async |js| js.delete_stream(STREAM).await.unwrap());
+    forest.delete_streams(&[STREAM]);
     forest.run_ok(RESTART);
 }
 

@@ -64,12 +64,13 @@ pub(super) fn killed_changes_of_members(journey: &mut Journey) {
 }
 
 pub(super) fn killed_changes_of_the_host(journey: &mut Journey) {
+    let [added, replacement] = [(); 2].map(|()| journey.forest.take_machine_flags(1));
     kill_and_recover(
         journey,
         &[
-            ("grow grove --nodes 1 --machine m4", NodeRegistered),
+            (&format!("grow grove --nodes 1 {added}"), NodeRegistered),
             ("shrink grove grove-node-1", SignedAgain),
-            ("node replace grove grove-node-2 --machine m5", SignedAgain),
+            (&format!("node replace grove grove-node-2 {replacement}"), SignedAgain),
         ],
     );
     let nodes: Vec<_> = journey.forest.nodes().into_iter().map(|node| node.id).collect();
@@ -206,9 +207,10 @@ pub(super) fn second_device_resumes_an_upgrade(journey: &mut Journey) {
     copy_with_another_digest(&stripped_agent_binary(), &agent);
     kill_at(forest, "upgrade grove --agent-binary new-agent", SignedAgain);
     fs::remove_file(&agent).unwrap();
+    let spec = format!("name: grove\n{}\n", forest.member_keys(0));
     fs::remove_dir_all(forest.home().join(".local")).unwrap();
     if forest.has_built_in_share() {
-        fs::write(forest.home().join("grove.yaml"), "name: grove\nmachines: [m1, m2, m3]\n").unwrap();
+        fs::write(forest.home().join("grove.yaml"), spec).unwrap();
         forest.run("status grove.yaml").assert_exit_code(4);
     }
 

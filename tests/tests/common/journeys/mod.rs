@@ -1,8 +1,8 @@
-//! The journey table: every command that changes a forest, and every fault that must be reported.
+//! The journeys: every command that changes a forest, and every fault that must be reported.
 //!
-//! Each row plants a forest, runs the application probe, takes its steps, and ends with the check that the probe and
-//! `doctor` agree. The targets `nats` and `slow` both compile this module. Each defines `scenario_test!`, which makes
-//! tests of the entries of its own tier.
+//! A journey plants one forest and takes its steps in order. After each step, the application probe and `doctor` must
+//! agree. The targets `nats`, `system` and `slow` all compile this module. Each defines `journey_test!`, which makes
+//! tests of the journeys of its own tier.
 
 mod accounts;
 mod agreement;
@@ -14,132 +14,220 @@ mod external;
 mod faults;
 mod forest;
 mod gate;
+mod hand_made;
 mod hostile_share;
 mod interrupted;
 mod plans;
 mod power_loss;
 mod rescue;
 mod runner;
+mod setups;
+mod team;
 
-/// Expands each row `MODULE::STEPS: SETUP(NODES) in TIER, …;` to the tests `scenarios::STEPS::SETUP`. The setups are
-/// the functions of [`runner`].
-macro_rules! scenarios {
-    ($($module:ident::$steps:ident: $($setup:ident($nodes:literal) in $tier:ident),+;)+) => {$(
-        mod $steps {$(
-            scenario_test!($tier, $setup, {
-                super::runner::$setup($nodes, super::runner::TestTier::$tier, super::$module::$steps);
-            });
-        )+}
+/// Expands each `TIER NAME on SETUP { MODULE::STEP(NODES), … }` to the test `journeys::NAME`. A setup is a function of
+/// [`setups`]. `NODES` is the size of the forest before the step, which is planted if the step runs alone.
+macro_rules! journeys {
+    ($($tier:ident $name:ident on $setup:ident { $($module:ident::$step:ident($nodes:literal),)+ })+) => {$(
+        journey_test!($tier, $name, {
+            let steps = [$(runner::JourneyStep { name: stringify!($step), nodes: $nodes, run: $module::$step }),+];
+            setups::$setup(&|forest| runner::run(forest, runner::TestTier::$tier, &steps));
+        });
     )+};
 }
 
-scenarios! {
-    commands::apply_settings_and_another_node:      nats_server(3) in Slow, accounts(3) in Slow, nimsforest(3) in Slow,
-                                                    built_in_share(3) in Slow, built_in_share_nimsforest(3) in Slow;
-    commands::grow_then_repair_a_killed_node:       nats_server(1) in Default, nimsforest(1) in Slow,
-                                                    built_in_share(1) in Slow, built_in_share_nimsforest(1) in Slow;
-    commands::repair_a_grow_that_timed_out:         nats_server(1) in Slow;
-    commands::repair_after_all_nodes_are_killed:    nats_server(3) in Slow, accounts(3) in Slow, nimsforest(3) in Slow,
-                                                    built_in_share(3) in Slow, built_in_share_nimsforest(3) in Slow;
-    commands::shrink_to_one_node:                   nats_server(3) in Slow, accounts(3) in Slow, nimsforest(3) in Slow,
-                                                    built_in_share(3) in Slow, built_in_share_nimsforest(3) in Slow;
-    commands::shrink_by_a_dead_node:                built_in_share(3) in Slow, built_in_share_nimsforest(3) in Slow;
-    commands::replace_a_running_node:               nats_server(3) in Slow, accounts(3) in Slow, nimsforest(3) in Slow,
-                                                    built_in_share(3) in Slow, built_in_share_nimsforest(3) in Slow;
-    commands::replace_a_dead_node:                  nats_server(3) in Slow, accounts(3) in Slow, nimsforest(3) in Slow,
-                                                    built_in_share(3) in Slow, built_in_share_nimsforest(3) in Slow;
-    commands::tell_leftover_consumers_from_data:    nats_server(3) in Slow, nimsforest(3) in Slow,
-                                                    built_in_share(3) in Slow;
-    commands::revoke_a_node:                        nats_server(3) in Slow, accounts(3) in Slow, nimsforest(3) in Slow,
-                                                    built_in_share(3) in Slow, built_in_share_nimsforest(3) in Slow;
-    commands::set_a_variable_and_restart:           nats_server(3) in Slow, accounts(3) in Slow, nimsforest(3) in Slow,
-                                                    built_in_share(3) in Slow, built_in_share_nimsforest(3) in Slow;
-    commands::upgrade_the_agent_and_the_engine:     nats_server(3) in Slow, accounts(3) in Slow, nimsforest(3) in Slow,
-                                                    built_in_share(3) in Slow, built_in_share_nimsforest(3) in Slow;
-    commands::stop_and_start:                       nats_server(3) in Slow, accounts(3) in Slow, local_nimsforest(1) in Slow;
-    commands::verify_and_repair_a_replica:          nats_server(3) in Slow, nimsforest(3) in Slow,
-                                                    built_in_share(3) in Slow, built_in_share_nimsforest(3) in Slow;
-    commands::back_up_and_restore_streams:          nats_server(3) in Slow, nimsforest(3) in Slow;
-    commands::back_up_only_outside_the_forest:      built_in_share(3) in Slow, built_in_share_nimsforest(3) in Slow;
-    commands::restore_over_the_mqtt_streams:        nats_server(3) in Slow, accounts(1) in Slow;
-    commands::tear_down_and_restore:                nats_server(1) in Slow, accounts(1) in Slow;
-    commands::recreate_from_a_directory:            built_in_share(3) in Slow;
-    commands::tear_down_and_plant_again:            nats_server(3) in Slow, nimsforest(1) in Slow,
-                                                    built_in_share(3) in Slow, built_in_share_nimsforest(1) in Slow;
-    commands::change_the_operators:                 nats_server(1) in Slow, nimsforest(1) in Slow,
-                                                    built_in_share(3) in Slow, built_in_share_nimsforest(1) in Slow;
+journeys! {
+    Default first_forest on local {
+        commands::add_and_remove_a_user(1),
+        commands::grow_to_three_nodes(1),
+        commands::repair_a_killed_node(3),
+    }
 
-    accounts::restore_the_streams_of_two_accounts:  accounts(3) in Slow;
+    System team on production {
+        commands::add_and_remove_a_user(3),
+        commands::set_a_variable_and_restart(3),
+        balance::grow_and_rebalance(3),
+        commands::shrink_by_the_busiest_node(4),
+        commands::upgrade_the_agent(3),
+        commands::upgrade_the_engine(3),
+        commands::rotate_the_root_ca(3),
+        commands::verify_and_repair_a_replica(3),
+        accounts::restore_the_streams_of_two_accounts(3),
+        commands::repair_a_killed_node(3),
+        commands::replace_a_dead_node(3),
+        commands::apply_settings_and_another_node(3),
+        commands::revoke_a_node(4),
+        commands::change_the_operators(3),
+        team::second_operator_applies_from_an_empty_home(3),
+        team::restore_after_the_loss_of_all_machines(3),
+    }
 
-    balance::grow_and_rebalance:                    nats_server(3) in Slow, accounts(3) in Slow, nimsforest(3) in Slow,
-                                                    built_in_share(3) in Slow, built_in_share_nimsforest(3) in Slow;
-    balance::restart_leaves_the_leaders_even:       nats_server(3) in Slow;
-    balance::rebalance_sixty_busy_streams:          nats_server(3) in Slow;
+    System nimsforest_in_the_cloud on cloud_nimsforest {
+        commands::grow_to_three_nodes(1),
+        deploy::deployments_lose_no_payment(3),
+        commands::promote_a_standby_node(3),
+        commands::fail_over_and_replace_the_active_node(3),
+        commands::tear_down(3),
+    }
 
-    // Only one engine offers these commands.
-    commands::add_and_remove_a_user:                nats_server(1) in Default,
-                                                    built_in_share(1) in Slow;
-    commands::rotate_the_root_ca:                   nats_server(3) in Slow, accounts(3) in Slow,
-                                                    built_in_share(3) in Slow;
-    commands::change_the_sync_interval:             nimsforest(3) in Slow,
-                                                    built_in_share_nimsforest(3) in Slow;
-    commands::promote_a_standby_node:               nimsforest(3) in Slow,
-                                                    built_in_share_nimsforest(3) in Slow;
+    System hand_made_forest on hand_made {
+        hand_made::start_two_more_nodes(1),
+        hand_made::restart_every_server(3),
+        hand_made::upgrade_every_server(3),
+        hand_made::start_all_nodes_after_a_crash(3),
+        hand_made::forget_a_dead_node_and_start_another(3),
+        hand_made::leave_with_the_single_replica(3),
+    }
 
-    deploy::deployments_lose_no_payment:            nimsforest(3) in Slow,
-                                                    built_in_share_nimsforest(3) in Slow;
-    deploy::files_that_do_not_work_are_rolled_back: local_nimsforest(1) in Slow;
-    deploy::second_device_ends_killed_deployments:  nimsforest(3) in Slow;
-    deploy::killed_restore_keeps_nimsforest_stopped: nimsforest(3) in Slow;
-    deploy::backup_brings_the_application_back:     nimsforest(3) in Slow, local_nimsforest(1) in Slow;
+    Slow local_commands on local {
+        plans::shortcuts_plan_the_same_as_apply(3),
+        plans::upgrade_asks_and_ends_at_the_leader(3),
+        balance::restart_leaves_the_leaders_even(3),
+        commands::back_up_and_restore_streams(3),
+        commands::restore_over_the_mqtt_streams(3),
+        commands::replace_a_running_node(3),
+        commands::tell_leftover_consumers_from_data(3),
+        commands::tear_down_and_plant_again(3),
+        commands::repair_a_grow_that_timed_out(1),
+    }
 
-    external::external_payments_outlast_restarts:   nimsforest(3) in Slow,
-                                                    built_in_share_nimsforest(3) in Slow;
-    external::every_protocol_passes_through_held:   nimsforest(1) in Slow;
-    external::ingress_server_waits_for_held:        nimsforest(3) in Slow;
-    external::revoke_restarts_no_ingress_server:    nimsforest(3) in Slow;
+    Slow local_accounts on local_with_accounts {
+        commands::stop_and_start(3),
+        commands::repair_after_all_nodes_are_killed(3),
+        commands::shrink_by_the_busiest_node(3),
+        commands::shrink_by_the_busiest_node(2),
+        commands::restore_over_the_mqtt_streams(1),
+        commands::tear_down_and_restore(1),
+    }
 
-    plans::shortcuts_plan_the_same_as_apply:        nats_server(3) in Slow;
-    plans::replace_plans_the_same_as_apply:         nimsforest(1) in Slow,
-                                                    built_in_share_nimsforest(1) in Slow;
-    plans::upgrade_asks_and_ends_at_the_leader:     nats_server(3) in Slow;
+    Slow built_in_share_commands on built_in_share {
+        commands::back_up_only_outside_the_forest(3),
+        commands::repair_after_all_nodes_are_killed(3),
+        commands::replace_a_running_node(3),
+        commands::recreate_from_a_directory(3),
+        commands::shrink_by_a_dead_node(3),
+        commands::shrink_by_the_busiest_node(2),
+        commands::tear_down_and_plant_again(1),
+    }
 
-    interrupted::killed_changes_of_members:         nats_server(3) in Slow;
-    interrupted::killed_changes_of_the_host:        built_in_share(3) in Slow;
-    interrupted::killed_rolling_changes:            nats_server(3) in Slow;
-    interrupted::killed_changes_of_credentials:     nats_server(3) in Slow,
-                                                    built_in_share(3) in Slow;
-    interrupted::killed_changes_of_streams:         nats_server(3) in Slow;
-    interrupted::killed_revocations:                nats_server(5) in Slow;
-    interrupted::killed_stops_teardowns_and_plants: nats_server(3) in Slow;
-    interrupted::killed_promotions:                 nimsforest(3) in Slow,
-                                                    built_in_share_nimsforest(3) in Slow;
-    interrupted::second_device_resumes_an_upgrade:  nimsforest(3) in Slow,
-                                                    built_in_share(3) in Slow, built_in_share_nimsforest(3) in Slow;
+    Slow nimsforest_commands on ssh_nimsforest {
+        commands::change_the_sync_interval(3),
+        commands::set_a_variable_and_restart(3),
+        commands::upgrade_the_agent(3),
+        commands::upgrade_the_engine(3),
+        commands::verify_and_repair_a_replica(3),
+        commands::back_up_and_restore_streams(3),
+        commands::repair_after_all_nodes_are_killed(3),
+        balance::grow_and_rebalance(3),
+    }
 
-    gate::limits_below_what_exists_are_refused:     nats_server(3) in Slow;
-    gate::emptied_replica_stops_a_restart:          nats_server(3) in Slow;
-    gate::acknowledging_clears_a_failed_gate:       nats_server(3) in Slow;
-    gate::option_that_stops_a_stream_is_undone:     nats_server(3) in Slow;
+    Slow nimsforest_members on built_in_share_nimsforest {
+        commands::promote_a_standby_node(3),
+        commands::replace_a_running_node(3),
+        commands::shrink_by_the_busiest_node(3),
+        commands::shrink_by_the_busiest_node(2),
+        plans::replace_plans_the_same_as_apply(1),
+        commands::change_the_operators(1),
+        commands::tear_down_and_plant_again(1),
+    }
 
-    rescue::rescue_keeps_the_survivors_data:        nats_server(3) in Slow, accounts(3) in Slow;
-    rescue::rescue_moves_the_share:                 built_in_share(3) in Slow;
-    rescue::killed_rescue_is_resumed:               nats_server(3) in Slow;
-    rescue::restarted_survivor_needs_a_restore:     nats_server(3) in Slow;
+    Slow nimsforest_external_clients on ssh_nimsforest {
+        external::revoke_restarts_no_ingress_server(3),
+        commands::add_a_node(2),
+        external::ingress_server_waits_for_held(3),
+        external::external_payments_outlast_restarts(3),
+    }
 
-    faults::limit_keeps_streams_from_loading:       nats_server(1) in Slow;
-    faults::limit_stops_a_consumer_replica:         nats_server(3) in Slow;
-    faults::killed_restore_leaves_a_stream_closed:  nats_server(3) in Slow;
-    faults::client_deletes_the_mqtt_consumers:      nats_server(3) in Slow;
-    faults::old_disk_snapshot_rolls_a_stream_back:  nats_server(3) in Slow;
-    faults::frozen_leader_answers_late:             nats_server(3) in Slow;
+    Slow nimsforest_protocols on ssh_nimsforest {
+        external::every_protocol_passes_through_held(1),
+    }
 
-    hostile_share::forgeries_change_nothing:        nats_server(3) in Slow;
-    hostile_share::replays_and_deletions_only_delay: nats_server(3) in Slow;
+    Slow nimsforest_recovery on ssh_nimsforest {
+        deploy::killed_restore_keeps_nimsforest_stopped(3),
+        deploy::backup_brings_the_application_back(3),
+        power_loss::nimsforest_skips_no_task(3),
+    }
 
-    power_loss::nimsforest_skips_no_task:           local_nimsforest(1) in Slow, nimsforest(3) in Slow;
-    power_loss::killed_agent_finishes_advancing:    local_nimsforest(1) in Slow;
-    power_loss::repair_corrects_a_consumer:         nats_server(3) in Slow;
+    Slow local_nimsforest_commands on local_nimsforest {
+        commands::stop_and_start(1),
+        power_loss::nimsforest_skips_no_task(1),
+        deploy::backup_brings_the_application_back(1),
+        deploy::files_that_do_not_work_are_rolled_back(1),
+    }
 
-    churn::ten_minutes_of_churn_raise_no_alarm:     nats_server(3) in Slow;
+    Slow killed_nimsforest_agent on local_nimsforest {
+        power_loss::killed_agent_finishes_advancing(1),
+    }
+
+    Slow killed_nimsforest_commands on ssh_nimsforest {
+        interrupted::killed_promotions(3),
+        interrupted::second_device_resumes_an_upgrade(3),
+        deploy::second_device_ends_killed_deployments(3),
+    }
+
+    Slow killed_commands_on_data on local {
+        interrupted::killed_changes_of_streams(3),
+        interrupted::killed_changes_of_members(3),
+    }
+
+    Slow killed_commands_on_servers on local {
+        interrupted::killed_stops_teardowns_and_plants(3),
+        interrupted::killed_rolling_changes(3),
+    }
+
+    Slow killed_commands_on_the_built_in_share on built_in_share {
+        interrupted::second_device_resumes_an_upgrade(3),
+        interrupted::killed_changes_of_credentials(3),
+        interrupted::killed_changes_of_the_host(3),
+    }
+
+    Slow killed_revocations on local {
+        interrupted::killed_revocations(5),
+    }
+
+    Slow gates on local {
+        gate::limits_below_what_exists_are_refused(3),
+        gate::emptied_replica_stops_a_restart(3),
+        gate::acknowledging_clears_a_failed_gate(3),
+        gate::option_that_stops_a_stream_is_undone(3),
+    }
+
+    Slow reported_faults on local {
+        faults::killed_restore_leaves_a_stream_closed(3),
+        faults::client_deletes_the_mqtt_consumers(3),
+        faults::frozen_leader_answers_late(3),
+        faults::old_disk_snapshot_rolls_a_stream_back(3),
+        power_loss::repair_corrects_a_consumer(3),
+        faults::limit_stops_a_consumer_replica(3),
+    }
+
+    Slow streams_that_do_not_load on local {
+        faults::limit_keeps_streams_from_loading(1),
+    }
+
+    Slow attacks_on_the_share on local {
+        hostile_share::forgeries_change_nothing(3),
+        hostile_share::replays_and_deletions_only_delay(3),
+    }
+
+    Slow busy_forest on local {
+        churn::churn_raises_no_alarm(3),
+        balance::rebalance_sixty_busy_streams(3),
+    }
+
+    // The quorum stays lowered for minutes after a rescue, so each rescue needs a forest of its own.
+    Slow rescue_with_accounts on local_with_accounts {
+        rescue::rescue_keeps_the_survivors_data(3),
+    }
+
+    Slow rescue_of_the_built_in_share on built_in_share {
+        rescue::rescue_moves_the_share(3),
+    }
+
+    Slow killed_rescue on local {
+        rescue::killed_rescue_is_resumed(3),
+    }
+
+    Slow impossible_rescue on local {
+        rescue::restarted_survivor_needs_a_restore(3),
+    }
 }

@@ -42,8 +42,10 @@ pub(super) fn shortcuts_plan_the_same_as_apply(journey: &mut Journey) {
 
 /// Only a list of machines can say which node is to be replaced.
 pub(super) fn replace_plans_the_same_as_apply(journey: &mut Journey) {
-    let spec = json!({"name": "grove", "machines": ["m4"]});
-    assert_same_plan(&journey.forest, "node replace grove grove-node-1 --machine m4", &spec);
+    let forest = &journey.forest;
+    let machine = forest.take_machines(1).remove(0);
+    let shortcut = format!("node replace grove {} --machine {machine}", forest.nodes()[0].id);
+    assert_same_plan(forest, &shortcut, &json!({"name": "grove", "machines": [machine]}));
 }
 
 pub(super) fn upgrade_asks_and_ends_at_the_leader(journey: &mut Journey) {

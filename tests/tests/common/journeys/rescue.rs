@@ -1,7 +1,5 @@
 //! The steps in which a forest loses most of its nodes permanently.
 
-use std::fs;
-
 use forest_tests::application_probe::{REPLICATED_STREAM, SINGLE_STREAM};
 use forest_tests::command::RunningCommand;
 use forest_tests::nats;
@@ -19,7 +17,7 @@ pub(super) fn rescue_keeps_the_survivors_data(journey: &mut Journey) {
     let (survivor, lost) = choose_majority(forest);
     let rescue = rescue_command(&lost);
     assert_refused(forest, &rescue, "node_alive");
-    destroy(forest, &lost);
+    lost.iter().for_each(|node| forest.destroy(node));
 
     let finding = wait_for_advice(forest, &format!("`morpheus {rescue}`"));
     assert!(finding["message"].as_str().unwrap().contains(&format!("do not restart {}", survivor.id)));
@@ -49,7 +47,7 @@ pub(super) fn rescue_moves_the_share(journey: &mut Journey) {
     wait_for_replicated_mqtt_feeds(forest);
     let (survivor, lost) = choose_majority(forest);
     assert!(lost.contains(&forest.share_host().unwrap()));
-    destroy(forest, &lost);
+    lost.iter().for_each(|node| forest.destroy(node));
     wait_for_advice(forest, &format!("`morpheus {}`", rescue_command(&lost)));
     let refused = forest.run("node repair grove --accept-data-loss").json();
     assert!(
@@ -62,14 +60,15 @@ pub(super) fn rescue_moves_the_share(journey: &mut Journey) {
 
     assert_eq!(forest.share_host(), Some(survivor));
     journey.assert_agreement();
-    journey.forest.run_ok("grow grove --nodes 2 --machine m4 --machine m5 --timeout 5m");
+    let machines = journey.forest.take_machine_flags(2);
+    journey.forest.run_ok(&format!("grow grove --nodes 2 {machines} --timeout 5m"));
 }
 
 pub(super) fn killed_rescue_is_resumed(journey: &mut Journey) {
     let forest = &mut journey.forest;
     wait_for_replicated_mqtt_feeds(forest);
     let (survivor, lost) = choose_majority(forest);
-    destroy(forest, &lost);
+    lost.iter().for_each(|node| forest.destroy(node));
     let rescue = RunningCommand::new(&mut forest.command(&rescue_command(&lost)));
     let status = || forest.run("status grove").json();
     wait_for_value("the rescue is running", status, |status| status["operations"][0]["running"] == true);
@@ -103,7 +102,7 @@ pub(super) fn restarted_survivor_needs_a_restore(journey: &mut Journey) {
     // The route to an ingress server would let the survivor hold an election.
     forest.local().apply_expecting("applied", "name: grove", &["--prune"]);
     let (survivor, lost) = choose_majority(forest);
-    destroy(forest, &lost);
+    lost.iter().for_each(|node| forest.destroy(node));
     forest.kill(&survivor);
 
     forest.run("node repair grove --accept-data-loss --timeout 5s").assert_exit_code(4);
@@ -128,13 +127,6 @@ fn choose_majority(forest: &JourneyForest) -> (JourneyNode, Vec<JourneyNode>) {
     let nodes = forest.nodes();
     let lost = nodes.iter().filter(|node| **node != survivor).take(nodes.len() / 2 + 1).cloned().collect();
     (survivor, lost)
-}
-
-fn destroy(forest: &mut JourneyForest, nodes: &[JourneyNode]) {
-    for node in nodes {
-        forest.kill(node);
-        fs::remove_dir_all(forest.state_dir(node).parent().unwrap()).unwrap();
-    }
 }
 
 fn rescue_command(lost: &[JourneyNode]) -> String {

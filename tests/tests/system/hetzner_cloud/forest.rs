@@ -12,7 +12,7 @@ use forest_tests::cloud::cli_host::run_command;
 use forest_tests::cloud::{CloudServerSimulationMode, OperatorMachineFixture, SimulatedCloud};
 use forest_tests::fake_hetzner::TOKEN;
 use forest_tests::wait::{sleep_poll_interval, wait_for_value, wait_until};
-use forest_tests::{executables, fake_nimsforest, nats, nimsforest};
+use forest_tests::{executables, fake_nimsforest, nats};
 
 use crate::common::cloud::{assert_no_leftovers, cloud_with_backing, reported_node_ids};
 use crate::common::schema::assert_matches_schema;
@@ -163,51 +163,6 @@ fn nimsforest_cloud_cluster_also_gets_a_nats_server_binary_for_its_quorum_witnes
     assert_no_leftovers(&cloud);
 }
 
-/// `morpheus node promote` moves NimsForest to another of three nodes.
-#[test]
-#[ignore = "needs root and system packages: make test-system"]
-fn morpheus_promote_command_moves_nimsforest_to_another_node() {
-    let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
-    let path = cli.path("binaries");
-    fs::create_dir(&path).unwrap();
-    executables::copy_executable(&nats::oldest_supported(), &path.join("nats-server"));
-    let args = ["medium", "--name", "grove", "--env", "FAKE_NIMSFOREST_NATS_SERVER", "--json"];
-    let mut plant = cli.plant_command_with_option("--forest-binary", &nimsforest::binary(), &args);
-    plant.env("PATH", format!("{}:/usr/bin:/bin", path.display()));
-    plant.env("FAKE_NIMSFOREST_NATS_SERVER", nats::nimsforest_embedded());
-    run_command(&mut plant).assert_exit_code(0);
-    cloud.grant_ssh_access(&cli);
-    let role = |role: &str| {
-        let nodes = cli.run(&["status", "grove", "--json"]).json()["nodes"].as_array().cloned()?;
-        let node = nodes.iter().find(|node| {
-            let health = &node["health"];
-            health["role"] == role && health["checks"]["engine:process"][0]["status"] == "pass"
-        })?;
-        node["node_id"].as_str().map(str::to_owned)
-    };
-    wait_until("a node is active", || role("active"));
-    let node = wait_until("another node is a standby", || role("standby"));
-    // Retry, because right after planting the leader lease may not be recorded yet and the request is refused.
-    let promote = || {
-        let request = || cli.run(&["node", "promote", "grove", &node, "--json", "--yes"]);
-        wait_for_value("promote succeeds", request, |output| output.code == Some(0)).json()
-    };
-    let result = promote();
-    assert_matches_schema("change", &result);
-    assert!(result["details"]["seconds"].is_number(), "{result}");
-    // The first node that reports the active role must already be the promoted one.
-    assert_eq!(
-        wait_until("status reports an active node", || role("active")),
-        node,
-        "the command should wait until NimsForest is operational"
-    );
-    assert_eq!(promote()["result"], "unchanged", "promoting the active node should do nothing");
-    let refused = cli.run(&["node", "promote", "grove", "grove-node-9", "--json"]).assert_exit_code(3).json();
-    assert_eq!(refused["error"]["reason"], "node_unknown", "{refused}");
-    cli.run(&["teardown", "grove", "--yes"]).assert_exit_code(0);
-    assert_no_leftovers(&cloud);
-}
-
 fn file_name(path: &Path) -> String {
     path.file_name().unwrap().to_string_lossy().into_owned()
 }
@@ -274,9 +229,8 @@ fn files(dir: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
-/// Returns whether `bytes` contains `secret`. It uses the standard library's search, which is fast in debug builds too.
 fn contains_secret(bytes: &[u8], secret: &str) -> bool {
-    String::from_utf8_lossy(bytes).contains(secret)
+    memchr::memmem::find(bytes, secret.as_bytes()).is_some()
 }
 
 /// Writes the recorded CLI session transcript into the docs if `FOREST_WRITE_DOCS` is set.

@@ -1,0 +1,88 @@
+//! The steps of a team that shares a forest, and keeps its backups in a bucket.
+
+use std::fs;
+
+use forest_core::signed_document::OperatorKey;
+use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary};
+use forest_tests::nats;
+use forest_tests::s3_server::{BACKUP_URL, ROOT_KEY};
+use serde_json::json;
+
+use super::accounts::connect_as;
+use super::agreement::Journey;
+
+/// The bucket for a forest's backups.
+pub(super) struct BackupBucket {
+    /// The URL of the server, which the operator and the nodes can reach.
+    pub(super) endpoint: String,
+    /// The id and the secret of the nodes' access key, which cannot delete.
+    pub(super) node_key: [&'static str; 2],
+}
+
+impl BackupBucket {
+    /// Returns the `backup` section of the spec.
+    pub(super) fn spec_section(&self) -> String {
+        format!(
+            "backup: {{ every: 6h, keep: 14, to: '{BACKUP_URL}', endpoint: '{}', access_key_id: '${{BACKUP_KEY_ID}}', \
+             secret_access_key: '${{BACKUP_SECRET}}' }}",
+            self.endpoint
+        )
+    }
+
+    /// Returns the variables that the spec refers to, and the operator's own credentials.
+    pub(super) fn variables(&self) -> [(&'static str, &str); 5] {
+        [
+            ("BACKUP_KEY_ID", self.node_key[0]),
+            ("BACKUP_SECRET", self.node_key[1]),
+            ("AWS_ENDPOINT_URL", &self.endpoint),
+            ("AWS_ACCESS_KEY_ID", ROOT_KEY[0]),
+            ("AWS_SECRET_ACCESS_KEY", ROOT_KEY[1]),
+        ]
+    }
+}
+
+/// The second operator has only a key of their own, ssh access and the exported spec.
+pub(super) fn second_operator_applies_from_an_empty_home(journey: &mut Journey) {
+    let forest = &journey.forest;
+    let key = OperatorKey::generate().unwrap();
+    forest.run_ok(&format!("auth operator add grove {}", key.public_key()));
+    let mut spec = forest.run_ok("export grove");
+    spec["accounts"]["production"]["streams"]["RETURNS"] = json!({"subjects": ["returns.>"]});
+    spec["accounts"]["production"]["users"]["storefront"]["publish"] =
+        json!(["orders.>", "prices.>", "returns.>"]);
+    let home = forest.home().join("second-operator");
+    fs::create_dir(&home).unwrap();
+    fs::write(home.join("grove.yaml"), spec.to_string()).unwrap();
+    let apply = |flags: &str| {
+        let mut command = forest.command(&format!("apply -f grove.yaml --timeout 5m {flags}"));
+        command.current_dir(&home).env("HOME", &home).env("MORPHEUS_OPERATOR_KEY", key.seed().expose());
+        run_command(&mut command).assert_exit_code(0).json()["result"].take()
+    };
+
+    assert_eq!(apply(""), "applied");
+
+    assert_eq!(apply("--check"), "unchanged");
+    connect_as(forest, "storefront").publish_numbered("returns.new", 1);
+    journey.other_signer = Some(key.public_key().clone());
+}
+
+/// This follows the runbook. The clients keep their keys, and get only new URLs.
+pub(super) fn restore_after_the_loss_of_all_machines(journey: &mut Journey) {
+    let forest = &mut journey.forest;
+    forest.create_backup("");
+    let lost = forest.nodes();
+    lost.iter().for_each(|node| forest.destroy(node));
+
+    forest.run_ok("teardown grove --force");
+    let signer = journey.other_signer.take().map(|key| format!("--signer {key}")).unwrap_or_default();
+    forest.run_ok(&format!(
+        "backup restore grove --from {BACKUP_URL} {} {signer} --agent-binary {} --engine-binary {} --timeout 5m",
+        forest.take_machine_flags(lost.len()),
+        stripped_agent_binary().display(),
+        nats::server().display()
+    ));
+
+    let restored = forest.nodes();
+    assert_eq!(restored.len(), lost.len());
+    assert!(restored.iter().all(|node| lost.iter().all(|old| old.ip != node.ip)), "{restored:?}");
+}

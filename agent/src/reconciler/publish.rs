@@ -13,6 +13,7 @@ use forest_core::reason::Reason;
 use tokio::sync::watch;
 
 use crate::firewall::policy::peer_addresses;
+use crate::node::nimsforest::role::DesiredNimsforestRole;
 use crate::node::{
     AgentEventLog, CheckResults, ClientProxyTarget, ClusterStatusSnapshot, EngineStatusSnapshot,
     NodeHealthProbeResult, NodeStatusSnapshot, ObservedNodeState,
@@ -208,17 +209,14 @@ fn proxy_target(inputs: &HealthCheckInputs<'_>) -> Option<ClientProxyTarget> {
     target.filter(|target| inputs.engine.pid() == Some(target.pid))
 }
 
-/// Returns this node's NimsForest role. A node that runs NimsForest is active, even if a newly started agent has not
-/// read the leader lease yet.
+/// Returns this node's NimsForest role. Until a newly started agent has read the leader lease, only a node that runs
+/// NimsForest is active. The founder may be a standby by then, and a restart would wait for NimsForest to return to it.
 fn nimsforest_role(inputs: &HealthCheckInputs<'_>) -> NimsforestRole {
     let observed = inputs.observed;
+    let is_chosen = observed.nimsforest.failover_status.desired_role() != DesiredNimsforestRole::Unknown
+        && observed.nimsforest.is_active_node(inputs.settings, &observed.share);
     match inputs.engine.pid().filter(|_| EngineProperties::of(inputs.settings).has_standby_server) {
-        Some(pid)
-            if observed.engine.is_application_process(pid)
-                || observed.nimsforest.is_active_node(inputs.settings, &observed.share) =>
-        {
-            NimsforestRole::Active
-        }
+        Some(pid) if observed.engine.is_application_process(pid) || is_chosen => NimsforestRole::Active,
         Some(_) => NimsforestRole::Standby,
         None => NimsforestRole::None,
     }

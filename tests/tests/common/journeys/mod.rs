@@ -64,6 +64,7 @@ journeys! {
     System nimsforest_in_the_cloud on cloud_nimsforest {
         commands::grow_to_three_nodes(1),
         deploy::deployments_lose_no_payment(3),
+        commands::upgrade_the_engine(3),
         commands::promote_a_standby_node(3),
         commands::fail_over_and_replace_the_active_node(3),
         commands::tear_down(3),

@@ -5,6 +5,7 @@
 
 mod discovery;
 mod journal;
+mod load;
 mod orphans;
 mod pool;
 mod report;
@@ -38,10 +39,10 @@ pub(crate) struct XtaskTestCommandArgs {
     /// Keep this many threads busy during the run, to provoke races
     #[arg(long, value_name = "N", default_value_t = 0)]
     busy_threads: u8,
-    /// Run this many tests at once. The default is 10, because most tests wait for servers. It is 6 for the system
-    /// tier and 4 with the slow tier, because more of their forests overload two cores
+    /// Run at most this many tests at once. The default is 10, because most tests wait for servers. It is 6 with the
+    /// system tier and 8 for the slow one, whose tests also wait until the CPU has room for them
     #[arg(long, value_name = "N", default_value = "10", hide_default_value = true)]
-    #[arg(default_value_ifs = [("tier", "system", "6"), ("tier", "slow", "4"), ("tier", "full", "4")])]
+    #[arg(default_value_ifs = [("tier", "system", "6"), ("tier", "slow", "8"), ("tier", "full", "6")])]
     jobs: NonZeroUsize,
     /// Run only part K of N. The virtual machines belong to the first part
     #[arg(long, value_name = "K/N", default_value = "1/1")]

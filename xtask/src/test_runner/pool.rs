@@ -14,11 +14,15 @@ use anyhow::{Context as _, ensure};
 use rustix::process::Pid;
 
 use super::discovery::TestCase;
+use super::load::{IdleSample, LoadLimiter};
 use super::orphans;
+use super::tier::TestSuite;
 use crate::{interrupt, workspace};
 
 /// Interval at which the pool checks for an interrupt and for exited processes.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// The interval while only slow tests run, when each poll also reads the CPU's load.
+const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The result of one run of a test.
 pub(super) struct TestResult<'a> {
@@ -51,10 +55,15 @@ fn run_until_done<'a>(
     log_dir: &Path,
     mut on_result: impl FnMut(TestResult<'a>) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    let mut pending = tests.iter().copied();
+    let mut pending = tests.iter().copied().peekable();
+    let mut limiter = LoadLimiter::new(IdleSample::read()?);
     let mut running = HashMap::new();
     loop {
-        for test in pending.by_ref().take(jobs.get() - running.len()) {
+        while let Some(&test) = pending.peek()
+            && running.len() < jobs.get()
+            && (test.suite != TestSuite::Slow || limiter.admits(running.len(), IdleSample::read()?))
+        {
+            pending.next();
             running.insert(spawn(test, &log_path(log_dir, test))?, (test, Instant::now()));
         }
         if running.is_empty() {
@@ -64,8 +73,9 @@ fn run_until_done<'a>(
         // Ctrl-C also reaches the tests, which must not count as failed.
         ensure!(!interrupt::received(), "the test run was interrupted; add RESUME=1 to continue it");
         let Some((pid, status)) = exited else {
+            let is_slow = running.values().all(|(test, _)| test.suite == TestSuite::Slow);
             #[expect(clippy::disallowed_methods, reason = "polls for an exit or an interrupt")]
-            std::thread::sleep(POLL_INTERVAL);
+            std::thread::sleep(if is_slow { SLOW_POLL_INTERVAL } else { POLL_INTERVAL });
             continue;
         };
         let Some((test, started_at)) = running.remove(&pid) else { continue };

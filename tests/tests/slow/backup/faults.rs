@@ -12,7 +12,7 @@ use forest_tests::process::{is_running, signal};
 use forest_tests::wait::{sleep_before_fault, wait_for_value, wait_until};
 use rustix::process::Signal;
 
-use super::{listed_backups, repository_path};
+use super::{delete_orders_and_backups, listed_backups, plant, repository_path};
 use crate::common::backup::{
     add_large_messages, add_message, assert_failure, flip_bit, read_manifest, snapshot_file,
     stored_message_count,
@@ -20,12 +20,17 @@ use crate::common::backup::{
 use crate::common::cli_host::LocalForestCliFixture;
 use crate::common::ssh::dir_entry_names;
 
-fn plant_with_one_order() -> (LocalForestCliFixture, BlockingJetStreamTestClient) {
-    let cli = LocalForestCliFixture::new();
-    cli.apply_expecting("applied", "name: grove", &[]);
-    let client = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));
-    add_message(&client, "orders", 1, "first");
-    (cli, client)
+#[test]
+#[ignore = "slow: make test-slow"]
+fn faults_harm_neither_older_backups_nor_live_streams() {
+    let (cli, client) = plant("name: grove");
+
+    verify_finds_damage_in_every_kind_of_file_and_the_next_backup_replaces_it(&cli, &client);
+    delete_orders_and_backups(&cli, &client);
+    killed_backup_stays_invisible_and_the_next_one_removes_its_files(&cli, &client);
+    intact_backup_is_verified_although_its_source_pauses_in_both_passes(&cli);
+    delete_orders_and_backups(&cli, &client);
+    backup_that_would_use_the_reserve_fails_and_doctor_reports_it_until_there_is_room(&cli, &client);
 }
 
 /// Starts a backup, and suspends the process that writes it once it has begun a snapshot. Returns that process's pid.
@@ -51,15 +56,16 @@ fn start_and_suspend_backup(cli: &LocalForestCliFixture, repository: &Path) -> (
     }
 }
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn killed_backup_stays_invisible_and_the_next_one_removes_its_files() {
-    let (cli, client) = plant_with_one_order();
+fn killed_backup_stays_invisible_and_the_next_one_removes_its_files(
+    cli: &LocalForestCliFixture,
+    client: &BlockingJetStreamTestClient,
+) {
+    add_message(client, "orders", 1, "first");
     cli.run_ok(&["backup", "create", "grove"]);
-    add_large_messages(&client, "orders", 1, 120);
-    let repository = repository_path(&cli);
+    add_large_messages(client, "orders", 1, 120);
+    let repository = repository_path(cli);
 
-    let (command, agent) = start_and_suspend_backup(&cli, &repository);
+    let (command, agent) = start_and_suspend_backup(cli, &repository);
     assert_failure(cli.run(&["backup", "create", "grove"]), "backup_running");
     signal(agent, Signal::KILL);
     let output = command.wait_with_output();
@@ -67,10 +73,10 @@ fn killed_backup_stays_invisible_and_the_next_one_removes_its_files() {
         (output.status.code(), serde_json::from_slice(&output.stdout).unwrap()),
         "agent_unreachable",
     );
-    assert_eq!(listed_backups(&cli).len(), 1);
+    assert_eq!(listed_backups(cli).len(), 1);
 
     // If morpheus is killed instead, the agent notices and cleans up.
-    let (mut command, agent) = start_and_suspend_backup(&cli, &repository);
+    let (mut command, agent) = start_and_suspend_backup(cli, &repository);
     command.kill();
     signal(agent, Signal::CONT);
     wait_until("the agent has exited", || (!is_running(agent)).then_some(()));
@@ -80,17 +86,18 @@ fn killed_backup_stays_invisible_and_the_next_one_removes_its_files() {
     assert_eq!(cli.run_ok(&["backup", "create", "grove"])["backup"]["messages"], 121);
 }
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn backup_that_would_use_the_reserve_fails_and_doctor_reports_it_until_there_is_room() {
-    let (cli, client) = plant_with_one_order();
-    let repository = repository_path(&cli);
+fn backup_that_would_use_the_reserve_fails_and_doctor_reports_it_until_there_is_room(
+    cli: &LocalForestCliFixture,
+    client: &BlockingJetStreamTestClient,
+) {
+    add_message(client, "orders", 1, "first");
+    let repository = repository_path(cli);
     let target = repository.parent().unwrap();
     let disk = SizeLimitedTmpfs::at(target);
     cli.run_ok(&["backup", "create", "grove"]);
     // The 15 MB would fit, but not together with the reserve of 16 MB.
     disk.resize(24);
-    add_large_messages(&client, "orders", 1, 30);
+    add_large_messages(client, "orders", 1, 30);
 
     assert_failure(cli.run(&["backup", "create", "grove"]), "backup_target_full");
     assert_failure(
@@ -110,15 +117,16 @@ fn backup_that_would_use_the_reserve_fails_and_doctor_reports_it_until_there_is_
 
     disk.resize(96);
     wait_for_value("doctor reports nothing", doctor, |result| result["findings"] == serde_json::json!([]));
-    assert_eq!(listed_backups(&cli)[0]["messages"], 31);
+    assert_eq!(listed_backups(cli)[0]["messages"], 31);
     cli.run_ok(&["teardown", "grove"]);
 }
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn verify_finds_damage_in_every_kind_of_file_and_the_next_backup_replaces_it() {
-    let (cli, client) = plant_with_one_order();
-    add_large_messages(&client, "orders", 1, 4);
+fn verify_finds_damage_in_every_kind_of_file_and_the_next_backup_replaces_it(
+    cli: &LocalForestCliFixture,
+    client: &BlockingJetStreamTestClient,
+) {
+    add_message(client, "orders", 1, "first");
+    add_large_messages(client, "orders", 1, 4);
     let dir = cli.state.path().join("copies");
     let dir = dir.to_str().unwrap();
     let created = cli.run_ok(&["backup", "create", "grove", "--to", dir]);
@@ -139,22 +147,13 @@ fn verify_finds_damage_in_every_kind_of_file_and_the_next_backup_replaces_it() {
 
     flip_bit(&snapshot_file(&created, "orders", SnapshotFileKind::Archive));
     assert_failure(cli.run(&["backup", "restore", "grove", "--from", dir, "--overwrite"]), "backup_corrupt");
-    assert_eq!(stored_message_count(&client, "orders"), 5);
+    assert_eq!(stored_message_count(client, "orders"), 5);
     assert_eq!(cli.run_ok(&["backup", "create", "grove", "--to", dir])["backup"]["recopied"][0], "orders");
     cli.run_ok(&verify);
 }
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn intact_backup_is_verified_although_its_source_pauses_in_both_passes() {
-    let cli = LocalForestCliFixture::new();
-    cli.run_ok(&["plant", "local", "small", "--name", "grove"]);
-    add_large_messages(
-        &BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222)),
-        "orders",
-        1,
-        120,
-    );
+/// This needs a stream `orders` that is much larger than the buffers between the processes.
+fn intact_backup_is_verified_although_its_source_pauses_in_both_passes(cli: &LocalForestCliFixture) {
     let created = cli.run_ok(&["backup", "create", "grove"]);
     let size = snapshot_file(&created, "orders", SnapshotFileKind::Archive).metadata().unwrap().len();
 

@@ -12,9 +12,26 @@ use std::path::{Path, PathBuf};
 
 use forest_core::backup::FileDigest;
 use forest_core::binary::Sha256;
+use forest_tests::client::BlockingJetStreamTestClient;
 use serde_json::Value;
 
 use crate::common::cli_host::LocalForestCliFixture;
+
+/// Plants the local forest `grove`, and connects to it.
+fn plant(spec: &str) -> (LocalForestCliFixture, BlockingJetStreamTestClient) {
+    let cli = LocalForestCliFixture::new();
+    cli.apply_expecting("applied", spec, &[]);
+    let client = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));
+    (cli, client)
+}
+
+/// Deletes the stream `orders` and all backups, so that the next case can count its own.
+fn delete_orders_and_backups(cli: &LocalForestCliFixture, client: &BlockingJetStreamTestClient) {
+    client.request("STREAM.DELETE.orders", &Value::Null);
+    for backup in listed_backups(cli) {
+        cli.run_ok(&["backup", "delete", "grove", backup["id"].as_str().unwrap()]);
+    }
+}
 
 /// Returns the backups of the forest `grove` on the share, newest first.
 fn listed_backups(cli: &LocalForestCliFixture) -> Vec<Value> {

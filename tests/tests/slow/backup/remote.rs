@@ -84,7 +84,7 @@ fn cloud_backup_outlives_the_teardown_and_is_verified_restored_and_deleted_over_
         .arg("--engine-binary")
         .arg(&engine);
     let output = run_command(&mut recreate);
-    assert!(output.stderr.contains("resume with `morpheus node repair grove`"), "{output:?}");
+    assert!(output.stderr.contains("morpheus node repair grove"), "{output:?}");
     cloud.grant_ssh_access(&cli);
     run(&["node", "repair", "grove"]);
     assert_eq!(

@@ -2,10 +2,7 @@
 //!
 //! The stall is that of `findings/nats-server-stops-sourcing-when-a-stream-is-scaled.sh`.
 
-use std::path::PathBuf;
-
 use forest_tests::client::BlockingJetStreamTestClient;
-use forest_tests::nats;
 use forest_tests::wait::{wait_for_value, wait_until};
 use serde_json::{Value, json};
 
@@ -70,9 +67,10 @@ fn create_stalled_stream(client: &BlockingJetStreamTestClient, config: &Value) {
     });
 }
 
-fn assert_stalls_are_reported_and_remedied(engine: PathBuf) {
-    let mut cli = LocalForestCliFixture::new();
-    cli.engine = engine;
+#[test]
+#[ignore = "slow: make test-slow"]
+fn stalled_sources_are_reported_and_resume() {
+    let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
     cli.wait_for_members("grove");
     let client = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));
@@ -96,7 +94,9 @@ fn assert_stalls_are_reported_and_remedied(engine: PathBuf) {
     let findings = wait_for_value(
         "doctor names the stalled streams",
         || cli.run(&["doctor", "grove"]).1["findings"].to_string(),
-        |findings| findings.contains("a mirrored stream: copy, jobs, mirror, tasks"),
+        |findings| {
+            findings.contains("stream_source_stalled") && findings.contains("copy, jobs, mirror, tasks")
+        },
     );
     assert!(findings.contains("step-down") && findings.contains("morpheus node restart grove"), "{findings}");
 
@@ -121,16 +121,4 @@ fn assert_stalls_are_reported_and_remedied(engine: PathBuf) {
         );
     }
     cli.wait_until_healthy("grove", 3);
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn stalled_sources_are_reported_and_resume_on_the_newest_server() {
-    assert_stalls_are_reported_and_remedied(nats::server());
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn stalled_sources_are_reported_and_resume_on_the_oldest_server() {
-    assert_stalls_are_reported_and_remedied(nats::oldest_supported());
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::path::PathBuf;
+use std::path::Path;
 use std::sync::Arc;
 
 use forest_agent::testing::supervisor::ChildCommand;
@@ -31,14 +31,14 @@ pub(super) struct PlainCluster {
 }
 
 impl PlainCluster {
-    /// Starts the servers from `binaries` in turn, and makes `n1` the meta leader.
-    pub(super) async fn start(binaries: &[PathBuf]) -> Arc<Self> {
+    /// Starts the servers, and makes `n1` the meta leader.
+    pub(super) async fn start(binary: &Path) -> Arc<Self> {
         let dir = tempfile::tempdir().unwrap();
         let [a, b] = rand::random::<[u8; 2]>();
         let ips = [1, 2, 3, 4].map(|n| Ipv4Addr::new(127, a.max(1), b, n));
         let routes = ips.map(|ip| format!("nats://{ip}:6222"));
         let mut servers = Vec::new();
-        for ((name, ip), binary) in NODES.into_iter().zip(ips).zip(binaries.iter().cycle()) {
+        for (name, ip) in NODES.into_iter().zip(ips) {
             let store = dir.path().join(name);
             let config = store.with_extension("conf");
             let text = format!(

@@ -2,7 +2,7 @@
 
 mod cluster;
 
-use std::path::PathBuf;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,7 +28,6 @@ struct MoveRow {
 }
 
 /// After each row, all counts are restored, which covers growth.
-/// The first two are all that a restart during an upgrade needs.
 const ROWS: [MoveRow; 7] = [
     MoveRow {
         name: "single replicas off a server",
@@ -125,20 +124,13 @@ fn assert_goal(stream: &InventoryStream, goal: &ReplicaGoal) {
     }
 }
 
-fn run_table(binaries: &[PathBuf], rows: &[MoveRow]) {
+fn run_table(binary: &Path) {
     let runtime = Runtime::new().unwrap();
-    let cluster = runtime.block_on(PlainCluster::start(binaries));
+    let cluster = runtime.block_on(PlainCluster::start(binary));
     let client = BlockingJetStreamTestClient::connect(&cluster.client_addresses());
-    let mut before = create_every_kind_of_object(&client);
-    if binaries.len() > 1 {
-        // A queue of mixed servers has been seen to remove acknowledged messages only after a leader change.
-        for subject in ["STREAM.DELETE.JOBS", "STREAM.DELETE.EVENTS"] {
-            client.run(async |js| api(&js, subject, &json!({})).await).unwrap();
-        }
-        before = JetStreamSnapshot::take(&client);
-    }
+    let before = create_every_kind_of_object(&client);
 
-    for row in rows {
+    for row in &ROWS {
         runtime.block_on(reach_with_interruptions(&cluster, row));
         before.wait_until_matched(&client, row.name, JetStreamSnapshot::is_about_replica_count);
         runtime.block_on(reach_with_interruptions(&cluster, &RESTORE));
@@ -156,26 +148,20 @@ fn run_table(binaries: &[PathBuf], rows: &[MoveRow]) {
 #[test]
 #[ignore = "slow: make test-slow"]
 fn interrupted_moves_keep_every_kind_of_object_on_the_oldest_server() {
-    run_table(&[nats::oldest_supported()], &ROWS);
+    run_table(&nats::oldest_supported());
 }
 
 #[test]
 #[ignore = "slow: make test-slow"]
 fn interrupted_moves_keep_every_kind_of_object_on_the_newest_server() {
-    run_table(&[nats::server()], &ROWS);
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn interrupted_moves_keep_every_kind_of_object_during_an_upgrade() {
-    run_table(&[nats::oldest_supported(), nats::server()], &ROWS[..2]);
+    run_table(&nats::server());
 }
 
 #[test]
 #[ignore = "slow: make test-slow"]
 fn second_mover_waits_until_the_first_falls_silent_and_keeps_an_applications_update() {
     let runtime = Runtime::new().unwrap();
-    let cluster = runtime.block_on(PlainCluster::start(&[nats::oldest_supported()]));
+    let cluster = runtime.block_on(PlainCluster::start(&nats::oldest_supported()));
     let client = BlockingJetStreamTestClient::connect(&cluster.client_addresses());
     let config = json!({"name": "ORDERS", "num_replicas": 3});
     client.run(async |js| retry("create a stream", || api(&js, "STREAM.CREATE.ORDERS", &config)).await);

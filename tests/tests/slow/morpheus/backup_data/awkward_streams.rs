@@ -3,10 +3,11 @@
 use std::path::PathBuf;
 
 use async_nats::jetstream::message::PublishMessage;
-use forest_tests::client::{BlockingJetStreamTestClient, publish_with_retry};
+use forest_tests::client::{BlockingJetStreamTestClient, publish_with_retry, retry};
 use forest_tests::jetstream_fixture::update_stream;
 use forest_tests::nats;
-use forest_tests::wait::wait_for_value;
+use forest_tests::wait::{wait_for_value, wait_until};
+use jiff::{SignedDuration, Timestamp};
 use serde_json::json;
 
 use super::{
@@ -38,6 +39,7 @@ fn check_all(engine: PathBuf) {
     check_finished_work_queue(&cli, &client);
     check_sequences_and_message_ids(&cli, &client);
     check_reader_of_work_queue(&cli, &client);
+    check_scheduled_messages(&cli, &client);
     check_consumer_on_dead_node(&cli, &client);
 }
 
@@ -173,6 +175,60 @@ fn check_reader_of_work_queue(cli: &LocalForestCliFixture, client: &BlockingJetS
     wait_for_state(client, "OUTBOX", "messages", 0);
     wait_for_state(client, "SENT", "messages", 4);
     assert!(stream_info(client, "SENT")["config"]["subjects"].is_null());
+}
+
+/// Each message fires once, whether it falls due before or after the restore.
+fn check_scheduled_messages(cli: &LocalForestCliFixture, client: &BlockingJetStreamTestClient) {
+    let streams = [("SINGLE", 1), ("REPLICATED", 3)];
+    let selection = ["--stream", "SINGLE", "--stream", "REPLICATED"];
+    let mut lead = SignedDuration::from_secs(3);
+    let backup = wait_until("a backup precedes the first scheduled time", || {
+        // A busy machine may need several attempts, each with more time.
+        lead *= 2;
+        let [early, late] = [lead, lead * 4].map(|delay| Timestamp::now() + delay);
+        for (name, replicas) in streams {
+            let subjects = [format!("{name}.>")];
+            create_stream(
+                client,
+                &json!({"name": name, "subjects": subjects, "num_replicas": replicas, "allow_msg_schedules": true}),
+            );
+            request(client, &format!("STREAM.PURGE.{name}"), &json!({}));
+            for (job, time) in [("early", early), ("late", late)] {
+                schedule_message(client, name, job, time);
+            }
+        }
+        let backup = cli.run_ok(&[&["backup", "create", "grove"][..], &selection].concat());
+        (Timestamp::now().as_second() < early.as_second()).then_some(backup)
+    });
+    let wait_until_fired = |job: &str| {
+        for (name, _) in streams {
+            let filter = json!({"subjects_filter": ">"});
+            let subjects =
+                || request(client, &format!("STREAM.INFO.{name}"), &filter)["state"]["subjects"].take();
+            wait_for_value("the message has fired once", subjects, |subjects| {
+                subjects[format!("{name}.due.{job}")] == 1
+            });
+        }
+    };
+    wait_until_fired("early");
+
+    let id = backup["backup"]["id"].as_str().unwrap();
+    cli.run_ok(&["backup", "restore", "grove", "--from", id, "--overwrite"]);
+
+    wait_until_fired("early");
+    wait_until_fired("late");
+    cli.run_ok(&[&["stream", "verify", "grove"][..], &selection].concat());
+}
+
+fn schedule_message(client: &BlockingJetStreamTestClient, stream: &str, job: &str, time: Timestamp) {
+    let message = PublishMessage::build()
+        .payload("job".into())
+        .header("Nats-Schedule", format!("@at {time:.0}"))
+        .header("Nats-Schedule-Target", format!("{stream}.due.{job}"));
+    client.run(async |js| {
+        let publish = || async { js.send_publish(format!("{stream}.{job}"), message.clone()).await?.await };
+        retry("schedule a message", publish).await
+    });
 }
 
 /// The stream is copied, and the backup is reported as incomplete.

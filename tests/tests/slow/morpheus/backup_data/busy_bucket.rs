@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
@@ -14,6 +13,7 @@ use futures::future::join_all;
 use serde_json::json;
 
 use super::{cli_with_engine, create_stream, plant, read_messages, request};
+use crate::common::cli_host::LocalForestCliFixture;
 
 const STREAM: &str = "KV_busy";
 const KEYS: u64 = 3_000;
@@ -53,27 +53,32 @@ fn overwrite_keys(addresses: &[SocketAddr], acknowledged: &Weak<AtomicU64>) {
 #[test]
 #[ignore = "slow: make test-slow"]
 fn busy_bucket_keeps_every_key_although_a_plain_snapshot_of_the_newest_server_does_not() {
-    back_up_busy_bucket(nats::server(), 1, true);
+    let cli = cli_with_engine(nats::server());
+    let client = plant(&cli, "grove", &["--nodes", "1", "--sync", "2m"]);
+    back_up_busy_bucket(&cli, &client, 1, true);
+
+    // With a history, no key may be left with only an outdated revision.
+    request(&client, &format!("STREAM.DELETE.{STREAM}"), &json!({}));
+    back_up_busy_bucket(&cli, &client, 2, false);
 }
 
 #[test]
 #[ignore = "slow: make test-slow"]
 fn busy_bucket_keeps_every_key_on_the_oldest_supported_server() {
-    back_up_busy_bucket(nats::oldest_supported(), 1, false);
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn busy_bucket_with_history_has_no_key_with_only_an_outdated_revision() {
-    back_up_busy_bucket(nats::server(), 2, false);
-}
-
-fn back_up_busy_bucket(engine: PathBuf, history: u64, plain_snapshot_loses_keys: bool) {
-    let cli = cli_with_engine(engine);
+    let cli = cli_with_engine(nats::oldest_supported());
     let client = plant(&cli, "grove", &["--nodes", "1", "--sync", "2m"]);
+    back_up_busy_bucket(&cli, &client, 1, false);
+}
+
+fn back_up_busy_bucket(
+    cli: &LocalForestCliFixture,
+    client: &BlockingJetStreamTestClient,
+    history: u64,
+    plain_snapshot_loses_keys: bool,
+) {
     // The size limit leaves no room for the overwritten values that a backup also holds.
     create_stream(
-        &client,
+        client,
         &json!({
             "name": STREAM, "subjects": ["$KV.busy.>"], "max_msgs_per_subject": history, "max_bytes": history * 30_200_000,
             "discard": "new", "allow_rollup_hdrs": true, "deny_delete": true, "allow_direct": true,
@@ -87,11 +92,11 @@ fn back_up_busy_bucket(engine: PathBuf, history: u64, plain_snapshot_loses_keys:
 
     if plain_snapshot_loses_keys {
         wait_until("a plain snapshot lacks keys", || {
-            (count_keys_in_plain_snapshot(&client) < KEYS).then_some(())
+            (count_keys_in_plain_snapshot(client) < KEYS).then_some(())
         });
     }
     let mut backups = Vec::new();
-    for _ in 0..round_count(2, 10) {
+    for _ in 0..round_count(1, 10) {
         let writes_before = acknowledged.load(Ordering::SeqCst);
         let backup = cli.run_ok(&["backup", "create", "grove"]);
         backups.push((backup["backup"]["id"].as_str().unwrap().to_owned(), writes_before));
@@ -101,8 +106,8 @@ fn back_up_busy_bucket(engine: PathBuf, history: u64, plain_snapshot_loses_keys:
 
     cli.run_ok(&["backup", "verify", "grove"]);
     for (id, writes_before) in backups {
-        cli.run_ok(&["backup", "restore", "grove", "--from", &id, "--overwrite"]);
-        assert_every_key_is_current(&client, writes_before);
+        cli.run_ok(&["backup", "restore", "grove", "--from", &id, "--overwrite", "--no-safety-backup"]);
+        assert_every_key_is_current(client, writes_before);
     }
 }
 

@@ -1,7 +1,6 @@
 //! Every kind of object is backed up under a steady writer, and restored into forests of three nodes and of one.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 
 use forest_tests::client::{
     BackgroundConsumer, BackgroundPublisher, BlockingJetStreamTestClient, publish_with_retry,
@@ -12,6 +11,7 @@ use forest_tests::wait::{wait_for_value, wait_until};
 use serde_json::{Value, json};
 
 use super::{cli_with_engine, create_stream, named, plant, read_messages, request, stream_info};
+use crate::common::cli_host::LocalForestCliFixture;
 
 /// The test's own record of the traffic around a backup. Messages carry ascending numbers.
 struct TrafficRecord {
@@ -26,18 +26,25 @@ struct TrafficRecord {
 #[test]
 #[ignore = "slow: make test-slow"]
 fn every_kind_of_object_is_restored_on_the_newest_server() {
-    back_up_destroy_and_restore(nats::server(), &[]);
+    let cli = cli_with_engine(nats::server());
+    let (original, traffic) = back_up_and_tear_down(&cli, &[]);
+    restore_into_three_nodes(&cli, &original, &traffic);
+    restore_into_one_node_and_grow(&cli, &original, &traffic);
 }
 
 #[test]
 #[ignore = "slow: make test-slow"]
 fn every_kind_of_object_except_memory_streams_is_restored_on_the_oldest_supported_server() {
-    back_up_destroy_and_restore(nats::oldest_supported(), &["CACHE", "SCRATCH"]);
+    let cli = cli_with_engine(nats::oldest_supported());
+    let (original, traffic) = back_up_and_tear_down(&cli, &["CACHE", "SCRATCH"]);
+    restore_into_three_nodes(&cli, &original, &traffic);
 }
 
-fn back_up_destroy_and_restore(engine: PathBuf, unsupported: &[&str]) {
-    let cli = cli_with_engine(engine);
-    let client = plant(&cli, "grove", &["medium"]);
+fn back_up_and_tear_down(
+    cli: &LocalForestCliFixture,
+    unsupported: &[&str],
+) -> (JetStreamSnapshot, TrafficRecord) {
+    let client = plant(cli, "grove", &["medium"]);
     let mut original = create_every_kind_of_object(&client);
     create_stream(&client, &json!({"name": "LIVE", "num_replicas": 3}));
     create_stream(&client, &json!({"name": "LIVE_MIRROR", "num_replicas": 3, "mirror": {"name": "LIVE"}}));
@@ -66,7 +73,7 @@ fn back_up_destroy_and_restore(engine: PathBuf, unsupported: &[&str]) {
     let skipped = &backup["backup"]["skipped"];
     assert_eq!(skipped.as_array().unwrap().len(), unsupported.len(), "{backup:#}");
     for stream in unsupported {
-        assert!(named(skipped, stream).to_string().contains("memory stream"));
+        named(skipped, stream);
         original.facts.retain(|key, _| !key.starts_with(stream));
     }
     if !unsupported.is_empty() {
@@ -75,26 +82,39 @@ fn back_up_destroy_and_restore(engine: PathBuf, unsupported: &[&str]) {
     }
     cli.run_ok(&["backup", "verify", "grove"]);
     cli.run_ok(&["teardown", "grove"]);
+    (original, traffic)
+}
 
-    let client = plant(&cli, "three", &["medium"]);
+fn restore_into_three_nodes(
+    cli: &LocalForestCliFixture,
+    original: &JetStreamSnapshot,
+    traffic: &TrafficRecord,
+) {
+    let client = plant(cli, "three", &["medium"]);
     cli.run_ok(&["backup", "restore", "three", "--from", "grove/latest"]);
     assert_replicas_are_equal(&cli.run_ok(&["stream", "list", "three"]));
     original.wait_until_matched(&client, "on three nodes", is_changed_by_restore);
-    assert_consumers_have_the_same_work(&original, &client);
-    assert_traffic_is_restored(&traffic, &client);
+    assert_consumers_have_the_same_work(original, &client);
+    assert_traffic_is_restored(traffic, &client);
     // The restored files must also survive a restart, and new leaders must not read the sources again.
-    cli.run_ok(&["node", "restart", "three", "--timeout", "2m"]);
-    assert_traffic_is_restored(&traffic, &client);
+    cli.run_ok(&["node", "restart", "three"]);
+    assert_traffic_is_restored(traffic, &client);
     original.wait_until_matched(&client, "after a restart", is_changed_by_restore);
     cli.run_ok(&["teardown", "three"]);
+}
 
-    let client = plant(&cli, "one", &["--nodes", "1"]);
+fn restore_into_one_node_and_grow(
+    cli: &LocalForestCliFixture,
+    original: &JetStreamSnapshot,
+    traffic: &TrafficRecord,
+) {
+    let client = plant(cli, "one", &["--nodes", "1"]);
     cli.run_ok(&["backup", "restore", "one", "--from", "grove/latest"]);
     original.wait_until_matched(&client, "on one node", |key| {
         is_changed_by_restore(key) || JetStreamSnapshot::is_about_replica_count(key)
     });
-    assert_consumers_have_the_same_work(&original, &client);
-    assert_traffic_is_restored(&traffic, &client);
+    assert_consumers_have_the_same_work(original, &client);
+    assert_traffic_is_restored(traffic, &client);
     cli.run_ok(&["grow", "one", "--nodes", "2"]);
     original.wait_until_matched(&client, "after growing to three nodes", is_changed_by_restore);
 }

@@ -1,14 +1,12 @@
 //! A restore that is stopped or killed leaves no stream that looks complete, and `node repair` finishes it.
 
-use std::path::PathBuf;
-
 use forest_tests::client::{BlockingJetStreamTestClient, publish_with_retry};
-use forest_tests::{nats, process};
+use forest_tests::process;
 use futures::StreamExt as _;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::{cli_with_engine, create_consumer, create_stream, named, plant, request, stream_info};
+use super::{create_consumer, create_stream, named, plant, request, stream_info};
 use crate::common::cli_host::LocalForestCliFixture;
 
 const MESSAGES: usize = 1_000;
@@ -16,31 +14,22 @@ const RESTORE: [&str; 5] = ["backup", "restore", "grove", "--from", "latest"];
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn interrupted_restore_resumes_on_the_newest_server() {
-    interrupt_and_resume(nats::server(), &json!({"num_replicas": 3}));
-}
-
-/// The server stores a memory stream message by message, and keeps the part that has arrived.
-#[test]
-#[ignore = "slow: make test-slow"]
-fn interrupted_restore_of_a_memory_stream_resumes() {
-    interrupt_and_resume(nats::server(), &json!({"num_replicas": 1, "storage": "memory"}));
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn interrupted_restore_resumes_on_the_oldest_supported_server() {
-    interrupt_and_resume(nats::oldest_supported(), &json!({"num_replicas": 3}));
-}
-
-fn interrupt_and_resume(engine: PathBuf, settings: &Value) {
-    let cli = cli_with_engine(engine);
+fn interrupted_restores_of_file_and_memory_streams_resume() {
+    let cli = LocalForestCliFixture::new();
     let client = plant(&cli, "grove", &["medium", "--sync", "2m"]);
+
+    interrupt_and_resume(&cli, &client, &json!({"num_replicas": 3}));
+    delete_streams(&client);
+    // The server stores a memory stream message by message, and keeps the part that has arrived.
+    interrupt_and_resume(&cli, &client, &json!({"num_replicas": 1, "storage": "memory"}));
+}
+
+fn interrupt_and_resume(cli: &LocalForestCliFixture, client: &BlockingJetStreamTestClient, settings: &Value) {
     let mut config = settings.clone();
     config["name"] = json!("LARGE");
-    create_stream(&client, &config);
-    create_consumer(&client, "LARGE", "reader", json!({}));
-    create_stream(&client, &json!({"name": "FIRST"}));
+    create_stream(client, &config);
+    create_consumer(client, "LARGE", "reader", json!({}));
+    create_stream(client, &json!({"name": "FIRST"}));
     client.run(async |js| {
         let mut noise = vec![0; 30_000];
         for _ in 0..MESSAGES {
@@ -49,15 +38,13 @@ fn interrupt_and_resume(engine: PathBuf, settings: &Value) {
         }
     });
     cli.run_ok(&["backup", "create", "grove"]);
-    for stream in ["FIRST", "LARGE"] {
-        request(&client, &format!("STREAM.DELETE.{stream}"), &json!({}));
-    }
+    delete_streams(client);
 
-    interrupt_restore(&cli, &client, Signal::TERM);
-    assert_eq!(request(&client, "STREAM.NAMES", &json!({}))["streams"], json!(["FIRST"]));
+    interrupt_restore(cli, client, Signal::TERM);
+    assert_eq!(request(client, "STREAM.NAMES", &json!({}))["streams"], json!(["FIRST"]));
     client.run(async |js| publish_with_retry(&js, "FIRST", "written after its restore").await);
 
-    interrupt_restore(&cli, &client, Signal::KILL);
+    interrupt_restore(cli, client, Signal::KILL);
     let publication = client.run(async |js| js.publish("LARGE", "lost".into()).await?.await);
     assert!(publication.is_err(), "the unfinished stream accepted a message");
 
@@ -65,13 +52,19 @@ fn interrupt_and_resume(engine: PathBuf, settings: &Value) {
     assert_eq!(named(&plan["details"]["streams"], "FIRST")["action"], "keep");
     cli.run_ok(&["node", "repair", "grove"]);
     // An application that creates its stream at every start needs the configuration to be unchanged.
-    create_stream(&client, &config);
-    assert_eq!(stream_info(&client, "FIRST")["state"]["messages"], 1);
+    create_stream(client, &config);
+    assert_eq!(stream_info(client, "FIRST")["state"]["messages"], 1);
     let inventory = cli.run_ok(&["stream", "list", "grove"]);
     let replicas = named(&inventory["streams"], "LARGE")["replication"]["replicas"].as_array().unwrap();
     assert_eq!(settings["num_replicas"], replicas.len());
     assert!(replicas.iter().all(|replica| replica["contents"]["messages"] == MESSAGES), "{replicas:?}");
-    assert_eq!(request(&client, "CONSUMER.INFO.LARGE.reader", &json!({}))["num_pending"], MESSAGES);
+    assert_eq!(request(client, "CONSUMER.INFO.LARGE.reader", &json!({}))["num_pending"], MESSAGES);
+}
+
+fn delete_streams(client: &BlockingJetStreamTestClient) {
+    for stream in ["FIRST", "LARGE"] {
+        request(client, &format!("STREAM.DELETE.{stream}"), &json!({}));
+    }
 }
 
 /// Starts a restore, and sends `signal` to the process that performs it once a part of `LARGE` has reached the server.

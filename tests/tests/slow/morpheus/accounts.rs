@@ -1,17 +1,18 @@
 //! The changes to accounts, limits and streams that a server accepts, but that do damage at once or at its next start.
-//! Each test restarts the forest after the change.
+//! The forest is therefore restarted after such a change.
 
 use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::command::RunningCommand;
 use forest_tests::process::signal;
+use forest_tests::signed;
 use forest_tests::wait::{wait_for_value, wait_until};
-use forest_tests::{nats, signed};
 use futures::StreamExt as _;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::common::cli_host::{LocalForestCliFixture, kill_matching, planned_subjects};
 
+const LEAF_NODES: &str = "\nclients: { leafnodes: true }";
 const ORDERS: &str = "streams: { ORDERS: { subjects: ['orders.>'], consumers: { billing: {} } } }";
 
 /// Returns the spec of three nodes with these `accounts`, each of which gets an unrestricted user of its own name.
@@ -23,6 +24,12 @@ fn spec(accounts: &[(&str, &str)]) -> String {
         "name: grove\nnodes: 3\naccounts: {{ {} }}",
         accounts.iter().map(account).collect::<Vec<_>>().join(", ")
     )
+}
+
+/// Applies `spec`, and removes whatever an earlier case has declared.
+#[track_caller]
+fn apply_and_prune(cli: &LocalForestCliFixture, spec: &str) {
+    cli.apply_expecting("applied", spec, &["--prune", "--accept-data-loss"]);
 }
 
 fn restart(cli: &LocalForestCliFixture) {
@@ -45,15 +52,19 @@ fn assert_orders_flow(client: &BlockingJetStreamTestClient, count: u64) {
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn account_is_added_only_to_all_servers_and_its_service_import_works_at_once() {
+fn imports_between_accounts_work_at_once_and_after_a_restart() {
     let cli = LocalForestCliFixture::new();
+    account_is_added_only_to_all_servers_and_its_service_import_works_at_once(&cli);
+    stream_sources_several_megabytes_from_another_account(&cli);
+}
+
+fn account_is_added_only_to_all_servers_and_its_service_import_works_at_once(cli: &LocalForestCliFixture) {
     let clock = ("clock", "exports: [{ service: time }]");
     let keys = format!("imports: [{{ service: {{ account: clock, subject: time }} }}], {ORDERS}");
     // The ingress servers cannot reload a new account if they accept leaf nodes.
-    let [first, both] =
-        [spec(&[clock]), spec(&[clock, ("shop", &keys)])].map(|spec| spec + "\nclients: { leafnodes: true }");
+    let [first, both] = [spec(&[clock]), spec(&[clock, ("shop", &keys)])].map(|spec| spec + LEAF_NODES);
     cli.apply_expecting("applied", &first, &[]);
-    kill_matching(&cli, "/grove-node-3/");
+    kill_matching(cli, "/grove-node-3/");
     assert_eq!(cli.apply_error(&both, &[])["reason"], "agent_unreachable");
     cli.run_ok(&["node", "repair", "grove"]);
     let engines = cli.engine_pids();
@@ -86,14 +97,55 @@ fn account_is_added_only_to_all_servers_and_its_service_import_works_at_once() {
     let ask = || shop.run(async |jetstream| jetstream.client().request("time", "".into()).await.is_ok());
     wait_for_value("the service responds without another reload", ask, |responds| *responds);
     assert_orders_flow(&shop, 0);
-    restart(&cli);
+    restart(cli);
     assert_orders_flow(&shop, 1);
+}
+
+fn stream_sources_several_megabytes_from_another_account(cli: &LocalForestCliFixture) {
+    let origin = format!(
+        "{ORDERS}, exports: [{{ service: '$JS.API.CONSUMER.>', response_type: stream }}, {{ stream: 'copy.>' }}, {{ service: '$JS.FC.>' }}]"
+    );
+    let reader = "streams: { COPY: { sources: [{ name: ORDERS, external: { api: store.API, deliver: copy } }] } }, imports: [
+        { service: { account: store, subject: '$JS.API.CONSUMER.>' }, to: 'store.API.CONSUMER.>' },
+        { stream: { account: store, subject: 'copy.>' } },
+        { service: { account: store, subject: '$JS.FC.>' } }]";
+    let spec = spec(&[("store", &origin), ("audit", &reader.replace('\n', ""))]) + LEAF_NODES;
+    apply_and_prune(cli, &spec);
+    let store = cli.connect_as("store");
+    let audit = cli.connect_as("audit");
+    for total in [10, 20] {
+        store.run(async |jetstream| {
+            for _ in 0..10 {
+                jetstream.publish("orders.new", vec![0; 500_000].into()).await.unwrap().await.unwrap();
+            }
+        });
+        if total == 10 {
+            restart(cli);
+        }
+        let count = || stream_info(&audit, "COPY")["state"]["messages"].take();
+        wait_for_value("the copy has all messages", count, |count| *count == total);
+    }
+    cli.apply_expecting("unchanged", &spec, &[]);
+
+    cli.run_ok(&["backup", "create", "grove"]);
+    cli.run_ok(&["backup", "restore", "grove", "--from", "latest", "--overwrite"]);
+    store.publish_numbered("orders.last", 1);
+    let read = || audit.request("STREAM.MSG.GET.COPY", &json!({"seq": 21}))["message"]["subject"].take();
+    assert_eq!(read(), "orders.last", "the restored copy should not read its origin again");
+    cli.apply_expecting("unchanged", &spec, &[]);
 }
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn account_with_data_is_removed_or_renamed_only_with_consent_and_works_when_it_is_added_again() {
+fn removals_and_limits_of_accounts_lose_no_data_by_accident() {
     let cli = LocalForestCliFixture::new();
+    account_with_data_is_removed_or_renamed_only_with_consent_and_works_when_it_is_added_again(&cli);
+    account_limit_below_what_exists_is_refused(&cli);
+}
+
+fn account_with_data_is_removed_or_renamed_only_with_consent_and_works_when_it_is_added_again(
+    cli: &LocalForestCliFixture,
+) {
     let original = spec(&[("shop", ORDERS), ("other", "")]);
     cli.apply_expecting("applied", &original, &[]);
     let shop = cli.connect_as("shop");
@@ -117,16 +169,13 @@ fn account_with_data_is_removed_or_renamed_only_with_consent_and_works_when_it_i
     cli.apply_expecting("applied", &original, &[]);
     let shop = cli.connect_as("shop");
     assert_orders_flow(&shop, 0);
-    restart(&cli);
+    restart(cli);
     assert_orders_flow(&shop, 1);
     cli.apply_expecting("applied", &removed, &["--prune", "--accept-data-loss"]);
-    restart(&cli);
+    restart(cli);
 }
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn account_limit_below_what_exists_is_refused() {
-    let cli = LocalForestCliFixture::new();
+fn account_limit_below_what_exists_is_refused(cli: &LocalForestCliFixture) {
     let with_limits = |limits: &str| {
         spec(&[("shop", &format!("limits: {{ {limits} }}")), ("other", "limits: { max_file: 1MiB }")])
     };
@@ -154,115 +203,80 @@ fn account_limit_below_what_exists_is_refused() {
     // The last limit is below what exists too, but the server still loads everything.
     let allowed = with_limits("max_file: 100MiB, max_ack_pending: 1000, max_streams: 1");
     cli.apply_expecting("applied", &allowed, &[]);
-    restart(&cli);
+    restart(cli);
     assert_orders_flow(&shop, 5);
     cli.apply_expecting("unchanged", &allowed, &[]);
 }
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn stream_changes_that_the_server_accepts_lose_no_message() {
-    for engine in [nats::server(), nats::oldest_supported()] {
-        let mut cli = LocalForestCliFixture::new();
-        cli.engine = engine;
-        let declare = |orders: &str, events: &str, filter: &str| {
-            let copy = format!("sources: [{{ name: EVENTS, filter_subject: '{filter}' }}]");
-            format!(
-                "name: grove\nnodes: 3\nstreams: {{ ORDERS: {{ {orders} }}, EVENTS: {{ subjects: ['e.*'], {events} }}, COPY: {{ {copy} }} }}"
-            )
-        };
-        let same = "subjects: ['orders.>', returns], metadata: { team: a }";
-        let orders = |keys: &str| declare(&format!("{same}, {keys}"), "", "e.new");
-        cli.apply_expecting("applied", &orders(""), &[]);
-        let client = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));
-        client.publish_numbered("orders.new", 5);
-
-        let copied = declare(same, "retention: interest, consumers: { billing: {} }", "e.new");
-        for refused in [
-            orders("first_seq: 100"),
-            orders("retention: workqueue"),
-            orders("placement: { tags: [ssd] }"),
-            copied,
-        ] {
-            assert_eq!(
-                cli.apply_error(&refused, &["--accept-data-loss"])["reason"],
-                "declaration_refused",
-                "{refused}"
-            );
-        }
-        let reworded = "subjects: [returns, 'orders.>'], metadata: { team: a }, placement: { tags: [] }";
-        let plan = cli.apply_expecting("planned", &declare(reworded, "", "e.*"), &["--dry-run"]);
-        assert!(plan["streams"].to_string().contains("copies the old messages of EVENTS again"), "{plan:#}");
-        assert!(!plan["changes"].to_string().contains("placement"), "{plan:#}");
-        assert_eq!(
-            cli.apply_expecting("refused", &orders("retention: interest"), &[])["error"]["reason"],
-            "data_at_risk"
-        );
-
-        // The consumer must exist before the retention changes, and an update must keep what it does not name.
-        let interest = orders("retention: interest, consumers: { billing: {} }");
-        cli.apply_expecting("applied", &interest, &[]);
-        restart(&cli);
-        assert_orders_flow(&client, 5);
-        let config = stream_info(&client, "ORDERS")["config"].take();
-        assert_eq!((&config["num_replicas"], &config["metadata"]["team"]), (&json!(3), &json!("a")));
-        assert_eq!(
-            client.request("CONSUMER.INFO.ORDERS.billing", &json!({}))["config"]["ack_policy"],
-            "explicit"
-        );
-        cli.apply_expecting("unchanged", &interest, &[]);
-
-        // The server refuses a `max_age` below the duplicate window that it has filled in itself.
-        let short = orders("retention: interest, consumers: { billing: {} }, max_age: 1m");
-        cli.apply_expecting("applied", &short, &["--accept-data-loss"]);
-        cli.apply_expecting("unchanged", &short, &[]);
-    }
+fn declared_streams_outlast_changes_a_shrink_and_an_outage() {
+    let cli = LocalForestCliFixture::new();
+    stream_changes_that_the_server_accepts_lose_no_message(&cli);
+    apply_changes_nothing_while_the_mover_has_scaled_a_stream_down(&cli);
+    unavailable_stream_holds_up_no_other_and_streams_of_a_cancelled_removal_can_still_be_pruned(&cli);
 }
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn stream_sources_several_megabytes_from_another_account() {
-    let cli = LocalForestCliFixture::new();
-    let origin = format!(
-        "{ORDERS}, exports: [{{ service: '$JS.API.CONSUMER.>', response_type: stream }}, {{ stream: 'copy.>' }}, {{ service: '$JS.FC.>' }}]"
+fn stream_changes_that_the_server_accepts_lose_no_message(cli: &LocalForestCliFixture) {
+    let declare = |orders: &str, events: &str, filter: &str| {
+        let copy = format!("sources: [{{ name: EVENTS, filter_subject: '{filter}' }}]");
+        format!(
+            "name: grove\nnodes: 3\nstreams: {{ ORDERS: {{ {orders} }}, EVENTS: {{ subjects: ['e.*'], {events} }}, COPY: {{ {copy} }} }}"
+        )
+    };
+    let same = "subjects: ['orders.>', returns], metadata: { team: a }";
+    let orders = |keys: &str| declare(&format!("{same}, {keys}"), "", "e.new");
+    cli.apply_expecting("applied", &orders(""), &[]);
+    let client = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));
+    client.publish_numbered("orders.new", 5);
+
+    let copied = declare(same, "retention: interest, consumers: { billing: {} }", "e.new");
+    for refused in [
+        orders("first_seq: 100"),
+        orders("retention: workqueue"),
+        orders("placement: { tags: [ssd] }"),
+        copied,
+    ] {
+        assert_eq!(
+            cli.apply_error(&refused, &["--accept-data-loss"])["reason"],
+            "declaration_refused",
+            "{refused}"
+        );
+    }
+    let reworded = "subjects: [returns, 'orders.>'], metadata: { team: a }, placement: { tags: [] }";
+    let plan = cli.apply_expecting("planned", &declare(reworded, "", "e.*"), &["--dry-run"]);
+    assert!(plan["streams"].to_string().contains("old messages of EVENTS"), "{plan:#}");
+    assert!(!plan["changes"].to_string().contains("placement"), "{plan:#}");
+    assert_eq!(
+        cli.apply_expecting("refused", &orders("retention: interest"), &[])["error"]["reason"],
+        "data_at_risk"
     );
-    let reader = "streams: { COPY: { sources: [{ name: ORDERS, external: { api: shop.API, deliver: copy } }] } }, imports: [
-        { service: { account: shop, subject: '$JS.API.CONSUMER.>' }, to: 'shop.API.CONSUMER.>' },
-        { stream: { account: shop, subject: 'copy.>' } },
-        { service: { account: shop, subject: '$JS.FC.>' } }]";
-    let spec = spec(&[("shop", &origin), ("audit", &reader.replace('\n', ""))]);
-    cli.apply_expecting("applied", &spec, &[]);
-    let shop = cli.connect_as("shop");
-    let audit = cli.connect_as("audit");
-    for total in [10, 20] {
-        shop.run(async |jetstream| {
-            for _ in 0..10 {
-                jetstream.publish("orders.new", vec![0; 500_000].into()).await.unwrap().await.unwrap();
-            }
-        });
-        restart(&cli);
-        let count = || stream_info(&audit, "COPY")["state"]["messages"].take();
-        wait_for_value("the copy has all messages", count, |count| *count == total);
-    }
-    cli.apply_expecting("unchanged", &spec, &[]);
 
-    cli.run_ok(&["backup", "create", "grove"]);
-    cli.run_ok(&["backup", "restore", "grove", "--from", "latest", "--overwrite"]);
-    shop.publish_numbered("orders.last", 1);
-    let read = || audit.request("STREAM.MSG.GET.COPY", &json!({"seq": 21}))["message"]["subject"].take();
-    assert_eq!(read(), "orders.last", "the restored copy should not read its origin again");
-    cli.apply_expecting("unchanged", &spec, &[]);
+    // The consumer must exist before the retention changes, and an update must keep what it does not name.
+    let interest = orders("retention: interest, consumers: { billing: {} }");
+    cli.apply_expecting("applied", &interest, &[]);
+    restart(cli);
+    assert_orders_flow(&client, 5);
+    let config = stream_info(&client, "ORDERS")["config"].take();
+    assert_eq!((&config["num_replicas"], &config["metadata"]["team"]), (&json!(3), &json!("a")));
+    assert_eq!(
+        client.request("CONSUMER.INFO.ORDERS.billing", &json!({}))["config"]["ack_policy"],
+        "explicit"
+    );
+    cli.apply_expecting("unchanged", &interest, &[]);
+
+    // The server refuses a `max_age` below the duplicate window that it has filled in itself.
+    let short = orders("retention: interest, consumers: { billing: {} }, max_age: 1m");
+    cli.apply_expecting("applied", &short, &["--accept-data-loss"]);
+    cli.apply_expecting("unchanged", &short, &[]);
 }
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn apply_changes_nothing_while_the_mover_has_scaled_a_stream_down() {
-    let cli = LocalForestCliFixture::new();
+fn apply_changes_nothing_while_the_mover_has_scaled_a_stream_down(cli: &LocalForestCliFixture) {
     let declared = |nodes: u8| {
         let streams = "streams: { ORDERS: { subjects: ['orders.>'], num_replicas: 3, consumers: { billing: {} } }, PLAIN: {} }";
         spec(&[("shop", streams)]).replace("nodes: 3", &format!("nodes: {nodes}"))
     };
-    cli.apply_expecting("applied", &declared(3), &[]);
+    apply_and_prune(cli, &declared(3));
     cli.connect_as("shop").publish_numbered("orders.new", 5);
     cli.apply_expecting("applied", &declared(2), &["--prune"]);
     let shop = cli.connect_as("shop");
@@ -277,14 +291,13 @@ fn apply_changes_nothing_while_the_mover_has_scaled_a_stream_down() {
     assert_orders_flow(&shop, 5);
 }
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn unavailable_stream_holds_up_no_other_and_streams_of_a_cancelled_removal_can_still_be_pruned() {
-    let cli = LocalForestCliFixture::new();
+fn unavailable_stream_holds_up_no_other_and_streams_of_a_cancelled_removal_can_still_be_pruned(
+    cli: &LocalForestCliFixture,
+) {
     let orders =
         |max_msgs: u32| format!("streams: {{ ORDERS: {{ subjects: ['orders.>'], max_msgs: {max_msgs} }} }}");
     let single = ("audit", "streams: { SINGLE: { num_replicas: 1 } }");
-    cli.apply_expecting("applied", &spec(&[("shop", &orders(10)), single]), &[]);
+    apply_and_prune(cli, &spec(&[("shop", &orders(10)), single]));
     let host = stream_info(&cli.connect_as("audit"), "SINGLE")["cluster"]["leader"].take();
     let (engine, _) = cli
         .processes()

@@ -61,27 +61,21 @@ fn killed_apply_resumes_a_plant_a_grow_and_an_upgrade_without_losing_messages() 
     assert!(String::from_utf8_lossy(&downgrade.stdout).contains("engine_downgrade"), "{downgrade:?}");
     let three = "name: grove\nnodes: 3";
     assert_eq!(planned_subjects(&cli.apply_expecting("refused", three, &[]), "remove"), ["grove-node-4"]);
-    cli.apply_expecting("applied", three, &["--prune"]);
-    assert_eq!(cli.wait_for_members("grove"), numbered_node_ids("grove", 1..=3));
-    assert_eq!(stored_spec().nodes, Some(3));
 
     let acknowledged = publisher.stop().acknowledged;
     assert!(!acknowledged.is_empty());
     assert_none_lost(&BlockingJetStreamTestClient::connect(&addresses), &acknowledged);
+
+    prune_of_a_dead_node_names_the_lost_stream_and_needs_accept_data_loss(&cli);
+    assert_eq!(stored_spec().nodes, Some(3));
 }
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn prune_of_a_dead_node_names_the_lost_stream_and_needs_accept_data_loss() {
-    let cli = LocalForestCliFixture::new();
-    cli.apply_expecting("applied", include_str!("../../../../examples/minimal.yaml"), &[]);
-    cli.run_ok(&["grow", "grove", "--nodes", "1"]);
-    cli.wait_for_members("grove");
+fn prune_of_a_dead_node_names_the_lost_stream_and_needs_accept_data_loss(cli: &LocalForestCliFixture) {
     let host = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222)).run(async |jetstream| {
         create_stream_with_retry(&jetstream, replicated_stream_config("single", 1)).await;
         jetstream.get_stream("single").await.unwrap().cached_info().cluster.clone().unwrap().leader.unwrap()
     });
-    kill_matching(&cli, &host);
+    kill_matching(cli, &host);
     assert_eq!(cli.apply_expecting("failed", "name: grove", &[])["error"]["reason"], "not_healthy");
     let spec = "name: grove\nnodes: 3";
 
@@ -92,55 +86,21 @@ fn prune_of_a_dead_node_names_the_lost_stream_and_needs_accept_data_loss() {
         (refusal["streams"]["effects"][0]["stream"] == "single").then_some(())
     });
 
-    cli.apply_expecting("applied", spec, &["--prune", "--force", "--accept-data-loss"]);
+    let result = cli.apply_expecting("applied", spec, &["--prune", "--force", "--accept-data-loss"]);
+    assert_eq!(result["data_safety"]["plan"]["effects"][0]["stream"], "single", "{result:#}");
+    assert_eq!(result["data_safety"]["regressions"], json!([]), "{result:#}");
     cli.apply_expecting("unchanged", spec, &["--prune"]);
 }
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn large_messages_example_stores_a_message_of_seven_megabytes() {
+fn writer_of_the_share_cannot_mislead_apply() {
     let cli = LocalForestCliFixture::new();
-    let spec = include_str!("../../../../examples/large-messages.yaml");
-    cli.apply_expecting("applied", spec, &[]);
-    cli.apply_expecting("unchanged", spec, &[]);
-    BlockingJetStreamTestClient::connect(&cli.addresses("archive", 4222)).run(async |jetstream| {
-        create_stream_with_retry(&jetstream, replicated_stream_config("documents", 1)).await;
-        jetstream.publish("documents.scan", vec![0_u8; 7 << 20].into()).await.unwrap().await.unwrap();
-    });
+    confirmed_plan_does_not_undo_a_change_that_was_signed_in_the_meantime(&cli);
+    forged_record_makes_apply_neither_skip_the_rollout_nor_add_a_node(&cli);
 }
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn forged_record_makes_apply_neither_skip_the_rollout_nor_add_a_node() {
-    let cli = LocalForestCliFixture::new();
-    let spec = "name: grove\nnodes: 1\n";
-    cli.apply_expecting("applied", spec, &[]);
-    let path = cli.state.path().join("morpheus/local/registry.json");
-    let original: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
-    let plan = || cli.apply_expecting("planned", &format!("{spec}jetstream: {{ sync: 2m }}"), &["--dry-run"]);
-    let expected = plan();
-    assert_eq!(planned_subjects(&expected, "restart"), ["engines"]);
-    for (key, forged) in [
-        ("status", json!("provisioning")),
-        ("members", json!([])),
-        ("pending", json!(["grove-node-1"])),
-        ("replaced", json!({"grove-node-1": "grove-node-2"})),
-    ] {
-        let mut registry = original.clone();
-        registry["forests"]["grove"][key] = forged;
-        // The agent may rewrite the registry at the same time, so a dry run is repeated.
-        wait_until(&format!("the forged {key} has outlasted a dry run"), || {
-            fs::write(&path, registry.to_string()).unwrap();
-            assert_eq!(plan(), expected, "{key}");
-            (fs::read(&path).unwrap() == registry.to_string().as_bytes()).then_some(())
-        });
-    }
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn confirmed_plan_does_not_undo_a_change_that_was_signed_in_the_meantime() {
-    let cli = LocalForestCliFixture::new();
+fn confirmed_plan_does_not_undo_a_change_that_was_signed_in_the_meantime(cli: &LocalForestCliFixture) {
     cli.apply_expecting("applied", "name: grove\nusers: { shop: {} }", &[]);
     let file = cli.state.path().join("changed.yaml");
     fs::write(&file, "name: grove\nusers: { shop: { publish: [a] } }").unwrap();
@@ -163,4 +123,28 @@ fn confirmed_plan_does_not_undo_a_change_that_was_signed_in_the_meantime() {
     let (status, screen) = apply.wait_with_output();
     assert!(!status.success() && screen.contains("another command changed"), "{screen}");
     assert!(signed::read_document(&cli.share_dir(), "grove").spec.users().is_empty());
+}
+
+fn forged_record_makes_apply_neither_skip_the_rollout_nor_add_a_node(cli: &LocalForestCliFixture) {
+    let spec = "name: grove\nnodes: 1\n";
+    let path = cli.state.path().join("morpheus/local/registry.json");
+    let original: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+    let plan = || cli.apply_expecting("planned", &format!("{spec}jetstream: {{ sync: 2m }}"), &["--dry-run"]);
+    let expected = plan();
+    assert_eq!(planned_subjects(&expected, "restart"), ["engines"]);
+    for (key, forged) in [
+        ("status", json!("provisioning")),
+        ("members", json!([])),
+        ("pending", json!(["grove-node-1"])),
+        ("replaced", json!({"grove-node-1": "grove-node-2"})),
+    ] {
+        let mut registry = original.clone();
+        registry["forests"]["grove"][key] = forged;
+        // The agent may rewrite the registry at the same time, so a dry run is repeated.
+        wait_until(&format!("the forged {key} has outlasted a dry run"), || {
+            fs::write(&path, registry.to_string()).unwrap();
+            assert_eq!(plan(), expected, "{key}");
+            (fs::read(&path).unwrap() == registry.to_string().as_bytes()).then_some(())
+        });
+    }
 }

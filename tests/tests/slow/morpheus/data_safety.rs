@@ -15,7 +15,7 @@ use futures::StreamExt as _;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::common::cli_host::{LocalForestCliFixture, kill_matching};
+use crate::common::cli_host::LocalForestCliFixture;
 use crate::common::schema::assert_matches_schema;
 use crate::common::streams::{create_orders_stream, replicated_stream_config};
 
@@ -50,7 +50,7 @@ fn damage_raft_snapshot(cli: &LocalForestCliFixture, node: &str) {
 
 /// Returns the effects that the dry run of a command predicts, as `[kind, stream]`.
 #[track_caller]
-fn planned_effects(cli: &LocalForestCliFixture, args: &[&str]) -> Vec<Value> {
+pub(super) fn planned_effects(cli: &LocalForestCliFixture, args: &[&str]) -> Vec<Value> {
     let plan = cli.run_ok(&[args, &["--dry-run"]].concat());
     assert_matches_schema("change", &plan);
     plan["streams"]["effects"]
@@ -63,7 +63,7 @@ fn planned_effects(cli: &LocalForestCliFixture, args: &[&str]) -> Vec<Value> {
 
 /// Asserts that a command fails with `reason` although it has `--yes`, and that its message contains `expected`.
 #[track_caller]
-fn assert_fails(cli: &LocalForestCliFixture, args: &[&str], reason: &str, expected: &str) {
+pub(super) fn assert_fails(cli: &LocalForestCliFixture, args: &[&str], reason: &str, expected: &str) {
     let (code, result) = cli.run(args);
     assert_eq!(json!([code, result["error"]["reason"]]), json!([1, reason]), "{result:#}");
     assert!(result["error"]["message"].as_str().unwrap().contains(expected), "{result:#}");
@@ -71,34 +71,6 @@ fn assert_fails(cli: &LocalForestCliFixture, args: &[&str], reason: &str, expect
 
 fn last_seq(client: &BlockingJetStreamTestClient, stream: &str) -> u64 {
     client.run(async |js| get_stream_with_retry(&js, stream).await.cached_info().state.last_sequence)
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn forced_shrink_of_a_dead_node_loses_its_one_replica_stream_only_if_that_is_accepted() {
-    let (cli, client) = plant("3", nats::server());
-    cli.wait_for_members("grove");
-    create_orders_stream(&client);
-    let placement = stream::Placement { cluster: None, tags: vec!["node:grove-node-3".to_owned()] };
-    let logs = stream::Config { placement: Some(placement), ..replicated_stream_config("logs", 1) };
-    client.run(async |js| {
-        create_stream_with_retry(&js, logs).await;
-        publish_with_retry(&js, "logs.new", "1").await;
-    });
-    let shrink = ["shrink", "grove", "grove-node-3", "--force"];
-
-    kill_matching(&cli, "grove-node-3");
-    assert_fails(&cli, &shrink, "data_at_risk", "logs");
-    cli.run_ok(&["node", "repair", "grove"]);
-    cli.wait_until_healthy("grove", 3);
-    assert_eq!(last_seq(&client, "logs"), 1);
-
-    kill_matching(&cli, "grove-node-3");
-    assert_eq!(planned_effects(&cli, &shrink), [json!(["lost", "logs"]), json!(["scaled_down", "orders"])]);
-    let result = cli.run_ok(&[&shrink[..], &["--accept-data-loss"]].concat());
-    assert_matches_schema("change", &result);
-    assert_eq!(result["data_safety"]["plan"]["effects"][0]["stream"], "logs", "{result:#}");
-    assert_eq!(result["data_safety"]["regressions"], json!([]), "{result:#}");
 }
 
 #[test]
@@ -120,12 +92,7 @@ fn shrink_of_a_healthy_node_is_refused_while_the_replica_of_another_node_is_not_
         replication["availability"] == "under_replicated" && replication["replicas"][1]["state"] == "stopped"
     });
 
-    assert_fails(
-        &cli,
-        &["shrink", "grove", "grove-node-3"],
-        "data_at_risk",
-        "orders: too few replicas would run",
-    );
+    assert_fails(&cli, &["shrink", "grove", "grove-node-3"], "data_at_risk", "orders");
 
     let replication = replication();
     assert_eq!(

@@ -144,8 +144,52 @@ async fn publish_steadily(
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn ca_is_switched_only_after_a_bundle_with_both_cas_was_published_and_the_switch_was_confirmed() {
+fn external_clients_are_counted_and_outlast_a_switch_of_the_ca() {
     let forest = ForestWithUser::plant("small", &["--unrestricted"]);
+    reports_count_local_and_external_clients_and_not_the_agents_connections(&forest);
+    ca_is_switched_only_after_a_bundle_with_both_cas_was_published_and_the_switch_was_confirmed(&forest);
+}
+
+fn reports_count_local_and_external_clients_and_not_the_agents_connections(forest: &ForestWithUser) {
+    let cli = &forest.cli;
+    let agent = cli.addresses("grove", 8223)[0];
+    let wait_for_text = |path: &str, text: &str| {
+        wait_for_value(text, || http::get(agent, path).unwrap().body, |body| body.contains(text));
+    };
+    let wait_for_total = |total: u64| {
+        let grow = || cli.run(&["grow", "grove", "--auto", "--max-nodes", "1"]).1;
+        wait_for_value("grow counts the clients", grow, |report| {
+            report["total_connections"] == total && report["nodes"][0]["connections"] == total
+        });
+    };
+    wait_for_total(0);
+
+    let external: Vec<_> = (0..21).map(|_| forest.connect(forest.servers[0]).unwrap()).collect();
+    let _local = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));
+
+    wait_for_total(22);
+    wait_for_text("/metrics", "forest_agent_client_connections 22");
+    wait_for_text("/metrics", "forest_agent_external_client_connections 21");
+    wait_for_text("/", r#"id="client-count">22<"#);
+    OpenedStatusPage::start(&mut cli.command(&["open", "grove"])).wait_for(&[
+        "22 connections",
+        r#""User">app<"#,
+        ">no login<",
+    ]);
+    let status = || {
+        String::from_utf8(command::run_with_timeout(&mut cli.raw_command(&["status", "grove"])).stdout)
+            .unwrap()
+    };
+    wait_for_value("status counts the clients", status, |text| {
+        text.contains("connections: 22 (21 external)")
+    });
+    drop(external);
+    wait_for_total(1);
+}
+
+fn ca_is_switched_only_after_a_bundle_with_both_cas_was_published_and_the_switch_was_confirmed(
+    forest: &ForestWithUser,
+) {
     let cli = &forest.cli;
     let server = forest.servers[0];
     forest.create_stream();
@@ -165,8 +209,8 @@ fn ca_is_switched_only_after_a_bundle_with_both_cas_was_published_and_the_switch
     // Neither a repetition nor an unconfirmed switch changes the CA or the bundle.
     cli.run_ok(&["auth", "rotate", "grove", "--ca"]);
     let unconfirmed = command::run_with_timeout(&mut cli.raw_command(&switch));
-    assert!(!unconfirmed.status.success());
-    assert!(String::from_utf8_lossy(&unconfirmed.stderr).contains("locked out"), "{unconfirmed:?}");
+    assert_eq!(unconfirmed.status.code(), Some(2), "{unconfirmed:?}");
+    assert!(String::from_utf8_lossy(&unconfirmed.stderr).contains("--yes"), "{unconfirmed:?}");
     assert_eq!(read_published(), bundle);
     forest.connect(server).expect("the old CA should still work");
 
@@ -203,46 +247,6 @@ fn ingress_servers_that_must_restart_are_drained_one_at_a_time() {
     let events =
         wait_for_value("all servers have restarted", restart_events, |events| events.len() >= expected.len());
     assert_eq!(events, expected);
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn reports_count_local_and_external_clients_and_not_the_agents_connections() {
-    let forest = ForestWithUser::plant("small", &["--unrestricted"]);
-    let cli = &forest.cli;
-    let agent = cli.addresses("grove", 8223)[0];
-    let wait_for_text = |path: &str, text: &str| {
-        wait_for_value(text, || http::get(agent, path).unwrap().body, |body| body.contains(text));
-    };
-    let wait_for_total = |total: u64| {
-        let grow = || cli.run(&["grow", "grove", "--auto", "--max-nodes", "1"]).1;
-        wait_for_value("grow counts the clients", grow, |report| {
-            report["total_connections"] == total && report["nodes"][0]["connections"] == total
-        });
-    };
-    wait_for_total(0);
-
-    let external: Vec<_> = (0..21).map(|_| forest.connect(forest.servers[0]).unwrap()).collect();
-    let _local = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));
-
-    wait_for_total(22);
-    wait_for_text("/metrics", "forest_agent_client_connections 22");
-    wait_for_text("/metrics", "forest_agent_external_client_connections 21");
-    wait_for_text("/", r#"id="client-count">22<"#);
-    OpenedStatusPage::start(&mut cli.command(&["open", "grove"])).wait_for(&[
-        "22 connections",
-        r#""User">app<"#,
-        ">no login<",
-    ]);
-    let status = || {
-        String::from_utf8(command::run_with_timeout(&mut cli.raw_command(&["status", "grove"])).stdout)
-            .unwrap()
-    };
-    wait_for_value("status counts the clients", status, |text| {
-        text.contains("connections: 22 (21 external)")
-    });
-    drop(external);
-    wait_for_total(1);
 }
 
 /// Sends a request to all servers, and returns the names of the first `count` that respond.

@@ -27,7 +27,8 @@ impl LoginFixture {
     }
 
     fn apply(&self, spec: &str, password: &str) -> Value {
-        let output = run_with_timeout(self.cli.apply_command(spec, &[]).env("SHOP_PASSWORD", password));
+        let output =
+            run_with_timeout(self.cli.apply_command(spec, &["--prune"]).env("SHOP_PASSWORD", password));
         serde_json::from_slice(&output.stdout).unwrap()
     }
 
@@ -56,8 +57,13 @@ impl LoginFixture {
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn password_is_stored_as_a_hash_that_stays_while_it_matches() {
+fn users_log_in_with_passwords_and_their_own_keys() {
     let forest = LoginFixture::new();
+    password_is_stored_as_a_hash_that_stays_while_it_matches(&forest);
+    key_is_rotated_without_an_outage_and_its_user_keeps_to_its_queue_group_and_deny_list(&forest);
+}
+
+fn password_is_stored_as_a_hash_that_stays_while_it_matches(forest: &LoginFixture) {
     let spec = "name: grove\nusers:\n  shop: { password: '${SHOP_PASSWORD}', publish: [a] }\n  \
         browser: { password: '${SHOP_PASSWORD}', protocols: [websocket] }";
     assert_eq!(forest.apply(spec, "")["error"]["reason"], "usage");
@@ -85,10 +91,9 @@ fn password_is_stored_as_a_hash_that_stays_while_it_matches() {
     assert!(!log.contains("TLS handshake error"), "{}", logs::relevant_tail(&log));
 }
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn key_is_rotated_without_an_outage_and_its_user_keeps_to_its_queue_group_and_deny_list() {
-    let forest = LoginFixture::new();
+fn key_is_rotated_without_an_outage_and_its_user_keeps_to_its_queue_group_and_deny_list(
+    forest: &LoginFixture,
+) {
     let [old, new] = [(); 2].map(|()| KeyPair::new_user());
     let apply = |keys: &[&KeyPair]| {
         let keys: Vec<_> = keys.iter().map(|key| key.public_key()).collect();
@@ -97,6 +102,7 @@ fn key_is_rotated_without_an_outage_and_its_user_keeps_to_its_queue_group_and_de
         assert_eq!(forest.apply(&spec, "")["result"], "applied");
     };
     apply(&[&old]);
+    forest.errors.lock().unwrap().clear();
     let first = forest.connect_with_key(&old).unwrap();
     assert!(forest.connect_with_key(&new).is_none());
     apply(&[&old, &new]);

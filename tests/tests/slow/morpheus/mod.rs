@@ -9,7 +9,6 @@ mod data_safety;
 mod evacuation;
 mod every_object;
 mod external_clients;
-mod interrupted;
 mod logins;
 mod operator;
 mod quiet;

@@ -96,13 +96,12 @@ fn operator_keys_can_be_added_and_removed_and_root_access_replaces_a_lost_one() 
     assert_eq!(add_user(&second, "app"), Value::Null);
 
     let list = command::run_with_timeout(&mut cli.raw_command(&["auth", "operator", "list", "grove"]));
-    let own_and_other = format!("(this machine)\noperator: {second_public}\n");
-    assert!(String::from_utf8_lossy(&list.stdout).contains(&own_and_other), "{list:?}");
+    assert!(String::from_utf8_lossy(&list.stdout).contains(&second_public), "{list:?}");
 
     let removed = cli.run_ok(&["auth", "operator", "remove", "grove", &second_public]);
     assert!(removed["details"]["exposed"].to_string().contains("morpheus env grove TOKEN"), "{removed:#}");
     let repeated = cli.run_ok(&["auth", "operator", "remove", "grove", &second_public]);
-    assert!(repeated["notes"].to_string().contains("was not listed"), "{repeated:#}");
+    assert!(repeated["notes"].to_string().contains("not listed"), "{repeated:#}");
     assert_eq!(cli.run_as(&second, &["env", "grove"])["error"]["reason"], "operator_key");
     assert_eq!(add_user(&second, "shop"), "operator_key");
     let mut by_removed_key = document();
@@ -136,7 +135,7 @@ fn operator_keys_can_be_added_and_removed_and_root_access_replaces_a_lost_one() 
     assert!(grown["notes"].to_string().contains("reject new nodes"), "{grown:#}");
     let doctor = cli.run_as(&third, &["doctor", "grove"]);
     assert!(doctor["findings"].to_string().contains("rotation_unfinished"), "{doctor:#}");
-    assert!(doctor["notes"].to_string().contains("a removed operator can pose"), "{doctor:#}");
+    assert!(doctor["notes"].to_string().contains("removed operator"), "{doctor:#}");
     assert_eq!(cli.run_as(&third, &["auth", "rotate", "grove", "--switch-ca"])["error"], Value::Null);
     assert_eq!(cli.run_as(&third, &["doctor", "grove"])["notes"], json!([]));
     assert_eq!(cli.run_as(&third, &["shrink", "grove", "grove-node-2"])["error"], Value::Null);

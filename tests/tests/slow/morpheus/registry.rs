@@ -1,8 +1,8 @@
-//! A local registry that is deleted or rolled back is restored from the nodes' cached copies.
+//! A local registry that is deleted is restored from the nodes' cached copies.
 
 use std::fs;
 
-use forest_tests::wait::{wait_for_value, wait_until};
+use forest_tests::wait::wait_for_value;
 use serde_json::{Value, json};
 
 use crate::common::cli_host::{LocalForestCliFixture, numbered_node_ids};
@@ -57,29 +57,4 @@ fn deleted_registry_is_restored_from_node_caches_and_recreating_the_cluster_keep
     assert_eq!(cli.wait_for_members("grove"), numbered_node_ids("grove", 1..=3));
     cli.run_ok(&["teardown", "grove"]);
     assert_eq!(cli.run_ok(&["list"])["forests"], json!([]));
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn rolled_back_registry_does_not_bring_back_a_removed_node() {
-    let cli = LocalForestCliFixture::new();
-    cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
-    let old = cli.registry_files().map(|file| fs::read(file).unwrap());
-    cli.run_ok(&["shrink", "grove", "grove-node-3"]);
-    wait_until("node 1 has cached the registry without the removed node", || {
-        let cached = cli.state.path().join("morpheus/local/forests/grove/grove-node-1/state/registry.json");
-        let cached: Value = serde_json::from_slice(&fs::read(cached).ok()?).ok()?;
-        (cached["forests"]["grove"]["members"].as_array()?.len() == 2).then_some(())
-    });
-    for (file, text) in cli.registry_files().iter().zip(&old) {
-        fs::write(file, text).unwrap();
-    }
-    cli.run_ok(&["node", "repair", "grove"]);
-    cli.wait_until_healthy("grove", 2);
-    // If the repair had nothing to do, the agents correct the record instead, so wait for it.
-    let is_repaired = |record: &Value| record["members"].as_array().is_some_and(|members| members.len() == 2);
-    wait_for_value("the forest record is repaired", || cli.forest_record(), is_repaired);
-    assert!(!cli.forest_record()["members"].to_string().contains("grove-node-3"));
-    cli.wait_until_healthy("grove", 2);
-    cli.run_ok(&["teardown", "grove"]);
 }

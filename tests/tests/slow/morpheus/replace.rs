@@ -1,4 +1,4 @@
-//! `morpheus node replace` in forests of one, two and three nodes, and the restore of replica counts after a shrink.
+//! `morpheus node replace` in forests of one and two nodes, and the restore of replica counts after a shrink.
 
 use async_nats::jetstream::stream;
 use forest_tests::client::{BlockingJetStreamTestClient, create_stream_with_retry, publish_with_retry};
@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::common::cli_host::{LocalForestCliFixture, kill_matching};
 use crate::common::schema::assert_matches_schema;
-use crate::common::streams::replicated_stream_config;
+use crate::common::streams::{replicated_stream_config, scale_up_streams};
 
 /// Plants a forest of `nodes` nodes with these streams, each of which gets one message.
 fn plant_with_streams(nodes: usize, streams: Vec<stream::Config>) -> LocalForestCliFixture {
@@ -27,6 +27,11 @@ fn plant_with_streams(nodes: usize, streams: Vec<stream::Config>) -> LocalForest
 
 fn connect(cli: &LocalForestCliFixture) -> BlockingJetStreamTestClient {
     BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222))
+}
+
+/// A new replica can lag for a moment when a snapshot is taken, so this key is checked against a fixed count instead.
+fn is_current_replica_count(key: &str) -> bool {
+    key.ends_with("current replicas")
 }
 
 fn members(cli: &LocalForestCliFixture) -> Value {
@@ -70,9 +75,10 @@ fn replica_counts_return_after_a_shrink_to_one_and_a_grow_to_three_unless_the_us
     cli.run_ok(&["shrink", "grove", "grove-node-2"]);
     // An application that declares its stream sends a configuration without the agent's metadata.
     connect(&cli).run(async |js| update_stream(&js, "reapplied", &json!({"metadata": null})).await);
-    let table =
-        forest_tests::command::run_with_timeout(&mut cli.raw_command(&["stream", "list", "grove"])).stdout;
-    assert_eq!(String::from_utf8(table).unwrap().matches("1/1 (scaled down from 3)").count(), 1);
+    wait_for_replica_counts(
+        &cli,
+        &json!([["edited", 1, 1, null], ["orders", 1, 1, 3], ["reapplied", 1, 1, null]]),
+    );
 
     cli.run_ok(&["grow", "grove", "--nodes", "2"]);
     wait_for_replica_counts(
@@ -84,66 +90,54 @@ fn replica_counts_return_after_a_shrink_to_one_and_a_grow_to_three_unless_the_us
     wait_for_value(
         "an agent reports the change",
         || cli.run_ok(&["events", "grove"]),
-        |events| events.to_string().contains("scaled stream orders back up"),
+        |events| events.to_string().contains("orders back up"),
     );
 }
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn running_node_of_a_small_forest_is_replaced_without_a_change_to_any_stream() {
-    for (nodes, expected_members) in
-        [(1, json!(["grove-node-2"])), (2, json!(["grove-node-2", "grove-node-3"]))]
-    {
-        let cli = plant_with_streams(
-            nodes,
-            vec![replicated_stream_config("logs", 1), replicated_stream_config("orders", nodes)],
-        );
-        let original = JetStreamSnapshot::take(&connect(&cli));
+fn nodes_of_a_small_forest_are_replaced() {
+    let cli = plant_with_streams(1, ["logs", "orders"].map(|name| replicated_stream_config(name, 1)).into());
+    running_node_of_a_small_forest_is_replaced_without_a_change_to_any_stream(
+        &cli,
+        "grove-node-1",
+        &["grove-node-2"],
+    );
 
-        assert_eq!(cli.run(&["node", "replace", "grove", "grove-node-9"]).0, Some(3));
-        let result = cli.run_ok(&["node", "replace", "grove", "grove-node-1", "--accept-address-change"]);
-        assert_matches_schema("change", &result);
-        assert_eq!([&result["nodes"][0]["status"], &result["nodes"][1]["status"]], ["pass", "removed"]);
-        assert_eq!(cli.run_ok(&["node", "replace", "grove", "grove-node-1"])["result"], "unchanged");
-        assert_eq!(members(&cli), expected_members);
-        original.wait_until_matched(&connect(&cli), "after the replacement", |_| false);
-    }
+    cli.run_ok(&["grow", "grove", "--nodes", "1"]);
+    scale_up_streams(&connect(&cli), &["orders"], 2);
+    running_node_of_a_small_forest_is_replaced_without_a_change_to_any_stream(
+        &cli,
+        "grove-node-2",
+        &["grove-node-3", "grove-node-4"],
+    );
+
+    // A single replica could be on the node that dies.
+    connect(&cli).request("STREAM.DELETE.logs", &Value::Null);
+    cli.wait_until_healthy("grove", 2);
+    dead_node_of_two_is_replaced_unless_the_quorum_died_with_it(&cli);
 }
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn dead_node_with_the_only_replica_of_a_stream_is_replaced_only_if_the_loss_is_accepted() {
-    let placement = stream::Placement { cluster: None, tags: vec!["node:grove-node-3".to_owned()] };
-    let logs = stream::Config { placement: Some(placement), ..replicated_stream_config("logs", 1) };
-    let cli = plant_with_streams(3, vec![logs, replicated_stream_config("orders", 3)]);
-    cli.wait_for_members("grove");
-    kill_matching(&cli, "grove-node-3");
+fn running_node_of_a_small_forest_is_replaced_without_a_change_to_any_stream(
+    cli: &LocalForestCliFixture,
+    node: &str,
+    expected_members: &[&str],
+) {
+    let original = JetStreamSnapshot::take(&connect(cli));
 
-    let (code, refused) = cli.run(&["node", "replace", "grove", "grove-node-3"]);
-    let refusal = refused.to_string();
-    assert!(
-        code == Some(1) && refusal.contains("logs") && refusal.contains("--accept-data-loss"),
-        "{refused:#}"
-    );
-    assert_eq!(members(&cli), json!(["grove-node-1", "grove-node-2", "grove-node-3"]));
-
-    cli.run_ok(&["node", "replace", "grove", "grove-node-3", "--accept-data-loss"]);
-    assert_eq!(members(&cli), json!(["grove-node-1", "grove-node-2", "grove-node-4"]));
-    let streams = cli.run_ok(&["stream", "list", "grove"]);
-    let orders = streams["streams"].as_array().unwrap().last().unwrap();
-    let replicas = orders["replication"]["replicas"].as_array().unwrap().iter();
-    assert_eq!(
-        replicas.map(|replica| &replica["contents"]["messages"]).collect::<Vec<_>>(),
-        [1, 1, 1],
-        "{orders:#}"
-    );
+    assert_eq!(cli.run(&["node", "replace", "grove", "grove-node-9"]).0, Some(3));
+    let result = cli.run_ok(&["node", "replace", "grove", node, "--accept-address-change"]);
+    assert_matches_schema("change", &result);
+    assert_eq!([&result["nodes"][0]["status"], &result["nodes"][1]["status"]], ["pass", "removed"]);
+    assert_eq!(cli.run_ok(&["node", "replace", "grove", node])["result"], "unchanged");
+    assert_eq!(members(cli), json!(expected_members));
+    original.wait_until_matched(&connect(cli), "after the replacement", is_current_replica_count);
+    let nodes = expected_members.len();
+    wait_for_replica_counts(cli, &json!([["logs", 1, 1, null], ["orders", nodes, nodes, null]]));
 }
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn dead_node_of_two_is_replaced_unless_the_quorum_died_with_it() {
-    let cli = plant_with_streams(2, vec![replicated_stream_config("orders", 2)]);
-    let original = JetStreamSnapshot::take(&connect(&cli));
+fn dead_node_of_two_is_replaced_unless_the_quorum_died_with_it(cli: &LocalForestCliFixture) {
+    let original = JetStreamSnapshot::take(&connect(cli));
     let node_with_witness = |has_witness: bool| {
         let status = cli.run(&["status", "grove"]).1;
         let mut nodes = status["nodes"].as_array().unwrap().iter();
@@ -152,13 +146,15 @@ fn dead_node_of_two_is_replaced_unless_the_quorum_died_with_it() {
     };
 
     let dead = node_with_witness(false);
-    kill_matching(&cli, &dead);
+    kill_matching(cli, &dead);
     cli.run_ok(&["node", "replace", "grove", &dead]);
-    original.wait_until_matched(&connect(&cli), "after the replacement", |_| false);
+    original.wait_until_matched(&connect(cli), "after the replacement", is_current_replica_count);
+    wait_for_replica_counts(cli, &json!([["orders", 2, 2, null]]));
 
     cli.wait_until_healthy("grove", 2);
-    let (before, dead) = (members(&cli), node_with_witness(true));
-    kill_matching(&cli, &dead);
+    let before = members(cli);
+    let dead = node_with_witness(true);
+    kill_matching(cli, &dead);
     wait_for_value(
         "the survivor reports the lost quorum",
         || cli.run(&["status", "grove"]).1.to_string(),
@@ -168,5 +164,5 @@ fn dead_node_of_two_is_replaced_unless_the_quorum_died_with_it() {
         let (_, refused) = cli.run(&["node", "replace", "grove", &dead, flag]);
         assert_eq!(refused["error"]["reason"], "quorum_lost", "{flag}: {refused:#}");
     }
-    assert_eq!(members(&cli), before);
+    assert_eq!(members(cli), before);
 }

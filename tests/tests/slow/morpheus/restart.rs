@@ -1,7 +1,7 @@
 //! Rolling restarts and upgrades keep memory streams, and continue only when the replicas have caught up.
 
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use async_nats::jetstream::response::Response;
 use async_nats::jetstream::{consumer, stream};
@@ -23,7 +23,7 @@ const MESSAGES: u64 = 20;
 /// The consumers of each stream that [`create_stream_with_consumers`] creates.
 const CONSUMERS: [&str; 2] = ["durable", "named"];
 
-fn plant(engine: PathBuf) -> (LocalForestCliFixture, BlockingJetStreamTestClient) {
+pub(super) fn plant(engine: PathBuf) -> (LocalForestCliFixture, BlockingJetStreamTestClient) {
     let mut cli = LocalForestCliFixture::new();
     cli.engine = engine;
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
@@ -93,7 +93,7 @@ fn user_config(info: &Value) -> Value {
 }
 
 /// Returns the configuration and the contents of a stream, and the configurations and positions of its consumers.
-fn describe(client: &BlockingJetStreamTestClient, name: &str) -> Value {
+pub(super) fn describe(client: &BlockingJetStreamTestClient, name: &str) -> Value {
     let consumers = CONSUMERS.map(|consumer| {
         let info = request(client, &format!("CONSUMER.INFO.{name}.{consumer}"), &json!({}));
         json!([
@@ -108,9 +108,8 @@ fn describe(client: &BlockingJetStreamTestClient, name: &str) -> Value {
     json!([user_config(&info), info["state"]["messages"], info["state"]["last_seq"], consumers])
 }
 
-/// Switches a forest from the server `old` to `new`, which restarts every engine.
-fn assert_memory_state_survives_upgrade(old: PathBuf, new: &Path, extra_args: &[&str]) {
-    let (cli, client) = plant(old);
+/// Creates each kind of stream that has state in the memory of only one server, and returns their names.
+pub(super) fn create_memory_state(client: &BlockingJetStreamTestClient) -> [String; 4] {
     let queue = stream::Config { retention: stream::RetentionPolicy::WorkQueue, ..memory_stream("queue", 1) };
     let configs = [
         memory_stream("cache", 1),
@@ -120,28 +119,9 @@ fn assert_memory_state_survives_upgrade(old: PathBuf, new: &Path, extra_args: &[
     ];
     let names = configs.clone().map(|config| config.name);
     for config in configs {
-        create_stream_with_consumers(&client, config);
+        create_stream_with_consumers(client, config);
     }
-    let describe_all = || names.iter().map(|name| describe(&client, name)).collect::<Vec<_>>();
-    let before = describe_all();
-    let engines = cli.engine_pids();
-
-    cli.run_ok(&[&["upgrade", "grove", "--engine-binary", new.to_str().unwrap()][..], extra_args].concat());
-
-    assert!(cli.engine_pids().iter().all(|pid| !engines.contains(pid)), "an engine was not restarted");
-    assert_eq!(describe_all(), before);
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn upgrade_keeps_one_replica_memory_streams_and_consumers() {
-    assert_memory_state_survives_upgrade(nats::oldest_supported(), &nats::server(), &[]);
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn downgrade_keeps_one_replica_memory_streams_and_consumers() {
-    assert_memory_state_survives_upgrade(nats::server(), &nats::oldest_supported(), &["--downgrade"]);
+    names
 }
 
 /// Returns the last sequence number of the only stream according to one server, or `None` if the server is down.
@@ -152,11 +132,42 @@ fn own_last_sequence(monitor: SocketAddr) -> Option<u64> {
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn upgrade_restarts_the_next_node_only_after_a_large_memory_stream_has_caught_up() {
+fn memory_streams_outlast_restarts_of_the_oldest_server() {
+    // Newer servers move a stream without a change of its replica count.
+    let (cli, client) = plant(nats::oldest_supported());
+    another_node_restores_the_replica_count_if_an_agent_is_killed_in_the_middle_of_a_move(&cli, &client);
+
+    client.request("STREAM.DELETE.cache", &Value::Null);
+    cli.run_ok(&["node", "repair", "grove"]);
+    cli.wait_until_healthy("grove", 3);
+    upgrade_restarts_the_next_node_only_after_a_large_memory_stream_has_caught_up(&cli, &client);
+}
+
+fn another_node_restores_the_replica_count_if_an_agent_is_killed_in_the_middle_of_a_move(
+    cli: &LocalForestCliFixture,
+    client: &BlockingJetStreamTestClient,
+) {
+    create_stream_with_consumers(client, memory_stream("cache", 1));
+    let before = describe(client, "cache");
+    let stream_info = || request(client, "STREAM.INFO.cache", &json!({}));
+    let node = stream_info()["cluster"]["leader"].as_str().unwrap().to_owned();
+    let mut restart = cli.start(&["node", "restart", "grove", &node]);
+    wait_until("the stream is scaled up", || (stream_info()["config"]["num_replicas"] == 2).then_some(()));
+
+    restart.kill();
+    kill_matching(cli, &format!("{node}/agent.yaml"));
+    assert_eq!(stream_info()["config"]["num_replicas"], 2, "the move finished before the agent was killed");
+
+    wait_for_value("the configurations are restored", || describe(client, "cache"), |after| *after == before);
+}
+
+fn upgrade_restarts_the_next_node_only_after_a_large_memory_stream_has_caught_up(
+    cli: &LocalForestCliFixture,
+    client: &BlockingJetStreamTestClient,
+) {
     // Many small messages take longer to copy than a few large ones.
     const BATCHES: u64 = 300;
     const BATCH_SIZE: u64 = 1000;
-    let (cli, client) = plant(nats::oldest_supported());
     client.run(async |js| {
         create_stream_with_retry(&js, memory_stream("large", 3)).await;
         for _ in 0..BATCHES {
@@ -196,8 +207,17 @@ fn upgrade_restarts_the_next_node_only_after_a_large_memory_stream_has_caught_up
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn restart_under_a_steady_publisher_loses_nothing_and_restarts_the_meta_leader_last() {
+fn restart_keeps_memory_streams_or_is_refused() {
     let (cli, client) = plant(nats::server());
+    restart_under_a_steady_publisher_loses_nothing_and_restarts_the_meta_leader_last(&cli, &client);
+    client.request("STREAM.DELETE.orders", &Value::Null);
+    restart_is_refused_if_it_would_empty_a_stream_or_cost_the_quorum(&cli, &client);
+}
+
+fn restart_under_a_steady_publisher_loses_nothing_and_restarts_the_meta_leader_last(
+    cli: &LocalForestCliFixture,
+    client: &BlockingJetStreamTestClient,
+) {
     client.run(async |js| drop(create_stream_with_retry(&js, memory_stream("orders", 1)).await));
     let publisher = BackgroundPublisher::start(cli.addresses("grove", 4222), "orders.new");
     wait_until("a message is acknowledged", || (publisher.acknowledged_count() > 0).then_some(()));
@@ -216,55 +236,32 @@ fn restart_under_a_steady_publisher_loses_nothing_and_restarts_the_meta_leader_l
     cli.run_ok(&["node", "restart", "grove", "grove-node-2"]);
     let is_unchanged: Vec<_> = cli.engine_pids().iter().map(|pid| restarted.contains(pid)).collect();
     assert_eq!(is_unchanged, [true, false, true]);
-    assert_none_lost(&client, &publisher.stop().acknowledged);
+    assert_none_lost(client, &publisher.stop().acknowledged);
 }
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn another_node_restores_the_replica_count_if_an_agent_is_killed_in_the_middle_of_a_move() {
-    // Newer servers move the stream without a change of its count.
-    let (cli, client) = plant(nats::oldest_supported());
-    create_stream_with_consumers(&client, memory_stream("cache", 1));
-    let before = describe(&client, "cache");
-    let stream_info = || request(&client, "STREAM.INFO.cache", &json!({}));
-    let node = stream_info()["cluster"]["leader"].as_str().unwrap().to_owned();
-    let mut restart = cli.start(&["node", "restart", "grove", &node]);
-    wait_until("the stream is scaled up", || (stream_info()["config"]["num_replicas"] == 2).then_some(()));
-
-    restart.kill();
-    kill_matching(&cli, &format!("{node}/agent.yaml"));
-    assert_eq!(stream_info()["config"]["num_replicas"], 2, "the move finished before the agent was killed");
-
-    wait_for_value(
-        "the configurations are restored",
-        || describe(&client, "cache"),
-        |after| *after == before,
-    );
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn restart_is_refused_if_it_would_empty_a_stream_or_cost_the_quorum() {
-    let (cli, client) = plant(nats::server());
-    create_orders_stream(&client);
+fn restart_is_refused_if_it_would_empty_a_stream_or_cost_the_quorum(
+    cli: &LocalForestCliFixture,
+    client: &BlockingJetStreamTestClient,
+) {
+    create_orders_stream(client);
     let placement = stream::Placement { cluster: None, tags: vec!["node:grove-node-1".to_owned()] };
     create_stream_with_consumers(
-        &client,
+        client,
         stream::Config { placement: Some(placement), ..memory_stream("pinned", 1) },
     );
-    let before = describe(&client, "pinned");
+    let before = describe(client, "pinned");
     let engines = cli.engine_pids();
 
     let (code, result) = cli.run(&["node", "restart", "grove", "grove-node-1"]);
     assert_eq!(code, Some(1), "{result:#}");
     assert!(result["error"]["message"].as_str().unwrap().contains("pinned"), "{result:#}");
     cli.assert_engines_not_restarted(&engines);
-    assert_eq!(describe(&client, "pinned"), before);
+    assert_eq!(describe(client, "pinned"), before);
 
     cli.run_ok(&["node", "restart", "grove", "grove-node-1", "--accept-data-loss"]);
     assert_ne!(cli.engine_pids()[0], engines[0]);
 
-    kill_matching(&cli, "grove-node-3");
+    kill_matching(cli, "grove-node-3");
     let (code, result) =
         cli.run(&["node", "restart", "grove", "grove-node-2", "--accept-data-loss", "--timeout", "3s"]);
     assert_eq!(code, Some(4), "{result:#}");

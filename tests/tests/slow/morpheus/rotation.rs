@@ -1,38 +1,25 @@
 //! The rotation of the root CA in a running forest.
 
 use std::collections::BTreeMap;
+use std::fs;
 use std::net::SocketAddr;
-use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use async_nats::jetstream::stream;
 use forest_tests::client::{
     BackgroundPublisher, BlockingJetStreamTestClient, PublishStats, create_stream_with_retry,
 };
-use forest_tests::process::signal;
 use forest_tests::wait::wait_until;
 use forest_tests::{http, signed};
-use rustix::process::Signal;
 
-use crate::common::cli_host::LocalForestCliFixture;
+use crate::common::cli_host::{LocalForestCliFixture, kill_matching};
 use crate::common::schema::assert_matches_schema;
 
 /// The usual acknowledgement timeout of NATS clients.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl LocalForestCliFixture {
-    pub(super) fn with_engine(server: &Path) -> Self {
-        let mut cli = Self::new();
-        cli.engine = server.to_owned();
-        cli
-    }
-
-    /// Returns the pids of one node's processes.
-    pub(super) fn node_pids(&self, node: &str) -> Vec<u32> {
-        let dir = format!("/{node}/");
-        self.processes().into_iter().filter(|(_, line)| line.contains(&dir)).map(|(pid, _)| pid).collect()
-    }
-
     /// Returns the fingerprint of the signed root CA, if all nodes present certificates under it.
     fn presented_root(&self) -> Option<String> {
         let root = signed::read_document(&self.share_dir(), "grove").root.fingerprint();
@@ -101,6 +88,17 @@ fn assert_no_publish_failed(publishers: Vec<BackgroundPublisher>, label: &str) {
     assert_eq!(lost, 0, "{label}: acknowledgements were lost");
 }
 
+/// Returns whether OpenSSL accepts the chain that the route port `address` presents, given only the certificate `root`.
+fn has_chain_to(address: SocketAddr, root: &str) -> bool {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&file, root).unwrap();
+    let mut openssl = Command::new("openssl");
+    openssl.args(["s_client", "-x509_strict", "-connect", &address.to_string(), "-CAfile"]).arg(file.path());
+    let output = String::from_utf8_lossy(&openssl.output().unwrap().stdout).into_owned();
+    assert!(output.contains("BEGIN CERTIFICATE"), "{output}");
+    output.contains("Verification: OK")
+}
+
 #[test]
 #[ignore = "slow: make test-slow"]
 fn root_rotation_fails_no_publish_closes_no_route_and_does_not_wait_for_a_node_that_is_off() {
@@ -110,6 +108,9 @@ fn root_rotation_fails_no_publish_closes_no_route_and_does_not_wait_for_a_node_t
     let [clients, monitors] = [4222, 8222].map(|port| cli.addresses("grove", port));
     create_streams(&BlockingJetStreamTestClient::connect(&clients));
     let first_root = cli.presented_root().unwrap();
+    let certificate = || signed::read_document(&cli.share_dir(), "grove").root.certificate;
+    let first_certificate = certificate();
+    let engines = cli.engine_pids();
     let routes_before = routes(&monitors);
 
     let publishers = start_publishers(&clients);
@@ -117,13 +118,20 @@ fn root_rotation_fails_no_publish_closes_no_route_and_does_not_wait_for_a_node_t
     let second_root = cli.presented_root().unwrap();
     assert_no_publish_failed(publishers, "during the rotation");
     assert_ne!(second_root, first_root);
+    for address in cli.addresses("grove", 6222) {
+        assert!(
+            has_chain_to(address, &certificate()) && !has_chain_to(address, &first_certificate),
+            "{address}"
+        );
+    }
+    cli.assert_engines_not_restarted(&engines);
     // Only a subset must remain, because the routes to the witness are gone if it has left.
     for (address, rids) in routes(&monitors) {
         let are_kept = rids.len() >= 2 && rids.iter().all(|rid| routes_before[&address].contains(rid));
         assert!(are_kept, "{address}: {rids:?}, {routes_before:?}");
     }
 
-    cli.node_pids("grove-node-3").iter().for_each(|pid| signal(*pid, Signal::KILL));
+    kill_matching(&cli, "/grove-node-3/");
     let off = cli.run_ok(&["auth", "rotate", "grove", "--ca"])["nodes"][2].take();
     assert_eq!([&off["node_id"], &off["status"]], ["grove-node-3", "unreachable"]);
     cli.run_ok(&["node", "repair", "grove"]);

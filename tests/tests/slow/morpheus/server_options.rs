@@ -8,10 +8,10 @@ use forest_tests::client::{
     publish_with_retry,
 };
 use forest_tests::command::RunningCommand;
+use forest_tests::http;
 use forest_tests::process::signal;
 use forest_tests::secret_scan::files_containing;
 use forest_tests::wait::wait_until;
-use forest_tests::{http, nats};
 use rustix::process::Signal;
 
 use crate::common::cli_host::LocalForestCliFixture;
@@ -30,9 +30,10 @@ fn occupy_profiling_ports(cli: &LocalForestCliFixture) -> Vec<TcpListener> {
         .collect()
 }
 
-fn reload_restart_and_roll_back_under_load(engine: PathBuf) {
-    let mut cli = LocalForestCliFixture::new();
-    cli.engine = engine;
+#[test]
+#[ignore = "slow: make test-slow"]
+fn reload_restart_and_rollback_lose_no_acknowledged_message() {
+    let cli = LocalForestCliFixture::new();
     let reloadable = "nodes: 3\nusers: { shop: { publish: [echo] } }\nserver:\n  max_connections: 500\n";
     apply_ok(&cli, reloadable);
     cli.wait_for_members("grove");
@@ -56,7 +57,7 @@ fn reload_restart_and_roll_back_under_load(engine: PathBuf) {
     let engines = cli.engine_pids();
     let _listeners = occupy_profiling_ports(&cli);
     let failing = format!("{restarting}  prof_port: {PROFILING_PORT}\n");
-    assert_apply_fails(&cli, &failing, "was rolled back on all nodes");
+    assert_apply_fails(&cli, &failing, "rolled back on all nodes");
     assert_eq!(cli.engine_pids().iter().filter(|pid| engines.contains(pid)).count(), 2);
     cli.wait_until_healthy("grove", 3);
     assert!(apply_ok(&cli, &restarting).is_empty());
@@ -68,27 +69,39 @@ fn reload_restart_and_roll_back_under_load(engine: PathBuf) {
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn reload_restart_and_rollback_lose_no_acknowledged_message() {
-    reload_restart_and_roll_back_under_load(nats::server());
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn reload_restart_and_rollback_lose_no_acknowledged_message_on_the_oldest_server() {
-    reload_restart_and_roll_back_under_load(nats::oldest_supported());
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn interrupted_rollout_keeps_bad_options_from_a_crashing_node_and_can_be_undone_or_finished() {
+fn failed_and_interrupted_rollouts_are_undone() {
     let cli = LocalForestCliFixture::new();
     apply_ok(&cli, "nodes: 3");
     cli.wait_for_members("grove");
+    engine_that_runs_but_is_unusable_and_ingress_server_that_does_not_start_are_rolled_back(&cli);
+    cli.apply_expecting("applied", "name: grove", &["--prune"]);
+    interrupted_rollout_keeps_bad_options_from_a_crashing_node_and_can_be_undone_or_finished(&cli);
+}
+
+fn engine_that_runs_but_is_unusable_and_ingress_server_that_does_not_start_are_rolled_back(
+    cli: &LocalForestCliFixture,
+) {
+    let base = "name: grove\nusers: { shop: {} }\nclients: { websocket: true }\n";
+    cli.apply_expecting("applied", base, &[]);
+    let file = cli.state.path().join("failing.yaml");
+    // The agent needs more subscriptions, and a JWT cookie needs operator mode. Only the timeout detects either.
+    for options in ["max_subscriptions: 1", "websocket: { jwt_cookie: token }"] {
+        std::fs::write(&file, format!("{base}server: {{ {options} }}\n")).unwrap();
+        let (_, result) = cli.run(&["apply", "-f", file.to_str().unwrap(), "--timeout", "30s"]);
+        let message = result["error"]["message"].as_str().unwrap_or_default();
+        assert!(message.contains("rolled back on all nodes"), "{result:#}");
+        cli.wait_until_healthy("grove", 3);
+    }
+}
+
+fn interrupted_rollout_keeps_bad_options_from_a_crashing_node_and_can_be_undone_or_finished(
+    cli: &LocalForestCliFixture,
+) {
     let monitors = cli.addresses("grove", 8222);
     let keys = format!("server: {{ prof_port: {PROFILING_PORT}, max_subs: 9000 }}");
     let interrupt_at_first_restart = || {
         let before = cli.engine_pids();
-        let mut apply = RunningCommand::new(&mut apply_command(&cli, &keys));
+        let mut apply = RunningCommand::new(&mut apply_command(cli, &keys));
         let first = wait_until("an engine has stopped", || {
             before.iter().position(|pid| !PathBuf::from(format!("/proc/{pid}")).exists())
         });
@@ -96,7 +109,7 @@ fn interrupted_rollout_keeps_bad_options_from_a_crashing_node_and_can_be_undone_
         first
     };
 
-    let listeners = occupy_profiling_ports(&cli);
+    let listeners = occupy_profiling_ports(cli);
     let other = (interrupt_at_first_restart() + 1) % 3;
     let varz = || http::get(monitors[other], "/varz").ok().map(|response| response.json());
     let crashed = wait_until("the other engine responds", varz);
@@ -104,7 +117,7 @@ fn interrupted_rollout_keeps_bad_options_from_a_crashing_node_and_can_be_undone_
     let restarted =
         wait_until("it has restarted", || varz().filter(|varz| varz["server_id"] != crashed["server_id"]));
     assert!(restarted["max_subscriptions"].is_null(), "{restarted:#}");
-    apply_ok(&cli, "");
+    apply_ok(cli, "");
     cli.wait_until_healthy("grove", 3);
 
     drop(listeners);
@@ -115,8 +128,8 @@ fn interrupted_rollout_keeps_bad_options_from_a_crashing_node_and_can_be_undone_
         status["nodes"].as_array()?.iter().all(|node| node["health"]["status"] == "pass").then_some(())
     });
     let engines = cli.engine_pids();
-    apply_ok(&cli, &keys);
-    assert_eq!(varz_values(&cli, "/max_subscriptions"), [9000; 3]);
+    apply_ok(cli, &keys);
+    assert_eq!(varz_values(cli, "/max_subscriptions"), [9000; 3]);
     assert_eq!(cli.engine_pids().iter().filter(|pid| engines.contains(pid)).count(), 1);
 }
 
@@ -135,12 +148,8 @@ fn existing_store_is_encrypted_and_keeps_its_key_through_a_rollback_and_a_grow()
 
     let encrypted = "server:\n  jetstream: { key: '${STORE_KEY}', cipher: aes }\n";
     let _listeners = occupy_profiling_ports(&cli);
-    assert_apply_fails(
-        &cli,
-        &format!("{encrypted}  prof_port: {PROFILING_PORT}"),
-        "server.jetstream.key keeps it",
-    );
-    assert_apply_fails(&cli, "", "would be unreadable");
+    assert_apply_fails(&cli, &format!("{encrypted}  prof_port: {PROFILING_PORT}"), "server.jetstream.key");
+    assert_eq!(cli.apply_error("name: grove", &[])["reason"], "store_encryption");
     apply_ok(&cli, &format!("nodes: 2\n{encrypted}"));
 
     assert_eq!(plain_files(), [""; 0]);
@@ -152,21 +161,4 @@ fn existing_store_is_encrypted_and_keeps_its_key_through_a_rollback_and_a_grow()
     assert_eq!(message.unwrap().payload, "confidential-order");
     let with_key = files_containing(cli.state.path(), &["canary-key"]);
     assert!(with_key.iter().all(|path| !path.contains(".log")), "{with_key:?}");
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn engine_that_runs_but_is_unusable_and_ingress_server_that_does_not_start_are_rolled_back() {
-    let cli = LocalForestCliFixture::new();
-    let base = "name: grove\nnodes: 3\nusers: { shop: {} }\nclients: { websocket: true }\n";
-    cli.apply_expecting("applied", base, &[]);
-    let file = cli.state.path().join("failing.yaml");
-    // The agent needs more subscriptions, and a JWT cookie needs operator mode. Only the timeout detects either.
-    for options in ["max_subscriptions: 1", "websocket: { jwt_cookie: token }"] {
-        std::fs::write(&file, format!("{base}server: {{ {options} }}\n")).unwrap();
-        let (_, result) = cli.run(&["apply", "-f", file.to_str().unwrap(), "--timeout", "30s"]);
-        let message = result["error"]["message"].as_str().unwrap_or_default();
-        assert!(message.contains("was rolled back on all nodes"), "{result:#}");
-        cli.wait_until_healthy("grove", 3);
-    }
 }

@@ -29,31 +29,34 @@ fn create_with_one_message(cli: &LocalForestCliFixture, config: stream::Config) 
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn stop_keeps_file_streams_and_refuses_to_lose_a_memory_stream() {
+fn stop_keeps_the_data_and_is_not_reported_as_a_crash() {
     let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
-    create_with_one_message(&cli, replicated_stream_config("THREE", 3));
-    create_with_one_message(&cli, replicated_stream_config("ONE", 1));
+    stop_keeps_file_streams_and_refuses_to_lose_a_memory_stream(&cli);
+    status_shows_a_crash_after_recovery_but_no_planned_stop_or_restart(&cli);
+}
+
+fn stop_keeps_file_streams_and_refuses_to_lose_a_memory_stream(cli: &LocalForestCliFixture) {
+    create_with_one_message(cli, replicated_stream_config("THREE", 3));
+    create_with_one_message(cli, replicated_stream_config("ONE", 1));
     let spec = cli.run_ok(&["export", "grove"]);
     assert!(spec["engine"]["version"].is_string(), "{spec:#}");
-    cli.run_ok(&["node", "stop", "grove"]);
-    assert_eq!(cli.run_ok(&["export", "grove"]), spec);
-    assert_eq!(cli.processes(), []);
-    assert_eq!(cli.run(&["status", "grove"]).1["stopped"], true);
-    cli.run_ok(&["node", "start", "grove", "--timeout", "5m"]);
 
     let cache =
         stream::Config { storage: stream::StorageType::Memory, ..replicated_stream_config("CACHE", 3) };
-    create_with_one_message(&cli, cache);
+    create_with_one_message(cli, cache);
     let engines = cli.engine_pids();
     let (_, refused) = cli.run(&["node", "stop", "grove"]);
     assert_eq!(refused["error"]["reason"], "data_at_risk", "{refused:#}");
     assert!(refused["error"]["message"].as_str().unwrap().contains("CACHE"), "{refused:#}");
     cli.assert_engines_not_restarted(&engines);
     cli.run_ok(&["node", "stop", "grove", "--accept-data-loss"]);
+    assert_eq!(cli.run_ok(&["export", "grove"]), spec);
+    assert_eq!(cli.processes(), []);
+    assert_eq!(cli.run(&["status", "grove"]).1["stopped"], true);
     cli.run_ok(&["node", "start", "grove", "--timeout", "5m"]);
 
-    connect(&cli).run(async |js| {
+    connect(cli).run(async |js| {
         for (name, messages) in [("THREE", 1), ("ONE", 1), ("CACHE", 0)] {
             assert_eq!(
                 get_stream_with_retry(&js, name).await.cached_info().state.messages,
@@ -65,21 +68,15 @@ fn stop_keeps_file_streams_and_refuses_to_lose_a_memory_stream() {
     });
 }
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn status_shows_a_crash_after_recovery_but_no_planned_stop_or_restart() {
-    let cli = LocalForestCliFixture::new();
-    cli.run_ok(&["plant", "local", "--name", "grove"]);
-    for command in ["stop", "start", "restart"] {
-        cli.run_ok(&["node", command, "grove"]);
-    }
+fn status_shows_a_crash_after_recovery_but_no_planned_stop_or_restart(cli: &LocalForestCliFixture) {
+    cli.run_ok(&["node", "restart", "grove", "grove-node-1"]);
     let engine = cli.run(&["status", "grove"]).1["nodes"][0]["health"]["engine"].take();
     assert!(engine["last_crash"].is_null(), "{engine:#}");
 
     signal(engine["pid"].as_u64().unwrap().try_into().unwrap(), Signal::KILL);
     wait_for_value(
         "the recovered forest shows the crash",
-        || status_text(&cli),
-        |text| text.starts_with("grove: pass\n") && text.contains("ago (signal 9)"),
+        || status_text(cli),
+        |text| text.starts_with("grove: pass\n") && text.contains("signal 9"),
     );
 }

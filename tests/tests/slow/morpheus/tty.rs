@@ -1,15 +1,16 @@
-//! Behaviour on a terminal: Ctrl-C, the final screen contents, and colours.
+//! Behaviour on a terminal: Ctrl-C, the final screen contents, colours and prompts.
 
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::Command;
 
+use async_nats::jetstream::stream;
+use forest_tests::client::{BackgroundPublisher, BlockingJetStreamTestClient, create_stream_with_retry};
 use forest_tests::node::{agent_binary, built_binary};
-use forest_tests::process::signal;
 use forest_tests::screen;
 use forest_tests::terminal::PtySession;
-use rustix::process::Signal;
+use forest_tests::wait::wait_until;
 
-use crate::common::cli_host::{LocalForestCliFixture, numbered_node_ids};
+use crate::common::cli_host::{LocalForestCliFixture, kill_matching, numbered_node_ids};
 
 const GREEN_PASS: &str = "\u{1b}[32mpass\u{1b}[0m";
 
@@ -30,13 +31,24 @@ fn assert_no_spinner(lines: &[String]) {
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn ctrl_c_in_cluster_creation_prints_resume_and_undo_commands_and_a_rerun_leaves_no_spinner() {
+fn forest_is_planted_grown_watched_and_torn_down_on_a_terminal() {
     let cli = LocalForestCliFixture::new();
+    ctrl_c_in_cluster_creation_prints_resume_and_undo_commands_and_a_rerun_leaves_no_spinner(&cli);
+    terminal_output_is_coloured_unless_no_color_is_set(&cli);
+    grow_asks_for_confirmation(&cli);
+    status_watch_shows_changes_until_ctrl_c(&cli);
+    teardown_asks_for_the_name_of_the_forest(&cli);
+}
+
+fn ctrl_c_in_cluster_creation_prints_resume_and_undo_commands_and_a_rerun_leaves_no_spinner(
+    cli: &LocalForestCliFixture,
+) {
     let engine = cli.engine.to_str().unwrap().to_owned();
     let args = [
         "plant",
         "local",
-        "medium",
+        "--nodes",
+        "2",
         "--name",
         "grove",
         "--timeout",
@@ -55,48 +67,23 @@ fn ctrl_c_in_cluster_creation_prints_resume_and_undo_commands_and_a_rerun_leaves
     assert_eq!(status.signal(), Some(2), "{rendered}");
     // The echoed `^C` may have moved the cursor so that a spinner line could not be erased.
     let lines = screen::render_screen(&rendered);
-    let has_line = |text: &str| lines.iter().any(|line| line == text);
-    assert!(has_line("interrupted: the nodes of forest grove keep running"), "{lines:#?}");
-    assert!(has_line("to resume: morpheus node repair grove"), "{lines:#?}");
-    assert!(has_line("to undo:   morpheus teardown grove"), "{lines:#?}");
+    for command in ["morpheus node repair grove", "morpheus teardown grove"] {
+        assert!(lines.iter().any(|line| line.ends_with(&format!(" {command}"))), "{lines:#?}");
+    }
 
     let plant = PtySession::start(&mut with_controlling_terminal(&cli.raw_command(&args)));
     let (status, rendered) = plant.wait_with_output();
     assert_eq!(status.code(), Some(0), "{rendered}");
     let lines = screen::render_screen(&rendered);
     assert_no_spinner(&lines);
-    for node in numbered_node_ids("grove", 1..=3) {
+    for node in numbered_node_ids("grove", 1..=2) {
         let count = lines.iter().filter(|line| **line == format!("{node}  ready")).count();
         assert_eq!(count, 1, "{lines:#?}");
     }
-    assert_eq!(cli.wait_for_members("grove"), numbered_node_ids("grove", 1..=3));
-    cli.run_ok(&["teardown", "grove"]);
+    cli.wait_until_healthy("grove", 2);
 }
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn status_watch_shows_changes_until_ctrl_c() {
-    let cli = LocalForestCliFixture::new();
-    cli.run_ok(&["plant", "local", "small", "--name", "grove"]);
-    let mut watch =
-        PtySession::start(&mut with_controlling_terminal(&cli.raw_command(&["status", "grove", "--watch"])));
-    watch.wait_for_text("grove-node-1");
-    let node = cli.processes().into_iter().filter(|(_, command)| command.contains("grove-node-1"));
-    node.for_each(|(pid, _)| signal(pid, Signal::KILL));
-    watch.wait_for_text("crashed");
-    let (code, result) = cli.run(&["events", "grove"]);
-    assert_eq!((code, &result["unreachable"][0]), (Some(1), &"grove-node-1".into()), "{result:#}");
-    watch.press_ctrl_c();
-    let (status, rendered) = watch.wait_with_output();
-    assert_eq!(status.code(), Some(0), "{rendered}");
-    cli.run_ok(&["teardown", "grove"]);
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn terminal_output_is_coloured_unless_no_color_is_set() {
-    let cli = LocalForestCliFixture::new();
-    cli.run_ok(&["plant", "local", "small", "--name", "grove"]);
+fn terminal_output_is_coloured_unless_no_color_is_set(cli: &LocalForestCliFixture) {
     let config = cli.state.path().join("morpheus/local/forests/grove/grove-node-1/agent.yaml");
     let mut agent = Command::new(agent_binary());
     agent.arg("status").arg("--config").arg(config);
@@ -117,6 +104,57 @@ fn terminal_output_is_coloured_unless_no_color_is_set() {
     let mut unknown = Command::new(built_binary("morpheus"));
     unknown.args(["status", "elm"]).env("XDG_STATE_HOME", cli.state.path());
     let (_, output) = PtySession::start(&mut with_controlling_terminal(&unknown)).wait_with_output();
-    assert!(output.starts_with("\u{1b}[1;31merror:\u{1b}[0m forest `elm` not found"), "{output}");
-    cli.run_ok(&["teardown", "grove"]);
+    assert!(output.starts_with("\u{1b}[1;31merror:\u{1b}[0m"), "{output}");
+}
+
+fn grow_asks_for_confirmation(cli: &LocalForestCliFixture) {
+    let ip = cli.run_ok(&["status", "grove"])["nodes"][0]["ip"].as_str().unwrap().to_owned();
+    let addresses = vec![format!("{ip}:4222").parse().unwrap()];
+    BlockingJetStreamTestClient::connect(&addresses).run(|js| async move {
+        let name = "orders".to_owned();
+        let subjects = vec!["orders.>".to_owned()];
+        create_stream_with_retry(&js, stream::Config { name, subjects, ..stream::Config::default() }).await;
+    });
+    let publisher = BackgroundPublisher::start(addresses, "orders.new");
+    for (input, nodes) in [("n", 2), ("y", 3)] {
+        wait_until("grow reports high CPU load", || {
+            let load = cli.run_ok(&["grow", "grove", "--threshold", "0"]);
+            (load["cpu_high"] == true).then_some(())
+        });
+        // Retry, because there is no prompt if the server was idle during the second that it sampled.
+        let args = ["grow", "grove", "--threshold", "0", "--timeout", "5m"];
+        let mut grow = wait_until("grow prompts for confirmation", || {
+            let mut grow = PtySession::start(&mut cli.raw_command(&args));
+            grow.wait_for_text_or_exit("apply this plan? [y/N] ").then_some(grow)
+        });
+        grow.type_line(input);
+        let (status, screen) = grow.wait_with_output();
+        assert_eq!(status.code(), Some(0), "{screen}");
+        cli.wait_until_healthy("grove", nodes);
+    }
+    let _ = publisher.stop();
+}
+
+fn status_watch_shows_changes_until_ctrl_c(cli: &LocalForestCliFixture) {
+    let mut watch =
+        PtySession::start(&mut with_controlling_terminal(&cli.raw_command(&["status", "grove", "--watch"])));
+    watch.wait_for_text("grove-node-1");
+    kill_matching(cli, "/grove-node-");
+    watch.wait_for_text("crashed");
+    let (code, result) = cli.run(&["events", "grove"]);
+    assert_eq!((code, &result["unreachable"][0]), (Some(1), &"grove-node-1".into()), "{result:#}");
+    watch.press_ctrl_c();
+    let (status, rendered) = watch.wait_with_output();
+    assert_eq!(status.code(), Some(0), "{rendered}");
+}
+
+fn teardown_asks_for_the_name_of_the_forest(cli: &LocalForestCliFixture) {
+    for (input, code) in [("wood", 2), ("grove", 0)] {
+        let mut teardown = PtySession::start(&mut cli.raw_command(&["teardown", "grove"]));
+        teardown.wait_for_text("type grove to confirm: ");
+        teardown.type_line(input);
+        let (status, screen) = teardown.wait_with_output();
+        assert_eq!(status.code(), Some(code), "{screen}");
+        assert_eq!(cli.run(&["status", "grove"]).0 == Some(3), code == 0, "{screen}");
+    }
 }

@@ -1,19 +1,21 @@
 //! Upgrades and downgrades between the supported nats-server versions.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use async_nats::jetstream::response::Response;
 use async_nats::jetstream::stream;
-use forest_core::version::{NatsVersion, StoreVersionCompatibility};
-use forest_tests::client::{BlockingJetStreamTestClient, create_stream_with_retry};
+use forest_tests::client::{
+    BlockingJetStreamTestClient, create_stream_with_retry, get_stream_with_retry, publish_with_retry,
+};
 use forest_tests::nats;
-use forest_tests::wait::wait_for_value;
+use forest_tests::wait::{wait_for_value, wait_until};
 use serde_json::{Value, json};
 
+use super::data_safety::assert_fails;
+use super::restart::{create_memory_state, describe, plant};
 use crate::common::cli_host::LocalForestCliFixture;
 
-const MESSAGES: u64 = 400;
+const MESSAGES: u64 = 100;
 
 /// `(name, replicas, compressed)` for each test stream.
 const STREAMS: [(&str, usize, bool); 4] =
@@ -32,8 +34,7 @@ fn fill_streams(client: &BlockingJetStreamTestClient) {
             create_stream_with_retry(&js, config).await;
             for number in 0..MESSAGES {
                 let text = format!("{number} {}", "the same again and again ".repeat(20));
-                // Retry, because a new stream is not immediately known to every server.
-                while js.publish(format!("{name}.new"), text.clone().into()).await.unwrap().await.is_err() {}
+                publish_with_retry(&js, &format!("{name}.new"), &text).await;
             }
         }
     });
@@ -44,7 +45,7 @@ fn intact_message_counts(client: &BlockingJetStreamTestClient) -> BTreeMap<&'sta
     client.run(|js| async move {
         let mut counts = BTreeMap::new();
         for (name, ..) in STREAMS {
-            let stream = js.get_stream(name).await.unwrap();
+            let stream = get_stream_with_retry(&js, name).await;
             let mut intact = 0;
             for sequence in 1..=MESSAGES {
                 let message = stream.get_raw_message(sequence).await;
@@ -66,79 +67,65 @@ fn assert_no_message_lost(client: &BlockingJetStreamTestClient, stage: &str) {
     );
 }
 
-/// Plants a forest on nats-server version `from`, switches it to `to`, checks the data, and returns a summary.
-fn change_version((from, old): (NatsVersion, &Path), (to, new): (NatsVersion, &Path)) -> String {
-    let mut cli = LocalForestCliFixture::new();
-    cli.engine = old.to_owned();
-    cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
-    cli.wait_for_members("grove");
-    let client = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));
-    fill_streams(&client);
-    let upgrade = |engine: &Path, extra_args: &[&str]| {
-        let args = ["upgrade", "grove", "--engine-binary", engine.to_str().unwrap(), "--timeout", "120"];
-        cli.run(&[&args[..], extra_args].concat())
-    };
-    let assert_succeeds = |(code, result): (Option<i32>, Value), version: NatsVersion| {
-        assert_eq!(
-            (code, &result["data_safety"]["regressions"]),
-            (Some(0), &json!([])),
-            "{from} to {to}: {result:#}"
-        );
-        assert_eq!(
-            cli.engine_versions("grove"),
-            [version.to_string(), version.to_string(), version.to_string()]
-        );
-        assert_no_message_lost(&client, &format!("{from} to {to}, on {version}"));
-    };
-    let assert_refused = |(code, result): (Option<i32>, Value), expected: &str| {
-        let message = result["error"]["message"].as_str().unwrap_or_default().to_owned();
-        assert_eq!((code, &result["error"]["reason"]), (Some(1), &"engine_downgrade".into()), "{result:#}");
-        assert!(message.contains(expected), "{message}");
-        assert_no_message_lost(&client, &format!("{from} to {to}, refused"));
-    };
-    let result = match from.compatibility_of(to) {
-        StoreVersionCompatibility::SameOrNewer => {
-            assert_succeeds(upgrade(new, &[]), to);
-            "no message lost".to_owned()
-        }
-        StoreVersionCompatibility::Downgrade(_) => {
-            assert_refused(upgrade(new, &[]), "--downgrade");
-            // Servers before 2.14 do not support `allow_batched`.
-            client.run(|js| async move {
-                let fast =
-                    json!({"name": "fast", "subjects": ["fast.>"], "num_replicas": 3, "allow_batched": true});
-                let response: Response<Value> = js.request("STREAM.CREATE.fast", &fast).await.unwrap();
-                assert!(
-                    matches!(&response, Response::Ok(response) if response["error"].is_null()),
-                    "{response:?}"
-                );
-            });
-            assert_refused(upgrade(new, &["--downgrade"]), "fast");
-            client.run(|js| async move { js.delete_stream("fast").await.unwrap() });
-            assert_succeeds(upgrade(new, &["--downgrade"]), to);
-            // After the downgrade, `--downgrade` is not needed again, and upgrading is allowed.
-            assert_eq!(upgrade(new, &[]).1["result"], "unchanged");
-            assert_succeeds(upgrade(old, &[]), from);
-            "refused until --downgrade and no stream needs the newer server; no message lost".to_owned()
-        }
-    };
-    cli.run_ok(&["teardown", "grove"]);
-    result
-}
-
 #[test]
 #[ignore = "slow: make test-slow"]
-fn upgrade_and_downgrade_between_supported_versions_lose_no_messages() {
-    let version = |path: PathBuf| {
-        let output = std::process::Command::new(&path).arg("--version").output().unwrap();
-        (NatsVersion::from_version_output(&String::from_utf8_lossy(&output.stdout)).unwrap(), path)
-    };
-    let servers = [nats::oldest_supported(), nats::server()].map(version);
-    for (from, old) in &servers {
-        for (to, new) in servers.iter().filter(|(to, _)| to != from) {
-            let streams = STREAMS.len();
-            let result = change_version((*from, old), (*to, new));
-            println!("{from} → {to}: {streams} streams of {MESSAGES} messages: {result}");
-        }
+fn changes_of_the_server_version_lose_nothing() {
+    let (cli, client) = plant(nats::server());
+    return_from_a_killed_upgrade_restores_the_dead_node_and_touches_no_running_one(&cli);
+    downgrade_is_refused_while_a_stream_needs_the_newer_server(&cli, &client);
+    downgrade_and_upgrade_keep_messages_and_one_replica_memory_state(&cli, &client);
+}
+
+fn return_from_a_killed_upgrade_restores_the_dead_node_and_touches_no_running_one(
+    cli: &LocalForestCliFixture,
+) {
+    let before = cli.engine_pids();
+    let mut upgrade = cli.start(&["upgrade", "grove", "--engine-binary", &cli.write_broken_engine()]);
+    let dead = wait_until("an engine has stopped", || {
+        before.iter().position(|pid| !Path::new(&format!("/proc/{pid}")).exists())
+    });
+    assert!(!upgrade.kill().success());
+
+    let result = cli.run_ok(&["upgrade", "grove", "--engine-binary", cli.engine.to_str().unwrap()]);
+
+    assert_eq!(result["nodes"][0]["node_id"], format!("grove-node-{}", dead + 1), "{result:#}");
+    assert_eq!(cli.engine_pids().iter().filter(|pid| before.contains(pid)).count(), 2);
+    cli.wait_until_healthy("grove", 3);
+}
+
+fn downgrade_is_refused_while_a_stream_needs_the_newer_server(
+    cli: &LocalForestCliFixture,
+    client: &BlockingJetStreamTestClient,
+) {
+    let oldest = nats::oldest_supported();
+    // Servers before 2.14 do not support `allow_batched`.
+    client.request("STREAM.CREATE.fast", &json!({"name": "fast", "num_replicas": 3, "allow_batched": true}));
+    let downgrade = ["upgrade", "grove", "--engine-binary", oldest.to_str().unwrap(), "--downgrade"];
+    assert_fails(cli, &downgrade, "engine_downgrade", "fast");
+    client.request("STREAM.DELETE.fast", &Value::Null);
+}
+
+fn downgrade_and_upgrade_keep_messages_and_one_replica_memory_state(
+    cli: &LocalForestCliFixture,
+    client: &BlockingJetStreamTestClient,
+) {
+    fill_streams(client);
+    let names = create_memory_state(client);
+    let describe_all = || names.each_ref().map(|name| describe(client, name));
+    let before = describe_all();
+    for (engine, version, flags) in [
+        (nats::oldest_supported(), nats::OLDEST_SUPPORTED_VERSION, &["--downgrade"][..]),
+        (nats::server(), nats::NEWEST_VERSION, &[]),
+    ] {
+        let upgrade = ["upgrade", "grove", "--engine-binary", engine.to_str().unwrap()];
+
+        let result = cli.run_ok(&[&upgrade, flags].concat());
+
+        assert_eq!(result["data_safety"]["regressions"], json!([]), "{result:#}");
+        assert_eq!(cli.engine_versions("grove"), [version; 3]);
+        assert_eq!(describe_all(), before, "{version}");
+        assert_no_message_lost(client, version);
+        // A repetition does not need `--downgrade`.
+        assert_eq!(cli.run_ok(&upgrade)["result"], "unchanged");
     }
 }

@@ -56,8 +56,8 @@ pub mod nimsforest {
     }
     pub mod streams {
         pub use crate::nimsforest::streams::{
-            DECOMPOSER, HELD, HUMUS, NIMSFOREST_STREAMS, NimsforestStreamAndConsumerState, RIVER, SOIL,
-            create_streams, delete_observers, fetch_state, fetch_stream, has_current_replica_on,
+            HELD, HUMUS, NIMSFOREST_STREAMS, NimsforestStreamAndConsumerState, RIVER, SOIL, create_streams,
+            fetch_state, fetch_stream, has_current_replica_on,
         };
     }
 }

@@ -150,7 +150,7 @@ async fn run_application(
         }
     };
     if settings.fault == Some(InjectedNimsforestFault::ServerOnly) {
-        return report_operational(settings, event_log).await;
+        return report_operational(event_log).await;
     }
     if let Some(line) = apply_startup_fault(settings).await {
         return line;
@@ -172,12 +172,12 @@ async fn run_application(
         std::thread::spawn(flood_stdout);
     }
     tokio::time::sleep(OPERATIONAL_DELAY).await;
-    report_operational(settings, event_log).await
+    report_operational(event_log).await
 }
 
-async fn report_operational(settings: &FakeNimsforestConfig, event_log: &NimsforestEventLogWriter) -> String {
+async fn report_operational(event_log: &NimsforestEventLogWriter) -> String {
     event_log.record_operational();
-    print_line(&format!("\n🌲 {OPERATIONAL_LINE}\n   Version: {}", settings.version));
+    print_line(&format!("\n🌲 {OPERATIONAL_LINE}\n   Version: {}", super::VERSION));
     for line in 1..=USAGE_HINT_LINES {
         print_line(&format!("   • Usage hint {line}"));
     }

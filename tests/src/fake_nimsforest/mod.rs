@@ -41,6 +41,8 @@ use std::process::ExitCode;
 
 use settings::FakeNimsforestConfig;
 
+/// The version that a build of the tested commit reports.
+const VERSION: &str = "dev";
 /// The line of the real program's Go build information from which morpheus and the agent read the server's version.
 const GO_BUILD_INFO: &str = "\ndep\tgithub.com/nats-io/nats-server/v2\tv2.12.3\th1:\n";
 const OPERATIONAL_LINE: &str = "NimsForest is fully operational!";
@@ -57,7 +59,7 @@ pub fn main(args: &[OsString]) -> ExitCode {
             return server::exec_server(parent, binary, config);
         }
         ["version" | "--version" | "-v"] => {
-            print_line(&format!("forest version {}", settings::version(|name| std::env::var(name).ok())));
+            print_line(&format!("forest version {VERSION}"));
             return ExitCode::SUCCESS;
         }
         [real_program::EXEC_REAL_ARG, binary, ref args @ ..] => return real_program::exec(binary, args),

@@ -38,9 +38,6 @@ pub(super) struct FakeNimsforestConfig {
     /// `FAKE_NIMSFOREST_REQUEST_TIMEOUT`: the timeout of a JetStream request in milliseconds. Defaults to the real
     /// NimsForest's 5000. Tests of timeouts shorten it.
     pub(super) request_timeout: Duration,
-    /// `FAKE_NIMSFOREST_VERSION`: the version that the fake reports. Defaults to `dev`, like a build of the tested
-    /// commit.
-    pub(super) version: String,
     /// `FAKE_NIMSFOREST_EVENT_LOG`: the path of the event log. Defaults to `fake-nimsforest.jsonl` in `JETSTREAM_DIR`.
     pub(super) event_log: PathBuf,
     /// The fault to inject: the first line of the file named by `FAKE_NIMSFOREST_FAULTS`, which is consumed, or else
@@ -75,18 +72,12 @@ impl FakeNimsforestConfig {
             request_timeout: Duration::from_millis(
                 parse_optional("FAKE_NIMSFOREST_REQUEST_TIMEOUT", var)?.unwrap_or(5000),
             ),
-            version: version(var),
             event_log: var("FAKE_NIMSFOREST_EVENT_LOG")
                 .map_or(jetstream_dir.join("fake-nimsforest.jsonl"), PathBuf::from),
             fault,
             jetstream_dir,
         })
     }
-}
-
-/// Returns the version that the fake reports.
-pub(super) fn version(var: impl Fn(&str) -> Option<String>) -> String {
-    var("FAKE_NIMSFOREST_VERSION").unwrap_or_else(|| "dev".to_owned())
 }
 
 fn parse_optional<T: FromStr>(name: &str, var: impl Fn(&str) -> Option<String>) -> anyhow::Result<Option<T>>

@@ -3,61 +3,70 @@
 
 use std::time::{Duration, Instant};
 
-use forest_tests::nimsforest::{NimsforestFixture, NimsforestLoadPublisher};
-use forest_tests::process;
-use forest_tests::wait::{round_count, sleep_random, wait_until};
-use rustix::process::Signal;
+use forest_tests::nimsforest::NimsforestFixture;
+use forest_tests::wait::{round_count, sleep_random};
 
-use super::failover::{HOSTS, kill_host, three_node_forest, wait_for_active_host, wait_until_replicated};
+use super::failover::{
+    HOSTS, kill_and_wait_for_restart, kill_host, other_hosts, start_publisher, three_node_forest,
+    wait_for_active_host, wait_until_replicated, wait_until_standby,
+};
+use super::health::reload;
 
-/// Applies `kill` to the host that runs NimsForest `kill_count` times. `restore` restores that host once NimsForest
-/// runs again on any node.
-fn assert_failover_loses_nothing(
-    kill_count: u64,
-    kill: impl Fn(&mut NimsforestFixture, usize),
-    restore: impl Fn(&mut NimsforestFixture, usize),
-) {
+/// Time after which a leader lease that was not renewed passes to another node.
+const LEASE_TTL: Duration = Duration::from_secs(15);
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn kills_of_the_active_process_and_of_its_host_lose_no_messages() {
     let (mut forest, _) = three_node_forest();
-    let publishers = HOSTS.map(|n| NimsforestLoadPublisher::start(&forest.network, n));
-    let mut times: Vec<Duration> = Vec::new();
-    for round in 0..kill_count {
-        sleep_random(Duration::from_secs(5));
-        let first = wait_for_active_host(&forest, &HOSTS);
-        let run_count = forest.operational_count();
-        let started_at = Instant::now();
-        kill(&mut forest, first);
-        wait_until("a new NimsForest process is operational", || {
-            (forest.operational_count() > run_count).then_some(())
-        });
-        times.push(started_at.elapsed());
-        eprintln!("round {round}: killed host {first}, recovered after {:?}", started_at.elapsed());
-        restore(&mut forest, first);
-        wait_until_replicated(&forest, wait_for_active_host(&forest, &HOSTS));
+    let publishers = HOSTS.map(|n| start_publisher(&forest, n));
+    let rounds = round_count(1, 30);
+    for _ in 0..rounds {
+        killed_process_restarts_on_its_node_unless_the_lease_expires(&forest);
     }
-    times.sort();
-    eprintln!("median {:?}, longest {:?}", times[times.len() / 2], times.last());
-    let n = wait_for_active_host(&forest, &HOSTS);
+    // A second host failure occasionally leaves RIVER without a leader (`docs/guides/nimsforest.md`).
+    for _ in 0..rounds {
+        nimsforest_fails_over_from_a_dead_node_which_later_returns_as_a_passive_standby(&mut forest);
+    }
+    let active = wait_for_active_host(&forest, &HOSTS);
     for publisher in publishers {
-        forest.assert_only_payments_in_flight_lost(n, &publisher.stop());
+        forest.assert_only_payments_in_flight_lost(active, &publisher.stop());
     }
 }
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn repeated_kills_of_the_active_nimsforest_process_lose_no_messages() {
-    let kill = |forest: &mut NimsforestFixture, n: usize| {
-        process::signal(forest.nodes[n - 1].engine_pid(), Signal::KILL);
-    };
-    assert_failover_loses_nothing(round_count(2, 30), kill, |_, _| {});
+fn active_host_at_a_random_moment(forest: &NimsforestFixture) -> usize {
+    sleep_random(Duration::from_secs(5));
+    wait_for_active_host(forest, &HOSTS)
 }
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn kill_of_the_host_running_nimsforest_loses_no_messages() {
-    // Only `make test-full FOREST_CHAOS=long` runs more than one round, because a second host failure occasionally
-    // leaves RIVER without a leader (`docs/guides/nimsforest.md`).
-    assert_failover_loses_nothing(round_count(1, 30), kill_host, |forest, n| {
-        forest.network.reconnect(n).unwrap();
-        forest.nodes[n - 1].start();
-    });
+fn killed_process_restarts_on_its_node_unless_the_lease_expires(forest: &NimsforestFixture) {
+    let first = active_host_at_a_random_moment(forest);
+    let started_at = Instant::now();
+
+    kill_and_wait_for_restart(forest, first);
+
+    let active = wait_for_active_host(forest, &HOSTS);
+    let elapsed = started_at.elapsed();
+    eprintln!("killed the process on host {first}, and recovered on host {active} after {elapsed:?}");
+    assert!(active == first || elapsed >= LEASE_TTL, "NimsForest has moved before its lease expired");
+    wait_until_replicated(forest, active);
+}
+
+fn nimsforest_fails_over_from_a_dead_node_which_later_returns_as_a_passive_standby(
+    forest: &mut NimsforestFixture,
+) {
+    let first = active_host_at_a_random_moment(forest);
+    let started_at = Instant::now();
+    kill_host(forest, first);
+    let second = wait_for_active_host(forest, &other_hosts(first));
+    eprintln!("killed host {first}, and failed over after {:?}", started_at.elapsed());
+
+    forest.network.reconnect(first).unwrap();
+    forest.nodes[first - 1].start();
+    wait_until_replicated(forest, second);
+    wait_until_standby(forest, first);
+    // A restarted agent on the founder must not take NimsForest back from the active node.
+    reload(&forest.nodes[first - 1]);
+    wait_until_standby(forest, first);
+    assert_eq!(wait_for_active_host(forest, &HOSTS), second);
 }

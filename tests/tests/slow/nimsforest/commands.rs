@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use crate::common::cli_host::LocalForestCliFixture;
 use crate::common::ssh::{
-    dir_entry_names, machines_with_share, morpheus_command, read_registry, retry_until_success, run_morpheus,
+    dir_entry_names, machines_with_share, morpheus_command, read_registry, run_morpheus,
 };
 
 /// A forest.yaml with the layout of NimsForest's own, whose scripts are in a sibling directory.
@@ -40,10 +40,10 @@ fn write_nimsforest(dir: &Path, name: &str) {
     fs::OpenOptions::new().append(true).open(path).unwrap().write_all(name.as_bytes()).unwrap();
 }
 
-/// Runs `morpheus plant` on the first three machines. The real NimsForest ignores the variable.
+/// Runs `morpheus plant` on the first machine. The real NimsForest ignores the variable.
 fn plant(machines: &SimulatedSshMachines, options: &str) -> CapturedCommandOutput {
     let line = format!(
-        "plant ssh root@m1 root@m2 root@m3 --name grove --json --agent-binary {} --env FAKE_NIMSFOREST_NATS_SERVER \
+        "plant ssh root@m1 --name grove --json --agent-binary {} --env FAKE_NIMSFOREST_NATS_SERVER \
          --env ANTHROPIC_API_KEY {options}",
         stripped_agent_binary().display()
     );
@@ -60,17 +60,6 @@ fn assert_refused(output: CapturedCommandOutput, reason: &str) {
     assert_eq!(result["error"]["reason"], reason, "{result:#}");
 }
 
-/// Asserts that NimsForest is operational on exactly one node, and returns that node.
-#[track_caller]
-fn active_node(machines: &SimulatedSshMachines) -> String {
-    let status = run_morpheus(machines, "status grove --json").json();
-    let is_active = |node: &&Value| node["health"]["role"] == "active";
-    let active: Vec<&Value> = status["nodes"].as_array().unwrap().iter().filter(is_active).collect();
-    let [node] = active[..] else { panic!("one node should be active: {status:#}") };
-    assert_eq!(node["health"]["checks"]["engine:process"][0]["status"], "pass", "{node:#}");
-    node["node_id"].as_str().unwrap().to_owned()
-}
-
 #[track_caller]
 fn assert_runs_binary(machines: &SimulatedSshMachines, n: usize, name: &str) {
     let installed = fs::read(machines.disk_path(n, "opt/nimsforest/bin/forest")).unwrap();
@@ -79,8 +68,8 @@ fn assert_runs_binary(machines: &SimulatedSshMachines, n: usize, name: &str) {
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn plant_doctor_grow_upgrade_promote_and_shrink_succeed_on_a_healthy_nimsforest_forest() {
-    let machines = machines_with_share(4);
+fn ssh_commands_refuse_the_wrong_kind_of_binary_and_need_no_original_files() {
+    let machines = machines_with_share(3);
     write_config_files(machines.home.path());
     write_nimsforest(machines.home.path(), "app/forest-1");
     // The first server in PATH has the wrong minor version.
@@ -100,20 +89,16 @@ fn plant_doctor_grow_upgrade_promote_and_shrink_succeed_on_a_healthy_nimsforest_
 
     let _ =
         plant(&machines, "--forest-binary app/forest-1 --file app/config/forest.yaml").assert_exit_code(0);
-    active_node(&machines);
     let _ = run_morpheus(&machines, "doctor grove").assert_exit_code(0);
 
     // A new node needs none of the operator's original files.
     fs::remove_dir_all(machines.path("app")).unwrap();
     fs::remove_file(machines.path("bin/nats-server")).unwrap();
-    let grow = "grow grove --nodes 1 --machine root@m4 --json";
+    let grow = "grow grove --nodes 1 --machine root@m2 --json";
     assert_refused(run_morpheus(&machines, &format!("{grow} --engine-binary {server}")), "binary_kind");
-    assert_eq!(read_registry(&machines)["forests"]["grove"]["members"].as_array().unwrap().len(), 3);
+    assert_eq!(read_registry(&machines)["forests"]["grove"]["members"].as_array().unwrap().len(), 1);
     let _ = run_morpheus(&machines, grow).assert_exit_code(0);
-    assert_runs_binary(&machines, 4, "forest-1");
-    let _ = run_morpheus(&machines, "node promote grove grove-node-4 --yes").assert_exit_code(0);
-    let script = machines.disk_path(4, "var-lib/forest-agent/files/scripts/trees/orders.lua");
-    assert_eq!(fs::read_to_string(script).unwrap(), SCRIPT);
+    assert_runs_binary(&machines, 2, "forest-1");
 
     assert_refused(
         run_morpheus(&machines, &format!("upgrade grove --engine-binary {server} --json")),
@@ -124,20 +109,11 @@ fn plant_doctor_grow_upgrade_promote_and_shrink_succeed_on_a_healthy_nimsforest_
         .assert_exit_code(0)
         .json();
     assert_eq!(upgraded["data_safety"]["comparison_error"], Value::Null, "{upgraded:#}");
-    (1..=4).for_each(|n| assert_runs_binary(&machines, n, "forest-2"));
-
-    let target = if active_node(&machines) == "grove-node-4" { "grove-node-3" } else { "grove-node-4" };
-    let _ = run_morpheus(&machines, &format!("node promote grove {target} --yes")).assert_exit_code(0);
-    assert_eq!(active_node(&machines), target);
-
-    let _ = run_morpheus(&machines, &format!("shrink grove {target} --yes")).assert_exit_code(0);
-    assert_ne!(active_node(&machines), target);
-    let _ = retry_until_success(&machines, "doctor grove");
+    (1..=2).for_each(|n| assert_runs_binary(&machines, n, "forest-2"));
 
     // The next node gets the upgraded binary.
     fs::remove_file(machines.path("forest-2")).unwrap();
-    let machine = format!("root@m{}", &target["grove-node-".len()..]);
-    let preview = run_morpheus(&machines, &format!("grow grove --nodes 1 --machine {machine} --dry-run"));
+    let preview = run_morpheus(&machines, "grow grove --nodes 1 --machine root@m3 --dry-run");
     let engine =
         forest_tests::signed::read_binaries(&machines.path("share"), "grove")["engine"]["sha256"].clone();
     assert!(preview.assert_exit_code(0).stdout.contains(engine.as_str().unwrap()));

@@ -1,18 +1,20 @@
 //! A three-node NimsForest cluster whose hosts can be killed.
 
 use std::fs;
+use std::time::Duration;
 
 use forest_agent::testing::nimsforest::lease::stream::LEASE_STREAM;
 use forest_agent::testing::nimsforest::streams::{HELD, HUMUS, RIVER, SOIL};
-use forest_tests::nimsforest::NimsforestFixture;
+use forest_tests::nimsforest::{NimsforestFixture, NimsforestLoadPublisher, PaymentPublisherOptions};
 use forest_tests::process;
 use forest_tests::wait::{wait_for_value, wait_until};
 use rustix::process::Signal;
+use serde_json::Value;
 
 pub(super) const HOSTS: [usize; 3] = [1, 2, 3];
 
 /// Returns whether NimsForest is active and healthy on host `n`, counted from 1.
-pub(super) fn is_active(forest: &NimsforestFixture, n: usize) -> bool {
+fn is_active(forest: &NimsforestFixture, n: usize) -> bool {
     let health = forest.nodes[n - 1].health();
     health["role"] == "active" && health["checks"]["engine:process"][0]["status"] == "pass"
 }
@@ -44,6 +46,15 @@ pub(super) fn wait_until_replicated(forest: &NimsforestFixture, n: usize) {
     }
 }
 
+#[track_caller]
+pub(super) fn wait_until_standby(forest: &NimsforestFixture, n: usize) {
+    wait_for_value(
+        "the node is a standby",
+        || forest.nodes[n - 1].health(),
+        |health| health["role"] == "standby",
+    );
+}
+
 /// Silences host `n` and kills all of its processes. Data that they have written but not synced survives.
 pub(super) fn kill_host(forest: &mut NimsforestFixture, n: usize) {
     forest.network.silence(n).unwrap();
@@ -68,13 +79,60 @@ pub(super) fn wait_for_meta_leadership_after_scale_up(forest: &NimsforestFixture
 
 /// Starts a forest of three nodes. Also returns the host that runs NimsForest.
 pub(super) fn three_node_forest() -> (NimsforestFixture, usize) {
+    three_node_forest_with(NimsforestFixture::start_node)
+}
+
+/// Like [`three_node_forest`], with `start_node` to start each node.
+pub(super) fn three_node_forest_with(
+    start_node: impl Fn(&mut NimsforestFixture),
+) -> (NimsforestFixture, usize) {
     let mut forest = NimsforestFixture::new(HOSTS.len());
-    forest.start_node();
+    start_node(&mut forest);
     let first = wait_for_active_host(&forest, &[1]);
-    HOSTS[1..].iter().for_each(|_| forest.start_node());
+    HOSTS[1..].iter().for_each(|_| start_node(&mut forest));
     wait_until_replicated(&forest, first);
     wait_for_meta_leadership_after_scale_up(&forest, first);
     // NimsForest was stopped for the scale-up.
     wait_for_active_host(&forest, &[first]);
     (forest, first)
+}
+
+/// Returns the hosts other than `n`.
+pub(super) fn other_hosts(n: usize) -> Vec<usize> {
+    HOSTS.into_iter().filter(|other| *other != n).collect()
+}
+
+/// Runs `forest-agent` on host `n`, asserts that it succeeds, and returns its JSON output, if any.
+#[track_caller]
+pub(super) fn run_ok(forest: &NimsforestFixture, n: usize, args: &[&str]) -> Value {
+    let output = forest.nodes[n - 1].run(args);
+    assert!(output.status.success(), "{args:?} failed on host {n}: {output:?}");
+    serde_json::from_slice(&output.stdout).unwrap_or_default()
+}
+
+/// Starts sending up to ten payments per second on host `n`, and waits for the first of them. At this rate, NimsForest
+/// catches up after an outage even on a busy machine.
+pub(super) fn start_publisher(forest: &NimsforestFixture, n: usize) -> NimsforestLoadPublisher {
+    let options = PaymentPublisherOptions {
+        interval: Duration::from_millis(100),
+        ..PaymentPublisherOptions::default()
+    };
+    let publisher = NimsforestLoadPublisher::start_with(&forest.network, n, options);
+    wait_for_more_acks(&publisher);
+    publisher
+}
+
+#[track_caller]
+pub(super) fn wait_for_more_acks(publisher: &NimsforestLoadPublisher) {
+    let count = publisher.acknowledged_count();
+    wait_until("more messages are acknowledged", || {
+        (publisher.acknowledged_count() > count + 20).then_some(())
+    });
+}
+
+#[track_caller]
+pub(super) fn kill_and_wait_for_restart(forest: &NimsforestFixture, n: usize) {
+    let run_count = forest.operational_count();
+    process::signal(forest.nodes[n - 1].engine_pid(), Signal::KILL);
+    wait_until("NimsForest is operational again", || (forest.operational_count() > run_count).then_some(()));
 }

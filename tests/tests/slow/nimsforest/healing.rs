@@ -1,38 +1,49 @@
 //! The agent gets NimsForest working again without an operator.
 
-use forest_agent::testing::nimsforest::streams::RIVER;
 use forest_tests::nimsforest::{NimsforestFixture, NimsforestLoadPublisher, engine_log};
 use forest_tests::process;
 use forest_tests::wait::wait_until;
-use futures::TryStreamExt as _;
 use rustix::process::Signal;
 
-use super::failover::{three_node_forest, wait_for_active_host};
+use super::failover::{
+    HOSTS, kill_and_wait_for_restart, wait_for_active_host, wait_for_meta_leadership_after_scale_up,
+    wait_for_more_acks, wait_until_replicated,
+};
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn nimsforest_whose_observers_were_deleted_is_restarted_and_processes_the_waiting_payments() {
-    let mut forest = NimsforestFixture::new(1);
-    forest.start_node();
-    wait_for_active_host(&forest, &[1]);
-
-    forest.client(1).run(async |jetstream| {
-        let river = jetstream.get_stream(RIVER).await.unwrap();
-        for name in river.consumer_names().try_collect::<Vec<_>>().await.unwrap() {
-            river.delete_consumer(&name).await.unwrap();
-        }
-    });
-    let payments = NimsforestLoadPublisher::publish_backlog(&forest.network, 1, 20, true);
-
-    forest.assert_no_messages_lost(1, &payments);
-    assert_eq!(forest.operational_count(), 2);
-    assert!(forest.get_json(1, 8223, "/events").to_string().contains("observers on RIVER are missing"));
+fn killed_nimsforest_restarts_in_a_forest_that_has_just_grown() {
+    let mut forest = NimsforestFixture::new(HOSTS.len());
+    nimsforest_killed_soon_after_a_stream_replica_scale_up_loses_no_messages(&mut forest);
+    first_start_succeeds_although_its_routes_come_up_after_its_first_request(&forest);
 }
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn first_start_succeeds_although_its_routes_come_up_after_its_first_request() {
-    let (forest, active) = three_node_forest();
+/// A server restarts from the stream assignments in its last meta snapshot. If it held the only replicas and restarts
+/// soon after a scale-up, it would briefly lead those streams again and store new messages at the wrong position.
+fn nimsforest_killed_soon_after_a_stream_replica_scale_up_loses_no_messages(forest: &mut NimsforestFixture) {
+    // Use the default poll interval.
+    let start_node = |forest: &mut NimsforestFixture| {
+        let node = forest.next_node().poll_interval("5s").start();
+        forest.nodes.push(node);
+    };
+    start_node(forest);
+    let first = wait_for_active_host(forest, &[1]);
+    HOSTS[1..].iter().for_each(|_| start_node(forest));
+    wait_until_replicated(forest, first);
+    let publisher =
+        NimsforestLoadPublisher::start(&forest.network, HOSTS.into_iter().find(|n| *n != first).unwrap());
+    wait_for_meta_leadership_after_scale_up(forest, first);
+    wait_for_more_acks(&publisher);
+    // NimsForest was stopped for the scale-up.
+    wait_for_active_host(forest, &[first]);
+    kill_and_wait_for_restart(forest, first);
+    wait_for_more_acks(&publisher);
+    forest.assert_only_payments_in_flight_lost(first, &publisher.stop());
+}
+
+fn first_start_succeeds_although_its_routes_come_up_after_its_first_request(forest: &NimsforestFixture) {
+    let active = wait_for_active_host(forest, &HOSTS);
+    wait_until_replicated(forest, active);
     let node = &forest.nodes[active - 1];
     // The next start first blocks its own routes.
     let block = "nft 'add table inet late; add chain inet late out { type filter hook output priority 0; }; \

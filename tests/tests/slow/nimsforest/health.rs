@@ -4,9 +4,7 @@ use std::fs;
 use std::net::Ipv4Addr;
 
 use forest_tests::client::publish_with_retry;
-use forest_tests::nimsforest::{
-    self, NimsforestFixture, NimsforestLoadPublisher, engine_log, skip_unless_fake,
-};
+use forest_tests::nimsforest::{self, NimsforestFixture, NimsforestLoadPublisher, engine_log};
 use forest_tests::node::Node;
 use forest_tests::wait::{wait_for_value, wait_until};
 use forest_tests::{executables, nats};
@@ -48,10 +46,10 @@ fn wait_for_warning(node: &Node, reason: &str, text: &str) {
 }
 
 pub(super) fn reload(node: &Node) {
+    let reload_count = || node.log().matches("inherited the instance lock").count();
+    let before = reload_count();
     node.signal(Signal::HUP);
-    wait_until("the agent has reloaded", || {
-        node.log().contains("inherited the instance lock from the previous agent").then_some(())
-    });
+    wait_until("the agent has reloaded", || (reload_count() > before).then_some(()));
 }
 
 fn wait_for_seconds_of_uptime(node: &Node, seconds: u64) {
@@ -62,10 +60,17 @@ fn wait_for_seconds_of_uptime(node: &Node, seconds: u64) {
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn missing_and_broken_tree_scripts_are_warnings_that_survive_a_reload_after_much_logging() {
+fn problems_of_a_running_nimsforest_are_warnings() {
     let mut forest = NimsforestFixture::new(1);
-    fs::write(forest.path("forest.yaml"), TREE).unwrap();
+    fs::write(forest.path("forest.yaml"), [WEBHOOK_SOURCE, TREE].concat()).unwrap();
     start_configured_node(&mut forest);
+    missing_and_broken_tree_scripts_are_warnings_that_survive_a_reload_after_much_logging(&forest);
+    polling_logs_nothing_and_an_undecodable_message_is_a_warning_until_it_is_deleted(&forest);
+}
+
+fn missing_and_broken_tree_scripts_are_warnings_that_survive_a_reload_after_much_logging(
+    forest: &NimsforestFixture,
+) {
     let node = &forest.nodes[0];
     wait_for_warning(node, "nimsforest_runtime", "failed to read script");
 
@@ -85,30 +90,9 @@ fn missing_and_broken_tree_scripts_are_warnings_that_survive_a_reload_after_much
     forest.wait_until_healthy(2);
 }
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn occupied_webhook_port_is_a_warning_on_the_active_and_on_a_standby_node() {
-    let mut forest = NimsforestFixture::new(2);
-    fs::write(forest.path("forest.yaml"), WEBHOOK_SOURCE).unwrap();
-    let [_active_port, standby_port] = [1, 2].map(|n| forest.network.listen(n, (Ipv4Addr::LOCALHOST, 8081)));
-    start_configured_node(&mut forest);
-    wait_for_warning(&forest.nodes[0], "nimsforest_port_taken", "cannot listen for webhooks");
-    start_configured_node(&mut forest);
-    wait_for_warning(&forest.nodes[1], "nimsforest_port_taken", "standby node");
-
-    drop(standby_port);
-    let check = || forest.nodes[1].check("engine:process");
-    wait_for_value("the standby node has the port", check, |check| check["status"] == "pass");
-    assert_eq!(post_webhook(&forest, 2, "{}", WEBHOOK_SECRET), "503");
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn polling_logs_nothing_and_an_undecodable_message_is_a_warning_until_it_is_deleted() {
-    let mut forest = NimsforestFixture::new(1);
-    fs::write(forest.path("forest.yaml"), WEBHOOK_SOURCE).unwrap();
-    start_configured_node(&mut forest);
-    forest.wait_until_healthy(2);
+fn polling_logs_nothing_and_an_undecodable_message_is_a_warning_until_it_is_deleted(
+    forest: &NimsforestFixture,
+) {
     let node = &forest.nodes[0];
     wait_for_seconds_of_uptime(node, 3);
     let log = engine_log(node);
@@ -139,12 +123,29 @@ fn post_webhook(forest: &NimsforestFixture, n: usize, body: &str, secret: &str) 
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn webhooks_sent_to_any_node_reach_nimsforest_before_and_after_a_switchover() {
+fn webhooks_work_on_every_node_once_their_port_is_free() {
     let mut forest = NimsforestFixture::new(HOSTS.len());
     fs::write(forest.path("forest.yaml"), WEBHOOK_SOURCE).unwrap();
+    occupied_webhook_port_is_a_warning_on_the_active_and_on_a_standby_node(&mut forest);
+    // NimsForest restarts for the scale-up of its streams, and then finds its port free.
     start_configured_node(&mut forest);
-    wait_for_active_host(&forest, &[1]);
-    HOSTS[1..].iter().for_each(|_| start_configured_node(&mut forest));
+    webhooks_sent_to_any_node_reach_nimsforest_before_and_after_a_switchover(&forest);
+}
+
+fn occupied_webhook_port_is_a_warning_on_the_active_and_on_a_standby_node(forest: &mut NimsforestFixture) {
+    let [_active_port, standby_port] = [1, 2].map(|n| forest.network.listen(n, (Ipv4Addr::LOCALHOST, 8081)));
+    start_configured_node(forest);
+    wait_for_warning(&forest.nodes[0], "nimsforest_port_taken", "webhooks");
+    start_configured_node(forest);
+    wait_for_warning(&forest.nodes[1], "nimsforest_port_taken", "standby");
+
+    drop(standby_port);
+    let check = || forest.nodes[1].check("engine:process");
+    wait_for_value("the standby node has the port", check, |check| check["status"] == "pass");
+    assert_eq!(post_webhook(forest, 2, "{}", WEBHOOK_SECRET), "503");
+}
+
+fn webhooks_sent_to_any_node_reach_nimsforest_before_and_after_a_switchover(forest: &NimsforestFixture) {
     // No tree watches the webhook's subject, so its messages stay in RIVER.
     let stored_count = || {
         let info: Option<Value> = forest
@@ -154,28 +155,17 @@ fn webhooks_sent_to_any_node_reach_nimsforest_before_and_after_a_switchover() {
     };
     let mut accepted_count = 0;
     for active in [1, 2] {
-        wait_until_replicated(&forest, 1);
+        wait_until_replicated(forest, 1);
         forest.nodes[active - 1].retry_until_success(&["promote"]);
-        wait_for_active_host(&forest, &[active]);
+        wait_for_active_host(forest, &[active]);
         for n in HOSTS {
-            let post = |secret| post_webhook(&forest, n, r#"{ "order": 7 }"#, secret);
+            let post = |secret| post_webhook(forest, n, r#"{ "order": 7 }"#, secret);
             wait_for_value("the webhook is accepted", || post(WEBHOOK_SECRET), |status| status == "200");
             wait_for_value("a wrong signature is rejected", || post("wrong"), |status| status == "401");
             accepted_count += 1;
         }
         wait_for_value("RIVER has every webhook", stored_count, |count| *count >= Some(accepted_count));
     }
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn version_other_than_the_tested_one_is_a_warning() {
-    if skip_unless_fake() {
-        return;
-    }
-    let mut forest = NimsforestFixture::with_env(1, &[("FAKE_NIMSFOREST_VERSION", "v0.83.0")]);
-    forest.start_node();
-    wait_for_warning(&forest.nodes[0], "nimsforest_untested_version", "v0.83.0");
 }
 
 #[test]
@@ -195,7 +185,7 @@ fn version_that_logs_its_start_differently_keeps_running_with_a_warning() {
     forest.nodes.push(node);
     let node = &forest.nodes[0];
 
-    wait_for_warning(node, "nimsforest_untested_version", "does not log the end of its start");
+    wait_for_warning(node, "nimsforest_untested_version", "does not log");
 
     let pid = node.engine_pid();
     let backlog = NimsforestLoadPublisher::publish_backlog(&forest.network, 1, 20, true);

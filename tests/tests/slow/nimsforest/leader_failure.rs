@@ -1,76 +1,21 @@
-//! Failover and switchover of NimsForest among three nodes, including the loss of its process, host or network.
+//! NimsForest moves among three nodes when its node is cut off, and in planned switchovers.
 
-use std::time::{Duration, Instant};
+use std::fs;
+use std::path::Path;
+use std::time::Instant;
 
 use forest_agent::testing::nimsforest::lease::stream::LEASE_STREAM;
 use forest_tests::client::publish_with_retry;
-use forest_tests::nimsforest::{NimsforestFixture, NimsforestLoadPublisher};
+use forest_tests::nimsforest::NimsforestFixture;
 use forest_tests::process;
-use forest_tests::wait::{wait_for_value, wait_until};
-use rustix::process::Signal;
-use serde_json::Value;
+use forest_tests::wait::wait_until;
+use sha2::{Digest, Sha256};
 
-use super::failover::{HOSTS, kill_host, three_node_forest, wait_for_active_host, wait_until_replicated};
+use super::failover::{
+    HOSTS, other_hosts, run_ok, start_publisher, three_node_forest, three_node_forest_with,
+    wait_for_active_host, wait_for_more_acks, wait_until_replicated, wait_until_standby,
+};
 use crate::common::schema;
-
-/// Time after which a leader lease that was not renewed passes to another node.
-const LEASE_TTL: Duration = Duration::from_secs(15);
-
-#[track_caller]
-fn wait_until_standby(forest: &NimsforestFixture, n: usize) {
-    wait_for_value(
-        "the node is a standby",
-        || forest.nodes[n - 1].health(),
-        |health| health["role"] == "standby",
-    );
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn nimsforest_fails_over_from_a_dead_node_which_later_returns_as_a_passive_standby() {
-    let (mut forest, first) = three_node_forest();
-    let others: Vec<_> = HOSTS.into_iter().filter(|n| *n != first).collect();
-    let publisher = NimsforestLoadPublisher::start(&forest.network, others[0]);
-    wait_until("messages are acknowledged", || (publisher.acknowledged_count() > 50).then_some(()));
-
-    // If only the process is killed, NimsForest restarts on the same node unless the lease expires first.
-    let pid = forest.nodes[first - 1].engine_pid();
-    let started_at = Instant::now();
-    process::signal(pid, Signal::KILL);
-    wait_until("the node runs a new engine process", || {
-        (forest.nodes[first - 1].engine_pid() != pid).then_some(())
-    });
-    let active_host = wait_for_active_host(&forest, &HOSTS);
-    let elapsed = started_at.elapsed();
-    eprintln!("recovered on host {active_host} after {elapsed:?}");
-    assert!(
-        active_host == first || elapsed >= LEASE_TTL,
-        "failed over from host {first} to {active_host} after only {elapsed:?}"
-    );
-    let first = active_host;
-    let others: Vec<_> = HOSTS.into_iter().filter(|n| *n != first).collect();
-    wait_until_replicated(&forest, first);
-
-    let started_at = Instant::now();
-    kill_host(&mut forest, first);
-    let second = wait_for_active_host(&forest, &others);
-    eprintln!("failed over after {:?}", started_at.elapsed());
-
-    forest.network.reconnect(first).unwrap();
-    forest.nodes[first - 1].start();
-    wait_until_replicated(&forest, second);
-    wait_until_standby(&forest, first);
-    // A restarted agent on the founder must not take NimsForest back from the active node.
-    let reload_count = || {
-        forest.nodes[first - 1].log().matches("inherited the instance lock from the previous agent").count()
-    };
-    let before = reload_count();
-    forest.nodes[first - 1].signal(Signal::HUP);
-    wait_until("the agent has reloaded", || (reload_count() > before).then_some(()));
-    wait_until_standby(&forest, first);
-    assert_eq!(wait_for_active_host(&forest, &HOSTS), second);
-    forest.assert_only_payments_in_flight_lost(second, &publisher.stop());
-}
 
 /// The network partition is healed after NimsForest's failover in one round of the test, and before it in the other.
 #[test]
@@ -78,9 +23,8 @@ fn nimsforest_fails_over_from_a_dead_node_which_later_returns_as_a_passive_stand
 fn partitioned_node_stops_nimsforest_before_another_node_starts_it() {
     let (forest, mut first) = three_node_forest();
     for heals_late in [true, false] {
-        let others: Vec<_> = HOSTS.into_iter().filter(|n| *n != first).collect();
-        let publisher = NimsforestLoadPublisher::start(&forest.network, others[0]);
-        wait_until("messages are acknowledged", || (publisher.acknowledged_count() > 50).then_some(()));
+        let others = other_hosts(first);
+        let publisher = start_publisher(&forest, others[0]);
         let pid = forest.nodes[first - 1].engine_pid();
         let started_at = Instant::now();
         forest.network.silence(first).unwrap();
@@ -104,46 +48,35 @@ fn partitioned_node_stops_nimsforest_before_another_node_starts_it() {
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn promote_and_restart_commands_move_nimsforest_between_nodes_without_data_loss() {
-    let (forest, first) = three_node_forest();
-    let others: Vec<_> = (1..=3).filter(|n| *n != first).collect();
-    let publisher = NimsforestLoadPublisher::start(&forest.network, others[1]);
-    wait_until("messages are acknowledged", || (publisher.acknowledged_count() > 50).then_some(()));
-    let run = |n: usize, args: &[&str]| {
-        let output = forest.nodes[n - 1].run(args);
-        let result: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
-        (output.status.success(), result, String::from_utf8_lossy(&output.stderr).into_owned())
-    };
-    for to in [others[0], first] {
-        let run_count = forest.operational_count();
-        let (succeeded, result, stderr) = run(to, &["promote", "--json"]);
-        assert!(succeeded, "{result} {stderr}");
-        schema::assert_matches_schema("promote", &result);
-        assert!(
-            forest.operational_count() > run_count,
-            "the command should wait until NimsForest is operational"
-        );
-        assert_eq!(wait_for_active_host(&forest, &HOSTS), to);
-        eprintln!("switched over in {} s", result["seconds"]);
-        wait_until_replicated(&forest, to);
-    }
-    let (succeeded, result, _) = run(first, &["promote", "--json"]);
-    assert!(
-        succeeded && result["seconds"].is_null(),
-        "promoting the active node should do nothing: {result}"
-    );
+fn planned_switchovers_lose_no_messages() {
+    let (mut forest, first) = three_node_forest_with(start_node_with_download);
+    let others = other_hosts(first);
+    let publisher = start_publisher(&forest, others[1]);
 
-    // Retry, because NimsForest restarts on the same node if no other node takes over in time.
-    let moved = (0..3).find_map(|_| {
-        wait_until_replicated(&forest, first);
-        let pid = forest.nodes[first - 1].engine_pid();
-        let (succeeded, _, stderr) = run(first, &["restart"]);
-        assert!(succeeded && forest.nodes[first - 1].engine_pid() != pid, "{stderr}");
-        Some(wait_for_active_host(&forest, &HOSTS)).filter(|active_host| *active_host != first)
-    });
-    let active_host = moved.expect("restart should switch over to another node");
-    // Simulate a promote request whose sender was killed. It must be withdrawn so that it cannot take effect later.
-    let client = forest.client(active_host);
+    promote_waits_until_nimsforest_is_operational(&forest, others[0]);
+    abandoned_promote_request_is_withdrawn(&forest);
+    restart_moves_nimsforest_to_another_node(&forest);
+    agent_that_shuts_down_releases_the_lease_after_nimsforest_has_exited(&mut forest);
+    rolling_upgrade_starts_the_new_nimsforest(&forest);
+
+    wait_for_more_acks(&publisher);
+    forest.assert_no_messages_lost(wait_for_active_host(&forest, &HOSTS), &publisher.stop());
+}
+
+fn promote_waits_until_nimsforest_is_operational(forest: &NimsforestFixture, to: usize) {
+    let run_count = forest.operational_count();
+    schema::assert_matches_schema("promote", &run_ok(forest, to, &["promote", "--json"]));
+    assert!(forest.operational_count() > run_count);
+    assert_eq!(wait_for_active_host(forest, &HOSTS), to);
+    wait_until_replicated(forest, to);
+
+    let result = run_ok(forest, to, &["promote", "--json"]);
+    assert!(result["seconds"].is_null(), "promoting the active node should do nothing: {result}");
+}
+
+/// A request whose sender was killed must not take effect later.
+fn abandoned_promote_request_is_withdrawn(forest: &NimsforestFixture) {
+    let client = forest.client(wait_for_active_host(forest, &HOSTS));
     client.run(async |jetstream| {
         publish_with_retry(&jetstream, &format!("{LEASE_STREAM}.promote"), "grove-node-9").await;
     });
@@ -155,5 +88,65 @@ fn promote_and_restart_commands_move_nimsforest_between_nodes_without_data_loss(
             last.payload.is_empty().then_some(())
         })
     });
-    forest.assert_no_messages_lost(active_host, &publisher.stop());
+}
+
+fn restart_moves_nimsforest_to_another_node(forest: &NimsforestFixture) {
+    let first = wait_for_active_host(forest, &HOSTS);
+    // Retry, because NimsForest restarts on the same node if no other node takes over in time.
+    let has_moved = (0..3).any(|_| {
+        let pid = forest.nodes[first - 1].engine_pid();
+        run_ok(forest, first, &["restart"]);
+        assert_ne!(forest.nodes[first - 1].engine_pid(), pid);
+        let active = wait_for_active_host(forest, &HOSTS);
+        wait_until_replicated(forest, active);
+        active != first
+    });
+    assert!(has_moved, "restart should switch over to another node");
+}
+
+fn agent_that_shuts_down_releases_the_lease_after_nimsforest_has_exited(forest: &mut NimsforestFixture) {
+    forest.wait_until_healthy(HOSTS.len());
+    let first = wait_for_active_host(forest, &HOSTS);
+    let node = &mut forest.nodes[first - 1];
+    let pid = node.engine_pid();
+
+    assert_eq!(node.stop(), Some(0));
+
+    assert!(!process::is_running(pid) && node.processes().is_empty());
+    let log = node.log();
+    assert!(log.contains("released the leader lease"), "{log}");
+    let second = wait_for_active_host(forest, &other_hosts(first));
+    forest.nodes[first - 1].start();
+    wait_until_replicated(forest, second);
+    assert_eq!(wait_for_active_host(forest, &HOSTS), second);
+}
+
+fn rolling_upgrade_starts_the_new_nimsforest(forest: &NimsforestFixture) {
+    let new = forest.write_wrapper_script("new", &[("GENERATION", "new")]);
+    let first = wait_for_active_host(forest, &HOSTS);
+    for n in other_hosts(first).into_iter().chain([first]) {
+        run_ok(forest, n, &["upgrade", "--engine", &url(&new), "--engine-sha256", &sha256(&new)]);
+        wait_until_replicated(forest, wait_for_active_host(forest, &HOSTS));
+    }
+    let pid = forest.nodes[wait_for_active_host(forest, &HOSTS) - 1].engine_pid();
+    let environment = fs::read_to_string(format!("/proc/{pid}/environ")).unwrap();
+    assert!(environment.contains("GENERATION=new"), "{environment:?}");
+}
+
+fn url(path: &Path) -> String {
+    format!("file://{}", path.display())
+}
+
+fn sha256(path: &Path) -> String {
+    Sha256::digest(fs::read(path).unwrap()).iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Starts the next node, which downloads its NimsForest binary and can therefore upgrade it.
+fn start_node_with_download(forest: &mut NimsforestFixture) {
+    let binary = forest.path("forest");
+    let engine = forest.path(&format!("engine-{}/forest", forest.nodes.len() + 1));
+    fs::create_dir(engine.parent().unwrap()).unwrap();
+    let download = format!("download: {{ url: \"{}\", sha256: {} }}", url(&binary), sha256(&binary));
+    let node = forest.next_node_with_engine(&engine).engine_config(&download).start();
+    forest.nodes.push(node);
 }

@@ -10,7 +10,6 @@ mod health;
 mod leader_failure;
 mod payments;
 mod ports;
-mod restarts;
 mod routes;
 mod servers;
 mod silent_host;

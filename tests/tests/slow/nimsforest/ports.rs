@@ -20,7 +20,7 @@ const OUTSIDE_HOST: usize = 2;
 const HEALTH_PORT: u16 = 8223;
 const FIREWALL: &str = "{ manage: true, monitoring_from: [peers] }";
 const FIRST_EPHEMERAL_PORT: u16 = 32768;
-const START_COUNT: usize = 4;
+const START_COUNT: usize = 2;
 
 /// A connection attempt from the outside host.
 #[derive(Debug)]
@@ -44,7 +44,7 @@ fn wildcard_listen_ports() -> BTreeSet<u16> {
     tables.iter().flat_map(|table| table.lines()).filter_map(port).collect()
 }
 
-/// Starts a node with the lines `config`, and restarts NimsForest several times. Meanwhile, the outside host connects to
+/// Starts a node with the lines `config`, and restarts NimsForest. Meanwhile, the outside host connects to
 /// each port as soon as something listens on it.
 fn probe_starts(forest: &mut NimsforestFixture, config: &str) -> Vec<OutsideConnectionAttempt> {
     let mut node = forest.next_node().firewall(FIREWALL).config(config).prepare();

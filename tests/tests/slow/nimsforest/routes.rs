@@ -51,7 +51,7 @@ fn routes_stay_on_the_configured_network_across_switchovers() {
     forest.wait_until_healthy(HOSTS.len());
     let network = &forest.network;
 
-    for active in [2, 3, 1] {
+    for active in HOSTS {
         wait_until_replicated(&forest, active);
         forest.nodes[active - 1].retry_until_success(&["promote"]);
         wait_for_active_host(&forest, &[active]);

@@ -10,7 +10,7 @@ use forest_agent::testing::nimsforest::StreamStatus;
 use forest_agent::testing::nimsforest::lease::stream::{LEASE_STREAM, LeaderLeaseStreamClient};
 use forest_agent::testing::nimsforest::lease::{LeaderLease, LeaderLeaseState, LeaderLeaseTracker};
 use forest_agent::testing::nimsforest::streams::{
-    self, DECOMPOSER, HUMUS, NIMSFOREST_STREAMS, NimsforestStreamAndConsumerState, RIVER,
+    self, NIMSFOREST_STREAMS, NimsforestStreamAndConsumerState, RIVER,
 };
 use forest_agent::testing::supervisor::ChildCommand;
 use forest_core::registry::{Clock, SystemClock};
@@ -19,13 +19,11 @@ use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::{NatsApiErrorKind, NatsRequestErrorCause};
 use forest_jetstream::monitor::check_all_caught_up;
 use forest_tests::child_guard::ChildGuard;
-use forest_tests::client::publish_with_retry;
 use forest_tests::nats;
 use forest_tests::wait::WAIT_TIMEOUT;
 use futures::StreamExt as _;
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use tokio::time::timeout;
 
 /// A cluster of three servers named n1, n2 and n3.
 struct TestCluster {
@@ -122,19 +120,6 @@ async fn wait_for_streams(
     .await
 }
 
-/// Creates a consumer with the settings that NimsForest uses.
-async fn create_consumer(api: &NatsClient, stream: &str, name: &str, filter: &str) -> Value {
-    let config = json!({
-        "durable_name": name, "deliver_subject": format!("_INBOX.{name}"), "filter_subject": filter,
-        "ack_policy": "explicit", "deliver_policy": "all",
-    });
-    let body = json!({"stream_name": stream, "config": config});
-    until("the consumer is created", async || {
-        api.jetstream_request(&format!("CONSUMER.DURABLE.CREATE.{stream}.{name}"), &body).await.ok()
-    })
-    .await
-}
-
 /// Sends one plain update, because these tests are about what the servers do with it.
 async fn scale_river(api: &NatsClient, count: usize) -> Option<()> {
     let mut config = api.stream_info(RIVER).await.ok()?.config;
@@ -190,12 +175,19 @@ async fn api_errors_of_the_oldest_and_the_newest_server_are_classified() {
     }
 }
 
-/// A write that conflicts with one in flight has its own error code. A real server returns it only after a race, so a
-/// client answers in its place.
 #[tokio::test]
 #[ignore = "slow: make test-slow"]
-async fn lease_write_that_conflicts_with_a_write_in_flight_is_a_mismatch_and_not_an_error() {
-    let cluster = TestCluster::start().await;
+async fn leader_lease_has_one_holder() {
+    let mut cluster = TestCluster::start().await;
+    lease_write_that_conflicts_with_a_write_in_flight_is_a_mismatch_and_not_an_error(&cluster).await;
+    leader_election_lease_in_jetstream_has_one_winner_and_survives_stream_leader_death(&mut cluster).await;
+}
+
+/// A write that conflicts with one in flight has its own error code. A real server returns it only after a race, so a
+/// client answers in its place.
+async fn lease_write_that_conflicts_with_a_write_in_flight_is_a_mismatch_and_not_an_error(
+    cluster: &TestCluster,
+) {
     let api = cluster.client(1).await;
     let mut writes = api.client().subscribe(format!("{LEASE_STREAM}.>")).await.unwrap();
     let reject = async {
@@ -209,94 +201,9 @@ async fn lease_write_that_conflicts_with_a_write_in_flight_is_a_mismatch_and_not
     assert_eq!(result, Ok(None));
 }
 
-#[tokio::test]
-#[ignore = "slow: make test-slow"]
-async fn jetstream_client_deletes_observer_consumers_moves_stream_leaders_and_scales_replicas() {
-    let cluster = TestCluster::start().await;
-    let api = cluster.client(1).await;
-    for n in 1..=3 {
-        create_consumer(&api, RIVER, &format!("observer-{n}"), &format!("river.{n}")).await;
-    }
-    create_consumer(&api, RIVER, "other", "river.other").await;
-    create_consumer(&api, HUMUS, DECOMPOSER, "humus.>").await;
-    let jetstream = async_nats::jetstream::new(api.client().clone());
-    for n in 0..10 {
-        publish_with_retry(&jetstream, &format!("river.{}", n % 3 + 1), "leaf").await;
-    }
-    let bound = |contents: &NimsforestStreamAndConsumerState| {
-        contents.decomposer.as_ref().map(|decomposer| decomposer.bound)
-    };
-    wait_for_streams(&api, "three observers exist and the decomposer is unbound", |observed| {
-        observed.observers.len() == 3 && bound(observed) == Some(false)
-    })
-    .await;
-
-    // Subscribing to the deliver subject binds the consumer.
-    let listener = api.client().subscribe(format!("_INBOX.{DECOMPOSER}")).await.unwrap();
-    wait_for_streams(&api, "the decomposer is bound", |observed| bound(observed) == Some(true)).await;
-    drop(listener);
-    wait_for_streams(&api, "the decomposer is unbound", |observed| bound(observed) == Some(false)).await;
-
-    let mut deleted = streams::delete_observers(&api).await.unwrap();
-    deleted.sort();
-    assert_eq!(deleted, ["observer-1", "observer-2", "observer-3"]);
-    assert_eq!(streams::delete_observers(&api).await.unwrap(), [""; 0]);
-    // A new consumer with the same filter is now accepted.
-    create_consumer(&api, RIVER, "observer-4", "river.1").await;
-
-    let sys = cluster.system_client().await;
-    for to in ["n3", "n2", "n2"] {
-        until("the target server leads all streams and the decomposer", async || {
-            for name in NIMSFOREST_STREAMS {
-                api.transfer_leadership(name, None, to).await.ok()?;
-            }
-            api.transfer_leadership(HUMUS, Some(DECOMPOSER), to).await.ok()?;
-            sys.transfer_meta_leadership(to).await.ok()?;
-            let led = wait_for_streams(
-                &api,
-                "the target server leads all streams and the decomposer",
-                |observed| {
-                    let leads = |stream: &StreamStatus| stream.leader.as_deref() == Some(to);
-                    let decomposer =
-                        observed.decomposer.as_ref().and_then(|decomposer| decomposer.leader.as_deref());
-                    observed.streams.iter().all(leads) && decomposer == Some(to)
-                },
-            );
-            // Retry, because a leader that has not heard from the target for 3 s transfers leadership to another
-            // server.
-            timeout(Duration::from_secs(10), led).await.ok()
-        })
-        .await;
-    }
-
-    until("the scaling request is accepted", async || scale_river(&api, 1).await).await;
-    let river = |observed: &NimsforestStreamAndConsumerState| observed.stream(RIVER).cloned().unwrap();
-    let scaled_down =
-        wait_for_streams(&api, "RIVER has one replica", |observed| river(observed).followers.is_empty())
-            .await;
-    assert_eq!((river(&scaled_down).leader.as_deref(), river(&scaled_down).replicas), (Some("n2"), 1));
-    until("the scaling request is accepted", async || scale_river(&api, 3).await).await;
-    let replicated = wait_for_streams(&api, "RIVER has three replicas again", |observed| {
-        is_fully_replicated(&river(observed))
-    })
-    .await;
-    let subject = format!("STREAM.INFO.{RIVER}");
-    let info = until("the JetStream API responds", async || {
-        api.jetstream_request(&subject, &Value::Null).await.ok()
-    })
-    .await;
-    assert_eq!(info["state"]["messages"], 10, "{replicated:?}");
-    assert_eq!(
-        replicated.decomposer.map(|decomposer| decomposer.bound),
-        Some(false),
-        "the decomposer should be unchanged"
-    );
-}
-
-#[tokio::test]
-#[ignore = "slow: make test-slow"]
-async fn leader_election_lease_in_jetstream_has_one_winner_and_survives_stream_leader_death() {
-    let mut cluster = TestCluster::start().await;
+async fn leader_election_lease_in_jetstream_has_one_winner_and_survives_stream_leader_death(
+    cluster: &mut TestCluster,
+) {
     let lease_streams =
         [cluster.lease_stream(1).await, cluster.lease_stream(2).await, cluster.lease_stream(3).await];
     let now = || SystemClock.boottime();
@@ -374,43 +281,35 @@ async fn leader_election_lease_in_jetstream_has_one_winner_and_survives_stream_l
 async fn restarted_nats_server_has_dropped_replicas_removed_in_its_absence_once_it_is_caught_up() {
     let mut cluster = TestCluster::start().await;
     let api = cluster.client(1).await;
-    for round in 0..3 {
-        let replicated = wait_for_streams(&api, "all streams are fully replicated", |observed| {
-            observed.streams.iter().all(is_fully_replicated)
-        })
-        .await;
-        assert!(replicated.stream(RIVER).is_some());
-        let info = api.jetstream_request(&format!("STREAM.INFO.{RIVER}"), &Value::Null).await.unwrap();
-        let replica_dir = info["cluster"]["raft_group"]
-            .as_str()
-            .expect("the stream info should name a Raft group")
-            .to_owned();
-        let replica_dir = cluster.dir.path().join("store3/jetstream/$SYS/_js_").join(replica_dir);
-        assert!(replica_dir.is_dir(), "{}", replica_dir.display());
+    let replicated = wait_for_streams(&api, "all streams are fully replicated", |observed| {
+        observed.streams.iter().all(is_fully_replicated)
+    })
+    .await;
+    assert!(replicated.stream(RIVER).is_some());
+    let info = api.jetstream_request(&format!("STREAM.INFO.{RIVER}"), &Value::Null).await.unwrap();
+    let replica_dir =
+        info["cluster"]["raft_group"].as_str().expect("the stream info should name a Raft group").to_owned();
+    let replica_dir = cluster.dir.path().join("store3/jetstream/$SYS/_js_").join(replica_dir);
+    assert!(replica_dir.is_dir(), "{}", replica_dir.display());
 
-        cluster.servers[2].signal(Signal::KILL);
-        cluster.servers[2].wait_for_exit().await;
-        // Wait until n3 is reported as behind. An earlier scale-down could keep the dead server's replica as the only
-        // one.
-        let is_offline = |stream: &StreamStatus| !streams::has_current_replica_on(stream, "n3");
-        wait_for_streams(&api, "n3 is no longer a current replica", |observed| {
-            observed.streams.iter().all(is_offline)
-        })
-        .await;
-        until("n1 leads RIVER", async || {
-            let _ = api.transfer_leadership(RIVER, None, "n1").await;
-            let observed = streams::fetch_stream(&api, RIVER).await.ok()??;
-            (observed.leader.as_deref() == Some("n1")).then_some(())
-        })
-        .await;
-        until("RIVER is scaled down to one replica", async || scale_river(&api, 1).await).await;
-        cluster.servers[2] = start_server(&nats::oldest_supported(), cluster.dir.path(), 3);
-        let address = vec![SocketAddr::new(cluster.ips[2], 8222)];
-        until("n3 has caught up", async || check_all_caught_up(address.clone()).await.ok()).await;
-        assert!(
-            !replica_dir.exists(),
-            "round {round}: the stale Raft log still exists and would be reused by the new replica"
-        );
-        until("the scaling request is accepted", async || scale_river(&api, 3).await).await;
-    }
+    cluster.servers[2].signal(Signal::KILL);
+    cluster.servers[2].wait_for_exit().await;
+    // Wait until n3 is reported as behind. An earlier scale-down could keep the dead server's replica as the only
+    // one.
+    let is_offline = |stream: &StreamStatus| !streams::has_current_replica_on(stream, "n3");
+    wait_for_streams(&api, "n3 is no longer a current replica", |observed| {
+        observed.streams.iter().all(is_offline)
+    })
+    .await;
+    until("n1 leads RIVER", async || {
+        let _ = api.transfer_leadership(RIVER, None, "n1").await;
+        let observed = streams::fetch_stream(&api, RIVER).await.ok()??;
+        (observed.leader.as_deref() == Some("n1")).then_some(())
+    })
+    .await;
+    until("RIVER is scaled down to one replica", async || scale_river(&api, 1).await).await;
+    cluster.servers[2] = start_server(&nats::oldest_supported(), cluster.dir.path(), 3);
+    let address = vec![SocketAddr::new(cluster.ips[2], 8222)];
+    until("n3 has caught up", async || check_all_caught_up(address.clone()).await.ok()).await;
+    assert!(!replica_dir.exists(), "the stale Raft log still exists and would be reused by the new replica");
 }

@@ -9,6 +9,8 @@ use forest_tests::process;
 use forest_tests::wait::{sleep_before_fault, wait_until};
 use rustix::process::Signal;
 
+use super::failover::kill_and_wait_for_restart;
+
 const PAYMENTS: usize = 20;
 /// The age from which a task must survive. The kernel writes data on its own only after 30 s.
 const DURABLE_AGE: Duration = Duration::from_secs(2);
@@ -30,6 +32,13 @@ impl NodeWithDisk {
         node.start();
         forest.nodes.push(node);
         Self { disk, forest }
+    }
+
+    /// Starts the node after a power failure, which has emptied its runtime directory.
+    fn boot(&mut self) {
+        let node = &mut self.forest.nodes[0];
+        fs::remove_dir_all(node.path("run")).unwrap();
+        node.start();
     }
 
     /// Publishes payments, and returns their numbers once each has a task.
@@ -59,8 +68,22 @@ impl NodeWithDisk {
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn power_failure_keeps_the_tasks_that_finished_two_seconds_earlier() {
+fn store_is_synced_every_second_by_default() {
     let mut fixture = NodeWithDisk::start("");
+    power_failure_keeps_the_tasks_that_finished_two_seconds_earlier(&mut fixture);
+    failed_sync_is_reported_in_health(&fixture);
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn store_is_synced_whenever_nimsforest_exits() {
+    let mut fixture = NodeWithDisk::start(LONG_INTERVAL);
+    stopped_agent_leaves_all_tasks_on_disk(&mut fixture);
+    fixture.boot();
+    long_sync_interval_keeps_only_the_tasks_of_a_nimsforest_that_has_exited(&fixture);
+}
+
+fn power_failure_keeps_the_tasks_that_finished_two_seconds_earlier(fixture: &mut NodeWithDisk) {
     let payments = fixture.finish_tasks();
     assert_eq!(fixture.forest.nodes[0].health()["jetstream"]["sync"], "1s");
     sleep_before_fault(DURABLE_AGE);
@@ -69,20 +92,15 @@ fn power_failure_keeps_the_tasks_that_finished_two_seconds_earlier() {
     fixture.forest.nodes[0].wait_for_exit();
     assert_eq!(fixture.tasks_after_power_failure(&payments), PAYMENTS);
 
-    fs::remove_dir_all(fixture.forest.nodes[0].path("run")).unwrap();
-    fixture.forest.nodes[0].start();
+    fixture.boot();
     fixture.finish_tasks();
     fixture.forest.wait_for_tasks(1, &payments);
 }
 
 /// This also shows that the simulation discards unsynced data, and therefore that the other tests can fail.
-#[test]
-#[ignore = "slow: make test-slow"]
-fn long_sync_interval_keeps_only_the_tasks_of_a_nimsforest_that_has_exited() {
-    let fixture = NodeWithDisk::start(LONG_INTERVAL);
+fn long_sync_interval_keeps_only_the_tasks_of_a_nimsforest_that_has_exited(fixture: &NodeWithDisk) {
     let earlier = fixture.finish_tasks();
-    process::signal(fixture.forest.nodes[0].engine_pid(), Signal::KILL);
-    wait_until("NimsForest is operational again", || (fixture.forest.operational_count() > 1).then_some(()));
+    kill_and_wait_for_restart(&fixture.forest, 1);
     let later = fixture.finish_tasks();
     sleep_before_fault(DURABLE_AGE);
 
@@ -90,10 +108,7 @@ fn long_sync_interval_keeps_only_the_tasks_of_a_nimsforest_that_has_exited() {
     assert_eq!(fixture.tasks_after_power_failure(&[earlier, later].concat()), PAYMENTS);
 }
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn stopped_agent_leaves_all_tasks_on_disk() {
-    let mut fixture = NodeWithDisk::start(LONG_INTERVAL);
+fn stopped_agent_leaves_all_tasks_on_disk(fixture: &mut NodeWithDisk) {
     let payments = fixture.finish_tasks();
 
     assert_eq!(fixture.forest.nodes[0].stop(), Some(0));
@@ -101,12 +116,7 @@ fn stopped_agent_leaves_all_tasks_on_disk() {
     assert_eq!(fixture.tasks_after_power_failure(&payments), PAYMENTS);
 }
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn failed_sync_is_reported_in_health() {
-    let fixture = NodeWithDisk::start("");
-    fixture.finish_tasks();
-
+fn failed_sync_is_reported_in_health(fixture: &NodeWithDisk) {
     fixture.disk.cut_power();
 
     let check = fixture.forest.nodes[0].wait_for_reason("nats:jetstream", "store_sync_failed");

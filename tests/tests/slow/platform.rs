@@ -1,20 +1,19 @@
-//! morpheus manages ssh and cloud forests with the code paths of macOS and Android.
+//! morpheus manages an ssh forest with the code paths of macOS. `second_machine` runs those of Android.
 
 use std::process::Command;
 
 use forest_core::backup::SnapshotFileKind;
 use forest_tests::client::BlockingJetStreamTestClient;
+use forest_tests::cloud::CapturedCommandOutput;
 use forest_tests::cloud::cli_host::run_command;
-use forest_tests::cloud::{CapturedCommandOutput, CloudServerSimulationMode};
 use forest_tests::{nats, signed};
 
 use crate::common::backup::{add_large_messages, flip_bit, snapshot_file, stored_message_count};
-use crate::common::cloud::{assert_no_cloud_resources, cloud_with_backing};
 use crate::common::ssh::{assert_uninstalled, machines_with_share, morpheus_command, plant_command};
 
-fn run_on(system: &str, mut command: Command) -> CapturedCommandOutput {
-    // Both systems always set TMPDIR.
-    run_command(command.args(["--json", "--yes"]).env("MORPHEUS_SIMULATE_OS", system).env("TMPDIR", "/tmp"))
+fn run_on_macos(mut command: Command) -> CapturedCommandOutput {
+    // macOS always sets TMPDIR.
+    run_command(command.args(["--json", "--yes"]).env("MORPHEUS_SIMULATE_OS", "macos").env("TMPDIR", "/tmp"))
 }
 
 /// Connects to the server of the node in whose network namespace the thread is.
@@ -26,8 +25,8 @@ fn connect() -> BlockingJetStreamTestClient {
 #[ignore = "slow: make test-slow"]
 fn ssh_forest_is_planted_backed_up_upgraded_and_torn_down_from_macos() {
     let machines = machines_with_share(1);
-    let run = |line: &str| run_on("macos", morpheus_command(&machines, line));
-    run_on("macos", plant_command(&machines, "plant ssh root@m1 --name grove")).assert_exit_code(0);
+    let run = |line: &str| run_on_macos(morpheus_command(&machines, line));
+    run_on_macos(plant_command(&machines, "plant ssh root@m1 --name grove")).assert_exit_code(0);
     machines.network.in_namespace(2, || add_large_messages(&connect(), "orders", 1, 6));
 
     let dir = machines.path("copies").display().to_string();
@@ -48,17 +47,4 @@ fn ssh_forest_is_planted_backed_up_upgraded_and_torn_down_from_macos() {
 
     run("teardown grove").assert_exit_code(0);
     assert_uninstalled(&machines, 1);
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn cloud_forest_is_planted_grown_and_torn_down_over_https_from_android() {
-    let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
-    let run = |args: &[&str]| run_on("android", cli.command(args)).assert_exit_code(0).json();
-    run_on("android", cli.plant_command(&nats::server(), &["small", "--name", "grove"])).assert_exit_code(0);
-    cloud.grant_ssh_access(&cli);
-    run(&["grow", "grove", "--nodes", "1"]);
-    assert_eq!(run(&["list"])["forests"][0]["nodes"], 2);
-    run(&["teardown", "grove"]);
-    assert_no_cloud_resources(&cloud);
 }

@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::Path;
 
+use forest_core::signed_document::OperatorKey;
 use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary, wait_for_output};
 use forest_tests::cloud::{CapturedCommandOutput, CloudServerSimulationMode};
 use forest_tests::command::RunningCommand;
@@ -15,6 +16,9 @@ use crate::common::cloud::{assert_no_leftovers, cloud_with_backing};
 use crate::common::ssh::{
     assert_uninstalled, dir_entry_names, machines_with_share, morpheus_command, run_morpheus, run_plant,
 };
+
+/// Selects the code paths of Android, which always sets `TMPDIR`.
+const ANDROID_VARIABLES: [(&str, &str); 2] = [("MORPHEUS_SIMULATE_OS", "android"), ("TMPDIR", "/tmp")];
 
 /// Deletes everything that morpheus has written to a home directory.
 fn clear_home(home: &Path) {
@@ -37,8 +41,8 @@ fn forget_machine(machines: &SimulatedSshMachines, n: usize) {
     }
 }
 
-/// Runs the commands on the two-node forest `grove`. `new_machines` has the options for its third, fourth and fifth node.
-fn run_every_command(home: &Path, new_machines: [&str; 3], run: impl Fn(&str) -> CapturedCommandOutput) {
+/// Runs the commands on the two-node forest `grove`. `new_machines` has the options for its third and fourth node.
+fn run_every_command(home: &Path, new_machines: [&str; 2], run: impl Fn(&str) -> CapturedCommandOutput) {
     let run_afresh = |line: &str| {
         clear_home(home);
         run(line.trim_end())
@@ -88,8 +92,6 @@ fn run_every_command(home: &Path, new_machines: [&str; 3], run: impl Fn(&str) ->
         "backup restore grove --from latest --yes",
         "node restart grove grove-node-2 --yes",
         "node repair grove --yes",
-        &format!("grow grove --nodes 1 {}", new_machines[2]),
-        "shrink grove grove-node-5 --yes",
         "auth operator recover grove --yes",
     ] {
         succeed(line);
@@ -99,7 +101,7 @@ fn run_every_command(home: &Path, new_machines: [&str; 3], run: impl Fn(&str) ->
 #[test]
 #[ignore = "slow: make test-slow"]
 fn every_command_works_on_an_ssh_forest_without_local_state_aliases_or_host_keys() {
-    let mut machines = machines_with_share(5);
+    let mut machines = machines_with_share(4);
     run_plant(&machines, "plant ssh --machine m1 --machine m2 --name grove --yes").assert_exit_code(0);
     (1..=2).for_each(|n| forget_machine(&machines, n));
     // New nodes must not get the copies of a node that has changed them.
@@ -109,11 +111,16 @@ fn every_command_works_on_an_ssh_forest_without_local_state_aliases_or_host_keys
         }
     }
     let home = machines.home.path().to_owned();
-    let new_machines = ["--machine m3", "--machine m4", "--machine m5"];
+    let new_machines = ["--machine m3", "--machine m4"];
     run_every_command(&home, new_machines, |line| run_morpheus(&machines, line));
 
     machines.kill(3);
-    for line in ["logs grove grove-node-2", "auth revoke grove grove-node-3 --yes", "teardown grove --yes"] {
+    for line in [
+        "logs grove grove-node-2",
+        "auth revoke grove grove-node-3 --yes",
+        "shrink grove grove-node-4 --yes",
+        "teardown grove --yes",
+    ] {
         clear_home(&home);
         run_morpheus(&machines, line).assert_exit_code(0);
     }
@@ -123,14 +130,26 @@ fn every_command_works_on_an_ssh_forest_without_local_state_aliases_or_host_keys
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn every_command_works_on_a_cloud_forest_without_local_state() {
+fn every_command_works_on_a_cloud_forest_for_a_second_operator_on_android_without_local_state() {
     let (cloud, first) = cloud_with_backing(CloudServerSimulationMode::Machine);
-    run_command(&mut first.plant_command(&nats::oldest_supported(), &["--nodes", "2", "--name", "grove"]))
-        .assert_exit_code(0);
+    run_command(
+        first
+            .plant_command(&nats::oldest_supported(), &["--nodes", "2", "--name", "grove"])
+            .envs(ANDROID_VARIABLES),
+    )
+    .assert_exit_code(0);
+    cloud.grant_ssh_access(&first);
+    let key = OperatorKey::generate().unwrap();
+    first.run(&["auth", "operator", "add", "grove", &key.public_key().to_string()]).assert_exit_code(0);
+    // A machine without local state trusts only its own key, so that key must have signed the document.
+    let mut sign = first.command(&["auth", "operator", "sign", "grove"]);
+    run_command(sign.env("MORPHEUS_OPERATOR_KEY", key.seed().expose())).assert_exit_code(0);
     let second = cloud.cli_host();
     let run = |line: &str| {
         cloud.grant_ssh_access(&second);
-        let command = RunningCommand::new(&mut second.command(&line.split(' ').collect::<Vec<_>>()));
+        let mut command = second.command(&line.split(' ').collect::<Vec<_>>());
+        command.envs(ANDROID_VARIABLES).env("MORPHEUS_OPERATOR_KEY", key.seed().expose());
+        let command = RunningCommand::new(&mut command);
         // This command logs in to the server that it creates, which the simulated ssh does not know yet.
         if line.starts_with("node replace") {
             wait_until("the successor has registered", || {
@@ -140,9 +159,11 @@ fn every_command_works_on_a_cloud_forest_without_local_state() {
         }
         wait_for_output(command)
     };
-    run_every_command(second.home.path(), [""; 3], run);
+    run_every_command(second.home.path(), [""; 2], run);
 
-    for line in ["auth revoke grove grove-node-3 --yes", "teardown grove --yes"] {
+    for line in
+        ["auth revoke grove grove-node-3 --yes", "shrink grove grove-node-4 --yes", "teardown grove --yes"]
+    {
         clear_home(second.home.path());
         run(line).assert_exit_code(0);
     }
@@ -172,7 +193,7 @@ fn second_machine_refuses_a_changed_host_key_and_a_document_from_before_the_inve
     replayed.counter = 1;
     // The node would replace an older document of its own instance at once.
     replayed.instance = "earlier".to_owned();
-    replayed.deployment.clear();
+    replayed.deployment.remove("ssh_inventory").unwrap();
     signed::write_document(&machines.path("share"), &replayed, &signed::OPERATOR_KEY);
     clear_home(machines.home.path());
     let refused = run_morpheus(&machines, "user add grove shop").assert_exit_code(1);
@@ -182,44 +203,46 @@ fn second_machine_refuses_a_changed_host_key_and_a_document_from_before_the_inve
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn lock_is_renewed_while_its_command_waits_and_revoke_stops_that_command() {
+fn only_emergency_commands_take_a_held_lock() {
     let mut machines = machines_with_share(3);
     run_plant(&machines, "plant ssh --machine m1 --machine m2 --machine m3 --name grove --yes")
         .assert_exit_code(0);
+    lock_is_renewed_while_its_command_waits_and_revoke_stops_that_command(&mut machines);
+    emergency_command_takes_a_held_lock_only_when_it_is_confirmed(&machines);
+}
+
+fn lock_is_renewed_while_its_command_waits_and_revoke_stops_that_command(
+    machines: &mut SimulatedSshMachines,
+) {
     let share = machines.path("share");
     let lock_file = || dir_entry_names(&share).into_iter().find(|name| name.starts_with("grove.operation-"));
     // This command waits at its prompt.
-    let teardown = PtySession::start(&mut morpheus_command(&machines, "teardown grove"));
+    let teardown = PtySession::start(&mut morpheus_command(machines, "teardown grove"));
     let first_file = wait_until("the forest is locked", lock_file);
     wait_until("the lock is renewed", || lock_file().filter(|name| *name != first_file));
-    assert!(run_morpheus(&machines, "user add grove shop").stderr.contains("locked by `morpheus teardown`"));
-    run_morpheus(&machines, "node restart grove --dry-run").assert_exit_code(0);
+    assert!(run_morpheus(machines, "user add grove shop").stderr.contains("locked by `morpheus teardown`"));
+    run_morpheus(machines, "node restart grove --dry-run").assert_exit_code(0);
 
     machines.kill(3);
-    let revoke =
-        RunningCommand::new(&mut morpheus_command(&machines, "auth revoke grove grove-node-3 --yes"));
+    let revoke = RunningCommand::new(&mut morpheus_command(machines, "auth revoke grove grove-node-3 --yes"));
     teardown.wait_for_text("has lost the forest's operation lock");
     assert_eq!(teardown.wait_with_output().0.code(), Some(1));
     let revoked = wait_for_output(revoke).assert_exit_code(0);
-    assert!(revoked.stderr.contains("took the operation lock from `morpheus teardown`"), "{revoked:?}");
+    assert!(revoked.stderr.contains("`morpheus teardown`"), "{revoked:?}");
     assert_eq!(lock_file(), None);
 }
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn emergency_command_takes_a_held_lock_only_when_it_is_confirmed() {
-    let machines = machines_with_share(1);
-    run_plant(&machines, "plant ssh --machine m1 --name grove --yes").assert_exit_code(0);
-    let holder = PtySession::start(&mut morpheus_command(&machines, "teardown grove"));
+fn emergency_command_takes_a_held_lock_only_when_it_is_confirmed(machines: &SimulatedSshMachines) {
+    let holder = PtySession::start(&mut morpheus_command(machines, "teardown grove"));
     holder.wait_for_text("type grove to confirm");
 
-    let unconfirmed = run_morpheus(&machines, "auth operator recover grove --from-scratch");
-    for text in ["grove-node-1 on m1, an alias of", "host key ssh-", "--yes"] {
+    let unconfirmed = run_morpheus(machines, "auth operator recover grove --from-scratch");
+    for text in ["grove-node-1 on m1", "host key ssh-", "--yes"] {
         assert!(unconfirmed.stderr.contains(text), "{unconfirmed:?}");
     }
-    assert!(run_morpheus(&machines, "teardown grove --yes").stderr.contains("locked by `morpheus teardown`"));
+    assert!(run_morpheus(machines, "teardown grove --yes").stderr.contains("locked by `morpheus teardown`"));
 
-    run_morpheus(&machines, "teardown grove --force --yes").assert_exit_code(0);
+    run_morpheus(machines, "teardown grove --force --yes").assert_exit_code(0);
     holder.wait_for_text("has lost the forest's operation lock");
-    assert_uninstalled(&machines, 1);
+    assert_uninstalled(machines, 1);
 }

@@ -140,19 +140,24 @@ fn default_forest_reveals_no_stream_name_subject_or_node_address_to_an_outside_h
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn monitoring_open_allows_any_address_on_the_node_and_in_the_cloud_firewall() {
+fn both_firewalls_follow_the_monitoring_and_client_settings() {
     let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
     plant(&cli, &["small", "--monitoring", "open"]).assert_exit_code(0);
-    let (_, ip) = cloud.server_hosts()[0];
-    assert_eq!(cloud.network().try_connect(cloud.add_outside_host(), (ip, 8222)), TcpConnectOutcome::Open);
-    assert_eq!(other_monitoring_sources(&cloud), ["0.0.0.0/0", "::/0"]);
+    monitoring_open_allows_any_address_on_the_node_and_in_the_cloud_firewall(&cloud);
+    applied_monitoring_from_closes_and_opens_the_port_on_the_node_and_in_the_cloud_firewall(&cloud, &cli);
+    enabled_protocols_are_open_to_the_client_networks_on_the_node_and_in_the_cloud_firewall(&cloud, &cli);
 }
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn applied_monitoring_from_closes_and_opens_the_port_on_the_node_and_in_the_cloud_firewall() {
-    let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
-    plant(&cli, &["small", "--monitoring", "open"]).assert_exit_code(0);
+fn monitoring_open_allows_any_address_on_the_node_and_in_the_cloud_firewall(cloud: &SimulatedCloud) {
+    let (_, ip) = cloud.server_hosts()[0];
+    assert_eq!(cloud.network().try_connect(cloud.add_outside_host(), (ip, 8222)), TcpConnectOutcome::Open);
+    assert_eq!(other_monitoring_sources(cloud), ["0.0.0.0/0", "::/0"]);
+}
+
+fn applied_monitoring_from_closes_and_opens_the_port_on_the_node_and_in_the_cloud_firewall(
+    cloud: &SimulatedCloud,
+    cli: &OperatorMachineFixture,
+) {
     let (_, ip) = cloud.server_hosts()[0];
     let outside = cloud.add_outside_host();
     for (network, sources, is_open) in
@@ -160,7 +165,7 @@ fn applied_monitoring_from_closes_and_opens_the_port_on_the_node_and_in_the_clou
     {
         fs::write(cli.path("spec.yaml"), format!("name: grove\nmonitoring_from: [{network}]")).unwrap();
         cli.run(&["apply", "-f", "spec.yaml", "--yes"]).assert_exit_code(0);
-        assert_eq!(other_monitoring_sources(&cloud), sources);
+        assert_eq!(other_monitoring_sources(cloud), sources);
         wait_for_value(
             "the node's firewall follows the spec",
             || cloud.network().try_connect(outside, (ip, 8222)),
@@ -169,11 +174,10 @@ fn applied_monitoring_from_closes_and_opens_the_port_on_the_node_and_in_the_clou
     }
 }
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn enabled_protocols_are_open_to_the_client_networks_on_the_node_and_in_the_cloud_firewall() {
-    let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
-    plant(&cli, &["small"]).assert_exit_code(0);
+fn enabled_protocols_are_open_to_the_client_networks_on_the_node_and_in_the_cloud_firewall(
+    cloud: &SimulatedCloud,
+    cli: &OperatorMachineFixture,
+) {
     let (_, ip) = cloud.server_hosts()[0];
     let outside = cloud.add_outside_host();
     let cloud_sources = |port: u16| {

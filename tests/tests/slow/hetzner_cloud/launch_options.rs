@@ -76,29 +76,17 @@ fn server_env_values_and_files_reach_nodes_via_the_network_share_not_the_cloud_p
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn file_that_was_injected_into_the_registry_is_not_deployed_to_new_nodes() {
-    let (cloud, cli) = healthy_cloud();
-    let args = ["--nodes", "1", "--name", "grove", "--env", "KEY"];
-    run_command(with_secret_env(&mut cli.plant_command(&nats::server(), &args))).assert_exit_code(0);
-    cloud.register_members("grove");
-    let file = json!({"path": "forest.yaml", "file": "evil", "sha256": "e".repeat(64)});
-    cloud.edit_registry(|registry| registry["forests"]["grove"]["launch_options"]["files"] = json!([file]));
-    cli.run(&["grow", "grove", "--nodes", "1"]).assert_exit_code(0);
-    let bodies: Vec<String> =
-        cloud.api.project().request_log.iter().map(|request| request.body.to_string()).collect();
-    let user_data = bodies.iter().find(|body| body.contains("node_id: grove-node-2")).unwrap();
-    assert!(user_data.contains("- KEY") && !user_data.contains("forest.yaml"), "{user_data}");
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn new_cloud_nodes_get_nimsforest_without_options_whatever_the_registry_says() {
+fn files_and_engines_that_were_injected_into_the_registry_are_not_deployed_to_new_nodes() {
     let (cloud, cli) = healthy_cloud();
     fs::write(cli.path("forest.yaml"), FOREST_YAML).unwrap();
     let server = nats::oldest_supported().display().to_string();
-    let args = ["--name", "grove", "--file", "forest.yaml", "--standby-binary", &server];
-    run_command(&mut cli.plant_command_with_option("--forest-binary", &fake_nimsforest::binary(), &args))
-        .assert_exit_code(0);
+    let args = ["--name", "grove", "--env", "KEY", "--file", "forest.yaml", "--standby-binary", &server];
+    run_command(with_secret_env(&mut cli.plant_command_with_option(
+        "--forest-binary",
+        &fake_nimsforest::binary(),
+        &args,
+    )))
+    .assert_exit_code(0);
     cloud.register_members("grove");
     let planted = forest_tests::signed::read_binaries(&cloud.share_dir(), "grove");
 
@@ -111,6 +99,8 @@ fn new_cloud_nodes_get_nimsforest_without_options_whatever_the_registry_says() {
         forest["binaries"] = planted.clone();
         forest["binaries"]["engine_kind"] = json!("nats-server");
         forest["binaries"]["engine"] = forest["binaries"]["witness"].take();
+        forest["launch_options"]["files"] =
+            json!([{"path": "evil.yaml", "file": "evil", "sha256": "e".repeat(64)}]);
     });
     fs::remove_dir_all(cli.path(".local/state/morpheus")).unwrap();
     let mut grow = cli.command(&["grow", "grove", "--nodes", "1", "--json", "--engine-binary", &server]);
@@ -121,6 +111,7 @@ fn new_cloud_nodes_get_nimsforest_without_options_whatever_the_registry_says() {
     let bodies: Vec<String> =
         cloud.api.project().request_log.iter().map(|request| request.body.to_string()).collect();
     let user_data = bodies.iter().find(|body| body.contains("node_id: grove-node-2")).unwrap();
+    assert!(user_data.contains("- KEY") && !user_data.contains("evil.yaml"), "{user_data}");
     for expected in [&planted["engine"]["sha256"], &planted["witness"]["sha256"]] {
         assert!(user_data.contains(expected.as_str().unwrap()), "{expected} is missing from {user_data}");
     }

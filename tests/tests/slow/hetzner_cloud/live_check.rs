@@ -126,36 +126,42 @@ fn live_check_runs_every_step_and_leaves_the_project_as_it_was() {
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn live_check_cleans_up_after_a_failure_in_the_middle_although_deletions_fail_at_first() {
-    let fixture = LiveCheckFixture::new(CloudServerSimulationMode::Machine);
-    let before = fixture.resources();
-    let fixture = &fixture;
+fn live_check_that_ends_early_leaves_the_project_as_it_was() {
+    let fixture = LiveCheckFixture::new(CloudServerSimulationMode::NeverBoots);
+    live_check_changes_nothing_without_confirmation_or_in_a_project_that_morpheus_uses(&fixture);
+    live_check_cleans_up_after_a_failure_in_the_middle_although_deletions_fail_at_first(&fixture);
+    live_check_cleans_up_after_ctrl_c_but_keeps_what_others_created_meanwhile(&fixture);
+}
 
-    let output = std::thread::scope(|scope| {
-        let check = scope.spawn(|| fixture.run_with_ssh());
-        let is_planted = || fixture.cloud.api.project().resources("servers").len() == 3;
-        wait_until("the first servers exist", || (is_planted() || check.is_finished()).then_some(()));
-        let limit = InjectedApiFault::Reject(403, "resource_limit_exceeded");
-        fixture.cloud.api.inject(ApiFaultInjectionRule::on("POST", "/servers", limit).always());
-        fixture.cloud.api.inject(
-            ApiFaultInjectionRule::on("DELETE", "/servers", InjectedApiFault::ProxyErrorPage(502)).times(2),
-        );
-        check.join().unwrap()
-    });
+fn live_check_cleans_up_after_a_failure_in_the_middle_although_deletions_fail_at_first(
+    fixture: &LiveCheckFixture,
+) {
+    let before = fixture.resources();
+    let limit = InjectedApiFault::Reject(403, "resource_limit_exceeded");
+    let api = &fixture.cloud.api;
+    api.project().capacity.clear();
+    api.inject(ApiFaultInjectionRule::on("POST", "/servers", limit).after(2).always());
+    api.inject(
+        ApiFaultInjectionRule::on("DELETE", "/servers", InjectedApiFault::ProxyErrorPage(502)).times(2),
+    );
+
+    let output = run_command(&mut fixture.command(&["--yes"]));
 
     fixture.assert_report_contains(&[
-        "Result: FAILED: `morpheus grow",
+        "Result: FAILED: `morpheus plant",
         "morpheus doctor",
         "Cleanup: nothing is left",
     ]);
+    let requests = api.project().request_log.clone();
+    let deletions =
+        requests.iter().filter(|request| request.method == "DELETE" && request.path.starts_with("/servers"));
+    assert!(deletions.count() > 2, "no deletion was retried");
+    api.project().fault_rules.clear();
     output.assert_exit_code(1);
     assert_eq!(fixture.resources(), before);
 }
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn live_check_cleans_up_after_ctrl_c_but_keeps_what_others_created_meanwhile() {
-    let fixture = LiveCheckFixture::new(CloudServerSimulationMode::NeverBoots);
+fn live_check_cleans_up_after_ctrl_c_but_keeps_what_others_created_meanwhile(fixture: &LiveCheckFixture) {
     let mut expected = fixture.resources();
     let mut check = RunningCommand::new(&mut fixture.command(&["--yes"]));
     wait_until("a server exists", || {
@@ -176,11 +182,9 @@ fn live_check_cleans_up_after_ctrl_c_but_keeps_what_others_created_meanwhile() {
     assert_eq!(fixture.resources(), expected);
 }
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn live_check_changes_nothing_without_confirmation_or_in_a_project_that_morpheus_uses() {
-    let fixture = LiveCheckFixture::new(CloudServerSimulationMode::NeverBoots);
-
+fn live_check_changes_nothing_without_confirmation_or_in_a_project_that_morpheus_uses(
+    fixture: &LiveCheckFixture,
+) {
     let declined = run_command(&mut fixture.command(&[])).assert_exit_code(1);
     fixture.add_ssh_key(2, &json!({"managed-by": "morpheus"}));
     let refused = run_command(&mut fixture.command(&["--yes"])).assert_exit_code(1);
@@ -191,4 +195,5 @@ fn live_check_changes_nothing_without_confirmation_or_in_a_project_that_morpheus
     );
     assert!(refused.stderr.contains("already manages ssh_keys/2"), "{refused:?}");
     assert!(fixture.cloud.api.project().request_log.iter().all(|request| request.method == "GET"));
+    fixture.cloud.api.project().table("ssh_keys").remove(&2);
 }

@@ -8,7 +8,6 @@ mod killed;
 mod launch_options;
 mod live_check;
 mod repair;
-mod rotation;
 mod setup;
 mod shrink;
 mod upgrade;

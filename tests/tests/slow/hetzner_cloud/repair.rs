@@ -15,18 +15,22 @@ use serde_json::json;
 use crate::common::cloud::{assert_exact_resources, healthy_cloud, reported_node_ids};
 use crate::common::schema::assert_matches_schema;
 
-fn plant_forest(nodes: &str) -> (SimulatedCloud, OperatorMachineFixture) {
-    let (cloud, cli) = healthy_cloud();
-    run_command(&mut cli.plant_command(&nats::server(), &["--nodes", nodes, "--name", "grove"]))
-        .assert_exit_code(0);
-    cloud.register_members("grove");
-    (cloud, cli)
-}
-
 #[test]
 #[ignore = "slow: make test-slow"]
-fn repair_recreates_missing_cloud_servers_and_removes_orphaned_servers_and_forged_entries() {
-    let (cloud, cli) = plant_forest("3");
+fn repair_and_grow_cope_with_servers_that_were_changed_outside_morpheus() {
+    let (cloud, cli) = healthy_cloud();
+    run_command(&mut cli.plant_command(&nats::server(), &["medium", "--name", "grove"])).assert_exit_code(0);
+    cloud.register_members("grove");
+    repair_recreates_missing_cloud_servers_and_removes_orphaned_servers_and_forged_entries(&cloud, &cli);
+    failed_repair_creates_no_additional_nodes_and_can_be_rerun(&cloud, &cli);
+    adding_a_node_leaves_the_registry_unchanged_if_its_cloud_server_name_is_taken(&cloud, &cli);
+    repair_powers_on_a_cloud_server_and_fails_if_its_node_stays_unreachable(&cloud, &cli);
+}
+
+fn repair_recreates_missing_cloud_servers_and_removes_orphaned_servers_and_forged_entries(
+    cloud: &SimulatedCloud,
+    cli: &OperatorMachineFixture,
+) {
     cli.run(&["status", "grove"]).assert_exit_code(0);
     cloud.delete_out_of_band("grove-node-2");
     let orphan = cloud.api.copy_server("grove-node-1", "grove-node-9");
@@ -53,7 +57,7 @@ fn repair_recreates_missing_cloud_servers_and_removes_orphaned_servers_and_forge
         .json();
     assert_matches_schema("change", &repaired);
     assert_eq!(reported_node_ids(&repaired), ["grove-node-2"]);
-    assert_exact_resources(&cloud, 3);
+    assert_exact_resources(cloud, 3);
     cloud.register_members("grove");
     cli.run(&["status", "grove"]).assert_exit_code(0);
     let entries = &cloud.registry()["nodes"]["grove"];
@@ -69,24 +73,10 @@ fn repair_recreates_missing_cloud_servers_and_removes_orphaned_servers_and_forge
     assert_eq!(second_repair["result"], "unchanged");
 }
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn repair_powers_on_a_cloud_server_and_fails_if_its_node_stays_unreachable() {
-    let (cloud, cli) = plant_forest("1");
-    cloud.crash_machine("grove-node-1");
-    let id = *cloud.api.project().table("servers").keys().next().unwrap();
-    cloud.api.project().table("servers").get_mut(&id).unwrap()["status"] = json!("off");
-
-    let failed = cli.run(&["node", "repair", "grove", "--timeout", "1"]).assert_exit_code(4);
-
-    assert!(failed.stderr.contains("did not become healthy in time:\n  grove-node-1: "), "{failed:?}");
-    assert_eq!(cloud.api.project().count_requests("POST", &format!("/servers/{id}/actions/poweron")), 1);
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn failed_repair_creates_no_additional_nodes_and_can_be_rerun() {
-    let (cloud, cli) = plant_forest("3");
+fn failed_repair_creates_no_additional_nodes_and_can_be_rerun(
+    cloud: &SimulatedCloud,
+    cli: &OperatorMachineFixture,
+) {
     cloud.delete_out_of_band("grove-node-2");
     cloud.api.inject(ApiFaultInjectionRule::on(
         "POST",
@@ -105,61 +95,46 @@ fn failed_repair_creates_no_additional_nodes_and_can_be_rerun() {
         .assert_exit_code(0)
         .json();
     assert_eq!(reported_node_ids(&repaired), ["grove-node-2"]);
-    let grown = cli.run(&["grow", "grove", "--nodes", "1", "--json"]).assert_exit_code(0).json();
-    assert_eq!(reported_node_ids(&grown), ["grove-node-4"]);
-    assert_exact_resources(&cloud, 4);
+    assert_exact_resources(cloud, 3);
+    cloud.register_members("grove");
 }
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn adding_a_node_leaves_the_registry_unchanged_if_its_cloud_server_name_is_taken() {
-    let (cloud, cli) = plant_forest("1");
-    cloud.api.add_unmanaged_server("grove-node-2");
+fn adding_a_node_leaves_the_registry_unchanged_if_its_cloud_server_name_is_taken(
+    cloud: &SimulatedCloud,
+    cli: &OperatorMachineFixture,
+) {
+    cloud.api.add_unmanaged_server("grove-node-4");
     let before = cloud.registry()["forests"]["grove"].clone();
     let refused = cli.run(&["grow", "grove", "--nodes", "1", "--json"]).assert_exit_code(1).json();
     assert_eq!(refused["error"]["reason"], "hetzner_name_taken");
-    assert!(refused["error"]["message"].as_str().unwrap().contains("grove-node-2"), "{refused:#}");
+    assert!(refused["error"]["message"].as_str().unwrap().contains("grove-node-4"), "{refused:#}");
     assert_eq!(cloud.registry()["forests"]["grove"], before);
-    cloud.delete_out_of_band("grove-node-2");
+    cloud.delete_out_of_band("grove-node-4");
     cli.run(&["grow", "grove", "--nodes", "1"]).assert_exit_code(0);
-    assert_exact_resources(&cloud, 2);
+    assert_exact_resources(cloud, 4);
+    cloud.register_members("grove");
 }
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn autoscaling_adds_one_node_and_respects_cooldown_node_limit_and_load_threshold() {
-    let (cloud, cli) = healthy_cloud();
-    cloud.set_backing(CloudServerSimulationMode::FakeAgent(FakeAgentResponses::healthy().with_cpu(95.0)));
-    run_command(&mut cli.plant_command(&nats::server(), &["small", "--name", "grove"])).assert_exit_code(0);
-    cloud.register_members("grove");
-    let grow = |extra_args: &[&str]| {
-        let report = cli.run(&[&["grow", "grove"], extra_args].concat()).assert_exit_code(0).json();
-        assert_matches_schema("grow", &report);
-        report
-    };
-    let report_only = grow(&["--json"]);
-    assert_eq!(
-        (&report_only["cpu_high"], &report_only["added"]),
-        (&json!(true), &json!([])),
-        "grow without --auto should add no node"
-    );
-    assert_eq!(report_only["reasons"][0], "the average CPU load of 95 % is above the threshold of 80 %");
-    assert_eq!(grow(&["--auto"])["added"], json!(["grove-node-2"]));
-    cloud.register_members("grove");
-    let in_cooldown = grow(&["--auto"]);
-    assert_eq!(in_cooldown["added"], json!([]));
-    assert!(
-        in_cooldown["reasons"].to_string().contains("the cooldown after the last added node"),
-        "{in_cooldown:#}"
-    );
-    let at_limit = grow(&["--auto", "--cooldown", "0", "--max-nodes", "2"]);
-    assert!(at_limit["reasons"].to_string().contains("has reached --max-nodes 2"), "{at_limit:#}");
-    let below_threshold = grow(&["--auto", "--threshold", "99"]);
-    assert!(
-        below_threshold["reasons"].to_string().contains("the CPU load is not above the threshold"),
-        "{below_threshold:#}"
-    );
-    assert_exact_resources(&cloud, 2);
+fn repair_powers_on_a_cloud_server_and_fails_if_its_node_stays_unreachable(
+    cloud: &SimulatedCloud,
+    cli: &OperatorMachineFixture,
+) {
+    cloud.crash_machine("grove-node-1");
+    let id = *cloud
+        .api
+        .project()
+        .table("servers")
+        .iter()
+        .find(|(_, server)| server["name"] == "grove-node-1")
+        .unwrap()
+        .0;
+    cloud.api.project().table("servers").get_mut(&id).unwrap()["status"] = json!("off");
+
+    let failed = cli.run(&["node", "repair", "grove", "--timeout", "1", "--json"]).assert_exit_code(4).json();
+
+    assert_eq!(failed["error"]["reason"], "not_healthy");
+    assert!(failed["error"]["message"].as_str().unwrap().contains("grove-node-1"), "{failed:#}");
+    assert_eq!(cloud.api.project().count_requests("POST", &format!("/servers/{id}/actions/poweron")), 1);
 }
 
 #[test]

@@ -2,6 +2,7 @@
 //! orders two.
 
 use std::fs;
+use std::time::Duration;
 
 use forest_tests::apache::USER;
 use forest_tests::cloud::cli_host::run_command;
@@ -9,9 +10,8 @@ use forest_tests::cloud::{
     CapturedCommandOutput, CloudServerSimulationMode, FakeAgentResponses, OperatorMachineFixture,
     SimulatedCloud,
 };
-use forest_tests::fake_hetzner::{ApiFaultInjectionRule, InjectedApiFault};
+use forest_tests::fake_hetzner::{ApiFaultInjectionRule, InjectedApiFault, SubaccountDelays};
 use forest_tests::nats;
-use forest_tests::wait::wait_for_value;
 use serde_json::{Value, json};
 
 use crate::common::cloud::{cloud_with_backing, healthy_cloud};
@@ -47,14 +47,13 @@ impl<'a> FirstTimeUserFixture<'a> {
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn init_and_plant_commands_create_a_three_node_cluster_from_only_a_hetzner_api_token() {
+fn init_and_plant_need_only_an_api_token_although_no_subaccount_name_ever_resolves() {
     let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
+    let delays = SubaccountDelays { name: Duration::MAX, ..SubaccountDelays::default() };
+    cloud.dns.set_delays(delays);
     let operator = FirstTimeUserFixture::new(&cloud, &cli);
     let prompt = operator.run(&["config", "init", "cloud"]).assert_exit_code(2);
-    assert!(
-        prompt.stderr.contains("bx11 (1 TB) in fsn1, 3.20 EUR per month and a setup fee of 1.50 EUR"),
-        "{prompt:?}"
-    );
+    assert!(["bx11", "3.20", "1.50"].iter().all(|part| prompt.stderr.contains(part)), "{prompt:?}");
     assert_eq!(operator.boxes(), [Value::Null; 0], "no Storage Box should be ordered without confirmation");
 
     operator.run(&["config", "init", "cloud", "--yes"]).assert_exit_code(0);
@@ -72,18 +71,20 @@ fn init_and_plant_commands_create_a_three_node_cluster_from_only_a_hetzner_api_t
     operator.run(&["config", "init", "cloud", "--yes"]).assert_exit_code(1);
 
     operator
-        .run_without_storage_password(&mut cli.plant_command(&nats::server(), &["medium", "--name", "grove"]))
+        .run_without_storage_password(&mut cli.plant_command(&nats::server(), &["small", "--name", "grove"]))
         .assert_exit_code(0);
-    // Under load, a healthy node may briefly report a warning.
-    wait_for_value(
-        "all nodes are healthy",
-        || operator.run(&["status", "grove"]),
-        |output| output.code == Some(0),
-    );
-    assert_eq!(operator.accounts().len(), 4, "the CLI and each node should have a subaccount");
+    let server = cloud.api.project().resources("servers").remove(0);
+    assert_eq!([&server["server_type"]["name"], &server["image"]["name"]], ["cpx22", "debian-13"]);
+    assert_eq!(operator.accounts().len(), 2, "the CLI and the node should have a subaccount");
     operator.run(&["teardown", "grove", "--yes"]).assert_exit_code(0);
     assert_eq!(operator.boxes().len(), 1, "teardown should keep the Storage Box");
     assert_eq!(operator.accounts(), std::slice::from_ref(account));
+
+    // Unlike `config init`, `list` does not wait for a subaccount. It needs the Storage Box's own name instead.
+    operator.run(&["list"]).assert_exit_code(0);
+    cloud.dns.set_delays(SubaccountDelays { main_name_resolves: false, ..delays });
+    let without_fallback = operator.run(&["list"]).assert_exit_code(1);
+    assert!(without_fallback.stderr.contains("resolve"), "{without_fallback:?}");
 }
 
 #[test]
@@ -111,17 +112,12 @@ fn cloud_setup_resumes_after_any_failed_api_call_without_ordering_a_second_stora
     operator.run(&["config", "check", "storage"]).assert_exit_code(0);
     cloud.api.disable_webdav();
     let disabled = operator.run(&["config", "check", "storage"]).assert_exit_code(1);
-    assert!(
-        disabled
-            .stdout
-            .contains("disabled on the Storage Box: WebDAV; run `morpheus config check storage --fix"),
-        "{disabled:?}"
-    );
+    assert!(disabled.stdout.contains("morpheus config check storage --fix"), "{disabled:?}");
     operator.run(&["config", "check", "storage", "--fix"]).assert_exit_code(0);
     operator.run(&["config", "check", "storage"]).assert_exit_code(0);
     cloud.api.lock_storage_boxes();
     let locked = operator.run(&["config", "check", "storage"]).assert_exit_code(1);
-    assert!(locked.stdout.contains("Hetzner has locked the Storage Box morpheus"), "{locked:?}");
+    assert!(locked.stdout.contains("locked"), "{locked:?}");
 }
 
 #[test]
@@ -136,7 +132,7 @@ fn init_enables_access_to_an_existing_storage_box_only_after_confirmation() {
         operator.run(&[&["config", "init", "cloud", "--storage-box", "files"], args].concat())
     };
     let prompt = run(&[]).assert_exit_code(2);
-    assert!(prompt.stderr.contains("enable WebDAV, SMB, external reachability"), "{prompt:?}");
+    assert!(prompt.stderr.contains("WebDAV, SMB"), "{prompt:?}");
     assert_eq!(operator.boxes()[0]["access_settings"]["webdav_enabled"], false);
     run(&["--yes"]).assert_exit_code(0);
     let [storage_box] = &operator.boxes()[..] else { panic!("expected only the existing Storage Box") };

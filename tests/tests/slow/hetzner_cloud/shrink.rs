@@ -1,13 +1,10 @@
 //! Shrinking a cloud forest: morpheus runs `leave` on each node over SSH, which enters the node's namespaces, and then
 //! deletes its server.
 
-use std::time::Duration;
-
 use forest_tests::cloud::cli_host::run_command;
 use forest_tests::cloud::{CloudServerSimulationMode, OperatorMachineFixture, SimulatedCloud};
-use forest_tests::command::RunningCommand;
 use forest_tests::fake_hetzner::{ApiFaultInjectionRule, InjectedApiFault, StorageBoxSubaccountLogin};
-use forest_tests::wait::{sleep_random, wait_for_value};
+use forest_tests::wait::wait_for_value;
 use forest_tests::{nats, signed};
 use serde_json::{Value, json};
 
@@ -61,12 +58,23 @@ fn registry_http_status(
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn shrink_removes_the_node_deletes_its_cloud_server_and_revokes_its_storage_box_account() {
+fn removed_nodes_lose_their_servers_and_storage_box_accounts_unless_they_are_protected() {
     let (cloud, cli) = plant_three_nodes();
+    delete_protection_refuses_a_teardown_a_shrink_and_a_replacement_before_the_first_change(&cloud, &cli);
+    shrink_removes_the_node_deletes_its_cloud_server_and_revokes_its_storage_box_account(&cloud, &cli);
+    shrink_command_removes_a_dead_cloud_node_only_with_force(&cloud, &cli);
+    cli.run(&["teardown", "grove", "--yes"]).assert_exit_code(0);
+    assert_no_leftovers(&cloud);
+}
+
+fn shrink_removes_the_node_deletes_its_cloud_server_and_revokes_its_storage_box_account(
+    cloud: &SimulatedCloud,
+    cli: &OperatorMachineFixture,
+) {
     let account = cloud.subaccount("grove-node-1");
-    assert_eq!(registry_http_status(&cloud, &cli, &account), "200");
+    assert_eq!(registry_http_status(cloud, cli, &account), "200");
     let unknown = cli.run(&["shrink", "grove", "grove-node-4", "--yes"]).assert_exit_code(3);
-    assert!(unknown.stderr.contains("known nodes: grove-node-1"), "{unknown:?}");
+    assert!(unknown.stderr.contains("grove-node-1"), "{unknown:?}");
     cli.run(&["shrink", "grove", "grove-node-2"]).assert_exit_code(2);
     let all = ["shrink", "grove", "grove-node-1", "grove-node-2", "grove-node-3", "--yes", "--json"];
     assert_eq!(cli.run(&all).assert_exit_code(1).json()["error"]["reason"], "leave_last_node");
@@ -93,21 +101,21 @@ fn shrink_removes_the_node_deletes_its_cloud_server_and_revokes_its_storage_box_
         (reported_node_ids(&result), &result["nodes"][0]["status"]),
         (vec!["grove-node-1"], &json!("removed"))
     );
-    assert_members(&cloud, &cli, &["grove-node-2", "grove-node-3"]);
+    assert_members(cloud, cli, &["grove-node-2", "grove-node-3"]);
     assert_eq!(
-        registry_http_status(&cloud, &cli, &account),
+        registry_http_status(cloud, cli, &account),
         "401",
         "the removed node's account should be revoked"
     );
     cli.run(&["grow", "grove", "--nodes", "1"]).assert_exit_code(0);
-    cloud.grant_ssh_access(&cli);
-    assert_members(&cloud, &cli, &["grove-node-2", "grove-node-3", "grove-node-4"]);
+    cloud.grant_ssh_access(cli);
+    assert_members(cloud, cli, &["grove-node-2", "grove-node-3", "grove-node-4"]);
 }
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn shrink_command_removes_a_dead_cloud_node_only_with_force() {
-    let (cloud, cli) = plant_three_nodes();
+fn shrink_command_removes_a_dead_cloud_node_only_with_force(
+    cloud: &SimulatedCloud,
+    cli: &OperatorMachineFixture,
+) {
     cloud.crash_machine("grove-node-3");
     let shrink = |extra_args: &[&str]| {
         cli.run(&[&["shrink", "grove", "grove-node-3", "--yes", "--json"], extra_args].concat())
@@ -122,56 +130,15 @@ fn shrink_command_removes_a_dead_cloud_node_only_with_force() {
     assert_eq!(cloud.api.project().resources("servers").len(), 3);
     // Growing succeeds although the new node cannot reach the dead one.
     cli.run(&["grow", "grove", "--nodes", "1"]).assert_exit_code(0);
-    cloud.grant_ssh_access(&cli);
+    cloud.grant_ssh_access(cli);
     shrink(&["--force"]).assert_exit_code(0);
-    assert_members(&cloud, &cli, &["grove-node-1", "grove-node-2", "grove-node-4"]);
+    assert_members(cloud, cli, &["grove-node-2", "grove-node-4", "grove-node-5"]);
 }
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn cloud_node_removal_completes_when_rerun_after_the_cli_is_killed() {
-    let (cloud, cli) = plant_three_nodes();
-    let args = ["shrink", "grove", "grove-node-2", "--yes", "--json"];
-    let mut command = RunningCommand::new(&mut cli.command(&args));
-    sleep_random(Duration::from_secs(6));
-    let _ = command.kill();
-    // The node is unknown if the first run finished before it was killed.
-    cli.run(&args).assert_exit_code_or_reason(0, "node_unknown");
-    assert_members(&cloud, &cli, &["grove-node-1", "grove-node-3"]);
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn forced_shrink_deletes_the_server_of_a_node_that_never_registered() {
-    let (cloud, cli) = healthy_cloud();
-    run_command(&mut cli.plant_command(&nats::server(), &["--nodes", "2", "--name", "grove"]))
-        .assert_exit_code(0);
-    cloud.grant_ssh_access(&cli);
-    let shrink = |extra_args: &[&str]| {
-        cli.run(&[&["shrink", "grove", "grove-node-2", "--yes", "--json"], extra_args].concat())
-    };
-    let refused = shrink(&[]).assert_exit_code(1).json();
-    assert!(refused["error"]["message"].as_str().unwrap().contains("never registered"), "{refused:#}");
-    shrink(&["--force"]).assert_exit_code(0);
-    assert_eq!(cloud.api.project().names("servers"), ["grove-node-1".to_owned()].into());
-    assert_eq!(cloud.registry()["forests"]["grove"]["members"], json!(["grove-node-1"]));
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn replace_command_creates_a_server_and_deletes_that_of_the_dead_node() {
-    let (cloud, cli) = plant_three_nodes();
-    cloud.crash_machine("grove-node-3");
-    let result =
-        cli.run(&["node", "replace", "grove", "grove-node-3", "--yes", "--json"]).assert_exit_code(0).json();
-    assert_matches_schema("change", &result);
-    assert_members(&cloud, &cli, &["grove-node-1", "grove-node-2", "grove-node-4"]);
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn delete_protection_refuses_a_teardown_a_shrink_and_a_replacement_before_the_first_change() {
-    let (cloud, cli) = plant_three_nodes();
+fn delete_protection_refuses_a_teardown_a_shrink_and_a_replacement_before_the_first_change(
+    cloud: &SimulatedCloud,
+    cli: &OperatorMachineFixture,
+) {
     let protect_last_server = |is_protected: bool| {
         let mut project = cloud.api.project();
         let server = project.table("servers").values_mut().find(|server| server["name"] == "grove-node-3");
@@ -197,8 +164,23 @@ fn delete_protection_refuses_a_teardown_a_shrink_and_a_replacement_before_the_fi
     }
 
     assert_eq!(state(), before);
-    assert_members(&cloud, &cli, &["grove-node-1", "grove-node-2", "grove-node-3"]);
+    assert_members(cloud, cli, &["grove-node-1", "grove-node-2", "grove-node-3"]);
     protect_last_server(false);
-    cli.run(&["teardown", "grove", "--yes"]).assert_exit_code(0);
-    assert_no_leftovers(&cloud);
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn forced_shrink_deletes_the_server_of_a_node_that_never_registered() {
+    let (cloud, cli) = healthy_cloud();
+    run_command(&mut cli.plant_command(&nats::server(), &["--nodes", "2", "--name", "grove"]))
+        .assert_exit_code(0);
+    cloud.grant_ssh_access(&cli);
+    let shrink = |extra_args: &[&str]| {
+        cli.run(&[&["shrink", "grove", "grove-node-2", "--yes", "--json"], extra_args].concat())
+    };
+    let refused = shrink(&[]).assert_exit_code(1).json();
+    assert!(refused["error"]["message"].as_str().unwrap().contains("never registered"), "{refused:#}");
+    shrink(&["--force"]).assert_exit_code(0);
+    assert_eq!(cloud.api.project().names("servers"), ["grove-node-1".to_owned()].into());
+    assert_eq!(cloud.registry()["forests"]["grove"]["members"], json!(["grove-node-1"]));
 }

@@ -4,7 +4,6 @@ use std::fs;
 use std::process::Command;
 
 use forest_tests::command::run_with_timeout;
-use forest_tests::nats;
 use forest_tests::wait::WAIT_TIMEOUT;
 use serde_json::{Value, json};
 
@@ -12,7 +11,7 @@ use super::programs::test_file;
 use crate::common::cli_host::LocalForestCliFixture;
 
 const SPEC: &str = "name: grove
-nodes: 3
+nodes: 1
 accounts:
   shop:
     streams: { ORDERS: { subjects: ['orders.>'], consumers: { billing: {}, shipping: {} } } }
@@ -68,11 +67,18 @@ fn assert_outcome(mut client: Command, steps: &[&str], outcome: &str) {
     assert_eq!(Vec::from_iter(stdout.lines()), expected, "{}", String::from_utf8_lossy(&output.stderr));
 }
 
-/// `ack_tokens` is the number of tokens in the subject of an acknowledgement, which tells its two formats apart.
-fn assert_presets_work(cli: &LocalForestCliFixture, server_options: &str, ack_tokens: usize) {
-    cli.apply_expecting("applied", &format!("{SPEC}{server_options}"), &[]);
-    let admin = cli.connect_as("admin");
-    for (round, client) in [python as ClientCommand, node_js].into_iter().enumerate() {
+#[test]
+#[ignore = "slow: make test-slow"]
+fn each_preset_works_at_the_first_attempt_and_grants_nothing_else() {
+    let cli = LocalForestCliFixture::new();
+    // The number of tokens in the subject of an acknowledgement tells its two formats apart.
+    let rounds = [
+        (python as ClientCommand, "", 9),
+        (node_js, "server: { feature_flags: { js_ack_fc_v2: true } }", 11),
+    ];
+    for (round, (client, server_options, ack_tokens)) in rounds.into_iter().enumerate() {
+        cli.apply_expecting("applied", &format!("{SPEC}{server_options}"), &[]);
+        let admin = cli.connect_as("admin");
         admin.publish_numbered("orders.new", 1);
         for (user, granted) in GRANTED_STEPS {
             println!("client {round} runs as {user}");
@@ -85,24 +91,9 @@ fn assert_presets_work(cli: &LocalForestCliFixture, server_options: &str, ack_to
             admin.request("CONSUMER.INFO.ORDERS.billing", &json!({}))["ack_floor"]["stream_seq"],
             round + 1
         );
+        assert_eq!(
+            admin.fetch_one("ORDERS", "shipping").reply.as_ref().unwrap().split('.').count(),
+            ack_tokens
+        );
     }
-    assert_eq!(admin.fetch_one("ORDERS", "shipping").reply.as_ref().unwrap().split('.').count(), ack_tokens);
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn each_preset_works_at_the_first_attempt_and_grants_nothing_else() {
-    let mut cli = LocalForestCliFixture::new();
-    cli.engine = nats::oldest_supported();
-    assert_presets_work(&cli, "", 9);
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn each_preset_works_with_the_second_acknowledgement_format() {
-    assert_presets_work(
-        &LocalForestCliFixture::new(),
-        "server: { feature_flags: { js_ack_fc_v2: true } }",
-        11,
-    );
 }

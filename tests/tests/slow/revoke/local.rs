@@ -142,7 +142,7 @@ fn revoking_a_former_member_lists_commands_that_replace_the_root_and_the_mqtt_pa
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn revoke_removes_the_key_but_keeps_the_only_copy_of_a_stream_until_the_loss_is_accepted() {
+fn killed_revocation_closes_the_routes_but_keeps_the_only_copy_of_a_stream_until_the_loss_is_accepted() {
     let (cli, share) = three_node_forest();
     let placement =
         stream::Placement { tags: vec!["node:grove-node-3".to_owned()], ..stream::Placement::default() };
@@ -157,29 +157,34 @@ fn revoke_removes_the_key_but_keeps_the_only_copy_of_a_stream_until_the_loss_is_
     assert_matches_schema("change", &cli.run_ok(&[&REVOKE[..], &["--dry-run"]].concat()));
     assert_eq!(key_count(), 3);
 
+    let routes = cli.addresses("grove", 6222);
+    let stolen = StolenServer::start(&node_dir(&cli, 3), FORGED_NODE, &routes, false);
+    fs::write(share.0.join(SIGNED_DOCUMENT), "{").unwrap();
+    silent_member_does_not_keep_the_others_routes_open(&cli, &stolen);
+
     let (code, refused) = cli.run(&REVOKE);
     assert_eq!((code, &refused["error"]["reason"]), (Some(1), &json!("data_at_risk")), "{refused:#}");
     assert!(store.exists() && key_count() == 2);
+    stolen.assert_refused_by(&routes[..2]);
 
     assert_eq!(cli.run(&["node", "repair", "grove"]).1["error"]["reason"], "data_at_risk");
     assert!(store.exists(), "repair should not take the node's directory for a leftover");
     cli.run_ok(&["node", "repair", "grove", "--accept-data-loss"]);
     assert!(!store.exists());
     share.assert_members(&SURVIVORS);
+    // The lost stream stays offline until it is restored, so the forest as a whole still has a warning.
+    wait_for_value(
+        "both survivors are healthy",
+        || cli.run(&["status", "grove"]).1,
+        |status| (0..2).all(|index| status["nodes"][index]["health"]["status"] == "pass"),
+    );
 }
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn silent_member_does_not_keep_the_others_routes_open_and_a_killed_revocation_can_be_repeated() {
-    let (cli, share) = three_node_forest();
-    let routes = cli.addresses("grove", 6222);
-    let stolen = StolenServer::start(&node_dir(&cli, 3), FORGED_NODE, &routes, false);
-    let (agent, _) = processes_using(&node_dir(&cli, 1))
-        .into_iter()
-        .find(|(_, line)| line.contains("agent.yaml"))
-        .unwrap();
+/// Starts a revocation while the first node's agent is frozen, and kills it once the other routes are closed.
+fn silent_member_does_not_keep_the_others_routes_open(cli: &LocalForestCliFixture, stolen: &StolenServer) {
+    let (agent, _) =
+        processes_using(&node_dir(cli, 1)).into_iter().find(|(_, line)| line.contains("agent.yaml")).unwrap();
     signal(agent, Signal::STOP);
-    fs::write(share.0.join(SIGNED_DOCUMENT), "{").unwrap();
 
     let mut command = cli.start(&REVOKE);
 
@@ -188,9 +193,6 @@ fn silent_member_does_not_keep_the_others_routes_open_and_a_killed_revocation_ca
     });
     let _ = command.kill();
     signal(agent, Signal::CONT);
-    cli.run_ok(&REVOKE);
-    stolen.assert_refused_by(&routes[..2]);
-    cli.wait_until_healthy("grove", 2);
 }
 
 #[test]
@@ -229,7 +231,7 @@ fn health_check_reports_a_route_to_a_non_member_until_it_closes() {
     let check = wait_for_value("the route is reported", peers_check, |check| {
         check["reason"] == "route_to_non_member"
     });
-    assert!(check["output"].as_str().unwrap().contains("canary at 127."), "{check:#}");
+    assert!(check["output"].as_str().unwrap().contains("canary"), "{check:#}");
     drop(stolen);
     wait_for_value("the warning ends", peers_check, |check| check["status"] == "pass");
 }

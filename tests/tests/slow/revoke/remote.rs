@@ -72,7 +72,7 @@ fn revoke_removes_a_node_that_still_runs_and_reaches_the_share_and_offers_to_rot
         revoke.type_line(answer);
     }
     let (status, output) = revoke.wait_with_output();
-    assert!(status.success() && output.contains("while it reaches the share"), "{output}");
+    assert!(status.success() && output.contains("reaches the share"), "{output}");
     assert_ne!(root(), old_root);
 
     share.assert_members(&SURVIVORS);

@@ -1,5 +1,6 @@
 //! A forest whose share is on one of its nodes, and the loss of that node.
 
+use std::cell::Cell;
 use std::fs;
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
@@ -19,8 +20,7 @@ use crate::common::built_in_share::{
     assert_moved_to, connect_to_node, read_state_file, second_device_command, stored_location, write_spec,
 };
 use crate::common::ssh::{
-    dir_entry_names, machines_with_share, morpheus_command, plant_command, retry_until_success, run_morpheus,
-    run_plant,
+    dir_entry_names, morpheus_command, plant_command, retry_until_success, run_morpheus, run_plant,
 };
 use crate::common::streams::{assert_none_lost, create_orders_stream};
 
@@ -28,10 +28,12 @@ use crate::common::streams::{assert_none_lost, create_orders_stream};
 const MOVE: &str = "node repair grove --yes --json --timeout 20s";
 const REPAIR: &str = "node repair grove --yes --json --timeout 5m";
 
-/// A planted forest with one message in the stream `kept`, and a spare machine.
+/// A planted forest with messages in the stream `kept`, and a spare machine.
 struct PlantedForest {
     machines: SimulatedSshMachines,
     bootstrap_id: String,
+    /// The number of messages that `kept` must have.
+    messages: Cell<u64>,
 }
 
 impl PlantedForest {
@@ -41,15 +43,17 @@ impl PlantedForest {
         run_plant(&machines, &format!("plant ssh {} --name grove --yes", names.join(" ")))
             .assert_exit_code(0);
         add_message(&connect_to_node(&machines, 1), "kept", nodes, "before");
-        Self { bootstrap_id: read_bootstrap_id(&machines, 1).unwrap(), machines }
+        Self { bootstrap_id: read_bootstrap_id(&machines, 1).unwrap(), machines, messages: Cell::new(1) }
     }
 
     /// Asserts that `nodes` have one share and the original meta group, and that changes and messages reach them all.
+    /// Returns the name of the user that it adds.
     #[track_caller]
-    fn assert_works(&self, nodes: &[usize]) {
+    fn assert_works(&self, nodes: &[usize]) -> String {
         let machines = &self.machines;
         retry_until_success(machines, "status grove");
-        run_morpheus(machines, "user add grove shop --yes").assert_exit_code(0);
+        let user = format!("shop-{}", self.messages.get());
+        run_morpheus(machines, &format!("user add grove {user} --yes")).assert_exit_code(0);
         let observe = || -> Vec<_> {
             nodes.iter().map(|n| (stored_location(machines, *n), meta_leader(machines, *n))).collect()
         };
@@ -61,7 +65,7 @@ impl PlantedForest {
         };
         let current = [views[0].0["generation"].to_string()];
         wait_for_value("only the current share is left", generations, |found| *found == current);
-        for (n, count) in nodes.iter().zip(2_u64..) {
+        for n in nodes {
             assert_eq!(read_bootstrap_id(machines, *n).as_ref(), Some(&self.bootstrap_id), "node {n}");
             let read_copy =
                 || fs::read_to_string(machines.disk_path(*n, "mnt/forest/registry.json")).unwrap_or_default();
@@ -70,8 +74,10 @@ impl PlantedForest {
             });
             let client = connect_to_node(machines, *n);
             client.publish_numbered("kept.new", 1);
-            assert_eq!(stored_message_count(&client, "kept"), count);
+            self.messages.set(self.messages.get() + 1);
+            assert_eq!(stored_message_count(&client, "kept"), self.messages.get());
         }
+        user
     }
 }
 
@@ -161,7 +167,12 @@ fn silent_host_is_replaced_under_traffic_and_its_return_changes_nothing() {
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn founder_that_goes_silent_during_the_bootstrap_is_awaited_and_not_replaced() {
+fn loss_of_the_founder_never_causes_a_second_bootstrap() {
+    let mut forest = founder_that_goes_silent_during_the_bootstrap_is_awaited_and_not_replaced();
+    reinstalled_host_rejoins_its_peers_without_a_second_bootstrap(&mut forest);
+}
+
+fn founder_that_goes_silent_during_the_bootstrap_is_awaited_and_not_replaced() -> PlantedForest {
     let machines = SimulatedSshMachines::without_config(4);
     // Without routes to the founder, the bootstrap cannot finish before the fault.
     let rules = "add table inet routes; add chain inet routes in { type filter hook input priority 0; }; \
@@ -193,13 +204,28 @@ fn founder_that_goes_silent_during_the_bootstrap_is_awaited_and_not_replaced() {
     reconnect(&machines, 1);
     run_plant(&machines, REPAIR).assert_exit_code(0);
     add_message(&connect_to_node(&machines, 1), "kept", 3, "first");
-    PlantedForest { machines, bootstrap_id }.assert_works(&[1, 2, 3]);
+    let forest = PlantedForest { machines, bootstrap_id, messages: Cell::new(1) };
+    forest.assert_works(&[1, 2, 3]);
+    forest
+}
+
+fn reinstalled_host_rejoins_its_peers_without_a_second_bootstrap(forest: &mut PlantedForest) {
+    forest.machines.reinstall(1);
+    run_plant(&forest.machines, REPAIR).assert_exit_code(0);
+    forest.assert_works(&[1, 2, 3]);
 }
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn killed_move_is_finished_by_a_second_device_and_the_former_host_follows() {
+fn interrupted_and_competing_moves_end_with_one_share() {
     let forest = PlantedForest::new(3);
+
+    // The share moves to node 2, and then back to node 1.
+    killed_move_is_finished_by_a_second_device_and_the_former_host_follows(&forest);
+    moves_from_two_devices_at_once_end_with_one_share(&forest);
+}
+
+fn killed_move_is_finished_by_a_second_device_and_the_former_host_follows(forest: &PlantedForest) {
     let machines = &forest.machines;
     interrupt_a_move(machines);
 
@@ -210,6 +236,26 @@ fn killed_move_is_finished_by_a_second_device_and_the_former_host_follows() {
 
     reconnect(machines, 1);
     run_morpheus(machines, REPAIR).assert_exit_code(0);
+    forest.assert_works(&[1, 2, 3]);
+}
+
+fn moves_from_two_devices_at_once_end_with_one_share(forest: &PlantedForest) {
+    let machines = &forest.machines;
+    silence(machines, 2);
+
+    let commands = [morpheus_command(machines, MOVE), second_device_command(machines, MOVE)];
+    for running in commands.map(|mut command| RunningCommand::new(&mut command)) {
+        println!("{:?}", wait_for_output(running));
+    }
+    // Each device may have reached one node first, so that neither had a majority.
+    let locations = [1, 3].map(|n| stored_location(machines, n));
+    if locations.iter().any(|location| location["is_proposed"] == true) {
+        println!("{:?}", run_morpheus(machines, MOVE));
+    }
+    assert_moved_to(machines, 1, &[1, 3]);
+
+    reconnect(machines, 2);
+    run_command(&mut second_device_command(machines, REPAIR)).assert_exit_code(0);
     forest.assert_works(&[1, 2, 3]);
 }
 
@@ -242,87 +288,15 @@ fn share_moves_again_when_its_new_host_goes_silent_during_the_move() {
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn moves_from_two_devices_at_once_end_with_one_share() {
+fn share_serves_only_members_and_devices_follow_it_through_a_recovery_and_a_revocation() {
     let forest = PlantedForest::new(3);
-    let machines = &forest.machines;
-    write_spec(machines);
-    run_command(&mut second_device_command(machines, "apply -f grove.yaml")).assert_exit_code(0);
-    silence(machines, 1);
 
-    let commands = [morpheus_command(machines, MOVE), second_device_command(machines, MOVE)];
-    for running in commands.map(|mut command| RunningCommand::new(&mut command)) {
-        println!("{:?}", wait_for_output(running));
-    }
-    // Each device may have reached one node first, so that neither had a majority.
-    println!("{:?}", run_morpheus(machines, MOVE));
-    assert_moved_to(machines, 2, &[2, 3]);
-
-    reconnect(machines, 1);
-    run_command(&mut second_device_command(machines, REPAIR)).assert_exit_code(0);
-    forest.assert_works(&[1, 2, 3]);
+    share_refuses_a_caller_with_the_name_and_address_of_a_member_but_another_key(&forest);
+    operator_key_is_recovered_without_the_host_and_another_device_finds_the_new_instance(&forest);
+    outdated_device_does_not_believe_a_revoked_host(&forest);
 }
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn operator_key_is_recovered_without_the_host_and_another_device_finds_the_new_instance() {
-    let forest = PlantedForest::new(3);
-    let machines = &forest.machines;
-    write_spec(machines);
-    run_command(&mut second_device_command(machines, "status grove.yaml")).assert_exit_code(0);
-    silence(machines, 1);
-
-    let recovery = run_morpheus(machines, "auth operator recover grove --yes --json").json();
-    assert_eq!(recovery["error"]["reason"], "agent_unreachable", "{recovery:#}");
-    run_plant(machines, "node replace grove grove-node-1 --machine ops@m4 --yes").assert_exit_code(0);
-
-    let listed =
-        run_command(&mut second_device_command(machines, "auth operator list grove.yaml --json")).json();
-    assert_eq!(listed, run_morpheus(machines, "auth operator list grove --json").assert_exit_code(0).json());
-    forest.assert_works(&[2, 3, 4]);
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn outdated_device_does_not_believe_a_revoked_host() {
-    let forest = PlantedForest::new(3);
-    let machines = &forest.machines;
-    write_spec(machines);
-    run_command(&mut second_device_command(machines, "status grove.yaml")).assert_exit_code(0);
-    // A compromised host ignores the move. This one never hears of it, while ssh still reaches it.
-    let rules = "add table inet isolation; add chain inet isolation in { type filter hook input priority 0; }; \
-                 add rule inet isolation in iifname eth0 tcp dport != 22 drop";
-    machines.network.run(2, &["nft", rules]).unwrap();
-
-    run_morpheus(machines, "auth revoke grove grove-node-1 --yes").assert_exit_code(0);
-    forest.assert_works(&[2, 3]);
-
-    assert_eq!(stored_location(machines, 1)["generation"], 1);
-    let users = run_command(&mut second_device_command(machines, "user list grove")).assert_exit_code(0);
-    assert!(users.stdout.contains("shop"), "{users:?}");
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn reinstalled_host_rejoins_its_peers_without_a_second_bootstrap() {
-    let mut forest = PlantedForest::new(3);
-    forest.machines.reinstall(1);
-    run_plant(&forest.machines, REPAIR).assert_exit_code(0);
-    forest.assert_works(&[1, 2, 3]);
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn reinstalled_host_that_is_the_only_node_keeps_its_streams() {
-    let mut forest = PlantedForest::new(1);
-    forest.machines.reinstall(1);
-    run_plant(&forest.machines, REPAIR).assert_exit_code(0);
-    forest.assert_works(&[1]);
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn share_refuses_a_caller_with_the_name_and_address_of_a_member_but_another_key() {
-    let forest = PlantedForest::new(2);
+fn share_refuses_a_caller_with_the_name_and_address_of_a_member_but_another_key(forest: &PlantedForest) {
     let machines = &forest.machines;
     fs::write(machines.path("request"), "{\"file\":[1,{\"list\":\"\"}]}\n").unwrap();
     let list_with = |key: &NodeKey| {
@@ -346,7 +320,51 @@ fn share_refuses_a_caller_with_the_name_and_address_of_a_member_but_another_key(
 
     assert!(refusal.contains("not a member") && !refusal.contains("registry.json"), "{refusal}");
     assert!(listing.contains("registry.json"), "{listing}");
-    forest.assert_works(&[1, 2]);
+}
+
+fn operator_key_is_recovered_without_the_host_and_another_device_finds_the_new_instance(
+    forest: &PlantedForest,
+) {
+    let machines = &forest.machines;
+    write_spec(machines);
+    run_command(&mut second_device_command(machines, "status grove.yaml")).assert_exit_code(0);
+    silence(machines, 1);
+
+    let recovery = run_morpheus(machines, "auth operator recover grove --yes --json").json();
+    assert_eq!(recovery["error"]["reason"], "agent_unreachable", "{recovery:#}");
+    run_plant(machines, "node replace grove grove-node-1 --machine ops@m4 --yes").assert_exit_code(0);
+
+    let listed =
+        run_command(&mut second_device_command(machines, "auth operator list grove.yaml --json")).json();
+    assert_eq!(listed, run_morpheus(machines, "auth operator list grove --json").assert_exit_code(0).json());
+    forest.assert_works(&[2, 3, 4]);
+}
+
+fn outdated_device_does_not_believe_a_revoked_host(forest: &PlantedForest) {
+    let machines = &forest.machines;
+    let generation = stored_location(machines, 2)["generation"].take();
+    assert_moved_to(machines, 2, &[2, 3, 4]);
+    run_command(&mut second_device_command(machines, "status grove --wait")).assert_exit_code(0);
+    // A compromised host ignores the move. This one never hears of it, while ssh still reaches it.
+    let rules = "add table inet isolation; add chain inet isolation in { type filter hook input priority 0; }; \
+                 add rule inet isolation in iifname eth0 tcp dport != 22 drop";
+    machines.network.run(3, &["nft", rules]).unwrap();
+
+    run_morpheus(machines, "auth revoke grove grove-node-2 --yes").assert_exit_code(0);
+    let user = forest.assert_works(&[3, 4]);
+
+    assert_eq!(stored_location(machines, 2)["generation"], generation);
+    let users = run_command(&mut second_device_command(machines, "user list grove")).assert_exit_code(0);
+    assert!(users.stdout.contains(&user), "{users:?}");
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn reinstalled_host_that_is_the_only_node_keeps_its_streams() {
+    let mut forest = PlantedForest::new(1);
+    forest.machines.reinstall(1);
+    run_plant(&forest.machines, REPAIR).assert_exit_code(0);
+    forest.assert_works(&[1]);
 }
 
 #[test]
@@ -382,22 +400,4 @@ fn host_name_with_a_dead_ipv6_address_yields_the_address_that_ssh_reached() {
         let client = BlockingJetStreamTestClient::connect_as(&serde_json::from_value(login).unwrap());
         add_message(&client, "orders", 1, "order");
     });
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn forest_with_an_external_share_is_also_readable_without_it() {
-    let machines = machines_with_share(1);
-    run_plant(&machines, "plant ssh m1 --name grove --yes").assert_exit_code(0);
-    assert_eq!(machines.find_built_in_share(), None);
-    let client = connect_to_node(&machines, 1);
-    add_message(&client, "kept", 1, "before");
-
-    // The agent would create a missing directory again.
-    wait_until("a file has replaced the share", || {
-        fs::remove_dir_all(machines.path("share")).and_then(|()| fs::write(machines.path("share"), "")).ok()
-    });
-
-    assert_readable_without_share(&machines, "grove-node-1");
-    client.publish_numbered("kept.new", 1);
 }

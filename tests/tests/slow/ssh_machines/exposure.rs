@@ -1,19 +1,28 @@
-//! The ports that machines open to other hosts, and the confinement of the server behind the most exposed one.
+//! The confinement of the server that accepts clients from other hosts.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader};
 use std::net::TcpStream;
 
+use forest_tests::ssh::SimulatedSshMachines;
 use forest_tests::wait::{wait_for_value, wait_until};
 
 use crate::common::ssh::{machines_with_share, retry_until_success, run_morpheus, run_plant};
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn ingress_server_runs_as_its_own_user_without_access_to_the_store_and_limits_its_clients() {
+fn ingress_server_has_its_own_user_minimal_capabilities_and_limits() {
     let machines = machines_with_share(1);
-    let _ = run_plant(&machines, "plant ssh root@m1 --name grove --yes").assert_exit_code(0);
-    let _ = run_morpheus(&machines, "user add grove shop --publish orders").assert_exit_code(0);
+    run_plant(&machines, "plant ssh root@m1 --name grove --yes").assert_exit_code(0);
+
+    websocket_listens_on_port_443_with_that_capability_alone_or_without_tls(&machines);
+    ingress_server_runs_as_its_own_user_without_access_to_the_store_and_limits_its_clients(&machines);
+}
+
+fn ingress_server_runs_as_its_own_user_without_access_to_the_store_and_limits_its_clients(
+    machines: &SimulatedSshMachines,
+) {
+    let _ = run_morpheus(machines, "user add grove shop --publish orders").assert_exit_code(0);
 
     let processes = machines.run(1, "ps -eo user:20,args").assert_exit_code(0).stdout;
     let user_of = |config: &str| processes.lines().find(|line| line.ends_with(config))?.split(' ').next();
@@ -47,27 +56,23 @@ fn ingress_server_runs_as_its_own_user_without_access_to_the_store_and_limits_it
             connections.iter().flat_map(|stream| BufReader::new(stream).lines().map_while(Result::ok));
         lines.any(|line| line.contains("maximum connections exceeded")).then_some(())
     });
-    let _ = retry_until_success(&machines, "status grove");
+    let _ = retry_until_success(machines, "status grove");
 }
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn websocket_listens_on_port_443_with_that_capability_alone_or_without_tls() {
-    let machines = machines_with_share(1);
-    let _ = run_plant(&machines, "plant ssh root@m1 --name grove --yes").assert_exit_code(0);
+fn websocket_listens_on_port_443_with_that_capability_alone_or_without_tls(machines: &SimulatedSshMachines) {
     for (clients, scheme, capabilities) in [
         ("websocket: 443", "wss://", "0000000000000400"),
         ("websocket: 8080, websocket_no_tls: true", "ws://", "0000000000000000"),
     ] {
         let file = machines.home.path().join("grove.yaml");
         fs::write(&file, format!("name: grove\nclients: {{ {clients} }}\nusers: {{ shop: {{}} }}")).unwrap();
-        let _ = run_morpheus(&machines, &format!("apply -f {} --yes", file.display())).assert_exit_code(0);
+        let _ = run_morpheus(machines, &format!("apply -f {} --yes", file.display())).assert_exit_code(0);
 
         // `doctor` completes a WebSocket handshake at the URL that is printed.
-        assert!(
-            run_morpheus(&machines, "user show grove shop").stdout.contains(&format!("ws:       {scheme}"))
-        );
-        assert!(!retry_until_success(&machines, "doctor grove").stdout.contains("could not check ws"));
+        let login = run_morpheus(machines, "user show grove shop --json").json();
+        assert!(login["websocket_servers"].as_str().unwrap().starts_with(scheme), "{login:#}");
+        let notes = retry_until_success(machines, "doctor grove --json").json()["notes"].to_string();
+        assert!(!notes.contains(scheme), "{notes}");
         let status =
             machines.run(1, "cat /proc/$(pgrep -u forest-ingress)/status").assert_exit_code(0).stdout;
         assert!(
@@ -75,25 +80,4 @@ fn websocket_listens_on_port_443_with_that_capability_alone_or_without_tls() {
             "{status}"
         );
     }
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn morpheus_queries_the_monitoring_port_of_a_default_forest_and_does_without_it_if_it_is_closed() {
-    let machines = machines_with_share(2);
-    let _ = run_plant(&machines, "plant ssh root@m1 --name grove --yes").assert_exit_code(0);
-    let _ =
-        run_plant(&machines, "plant ssh root@m2 --name copse --monitoring closed --yes").assert_exit_code(0);
-
-    let grow =
-        |forest: &str| run_morpheus(&machines, &format!("grow {forest} --json -v")).assert_exit_code(0);
-    wait_for_value(
-        "port 8222 responds",
-        || grow("grove"),
-        |output| output.stderr.contains(":8222/varz: 200"),
-    );
-    let closed = grow("copse");
-    // A request is logged when it has a response or has timed out.
-    assert!(!closed.stderr.contains(":8222/varz"), "grow waited for the closed port: {closed:?}");
-    assert_eq!(closed.json()["nodes"][0]["load_authenticated"], true, "{closed:?}");
 }

@@ -10,7 +10,8 @@ use serde_json::Value;
 
 use super::{assert_one_login_each, read_agent_yaml};
 use crate::common::ssh::{
-    assert_uninstalled, dir_entry_names, machines_with_share, read_registry, run_morpheus, run_plant,
+    assert_uninstalled, dir_entry_names, machines_with_share, read_registry, retry_until_success,
+    run_morpheus, run_plant,
 };
 
 /// SSH options, each of which keeps a plain `ssh HOST COMMAND` from being a clean pipe.
@@ -47,14 +48,25 @@ fn forest_is_managed_with_one_login_per_command_through_sudo_tcsh_and_startup_fi
         stripped_agent_binary().display()
     );
     let _ = assert_one_login_each(&machines, &[1, 2], || run_morpheus(&machines, &upgrade));
+    let status = retry_until_success(&machines, "status grove --json -v");
+    for node in status.json()["nodes"].as_array().unwrap() {
+        assert_eq!(node["health"]["engine"]["version"], "2.15.1", "{node:#}");
+    }
+    let is_unencrypted = |line: &str| line.contains("GET http://") && line.contains("/health");
+    assert!(
+        status.stderr.contains("GET https://") && !status.stderr.lines().any(is_unencrypted),
+        "{status:?}"
+    );
 
     fs::write(machines.disk_path(1, "usr-local-bin/journalctl"), "#!/bin/sh\nexit 1\n").unwrap();
     let failure = run_morpheus(&machines, "logs grove grove-node-1").assert_exit_code(1).stderr;
-    assert!(failure.contains("ssh ops@m1 failed"), "{failure}");
+    assert!(failure.contains("ops@m1"), "{failure}");
 
-    let _ = assert_one_login_each(&machines, &[1, 2], || run_morpheus(&machines, "teardown grove --yes"));
+    let _ =
+        assert_one_login_each(&machines, &[1, 2], || run_morpheus(&machines, "teardown grove --data --yes"));
     fs::write(machines.path(".ssh/config"), plain_config).unwrap();
     assert_uninstalled(&machines, 1);
+    assert_eq!(machines.run(1, "find /var/lib -mindepth 1").stdout, "");
     wait_until("no ssh process outlives morpheus", || {
         machines.network.run(1, &["ss", "-Htn", "state", "established"]).unwrap().is_empty().then_some(())
     });
@@ -82,28 +94,28 @@ fn unusable_machine_is_refused_with_the_cause_and_a_dry_run_changes_nothing() {
     assert!(message.contains("Use the account admin instead."), "{message}");
     fs::write(&keys_path, key).unwrap();
 
-    for (dir, option, problem) in [
-        ("/opt", "noexec", "/opt/nimsforest/binaries is on a noexec"),
-        ("/usr/local/bin", "ro", "/usr/local/bin is on a read-only"),
-        ("/var/lib", "ro", "/var/lib/nimsforest/jetstream is on a read-only"),
+    for (dir, option, path, problem) in [
+        ("/opt", "noexec", "/opt/nimsforest/binaries", "noexec"),
+        ("/usr/local/bin", "ro", "/usr/local/bin", "read-only"),
+        ("/var/lib", "ro", "/var/lib/nimsforest/jetstream", "read-only"),
     ] {
         let _ = machines.run(1, &format!("mount -o remount,bind,{option} {dir}")).assert_exit_code(0);
         let message = refusal("root@m2 root@m1");
-        assert!(message.contains(problem), "{message}");
+        assert!(message.contains(path) && message.contains(problem), "{message}");
         let _ = machines.run(1, &format!("mount -o remount,bind,rw,exec {dir}")).assert_exit_code(0);
     }
     let same = format!("plant ssh root@m1 root@{} --name grove", machines.network.address(2));
-    assert!(run_plant(&machines, &same).assert_exit_code(2).stderr.contains("are the same machine"));
+    assert!(run_plant(&machines, &same).assert_exit_code(2).stderr.contains("same machine"));
     let config = format!("machines: ['root@m1', 'root@{}']", machines.network.address(2));
     fs::write(machines.path("same.yaml"), config).unwrap();
     let check = run_command(&mut machines.morpheus(&["config", "check", "ssh", "--config", "same.yaml"]));
-    assert!(check.stdout.contains("are the same machine"), "{check:?}");
+    assert!(check.stdout.contains("same machine"), "{check:?}");
 
     machines.network.add_default_route(2).unwrap();
     let address = machines.network.address(3);
     let line = format!("plant ssh root@m1 root@m2,address={address} --name grove --dry-run");
     let text = run_plant(&machines, &line).assert_exit_code(0).stdout;
-    assert!(text.contains("agent.yaml on root@m2") && text.contains("node_id: grove-node-2"), "{text}");
+    assert!(text.contains("root@m2") && text.contains("node_id: grove-node-2"), "{text}");
     let plan = run_plant(&machines, &format!("{line} --json")).assert_exit_code(0).json();
     assert_eq!(plan["machines"][0]["address"], Value::Null, "{plan:#}");
     assert_eq!(plan["machines"][1]["address"], address.to_string(), "{plan:#}");

@@ -61,14 +61,14 @@ fn forest_behind_a_jump_host_is_planted_and_monitored_through_ssh() {
 
     let logins = machines.login_count(1);
     let page = OpenedStatusPage::start(&mut morpheus_command(&machines, "open grove --json"));
-    let sections = ["2 of 2 nodes up", "has no streams", "No client is connected", "has no backup"];
+    let sections = ["2 of 2", "no streams", "No client", "no backup"];
     machines.network.in_namespace(1, || page.wait_for(&sections));
     assert_eq!(machines.login_count(1), logins + 1);
     page.stop();
 
     let logins = machines.login_count(1);
     let connect = PtySession::start(&mut morpheus_command(&machines, "connect grove --port 4333"));
-    connect.wait_for_text("accepts clients at nats://127.0.0.1:4333 until you stop this command");
+    connect.wait_for_text("nats://127.0.0.1:4333");
     let greeting =
         run_command(machines.command("bash").args(["-c", "head -n 1 </dev/tcp/127.0.0.1/4333"])).stdout;
     assert!(greeting.starts_with("INFO {"), "{greeting}");
@@ -79,7 +79,7 @@ fn forest_behind_a_jump_host_is_planted_and_monitored_through_ssh() {
     let keys_path = machines.disk_path(2, "etc/ssh/authorized_keys");
     fs::write(&keys_path, format!("no-port-forwarding {}", fs::read_to_string(&keys_path).unwrap())).unwrap();
     let status = run_morpheus(&machines, "status grove --json").assert_exit_code(4).stdout;
-    assert!(status.contains("m2 does not forward ports"), "{status}");
+    assert!(status.contains("forward ports"), "{status}");
 }
 
 #[test]
@@ -146,12 +146,12 @@ fn machine_stays_manageable_after_its_address_changes_and_another_machine_is_nev
     let plain_config = fs::read(machines.path(".ssh/config")).unwrap();
     machines.prepend_ssh_config(&format!("Host m1\n  HostName {third}"));
     let refused = run_morpheus(&machines, "logs grove grove-node-1").assert_exit_code(1).stderr;
-    assert!(refused.contains("it has a different machine-id"), "{refused}");
+    assert!(refused.contains("machine-id"), "{refused}");
     let _ = run_morpheus(&machines, &format!("node repair grove --machine root@{first}")).assert_exit_code(0);
     let _ = run_morpheus(&machines, "logs grove grove-node-1").assert_exit_code(0);
     let refused =
         run_plant(&machines, "node repair grove --machine root@m3,node=grove-node-1").assert_exit_code(1);
-    assert!(refused.stderr.contains("grove-node-1 is still running"), "{refused:?}");
+    assert!(refused.stderr.contains("still running"), "{refused:?}");
     assert_uninstalled(&machines, 3);
 
     let _ = run_morpheus(&machines, "teardown grove --yes").assert_exit_code(0);

@@ -1,14 +1,17 @@
 //! The operator's view of a forest from a computer that is not one of its nodes.
 
 use std::fs;
+use std::net::Ipv6Addr;
 
 use forest_core::signed_document::OperatorKey;
-use forest_tests::client::{BlockingJetStreamTestClient, create_stream_with_retry};
 use forest_tests::cloud::cli_host::run_command;
 use forest_tests::http;
+use forest_tests::ssh::SimulatedSshMachines;
 use forest_tests::wait::wait_for_value;
-use serde_json::json;
+use serde_json::{Value, json};
 
+use crate::common::backup::add_message;
+use crate::common::built_in_share::connect_to_node;
 use crate::common::ssh::{
     machines_with_share, morpheus_command, retry_until_success, run_morpheus, run_plant,
 };
@@ -16,21 +19,25 @@ use crate::common::status_page::OpenedStatusPage;
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn operator_gets_the_full_view_without_ssh_until_its_key_is_removed() {
-    let machines = machines_with_share(1);
-    let _ = run_plant(&machines, "plant ssh root@m1 --name grove --yes").assert_exit_code(0);
+fn view_from_outside_depends_on_the_operator_key_and_the_admitted_networks() {
+    let machines = machines_with_share(2);
+    run_plant(&machines, "plant ssh root@m1 --name grove --yes").assert_exit_code(0);
+    add_message(&connect_to_node(&machines, 1), "CANARY", 1, "secret");
+
+    operator_gets_the_full_view_without_ssh_until_its_key_is_removed(&machines);
+    morpheus_queries_the_monitoring_port_of_a_default_forest_and_does_without_it_if_it_is_closed(&machines);
+    stream_names_and_targets_are_served_only_to_the_monitoring_networks(&machines);
+    doctor_fails_for_a_blocked_client_url_and_only_notes_a_hidden_one(&machines);
+}
+
+fn operator_gets_the_full_view_without_ssh_until_its_key_is_removed(machines: &SimulatedSshMachines) {
     let address = machines.network.address(2);
-    machines.network.in_namespace(2, || {
-        BlockingJetStreamTestClient::connect(&[([127, 0, 0, 1], 4222).into()]).run(async |jetstream| {
-            create_stream_with_retry(&jetstream, "CANARY".into()).await;
-        });
-    });
     let key = OperatorKey::generate().unwrap();
     let _ =
-        run_morpheus(&machines, &format!("auth operator add grove {}", key.public_key())).assert_exit_code(0);
-    let _ = retry_until_success(&machines, "status grove");
+        run_morpheus(machines, &format!("auth operator add grove {}", key.public_key())).assert_exit_code(0);
+    let _ = retry_until_success(machines, "status grove");
     let command = |line: &str| {
-        let mut command = morpheus_command(&machines, line);
+        let mut command = morpheus_command(machines, line);
         command.env("MORPHEUS_OPERATOR_KEY", key.seed().expose());
         command
     };
@@ -48,7 +55,7 @@ fn operator_gets_the_full_view_without_ssh_until_its_key_is_removed() {
     assert_eq!(machines.login_count(1), logins);
     let bundle = machines.path("bundle.json");
     let _ = run(&format!("doctor grove --bundle {}", bundle.display()));
-    let bundle: serde_json::Value = serde_json::from_slice(&fs::read(bundle).unwrap()).unwrap();
+    let bundle: Value = serde_json::from_slice(&fs::read(bundle).unwrap()).unwrap();
     assert_eq!(bundle["nodes"][0]["health"]["address"], address.to_string());
     let page = OpenedStatusPage::start(&mut command("open grove --json"));
     machines.network.in_namespace(1, || page.wait_for(&["CANARY", &message]));
@@ -59,23 +66,65 @@ fn operator_gets_the_full_view_without_ssh_until_its_key_is_removed() {
         |path| machines.network.in_namespace(1, || http::get((address, 8223).into(), path)).unwrap();
     assert_eq!(anonymous("/streams").code, 403);
     assert_eq!(anonymous("/events").json()["events"][0]["message"], "");
-    let _ = retry_until_success(&machines, &format!("auth operator remove grove {} --yes", key.public_key()));
-    let _ = retry_until_success(&machines, "status grove");
+    let _ = retry_until_success(machines, &format!("auth operator remove grove {} --yes", key.public_key()));
+    let _ = retry_until_success(machines, "status grove");
     assert_eq!(first_message(), "");
     assert_eq!(run("stream list grove --json").json()["error"]["reason"], "streams_hidden");
 }
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn doctor_fails_for_a_blocked_client_url_and_only_notes_a_hidden_one() {
-    let machines = machines_with_share(1);
-    let _ = run_plant(&machines, "plant ssh root@m1 --name grove --yes").assert_exit_code(0);
-    let _ = run_morpheus(&machines, "user add grove shop --publish orders").assert_exit_code(0);
+fn morpheus_queries_the_monitoring_port_of_a_default_forest_and_does_without_it_if_it_is_closed(
+    machines: &SimulatedSshMachines,
+) {
+    let _ =
+        run_plant(machines, "plant ssh root@m2 --name copse --monitoring closed --yes").assert_exit_code(0);
+
+    let grow = |forest: &str| run_morpheus(machines, &format!("grow {forest} --json -v")).assert_exit_code(0);
+    wait_for_value(
+        "port 8222 responds",
+        || grow("grove"),
+        |output| output.stderr.contains(":8222/varz: 200"),
+    );
+    let closed = grow("copse");
+    // A request is logged when it has a response or has timed out.
+    assert!(!closed.stderr.contains(":8222/varz"), "grow waited for the closed port: {closed:?}");
+    assert_eq!(closed.json()["nodes"][0]["load_authenticated"], true, "{closed:?}");
+}
+
+fn stream_names_and_targets_are_served_only_to_the_monitoring_networks(machines: &SimulatedSshMachines) {
+    let agent = (machines.network.address(2), 8223).into();
+    let get = |path| machines.network.in_namespace(1, || http::get(agent, path)).unwrap();
+    let allow = |address: Ipv6Addr| {
+        fs::write(machines.path("grove.yaml"), format!("name: grove\nmonitoring_from: ['{address}']"))
+            .unwrap();
+        run_morpheus(machines, "apply -f grove.yaml --yes").assert_exit_code(0);
+    };
+
+    allow(machines.network.address(0x99));
+    let public = get("/metrics").body;
+    assert!(public.contains("forest_agent_health_status") && !public.contains("CANARY"), "{public}");
+    assert_eq!(get("/targets").code, 403);
+
+    allow(machines.network.address(1));
+    assert!(get("/metrics").body.contains(r#"stream_name="CANARY""#));
+    assert_eq!(get("/targets").json().as_array().map(Vec::len), Some(1));
+}
+
+fn doctor_fails_for_a_blocked_client_url_and_only_notes_a_hidden_one(machines: &SimulatedSshMachines) {
+    let _ = run_morpheus(machines, "user add grove shop --publish orders").assert_exit_code(0);
     let url = format!("tls://[{}]:4224", machines.network.address(2));
     let admit = |source: &str| {
-        drop(run_morpheus(&machines, &format!("user from grove {source}")).assert_exit_code(0));
+        drop(run_morpheus(machines, &format!("user from grove {source}")).assert_exit_code(0));
     };
-    let notes = || retry_until_success(&machines, "doctor grove --json").json()["notes"].take();
+    let notes = || {
+        let mut notes = retry_until_success(machines, "doctor grove --json").json()["notes"].take();
+        // An earlier case has removed an operator, for which doctor advises a new root CA.
+        notes.as_array_mut().unwrap().retain(|note| !note.to_string().contains("--ca"));
+        notes
+    };
+    let is_only_note = |notes: &Value, cause: &str| {
+        notes[1].is_null()
+            && notes[0].as_str().is_some_and(|note| note.contains(&url) && note.contains(cause))
+    };
     let block = |port: &str| {
         machines
             .network
@@ -85,20 +134,16 @@ fn doctor_fails_for_a_blocked_client_url_and_only_notes_a_hidden_one() {
     assert_eq!(notes(), json!([]));
 
     admit("192.0.2.0/24");
-    let expected =
-        json!([format!("could not check {url}, because clients.from does not admit this machine")]);
-    wait_for_value("the firewall hides the URL", notes, |notes| *notes == expected);
+    wait_for_value("the firewall hides the URL", notes, |notes| is_only_note(notes, "clients.from"));
 
     admit(&machines.network.address(1).to_string());
     block("4224");
-    let result = run_morpheus(&machines, "doctor grove --json").assert_exit_code(4).json();
+    let result = run_morpheus(machines, "doctor grove --json").assert_exit_code(4).json();
     assert_eq!(result["findings"][0]["reason"], "client_url_failed", "{result:#}");
     assert!(result["findings"][0]["message"].as_str().unwrap().contains(&url), "{result:#}");
 
     // The node is now reached only through ssh, as it would be behind a jump host.
     block("8223");
-    assert_eq!(
-        notes(),
-        json!([format!("could not check {url}, because this machine is outside that private network")])
-    );
+    let notes = notes();
+    assert!(is_only_note(&notes, "private network"), "{notes}");
 }

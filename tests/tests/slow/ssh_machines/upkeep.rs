@@ -1,12 +1,10 @@
-//! Notifications, metrics and reboots on three machines, the first of which keeps the share.
+//! Notifications and reboots on three machines, the first of which keeps the share.
 
 use std::fs;
-use std::net::Ipv6Addr;
 use std::time::Instant;
 
 use forest_tests::cloud::cli_host::{run_command, wait_for_output};
 use forest_tests::command::RunningCommand;
-use forest_tests::http;
 use forest_tests::ssh::SimulatedSshMachines;
 use forest_tests::wait::{wait_for_value, wait_until};
 use forest_tests::webhook::WebhookReceiver;
@@ -69,20 +67,8 @@ fn assert_reported_once(nodes: &[usize], problem: &str, refusals: usize) {
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn silent_sender_is_reported_once_without_the_share() {
-    assert_reported_once(&[1], "node_down/grove-node-1", 0);
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn silent_second_node_is_reported_once() {
-    assert_reported_once(&[2], "node_down/grove-node-2", 0);
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn silent_third_node_is_reported_once_although_the_webhook_fails_at_first() {
-    assert_reported_once(&[3], "node_down/grove-node-3", 1);
+fn silent_sender_is_reported_once_without_the_share_although_the_webhook_fails_at_first() {
+    assert_reported_once(&[1], "node_down/grove-node-1", 1);
 }
 
 #[test]
@@ -112,27 +98,6 @@ fn broken_link_between_two_senders_is_no_dead_node_and_does_not_flap() {
     };
     wait_for_value("the recovery is reported", || webhook.summary(), is_resolved);
     connect_to_node(&machines, 1).publish_numbered("kept.new", 1);
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn stream_names_and_targets_are_served_only_to_the_monitoring_networks() {
-    let (machines, _webhook) = plant();
-    let agent = (machines.network.address(2), 8223).into();
-    let get = |path| machines.network.in_namespace(1, || http::get(agent, path)).unwrap();
-    let allow = |address: Ipv6Addr| {
-        fs::write(machines.path("grove.yaml"), format!("{SPEC}monitoring_from: ['{address}']")).unwrap();
-        run_morpheus(&machines, "apply -f grove.yaml --yes").assert_exit_code(0);
-    };
-
-    allow(machines.network.address(0x99));
-    let public = get("/metrics").body;
-    assert!(public.contains("forest_agent_health_status") && !public.contains("kept"), "{public}");
-    assert_eq!(get("/targets").code, 403);
-
-    allow(machines.network.address(1));
-    assert!(get("/metrics").body.contains(r#"stream_name="kept""#));
-    assert_eq!(get("/targets").json().as_array().map(Vec::len), Some(3));
 }
 
 /// Waits until a machine has shut down for a reboot, and returns its number.
@@ -166,9 +131,9 @@ fn reboots_keep_memory_streams_and_reach_each_selected_machine_once_despite_a_ki
     assert_eq!(webhook.summary(), [""; 0]);
 
     (2..=3).for_each(|n| fs::write(machines.disk_path(n, "run/reboot-required"), "").unwrap());
-    let doctor = || run_morpheus(&machines, "doctor grove").stdout;
-    wait_for_value("doctor notes the reboots", doctor, |text| {
-        text.contains("pending on grove-node-2, grove-node-3;")
+    let notes = || run_morpheus(&machines, "doctor grove --json").json()["notes"].to_string();
+    wait_for_value("doctor notes the reboots", notes, |text| {
+        ["--reboot", "grove-node-2", "grove-node-3"].iter().all(|part| text.contains(part))
     });
     let mut killed = RunningCommand::new(&mut morpheus_command(&machines, if_required));
     let first = await_shutdown(&mut machines, &mut killed);

@@ -10,7 +10,6 @@ pub(crate) mod consumer_positions;
 pub(crate) mod debian_package;
 pub(crate) mod faulty_engine;
 pub(crate) mod incompatible;
-pub(crate) mod meta_snapshot;
 pub(crate) mod quiet;
 pub(crate) mod registrars;
 pub(crate) mod s3;

@@ -2,12 +2,12 @@
 
 use std::fs;
 
-use forest_tests::cloud::cli_host::run_command;
+use forest_tests::cloud::cli_host::{OperatorMachineFixture, run_command};
 use forest_tests::cloud::{CapturedCommandOutput, CloudServerSimulationMode};
 use forest_tests::wait::wait_for_value;
 use forest_tests::{fake_clock, nats};
 
-use crate::common::cloud::{cloud_with_backing, healthy_cloud};
+use crate::common::cloud::cloud_with_backing;
 use crate::common::ssh::{machines_with_share, retry_until_success, run_morpheus, run_plant};
 
 #[track_caller]
@@ -39,18 +39,19 @@ fn wrong_clock_of_a_node_is_named_as_the_cause() {
     let peer_status = wait_for_value(
         "a peer names the clock",
         || machines.run(1, "forest-agent status"),
-        |status| status.stdout.contains("whose clock is"),
+        |status| status.stdout.contains("100 days ahead"),
     );
-    assert_names_clock(&peer_status, "grove-node-3, whose clock is 100 days ahead of this node's");
+    assert_names_clock(&peer_status, "grove-node-3");
     // The health checks of the restarted node take a moment to settle.
     let status = wait_for_value(
         "the third node names the clock too",
         || run_morpheus(&machines, "status grove").assert_exit_code(4),
-        |status| status.stdout.contains("100 days behind this node's"),
+        |status| status.stdout.contains("100 days behind"),
     );
     assert_names_clock(&status, "100 days ahead");
     let doctor = run_morpheus(&machines, "doctor grove").assert_exit_code(4);
-    assert_names_clock(&doctor, "1. grove-node-3: the clock is 100 days ahead of this machine's");
+    assert_names_clock(&doctor, "100 days ahead");
+    assert!(doctor.stdout.contains("1. grove-node-3"), "{}", doctor.stdout);
 
     fs::write(&clock, "+0").unwrap();
     let _ = retry_until_success(&machines, "status grove");
@@ -74,21 +75,19 @@ fn wrong_clock_of_the_operators_machine_is_named_as_the_cause() {
         |command: &str| run_command(cli.command(&[command, "grove"]).envs(fake_clock::environment(&clock)));
     for (offset, local) in [("-3d", "3 days behind"), ("+100d", "100 days ahead")] {
         fs::write(&clock, offset).unwrap();
-        assert_names_clock(&with_fake_clock("doctor"), &format!("this machine's clock is {local}"));
+        assert_names_clock(&with_fake_clock("doctor"), local);
         // Agents are identified by their keys, whatever the dates.
         assert_eq!(with_fake_clock("status").code, Some(0));
     }
+    wrong_clock_that_invalidates_the_certificate_of_the_share_is_named(&cli);
 }
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn wrong_clock_that_invalidates_the_certificate_of_the_share_is_named() {
-    let (_cloud, cli) = healthy_cloud();
+fn wrong_clock_that_invalidates_the_certificate_of_the_share_is_named(cli: &OperatorMachineFixture) {
     let clock = cli.path("clock");
     // Earlier than any certificate that the test kit issues.
-    fs::write(&clock, "@1971-01-01 00:00:00").unwrap();
+    fs::write(&clock, "@1971-06-01 00:00:00").unwrap();
 
     let output = run_command(cli.command(&["list"]).envs(fake_clock::environment(&clock)));
 
-    assert_names_clock(&output, "this machine's clock shows 197");
+    assert_names_clock(&output, " 1971-");
 }

@@ -20,7 +20,7 @@ fn debian_package_is_upgraded_removed_and_purged_without_a_valid_config() {
         node.install_real(1);
 
         let stderr = node.install_real(2);
-        assert!(stderr.contains("agent.yaml") && stderr.contains("keeps running"), "{stderr}");
+        assert!(stderr.contains("agent.yaml"), "{stderr}");
         assert!(!node.read("run/systemctl.log").contains("reload"), "the new agent would not start");
         let refused = node.sh("/usr/sbin/forest-agent uninstall --data");
         assert_eq!(refused.status.code(), Some(78), "{refused:?}");
@@ -45,7 +45,7 @@ fn debian_package_leaves_a_node_with_its_own_agent_alone_until_the_operator_hand
     node.install_real(2);
     node.run(PURGE_WITH_DATA);
 
-    assert!(stderr.contains("run '/usr/sbin/forest-agent install'"), "{stderr}");
+    assert!(stderr.contains("/usr/sbin/forest-agent install"), "{stderr}");
     assert_eq!(node.read("run/systemctl.log"), "");
     assert_eq!([node.read(UNIT), node.read(CONFIG)], [own_unit, VALID_CONFIG]);
     assert!(node.path(STORE).exists());

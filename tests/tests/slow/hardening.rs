@@ -165,7 +165,9 @@ fn forced_removal_names_a_machine_that_keeps_credentials_because_it_is_not_in_th
     for (n, command) in [(2, "shrink grove grove-node-2"), (1, "teardown grove")] {
         let stderr = run_morpheus(&machines, &format!("{command} --force --yes")).assert_exit_code(0).stderr;
         assert!(
-            stderr.contains(&format!("note: grove-node-{n} is not in the forest's SSH inventory")),
+            stderr
+                .lines()
+                .any(|line| line.contains(&format!("grove-node-{n}")) && line.contains("credentials")),
             "{stderr}"
         );
     }

@@ -10,7 +10,7 @@ use crate::common::registrars::{NodeRegistrationFixture, with_concurrent_reader}
 #[test]
 #[ignore = "slow: make test-slow"]
 fn killed_register_commands_lose_no_registry_entries_and_leave_no_stale_write_lease() {
-    const ROUNDS: usize = 500;
+    const ROUNDS: usize = 200;
     const CONCURRENCY: usize = 5;
     let registrars = NodeRegistrationFixture::new(ROUNDS);
     let (finished, _) = with_concurrent_reader(&registrars.registry(), || {

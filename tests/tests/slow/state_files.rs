@@ -1,4 +1,4 @@
-//! Truncates, empties, deletes or rolls back every state file of a node, both while it runs and before it starts. The
+//! Truncates, deletes or rolls back every state file of a node, both while it runs and before it starts. The
 //! node must recover on its own, without restarting a running server, and restore the contents as the table in
 //! `docs/reference/state.md` describes.
 
@@ -73,16 +73,12 @@ type DamageFn = fn(now: &[u8], before: &[u8]) -> Option<Vec<u8>>;
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn node_recovers_from_truncated_state_files() {
-    assert_recovers_from(|now, _| {
+fn node_recovers_from_truncated_and_empty_state_files() {
+    let mut fixture = assert_recovers_from(|now, _| {
         Some(if now.is_empty() { b"{".to_vec() } else { now[..now.len() / 2].to_vec() })
     });
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn node_recovers_from_empty_state_files() {
-    assert_recovers_from(|_, _| Some(Vec::new()));
+    // A power loss can leave a file empty.
+    assert_starts_despite(&mut fixture, |_, _| Some(Vec::new()));
 }
 
 #[test]
@@ -97,7 +93,7 @@ fn node_recovers_from_rolled_back_state_files() {
     assert_recovers_from(|now, before| Some(if before.is_empty() { now.to_vec() } else { before.to_vec() }));
 }
 
-fn assert_recovers_from(damage: DamageFn) {
+fn assert_recovers_from(damage: DamageFn) -> StateFileCorruptionFixture {
     let limits = "jetstream: { max_memory_store: 64MiB, max_file_store: 2TiB }";
     let grove = node_builder("grove-node-1", &nats::server()).short_lease(1500).config(limits).start();
     grove.wait_until_healthy();
@@ -121,7 +117,12 @@ fn assert_recovers_from(damage: DamageFn) {
         assert_eq!(fixture.limits(), json!([67_108_864, 2_199_023_255_552_u64]), "{files:?}");
     }
 
-    // Damage the files of a stopped node, one location at a time.
+    assert_starts_despite(&mut fixture, damage);
+    fixture
+}
+
+/// Damages the files of the stopped node, one location at a time.
+fn assert_starts_despite(fixture: &mut StateFileCorruptionFixture, damage: DamageFn) {
     for prefix in ["share/registry", "share/secrets", "run", "state"] {
         assert_eq!(fixture.grove.stop(), Some(0));
         let files = DAMAGE_CASES.iter().flat_map(|(files, _)| *files);
@@ -132,7 +133,6 @@ fn assert_recovers_from(damage: DamageFn) {
         fixture.wait_until_healthy(&format!("after damaging {prefix} before a start"));
         fixture.assert_state_preserved();
     }
-    assert_eq!(fixture.grove.stop(), Some(0));
 }
 
 struct StateFileCorruptionFixture {
@@ -262,11 +262,34 @@ impl StateFileCorruptionFixture {
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn registry_data_dropped_by_another_program_is_restored_and_reported() {
+fn node_withstands_programs_that_write_an_outdated_registry() {
     let grove = node_builder("grove-node-1", &nats::server()).start();
     grove.wait_until_healthy();
+    // This case waits for the registry's first tombstone, so it comes first.
+    node_marked_as_removed_is_not_a_route_peer_even_if_the_registry_lists_it_again(&grove);
     let mut fixture = StateFileCorruptionFixture { before: Vec::new(), grove };
     fixture.advance_state();
+    registry_data_dropped_by_another_program_is_restored_and_reported(&fixture);
+}
+
+/// A program that ignores the registry's write lease writes back an outdated node list, and the removed node's
+/// tombstone is restored from a copy.
+fn node_marked_as_removed_is_not_a_route_peer_even_if_the_registry_lists_it_again(grove: &Node) {
+    statements::add_member(&grove.registry, "grove-node-2", "127.9.9.9");
+    statements::add_tombstone(&grove.registry, "grove-node-2");
+    wait_until("the node has cached the edited registry", || {
+        fs::read_to_string(grove.path("state/registry.json")).ok()?.contains("tombstones").then_some(())
+    });
+    let since = rfc3339(Timestamp::now());
+    let check = wait_for_value(
+        "the peers are probed again",
+        || grove.check("peers:reachable"),
+        |check| check["time"].as_str().is_some_and(|time| time > &*since),
+    );
+    assert_eq!((&check["status"], &check["peers"]), (&json!("pass"), &json!([])), "{check:#}");
+}
+
+fn registry_data_dropped_by_another_program_is_restored_and_reported(fixture: &StateFileCorruptionFixture) {
     // NimsForest's own library writes the registry without the `forests` key.
     let mut registry = fixture.read_normalized("share/registry.json");
     registry.as_object_mut().unwrap().remove("forests");
@@ -319,27 +342,5 @@ fn joining_node_reports_lost_secrets_when_the_shared_cluster_secrets_file_is_mis
     grove.start();
     grove.wait_for_reason("registry:entry", "secrets_lost");
     grove.wait_for_reason("engine:process", "secrets_lost");
-    assert_eq!(grove.stop(), Some(0));
-}
-
-/// A program that ignores the registry's write lease writes back an outdated node list, and the removed node's
-/// tombstone is restored from a copy.
-#[test]
-#[ignore = "slow: make test-slow"]
-fn node_marked_as_removed_is_not_a_route_peer_even_if_the_registry_lists_it_again() {
-    let mut grove = node_builder("grove-node-1", &nats::server()).start();
-    grove.wait_until_healthy();
-    statements::add_member(&grove.registry, "grove-node-2", "127.9.9.9");
-    statements::add_tombstone(&grove.registry, "grove-node-2");
-    wait_until("the node has cached the edited registry", || {
-        fs::read_to_string(grove.path("state/registry.json")).ok()?.contains("tombstones").then_some(())
-    });
-    let since = rfc3339(Timestamp::now());
-    let check = wait_for_value(
-        "the peers are probed again",
-        || grove.check("peers:reachable"),
-        |check| check["time"].as_str().is_some_and(|time| time > &*since),
-    );
-    assert_eq!((&check["status"], &check["peers"]), (&json!("pass"), &json!([])), "{check:#}");
     assert_eq!(grove.stop(), Some(0));
 }

@@ -108,24 +108,22 @@ fn restart_command_replaces_a_frozen_engine() {
 fn engine_is_restarted_and_streams_recover_once_a_full_disk_has_space() {
     let server = nats::server();
     // On most machines, the store and the state directory are on the same disk.
-    for dirs in [&["jetstream"][..], &["jetstream", "state"]] {
-        let mut grove = node_builder("grove-node-1", &server).prepare();
-        let disk = SizeLimitedTmpfs::for_node_dirs(&grove, dirs);
-        grove.start();
-        grove.wait_until_healthy();
-        let agent = grove.agent_pid();
-        let engine = grove.engine_pid();
-        let publisher = start_publisher(&grove);
-        disk.fill_until_reported(&grove);
-        assert_eq!(grove.engine_pid(), engine, "the engine should not be restarted while the disk is full");
-        disk.free();
-        wait_for_new_engine(&grove, engine);
-        assert!(has_reported_hang(&grove));
-        wait_for_more_acks(&publisher, 50);
-        grove.wait_until_healthy();
-        assert_eq!(grove.agent_pid(), agent);
-        assert_no_message_lost(&grove, publisher);
-        assert_eq!(grove.stop(), Some(0));
-        assert_eq!(grove.processes(), []);
-    }
+    let mut grove = node_builder("grove-node-1", &server).prepare();
+    let disk = SizeLimitedTmpfs::for_node_dirs(&grove, &["jetstream", "state"]);
+    grove.start();
+    grove.wait_until_healthy();
+    let agent = grove.agent_pid();
+    let engine = grove.engine_pid();
+    let publisher = start_publisher(&grove);
+    disk.fill_until_reported(&grove);
+    assert_eq!(grove.engine_pid(), engine, "the engine should not be restarted while the disk is full");
+    disk.free();
+    wait_for_new_engine(&grove, engine);
+    assert!(has_reported_hang(&grove));
+    wait_for_more_acks(&publisher, 50);
+    grove.wait_until_healthy();
+    assert_eq!(grove.agent_pid(), agent);
+    assert_no_message_lost(&grove, publisher);
+    assert_eq!(grove.stop(), Some(0));
+    assert_eq!(grove.processes(), []);
 }

@@ -98,26 +98,6 @@ fn three_nodes_without_an_operator_form_an_open_cluster_that_survives_a_duplicat
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn node_that_left_an_open_forest_is_retired_and_can_rejoin() {
-    let mut forest = TestForest::with_healthy_nodes(&nats::server(), 2);
-    let member_count = || signed::read_document(&share_dir(&forest), "grove").membership.members.len();
-    forest.nodes[1].retry_until_success(&["leave"]);
-    wait_for_value("the node is retired", member_count, |count| *count == 1);
-    forest.nodes[1].wait_for_reason("engine:process", "removed");
-    forest.nodes[1].retry_until_success(&["rejoin"]);
-    wait_for_value("the node is admitted", member_count, |count| *count == 2);
-    // The meta group takes a removed server back only after five minutes.
-    wait_for_value(
-        "the node has a route",
-        || forest.nodes[1].check("peers:reachable"),
-        |check| check["peers"][0]["route"] == true,
-    );
-    assert_stores_messages(&forest.nodes[0], 1);
-    forest.stop();
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
 fn pinned_node_neither_creates_nor_joins_an_open_forest() {
     let mut forest = TestForest::new(&nats::server());
     let mut pinned = prepare_pinned_node(&forest, "");

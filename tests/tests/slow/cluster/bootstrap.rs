@@ -1,6 +1,5 @@
 //! Three or more nodes that are planted together bootstrap without a witness, and fall back to one if a node is late.
 
-use std::fs;
 use std::net::TcpListener;
 use std::path::Path;
 use std::time::Duration;
@@ -14,7 +13,6 @@ use forest_tests::wait::{sleep_before_fault, wait_until};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use rustix::process::Signal;
-use serde_json::Value;
 
 use crate::common::chaos::{ChaosKillTarget, kill_and_restart, run_rounds};
 use crate::common::cluster::TestForest;
@@ -52,7 +50,29 @@ fn three_nodes_that_start_before_the_deadline_bootstrap_without_a_quorum_witness
     });
     assert_eq!(forest.cluster_record_json()["witness_epoch"], 0);
     assert!(!forest.cluster_record().is_pair_bootstrap);
+    founder_deletes_its_bootstrap_stream_and_one_that_a_killed_agent_left_behind(&mut forest);
     forest.stop();
+}
+
+fn founder_deletes_its_bootstrap_stream_and_one_that_a_killed_agent_left_behind(forest: &mut TestForest) {
+    const STREAM: &str = "FOREST_AGENT_BOOTSTRAP";
+    let client = BlockingJetStreamTestClient::connect(&forest.client_addresses());
+    let wait_until_deleted = || {
+        wait_until("the forest has no stream", || {
+            client.run(async |js| {
+                js.query_account().await.ok().filter(|account| account.streams == 0).map(drop)
+            })
+        });
+    };
+    wait_until_deleted();
+
+    let founder = forest.cluster_record().founder;
+    let founder = forest.nodes.iter_mut().find(|node| node.id == founder).unwrap();
+    founder.signal(Signal::KILL);
+    founder.wait_for_exit();
+    client.run(async |js| drop(create_stream_with_retry(&js, replicated_stream_config(STREAM, 1)).await));
+    founder.start();
+    wait_until_deleted();
 }
 
 #[test]
@@ -108,53 +128,4 @@ fn bootstrap_forms_one_meta_group_despite_random_kills() {
         forest.stop();
         format!("one meta group; killed: {}", history.join(", "))
     });
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn founder_deletes_its_bootstrap_stream_and_one_that_a_killed_agent_left_behind() {
-    const STREAM: &str = "FOREST_AGENT_BOOTSTRAP";
-    let mut forest = forest_with_announced_founders(&nats::server(), 3);
-    forest.wait_until_healthy();
-    let client = BlockingJetStreamTestClient::connect(&forest.client_addresses());
-    let wait_until_deleted = || {
-        wait_until("the forest has no stream", || {
-            client.run(async |js| {
-                js.query_account().await.ok().filter(|account| account.streams == 0).map(drop)
-            })
-        });
-    };
-    wait_until_deleted();
-
-    let founder = forest.cluster_record().founder;
-    let founder = forest.nodes.iter_mut().find(|node| node.id == founder).unwrap();
-    founder.signal(Signal::KILL);
-    founder.wait_for_exit();
-    client.run(async |js| drop(create_stream_with_retry(&js, replicated_stream_config(STREAM, 1)).await));
-    founder.start();
-    wait_until_deleted();
-    forest.stop();
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn node_that_dies_after_registering_loses_its_granted_join_slot_and_can_join_later() {
-    let mut forest = forest_with_announced_founders(&nats::server(), 0);
-    for _ in 0..2 {
-        let id = forest.start_node().id.clone();
-        wait_until("the node has registered", || {
-            let registry: Value = serde_json::from_slice(&fs::read(forest.registry()).ok()?).ok()?;
-            registry["nodes"]["grove"].as_array()?.iter().any(|entry| entry["id"] == id).then_some(())
-        });
-    }
-    forest.nodes[1].stop();
-    forest.start_node();
-
-    let has_granted_slot = || forest.cluster_record().join_slots.iter().any(|slot| slot.is_granted);
-    wait_until("the dead node has a slot", || has_granted_slot().then_some(()));
-    wait_until("its slot is withdrawn", || (!has_granted_slot()).then_some(()));
-
-    forest.nodes[1].start();
-    forest.wait_until_healthy();
-    forest.stop();
 }

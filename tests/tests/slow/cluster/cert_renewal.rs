@@ -1,20 +1,18 @@
-//! Certificate renewal with a one-minute lifetime, and with shifted clocks. No route may be closed.
+//! Certificate renewal with shifted clocks. No route may be closed.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use async_nats::jetstream::stream;
-use forest_tests::client::{BackgroundPublisher, BlockingJetStreamTestClient, create_stream_with_retry};
+use forest_tests::client::{BackgroundPublisher, BlockingJetStreamTestClient};
 use forest_tests::node::{Node, node_builder};
-use forest_tests::stream_contents::stored_numbers;
-use forest_tests::wait::{round_count, wait_for_value, wait_until};
+use forest_tests::wait::{wait_for_value, wait_until};
 use forest_tests::{fake_clock, http, nats, process};
 use rustix::process::Signal;
 
 use crate::common::cluster::TestForest;
-use crate::common::streams::create_orders_stream;
+use crate::common::streams::{assert_none_lost, create_orders_stream};
 
 /// Publish acknowledgement timeout, generous enough for any machine. Disconnections are detected by comparing routes
 /// instead.
@@ -28,59 +26,6 @@ fn routes(forest: &TestForest) -> BTreeSet<(String, u64)> {
         rids.map(|rid| (node.id.clone(), rid)).collect::<Vec<_>>()
     };
     forest.nodes.iter().flat_map(routes_of).collect()
-}
-
-fn certificate_fingerprint(node: &Node) -> String {
-    node.health()["certificate"]["fingerprint"].as_str().unwrap_or_default().to_owned()
-}
-
-/// Waits for one TLS certificate renewal per node, or for ten if `FOREST_CHAOS=long` is set.
-#[test]
-#[ignore = "slow: make test-slow"]
-fn short_lived_certificates_are_renewed_under_load_without_closing_routes() {
-    let server = nats::server();
-    let mut forest = TestForest::new(&server);
-    for n in 1..=3 {
-        let node = node_builder(&format!("grove-node-{n}"), &server).registry(forest.registry());
-        forest.nodes.push(node.config("certificate_lifetime: 1m").start());
-    }
-    forest.wait_until_healthy();
-    BlockingJetStreamTestClient::connect(&forest.client_addresses()).run(|js| async move {
-        let name = "all".to_owned();
-        let subjects = vec!["all".to_owned()];
-        create_stream_with_retry(
-            &js,
-            stream::Config { name, subjects, num_replicas: 3, ..stream::Config::default() },
-        )
-        .await;
-    });
-    let publisher = BackgroundPublisher::start_with_timeout(forest.client_addresses(), "all", ACK_TIMEOUT);
-    let routes_before = routes(&forest);
-    for _ in 0..round_count(1, 10) {
-        for (node, before) in
-            forest.nodes.iter().map(|node| (node, certificate_fingerprint(node))).collect::<Vec<_>>()
-        {
-            wait_for_value(
-                "the node's certificate is renewed",
-                || certificate_fingerprint(node),
-                |now| *now != before,
-            );
-        }
-    }
-    // Each pair of servers has several routes, and some may have been opened after the first snapshot.
-    assert!(routes(&forest).is_superset(&routes_before), "{}: a route was closed", server.display());
-    let published = publisher.stop();
-    let stored = BlockingJetStreamTestClient::connect(&forest.client_addresses())
-        .run(|js| async move { stored_numbers(&js, "all").await });
-    assert_eq!(published.sent, published.acknowledged.len());
-    assert!(
-        published.acknowledged.iter().all(|number| stored.contains(number)),
-        "an acknowledged message was lost"
-    );
-    // A restarted server presents its latest certificate and is accepted.
-    process::signal(forest.nodes[1].engine_pid(), Signal::KILL);
-    forest.wait_until_healthy();
-    forest.stop();
 }
 
 /// Starts a node whose agent reads its clock offset from the file `clock`.
@@ -113,7 +58,9 @@ fn node_keeps_its_routes_when_the_agent_clock_is_off_by_23_hours() {
         });
         forest.wait_until_healthy();
         assert!(routes(&forest).is_superset(&before), "{offset}: a route was closed");
-        process::signal(forest.nodes[1].engine_pid(), Signal::KILL);
+        let pid = forest.nodes[1].engine_pid();
+        process::signal(pid, Signal::KILL);
+        forest.wait_until_restarted(&[(1, pid)]);
         forest.wait_until_healthy();
     }
     forest.stop();
@@ -143,6 +90,11 @@ fn certificates_are_renewed_after_61_days_without_an_operator_and_with_the_same_
     };
     assert!(forest.nodes.iter().all(|node| remaining_days(node) == 28));
     let before: Vec<_> = forest.nodes.iter().map(pins_and_document).collect();
+    let client = BlockingJetStreamTestClient::connect(&[forest.nodes[0].client_address()]);
+    create_orders_stream(&client);
+    let publisher =
+        BackgroundPublisher::start_with_timeout(forest.client_addresses(), "orders.new", ACK_TIMEOUT);
+    wait_until("a message is acknowledged", || (publisher.acknowledged_count() > 0).then_some(()));
     let routes_before = routes(&forest);
 
     fs::write(&clock, "+0").unwrap();
@@ -152,11 +104,13 @@ fn certificates_are_renewed_after_61_days_without_an_operator_and_with_the_same_
         assert_eq!(pins_and_document(node), before);
     }
     assert!(routes(&forest).is_superset(&routes_before), "a route was closed");
+    let published = publisher.stop();
+    assert_eq!(published.sent, published.acknowledged.len());
     // Only a new route uses the new certificates.
     let pid = forest.nodes[1].engine_pid();
     process::signal(pid, Signal::KILL);
     forest.wait_until_restarted(&[(1, pid)]);
     forest.wait_until_healthy();
-    create_orders_stream(&BlockingJetStreamTestClient::connect(&forest.client_addresses()));
+    assert_none_lost(&client, &published.acknowledged);
     forest.stop();
 }

@@ -1,5 +1,4 @@
-//! Stress tests of bootstrap and growth: nodes start simultaneously, or processes are killed at random times. The
-//! forest must converge without losing an acknowledged message.
+//! Processes are killed at random times while a forest grows. It must converge without losing an acknowledged message.
 //!
 //! Each round has its own seed. `FOREST_CHAOS=long` runs more rounds, and `FOREST_CHAOS_SEED` sets the first seed.
 
@@ -11,59 +10,18 @@ use forest_tests::client::{BackgroundPublisher, BlockingJetStreamTestClient, cre
 use forest_tests::stream_contents::stored_numbers;
 use forest_tests::wait::{sleep_before_fault, wait_until};
 use rand::rngs::StdRng;
+use rand::seq::SliceRandom as _;
 use rand::{RngExt, SeedableRng};
 
+use crate::common::chaos::ChaosKillTarget::{Agent, All, Engine, Host, Witness};
 use crate::common::chaos::{ChaosKillTarget, kill_and_restart, run_rounds};
 use crate::common::cluster::TestForest;
 use crate::common::streams::{replicated_stream_config, scale_up_streams};
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn three_nodes_started_simultaneously_form_one_meta_group() {
-    run_rounds("simultaneous start", (3, 20), |_, server| {
-        let mut forest = TestForest::new(server);
-        for _ in 0..3 {
-            forest.start_node();
-        }
-        forest.wait_until_healthy();
-        let founder = forest.cluster_record_json()["founder"].as_str().unwrap().to_owned();
-        forest.stop();
-        format!("one meta group, bootstrapped by {founder}")
-    });
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn adding_nodes_loses_no_messages_when_agents_are_killed() {
-    grow_while_killing(ChaosKillTarget::Agent);
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn adding_nodes_loses_no_messages_when_nats_servers_are_killed() {
-    grow_while_killing(ChaosKillTarget::Engine);
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn adding_nodes_loses_no_messages_when_the_quorum_witness_is_killed() {
-    grow_while_killing(ChaosKillTarget::Witness);
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn adding_nodes_loses_no_messages_when_hosts_are_killed() {
-    grow_while_killing(ChaosKillTarget::Host);
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn adding_nodes_loses_no_messages_when_all_processes_are_killed() {
-    grow_while_killing(ChaosKillTarget::All);
-}
-
-fn grow_while_killing(victim: ChaosKillTarget) {
-    run_rounds(&format!("kill -9 of {victim:?}"), (3, 10), |seed, server| {
+fn adding_nodes_loses_no_messages_despite_random_process_kills() {
+    run_rounds("growth with random kills", (2, 50), |seed, server| {
         let mut random = StdRng::seed_from_u64(seed);
         let mut forest = TestForest::with_healthy_nodes(server, 1);
         let client = BlockingJetStreamTestClient::connect(&forest.client_addresses());
@@ -76,21 +34,23 @@ fn grow_while_killing(victim: ChaosKillTarget) {
             create_stream_with_retry(&js, config).await;
         });
         let publisher = BackgroundPublisher::start(forest.client_addresses(), "orders.new");
+        let mut victims = [Agent, Engine, Witness, Host, All];
+        victims.shuffle(&mut random);
         let mut history = Vec::new();
-        let mut kill_randomly = |forest: &mut TestForest, times: u64| {
-            for _ in 0..times {
+        let mut kill_randomly = |forest: &mut TestForest, victims: &[ChaosKillTarget]| {
+            for &victim in victims {
                 let wait = Duration::from_millis(random.random_range(0..2500));
                 sleep_before_fault(wait);
                 history.push(format!(
-                    "{} after {} ms",
+                    "{victim:?} of {} after {} ms",
                     kill_and_restart(forest, victim, &mut random),
                     wait.as_millis()
                 ));
             }
         };
-        for times in [1 + seed % 3, 1 + seed / 3 % 3] {
+        for victims in victims.chunks(3) {
             forest.start_node();
-            kill_randomly(&mut forest, times);
+            kill_randomly(&mut forest, victims);
         }
         forest.wait_until_healthy();
         let mut publishers = vec![("orders", publisher)];
@@ -103,7 +63,7 @@ fn grow_while_killing(victim: ChaosKillTarget) {
         scale_up_streams(&client, &["orders"], 3);
         publishers
             .push(("replicated", BackgroundPublisher::start(forest.client_addresses(), "replicated.new")));
-        kill_randomly(&mut forest, 2);
+        kill_randomly(&mut forest, &victims);
         forest.wait_until_healthy();
         let mut count = 0;
         let mut gap = Duration::ZERO;
@@ -115,7 +75,7 @@ fn grow_while_killing(victim: ChaosKillTarget) {
             let stored: HashSet<u64> = client.run(|js| async move { stored_numbers(&js, name).await });
             let lost: Vec<_> =
                 published.acknowledged.iter().filter(|number| !stored.contains(number)).collect();
-            assert_eq!(lost, [&0; 0], "{victim:?}, round {seed}, {name}: acknowledged messages were lost");
+            assert_eq!(lost, [&0; 0], "round {seed}, {name}: acknowledged messages were lost");
             count += published.acknowledged.len();
             gap = gap.max(published.longest_gap);
         }

@@ -1,13 +1,13 @@
-//! Nodes leave a forest permanently while it is under load, and no data is lost.
+//! Nodes join a forest and leave it permanently while it is under load, and no data is lost.
 
 mod chaos;
 mod dead;
 mod refused;
 mod rejoin;
 
-use std::collections::HashSet;
 use std::path::Path;
 
+use async_nats::jetstream::context::CreateStreamErrorKind;
 use async_nats::jetstream::{consumer, stream};
 use forest_tests::client::{
     BackgroundConsumer, BackgroundPublisher, BlockingJetStreamTestClient, create_stream_with_retry,
@@ -15,12 +15,12 @@ use forest_tests::client::{
 use forest_tests::nats;
 use forest_tests::node::Node;
 use forest_tests::stream_contents::stored_numbers;
-use forest_tests::wait::{wait_for_value, wait_until};
+use forest_tests::wait::wait_until;
 use serde_json::Value;
 
-use crate::common::cluster::TestForest;
+use crate::common::cluster::{TestForest, wait_for_zero_restarts};
 use crate::common::schema::assert_matches_schema;
-use crate::common::streams::replicated_stream_config;
+use crate::common::streams::{consume_exactly, replicated_stream_config, scale_up_streams};
 
 impl TestForest {
     /// Runs `leave` on node `index`, removes it from the list of nodes, and returns the command's JSON output.
@@ -52,10 +52,11 @@ impl TestForest {
     }
 }
 
-/// Creates typical application data: a stream, a KV bucket and a partly consumed work queue.
-fn create_test_data(client: &BlockingJetStreamTestClient, replicas: usize) {
+/// Creates typical application data: two streams, a KV bucket and a partly consumed work queue.
+fn create_test_data(client: &BlockingJetStreamTestClient) {
     client.run(|js| async move {
-        create_stream_with_retry(&js, replicated_stream_config("orders", replicas)).await;
+        create_stream_with_retry(&js, replicated_stream_config("orders", 1)).await;
+        create_stream_with_retry(&js, replicated_stream_config("refunds", 1)).await;
         let bucket = stream::Config {
             subjects: vec!["$KV.settings.>".to_owned()],
             max_messages_per_subject: 5,
@@ -63,14 +64,14 @@ fn create_test_data(client: &BlockingJetStreamTestClient, replicas: usize) {
             deny_delete: true,
             allow_direct: true,
             discard: stream::DiscardPolicy::New,
-            ..replicated_stream_config("KV_settings", replicas)
+            ..replicated_stream_config("KV_settings", 1)
         };
         create_stream_with_retry(&js, bucket).await;
         js.get_key_value("settings").await.unwrap().put("colour", "green".into()).await.unwrap();
         let retention = stream::RetentionPolicy::WorkQueue;
         let queue = create_stream_with_retry(
             &js,
-            stream::Config { retention, ..replicated_stream_config("jobs", replicas) },
+            stream::Config { retention, ..replicated_stream_config("jobs", 1) },
         )
         .await;
         let durable =
@@ -79,7 +80,7 @@ fn create_test_data(client: &BlockingJetStreamTestClient, replicas: usize) {
         for number in 1..=20 {
             js.publish("jobs.x", number.to_string().into()).await.unwrap().await.unwrap();
         }
-        crate::common::streams::consume_exactly(&worker, 1..=8).await;
+        consume_exactly(&worker, 1..=8).await;
     });
 }
 
@@ -87,37 +88,16 @@ fn create_test_data(client: &BlockingJetStreamTestClient, replicas: usize) {
 fn assert_test_data(client: &BlockingJetStreamTestClient) {
     client.run(|js| async move {
         let worker = js.get_stream("jobs").await.unwrap().get_consumer("worker").await.unwrap();
-        crate::common::streams::consume_exactly(&worker, 9..=20).await;
+        consume_exactly(&worker, 9..=20).await;
         let settings = js.get_key_value("settings").await.unwrap();
         assert_eq!(settings.get("colour").await.unwrap().unwrap(), "green");
     });
 }
 
-fn scale_up(client: &BlockingJetStreamTestClient, replicas: usize) {
-    client.run(|js| async move {
-        for name in ["orders", "KV_settings", "jobs"] {
-            let stream = js.get_stream(name).await.unwrap();
-            let scaled = stream::Config { num_replicas: replicas, ..stream.cached_info().config.clone() };
-            // The update can time out although it took effect, so the state is read back below.
-            let _ = js.update_stream(scaled).await;
-        }
-    });
-    for name in ["orders", "KV_settings", "jobs"] {
-        wait_until(&format!("{name} has {replicas} current replicas"), || {
-            let info =
-                client.run(|js| async move { js.get_stream(name).await.ok()?.info().await.ok().cloned() });
-            let others = info?.cluster?.replicas;
-            (others.len() + 1 == replicas && others.iter().all(|replica| replica.current)).then_some(())
-        });
-    }
-}
-
-/// The test forest grows to five nodes if `FOREST_CHAOS=long` is set, and to three otherwise.
 #[test]
 #[ignore = "slow: make test-slow"]
 fn forest_grows_and_shrinks_back_to_one_node_under_load() {
-    let long = std::env::var("FOREST_CHAOS").is_ok_and(|mode| mode == "long");
-    grow_and_shrink(&nats::server(), if long { 5 } else { 3 });
+    grow_and_shrink(&nats::server(), 5);
 }
 
 /// Servers before 2.15 remove a stream's replicas differently, and the agent waits longer between its removal requests.
@@ -129,60 +109,74 @@ fn forest_grows_and_shrinks_under_load_on_the_oldest_supported_server() {
 
 fn grow_and_shrink(server: &Path, max_nodes: usize) {
     let mut forest = TestForest::with_healthy_nodes(server, 1);
+    create_test_data(&BlockingJetStreamTestClient::connect(&forest.client_addresses()));
+
+    assert_loses_no_messages(&mut forest, "orders", "orders.new", |forest| {
+        grow_without_restarts(forest, max_nodes);
+    });
+    assert_loses_no_messages(&mut forest, "refunds", "refunds.new", shrink_to_one_node);
+
+    assert_test_data(&BlockingJetStreamTestClient::connect(&forest.client_addresses()));
+    forest.stop();
+}
+
+/// Publishes to `stream` and consumes it during `change`. Every acknowledged message must be stored and delivered.
+fn assert_loses_no_messages(
+    forest: &mut TestForest,
+    stream: &'static str,
+    subject: &'static str,
+    change: impl FnOnce(&mut TestForest),
+) {
+    let publisher = BackgroundPublisher::start(forest.client_addresses(), subject);
+    let reader = BackgroundConsumer::start(forest.client_addresses(), stream);
+    wait_until("a message is acknowledged", || (publisher.acknowledged_count() > 0).then_some(()));
+
+    change(forest);
+
+    let acknowledged = publisher.stop().acknowledged;
     let client = BlockingJetStreamTestClient::connect(&forest.client_addresses());
-    create_test_data(&client, 1);
-    for _ in 0..2 {
+    let stored = client.run(async |js| stored_numbers(&js, stream).await);
+    let lost: Vec<_> = acknowledged.iter().filter(|number| !stored.contains(number)).collect();
+    assert_eq!(lost, [&0; 0], "acknowledged messages of {stream} were lost");
+    wait_until("the reader has consumed all acknowledged messages", || {
+        (reader.count_missing(&acknowledged) == 0).then_some(())
+    });
+    reader.stop();
+}
+
+fn grow_without_restarts(forest: &mut TestForest, max_nodes: usize) {
+    let client = BlockingJetStreamTestClient::connect(&forest.client_addresses());
+    for node_count in 1..3 {
+        stream_replicas_are_never_placed_on_the_quorum_witness_server(&client, node_count);
         forest.start_node();
         forest.wait_until_healthy();
     }
-    scale_up(&client, 3);
+    scale_up_streams(&client, &["orders", "refunds", "KV_settings", "jobs"], 3);
     while forest.nodes.len() < max_nodes {
         forest.start_node();
     }
     forest.wait_until_healthy();
-    drop(client);
-    let clients = forest.client_addresses();
-    let client = BlockingJetStreamTestClient::connect(&clients);
-    let publisher = BackgroundPublisher::start(clients.clone(), "orders.new");
-    let reader = BackgroundConsumer::start(clients, "orders");
-    // The founder leaves first. Of the last three nodes, the first to leave has no witness, and the second may have
-    // one.
+    forest.nodes.iter().for_each(wait_for_zero_restarts);
+}
+
+fn stream_replicas_are_never_placed_on_the_quorum_witness_server(
+    client: &BlockingJetStreamTestClient,
+    node_count: usize,
+) {
+    let refusal = wait_until("the server responds to a stream that needs the witness", || {
+        let config = replicated_stream_config("oversized", node_count + 1);
+        let error = client.run(async |js| js.create_stream(config).await.unwrap_err());
+        (error.kind() != CreateStreamErrorKind::TimedOut).then(|| format!("{error:?}"))
+    });
+    assert!(refusal.contains("no suitable peers"), "{node_count} nodes: {refusal}");
+}
+
+/// The founder leaves first. Of the last three nodes, the first to leave has no witness, and the second may have one.
+fn shrink_to_one_node(forest: &mut TestForest) {
     while forest.nodes.len() > 1 {
         let result = forest.leave(0);
         assert_eq!(result["lost"], serde_json::json!([]), "{result:#}");
         forest.wait_until_healthy();
     }
-    assert_eq!(forest.nodes.len(), 1);
-    let published = publisher.stop();
-    let stored: HashSet<u64> = client.run(|js| async move { stored_numbers(&js, "orders").await });
-    let lost: Vec<_> = published.acknowledged.iter().filter(|number| !stored.contains(number)).collect();
-    assert_eq!(lost, [&0; 0], "acknowledged messages were lost");
-    wait_for_value(
-        "the reader has consumed all acknowledged messages",
-        || {
-            let reader = client.run(|js| async move {
-                let mut reader = js
-                    .get_stream("orders")
-                    .await
-                    .ok()?
-                    .get_consumer::<consumer::pull::Config>("reader")
-                    .await
-                    .ok()?;
-                reader.info().await.ok().cloned()
-            });
-            (reader.is_some(), reader)
-        },
-        |_| reader.count_missing(&published.acknowledged) == 0,
-    );
-    reader.stop();
-    assert_test_data(&client);
-    let record = forest.cluster_record_json();
-    assert_eq!(record["founder"], forest.nodes[0].id.as_str(), "{:#}", record["founder"]);
-    println!(
-        "{}: {} acknowledged, longest gap {:?}",
-        server.display(),
-        published.acknowledged.len(),
-        published.longest_gap
-    );
-    forest.stop();
+    assert_eq!(forest.cluster_record().founder, forest.nodes[0].id);
 }

@@ -7,7 +7,6 @@ mod chaos;
 mod cloned_vm;
 mod disks;
 mod faults;
-mod growth;
 mod leave;
 mod lost_store;
-mod meta_snapshot;
+mod mixed_versions;

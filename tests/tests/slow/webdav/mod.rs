@@ -1,4 +1,4 @@
 //! The registry's WebDAV backend against real servers.
 
-mod load;
+mod faults;
 mod servers;

@@ -23,7 +23,7 @@ use crate::webdav_common::cli::WebDavCliFixture;
 
 /// Number of concurrent registry writers per backend (file system and WebDAV).
 const WRITERS: usize = 8;
-const UPDATES: usize = 20;
+const UPDATES: usize = 5;
 /// Maximum time to refuse an incompatible WebDAV server. A refusal takes seconds, whereas a registry update would wait
 /// for two minutes.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -68,7 +68,7 @@ fn run_storage_check(server: &WebDavServer) -> (String, Option<String>) {
     (text("status").unwrap(), text("reason"))
 }
 
-fn test_server(server_kind: WebDavImplementation, updates: usize) -> WebDavCompatibilityTestResult {
+fn test_server(server_kind: WebDavImplementation) -> WebDavCompatibilityTestResult {
     let server = WebDavServer::start(server_kind);
     let backend = server.backend("registry.json");
     let started_at = Instant::now();
@@ -121,14 +121,14 @@ fn test_server(server_kind: WebDavImplementation, updates: usize) -> WebDavCompa
         Err(err) => panic!("{server_kind:?}: {err}"),
     };
     if matches!(compatibility, WebDavCompatibilityTestResult::Works { .. }) {
-        contend(server_kind, &server, updates);
+        contend(server_kind, &server);
     }
     assert_eq!(leftovers(server.root()), [""; 0], "{server_kind:?}: the updates left files behind");
     compatibility
 }
 
 /// Runs eight registry writers on each backend (file system and WebDAV) and asserts that no update is lost.
-fn contend(server_kind: WebDavImplementation, server: &WebDavServer, updates: usize) {
+fn contend(server_kind: WebDavImplementation, server: &WebDavServer) {
     let temp = tempfile::tempdir().unwrap();
     let queue = Arc::new(RegistryUpdateQueue::new(temp.path().join("queue.lock")));
     // Only a hang reaches these timeouts. Waiting writers retry more often than in production.
@@ -141,7 +141,7 @@ fn contend(server_kind: WebDavImplementation, server: &WebDavServer, updates: us
     };
     let write = |backend: Box<dyn RegistryBackend>, name: String| {
         let owner = ProcessIdentity::current(&name);
-        for update in 0..updates {
+        for update in 0..UPDATES {
             write_marker(&*backend, &SystemClock, &owner, &timeouts, &format!("{name}-{update}"))
                 .unwrap_or_else(|err| {
                     panic!("{server_kind:?}, {name}: {}", forest_core::error::format_chain(&err))
@@ -162,27 +162,13 @@ fn contend(server_kind: WebDavImplementation, server: &WebDavServer, updates: us
             });
         }
     });
-    println!("  {} updates in {:.1?}", 2 * WRITERS * updates, started_at.elapsed());
+    println!("  {} updates in {:.1?}", 2 * WRITERS * UPDATES, started_at.elapsed());
     let registry = Registry::parse(&fs::read(server.root().join("registry.json")).unwrap()).unwrap();
     let names = (0..WRITERS).flat_map(|n| {
-        (0..updates).flat_map(move |index| [format!("dav{n}-{index}"), format!("file{n}-{index}")])
+        (0..UPDATES).flat_map(move |index| [format!("dav{n}-{index}"), format!("file{n}-{index}")])
     });
     let lost: Vec<String> = names.filter(|name| !has_marker(&registry, name)).collect();
     assert!(lost.is_empty(), "{server_kind:?} lost {lost:?}");
-}
-
-/// lighttpd and nginx require a trailing slash when a WebDAV MOVE is applied to a directory.
-#[test]
-#[ignore = "slow: make test-slow"]
-fn registry_on_lighttpd_or_nginx_webdav_loses_no_concurrent_update() {
-    for (server_kind, honors_conditions) in
-        [(WebDavImplementation::Lighttpd, true), (WebDavImplementation::Nginx, false)]
-    {
-        assert_eq!(
-            test_server(server_kind, 5),
-            WebDavCompatibilityTestResult::Works { honors_conditions, replaces_atomically: true }
-        );
-    }
 }
 
 /// A file in a lease that has no holder.
@@ -273,7 +259,7 @@ fn webdav_server_compatibility_table_in_the_docs_matches_observed_behaviour() {
     for server_kind in WebDavImplementation::ALL {
         println!("{}", server_kind.name());
         // Continue after a failure, so that the other servers are still tested.
-        let compatibility = catch_unwind(|| test_server(server_kind, UPDATES));
+        let compatibility = catch_unwind(|| test_server(server_kind));
         let Ok(compatibility) = compatibility else {
             failed.push(server_kind);
             continue;

@@ -20,7 +20,7 @@ use crate::common::streams::replicated_stream_config;
 #[test]
 #[ignore = "slow: make test-slow"]
 fn node_leaves_the_cluster_without_data_loss_despite_random_process_kills() {
-    run_rounds("leave with random kills", (3, 30), |seed, server| {
+    run_rounds("leave with random kills", (2, 30), |seed, server| {
         let mut random = StdRng::seed_from_u64(seed);
         let count = random.random_range(2..4);
         let leaving_node = random.random_range(0..count);

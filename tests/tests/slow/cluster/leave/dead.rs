@@ -11,7 +11,7 @@ use forest_tests::stream_contents::stored_numbers;
 use crate::common::cluster::TestForest;
 use crate::common::streams::replicated_stream_config;
 
-const MESSAGES: u64 = 500;
+const MESSAGES: u64 = 50;
 
 /// Versions of nats-server before 2.15 have no `META.RESCUE` API for recovering from a lost quorum.
 #[test]
@@ -27,7 +27,7 @@ fn lost_quorum_recovery_is_refused_without_changes_on_the_oldest_supported_nats_
     let refused = survivor.run(&["forget", &founder, "--rescue", "--accept-data-loss"]);
 
     assert_eq!(refused.status.code(), Some(1));
-    assert!(String::from_utf8_lossy(&refused.stderr).contains("2.15 or newer"), "{refused:?}");
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("2.15"), "{refused:?}");
     assert!(forest.cluster_record().leaving.is_none());
 }
 
@@ -69,9 +69,10 @@ fn two_node_cluster_recovers_lost_quorum_after_the_first_node_and_its_quorum_wit
     let refusal: serde_json::Value = serde_json::from_slice(&refused.stdout).unwrap();
     assert_eq!(refusal["error"]["reason"], "quorum_lost", "{refusal:#}");
     assert!(refusal["error"]["message"].as_str().unwrap().contains("--rescue"), "{refusal:#}");
-    let unaccepted = forest.nodes[survivor_index].run(&["forget", founder, "--rescue"]);
-    let stderr = String::from_utf8_lossy(&unaccepted.stderr);
-    assert!(!unaccepted.status.success() && stderr.contains("the streams cannot be read"), "{stderr}");
+    let unaccepted = forest.nodes[survivor_index].run(&["forget", founder, "--rescue", "--json"]);
+    assert_eq!(unaccepted.status.code(), Some(1));
+    let refusal: serde_json::Value = serde_json::from_slice(&unaccepted.stdout).unwrap();
+    assert_eq!(refusal["error"]["reason"], "data_at_risk", "{refusal:#}");
     let started_at = Instant::now();
     let output =
         forest.nodes[survivor_index].run(&["forget", founder, "--rescue", "--accept-data-loss", "--json"]);

@@ -25,57 +25,35 @@ fn entry_count(forest: &TestForest) -> usize {
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn last_node_can_leave_a_cluster_that_still_has_streams_only_if_their_loss_is_accepted() {
-    let mut forest = TestForest::with_healthy_nodes(&nats::server(), 1);
-    let client = BlockingJetStreamTestClient::connect(&forest.client_addresses());
-    client
-        .run(|js| async move { create_stream_with_retry(&js, replicated_stream_config("orders", 1)).await });
-    let error = run_expecting_error(&forest, 0, &["leave"]);
-    assert_eq!(error["reason"], "leave_last_node");
-    assert!(error["message"].as_str().unwrap().contains("orders"), "{error:#}");
+fn node_may_leave_only_if_that_endangers_neither_quorum_nor_data() {
+    let mut forest = TestForest::with_healthy_nodes(&nats::server(), 3);
+    node_may_not_leave_the_cluster_if_that_would_break_quorum(&mut forest);
+    node_may_not_leave_the_cluster_if_no_other_node_has_space_for_its_stream(&forest);
+    // The dead node and the large streams are gone, so the same node may now leave.
+    forest.leave(0);
     forest.wait_until_healthy();
-    assert_eq!(run_expecting_error(&forest, 0, &["leave", "--force"])["reason"], "data_at_risk");
-    let output = forest.nodes[0].run(&["leave", "--force", "--accept-data-loss", "--json"]);
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let result: Value = serde_json::from_slice(&output.stdout).unwrap();
-    assert_eq!(result["lost"], serde_json::json!(["orders"]), "{result:#}");
-    let node = forest.assert_removed(0);
-    // The store is moved aside instead of being deleted.
-    let moved_store = node.path("jetstream/jetstream.left-0");
-    assert!(moved_store.is_dir(), "{}", moved_store.display());
-    // Running `leave` again succeeds.
-    assert!(node.run(&["leave"]).status.success());
+    last_node_can_leave_a_cluster_that_still_has_streams_only_if_their_loss_is_accepted(&mut forest);
 }
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn node_may_not_leave_the_cluster_if_that_would_break_quorum() {
-    let mut forest = TestForest::with_healthy_nodes(&nats::server(), 3);
-    assert_eq!(run_expecting_error(&forest, 0, &["forget", "grove-node-2"])["reason"], "node_alive");
-    assert_eq!(run_expecting_error(&forest, 0, &["forget", "grove-node-1"])["reason"], "node_alive");
-    let unknown = run_expecting_error(&forest, 0, &["forget", "grove-node-9"]);
+fn node_may_not_leave_the_cluster_if_that_would_break_quorum(forest: &mut TestForest) {
+    assert_eq!(run_expecting_error(forest, 0, &["forget", "grove-node-2"])["reason"], "node_alive");
+    assert_eq!(run_expecting_error(forest, 0, &["forget", "grove-node-1"])["reason"], "node_alive");
+    let unknown = run_expecting_error(forest, 0, &["forget", "grove-node-9"]);
     assert_eq!(unknown["reason"], "node_unknown");
     assert!(unknown["message"].as_str().unwrap().contains("grove-node-2"), "{unknown:#}");
     forest.kill_host(2);
     forest.nodes[0].wait_for_reason("nats:jetstream", "member_not_current");
-    let error = run_expecting_error(&forest, 0, &["leave"]);
+    let error = run_expecting_error(forest, 0, &["leave"]);
     assert_eq!(error["reason"], "leave_quorum");
     assert!(error["message"].as_str().unwrap().contains("grove-node-3"), "{error:#}");
-    assert_eq!(entry_count(&forest), 3);
-    // Once the dead node is forgotten, the leave is allowed.
+    assert_eq!(entry_count(forest), 3);
     let output = forest.nodes[1].run(&["forget", "grove-node-3", "--json"]);
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     forest.nodes.pop();
     forest.wait_until_healthy();
-    forest.leave(0);
-    forest.wait_until_healthy();
-    forest.stop();
 }
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn node_may_not_leave_the_cluster_if_no_other_node_has_space_for_its_stream() {
-    let mut forest = TestForest::with_healthy_nodes(&nats::server(), 2);
+fn node_may_not_leave_the_cluster_if_no_other_node_has_space_for_its_stream(forest: &TestForest) {
     let client = BlockingJetStreamTestClient::connect(&forest.client_addresses());
     let jsz = http::get((forest.nodes[0].ip, 8222).into(), "/jsz").unwrap().json();
     let capacity = jsz["config"]["max_storage"].as_i64().unwrap();
@@ -88,14 +66,39 @@ fn node_may_not_leave_the_cluster_if_no_other_node_has_space_for_its_stream() {
         };
         client.run(|js| async move { create_stream_with_retry(&js, config).await });
     }
-    let error = run_expecting_error(&forest, 0, &["leave"]);
+    let error = run_expecting_error(forest, 0, &["leave"]);
     assert_eq!(error["reason"], "leave_streams", "{error:#}");
     assert!(error["message"].as_str().unwrap().contains("on-first"), "{error:#}");
-    assert_eq!(entry_count(&forest), 2);
+    assert_eq!(entry_count(forest), 2);
     forest.wait_until_healthy();
     let info = client.run(|js| async move { js.get_stream("on-first").await.unwrap().cached_info().clone() });
     assert_eq!(info.cluster.unwrap().leader.unwrap(), "grove-node-1");
-    forest.stop();
+    for name in ["on-first", "on-second"] {
+        client.run(async |js| js.delete_stream(name).await.unwrap());
+    }
+}
+
+fn last_node_can_leave_a_cluster_that_still_has_streams_only_if_their_loss_is_accepted(
+    forest: &mut TestForest,
+) {
+    let client = BlockingJetStreamTestClient::connect(&forest.client_addresses());
+    client
+        .run(|js| async move { create_stream_with_retry(&js, replicated_stream_config("orders", 1)).await });
+    let error = run_expecting_error(forest, 0, &["leave"]);
+    assert_eq!(error["reason"], "leave_last_node");
+    assert!(error["message"].as_str().unwrap().contains("orders"), "{error:#}");
+    forest.wait_until_healthy();
+    assert_eq!(run_expecting_error(forest, 0, &["leave", "--force"])["reason"], "data_at_risk");
+    let output = forest.nodes[0].run(&["leave", "--force", "--accept-data-loss", "--json"]);
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let result: Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert_eq!(result["lost"], serde_json::json!(["orders"]), "{result:#}");
+    let node = forest.assert_removed(0);
+    // The store is moved aside instead of being deleted.
+    let moved_store = node.path("jetstream/jetstream.left-0");
+    assert!(moved_store.is_dir(), "{}", moved_store.display());
+    // Running `leave` again succeeds.
+    assert!(node.run(&["leave"]).status.success());
 }
 
 impl TestForest {

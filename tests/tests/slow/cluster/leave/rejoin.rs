@@ -1,15 +1,13 @@
 //! Nodes rejoin a forest after they have left or were forgotten.
 
-use forest_tests::client::{BlockingJetStreamTestClient, create_stream_with_retry};
-use forest_tests::nats;
 use forest_tests::secret_scan::files_containing;
-use forest_tests::stream_contents::stored_numbers;
 use forest_tests::wait::wait_for_value;
+use forest_tests::{nats, signed};
 use serde_json::Value;
 
 use crate::common::cluster::TestForest;
 use crate::common::schema::assert_matches_schema;
-use crate::common::streams::replicated_stream_config;
+use crate::common::streams::{create_stream_with_one_message, message_count};
 
 impl TestForest {
     /// Runs `rejoin` on node `index` and returns its JSON output.
@@ -23,7 +21,7 @@ impl TestForest {
     }
 
     #[track_caller]
-    fn leave_and_rejoin(&self, index: usize) {
+    fn leave_and_keep_the_agent_running(&self, index: usize) {
         assert_eq!(self.run_rejoin(index)["status"], "member");
         let output = self.nodes[index].run(&["leave", "--json"]);
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -39,51 +37,38 @@ impl TestForest {
             },
             Vec::is_empty,
         );
-        assert_eq!(self.run_rejoin(index)["status"], "joining");
-    }
-
-    /// Waits until node `index` is a member again, which takes more than the meta group's five-minute rejoin delay.
-    #[track_caller]
-    fn wait_until_member(&mut self, index: usize) {
-        let status = self.nodes[index].run(&["status", "--wait", "400s"]);
-        assert!(status.status.success(), "{}", String::from_utf8_lossy(&status.stdout));
-        self.wait_until_healthy();
     }
 }
 
-/// The meta group rejects a server for five minutes after a peer-remove. The node must not report healthy during that
-/// time.
+/// The meta group rejects a server for five minutes after a peer-remove, so both nodes wait for that together.
 #[test]
 #[ignore = "slow: make test-slow"]
-fn rejoining_node_reports_not_member_while_the_meta_group_rejects_it_after_peer_remove() {
-    let mut forest = TestForest::with_healthy_nodes(&nats::server(), 2);
-    forest.leave_and_rejoin(1);
-    forest.nodes[1].wait_for_reason("nats:jetstream", "not_member");
-    forest.stop();
-}
+fn nodes_rejoin_the_cluster_after_leaving_gracefully_and_after_being_removed_as_dead() {
+    let mut forest = TestForest::with_healthy_nodes(&nats::server(), 3);
+    let share = forest.share.path().join("share");
+    let member_count = || signed::read_document(&share, "grove").membership.members.len();
+    forest.kill_host(2);
+    // The command refuses until the others have noticed that the node is gone.
+    forest.nodes[0].retry_until_success(&["forget", "grove-node-3"]);
+    let mut forgotten = forest.nodes.remove(2);
+    forest.wait_until_healthy();
+    create_stream_with_one_message(&forest.nodes[0], "orders");
+    forest.leave_and_keep_the_agent_running(1);
+    forgotten.start();
+    forgotten.wait_for_reason("engine:process", "removed");
+    forest.nodes.push(forgotten);
+    wait_for_value("both nodes are retired", member_count, |count| *count == 1);
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn node_rejoins_the_cluster_after_leaving_gracefully_and_after_being_removed_as_dead() {
-    let mut forest = TestForest::with_healthy_nodes(&nats::server(), 2);
-    let client = BlockingJetStreamTestClient::connect(&[forest.nodes[0].client_address()]);
-    client.run(|js| async move {
-        create_stream_with_retry(&js, replicated_stream_config("orders", 1)).await;
-        for number in 1..=10 {
-            js.publish("orders.x", number.to_string().into()).await.unwrap().await.unwrap();
-        }
-    });
-    forest.leave_and_rejoin(1);
-    forest.wait_until_member(1);
-
-    forest.kill_host(1);
-    let dead_id = forest.nodes[1].id.clone();
-    let output = forest.nodes[0].run(&["forget", &dead_id, "--json"]);
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    forest.nodes[1].start();
-    forest.nodes[1].wait_for_reason("engine:process", "removed");
     assert_eq!(forest.run_rejoin(1)["status"], "joining");
-    forest.wait_until_member(1);
-    assert_eq!(client.run(|js| async move { stored_numbers(&js, "orders").await }), (1..=10).collect());
+    forest.nodes[1].wait_for_reason("nats:jetstream", "not_member");
+    assert_eq!(forest.run_rejoin(2)["status"], "joining");
+
+    wait_for_value("both nodes are admitted", member_count, |count| *count == 3);
+    for node in &forest.nodes[1..] {
+        let status = node.run(&["status", "--wait", "400s"]);
+        assert!(status.status.success(), "{}", String::from_utf8_lossy(&status.stdout));
+    }
+    forest.wait_until_healthy();
+    assert_eq!(message_count(&forest.nodes[2], "orders"), 1);
     forest.stop();
 }

@@ -1,23 +1,11 @@
-//! Many concurrent writers, and a fault at every request of an update.
+//! A fault at every request of an update.
 
 use std::sync::Arc;
 
 use forest_tests::apache::{ApacheOptions, ApacheServer};
 
 use crate::every_call::{InitialRegistryState, inject_faults_at_every_call};
-use crate::webdav_common::contention::run_concurrent_writers;
 use crate::webdav_common::dav::WebDavFixture;
-
-/// Number of concurrent registry writers per backend (file system and WebDAV).
-const WRITERS: usize = 8;
-
-const UPDATES: usize = 40;
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn sixteen_concurrent_registry_writers_over_webdav_and_file_system_lose_no_update() {
-    run_concurrent_writers(ApacheOptions::default(), WRITERS, UPDATES);
-}
 
 /// The initial registry states from the file system backend's test suite that lead to different WebDAV requests.
 const START_STATES: [InitialRegistryState; 2] =

@@ -160,9 +160,12 @@ impl StreamServerResponses {
         let mut voters = views
             .iter()
             .filter_map(|(node, view)| self.servers.get(*node)?.raftz.voters(&(*view)?.raft_group));
+        // After growth from two replicas to three, all three can keep a group size of two (seen with 2.12.8). A replica
+        // that does not run may have been removed, and is then rightly missing.
+        let is_stale = |count| count > replicas.len() || count < running;
         ReplicationState {
             availability,
-            has_stale_voter: replicas.len() > 1 && voters.any(|count| count > replicas.len()),
+            has_stale_voter: replicas.len() > 1 && voters.any(is_stale),
             desired_replicas: desired,
             reconfiguring: trusted_views
                 .iter()

@@ -368,7 +368,8 @@ pub struct ReplicationState {
     /// Whether the leader reports a change of the replica set in progress. Servers before 2.15 never do.
     #[serde(default)]
     pub reconfiguring: bool,
-    /// Whether a replica still counts a former one towards its quorum, so that the group survives fewer failures.
+    /// Whether a replica still counts a former one as a voter, or does not count a new one, so that its quorum can be
+    /// wrong.
     #[serde(default)]
     pub has_stale_voter: bool,
     /// The leader's node id, or `null` if there is none.

@@ -101,6 +101,22 @@ fn replica_is_not_running_unless_its_own_server_lists_it_whatever_the_leader_rep
 }
 
 #[test]
+fn group_size_that_differs_from_the_number_of_replicas_is_stale_unless_a_replica_may_have_been_removed() {
+    let is_stale = |size: usize, running: usize| {
+        let nodes = ["n1", "n2", "n3"];
+        let mut stream = orders(3, "n1", &[("n2", true), ("n3", true)]);
+        stream["cluster"]["raft_group"] = "S".into();
+        let servers = nodes.map(|node| (node, Some(stream.clone())));
+        let mut responses = responses(&servers[..running], &nodes[running..]);
+        responses.servers.get_mut("n2").unwrap().raftz =
+            serde_json::from_value(json!({"$G": {"S": {"size": size}}})).unwrap();
+        StreamInventory::build(&responses, &listed(&[])).streams[0].replication.has_stale_voter
+    };
+    assert_eq!([2, 3, 4].map(|size| is_stale(size, 3)), [true, false, true]);
+    assert_eq!([2, 3, 4].map(|size| is_stale(size, 2)), [false, false, true]);
+}
+
+#[test]
 fn replica_without_a_raft_node_is_stopped_although_its_server_claims_to_lead() {
     let servers = [
         ("n1", Some(orders(3, "n1", &[]))),

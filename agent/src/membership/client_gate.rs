@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forest_core::nats_monitor::Varz;
+use forest_core::reason::Reason;
 use forest_core::server_config::ConfiguredServer;
 use forest_core::wait::Poller;
 use forest_jetstream::monitor::MonitoringClient;
@@ -144,7 +145,7 @@ async fn open_when_caught_up(
             // Without peers, no other server can be the real leader of one of its streams.
             let peer_count = observed.borrow().share.peers().peers.len();
             let must_wait = !is_open && peer_count > 0;
-            let has_caught_up = must_wait
+            let mut has_caught_up = must_wait
                 && monitor.check_caught_up(addr).await.is_ok()
                 && monitor.has_applied_meta_log(addr).await;
             if has_caught_up
@@ -152,6 +153,8 @@ async fn open_when_caught_up(
                 && let Err(fault) = raft_logs.delete_stale(&monitor, addr).await
             {
                 tracing::warn!(%fault, "failed to delete stale Raft logs");
+                // They cannot be deleted once the gate is open, so a server that was slow to respond is asked again.
+                has_caught_up = fault.reason != Reason::NatsUnreachable;
             }
             if !must_wait
                 || has_caught_up

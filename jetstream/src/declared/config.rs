@@ -16,7 +16,7 @@ const DEFAULT_PRIORITY_TIMEOUT: i64 = 120 * SECOND_NANOS;
 const DEFAULT_MAX_ACK_PENDING: i64 = 1000;
 const DEFAULT_MAX_WAITING: i64 = 512;
 /// The field that is compared with the count that the user chose, and not with the one that the mover has set.
-const REPLICAS_FIELD: &str = "num_replicas";
+pub(super) const REPLICAS_FIELD: &str = "num_replicas";
 
 /// The facts about a forest and one of its accounts on which the defaults depend.
 #[derive(Debug, Clone, Copy, Default)]

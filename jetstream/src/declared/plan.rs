@@ -15,7 +15,7 @@ use forest_core::streams::{DataEffectKind, PlannedDataEffect, RESTORING_KEY, for
 use forest_core::subjects::subjects_overlap;
 use serde_json::Value;
 
-use super::config::{Defaults, capped, consumer_values, stream_values, without_start};
+use super::config::{Defaults, REPLICAS_FIELD, capped, consumer_values, stream_values, without_start};
 
 /// A stream as its leader reports it.
 #[derive(Debug, Clone, Default)]
@@ -188,7 +188,12 @@ impl DeclarationSteps {
             self.refusals.push(format!("{} is being restored; finish the restore first", step.key));
             return step;
         }
-        let [before, after] = [present, &step.config].map(|config| stream_values(declared.kind, config));
+        let [mut before, after] = [present, &step.config].map(|config| stream_values(declared.kind, config));
+        // The journal has the lower count as soon as a scale-down is requested, even if the mover then refuses it.
+        let replicas = step.config.replica_setting();
+        if replicas.count > replicas.desired_for_stream() {
+            before.0.insert(REPLICAS_FIELD.to_owned(), replicas.count.into());
+        }
         let changed = self.compare_fields(&step.key, declared.kind.fields(), &before, &after);
         if changed.is_empty() {
             return step;

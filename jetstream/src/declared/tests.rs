@@ -95,6 +95,19 @@ fn stream_that_cannot_be_replicated_keeps_its_replica_when_the_forest_grows() {
 }
 
 #[test]
+fn scale_down_that_the_mover_has_not_made_is_still_a_change() {
+    let mut existing = created("streams: { A: {} }", 3);
+    let request = request("streams: { A: { num_replicas: 1 } }", 3);
+    for _attempt in 0..2 {
+        let mut plan = plan::plan(&request, &existing, BTreeSet::new(), JetStreamServerLimits::default());
+        assert_eq!(Vec::from_iter(plan.changes.iter().map(|change| &change.detail)), ["3 → 1"]);
+        let step = plan.steps.remove(0);
+        assert!(step.changes_replicas);
+        existing.get_mut("A").unwrap().info.config = step.config;
+    }
+}
+
+#[test]
 fn new_inactive_threshold_counts_as_the_loss_of_its_consumer() {
     let [before, after] = ["", "inactive_threshold: 1s"]
         .map(|keys| format!("streams: {{ A: {{ consumers: {{ c: {{ {keys} }} }} }} }}"));

@@ -79,7 +79,7 @@ impl PlannedRestartCoordinator {
         note: impl FnMut(String),
     ) -> Result<(), Fault> {
         let Some(inventory) = self.first_inventory(node).await else { return Ok(()) };
-        self.prepare_streams(node, inventory, |_| true, timeout, note).await
+        self.prepare_streams(node, inventory, |_| true, ReplicaMoverOptions::default(), timeout, note).await
     }
 
     async fn prepare_streams(
@@ -87,6 +87,7 @@ impl PlannedRestartCoordinator {
         node: &str,
         mut inventory: Arc<StreamInventory>,
         is_protected: fn(&InventoryStream) -> bool,
+        options: ReplicaMoverOptions,
         timeout: Duration,
         mut note: impl FnMut(String),
     ) -> Result<(), Fault> {
@@ -100,7 +101,7 @@ impl PlannedRestartCoordinator {
             // A move would be what refills a stream whose sources are not pinned.
             let is_movable =
                 |stream: &InventoryStream| is_protected(stream) && !unpinned.contains_key(&stream.name);
-            let moved = self.move_memory_state(node, is_movable, poller, &mut note).await;
+            let moved = self.move_memory_state(node, is_movable, options, poller, &mut note).await;
             unmoved = moved.map_err(|err| Fault::new(Reason::MemoryStateNotMoved, err.to_string()))?;
             inventory = self.streams.gather_current().await;
         }
@@ -134,11 +135,12 @@ impl PlannedRestartCoordinator {
         &self,
         node: &str,
         is_movable: impl Fn(&InventoryStream) -> bool,
+        options: ReplicaMoverOptions,
         poller: Poller,
         note: &mut impl FnMut(String),
     ) -> Result<BTreeMap<String, String>, NatsServerRequestError> {
         let mut mover = None;
-        let mover = self.streams.ensure_mover(&mut mover, ReplicaMoverOptions::default()).await?;
+        let mover = self.streams.ensure_mover(&mut mover, options).await?;
         let mut goals = ReplicaGoals::new();
         loop {
             let inventory = self.streams.gather_with_witness().await;
@@ -184,7 +186,9 @@ impl PlannedRestartCoordinator {
             _ => UNATTENDED_MOVE_TIMEOUT,
         };
         if (could_refill || local.streams.iter().any(|stream| stream.has_memory_state_on(node)))
-            && let Err(fault) = self.prepare(node, timeout, drop).await
+            && let Some(inventory) = self.first_inventory(node).await
+            && let Err(fault) =
+                self.prepare_streams(node, inventory, |_| true, urgent_moves(), timeout, drop).await
         {
             tracing::warn!(cause = fault.message, "restarting the engine although its preparation failed");
         }
@@ -201,7 +205,8 @@ impl PlannedRestartCoordinator {
         let is_protected = |stream: &InventoryStream| {
             stream.replication.leader.is_some() && (stream.has_memory_state() || stream.has_sources())
         };
-        self.prepare_streams(node, inventory, is_protected, UNATTENDED_MOVE_TIMEOUT, note).await
+        self.prepare_streams(node, inventory, is_protected, urgent_moves(), UNATTENDED_MOVE_TIMEOUT, note)
+            .await
     }
 
     /// Returns the first inventory that covers `node`, or `None` if its server does not respond or has no JetStream.
@@ -242,6 +247,11 @@ impl PlannedRestartCoordinator {
         }
         unpinned
     }
+}
+
+/// Returns the options for the moves before a restart that takes place even if they fail.
+fn urgent_moves() -> ReplicaMoverOptions {
+    ReplicaMoverOptions { is_urgent: true, ..ReplicaMoverOptions::default() }
 }
 
 /// Adds to `goals` what takes the memory state of `stream` off `node`. A goal stays while its move changes the counts.

@@ -52,8 +52,10 @@ pub struct ReplicaMoverOptions {
     pub system: Option<NatsClient>,
     /// A server that is leaving the cluster. Every stream on it must have a goal that avoids it.
     pub leaving_server: Option<String>,
-    /// Whether to go on although a server could not be read, or a queue could read its sources again.
+    /// Whether to go on although a server could not be read, or a stream could repeat or skip messages of its sources.
     pub force: bool,
+    /// Whether a stream that does not move is lost, which is worse than skipping messages of its sources.
+    pub is_urgent: bool,
     /// Whether to give up a stream to any mover without this option.
     pub is_background: bool,
 }

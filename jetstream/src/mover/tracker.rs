@@ -32,6 +32,12 @@ pub(super) struct StreamMoveTracker {
     /// Whether those have changed at all during the move.
     has_changed: bool,
     are_sources_pinned: bool,
+    /// The highest sequence number that the stream and each of its origins have reported.
+    last_seqs: BTreeMap<String, u64>,
+    /// The time at which one of those last rose, or at which the move started.
+    idle_since: Instant,
+    /// Whether one has risen at all during the move.
+    has_traffic: bool,
     /// The last request, and the earliest time at which it is repeated.
     last_request: Option<(MoveRequest, Instant)>,
     refused_since: Option<Instant>,
@@ -51,6 +57,9 @@ impl StreamMoveTracker {
             unchanged_since: Instant::now(),
             has_changed: false,
             are_sources_pinned: false,
+            last_seqs: BTreeMap::new(),
+            idle_since: Instant::now(),
+            has_traffic: false,
             last_request: None,
             refused_since: None,
             accepted: BTreeSet::new(),
@@ -83,6 +92,7 @@ impl StreamMoveTracker {
     ) -> Option<MoveRequest> {
         let (first, previous) = self.readings.take().unwrap_or_else(|| (stream.clone(), stream.clone()));
         self.note_changes(&first, &previous, stream);
+        self.note_traffic(stream, inventory);
         let step = next_step(&MoveInputs {
             goal: &self.goal,
             stream,
@@ -92,7 +102,11 @@ impl StreamMoveTracker {
             has_system_account: options.system.is_some(),
             leaving_server: options.leaving_server.as_deref(),
             force: options.force,
+            is_urgent: options.is_urgent,
+            is_background: options.is_background,
             are_sources_pinned: self.are_sources_pinned,
+            has_traffic: self.has_traffic,
+            idle_for: self.idle_since.elapsed(),
             has_changed: self.has_changed,
             unchanged_for: self.unchanged_since.elapsed(),
         });
@@ -126,6 +140,19 @@ impl StreamMoveTracker {
             if self.copied.get(&replica.node_id) < Some(&seq) {
                 self.copied.insert(replica.node_id.clone(), seq);
                 self.progressed_at = Instant::now();
+            }
+        }
+    }
+
+    /// Records new messages. Those of the origins count, because a source is silent for seconds while it reconnects.
+    fn note_traffic(&mut self, stream: &InventoryStream, inventory: &StreamInventory) {
+        for stream in stream.origins().filter_map(|origin| inventory.stream(origin)).chain([stream]) {
+            let Some(contents) = stream.contents else { continue };
+            let last_seq = self.last_seqs.entry(stream.name.clone()).or_insert(contents.last_seq);
+            if contents.last_seq > *last_seq {
+                *last_seq = contents.last_seq;
+                self.idle_since = Instant::now();
+                self.has_traffic = true;
             }
         }
     }

@@ -28,6 +28,10 @@ use crate::quirks::{MIXED_VERSIONS_OBSTACLE, ReplicaProtocol};
 const SETTLE_DELAY: Duration = Duration::from_secs(1);
 /// Time after which a group with fewer replicas than its count is no longer expected to get the others.
 const MISSING_REPLICA_DELAY: Duration = Duration::from_secs(5);
+/// Time without a new message after which none is expected to be on its way from a source.
+const SOURCE_IDLE_DELAY: Duration = Duration::from_secs(2);
+/// The same time for a background move, for which no operator keeps the publishers paused.
+const BACKGROUND_SOURCE_IDLE_DELAY: Duration = Duration::from_secs(60);
 
 /// Everything on which the next step depends.
 #[derive(Debug, Clone, Copy)]
@@ -42,7 +46,13 @@ pub(super) struct MoveInputs<'a> {
     pub(super) has_system_account: bool,
     pub(super) leaving_server: Option<&'a str>,
     pub(super) force: bool,
+    pub(super) is_urgent: bool,
+    pub(super) is_background: bool,
     pub(super) are_sources_pinned: bool,
+    /// Whether the stream or one of its origins has stored a message since the start of the move.
+    pub(super) has_traffic: bool,
+    /// The time since the last such message, or since the start.
+    pub(super) idle_for: Duration,
     /// Whether a leader, a replica or a count has changed since the start of the move.
     pub(super) has_changed: bool,
     /// The time since the last such change, or since the start.
@@ -147,6 +157,9 @@ impl MoveInputs<'_> {
     /// Drops replicas until `count` are left, and keeps the leader's.
     fn shrink_to(&self, count: usize) -> Condition {
         let group = self.group();
+        if count == 1 && group.replicas.len() > 1 {
+            self.ensure_sources_idle()?;
+        }
         let migrates = self.protocol() == ReplicaProtocol::Migrating;
         let avoided: Vec<_> = group.nodes().filter(|node| self.is_avoided(node)).map(str::to_owned).collect();
         if let Some(server) = self.server_to_evacuate() {
@@ -180,7 +193,13 @@ impl MoveInputs<'_> {
         let is_possible =
             self.protocol() == ReplicaProtocol::Migrating && self.has_system_account && !could_stall;
         self.leaving_server.filter(|server| {
-            is_possible && self.is_avoided(server) && self.group().replica_on(server).is_some()
+            // Such a stream needs its own move, which waits until its sources are idle.
+            let could_skip =
+                |stream: &InventoryStream| stream.has_sources() && stream.replication.nodes().eq([*server]);
+            is_possible
+                && self.is_avoided(server)
+                && self.group().replica_on(server).is_some()
+                && !self.inventory.streams.iter().any(could_skip)
         })
     }
 
@@ -206,6 +225,9 @@ impl MoveInputs<'_> {
     /// Replaces `replica` with one on another node, by the safest request that the servers have.
     fn replace(&self, replica: &InventoryReplica) -> Condition {
         let group = self.group();
+        if group.replicas.len() == 1 {
+            self.ensure_sources_idle()?;
+        }
         let from = replica.node_id.clone();
         let protocol = self.protocol();
         let is_free = |server: &&str| group.replica_on(server).is_none();
@@ -328,6 +350,23 @@ impl MoveInputs<'_> {
         } else {
             Ok(())
         }
+    }
+
+    /// Ensures that no message is on its way from a source when the stream's Raft group is deleted, which ends both a
+    /// scale-down to one replica and the move of a single replica. The leader counts a message as read once it has proposed
+    /// it, and so skips those that were not committed (2.12.8 and 2.15.1, see
+    /// `findings/nats-server-skips-sourced-messages-in-a-scale-down.sh`). Mirrors are not affected.
+    fn ensure_sources_idle(&self) -> Condition {
+        let delay = if self.is_background { BACKGROUND_SOURCE_IDLE_DELAY } else { SOURCE_IDLE_DELAY };
+        if !self.stream.has_sources() || self.force || self.is_urgent || self.idle_for >= delay {
+            return Ok(());
+        }
+        if !self.has_traffic {
+            return Err(MoveStep::Wait("checking that its sources are idle".to_owned()));
+        }
+        let cause = "it could skip messages of its sources; pause the publishers of this stream and of its \
+                     sources until the change has finished";
+        Err(MoveStep::Blocked(cause.to_owned()))
     }
 
     /// Waits until no election and no change of a replica set is in progress.

@@ -20,6 +20,10 @@ struct Situation {
     suspect: &'static str,
     has_system_account: bool,
     leaving_server: Option<&'static str>,
+    has_traffic: bool,
+    idle_for: Duration,
+    is_urgent: bool,
+    is_background: bool,
 }
 
 fn on_2_12(servers: &'static str) -> Situation {
@@ -32,6 +36,10 @@ fn on_2_12(servers: &'static str) -> Situation {
         suspect: "",
         has_system_account: false,
         leaving_server: None,
+        has_traffic: false,
+        idle_for: SOURCE_IDLE_DELAY,
+        is_urgent: false,
+        is_background: false,
     }
 }
 
@@ -114,7 +122,11 @@ impl Situation {
             has_system_account: self.has_system_account,
             leaving_server: self.leaving_server,
             force: false,
+            is_urgent: self.is_urgent,
+            is_background: self.is_background,
             are_sources_pinned: false,
+            has_traffic: self.has_traffic,
+            idle_for: self.idle_for,
             has_changed: true,
             unchanged_for: MISSING_REPLICA_DELAY,
         });
@@ -161,6 +173,25 @@ fn stream_shrinks_only_after_its_consumers_are_on_the_replicas_that_stay() {
     on_2_12("bac").durable("c", 1).expect(two, "c to num_replicas 2");
     on_2_15("bac").expect(two, r#"dropping: ["a"]"#);
     Situation { leaving_server: Some("a"), ..on_2_15("abc").tagged() }.expect(two, "EvacuateServer");
+}
+
+#[test]
+fn stream_with_sources_is_left_with_one_replica_only_while_it_is_idle() {
+    let busy = |servers| Situation { has_traffic: true, idle_for: Duration::ZERO, ..on_2_15(servers) };
+    let sourcing = |servers| busy(servers).with("sources", json!([{"name": "x"}]));
+    let one = &ReplicaGoal::with_count(AtMost(1));
+    sourcing("ab").expect(one, "could skip messages");
+    Situation { has_traffic: false, ..sourcing("ab") }.expect(one, "Wait");
+    Situation { idle_for: SOURCE_IDLE_DELAY, ..sourcing("ab") }.expect(one, "to 1 replica");
+    Situation { idle_for: SOURCE_IDLE_DELAY, is_background: true, ..sourcing("ab") }
+        .expect(one, "could skip");
+    Situation { is_urgent: true, ..sourcing("ab") }.expect(one, "to 1 replica");
+    busy("ab").with("mirror", json!({"name": "x"})).expect(one, "to 1 replica");
+    sourcing("abc").expect(&ReplicaGoal::with_count(AtMost(2)), "to 2 replicas");
+
+    let off_a = &ReplicaGoal::default().avoiding(["a"]);
+    sourcing("a").expect(off_a, "could skip messages");
+    sourcing("abc").expect(off_a, "PinSources");
 }
 
 #[test]

@@ -166,40 +166,55 @@ fn work_queue_with_sources_is_protected_from_a_refill_or_named_in_the_refusal() 
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn busy_source_and_mirror_keep_reading_after_a_shrink_to_one_node_and_a_grow() {
+fn source_and_mirror_get_every_message_through_a_shrink_to_one_node_and_a_grow() {
     let (cli, client) = plant("2", nats::server());
     client.run(async |js| {
-        let origin = stream::Source { name: "origin".to_owned(), ..Default::default() };
+        let origin = |name: &str| stream::Source { name: name.to_owned(), ..Default::default() };
         let copy =
             |name: &str| stream::Config { name: name.to_owned(), num_replicas: 2, ..Default::default() };
         for config in [
-            replicated_stream_config("origin", 2),
-            stream::Config { sources: Some(vec![origin.clone()]), ..copy("sourced") },
-            stream::Config { mirror: Some(origin), ..copy("mirrored") },
+            replicated_stream_config("orders", 2),
+            replicated_stream_config("events", 2),
+            stream::Config { sources: Some(vec![origin("orders")]), ..copy("sourced") },
+            stream::Config { mirror: Some(origin("events")), ..copy("mirrored") },
         ] {
             create_stream_with_retry(&js, config).await;
         }
     });
-
-    for (command, replicas) in
-        [(&["shrink", "grove", "grove-node-2"][..], 1), (&["grow", "grove", "--nodes", "1"], 2)]
-    {
-        let publisher = BackgroundPublisher::start(cli.addresses("grove", 4222), "origin.new");
-        cli.run_ok(command);
-        let is_scaled =
-            |stream: &Value| stream["replication"]["replicas"][replicas - 1]["state"] == "current";
-        wait_for_value(
-            "the streams are scaled",
-            || cli.run(&["stream", "list", "grove"]).1,
-            |report| report["streams"].as_array().is_some_and(|streams| streams.iter().all(is_scaled)),
-        );
-        let _ = publisher.stop();
+    let publish = |subject| {
+        let publisher = BackgroundPublisher::start(cli.addresses("grove", 4222), subject);
+        wait_until("messages are stored", || (publisher.acknowledged_count() > 0).then_some(()));
+        publisher
+    };
+    let assert_copies_complete = || {
         wait_for_value(
             "both copies have every message",
-            || ["origin", "sourced", "mirrored"].map(|name| last_seq(&client, name)),
-            |seqs| seqs[0] > 0 && *seqs == [seqs[0]; 3],
+            || ["orders", "sourced", "events", "mirrored"].map(|name| last_seq(&client, name)),
+            |[orders, sourced, events, mirrored]| orders == sourced && events == mirrored,
         );
-    }
+    };
+
+    // A scale-down would skip the messages that are on their way from a source. A mirror may stay busy.
+    let [orders, events] = ["orders.new", "events.new"].map(publish);
+    let shrink = ["shrink", "grove", "grove-node-2"];
+    let (code, refusal) = cli.run(&shrink);
+    assert_eq!(code, Some(1), "{refusal:#}");
+    assert!(refusal["error"]["message"].as_str().unwrap().contains("sourced"), "{refusal:#}");
+    let _ = orders.stop();
+    cli.run_ok(&shrink);
+    let _ = events.stop();
+    assert_copies_complete();
+
+    let publishers = ["orders.new", "events.new"].map(publish);
+    cli.run_ok(&["grow", "grove", "--nodes", "1"]);
+    let is_scaled = |stream: &Value| stream["replication"]["replicas"][1]["state"] == "current";
+    wait_for_value(
+        "the streams are scaled",
+        || cli.run(&["stream", "list", "grove"]).1,
+        |report| report["streams"].as_array().is_some_and(|streams| streams.iter().all(is_scaled)),
+    );
+    let _ = publishers.map(BackgroundPublisher::stop);
+    assert_copies_complete();
 }
 
 #[test]

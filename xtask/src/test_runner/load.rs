@@ -45,13 +45,13 @@ pub(super) struct IdleSample {
 }
 
 impl IdleSample {
-    /// Reads the current value. A core that waits for the disk counts as idle.
+    /// Reads the current value. A core counts as idle while it waits for the disk or runs a process under `nice`.
     ///
     /// # Errors
     /// Fails if `/proc/stat` cannot be read.
     pub(super) fn read() -> anyhow::Result<Self> {
         let cpu = KernelStats::current().context("failed to read /proc/stat")?.total;
-        let idle = cpu.idle_duration() + cpu.iowait_duration().unwrap_or_default();
+        let idle = cpu.idle_duration() + cpu.nice_duration() + cpu.iowait_duration().unwrap_or_default();
         Ok(Self { taken_at: Instant::now(), idle })
     }
 }

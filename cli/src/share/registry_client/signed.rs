@@ -54,6 +54,13 @@ pub(super) struct OperatorProfile {
     was_damaged: Arc<AtomicBool>,
     /// The document that was last unsealed, because a command reads the same file many times.
     last_unsealed: Arc<Mutex<Option<TrustedDocument>>>,
+    /// This machine's copy as it was last parsed, for the same reason.
+    last_parsed: Arc<Mutex<Option<ParsedCopy>>>,
+}
+
+struct ParsedCopy {
+    bytes: Vec<u8>,
+    document: TrustedDocument,
 }
 
 /// The newest verified document, or the reason why there is none.
@@ -534,7 +541,12 @@ impl RegistryClient {
     /// Returns this machine's copy, without asking the share.
     pub(crate) fn read_sealed_copy(&self, forest: &ForestId) -> Option<TrustedDocument> {
         let bytes = std::fs::read(self.own_copy_path(forest)?).ok()?;
-        TrustedDocument::from_own_copy(SignedForestDocument::parse(&bytes).ok()?).ok()
+        let mut last = self.operator.last_parsed.lock().unwrap_or_else(PoisonError::into_inner);
+        if last.as_ref().is_none_or(|last| last.bytes != bytes) {
+            let document = TrustedDocument::from_own_copy(SignedForestDocument::parse(&bytes).ok()?).ok()?;
+            *last = Some(ParsedCopy { bytes, document });
+        }
+        last.as_ref().map(|last| last.document.clone())
     }
 
     fn read_own_copy_of_instance(

@@ -3,6 +3,8 @@
 //! A command opens a [`Change`], edits its target, and runs it. The edits that need this machine's files are in `inputs`.
 
 mod inputs;
+#[cfg(test)]
+mod tests;
 
 use forest_core::error::ReportedError;
 use forest_core::id::ForestId;

@@ -12,7 +12,6 @@ use forest_core::registry::Registry;
 use forest_core::rpc::AgentRequest;
 use schemars::JsonSchema;
 use serde::Serialize;
-use tokio::process::Command;
 
 use crate::error::CliError;
 use crate::machines::shutdown::ForestShutdown;
@@ -21,7 +20,7 @@ use crate::record::{ForestRecord, node_number};
 use crate::transport::Transport;
 use crate::transport::hosts::{ProviderReportedAddress, ProviderReportedAddresses};
 use crate::transport::probe::NodeProbeAddress;
-use crate::transport::rpc::{RpcFileAccess, call};
+use crate::transport::rpc::{RpcFileAccess, parse_result};
 use crate::ui::progress::ProgressReporter;
 use crate::ui::suggestions;
 
@@ -173,18 +172,10 @@ impl<'a> LocatedForest<'a> {
         self.provider.machines.access(&self.record, node).await
     }
 
-    /// Builds the command that takes a request on `node`, which must have a machine.
-    pub(crate) async fn rpc_command(&self, node: &NodeId) -> Result<Command, CliError> {
-        if self.provider.kind().is_some() {
-            self.host(node)?;
-        }
-        Ok(self.access(node).await?.rpc_command())
-    }
-
     /// Sends `request` to the agent of `node`, and shows its progress under the node's name.
     ///
     /// # Errors
-    /// Fails like [`call`], and if the node has no machine.
+    /// Fails like [`Transport::send`], and if the node has no machine.
     pub(crate) async fn call<R: AgentRequest>(
         &self,
         node: &NodeId,
@@ -202,8 +193,11 @@ impl<'a> LocatedForest<'a> {
         files: RpcFileAccess<'_>,
         progress: &mut ProgressReporter,
     ) -> Result<R::Output, CliError> {
-        let result = call(self.rpc_command(node).await?, node.as_str(), request, files, progress).await;
-        result.map_err(|error| {
+        if self.provider.kind().is_some() {
+            self.host(node)?;
+        }
+        let line = self.access(node).await?.send(node.as_str(), request.into(), files, progress).await;
+        line.and_then(|line| parse_result::<R>(node.as_str(), &line)).map_err(|error| {
             CliError::new(error.reason, suggestions::for_node(&error.message, node.as_str()))
         })
     }
@@ -225,8 +219,10 @@ impl<'a> LocatedForest<'a> {
         request: R,
     ) -> Result<R::Output, CliError> {
         let send = async {
-            let command = self.access(node).await?.rpc_command();
-            call(command, node.as_str(), request, RpcFileAccess::None, &mut ProgressReporter::silent()).await
+            let transport = self.access(node).await?;
+            let progress = &mut ProgressReporter::silent();
+            let line = transport.send(node.as_str(), request.into(), RpcFileAccess::None, progress).await?;
+            parse_result::<R>(node.as_str(), &line)
         };
         self.with_query_timeout(node, send).await
     }

@@ -135,6 +135,20 @@ impl Provider {
     }
 }
 
+#[cfg(test)]
+impl Provider {
+    /// Returns a provider of simulated cloud servers.
+    pub(crate) fn simulated(
+        machines: Box<dyn Machines>,
+        registry_client: RegistryClient,
+        http: NodeProbeHttpClient,
+        env: EnvironmentVariables,
+    ) -> Self {
+        let kind = Some(MachineProviderKind::Hetzner);
+        Self { machines, image: String::new(), env, kind, registry_client, http }
+    }
+}
+
 /// The machines on which a forest's nodes run.
 ///
 /// Only optional features have defaults: DNS records, binaries and accounts on the share, costs, and the control of

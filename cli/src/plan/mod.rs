@@ -30,7 +30,7 @@ mod target;
 pub(crate) mod task;
 mod task_planning;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 use forest_core::id::NodeId;
 use forest_core::signed_document::ForestDocument;

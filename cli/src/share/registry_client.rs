@@ -98,6 +98,12 @@ impl RegistryClient {
         }
     }
 
+    /// Opens a simulated share of either kind.
+    #[cfg(test)]
+    pub(crate) fn simulated(channel: impl ShareChannel + 'static, is_built_in: bool) -> Self {
+        Self { is_built_in, ..Self::open_built_in(channel) }
+    }
+
     /// A directory that cannot be opened fails at its first use, like a server that is down.
     fn open_directory(file: &Path, queue: Option<Arc<RegistryUpdateQueue>>) -> Self {
         let dir = file.parent().unwrap_or(Path::new("/"));

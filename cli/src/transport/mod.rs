@@ -16,6 +16,7 @@ pub(crate) mod ssh;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use forest_core::rpc::AnyAgentRequest;
 use tokio::process::Command;
 
 use crate::error::CliError;
@@ -23,11 +24,24 @@ use crate::record::artifacts::ShareArtifactRef;
 use crate::ui::progress::ProgressReporter;
 use log_source::LogSource;
 use logs::LogQuery;
+use rpc::RpcFileAccess;
 
 /// The way to the machine of one node. Where it leads never depends on data that nodes can write.
+#[async_trait(?Send)]
 pub(crate) trait Transport {
     /// Builds the command that runs `forest-agent rpc` on the node.
     fn rpc_command(&self) -> Command;
+
+    /// Sends `request` to the node, and returns the line for [`rpc::parse_result`]. Fails like [`rpc::call`].
+    async fn send(
+        &self,
+        label: &str,
+        request: AnyAgentRequest,
+        files: RpcFileAccess<'_>,
+        progress: &mut ProgressReporter,
+    ) -> Result<Vec<u8>, CliError> {
+        rpc::run_agent(self.rpc_command(), label, request, files, progress).await
+    }
 
     /// Builds the command for an operator's session.
     fn session_command(&self, session: NodeSession<'_>) -> Command;

@@ -223,6 +223,16 @@ pub struct NodeProbeHttpClient {
     tls_clients: Arc<Mutex<Vec<(NodePublicKey, Client)>>>,
     trust: ForestTrustCache,
     tunnels: route::NodeTunnels,
+    /// The agents that answer in place of the network. Every request except `/health` is then refused.
+    #[cfg(test)]
+    pub(crate) simulated_agents: Option<Arc<dyn SimulatedAgents>>,
+}
+
+/// The `/health` endpoints of a simulated forest.
+#[cfg(test)]
+#[async_trait::async_trait]
+pub(crate) trait SimulatedAgents: std::fmt::Debug + Send + Sync {
+    async fn health(&self, node: &NodeId) -> Result<HealthReport, NodeProbeError>;
 }
 
 /// Finds out whether the failure `error` of a request over TLS means that the agent is unreachable, by asking it again
@@ -264,7 +274,14 @@ impl NodeProbeHttpClient {
         let plain_client =
             client_builder(TrustRoots::Empty).build().map_err(|err| CliError::http_client_setup(&err))?;
         let trust = ForestTrustCache::default();
-        Ok(Self { plain_client, tls_clients: Arc::default(), trust, tunnels: route::NodeTunnels::default() })
+        Ok(Self {
+            plain_client,
+            tls_clients: Arc::default(),
+            trust,
+            tunnels: route::NodeTunnels::default(),
+            #[cfg(test)]
+            simulated_agents: None,
+        })
     }
 
     /// Makes the client identify agents by their keys in the signed document of `forest`.
@@ -387,6 +404,13 @@ impl NodeProbeHttpClient {
         &self,
         target: &NodeProbeAddress,
     ) -> Result<FetchedAgentHealthReport, NodeProbeError> {
+        #[cfg(test)]
+        if let Some(agents) = &self.simulated_agents {
+            return Ok(FetchedAgentHealthReport {
+                report: agents.health(&target.node).await?,
+                body: Value::Null,
+            });
+        }
         match self.fetch_health(target).await {
             Err(NodeProbeError::TlsRejected { .. }) if self.trust.reload().await.is_ok() => {
                 self.fetch_health(target).await

@@ -53,8 +53,13 @@ pub(crate) async fn call<R: AgentRequest>(
     progress: &mut ProgressReporter,
 ) -> Result<R::Output, CliError> {
     let line = run_agent(command, label, request.into(), files, progress).boxed_local().await?;
+    parse_result::<R>(label, &line)
+}
+
+/// Parses the `line` with which the agent `label` has answered a request, or fails with `agent_incompatible`.
+pub(crate) fn parse_result<R: AgentRequest>(label: &str, line: &[u8]) -> Result<R::Output, CliError> {
     // The parser's own message could quote a secret.
-    let Ok(RpcMessage::Result(output)) = serde_json::from_slice(&line) else {
+    let Ok(RpcMessage::Result(output)) = serde_json::from_slice(line) else {
         let message = format!("{label}: the result of forest-agent is unreadable; {}", rpc::MISMATCH_REMEDY);
         return Err(CliError::new(Reason::AgentIncompatible, message));
     };
@@ -62,7 +67,7 @@ pub(crate) async fn call<R: AgentRequest>(
 }
 
 /// Returns the line with the result once the agent has exited. It is not generic, so that it is compiled only once.
-async fn run_agent(
+pub(super) async fn run_agent(
     mut command: Command,
     label: &str,
     request: AnyAgentRequest,

@@ -1,6 +1,6 @@
 //! One node's turn in the rolling loop.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use forest_core::health::{
     GateState, HealthCheckName, HealthReport, HealthStatus, ReportedHealthCheckResult,
@@ -10,6 +10,7 @@ use forest_core::reason::Reason;
 use forest_core::rpc;
 use forest_core::server_config::ServerConfigState;
 use forest_core::wait::Poller;
+use tokio::time::Instant;
 
 use crate::error::CliError;
 use crate::execute::{Executor, OperationError};

@@ -1,7 +1,6 @@
 //! Tests of the planner, against a model of a forest.
 
 mod admission;
-mod interruptions;
-mod model;
+pub(crate) mod model;
 mod repairs;
 mod specs;

@@ -2,6 +2,8 @@
 
 use forest_core::health::{HealthReport, HealthStatus, JetStreamUsageReport};
 use forest_core::reason::Reason;
+use forest_core::signed_document::OperationRecord;
+use jiff::Timestamp;
 
 use super::model::{ModelForest, Power, node, plan_edit};
 use crate::error::CliError;
@@ -9,7 +11,7 @@ use crate::observe::doctor::DoctorFinding;
 use crate::observe::doctor::remedies::{add_operations, fit_to_repair, member_findings};
 use crate::observe::operations::UnfinishedOperation;
 use crate::observe::state::ObservedForest;
-use crate::plan::{Operation, Plan, Target};
+use crate::plan::{Operation, Plan, Target, journal};
 
 /// Returns a forest of `size` nodes, in which those with the numbers `lost` have no machines.
 fn forest_without(size: usize, lost: &[usize]) -> ModelForest {
@@ -55,7 +57,25 @@ fn finding(reason: Reason) -> DoctorFinding {
 /// Returns a forest whose rescue was killed just after it was signed.
 fn killed_rescue() -> ModelForest {
     let forest = ModelForest::of(3).with_power(2, Power::Dead).with_power(3, Power::Dead);
-    forest.stages(&repair(&inspect(&forest), &[2, 3]).unwrap(), true).remove(0)
+    let Plan { mut document, operations, .. } = repair(&inspect(&forest), &[2, 3]).unwrap();
+    let record = OperationRecord {
+        command: "node repair".to_owned(),
+        summary: String::new(),
+        user: "ana@laptop".to_owned(),
+        operator: document.operators[0].to_string(),
+        instance: document.instance.clone(),
+        started_at: Timestamp::UNIX_EPOCH,
+        updated_at: Timestamp::UNIX_EPOCH,
+        accepts_data_loss: true,
+        suspends_nimsforest: false,
+        restore: None,
+        stage: String::new(),
+        remaining: Vec::new(),
+        error: None,
+        outcome: None,
+    };
+    journal::begin(&mut document, record, &operations);
+    ModelForest { document, ..forest }
 }
 
 #[test]
@@ -135,6 +155,15 @@ fn operation_from_before_a_recovery_is_to_be_cancelled() {
             .next
             .starts_with("run `morpheus node repair grove --cancel`")
     );
+}
+
+#[test]
+fn record_from_before_a_recovery_is_not_resumed() {
+    let mut forest = killed_rescue();
+    forest.document.instance = "recovered".to_owned();
+    assert_eq!(stages(&inspect(&forest), &[]), Err(Reason::DocumentForeign));
+    let cancelled = plan_edit(&forest.observe(), &Target::cancel_all).unwrap();
+    assert_eq!(cancelled.document.unfinished_operations().count(), 0);
 }
 
 #[test]

@@ -1,7 +1,6 @@
 //! The plans that follow from a spec.
 
 use forest_core::reason::Reason;
-use proptest::prelude::*;
 
 use super::model::{ModelForest, Power, apply, node, plan_edit, spec};
 use crate::machines::NodeMachine;
@@ -106,32 +105,6 @@ fn plan_says_that_removing_the_schedule_stops_backups() {
 fn nimsforest_forest_refuses_another_engine() {
     let result = changes("engine: { kind: nimsforest }", "engine: { kind: nats-server }");
     assert_eq!(result, Err(Reason::NotSupported));
-}
-
-proptest! {
-    #![proptest_config(ProptestConfig::with_cases(24))]
-
-    #[test]
-    fn apply_that_is_interrupted_at_any_stage_converges_without_needless_servers(
-        types in prop::collection::vec(prop::sample::select(vec!["old", "new"]), 1..6),
-        count in 1..6_usize,
-    ) {
-        let keys = format!("nodes: {count}\nhetzner: {{ server_type: new }}");
-        let forest = ModelForest::on(NodeMachine::Cloud, &types);
-        let needed = count.saturating_sub(types.iter().filter(|name| **name == "new").count());
-        let sizes = count.min(types.len())..=count.max(types.len()) + 1;
-        for killed in forest.stages(&plan(&forest, &keys).unwrap(), false) {
-            let resumed = plan(&killed, &keys).unwrap();
-            prop_assert!(resumed.summary.pruned_subjects().is_empty() || count < types.len(), "resuming must not need --prune");
-            let stages = killed.stages(&resumed, false);
-            prop_assert!(stages.iter().all(|stage| sizes.contains(&stage.nodes.len())));
-            let result = stages.last().unwrap();
-            let machines: Vec<_> = result.nodes.values().map(|node| node.machine.clone()).collect();
-            prop_assert_eq!(machines, vec![NodeMachine::Cloud("new".to_owned()); count]);
-            prop_assert_eq!(result.created.len(), types.len() + needed);
-            prop_assert_eq!(result.document.unfinished_operations().count(), 0);
-        }
-    }
 }
 
 #[test]

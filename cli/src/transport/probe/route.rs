@@ -115,6 +115,10 @@ impl NodeProbeHttpClient {
         port: u16,
         path: &str,
     ) -> Result<NodeProbeHttpRequest, NodeProbeError> {
+        #[cfg(test)]
+        if self.simulated_agents.is_some() {
+            return Err(NodeProbeError::refused());
+        }
         let Some(tunnel) = self.find_tunnel(&target.node) else {
             return match self.prepare_direct_request(target, port, path).await {
                 Err(error) => Err(explain_tls_failure(self, target, error).await),

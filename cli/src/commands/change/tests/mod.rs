@@ -1,0 +1,4 @@
+//! Tests of whole commands, against a simulated forest.
+
+mod interruptions;
+mod simulation;

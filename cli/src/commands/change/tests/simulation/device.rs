@@ -1,0 +1,181 @@
+//! An operator's device, which runs commands against a simulated forest.
+
+use std::collections::BTreeSet;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use clap::{Args as _, FromArgMatches as _};
+use forest_core::health::HealthReport;
+use forest_core::id::NodeId;
+use forest_core::reason::Reason;
+use forest_core::wait::Poller;
+use tempfile::TempDir;
+
+use super::machines::SimulatedMachines;
+use super::{FOREST, OPERATOR, SimulatedForest};
+use crate::args::GlobalArgs;
+use crate::commands::change::Change;
+use crate::commands::repair::RepairForestArgs;
+use crate::error::CliError;
+use crate::execute::ExecutionOptions;
+use crate::host::environment::{EnvironmentVariables, OPERATOR_KEY_VARIABLE};
+use crate::machines::Provider;
+use crate::machines::context::{CliCommandContext, OpenedForest};
+use crate::plan::tests::model::{Power, TargetEdit};
+use crate::record::ForestRecord;
+use crate::share::operation_lock::OperationLock;
+use crate::share::registry_client::RegistryClient;
+use crate::transport::probe::{NodeProbeError, NodeProbeHttpClient, SimulatedAgents};
+use crate::ui::{CliCommandResult, Ui};
+
+/// The time that a request to a machine takes if it is off or unreachable.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// A device that has the operator's key, and keeps its copies from one command to the next.
+pub(crate) struct Device {
+    home: TempDir,
+    /// A command is killed as soon as the forest has one of these fingerprints.
+    pub(crate) kill_points: Arc<BTreeSet<String>>,
+}
+
+/// What one command has done.
+pub(crate) struct CommandRun {
+    pub(crate) result: Result<(), CliError>,
+    /// The forest after each effect of the command.
+    pub(crate) stages: Vec<SimulatedForest>,
+    pub(crate) forest: SimulatedForest,
+}
+
+impl CommandRun {
+    /// Asserts that the command has succeeded, and returns the forest.
+    #[track_caller]
+    pub(crate) fn unwrap(self) -> SimulatedForest {
+        self.result.unwrap();
+        self.forest
+    }
+}
+
+impl Device {
+    pub(crate) fn new() -> Self {
+        // morpheus syncs its copies, which takes most of the time on a disk.
+        let home = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
+        Self { home, kill_points: Arc::default() }
+    }
+
+    /// Runs a command that makes `edit` to the target, and that plants the forest if there is none.
+    pub(crate) fn change(&self, forest: &SimulatedForest, edit: &dyn TargetEdit) -> CommandRun {
+        self.run(forest, async |provider, cx| {
+            let mut change =
+                Change::open_or_create(&provider, &FOREST, cx, ExecutionOptions::default()).await?;
+            edit(&mut change.target, &change.observed)?;
+            Ok(change.run().await?.into_result())
+        })
+    }
+
+    /// Runs `morpheus node repair` with these `options`.
+    pub(crate) fn repair(&self, forest: &SimulatedForest, options: &str) -> CommandRun {
+        let words = ["repair", FOREST.as_str()].into_iter().chain(options.split_whitespace());
+        let matches =
+            RepairForestArgs::augment_args(clap::Command::new("repair")).try_get_matches_from(words);
+        let args = RepairForestArgs::from_arg_matches(&matches.unwrap()).unwrap();
+        self.run(forest, async |provider, cx| args.run(open(provider)?, cx).await)
+    }
+
+    fn run(
+        &self,
+        forest: &SimulatedForest,
+        command: impl AsyncFnOnce(Provider, &CliCommandContext<'_>) -> Result<CliCommandResult, CliError>,
+    ) -> CommandRun {
+        let home = self.home.path().to_str().unwrap();
+        let env =
+            EnvironmentVariables::from([("HOME", home), (OPERATOR_KEY_VARIABLE, OPERATOR.seed().expose())]);
+        let connection = Connection {
+            forest: Arc::new(Mutex::new(forest.clone())),
+            stages: Arc::default(),
+            kill_points: Arc::clone(&self.kill_points),
+        };
+        connection.forest().share.expire_lease();
+        let share = RegistryClient::simulated(connection.clone(), false).with_operator(None, &env);
+        let mut http = NodeProbeHttpClient::new().unwrap();
+        http.simulated_agents = Some(Arc::new(connection.clone()));
+        let machines = SimulatedMachines { connection: connection.clone(), share: share.clone() };
+        let provider = Provider::simulated(Box::new(machines), share, http, env.clone());
+        let ui =
+            Ui::new(&GlobalArgs { yes: true, quiet: true, json: true, ..GlobalArgs::default() }, &env, []);
+        let lock = OperationLock::default();
+        let cx =
+            CliCommandContext { config_path: None, env: &env, ui: &ui, lock: &lock, ssh: <_>::default() };
+        // Without the I/O driver, any attempt to use the network panics.
+        let runtime =
+            tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+        let output =
+            match catch_unwind(AssertUnwindSafe(|| runtime.block_on(Box::pin(command(provider, &cx))))) {
+                Ok(output) => output,
+                Err(payload) if payload.is::<Killed>() => Err(CliError::new(Reason::Interrupted, "killed")),
+                Err(payload) => resume_unwind(payload),
+            };
+        CommandRun {
+            result: output.and_then(|output| output.error.map_or(Ok(()), Err)),
+            stages: std::mem::take(&mut connection.stages.lock().unwrap()),
+            forest: connection.forest().clone(),
+        }
+    }
+}
+
+fn open(provider: Provider) -> Result<OpenedForest, CliError> {
+    let registry = provider.registry_client().read(&FOREST)?;
+    let record = ForestRecord::require_live(provider.registry_client(), &registry, &FOREST)?;
+    Ok(OpenedForest { provider, registry, record })
+}
+
+/// Unwinds a command, which ends it even between two blocking calls.
+struct Killed;
+
+/// The access of one command to the forest.
+#[derive(Debug, Clone)]
+pub(super) struct Connection {
+    forest: Arc<Mutex<SimulatedForest>>,
+    stages: Arc<Mutex<Vec<SimulatedForest>>>,
+    kill_points: Arc<BTreeSet<String>>,
+}
+
+impl Connection {
+    pub(super) fn forest(&self) -> MutexGuard<'_, SimulatedForest> {
+        self.forest.lock().unwrap()
+    }
+
+    /// Applies `effect`, and keeps the result as a stage.
+    pub(super) fn apply<T>(&self, effect: impl FnOnce(&mut SimulatedForest) -> T) -> T {
+        let result = effect(&mut self.forest());
+        let stage = self.forest().clone();
+        let is_killed = !self.kill_points.is_empty() && self.kill_points.contains(&stage.fingerprint());
+        self.stages.lock().unwrap().push(stage);
+        if is_killed {
+            resume_unwind(Box::new(Killed));
+        }
+        result
+    }
+
+    /// Returns whether a request reaches `id`. Only then does the node read the share, so it lags as far as it can.
+    pub(super) async fn reach(&self, id: &NodeId) -> bool {
+        let is_running = self.forest().nodes.get(id).is_some_and(|node| node.power == Power::Running);
+        if is_running {
+            self.forest().reconcile(id);
+        } else {
+            Poller::without_timeout(CONNECT_TIMEOUT).pause().await;
+        }
+        is_running
+    }
+}
+
+#[async_trait]
+impl SimulatedAgents for Connection {
+    async fn health(&self, id: &NodeId) -> Result<HealthReport, NodeProbeError> {
+        match self.reach(id).await {
+            true => Ok(self.forest().report(id)),
+            false => Err(NodeProbeError::TimedOut { url: id.to_string() }),
+        }
+    }
+}

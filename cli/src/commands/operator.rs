@@ -302,7 +302,7 @@ impl ForestOperatorCommand {
             }
             (Self::Sign { .. }, _) => {
                 let document = share.sign_again(id)?;
-                result = forest.wait_until_accepted(&document).await;
+                result = forest.wait_until_accepted(&document, &mut cx.ui.progress()).await;
             }
             _ => {
                 let mut executor =

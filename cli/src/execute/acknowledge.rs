@@ -5,7 +5,6 @@ use std::time::Duration;
 use forest_core::health::GateState;
 use forest_core::reason::Reason;
 use forest_core::signed_document::AcknowledgedLoss;
-use forest_core::wait::Poller;
 
 use crate::error::CliError;
 use crate::machines::discovery::LocatedForest;
@@ -15,7 +14,6 @@ use crate::ui::Ui;
 
 /// Time that the nodes get to read the signed document and their streams again.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(60);
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Acknowledges every loss that a node of `forest` reports now, and prints each one.
 ///
@@ -35,8 +33,8 @@ pub(crate) async fn acknowledge_losses(forest: &LocatedForest<'_>, ui: &Ui) -> R
         forest.provider.registry_client().acknowledge(id, loss)?;
         ui.print_info(&format!("acknowledged: {}", sanitize::line(&description)));
     }
-    let is_cleared = || async { reported_losses(&http.probe_for_display(targets).await).is_empty() };
-    if Poller::new(CONFIRMATION_TIMEOUT, POLL_INTERVAL).until_true(is_cleared).await {
+    let require_none = |probes: &[NodeProbeResult]| reported_losses(probes).pop().map_or(Ok(()), Err);
+    if forest.await_probes(targets, CONFIRMATION_TIMEOUT, require_none).await.is_ok() {
         return Ok(());
     }
     let message = format!(

@@ -50,12 +50,12 @@ use crate::args::{ClientSafetyArgs, DataSafetyArgs, NodeBinaryAndMachineArgs, Ti
 use crate::binaries::server_download::NatsServerDownloader;
 use crate::error::CliError;
 use crate::execute::binaries::NewBinaries;
-use crate::execute::nimsforest::NimsforestGoal;
 use crate::execute::task::TaskResults;
 use crate::machines::MachineOrder;
 use crate::machines::context::CliCommandContext;
 use crate::machines::discovery::LocatedForest;
 use crate::observe::backup::OpenedBackup;
+use crate::observe::readiness::NimsforestGoal;
 use crate::observe::report::{NodeResultStatus, PerNodeCommandResult};
 use crate::observe::state::ObservedForest;
 use crate::plan::summary::ChangeAction;

@@ -7,49 +7,20 @@
 //! morpheus sends no request for this. The agents follow the signed record, so a failover, a reboot or a killed command
 //! cannot start NimsForest in between.
 
-use std::time::Duration;
+use std::ops::ControlFlow::{Break, Continue};
 
 use forest_core::binary::EngineKind;
-use forest_core::health::{HealthCheckName, HealthReport, HealthStatus, NimsforestRole};
+
 use forest_core::reason::Reason;
 use forest_core::streams::NIMSFOREST_STREAMS;
-use forest_core::wait::Poller;
 
 use crate::error::CliError;
 use crate::execute::Executor;
+use crate::observe::readiness::NimsforestGoal;
 use crate::plan::Operation;
 use crate::plan::summary::PlanSummary;
 use crate::sanitize;
 use crate::ui::progress::ProgressReporter;
-
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
-
-/// The state of NimsForest that a command waits for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum NimsforestGoal {
-    /// It has exited, and a standby server serves its node's replicas.
-    Suspended,
-    /// It is operational, and its streams need no scale-up, for which it would stop again.
-    Working,
-}
-
-impl NimsforestGoal {
-    /// Returns what is still missing, given the `reports` of the nodes that respond out of `node_count`.
-    fn obstacle<'a>(self, reports: &[&'a HealthReport], node_count: usize) -> Option<&'a str> {
-        let Some(active) = reports.iter().find(|report| report.role == NimsforestRole::Active) else {
-            return Some("no node that responds is active");
-        };
-        let engine = &active.checks[HealthCheckName::EngineProcess];
-        let jetstream = &active.checks[HealthCheckName::NatsJetstream];
-        let is_suspended = engine.has_reason(Reason::NimsforestSuspended);
-        if engine.status == HealthStatus::Fail || is_suspended != (self == Self::Suspended) {
-            return Some(&engine.output);
-        }
-        let awaits_scale_up =
-            reports.len() == node_count && jetstream.has_reason(Reason::NimsforestUnderReplicated);
-        (awaits_scale_up || active.leader.is_none()).then_some(&jetstream.output)
-    }
-}
 
 impl Executor<'_> {
     /// Returns whether the signed spec names NimsForest as the engine.
@@ -134,24 +105,18 @@ impl Executor<'_> {
                 ("starting", "operational", "the changes were made, but NimsForest is not ready")
             }
         };
-        let poller = Poller::new(self.restart_timeout(), POLL_INTERVAL);
-        loop {
-            let probes = self.forest.provider.http().probe_all(&self.forest.nodes.targets).await;
-            let reports: Vec<_> =
-                probes.iter().flat_map(|probe| &probe.health).map(|health| &health.report).collect();
+        let forest = &self.document.forest;
+        let wait = self.forest.await_reports(self.restart_timeout(), |reports| {
+            let obstacle = goal.obstacle(reports, self.forest.nodes.targets.len());
             // After a recovery without a document, the spec names no engine.
-            let is_nimsforest = reports.first().map_or(self.runs_nimsforest(), |report| {
-                report.engine.kind == EngineKind::Nimsforest.as_str()
-            });
-            let obstacle = goal.obstacle(&reports, probes.len());
-            let Some(obstacle) = obstacle.filter(|_| is_nimsforest) else {
+            let Some(obstacle) = obstacle.filter(|_| self.runs_nimsforest() || !reports.is_empty()) else {
                 progress.finish_if_shown("NimsForest", done);
-                return Ok(());
+                return Break(Ok(()));
             };
             progress.set_status("NimsForest", waiting);
-            let forest = &self.document.forest;
             let message = format!("{failure}: {}; run `morpheus doctor {forest}`", sanitize::line(obstacle));
-            poller.pause_or(CliError::new(Reason::NotHealthy, message)).await?;
-        }
+            Continue(Err(CliError::new(Reason::NotHealthy, message)))
+        });
+        wait.await
     }
 }

@@ -2,20 +2,22 @@
 
 use std::time::Duration;
 
+use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::registry::SharedDocument as _;
 use forest_core::rpc;
 use forest_core::signed_document::ForestDocument;
-use forest_core::wait::Poller;
 
 use crate::error::CliError;
 use crate::machines::discovery::LocatedForest;
+use crate::observe::members::{Absence, MemberGap, MemberWait};
+use crate::observe::signed_document::confirms;
+use crate::observe::state::node_names;
 use crate::ui::progress::ProgressReporter;
 
 /// Maximum wait for the nodes to accept a new document. It normally takes a second or two.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(60);
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 impl LocatedForest<'_> {
     /// Pins the keys of `document` on all members, and waits until they follow it. A node that fails does not hold up
@@ -42,7 +44,7 @@ impl LocatedForest<'_> {
             failures.extend(result.err().map(|err| err.message));
         }
         if failures.is_empty() {
-            return forest.wait_until_accepted(document).await;
+            return forest.wait_until_accepted(document, progress).await;
         }
         let message = format!(
             "some nodes still trust their previous operator keys: {}; restore them and run this command again, or run \
@@ -53,24 +55,26 @@ impl LocatedForest<'_> {
     }
 
     /// Waits until every node confirms that it follows `document` or a successor.
-    pub(crate) async fn wait_until_accepted(&self, document: &ForestDocument) -> Result<(), CliError> {
-        let mut pending = self.record.members.iter().collect();
-        let poller = Poller::new(ACCEPT_TIMEOUT, POLL_INTERVAL);
-        let version = document.version();
-        loop {
-            pending = self.unconfirmed_nodes(pending, &version).await;
-            if pending.is_empty() {
-                return Ok(());
-            }
-            if !poller.pause().await {
-                let names: Vec<String> = pending.iter().map(ToString::to_string).collect();
-                let message = format!(
-                    "these nodes have not confirmed the signed document: {}; run `morpheus doctor {}`",
-                    names.join(", "),
-                    document.forest
-                );
-                return Err(CliError::new(Reason::NotHealthy, message));
-            }
+    pub(crate) async fn wait_until_accepted(
+        &self,
+        document: &ForestDocument,
+        progress: &mut ProgressReporter,
+    ) -> Result<(), CliError> {
+        let check = async |node: &NodeId| match self.followed_version(node).await {
+            Some(version) if confirms(Some(&version), &document.version()) => Ok(()),
+            Some(version) => Err(MemberGap::pending(format!("it follows version {}", version.counter))),
+            None => Err(CliError::new(Reason::AgentUnreachable, "it reports no document").into()),
+        };
+        let wait = MemberWait { members: &self.record.members, timeout: ACCEPT_TIMEOUT };
+        let gaps = wait.until_each(Absence::Unexpected, "reading the signed document", progress, check).await;
+        if gaps.is_empty() {
+            return Ok(());
         }
+        let message = format!(
+            "these nodes have not confirmed the signed document: {}; run `morpheus doctor {}`",
+            node_names(gaps.keys()).join(", "),
+            document.forest
+        );
+        Err(CliError::new(Reason::NotHealthy, message))
     }
 }

@@ -2,18 +2,20 @@
 
 use std::time::Duration;
 
+use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::signed_document::MemberState;
-use forest_core::wait::Poller;
 
 use crate::clients::ingress::refresh_client_contexts;
 use crate::error::CliError;
 use crate::execute::Executor;
+use crate::observe::members::{Absence, MemberGap, MemberWait};
 use crate::observe::report::{describe_unhealthy_node, reports_transient_problem};
 use crate::observe::state::is_working_member;
 use crate::plan::Operation;
 use crate::plan::task::Task;
 use crate::transport::health_text::describe_root_cause;
+use crate::transport::probe::NodeProbeResult;
 use crate::ui::progress::ProgressReporter;
 
 /// Default wait for a forest to become healthy after a repair.
@@ -21,8 +23,6 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum wait for the other nodes to notice that a node has started or left. `status` shows a warning that lasts.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(15);
-
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Executor<'_> {
     /// Waits until all members respond and none fails, and then until their replicas have caught up.
@@ -34,22 +34,33 @@ impl Executor<'_> {
         if let Some((_, error)) = self.inputs.unrepairable.iter().find(|(node, _)| nodes.contains(node)) {
             return Err(error.clone());
         }
-        let poller = Poller::new(self.options.timeout.unwrap_or(RECOVERY_TIMEOUT), POLL_INTERVAL);
-        for node in &nodes {
-            loop {
-                let message = match forest.provider.http().health(&forest.target_or_machine(node)?).await {
-                    Ok(health) if is_working_member(&health.report) => break,
-                    Ok(health) => format!(
-                        "{node} is still unhealthy although its machine and agent are running: {}\nnext: morpheus logs {id} {node}",
-                        describe_root_cause(&health.report)
-                    ),
-                    Err(cause) => format!("{node} is still unreachable: {cause}\nnext: morpheus doctor {id}"),
-                };
-                progress.set_status(node.as_str(), "recovering");
-                poller.pause_or(CliError::new(Reason::NotHealthy, message)).await?;
-            }
-            progress.finish_if_shown(node.as_str(), "recovered");
+        let check =
+            async |node: &NodeId| match forest.provider.http().health(&forest.target_or_machine(node)?).await
+            {
+                Ok(health) if is_working_member(&health.report) => Ok(()),
+                Ok(health) => Err(MemberGap::pending(describe_root_cause(&health.report))),
+                // An agent whose new key was just admitted has no certificate yet.
+                Err(cause) if cause.is_unauthenticated_response() => {
+                    Err(MemberGap::pending(cause.to_string()))
+                }
+                Err(cause) => Err(CliError::new(Reason::AgentUnreachable, cause.to_string()).into()),
+            };
+        // An operator who sets a timeout may know that a machine is booting.
+        let absence =
+            if self.options.timeout.limit.is_some() { Absence::Expected } else { Absence::Unexpected };
+        let wait = MemberWait { members: &nodes, timeout: self.options.timeout.unwrap_or(RECOVERY_TIMEOUT) };
+        let gaps = wait.until_each(absence, "recovering", progress, check).await;
+        // A node that is down may be the reason why the others are unhealthy.
+        if let Some((node, gap)) = gaps.iter().min_by_key(|(_, gap)| gap.is_pending()) {
+            let message = match gap.is_pending() {
+                true => format!(
+                    "{node} is still unhealthy although its machine and agent are running: {gap}\nnext: morpheus logs {id} {node}"
+                ),
+                false => format!("{node} is still unreachable: {gap}\nnext: morpheus doctor {id}"),
+            };
+            return Err(CliError::new(Reason::NotHealthy, message));
         }
+        nodes.iter().for_each(|node| progress.finish_if_shown(node.as_str(), "recovered"));
         match forest.wait_for_replicas(&nodes, self.restart_timeout(), progress).await {
             // The streams cannot be read without ssh access, which starting a cloud server does not need.
             Err(error) if error.reason != Reason::ReplicasBehind => {
@@ -79,13 +90,13 @@ impl Executor<'_> {
         let is_repair = operations.contains(&Operation::AwaitRecovery);
         if moves_leaders || changes_nodes || is_repair {
             // The warnings cannot clear while a node is down.
-            let is_settled = || async {
-                let probes = forest.provider.http().probe_all(&forest.nodes.targets).await;
-                probes.iter().any(|probe| probe.health.is_err())
-                    || !probes.iter().any(reports_transient_problem)
+            let require_settled = |probes: &[NodeProbeResult]| {
+                let is_settled = probes.iter().any(|probe| probe.health.is_err())
+                    || !probes.iter().any(reports_transient_problem);
+                is_settled.then_some(()).ok_or(())
             };
             let timeout = self.options.timeout.unwrap_or(SETTLE_TIMEOUT).min(SETTLE_TIMEOUT);
-            Poller::new(timeout, POLL_INTERVAL).until_true(is_settled).await;
+            _ = forest.await_probes(&forest.nodes.targets, timeout, require_settled).await;
         }
         if is_repair {
             let probes = forest.provider.http().probe_all(&forest.nodes.targets).await;

@@ -5,7 +5,6 @@ use std::time::Duration;
 use forest_core::health::{HealthCheckName, HealthStatus};
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
-use forest_core::wait::Poller;
 
 use crate::error::CliError;
 use crate::machines::discovery::LocatedForest;
@@ -15,26 +14,24 @@ use crate::transport::probe::NodeProbeResult;
 
 /// Maximum wait for a meta leader, and for the peers to notice the death of a node. An election takes up to nine seconds.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
 /// Fails if a new node could not join, or if `old` could not be removed afterwards, so that no machine is created in
 /// vain.
 pub(super) async fn check_replaceable(forest: &LocatedForest<'_>, old: &NodeId) -> Result<(), CliError> {
     forest.nodes.hosts.as_ref().map_err(Clone::clone)?;
     let id = forest.record.id.as_str();
     let membership = NodeMembership::read(forest, old)?;
-    let poller = Poller::new(ELECTION_TIMEOUT, POLL_INTERVAL);
-    loop {
-        let probes = forest.provider.http().probe_all(&forest.nodes.targets).await;
-        let unclear_state = needs_forced_removal(id, old, membership, &probes).err();
-        let lost_quorum = find_lost_quorum(id, &probes);
+    let find_obstacle = |probes: &[NodeProbeResult]| {
+        let unclear_state = needs_forced_removal(id, old, membership, probes).err();
+        let lost_quorum = find_lost_quorum(id, probes);
         // The advice for a lost quorum gives the node up, so a sign of life takes precedence.
-        let obstacle = match NodeLiveness::of(old.as_str(), &probes) {
+        let obstacle = match NodeLiveness::of(old.as_str(), probes) {
             NodeLiveness::Unconfirmed => lost_quorum.or(unclear_state),
             _ => unclear_state.or(lost_quorum),
         };
-        let Some(obstacle) = obstacle else { return Ok(()) };
-        poller.pause_or(obstacle).await?;
-    }
+        obstacle.map_or(Ok(()), Err)
+    };
+    forest.await_probes(&forest.nodes.targets, ELECTION_TIMEOUT, find_obstacle).await
 }
 
 /// Returns an error if no node reports a meta leader, without which a successor cannot join.
@@ -67,18 +64,10 @@ pub(super) async fn is_dead(forest: &LocatedForest<'_>, node: &NodeId) -> Result
     http.filter_unreachable(targets.clone()).await;
     targets.extend(forest.nodes.targets.iter().filter(|target| target.node != *node).cloned());
     let membership = NodeMembership::read(forest, node)?;
-    let poller = Poller::new(ELECTION_TIMEOUT, POLL_INTERVAL);
-    loop {
-        match needs_forced_removal(
-            forest.record.id.as_str(),
-            node,
-            membership,
-            &http.probe_all(&targets).await,
-        ) {
-            Ok(is_dead) => return Ok(is_dead),
-            Err(error) => poller.pause_or(error).await?,
-        }
-    }
+    let decide = |probes: &[NodeProbeResult]| {
+        needs_forced_removal(forest.record.id.as_str(), node, membership, probes)
+    };
+    forest.await_probes(&targets, ELECTION_TIMEOUT, decide).await
 }
 
 /// What the registry says about the node to replace.

@@ -1,8 +1,8 @@
 //! Restores streams from a backup. A node plans and does the work. It gets the keys of the selected snapshots only, and
 //! reads their files from the share or from its forest's bucket if they are there.
 
+use std::ops::ControlFlow::{Break, Continue};
 use std::rc::Rc;
-use std::time::Duration;
 
 use forest_core::backup::{BackupId, BackupTrust, SnapshotFileKind, map_concurrently};
 use forest_core::binary::EngineKind;
@@ -12,7 +12,6 @@ use forest_core::signed_document::{ClosedPorts, ForestLifecycleStatus};
 use forest_core::size::format_bytes;
 use forest_core::streams::restore::{PlannedStreamRestore, StreamRestoreAction};
 use forest_core::streams::{HELD, format_count};
-use forest_core::wait::Poller;
 
 use crate::binaries::upgrade_check::node_server_version;
 use crate::error::CliError;
@@ -29,8 +28,6 @@ use crate::transport::shell_quote::quote;
 use crate::ui::pluralize;
 use crate::ui::progress::ProgressReporter;
 use crate::ui::table::render_table;
-
-const HEALTH_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Executor<'_> {
     /// Adds each stream of `restore` to `summary`, or fails with the reasons why the forest cannot take them.
@@ -238,11 +235,9 @@ impl Executor<'_> {
     pub(super) async fn await_clients_served(&self) -> Result<(), CliError> {
         let progress = &mut self.cx.ui.progress();
         self.await_settings(progress).await?;
-        let poller = Poller::new(self.restart_timeout(), HEALTH_POLL_INTERVAL);
-        loop {
-            let reports = self.forest.health_reports().await;
-            let Some(failing) = reports.iter().flatten().find(|report| !is_working_member(report)) else {
-                return Ok(());
+        let wait = self.forest.await_reports(self.restart_timeout(), |reports| {
+            let Some(failing) = reports.iter().find(|report| !is_working_member(report)) else {
+                return Break(Ok(()));
             };
             let message = format!(
                 "the restore has ended, but {} is unhealthy: {}; run `morpheus doctor {}`",
@@ -250,8 +245,9 @@ impl Executor<'_> {
                 describe_root_cause(failing),
                 self.document.forest
             );
-            poller.pause_or(CliError::new(Reason::NotHealthy, sanitize::line(&message))).await?;
-        }
+            Continue(Err(CliError::new(Reason::NotHealthy, sanitize::line(&message))))
+        });
+        wait.await
     }
 
     async fn await_settings(&self, progress: &mut ProgressReporter) -> Result<(), CliError> {

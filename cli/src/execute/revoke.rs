@@ -19,7 +19,9 @@ use forest_core::signed_document::ForestDocument;
 use crate::error::CliError;
 use crate::execute::Executor;
 use crate::execute::signing::DocumentDestination;
-use crate::observe::members::{APPLY_TIMEOUT, MemberGap, await_members, require_applied};
+use crate::observe::members::{
+    APPLY_TIMEOUT, Absence, MemberGap, MemberWait, describe_gaps, require_applied,
+};
 use crate::plan::summary::PlanSummary;
 use crate::plan::task::Task;
 use crate::plan::{ShareMove, members};
@@ -112,7 +114,7 @@ impl Executor<'_> {
         self.share().clean_registry(&self.document.forest)?;
         self.publish_status()?;
         let mut members = self.forest.present_members(&self.document)?;
-        let mut gaps = self.await_reports(&members, "applying the revocation", progress, |_| None).await;
+        let mut gaps = self.await_self_reports(&members, "applying the revocation", progress, |_| None).await;
         members.retain(|member| !gaps.contains_key(member));
         let Some(helper) = members.first() else {
             let message = "no other node is left to remove the peer";
@@ -135,7 +137,7 @@ impl Executor<'_> {
         })?;
         let admitted: Vec<NodeId> = self.document.admitted_nodes().cloned().collect();
         let find_gap = |report: &SelfReportOutput| lockout_gap(report, &admitted);
-        gaps.extend(self.await_reports(&members, "verifying the lockout", progress, find_gap).await);
+        gaps.extend(self.await_self_reports(&members, "verifying the lockout", progress, find_gap).await);
         // The provider needs the machine in order to try again.
         share_access?;
         self.forest.provider.machines.discard_machine(&self.forest.record, node).await?;
@@ -172,7 +174,7 @@ impl Executor<'_> {
     }
 
     /// Waits until `members` have applied the document, and `find_gap` finds nothing in their reports.
-    async fn await_reports(
+    async fn await_self_reports(
         &self,
         members: &[NodeId],
         phase: &str,
@@ -191,7 +193,7 @@ impl Executor<'_> {
                     .forest
                     .query(member, Rejoin { keep_store: true }, &mut ProgressReporter::silent())
                     .await;
-                return Err(MemberGap::Pending(
+                return Err(MemberGap::pending(
                     rejoined.map_or_else(|error| error.message, |_| "it is rejoining".to_owned()),
                 ));
             }
@@ -199,9 +201,10 @@ impl Executor<'_> {
                 self.forest.deliver_document(std::slice::from_ref(member)).await;
                 return Err(gap);
             }
-            find_gap(&report).map_or(Ok(()), |cause| Err(MemberGap::Pending(cause)))
+            find_gap(&report).map_or(Ok(()), |cause| Err(MemberGap::pending(cause)))
         };
-        await_members(members, self.options.timeout.unwrap_or(APPLY_TIMEOUT), phase, progress, check).await
+        let wait = MemberWait { members, timeout: self.options.timeout.unwrap_or(APPLY_TIMEOUT) };
+        wait.until_each(Absence::Unexpected, phase, progress, check).await
     }
 
     async fn self_report(&self, node: &NodeId) -> Result<SelfReportOutput, CliError> {
@@ -213,10 +216,10 @@ fn require_no_gaps(gaps: &BTreeMap<NodeId, MemberGap>) -> Result<(), CliError> {
     if gaps.is_empty() {
         return Ok(());
     }
-    let causes: Vec<_> = gaps.iter().map(|(node, gap)| format!("{node}: {gap}")).collect();
+
     let message = format!(
         "these members do not confirm the lockout: {}; `morpheus doctor FOREST` shows why",
-        causes.join("; ")
+        describe_gaps(gaps)
     );
     Err(CliError::new(Reason::RevocationUnfinished, sanitize::line(&message)))
 }

@@ -15,6 +15,7 @@ mod turn;
 
 use std::time::Duration;
 
+use forest_core::health::{HealthCheckName, HealthStatus};
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::rpc::{Restart, RestartOptions};
@@ -24,6 +25,7 @@ use crate::error::CliError;
 use crate::execute::binaries::BinaryInstall;
 use crate::execute::roll::turn::NodeTurn;
 use crate::execute::{Executor, OperationError};
+use crate::observe::members::MemberWait;
 use crate::observe::report::NodeResultStatus;
 use crate::plan::{BinaryUpgrade, NodeChange, Operation, RollingChange, journal};
 use crate::record::artifacts::NodeBinaries;
@@ -131,17 +133,28 @@ impl Executor<'_> {
         let absent = self.forest.nodes.absent.len();
         let size = self.forest.nodes.targets.len() + absent;
         // A rollback must not wait for the nodes that the change may have broken, but it respects all others.
-        let mut others = self.forest.nodes.targets.clone();
-        others
-            .retain(|target| !roll.is_rollback || target.node == *node || !roll.nodes.contains(&target.node));
-        let find_down = async |timeout| self.forest.health_waiter(timeout).wait_until_serving(&others).await;
+        let mut others = self.forest.probed_members();
+        others.retain(|other| !roll.is_rollback || other == node || !roll.nodes.contains(other));
+        let ask_server = async |member: &NodeId| {
+            let report = self.forest.member_health(member).await.map_err(|error| error.message)?;
+            let server = &report.checks[HealthCheckName::NatsServer];
+            if server.status == HealthStatus::Fail { Err(server.output.clone()) } else { Ok(()) }
+        };
         let is_safe = |down: &[(NodeId, String)]| {
             down.iter().any(|(id, _)| id == node) || !restart_costs_quorum(size, down.len() + absent)
         };
-        if is_safe(&find_down(Duration::ZERO).await) {
-            return Ok(());
-        }
-        let down = find_down(self.restart_timeout().min(SERVER_RECOVERY_TIMEOUT)).await;
+        let wait =
+            MemberWait { members: &others, timeout: self.restart_timeout().min(SERVER_RECOVERY_TIMEOUT) };
+        let down = wait
+            .until(ask_server, |responses| {
+                let failures = responses
+                    .latest
+                    .iter()
+                    .filter_map(|(id, response)| Some((id.clone(), response.result.clone().err()?)));
+                let down: Vec<_> = failures.collect();
+                responses.end_if(is_safe(&down), down)
+            })
+            .await;
         if is_safe(&down) {
             return Ok(());
         }

@@ -8,7 +8,7 @@ use crate::clients::keyring::ClientCredentialStore;
 use crate::error::CliError;
 use crate::execute::Executor;
 use crate::observe::doctor::root_ca::is_ca_used_by_clients;
-use crate::observe::members::{APPLY_TIMEOUT, MemberGap, await_members};
+use crate::observe::members::{APPLY_TIMEOUT, Absence, MemberWait, require_applied};
 use crate::observe::report::{ClientCaBundleReport, NodeResultStatus};
 use crate::ui::progress::ProgressReporter;
 
@@ -19,14 +19,18 @@ impl Executor<'_> {
         let version = self.document.version();
         let members = self.forest.present_members(&self.document)?;
         let timeout = self.options.timeout.unwrap_or(APPLY_TIMEOUT);
-        let check = async |node: &NodeId| self.forest.check_applied(node, &version).await;
-        let gaps = await_members(&members, timeout, "switching to the new CA", progress, check).await;
+        let check = async |node: &NodeId| {
+            let report = self.forest.report_following(node, &self.document).await?;
+            require_applied(report.applied_document.as_ref(), &version)
+        };
+        let wait = MemberWait { members: &members, timeout };
+        let gaps = wait.until_each(Absence::Unexpected, "switching to the new CA", progress, check).await;
         for node in members.iter().filter(|node| !gaps.contains_key(*node)) {
             progress.finish(node.as_str(), "rotated");
             self.report_node(node, NodeResultStatus::Pass);
         }
         for (node, gap) in &gaps {
-            if matches!(gap, MemberGap::Pending(_)) || gaps.len() == members.len() {
+            if gap.is_pending() || gaps.len() == members.len() {
                 let message =
                     format!("{node} has not switched to the new CA: {gap}; run `morpheus doctor {id}`");
                 return Err(CliError::new(Reason::NotHealthy, message));

@@ -20,8 +20,7 @@ use futures::stream::FuturesUnordered;
 use crate::error::CliError;
 use crate::execute::Executor;
 use crate::machines::dispatch::signed_addresses;
-use crate::observe::members::{MemberGap, await_members};
-use crate::observe::signed_document::confirms;
+use crate::observe::members::{Absence, MemberGap, MemberWait};
 use crate::plan::{Operation, Plan, ShareMove};
 use crate::ui::progress::ProgressReporter;
 
@@ -67,18 +66,15 @@ impl Executor<'_> {
         }
         members.retain(|node| Some(node) != former_host.as_ref() && !share_move.lost.contains(node));
         let check = async |node: &NodeId| {
-            let report = self.forest.member_health(node).await?;
-            let uses_share = report.checks[HealthCheckName::ShareMounted].status == HealthStatus::Pass
-                && confirms(report.signed_document.as_ref(), &self.document.version());
-            uses_share
-                .then_some(())
-                .ok_or_else(|| MemberGap::Pending(format!("{node} does not reach {host}")))
+            let report = self.forest.report_following(node, &self.document).await?;
+            let uses_share = report.checks[HealthCheckName::ShareMounted].status == HealthStatus::Pass;
+            uses_share.then_some(()).ok_or_else(|| MemberGap::pending(format!("it does not reach {host}")))
         };
-        let gaps =
-            await_members(&members, REACH_TIMEOUT, "switching to the new share", progress, check).await;
-        let Some(gap) = gaps.values().find(|gap| matches!(gap, MemberGap::Pending(_))) else { return Ok(()) };
+        let wait = MemberWait { members: &members, timeout: REACH_TIMEOUT };
+        let gaps = wait.until_each(Absence::Unexpected, "switching to the new share", progress, check).await;
+        let Some((node, _)) = gaps.iter().find(|(_, gap)| gap.is_pending()) else { return Ok(()) };
         let message = format!(
-            "the share has moved, but {gap}; allow TCP port 8223 between the nodes, and run this command again"
+            "the share has moved, but {node} does not reach {host}; allow TCP port 8223 between the nodes, and run this command again"
         );
         Err(CliError::new(Reason::ShareHostUnreachable, message))
     }

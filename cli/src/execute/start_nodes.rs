@@ -13,7 +13,7 @@ use crate::error::CliError;
 use crate::execute::{Executor, monitoring_access};
 use crate::machines::NodeAwaitingReadiness;
 use crate::machines::discovery::LocatedForest;
-use crate::observe::readiness::NodeReadinessCriteria;
+use crate::observe::readiness::{NimsforestGoal, NodeReadinessCriteria};
 use crate::observe::wait::NodeReadinessOutcome;
 use crate::plan::{NodeStart, Operation, journal};
 use crate::transport::probe::NodeProbeAddress;
@@ -44,8 +44,8 @@ impl Executor<'_> {
         provider.http().trust_forest(self.share(), &record.id);
         let targets: Vec<NodeProbeAddress> = created.iter().map(|awaited| awaited.target.clone()).collect();
         let criteria = self.readiness_criteria(&start.nodes).await?;
-        let waiter = self.forest.health_waiter(self.options.timeout.unwrap_or(provider.provision_timeout()));
-        let mut outcomes = waiter.wait_until_ready(created, &criteria, progress).await;
+        let timeout = self.options.timeout.unwrap_or(provider.provision_timeout());
+        let mut outcomes = self.forest.wait_until_ready(created, criteria.clone(), timeout, progress).await?;
         if record.status == ForestLifecycleStatus::Provisioning
             && self.document.spec.monitoring_from.is_none()
             && unhealthy_nodes_error(&outcomes).is_none()
@@ -53,8 +53,10 @@ impl Executor<'_> {
             monitoring_access::allow_this_machine(provider, &record, &targets).await?;
             // A node warns while it changes its firewall rules, and `plant` must leave a healthy forest.
             let awaited = targets.into_iter().map(|target| NodeAwaitingReadiness { target, agent: None });
-            outcomes =
-                waiter.wait_until_ready(awaited.collect(), &criteria, &mut ProgressReporter::silent()).await;
+            outcomes = self
+                .forest
+                .wait_until_ready(awaited.collect(), criteria, timeout, &mut ProgressReporter::silent())
+                .await?;
         }
         self.locate().await?;
         for (node, outcome) in &outcomes {
@@ -93,11 +95,16 @@ impl Executor<'_> {
         let known = others.iter().map(|other| &other.node).chain(nodes);
         let staying = known.filter(|node| record.members.contains(node) && !leaving.contains(node)).count();
         let unreachable = provider.http().filter_unreachable(others).await;
+        let goal = if self.document.suspends_nimsforest() {
+            NimsforestGoal::Suspended
+        } else {
+            NimsforestGoal::Working
+        };
         Ok(NodeReadinessCriteria {
             peers: staying.saturating_sub(1),
             leaving,
             unreachable_peers: unreachable.into_iter().map(|other| other.node).collect(),
-            is_whole_forest: nodes.len() == record.members.len(),
+            nimsforest: (nodes.len() == record.members.len()).then_some(goal),
         })
     }
 }

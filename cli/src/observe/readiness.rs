@@ -11,6 +11,37 @@ use forest_core::reason::Reason;
 use crate::sanitize;
 use crate::transport::health_text::{describe_root_cause, describe_worst_check};
 
+/// The state of NimsForest that a command waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum NimsforestGoal {
+    /// It has exited, and a standby server serves its node's replicas.
+    Suspended,
+    /// It is operational, and its streams need no scale-up, for which it would stop again.
+    Working,
+}
+
+impl NimsforestGoal {
+    /// Returns what is still missing, given the `reports` of the nodes that respond out of `node_count`.
+    /// A standby node is healthy on its own, so all nodes can be healthy while none runs NimsForest.
+    pub(crate) fn obstacle<'a>(self, reports: &[&'a HealthReport], node_count: usize) -> Option<&'a str> {
+        if reports.iter().any(|report| report.engine.kind != EngineKind::Nimsforest.as_str()) {
+            return None;
+        }
+        let Some(active) = reports.iter().find(|report| report.role == NimsforestRole::Active) else {
+            return Some("no node that responds is active");
+        };
+        let engine = &active.checks[HealthCheckName::EngineProcess];
+        let jetstream = &active.checks[HealthCheckName::NatsJetstream];
+        let is_suspended = engine.has_reason(Reason::NimsforestSuspended);
+        if engine.status == HealthStatus::Fail || is_suspended != (self == Self::Suspended) {
+            return Some(&engine.output);
+        }
+        let awaits_scale_up =
+            reports.len() == node_count && jetstream.has_reason(Reason::NimsforestUnderReplicated);
+        (awaits_scale_up || active.leader.is_none()).then_some(&jetstream.output)
+    }
+}
+
 /// The conditions under which a node counts as ready.
 #[derive(Debug, Clone, Default)]
 pub struct NodeReadinessCriteria {
@@ -21,22 +52,11 @@ pub struct NodeReadinessCriteria {
     pub unreachable_peers: Vec<NodeId>,
     /// The nodes that are started only to finish leaving. They may do so before they have ever been healthy.
     pub leaving: Vec<NodeId>,
-    /// Whether the awaited nodes are the whole forest. NimsForest must then be operational on one of them.
-    pub is_whole_forest: bool,
+    /// The state that NimsForest must reach, if the awaited nodes are the whole forest.
+    pub(crate) nimsforest: Option<NimsforestGoal>,
 }
 
 impl NodeReadinessCriteria {
-    /// Returns whether the nodes with these reports still have to start NimsForest. A standby node is healthy on its
-    /// own, so all nodes can be healthy while none runs it.
-    pub(super) fn awaits_nimsforest(&self, reports: &[&HealthReport]) -> bool {
-        let is_nimsforest = |report: &&HealthReport| report.engine.kind == EngineKind::Nimsforest.as_str();
-        let is_operational = |report: &&HealthReport| {
-            report.role == NimsforestRole::Active
-                && report.checks[HealthCheckName::EngineProcess].status != HealthStatus::Fail
-        };
-        self.is_whole_forest && reports.iter().any(is_nimsforest) && !reports.iter().any(is_operational)
-    }
-
     pub(super) fn is_met(&self, report: &HealthReport) -> bool {
         if report.checks[HealthCheckName::EngineProcess].has_reason(Reason::Removed) {
             return self.leaving.contains(&report.node_id);
@@ -142,16 +162,16 @@ pub(crate) mod tests {
 
     #[test]
     fn forest_of_healthy_standby_nodes_is_not_ready_until_nimsforest_is_operational() {
-        let whole_forest =
-            NodeReadinessCriteria { is_whole_forest: true, ..NodeReadinessCriteria::default() };
+        let awaits = |reports: &[&HealthReport]| NimsforestGoal::Working.obstacle(reports, 2).is_some();
         let mut standby = passing_report("ready");
-        assert!(!whole_forest.awaits_nimsforest(&[&standby]), "nats-server has no active node");
+        assert!(!awaits(&[&standby]), "nats-server has no active node");
         (standby.engine.kind, standby.role) = ("nimsforest".to_owned(), NimsforestRole::Standby);
-        assert!(whole_forest.awaits_nimsforest(&[&standby]));
-        assert!(!NodeReadinessCriteria::default().awaits_nimsforest(&[&standby]), "added nodes stand by");
-        let mut active = HealthReport { role: NimsforestRole::Active, ..standby.clone() };
-        assert!(!whole_forest.awaits_nimsforest(&[&standby, &active]));
+        assert!(awaits(&[&standby]));
+
+        let mut active =
+            HealthReport { role: NimsforestRole::Active, leader: Some("n1".to_owned()), ..standby.clone() };
+        assert!(!awaits(&[&standby, &active]));
         active.checks[HealthCheckName::EngineProcess].status = HealthStatus::Fail;
-        assert!(whole_forest.awaits_nimsforest(&[&standby, &active]));
+        assert!(awaits(&[&standby, &active]));
     }
 }

@@ -244,24 +244,13 @@ impl LocatedForest<'_> {
     pub(crate) async fn confirmed_instance(&self) -> Option<String> {
         let instance = self.provider.registry_client().read_signed(&self.record.id).ok()?.instance;
         let members = &self.record.members;
-        let wanted = SignedDocumentVersion { instance, counter: 0 };
-        let unconfirmed = self.unconfirmed_nodes(members.iter().collect(), &wanted).await;
-        (unconfirmed.len() * 2 < members.len()).then_some(wanted.instance)
-    }
-
-    /// Returns those of `nodes` that do not confirm that they follow the version `wanted` or a successor.
-    pub(crate) async fn unconfirmed_nodes<'n>(
-        &self,
-        nodes: BTreeSet<&'n NodeId>,
-        wanted: &SignedDocumentVersion,
-    ) -> BTreeSet<&'n NodeId> {
-        let versions = join_all(nodes.iter().map(|node| self.followed_version(node))).await;
-        let reports = nodes.into_iter().zip(versions);
-        reports.filter(|(_, version)| !confirms(version.as_ref(), wanted)).map(|(node, _)| node).collect()
+        let versions = join_all(members.iter().map(|node| self.followed_version(node))).await;
+        let followers = versions.iter().flatten().filter(|version| version.instance == instance).count();
+        (followers * 2 > members.len()).then_some(instance)
     }
 
     /// Returns the version that `node` follows. Its machine is asked if its `/health` is unavailable.
-    async fn followed_version(&self, node: &NodeId) -> Option<SignedDocumentVersion> {
+    pub(crate) async fn followed_version(&self, node: &NodeId) -> Option<SignedDocumentVersion> {
         let health = match self.target(node.as_str()) {
             Ok(target) => self.provider.http().health(&target).await.ok(),
             Err(_) => None,

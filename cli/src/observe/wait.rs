@@ -1,37 +1,35 @@
 //! Waits for nodes to become healthy, and shows each node's phase and the cause of a wait that lasts.
 
 use std::collections::BTreeMap;
+use std::ops::ControlFlow::{self, Break, Continue};
 use std::path::{Path, PathBuf};
 use std::process::Child;
 use std::time::Duration;
 
 use forest_core::health::{HealthCheckName, HealthReport, HealthStatus};
 use forest_core::id::NodeId;
-use forest_core::wait::Poller;
-use futures::future::join_all;
+use forest_core::reason::Reason;
 use tokio::time::Instant;
 
+use crate::error::CliError;
 use crate::machines::NodeAwaitingReadiness;
 use crate::machines::discovery::LocatedForest;
+use crate::observe::members::{MemberResponse, MemberResponses, MemberWait};
 use crate::observe::readiness::NodeReadinessCriteria;
 use crate::observe::report::NodeResultStatus;
 use crate::observe::startup_phase::{NodeStartupPhase, classify_wait};
-use crate::transport::probe::{NodeProbeAddress, NodeProbeError, NodeProbeHttpClient};
+use crate::observe::state::{node_names, reports_meta_leader};
+use crate::transport::probe::{NodeProbeAddress, NodeProbeError};
 use crate::ui::progress::{ProgressReporter, WaitKind, format_coarse_duration};
 
 /// Number of trailing bytes of an agent's log that are searched for its last line.
 const MAX_LOG_TAIL_BYTES: usize = 4096;
 
-impl<'a> LocatedForest<'a> {
-    /// Returns a poller that waits up to `timeout` for this forest's nodes to become healthy.
-    pub(crate) fn health_waiter(&self, timeout: Duration) -> HealthWaiter<'a> {
-        HealthWaiter {
-            http: self.provider.http(),
-            timeout,
-            unreachable_hint: self.provider.unreachable_hint(),
-        }
-    }
-}
+/// Time without an answer after which a starting node that had answered is given up. Its agent may be restarting.
+const STARTUP_SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
+
+type HealthResponses = MemberResponses<HealthReport, NodeProbeError>;
+type ReadinessResult = Result<BTreeMap<NodeId, NodeReadinessOutcome>, CliError>;
 
 /// The result of waiting for one node to become healthy.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -65,16 +63,6 @@ impl NodeReadinessOutcome {
     }
 }
 
-/// A waiter that polls nodes until they are healthy or a timeout expires.
-#[derive(Clone, Copy)]
-pub struct HealthWaiter<'a> {
-    pub http: &'a NodeProbeHttpClient,
-    /// The maximum wait for the nodes to become healthy.
-    pub timeout: Duration,
-    /// Returns troubleshooting advice for a machine that does not respond.
-    pub unreachable_hint: fn(&NodeId) -> String,
-}
-
 /// A node's last observed startup stage, and when it entered that stage.
 struct ObservedNodeStartupStage {
     description: String,
@@ -83,125 +71,153 @@ struct ObservedNodeStartupStage {
     phase: NodeStartupPhase,
 }
 
-impl HealthWaiter<'_> {
-    /// Waits until all nodes meet the readiness conditions at the same time, except those whose agent has exited. Shows
-    /// and returns the result for each node.
-    pub async fn wait_until_ready(
+impl LocatedForest<'_> {
+    /// Waits until all `nodes` meet the `criteria` at the same time, except those whose agent has exited. Shows and returns
+    /// the result for each node. The other members are watched too, because a new node cannot become healthy without them.
+    ///
+    /// # Errors
+    /// Fails with `quorum_lost`, and names the other members that have gone down, if the nodes cannot join without those.
+    pub(crate) async fn wait_until_ready(
         &self,
-        mut nodes: Vec<NodeAwaitingReadiness>,
-        criteria: &NodeReadinessCriteria,
+        nodes: Vec<NodeAwaitingReadiness>,
+        criteria: NodeReadinessCriteria,
+        timeout: Duration,
         progress: &mut ProgressReporter,
-    ) -> BTreeMap<NodeId, NodeReadinessOutcome> {
-        let outcomes = self.poll_until_done(&mut nodes, criteria, progress).await;
+    ) -> ReadinessResult {
+        let others =
+            self.nodes.targets.iter().filter(|other| !criteria.unreachable_peers.contains(&other.node));
+        let targets = others.chain(nodes.iter().map(|node| &node.target));
+        let targets: BTreeMap<_, _> = targets.map(|target| (target.node.clone(), target.clone())).collect();
+        let ask = async |node: &NodeId| {
+            self.provider.http().health(&targets[node]).await.map(|health| health.report)
+        };
+        let unreachable_hint = self.provider.unreachable_hint();
+        let mut tracker = StartupTracker { nodes, criteria, stages: BTreeMap::new(), unreachable_hint };
+        let wait = MemberWait { members: &Vec::from_iter(targets.keys().cloned()), timeout };
+        let outcomes = wait.until(ask, |responses| tracker.judge(responses, progress)).await?;
         for (node, outcome) in &outcomes {
             progress.finish(node.as_str(), outcome.failure_message().unwrap_or("ready"));
         }
-        outcomes
-    }
-
-    /// Waits until the NATS servers of these nodes respond, ignoring all other checks. Returns the nodes that did not
-    /// in time, with the reasons.
-    pub async fn wait_until_serving(&self, targets: &[NodeProbeAddress]) -> Vec<(NodeId, String)> {
-        let poller = Poller::new(self.timeout, poll_interval(targets));
-        loop {
-            let responses = join_all(targets.iter().map(|target| self.http.health(target))).await;
-            let responses = responses.into_iter().map(|response| response.map(|health| health.report));
-            let unavailable = |(target, response): (&NodeProbeAddress, _)| {
-                Some((target.node.clone(), server_unavailable_cause(&response)?))
-            };
-            let unavailable: Vec<_> = targets.iter().zip(responses).filter_map(unavailable).collect();
-            if unavailable.is_empty() || !poller.pause().await {
-                return unavailable;
-            }
-        }
-    }
-
-    async fn poll_until_done(
-        &self,
-        nodes: &mut [NodeAwaitingReadiness],
-        criteria: &NodeReadinessCriteria,
-        progress: &mut ProgressReporter,
-    ) -> BTreeMap<NodeId, NodeReadinessOutcome> {
-        let poller = Poller::new(self.timeout, poll_interval(nodes.iter().map(|node| &node.target)));
-        let mut stages: BTreeMap<NodeId, ObservedNodeStartupStage> = BTreeMap::new();
-        loop {
-            let timed_out = poller.has_timed_out();
-            let responses = join_all(nodes.iter().map(|node| self.http.health(&node.target))).await;
-            let reports: Vec<_> = responses.iter().flatten().map(|health| &health.report).collect();
-            let awaits_nimsforest = criteria.awaits_nimsforest(&reports);
-            let mut outcomes = BTreeMap::new();
-            for (node, response) in nodes.iter_mut().zip(responses) {
-                let response = response.map(|health| health.report);
-                let id = &node.target.node;
-                let is_healthy = response.as_ref().is_ok_and(|report| criteria.is_met(report));
-                let description = match is_healthy && awaits_nimsforest {
-                    true => "waiting for NimsForest to become operational".to_owned(),
-                    false => describe_stage(&node.target, &response, criteria),
-                };
-                let stage = stages.entry(id.clone()).or_insert_with(|| ObservedNodeStartupStage {
-                    description: String::new(),
-                    since: Instant::now(),
-                    phase: NodeStartupPhase::AwaitingAgent,
-                });
-                if stage.description != description {
-                    stage.description = description;
-                    stage.since = Instant::now();
-                }
-                stage.phase = stage.phase.max(match (is_healthy, awaits_nimsforest) {
-                    (true, false) => NodeStartupPhase::Ready,
-                    (true, true) => NodeStartupPhase::AwaitingNimsforest,
-                    (false, _) => NodeStartupPhase::of_unready_node(&node.target, &response),
-                });
-                let time_in_stage = stage.since.elapsed();
-                let outcome = match node.agent.as_mut().and_then(agent_exit_message) {
-                    Some(exit_message) => Some(NodeReadinessOutcome::Exited(exit_message)),
-                    None if is_healthy && !awaits_nimsforest => Some(NodeReadinessOutcome::Ready),
-                    None if timed_out => {
-                        Some(self.timeout_outcome(&node.target, &response, &stage.description, time_in_stage))
-                    }
-                    None => None,
-                };
-                show_progress(progress, id.as_str(), stage, &response, outcome.as_ref());
-                outcomes.extend(outcome.map(|outcome| (id.clone(), outcome)));
-            }
-            if outcomes.len() == nodes.len() {
-                return outcomes;
-            }
-            poller.pause().await;
-        }
-    }
-
-    fn timeout_outcome(
-        &self,
-        target: &NodeProbeAddress,
-        response: &Result<HealthReport, NodeProbeError>,
-        description: &str,
-        time_in_stage: Duration,
-    ) -> NodeReadinessOutcome {
-        let time_in_stage = format_coarse_duration(time_in_stage);
-        match response {
-            Ok(report) => NodeReadinessOutcome::TimedOut(
-                Some(report.status),
-                format!("{description} (for {time_in_stage})"),
-            ),
-            Err(cause) => NodeReadinessOutcome::TimedOut(
-                None,
-                format!("unreachable for {time_in_stage}: {cause}{}", (self.unreachable_hint)(&target.node)),
-            ),
-        }
+        Ok(outcomes)
     }
 }
 
-/// Returns the poll interval, which is shorter if all nodes are local. Local nodes share this machine's CPU and each
-/// report lists every peer, so their interval grows with their number.
-fn poll_interval<'a>(targets: impl IntoIterator<Item = &'a NodeProbeAddress>) -> Duration {
-    const MIN_INTERVAL: Duration = Duration::from_millis(50);
-    const INTERVAL_PER_LOCAL_NODE: Duration = Duration::from_millis(12);
-    const REMOTE_INTERVAL: Duration = Duration::from_millis(700);
-    let intervals = targets
-        .into_iter()
-        .map(|target| if target.ip.is_loopback() { INTERVAL_PER_LOCAL_NODE } else { REMOTE_INTERVAL });
-    intervals.sum::<Duration>().clamp(MIN_INTERVAL, REMOTE_INTERVAL)
+/// The nodes that are starting, and how far each has come.
+struct StartupTracker {
+    nodes: Vec<NodeAwaitingReadiness>,
+    criteria: NodeReadinessCriteria,
+    stages: BTreeMap<NodeId, ObservedNodeStartupStage>,
+    /// Returns troubleshooting advice for a machine that does not respond.
+    unreachable_hint: fn(&NodeId) -> String,
+}
+
+impl StartupTracker {
+    fn judge(
+        &mut self,
+        responses: &HealthResponses,
+        progress: &mut ProgressReporter,
+    ) -> ControlFlow<ReadinessResult, ReadinessResult> {
+        let reports: Vec<_> = responses.answers().map(|(_, report)| report).collect();
+        if let Err(error) = self.watch_other_members(responses, &reports, progress) {
+            return Break(Err(error));
+        }
+        let awaits_nimsforest =
+            self.criteria.nimsforest.is_some_and(|goal| goal.obstacle(&reports, self.nodes.len()).is_some());
+        let mut outcomes = BTreeMap::new();
+        let mut finished = 0;
+        let mut has_lost_node = false;
+        for NodeAwaitingReadiness { target, agent } in &mut self.nodes {
+            let id = &target.node;
+            let Some(MemberResponse { result, answered_at, silence }) = responses.latest.get(id) else {
+                continue;
+            };
+            let is_healthy = result.as_ref().is_ok_and(|report| self.criteria.is_met(report));
+            let description = match is_healthy && awaits_nimsforest {
+                true => "waiting for NimsForest to become operational".to_owned(),
+                false => describe_stage(target, result, &self.criteria),
+            };
+            let stage = self.stages.entry(id.clone()).or_insert_with(|| ObservedNodeStartupStage {
+                description: String::new(),
+                since: Instant::now(),
+                phase: NodeStartupPhase::AwaitingAgent,
+            });
+            if stage.description != description {
+                stage.description = description;
+                stage.since = Instant::now();
+            }
+            stage.phase = stage.phase.max(match (is_healthy, awaits_nimsforest) {
+                (true, false) => NodeStartupPhase::Ready,
+                (true, true) => NodeStartupPhase::AwaitingNimsforest,
+                (false, _) => NodeStartupPhase::of_unready_node(target, result),
+            });
+            let exit = agent.as_mut().and_then(agent_exit_message).map(NodeReadinessOutcome::Exited);
+            let outcome = exit.or((is_healthy && !awaits_nimsforest).then_some(NodeReadinessOutcome::Ready));
+            show_progress(progress, id.as_str(), stage, result, outcome.as_ref());
+            finished += usize::from(outcome.is_some());
+            has_lost_node |= answered_at.is_some() && *silence >= STARTUP_SILENCE_TIMEOUT;
+            let timed_out = || stage.timeout_outcome(result, &(self.unreachable_hint)(id));
+            outcomes.insert(id.clone(), outcome.unwrap_or_else(timed_out));
+        }
+        if finished == self.nodes.len() || has_lost_node {
+            Break(Ok(outcomes))
+        } else {
+            Continue(Ok(outcomes))
+        }
+    }
+
+    /// Stops holding it against the starting nodes that they do not reach another member which has gone down.
+    fn watch_other_members(
+        &mut self,
+        responses: &HealthResponses,
+        reports: &[&HealthReport],
+        progress: &ProgressReporter,
+    ) -> Result<(), CliError> {
+        let others =
+            responses.latest.iter().filter(|(id, _)| self.nodes.iter().all(|node| node.target.node != **id));
+        let peers = reports
+            .iter()
+            .flat_map(|report| report.checks[HealthCheckName::PeersReachable].peers.iter().flatten());
+        // Without a peer's word, the fault may be in this machine's network.
+        let is_missed = |id: &NodeId| peers.clone().any(|peer| peer.node_id == id.as_str() && !peer.route);
+        let (down, running): (Vec<_>, Vec<_>) =
+            others.partition(|(id, response)| response.is_silent() && is_missed(id));
+        for (id, _) in &down {
+            if !self.criteria.unreachable_peers.contains(id) {
+                self.criteria.unreachable_peers.push((*id).clone());
+                progress.print_line(id.as_str(), "has stopped responding");
+            }
+        }
+        let has_quorum = running.len() > self.criteria.unreachable_peers.len()
+            || reports.iter().copied().any(reports_meta_leader);
+        if down.is_empty() || has_quorum {
+            return Ok(());
+        }
+        let message = format!(
+            "{} stopped responding, and no node can join without a quorum; run `morpheus doctor FOREST`",
+            node_names(down.into_iter().map(|(id, _)| id)).join(", ")
+        );
+        Err(CliError::new(Reason::QuorumLost, message))
+    }
+}
+
+impl ObservedNodeStartupStage {
+    fn timeout_outcome(
+        &self,
+        response: &Result<HealthReport, NodeProbeError>,
+        unreachable_hint: &str,
+    ) -> NodeReadinessOutcome {
+        let time_in_stage = format_coarse_duration(self.since.elapsed());
+        match response {
+            Ok(report) => NodeReadinessOutcome::TimedOut(
+                Some(report.status),
+                format!("{} (for {time_in_stage})", self.description),
+            ),
+            Err(cause) => NodeReadinessOutcome::TimedOut(
+                None,
+                format!("unreachable for {time_in_stage}: {cause}{unreachable_hint}"),
+            ),
+        }
+    }
 }
 
 /// Describes a node's startup stage. The text changes only when the node's state does.
@@ -230,12 +246,10 @@ fn show_progress(
     match outcome {
         Some(NodeReadinessOutcome::Ready) => progress.end_wait(node),
         Some(NodeReadinessOutcome::Exited(cause)) => progress.set_status(node, cause),
-        // The wait ends with this probe, and its caller reports the cause.
-        Some(NodeReadinessOutcome::TimedOut(..)) => {}
-        None if stage.phase == NodeStartupPhase::AwaitingAgent => {
+        _ if stage.phase == NodeStartupPhase::AwaitingAgent => {
             progress.set_wait(node, WaitKind::Boot, &stage.description);
         }
-        None => {
+        _ => {
             let (kind, cause) = classify_wait(response.as_ref(), &stage.description);
             progress.set_wait(node, kind, &cause);
         }
@@ -253,15 +267,4 @@ fn last_log_line(log: &Path) -> String {
     let text = String::from_utf8_lossy(&text[text.len().saturating_sub(MAX_LOG_TAIL_BYTES)..]).into_owned();
     let last = text.lines().rev().map(str::trim).find(|line| !line.is_empty());
     last.map_or_else(|| format!("the agent's log {} is empty", log.display()), str::to_owned)
-}
-
-/// Returns the reason that a node's server is unavailable, or `None` if it responds.
-fn server_unavailable_cause(response: &Result<HealthReport, NodeProbeError>) -> Option<String> {
-    match response {
-        Ok(report) => {
-            let server = &report.checks[HealthCheckName::NatsServer];
-            (server.status == HealthStatus::Fail).then(|| server.output.clone())
-        }
-        Err(cause) => Some(cause.to_string()),
-    }
 }

@@ -358,7 +358,8 @@ impl NodeProbeHttpClient {
         join_all(targets.iter().map(|target| self.probe(target))).await
     }
 
-    async fn probe(&self, target: &NodeProbeAddress) -> NodeProbeResult {
+    /// Probes the agent and the engine of one node.
+    pub(crate) async fn probe(&self, target: &NodeProbeAddress) -> NodeProbeResult {
         let health = self.health(target).shared();
         let varz = async {
             let request = self.prepare_request(target, target.monitor_port, "varz").await?;

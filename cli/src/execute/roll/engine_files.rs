@@ -1,12 +1,11 @@
 //! The change of the turn that deploys NimsForest's files. It follows NimsForest, which may move to any node meanwhile.
 
-use std::time::Duration;
+use std::ops::ControlFlow::{Break, Continue};
 
 use forest_core::health::{HealthCheckName, HealthReport, NimsforestRole};
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::server_config::ServerConfigState;
-use forest_core::wait::Poller;
 
 use crate::error::CliError;
 use crate::execute::{Executor, OperationError};
@@ -14,8 +13,6 @@ use crate::observe::state::is_engine_running;
 use crate::plan::RollingChange;
 use crate::sanitize;
 use crate::ui::progress::{ProgressReporter, WaitKind};
-
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How far NimsForest is from running with the signed files and variables.
 #[derive(Debug, PartialEq, Eq)]
@@ -35,19 +32,20 @@ enum DeploymentState {
 
 impl DeploymentState {
     /// Evaluates the `reports` of the nodes that respond, for the signed document with this `counter`.
-    fn of(reports: &[(NodeId, HealthReport)], counter: u64, is_rollback: bool) -> Self {
+    fn of(reports: &[&HealthReport], counter: u64, is_rollback: bool) -> Self {
         let is_behind =
             |report: &HealthReport| report.signed_document.as_ref().is_none_or(|read| read.counter < counter);
-        if let Some((node, _)) = reports.iter().find(|(_, report)| is_behind(report)) {
-            return Self::Undelivered(node.clone());
+        if let Some(report) = reports.iter().find(|report| is_behind(report)) {
+            return Self::Undelivered(report.node_id.clone());
         }
-        let active = reports.iter().find(|(_, report)| report.role == NimsforestRole::Active);
-        let Some((node, report)) = active.cloned() else { return Self::Moving };
+        let active = reports.iter().find(|report| report.role == NimsforestRole::Active);
+        let Some(report) = active else { return Self::Moving };
+        let node = report.node_id.clone();
         // The engine's progress also covers its files and variables. Without it, the process may have the old ones.
         let state =
             report.server_config.filter(|loaded| loaded.counter >= counter).map(|loaded| loaded.state);
-        let is_running = is_engine_running(&report);
-        match (state, report.nimsforest_start.map(|start| start.error)) {
+        let is_running = is_engine_running(report);
+        match (state, report.nimsforest_start.clone().map(|start| start.error)) {
             (Some(ServerConfigState::RestartNeeded), _) => Self::Outdated(node),
             // The previous files may have had a broken script too, and a rollback has nothing better to offer.
             (Some(_), Some(error)) if is_running && (error.is_none() || is_rollback) => {
@@ -68,45 +66,46 @@ impl Executor<'_> {
         roll: &RollingChange,
         progress: &mut ProgressReporter,
     ) -> Result<(), OperationError> {
-        let mut poller = Poller::new(self.restart_timeout(), POLL_INTERVAL);
         let mut restarted = Vec::new();
         loop {
-            let timeout_error = match self.observe_deployment(roll).await {
+            let wait = self.forest.await_reports(self.restart_timeout(), |reports| {
+                let state = DeploymentState::of(reports, self.document.counter, roll.is_rollback);
+                match &state {
+                    DeploymentState::Operational(_) | DeploymentState::Failed(..) => return Break(state),
+                    DeploymentState::Outdated(node) if !restarted.contains(node) => return Break(state),
+                    DeploymentState::Starting(node, cause) => {
+                        progress.set_wait(node.as_str(), WaitKind::Normal, cause);
+                    }
+                    DeploymentState::Undelivered(node) | DeploymentState::Outdated(node) => {
+                        progress.set_status(node.as_str(), "loading the files");
+                    }
+                    DeploymentState::Moving => {}
+                }
+                Continue(state)
+            });
+            match wait.await {
                 DeploymentState::Operational(node) => {
                     progress.finish(node.as_str(), "NimsForest is operational");
                     return Ok(());
                 }
-                DeploymentState::Failed(node, cause) => return Err(failed_start_error(&node, &cause)),
+                DeploymentState::Failed(node, cause) | DeploymentState::Starting(node, cause) => {
+                    return Err(failed_start_error(&node, &cause));
+                }
                 DeploymentState::Outdated(node) if !restarted.contains(&node) => {
                     self.restart_nimsforest(&node, roll, progress).await?;
                     restarted.push(node);
-                    poller = Poller::new(self.restart_timeout(), POLL_INTERVAL);
-                    continue;
-                }
-                DeploymentState::Starting(node, cause) => {
-                    progress.set_wait(node.as_str(), WaitKind::Normal, &cause);
-                    failed_start_error(&node, &cause)
                 }
                 DeploymentState::Undelivered(node) | DeploymentState::Outdated(node) => {
-                    progress.set_status(node.as_str(), "loading the files");
                     let message =
                         format!("{node} has not loaded the signed files; run `morpheus doctor FOREST`");
-                    CliError::new(Reason::NotHealthy, message).into()
+                    return Err(CliError::new(Reason::NotHealthy, message).into());
                 }
                 DeploymentState::Moving => {
                     let message = "no node has started NimsForest; run `morpheus doctor FOREST`";
-                    OperationError::Harmful(CliError::new(Reason::NotHealthy, message))
+                    return Err(OperationError::Harmful(CliError::new(Reason::NotHealthy, message)));
                 }
-            };
-            poller.pause_or(timeout_error).await?;
+            }
         }
-    }
-
-    async fn observe_deployment(&self, roll: &RollingChange) -> DeploymentState {
-        let responses = self.forest.nodes.targets.iter().zip(self.forest.health_reports().await);
-        let reports: Vec<_> =
-            responses.filter_map(|(target, report)| Some((target.node.clone(), report.ok()?))).collect();
-        DeploymentState::of(&reports, self.document.counter, roll.is_rollback)
     }
 
     async fn restart_nimsforest(
@@ -117,7 +116,12 @@ impl Executor<'_> {
     ) -> Result<(), CliError> {
         let Err(error) = self.restart_engine(node, roll, progress).await else { return Ok(()) };
         // Once the old process is gone, the reports tell better than this node's agent whether the files are to blame.
-        match self.observe_deployment(roll).await {
+        let reports = self.forest.health_reports().await;
+        match DeploymentState::of(
+            &Vec::from_iter(reports.iter().flatten()),
+            self.document.counter,
+            roll.is_rollback,
+        ) {
             DeploymentState::Outdated(_) => Err(error),
             _ => Ok(()),
         }
@@ -154,7 +158,7 @@ mod tests {
                 nimsforest_start: Some(NimsforestStartResult { error: Some("syntax error".to_owned()) }),
                 ..passing_report("ready")
             };
-            DeploymentState::of(&[("grove-node-1".parse().unwrap(), report)], 2, is_rollback)
+            DeploymentState::of(&[&report], 2, is_rollback)
         };
         assert!(matches!(evaluate(1, 1, Applied, false), Undelivered(_)));
         assert!(matches!(evaluate(2, 1, Applied, false), Starting(..)));

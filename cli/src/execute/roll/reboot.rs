@@ -5,16 +5,15 @@ use std::time::Duration;
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::rpc;
-use forest_core::wait::Poller;
 
 use crate::error::CliError;
 use crate::execute::Executor;
+use crate::observe::members::{Absence, MemberGap, MemberWait};
 use crate::plan::RollingChange;
 use crate::ui::progress::ProgressReporter;
 
 /// Default wait for a machine to come back. A physical server can spend minutes in its firmware.
 const BOOT_TIMEOUT: Duration = Duration::from_mins(15);
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Executor<'_> {
     /// Ends the boot with the ID `boot` on `node`, unless an interrupted command has already done so.
@@ -27,9 +26,12 @@ impl Executor<'_> {
     ) -> Result<(), CliError> {
         let forest = &self.forest;
         let id = &forest.record.id;
-        let current_boot = || async { Some(forest.member_health(node).await.ok()?.boot?.id) };
-        let has_rebooted = || async { current_boot().await.is_some_and(|current| current != boot) };
-        if has_rebooted().await {
+        let require_new_boot = async |node: &NodeId| {
+            let has_rebooted =
+                forest.member_health(node).await?.boot.is_some_and(|current| current.id != boot);
+            has_rebooted.then_some(()).ok_or_else(|| MemberGap::pending("it has not shut down yet"))
+        };
+        if require_new_boot(node).await.is_ok() {
             return Ok(());
         }
         forest.call(node, rpc::PrepareReboot(self.restart_options(roll)), progress).await?;
@@ -46,18 +48,24 @@ impl Executor<'_> {
             return Err(error.clone());
         }
         let timeout = self.options.timeout.unwrap_or(BOOT_TIMEOUT);
-        if !Poller::new(timeout, POLL_INTERVAL).until_true(has_rebooted).await {
-            let problem = match (current_boot().await, request) {
-                (None, _) => "has not come back".to_owned(),
-                (Some(_), Ok(())) => "has not rebooted".to_owned(),
-                (Some(_), Err(error)) => format!("has not rebooted ({error})"),
+        let check = async |node: &NodeId| {
+            require_new_boot(node).await?;
+            // The agent may start before sshd does.
+            forest.query_machine(node, rpc::ShowKey).await?;
+            Ok(())
+        };
+        let wait = MemberWait { members: std::slice::from_ref(node), timeout };
+        if let Some(gap) = wait.until_each(Absence::Expected, "rebooting", progress, check).await.get(node) {
+            let problem = match (gap.is_pending(), request) {
+                (false, _) => "has not come back".to_owned(),
+                (true, Ok(())) => "has not rebooted".to_owned(),
+                (true, Err(error)) => format!("has not rebooted ({error})"),
             };
             let message =
                 format!("{node} {problem} after {} s; check the machine's console", timeout.as_secs());
             return Err(CliError::new(Reason::RebootFailed, message));
         }
-        // The agent may start before sshd does.
-        Poller::new(timeout, POLL_INTERVAL).until(|| forest.query_machine(node, rpc::ShowKey)).await?;
+
         // A read replaces a session with the share that the reboot has ended, whereas a write is not repeated.
         self.share().read(id)?;
         self.cx.lock.acquire(self.share(), id).await

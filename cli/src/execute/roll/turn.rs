@@ -1,5 +1,6 @@
 //! One node's turn in the rolling loop.
 
+use std::ops::ControlFlow::{self, Break, Continue};
 use std::time::Duration;
 
 use forest_core::health::{
@@ -9,20 +10,16 @@ use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::rpc;
 use forest_core::server_config::ServerConfigState;
-use forest_core::wait::Poller;
 use tokio::time::Instant;
 
 use crate::error::CliError;
 use crate::execute::{Executor, OperationError};
+use crate::observe::members::MemberWait;
 use crate::observe::state::is_engine_running;
 use crate::plan::{NodeChange, RollingChange};
 use crate::sanitize;
 use crate::transport::probe::NodeProbeAddress;
 use crate::ui::progress::{ProgressReporter, WaitKind};
-
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
-
-const FAILURE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Number of engine starts during a node's turn that count as a failure: the planned one, and two after exits.
 const MAX_ENGINE_STARTS: u64 = 3;
@@ -124,7 +121,7 @@ impl<'a> NodeTurn<'a> {
                 result => result,
             },
             // An engine that was already failing goes on doing so until the change has reached it.
-            cause = self.detect_failure(executor), if may_fail_silently => Err(self.unhealthy(&cause)),
+            error = self.detect_failure(executor), if may_fail_silently => Err(error),
         }
     }
 
@@ -135,11 +132,12 @@ impl<'a> NodeTurn<'a> {
         progress: &mut ProgressReporter,
     ) -> Result<(), OperationError> {
         self.classify(executor, check_gate(executor, self.node(), progress).await).await?;
-        let poller = Poller::new(executor.restart_timeout(), POLL_INTERVAL);
-        while let Some(problem) = self.new_problem(self.report(executor).await.as_ref()) {
+        self.await_report(executor, executor.restart_timeout(), |report| {
+            let Some(problem) = self.new_problem(report) else { return Break(()) };
             progress.set_wait(self.node().as_str(), WaitKind::Normal, &problem);
-            poller.pause_or(self.unhealthy(&problem)).await?;
-        }
+            Continue(problem)
+        })
+        .await?;
         let result = match self.roll.change {
             NodeChange::Restart => "restarted",
             NodeChange::Reboot(_) => "rebooted",
@@ -157,6 +155,39 @@ impl<'a> NodeTurn<'a> {
         executor.forest.provider.http().health(&self.target).await.ok().map(|health| health.report)
     }
 
+    /// Waits until `judge` ends the wait. Until then it returns the problem, which a timeout blames on the change. The
+    /// death of this node or of a peer says nothing about the change, and would prevent a rollback too.
+    async fn await_report<R>(
+        &self,
+        executor: &Executor<'_>,
+        timeout: Duration,
+        mut judge: impl FnMut(&HealthReport) -> ControlFlow<R, String>,
+    ) -> Result<R, OperationError> {
+        let node = self.node();
+        let ask = async |node: &NodeId| executor.forest.member_health(node).await;
+        let silence_error = |silent: &NodeId| {
+            let message = format!("{silent} has stopped responding; run `morpheus doctor FOREST`");
+            Err(CliError::new(Reason::AgentUnreachable, message).into())
+        };
+        let mut members = executor.forest.probed_members();
+        members.retain(|member| {
+            member == node || self.before.as_ref().is_some_and(|before| has_route(before, member))
+        });
+        let result = MemberWait { members: &members, timeout }.until(ask, |responses| {
+            let mut silent =
+                responses.latest.iter().filter(|(_, response)| response.is_silent()).map(|(id, _)| id);
+            let Some((_, report)) = responses.answers().find(|(id, _)| *id == node) else {
+                return responses.end_if(silent.any(|id| id == node), silence_error(node));
+            };
+            match (judge(report), silent.find(|peer| !has_route(report, peer))) {
+                (Break(result), _) => Break(Ok(result)),
+                (Continue(_), Some(dead)) => Break(silence_error(dead)),
+                (Continue(problem), None) => Continue(Err(self.unhealthy(&problem))),
+            }
+        });
+        result.await
+    }
+
     async fn restart(
         &self,
         executor: &Executor<'_>,
@@ -171,40 +202,41 @@ impl<'a> NodeTurn<'a> {
         executor: &Executor<'_>,
         progress: &mut ProgressReporter,
     ) -> Result<(), OperationError> {
-        let mut poller = Poller::new(executor.restart_timeout(), POLL_INTERVAL);
-        let mut has_restarted = false;
-        let mut outdated_since: Option<Instant> = None;
         progress.set_status(self.node().as_str(), "loading the server configuration");
-        loop {
-            let report = self.report(executor).await;
-            let loaded = report.as_ref().and_then(|report| report.server_config);
-            let state = loaded
-                .filter(|loaded| loaded.counter >= executor.document.counter)
-                .map(|loaded| loaded.state);
+        if self.await_server_config(executor, true).await? == ServerConfigState::RestartNeeded {
+            self.restart(executor, progress).await?;
+            self.await_server_config(executor, false).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the configuration is applied, or if the engine `may_restart`, until it is time for that.
+    async fn await_server_config(
+        &self,
+        executor: &Executor<'_>,
+        may_restart: bool,
+    ) -> Result<ServerConfigState, OperationError> {
+        let mut outdated_since: Option<Instant> = None;
+        let wait = self.await_report(executor, executor.restart_timeout(), |report| {
+            let loaded = report.server_config.filter(|loaded| loaded.counter >= executor.document.counter);
+            let state = loaded.map(|loaded| loaded.state);
             outdated_since = (state == Some(ServerConfigState::RestartNeeded))
                 .then(|| outdated_since.unwrap_or_else(Instant::now));
-            let is_serving = report.as_ref().is_some_and(|report| {
-                report.checks[HealthCheckName::NatsServer].status != HealthStatus::Fail
-            });
+            let is_serving = report.checks[HealthCheckName::NatsServer].status != HealthStatus::Fail;
             if state == Some(ServerConfigState::Applied) && is_serving {
-                return Ok(());
+                return Break(ServerConfigState::Applied);
             }
-            if !has_restarted
+            if may_restart
                 && outdated_since
                     .is_some_and(|since| is_serving || since.elapsed() >= FAILING_ENGINE_EXIT_TIMEOUT)
             {
-                self.restart(executor, progress).await?;
-                has_restarted = true;
-                poller = Poller::new(executor.restart_timeout(), POLL_INTERVAL);
-            } else {
-                let problem = self.new_problem(report.as_ref());
-                poller
-                    .pause_or(
-                        self.unhealthy(problem.as_deref().unwrap_or("it has not loaded the configuration")),
-                    )
-                    .await?;
+                return Break(ServerConfigState::RestartNeeded);
             }
-        }
+            Continue(
+                self.new_problem(report).unwrap_or_else(|| "it has not loaded the configuration".to_owned()),
+            )
+        });
+        wait.await
     }
 
     /// Decides whether the change is to blame for a failed request. It is not if the agent has refused the request and
@@ -229,8 +261,7 @@ impl<'a> NodeTurn<'a> {
     }
 
     /// Returns the first problem in `report` that the node did not have before its turn. A server must work in any case.
-    fn new_problem(&self, report: Option<&HealthReport>) -> Option<String> {
-        let Some(report) = report else { return Some("its agent does not respond".to_owned()) };
+    fn new_problem(&self, report: &HealthReport) -> Option<String> {
         let is_tolerated = |name: HealthCheckName, check: &ReportedHealthCheckResult| {
             let is_old =
                 self.before.as_ref().is_none_or(|before| before.checks[name].status != HealthStatus::Pass);
@@ -240,29 +271,27 @@ impl<'a> NodeTurn<'a> {
         checks.find(|(name, check)| !is_tolerated(*name, check)).map(|(_, check)| check.output.clone())
     }
 
-    /// Returns the cause as soon as further waiting is pointless, so that a node is not left down until the timeout.
+    /// Returns the error as soon as further waiting is pointless, so that a node is not left down until the timeout.
     /// Never returns otherwise.
-    async fn detect_failure(&self, executor: &Executor<'_>) -> String {
-        let poller = Poller::without_timeout(FAILURE_POLL_INTERVAL);
+    async fn detect_failure(&self, executor: &Executor<'_>) -> OperationError {
         let mut initial_restarts = None;
         let mut refused_since: Option<Instant> = None;
-        loop {
-            if let Some(report) = self.report(executor).await {
-                let process = &report.checks[HealthCheckName::EngineProcess];
-                let restarts = report.engine.restarts;
-                let starts = restarts.saturating_sub(*initial_restarts.get_or_insert(restarts));
-                let is_down =
-                    process.status == HealthStatus::Fail && !process.has_reason(Reason::EngineStarting);
-                let is_refused = REFUSAL_REASONS.into_iter().any(|reason| process.has_reason(reason));
-                refused_since = is_refused.then(|| refused_since.unwrap_or_else(Instant::now));
-                if (is_down && starts >= MAX_ENGINE_STARTS)
-                    || refused_since.is_some_and(|since| since.elapsed() >= REFUSAL_CONFIRMATION_DELAY)
-                {
-                    return process.output.clone();
-                }
+        let wait = self.await_report(executor, Duration::MAX, |report| {
+            let process = &report.checks[HealthCheckName::EngineProcess];
+            let restarts = report.engine.restarts;
+            let starts = restarts.saturating_sub(*initial_restarts.get_or_insert(restarts));
+            let is_down = process.status == HealthStatus::Fail && !process.has_reason(Reason::EngineStarting);
+            let is_refused = REFUSAL_REASONS.into_iter().any(|reason| process.has_reason(reason));
+            refused_since = is_refused.then(|| refused_since.unwrap_or_else(Instant::now));
+            if (is_down && starts >= MAX_ENGINE_STARTS)
+                || refused_since.is_some_and(|since| since.elapsed() >= REFUSAL_CONFIRMATION_DELAY)
+            {
+                return Break(self.unhealthy(&process.output));
             }
-            poller.pause().await;
-        }
+            Continue(String::new())
+        });
+        let (Ok(error) | Err(error)) = wait.await;
+        error
     }
 
     fn unhealthy(&self, cause: &str) -> OperationError {
@@ -273,6 +302,12 @@ impl<'a> NodeTurn<'a> {
         );
         OperationError::Harmful(CliError::new(Reason::NotHealthy, message))
     }
+}
+
+/// Returns whether the node that sent `report` has a route to `peer`.
+fn has_route(report: &HealthReport, peer: &NodeId) -> bool {
+    let mut peers = report.checks[HealthCheckName::PeersReachable].peers.iter().flatten();
+    peers.any(|other| other.node_id == peer.as_str() && other.route)
 }
 
 async fn check_gate(

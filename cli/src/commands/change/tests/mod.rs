@@ -1,4 +1,5 @@
 //! Tests of whole commands, against a simulated forest.
 
+mod deaths;
 mod interruptions;
 mod simulation;

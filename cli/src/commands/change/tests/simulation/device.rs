@@ -12,6 +12,7 @@ use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::wait::Poller;
 use tempfile::TempDir;
+use tokio::time::Instant;
 
 use super::machines::SimulatedMachines;
 use super::{FOREST, OPERATOR, SimulatedForest};
@@ -38,6 +39,8 @@ pub(crate) struct Device {
     home: TempDir,
     /// A command is killed as soon as the forest has one of these fingerprints.
     pub(crate) kill_points: Arc<BTreeSet<String>>,
+    /// The nodes that die during a command, each after the given number of its effects.
+    pub(crate) deaths: Vec<(usize, NodeId)>,
 }
 
 /// What one command has done.
@@ -46,6 +49,8 @@ pub(crate) struct CommandRun {
     /// The forest after each effect of the command.
     pub(crate) stages: Vec<SimulatedForest>,
     pub(crate) forest: SimulatedForest,
+    /// The time on the paused clock, which only waits advance.
+    pub(crate) duration: Duration,
 }
 
 impl CommandRun {
@@ -61,7 +66,7 @@ impl Device {
     pub(crate) fn new() -> Self {
         // morpheus syncs its copies, which takes most of the time on a disk.
         let home = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
-        Self { home, kill_points: Arc::default() }
+        Self { home, kill_points: Arc::default(), deaths: Vec::new() }
     }
 
     /// Runs a command that makes `edit` to the target, and that plants the forest if there is none.
@@ -95,6 +100,7 @@ impl Device {
             forest: Arc::new(Mutex::new(forest.clone())),
             stages: Arc::default(),
             kill_points: Arc::clone(&self.kill_points),
+            deaths: self.deaths.clone(),
         };
         connection.forest().share.expire_lease();
         let share = RegistryClient::simulated(connection.clone(), false).with_operator(None, &env);
@@ -110,6 +116,8 @@ impl Device {
         // Without the I/O driver, any attempt to use the network panics.
         let runtime =
             tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+        let now = || runtime.block_on(async { Instant::now() });
+        let started_at = now();
         let output =
             match catch_unwind(AssertUnwindSafe(|| runtime.block_on(Box::pin(command(provider, &cx))))) {
                 Ok(output) => output,
@@ -120,6 +128,7 @@ impl Device {
             result: output.and_then(|output| output.error.map_or(Ok(()), Err)),
             stages: std::mem::take(&mut connection.stages.lock().unwrap()),
             forest: connection.forest().clone(),
+            duration: now() - started_at,
         }
     }
 }
@@ -139,6 +148,7 @@ pub(super) struct Connection {
     forest: Arc<Mutex<SimulatedForest>>,
     stages: Arc<Mutex<Vec<SimulatedForest>>>,
     kill_points: Arc<BTreeSet<String>>,
+    deaths: Vec<(usize, NodeId)>,
 }
 
 impl Connection {
@@ -152,6 +162,10 @@ impl Connection {
         let stage = self.forest().clone();
         let is_killed = !self.kill_points.is_empty() && self.kill_points.contains(&stage.fingerprint());
         self.stages.lock().unwrap().push(stage);
+        let effects = self.stages.lock().unwrap().len();
+        for (_, id) in self.deaths.iter().filter(|(after, _)| *after == effects) {
+            self.forest().node_mut(id).power = Power::Dead;
+        }
         if is_killed {
             resume_unwind(Box::new(Killed));
         }

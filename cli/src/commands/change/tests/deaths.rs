@@ -1,0 +1,61 @@
+//! Kills a node after each effect of a command.
+
+use std::time::Duration;
+
+use super::simulation::{Device, SimulatedForest};
+use crate::observe::state::ObservedForest;
+use crate::plan::Target;
+use crate::plan::tests::model::{Power, TargetEdit, apply, node};
+
+/// Asserts that the command soon succeeds or names the node `number`, whenever that dies, and that the forest can be
+/// repaired once the node is back.
+fn assert_handles_death(forest: &SimulatedForest, number: usize, edit: &dyn TargetEdit) {
+    for stage in 1..Device::new().change(forest, edit).stages.len() {
+        let mut device = Device::new();
+        device.deaths = vec![(stage, node(number))];
+        let run = device.change(forest, edit);
+        assert!(
+            run.duration < Duration::from_secs(90),
+            "stage {stage} took {:?}: {:?}",
+            run.duration,
+            run.result
+        );
+        if let Err(error) = &run.result {
+            assert!(error.message.contains(node(number).as_str()), "stage {stage}: {error}");
+        }
+        device.deaths.clear();
+        device.repair(&run.forest.with_power(number, Power::Running), "").unwrap().assert_matches_document();
+    }
+}
+
+#[test]
+fn death_of_an_old_node_during_a_growth() {
+    for size in [1, 3] {
+        assert_handles_death(&SimulatedForest::of(size), 1, &|target: &mut Target, _: &ObservedForest| {
+            target.add_members(1)
+        });
+    }
+}
+
+#[test]
+fn death_during_a_rolling_change() {
+    assert_handles_death(&SimulatedForest::of(3), 2, &apply("server: { max_subs: 9000 }"));
+}
+
+#[test]
+fn growth_can_be_cancelled_although_most_machines_are_dead() {
+    let growth = Device::new().change(&SimulatedForest::of(1), &apply("nodes: 3"));
+    let killed = growth.stages.into_iter().find(|stage| stage.nodes.len() == 3).unwrap();
+
+    let cancelled =
+        Device::new().repair(&killed.with_power(2, Power::Dead).with_power(3, Power::Dead), "--cancel");
+
+    assert!(cancelled.unwrap().nodes.keys().eq([&node(1)]));
+}
+
+#[test]
+fn dead_node_of_two_is_replaced_without_a_majority() {
+    let forest = SimulatedForest::of(2).with_power(1, Power::Dead);
+    let replace = |target: &mut Target, observed: &ObservedForest| target.replace_member(&node(1), observed);
+    forest.after(&replace).assert_matches_document();
+}

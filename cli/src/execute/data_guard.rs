@@ -58,13 +58,10 @@ impl Executor<'_> {
     }
 
     /// Lets `operation` proceed if the operator has seen and accepted each loss that it would cause now.
-    pub(super) async fn check_effects_again(
-        &self,
-        operation: &Operation,
-    ) -> Result<Option<DataGuard>, CliError> {
+    pub(super) async fn check_effects_again(&mut self, operation: &Operation) -> Result<(), CliError> {
         // Without a quorum, another reading only prolongs the outage. The survivor's agent compares the streams.
         if matches!(operation, Operation::Rescue(_)) {
-            return Ok(None);
+            return Ok(());
         }
         let guard = self.guard_data(operation).await?;
         if let Some(effects) = guard.as_ref().map(DataGuard::plan)
@@ -77,11 +74,13 @@ impl Executor<'_> {
             );
             return Err(CliError::new(Reason::DataAtRisk, message));
         }
-        Ok(guard)
+        self.baseline = self.baseline.take().or(guard);
+        Ok(())
     }
 
-    /// Fails with `data_regression` if streams or consumers are worse off than at `baseline`, beyond what was announced.
-    pub(super) async fn compare_streams(&mut self, baseline: DataGuard) -> Result<(), CliError> {
+    /// Fails with `data_regression` if streams or consumers are worse off than at the baseline, beyond what was announced.
+    pub(super) async fn compare_streams(&mut self) -> Result<(), CliError> {
+        let Some(baseline) = self.baseline.take() else { return Ok(()) };
         let report =
             baseline.with_plan(self.announced.clone()).compare(async || self.read_streams().await).await;
         let reason = Reason::DataRegression;

@@ -40,14 +40,16 @@ pub mod teardown;
 
 use std::rc::Rc;
 
+use forest_core::data_guard::DataGuard;
 use forest_core::id::NodeId;
-use forest_core::signed_document::{ClosedPorts, ForestDocument, OperationOutcome};
+use forest_core::signed_document::{ForestDocument, OperationOutcome};
 use forest_core::streams::{DataSafetyPlan, DataSafetyReport};
 use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::args::{ClientSafetyArgs, DataSafetyArgs, NodeBinaryAndMachineArgs, TimeoutArg};
 use crate::binaries::server_download::NatsServerDownloader;
+use crate::clients::ingress::refresh_client_contexts;
 use crate::error::CliError;
 use crate::execute::binaries::NewBinaries;
 use crate::execute::task::TaskResults;
@@ -58,8 +60,7 @@ use crate::observe::backup::OpenedBackup;
 use crate::observe::readiness::NimsforestGoal;
 use crate::observe::report::{NodeResultStatus, PerNodeCommandResult};
 use crate::observe::state::ObservedForest;
-use crate::plan::summary::ChangeAction;
-use crate::plan::task::Task;
+use crate::plan::steps::ExecutionStep;
 use crate::plan::{self, NodeChange, NodeRemoval, Operation, Plan, RollingChange, Target, journal};
 use crate::share::registry_client::RegistryClient;
 use crate::transport::hosts::ProviderReportedAddress;
@@ -122,6 +123,8 @@ pub(crate) struct Executor<'a> {
     has_record: bool,
     /// The effects on data that the operator has confirmed.
     announced: DataSafetyPlan,
+    /// The streams before the first operation that stopped a server.
+    baseline: Option<DataGuard>,
 }
 
 /// The reason why an operation stopped.
@@ -155,6 +158,7 @@ impl<'a> Executor<'a> {
             is_new: false,
             has_record: false,
             announced: DataSafetyPlan::default(),
+            baseline: None,
         }
     }
 
@@ -164,53 +168,52 @@ impl<'a> Executor<'a> {
     /// Returns that failure, with the command that resumes the work if any is left.
     pub(crate) async fn execute(&mut self, plan: &Plan) -> Result<(), CliError> {
         self.announced = plan.summary.streams.clone().unwrap_or_default();
-        self.stage_binaries(plan).await?;
-        let was_suspended = self.document.suspends_nimsforest();
-        let had_closed_ports = self.document.closed_ports() != ClosedPorts::None;
-        let plan = &self.move_share_first(plan).await?;
-        self.sign_target(plan).await?;
-        let mut baseline = None;
-        for operation in &plan.operations {
-            let result = match self.check_effects_again(operation).await {
-                Ok(guard) => {
-                    baseline = baseline.or(guard);
-                    self.run(operation).await
-                }
+        if self.document.share.is_some() && !self.is_new {
+            // The share may have returned or moved since the command asked for its lock.
+            self.cx.lock.acquire(self.share(), &plan.document.forest).await?;
+        }
+        for step in plan.steps(&self.document) {
+            let checked = match step {
+                ExecutionStep::Run(operation) => self.check_effects_again(operation).await,
+                _ => Ok(()),
+            };
+            let result = match checked {
+                Ok(()) => self.run_step(step, plan).await,
                 Err(error) => Err(error.into()),
             };
             if let Err(error) = result {
-                return Err(self.handle_failure(operation, error).await);
+                return Err(self.handle_failure(step, error).await);
             }
         }
-        // A cancelled removal has no operation of its own.
-        if plan.summary.has_any(&[ChangeAction::Cancel]) {
-            self.publish_addresses(&[]).await?;
+        self.require_same_share().await
+    }
+
+    async fn run_step(&mut self, step: ExecutionStep<'_>, plan: &Plan) -> Result<(), OperationError> {
+        let CliCommandContext { env, ui, .. } = *self.cx;
+        if !matches!(step, ExecutionStep::StageBinaries | ExecutionStep::SignTarget | ExecutionStep::Run(_)) {
+            ui.progress().set_resume_hint(InterruptedCommandHint {
+                notice: "all changes have been made, but the final checks have not".to_owned(),
+                resume_command: format!("morpheus doctor {}", self.document.forest),
+                undo_command: None,
+            });
         }
-        self.require_same_share().await?;
-        self.cx.ui.progress().set_resume_hint(InterruptedCommandHint {
-            notice: "all changes have been made, but the final checks have not".to_owned(),
-            resume_command: format!("morpheus doctor {}", self.document.forest),
-            undo_command: None,
-        });
-        if (was_suspended || plan.operations.iter().any(|operation| self.may_restart_nimsforest(operation)))
-            && !self.document.suspends_nimsforest()
-        {
-            let progress = &mut self.cx.ui.progress();
-            let result = self.await_nimsforest(NimsforestGoal::Working, progress).await;
-            result.inspect_err(|error| self.record_error(error))?;
+        match step {
+            ExecutionStep::StageBinaries => self.stage_binaries(plan).await?,
+            ExecutionStep::SignTarget => self.sign_target(plan).await?,
+            ExecutionStep::Run(operation) => self.run(operation).await?,
+            ExecutionStep::PublishAddresses => _ = self.publish_addresses(&[]).await?,
+            ExecutionStep::AwaitNimsforest => {
+                self.await_nimsforest(NimsforestGoal::Working, &mut ui.progress()).await?;
+            }
+            ExecutionStep::AwaitClientsServed => self.await_clients_served().await?,
+            ExecutionStep::CompareStreams => self.compare_streams().await?,
+            ExecutionStep::EvenOutLeaders => self.forest.even_out_leaders(ui).await,
+            ExecutionStep::Settle => self.settle().await,
+            ExecutionStep::PrintRemainingWarnings => self.print_remaining_warnings().await,
+            ExecutionStep::RefreshClientContexts => {
+                refresh_client_contexts(self.forest.provider, &self.document.forest, env, ui).await;
+            }
         }
-        if plan.operations.iter().any(|operation| operation.unfinished_restore().is_some())
-            || had_closed_ports && self.document.closed_ports() == ClosedPorts::None
-        {
-            self.await_clients_served().await.inspect_err(|error| self.record_error(error))?;
-        }
-        // A stopped forest cannot be read, and a restore replaces streams on purpose.
-        let prevents_comparison =
-            |operation: &Operation| matches!(operation, Operation::Task(Task::Stop(_) | Task::Restore(_)));
-        if let Some(baseline) = baseline.filter(|_| !plan.operations.iter().any(prevents_comparison)) {
-            self.compare_streams(baseline).await.inspect_err(|error| self.record_error(error))?;
-        }
-        self.settle(&plan.operations).await;
         Ok(())
     }
 
@@ -264,10 +267,13 @@ impl<'a> Executor<'a> {
     }
 
     /// Takes back what must not stay, and returns the error to report.
-    async fn handle_failure(&mut self, operation: &Operation, error: OperationError) -> CliError {
+    async fn handle_failure(&mut self, step: ExecutionStep<'_>, error: OperationError) -> CliError {
         let is_harmful = matches!(error, OperationError::Harmful(_));
         let (OperationError::Interrupted(mut error) | OperationError::Harmful(mut error)) = error;
-        self.record_error(&error);
+        if step != ExecutionStep::SignTarget {
+            self.record_error(&error);
+        }
+        let ExecutionStep::Run(operation) = step else { return error };
         match operation {
             Operation::Roll(roll)
                 if is_harmful
@@ -323,18 +329,19 @@ impl<'a> Executor<'a> {
             return self.publish_addresses(&[]).await.map(drop);
         }
         self.inputs.new_binaries = None;
-        // This is where each node's downgrade guard decides whether the previous binary may open its store.
-        self.stage_binaries(&plan).await?;
-        self.sign_target(&plan).await?;
-        for operation in &plan.operations {
+        // The comparison would report what the failed change has done.
+        self.baseline = None;
+        // Staging is where each node's downgrade guard decides whether the previous binary may open its store.
+        for step in plan.steps(&self.document) {
             if let Err(OperationError::Interrupted(error) | OperationError::Harmful(error)) =
-                self.run(operation).await
+                self.run_step(step, &plan).await
             {
-                self.record_error(&error);
+                if let ExecutionStep::Run(_) = step {
+                    self.record_error(&error);
+                }
                 return Err(error);
             }
         }
-        self.settle(&plan.operations).await;
         Ok(())
     }
 

@@ -17,7 +17,6 @@ use forest_core::streams::NIMSFOREST_STREAMS;
 use crate::error::CliError;
 use crate::execute::Executor;
 use crate::observe::readiness::NimsforestGoal;
-use crate::plan::Operation;
 use crate::plan::summary::PlanSummary;
 use crate::sanitize;
 use crate::ui::progress::ProgressReporter;
@@ -26,21 +25,6 @@ impl Executor<'_> {
     /// Returns whether the signed spec names NimsForest as the engine.
     pub(super) fn runs_nimsforest(&self) -> bool {
         self.document.spec.engine.kind == Some(EngineKind::Nimsforest)
-    }
-
-    /// Returns whether the agents may restart NimsForest because of `operation`, which does not wait for that itself.
-    pub(super) fn may_restart_nimsforest(&self, operation: &Operation) -> bool {
-        match operation {
-            // The start of a whole forest includes that of NimsForest.
-            Operation::StartNodes(start) => {
-                !start.joining.is_empty() && start.nodes.len() < self.forest.record.members.len()
-            }
-            Operation::RemoveNodes(_) => true,
-            // Nodes that have booted by themselves are healthy as standbys before one of them runs NimsForest. It may
-            // be unable to start until a second plan has finished an interrupted command.
-            Operation::AwaitRecovery => self.document.unfinished_operations().next().is_none(),
-            _ => operation.suspends_nimsforest(),
-        }
     }
 
     /// Checks the streams on which NimsForest starts if the operation that has suspended it is given up. The agent

@@ -6,14 +6,11 @@ use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::signed_document::MemberState;
 
-use crate::clients::ingress::refresh_client_contexts;
 use crate::error::CliError;
 use crate::execute::Executor;
 use crate::observe::members::{Absence, MemberGap, MemberWait};
 use crate::observe::report::{describe_unhealthy_node, reports_transient_problem};
 use crate::observe::state::is_working_member;
-use crate::plan::Operation;
-use crate::plan::task::Task;
 use crate::transport::health_text::describe_root_cause;
 use crate::transport::probe::NodeProbeResult;
 use crate::ui::progress::ProgressReporter;
@@ -71,46 +68,19 @@ impl Executor<'_> {
         }
     }
 
-    /// Lets the warnings about `operations` clear, evens out the leaders that they have displaced, and updates this
-    /// machine's client contexts. The forest works without any of that, so nothing here fails.
-    pub(super) async fn settle(&self, operations: &[Operation]) {
-        let forest = &self.forest;
-        let moves_leaders = operations.iter().any(|operation| match operation {
-            Operation::Roll(roll) => !roll.restarted.is_empty(),
-            Operation::StartNodes(start) => !start.joining.is_empty(),
-            Operation::RemoveNodes(removal) => removal.successor.is_some(),
-            _ => false,
-        });
-        let changes_nodes = operations.iter().any(|operation| {
-            matches!(operation, Operation::StartNodes(_) | Operation::RemoveNodes(_) | Operation::Rescue(_))
-        });
-        if moves_leaders {
-            forest.even_out_leaders(self.cx.ui).await;
-        }
-        let is_repair = operations.contains(&Operation::AwaitRecovery);
-        if moves_leaders || changes_nodes || is_repair {
-            // The warnings cannot clear while a node is down.
-            let require_settled = |probes: &[NodeProbeResult]| {
-                let is_settled = probes.iter().any(|probe| probe.health.is_err())
-                    || !probes.iter().any(reports_transient_problem);
-                is_settled.then_some(()).ok_or(())
-            };
-            let timeout = self.options.timeout.unwrap_or(SETTLE_TIMEOUT).min(SETTLE_TIMEOUT);
-            _ = forest.await_probes(&forest.nodes.targets, timeout, require_settled).await;
-        }
-        if is_repair {
-            let probes = forest.provider.http().probe_all(&forest.nodes.targets).await;
-            probes
-                .iter()
-                .filter_map(describe_unhealthy_node)
-                .for_each(|warning| self.cx.ui.print_info(&warning));
-        }
-        if changes_nodes
-            || operations.iter().any(|operation| {
-                matches!(operation, Operation::ApplySettings { .. } | Operation::Task(Task::Restore(_)))
-            })
-        {
-            refresh_client_contexts(forest.provider, &forest.record.id, self.cx.env, self.cx.ui).await;
-        }
+    /// Lets the warnings about a change clear. They cannot while a node is down.
+    pub(super) async fn settle(&self) {
+        let require_settled = |probes: &[NodeProbeResult]| {
+            let is_settled = probes.iter().any(|probe| probe.health.is_err())
+                || !probes.iter().any(reports_transient_problem);
+            is_settled.then_some(()).ok_or(())
+        };
+        let timeout = self.options.timeout.unwrap_or(SETTLE_TIMEOUT).min(SETTLE_TIMEOUT);
+        _ = self.forest.await_probes(&self.forest.nodes.targets, timeout, require_settled).await;
+    }
+
+    pub(super) async fn print_remaining_warnings(&self) {
+        let probes = self.forest.provider.http().probe_all(&self.forest.nodes.targets).await;
+        probes.iter().filter_map(describe_unhealthy_node).for_each(|warning| self.cx.ui.print_info(&warning));
     }
 }

@@ -21,7 +21,7 @@ use crate::error::CliError;
 use crate::execute::Executor;
 use crate::machines::dispatch::signed_addresses;
 use crate::observe::members::{Absence, MemberGap, MemberWait};
-use crate::plan::{Operation, Plan, ShareMove};
+use crate::plan::ShareMove;
 use crate::ui::progress::ProgressReporter;
 
 /// Time for which the other members may still answer once a quorum has. They learn of the move from their peers.
@@ -30,27 +30,6 @@ const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(2);
 const REACH_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Executor<'_> {
-    /// Runs a move that begins `plan`, if the target has no other share to be signed on. Returns the rest.
-    pub(super) async fn move_share_first(&mut self, plan: &Plan) -> Result<Plan, CliError> {
-        let mut rest = plan.clone();
-        if self.document.share.is_some() && !self.is_new {
-            // The share may have returned or moved since the command asked for its lock.
-            self.cx.lock.acquire(self.share(), &plan.document.forest).await?;
-        }
-        if let Some(Operation::MoveShare(share_move)) = plan.operations.first()
-            && share_move.precedes_target
-        {
-            if self.share().read_signed(&plan.document.forest)?.version() != self.document.version() {
-                return Err(overtaken_error());
-            }
-            self.move_share(share_move, &mut self.cx.ui.progress()).await?;
-            rest.operations.remove(0);
-            rest.document.share.clone_from(&self.document.share);
-            rest.document.counter = self.document.counter;
-        }
-        Ok(rest)
-    }
-
     /// Moves the share, and waits until the members use it.
     pub(super) async fn move_share(
         &mut self,
@@ -105,6 +84,7 @@ impl Executor<'_> {
         let current = share.read_trusted(id)?;
         if current.content().operations != self.document.operations
             || current.content().share != self.document.share
+            || !self.has_record && current.content().version() != self.document.version()
         {
             return Err(overtaken_error());
         }

@@ -38,13 +38,15 @@ impl Executor<'_> {
         let mut target = plan.document.clone();
         if self.is_new {
             self.create_document().await?;
-            target.counter = self.document.counter;
             let listed = target.spec.operator_keys();
             target.operators = if listed.is_empty() { self.document.operators.clone() } else { listed };
         } else {
+            // The share may have moved since the plan was made.
+            target.share.clone_from(&self.document.share);
             // A successor of a replayed document would bring back the users and operators that were removed since.
             self.forest.refresh_signed_document().await?;
         }
+        target.counter = self.document.counter;
         self.has_record = target != self.document || plan.operations.iter().any(Operation::is_recorded);
         if self.has_record {
             self.create_user_keys(&mut target)?;

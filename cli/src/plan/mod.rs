@@ -25,6 +25,7 @@ pub(crate) mod roll;
 mod server_config;
 pub(crate) mod settings;
 pub(crate) mod share;
+pub(crate) mod steps;
 pub(crate) mod summary;
 mod target;
 pub(crate) mod task;

@@ -1,0 +1,93 @@
+//! Turns a plan into the flat list that the executor runs: its operations, and what precedes and follows them.
+
+use forest_core::signed_document::{ClosedPorts, ForestDocument};
+
+use crate::plan::summary::ChangeAction;
+use crate::plan::task::Task;
+use crate::plan::{Operation, Plan, ShareMove};
+
+/// One thing that the executor does. Only an [`Operation`] can be part of the operation record.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(crate) enum ExecutionStep<'a> {
+    /// Copies new binaries to the nodes, and has their agents check them.
+    StageBinaries,
+    /// Signs the plan's document with the operation record.
+    SignTarget,
+    Run(&'a Operation),
+    /// Restores the DNS records of nodes that stay after all. A cancelled removal has no operation of its own.
+    PublishAddresses,
+    AwaitNimsforest,
+    /// Waits until the ports that a restore has closed are open.
+    AwaitClientsServed,
+    /// Compares the streams with their state before the first operation that stopped a server.
+    CompareStreams,
+    EvenOutLeaders,
+    /// Lets the warnings about the operations clear.
+    Settle,
+    PrintRemainingWarnings,
+    RefreshClientContexts,
+}
+
+impl Plan {
+    /// Returns the steps that take a forest from the `current` document to this plan's.
+    pub(crate) fn steps(&self, current: &ForestDocument) -> Vec<ExecutionStep<'_>> {
+        let has = |is_wanted: &dyn Fn(&Operation) -> bool| self.operations.iter().any(is_wanted);
+        let starts_nimsforest = !self.document.suspends_nimsforest()
+            && (current.suspends_nimsforest() || has(&|operation| self.may_restart_nimsforest(operation)));
+        let restores = has(&|operation| matches!(operation, Operation::Task(Task::Restore(_))));
+        let opens_ports =
+            current.closed_ports() != ClosedPorts::None && self.document.closed_ports() == ClosedPorts::None;
+        let stops = has(&|operation| matches!(operation, Operation::Task(Task::Stop(_))));
+        let moves_leaders = has(&moves_leaders);
+        let changes_nodes = has(&|operation| {
+            matches!(operation, Operation::StartNodes(_) | Operation::RemoveNodes(_) | Operation::Rescue(_))
+        });
+        let changes_settings = has(&|operation| matches!(operation, Operation::ApplySettings { .. }));
+        let is_repair = self.operations.contains(&Operation::AwaitRecovery);
+        let final_steps = [
+            (self.summary.has_any(&[ChangeAction::Cancel]), ExecutionStep::PublishAddresses),
+            (starts_nimsforest, ExecutionStep::AwaitNimsforest),
+            (restores || opens_ports, ExecutionStep::AwaitClientsServed),
+            // A stopped forest cannot be read, and a restore replaces streams on purpose.
+            (!stops && !restores, ExecutionStep::CompareStreams),
+            (moves_leaders, ExecutionStep::EvenOutLeaders),
+            (moves_leaders || changes_nodes || is_repair, ExecutionStep::Settle),
+            (is_repair, ExecutionStep::PrintRemainingWarnings),
+            (changes_nodes || changes_settings || restores, ExecutionStep::RefreshClientContexts),
+        ];
+
+        let moves_share_first = matches!(
+            self.operations.first(),
+            Some(Operation::MoveShare(ShareMove { precedes_target: true, .. }))
+        );
+        let mut steps: Vec<_> = self.operations.iter().map(ExecutionStep::Run).collect();
+        steps.insert(usize::from(moves_share_first), ExecutionStep::SignTarget);
+        steps.insert(0, ExecutionStep::StageBinaries);
+        steps.extend(final_steps.into_iter().filter_map(|(is_needed, step)| is_needed.then_some(step)));
+        steps
+    }
+
+    /// Returns whether the agents may restart NimsForest because of `operation`, which does not wait for that itself.
+    fn may_restart_nimsforest(&self, operation: &Operation) -> bool {
+        match operation {
+            // The start of a whole forest includes that of NimsForest.
+            Operation::StartNodes(start) => {
+                !start.joining.is_empty() && start.nodes.len() < self.document.membership.members.len()
+            }
+            Operation::RemoveNodes(_) => true,
+            // Nodes that have booted by themselves are healthy as standbys before one of them runs NimsForest. It may
+            // be unable to start until a second plan has finished an interrupted command.
+            Operation::AwaitRecovery => self.document.unfinished_operations().next().is_none(),
+            _ => operation.suspends_nimsforest(),
+        }
+    }
+}
+
+fn moves_leaders(operation: &Operation) -> bool {
+    match operation {
+        Operation::Roll(roll) => !roll.restarted.is_empty(),
+        Operation::StartNodes(start) => !start.joining.is_empty(),
+        Operation::RemoveNodes(removal) => removal.successor.is_some(),
+        _ => false,
+    }
+}

@@ -103,6 +103,12 @@ fn prepare(tier: TestTier, with_vms: bool) -> anyhow::Result<()> {
         !tier.needs_root() || rustix::process::geteuid().is_root(),
         "these tests create namespaces and mounts, so they need root; `make test` runs without it"
     );
+    if let Some(dir) = std::env::var_os("FOREST_TEST_PROGRAMS").map(PathBuf::from) {
+        ensure!(
+            dir.is_absolute() && ["forest-agent", "morpheus"].iter().all(|name| dir.join(name).is_file()),
+            "FOREST_TEST_PROGRAMS must be the absolute path of a directory with forest-agent and morpheus"
+        );
+    }
     for server in PinnedNatsServerVersion::SUPPORTED {
         nats_server::install(server)?;
     }
@@ -143,6 +149,7 @@ fn select_tests(args: &XtaskTestCommandArgs) -> anyhow::Result<Vec<TestCase>> {
         tests.retain(|test| args.filters.iter().any(|filter| test.name.contains(filter)));
     }
     let mut tests: Vec<_> = args.shard.select(tests.into_iter()).collect();
+    ensure!(!tests.is_empty(), "shard {} has no test; use fewer shards", args.shard);
     // A long test that started last would keep the run waiting while the other cores are idle.
     tests.sort_by_key(|test| (!test.name.starts_with("journeys::"), test.suite == TestSuite::Offline));
     Ok(tests)
@@ -154,10 +161,16 @@ fn run_tests<'a>(
     report: &mut TestReport<'a>,
 ) -> anyhow::Result<()> {
     let directory = results_dir(args);
-    let mut journal = TestJournal::open(&directory, &binaries_of(tests), args.resume)?;
+    // These variables select steps and numbers of rounds, so a pass with other values proves something else.
+    let variables =
+        std::env::vars_os().map(|(name, value)| format!("{}={}", name.display(), value.display()));
+    let settings = variables.filter(|variable| variable.starts_with("FOREST_")).collect();
+    let mut journal = TestJournal::open(&directory, &binaries_of(tests), &settings, args.resume)?;
     let pending: Vec<_> = tests.iter().filter(|test| !journal.has_passed_earlier(&test.id)).collect();
     if args.resume {
         println!("{} of {} tests have passed already.", tests.len() - pending.len(), tests.len());
+        let with_failure = tests.iter().filter(|test| pool::failure_log_path(&directory, test).exists());
+        (report.flaky, report.failed) = with_failure.partition(|test| journal.has_passed_earlier(&test.id));
     }
     let mut run = |tests: &[&'a TestCase], jobs, report: &mut TestReport<'a>| {
         pool::run(tests, jobs, &directory, |result| {
@@ -177,6 +190,7 @@ fn run_tests<'a>(
         println!("Running the failed tests again, one at a time.");
         run(&retries, NonZeroUsize::MIN, report)?;
     }
+
     Ok(())
 }
 

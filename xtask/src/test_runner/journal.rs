@@ -17,13 +17,19 @@ pub(super) struct TestJournal {
 
 impl TestJournal {
     /// Opens the journal in `directory` for a run of `binaries`. Everything in that directory is deleted first, unless
-    /// `resume` is set and the earlier run had the same binaries.
-    pub(super) fn open(directory: &Path, binaries: &BTreeSet<PathBuf>, resume: bool) -> anyhow::Result<Self> {
+    /// `resume` is set and the earlier run had the same binaries and `settings`.
+    pub(super) fn open(
+        directory: &Path,
+        binaries: &BTreeSet<PathBuf>,
+        settings: &BTreeSet<String>,
+        resume: bool,
+    ) -> anyhow::Result<Self> {
         let versions_path = directory.join("binaries.txt");
         let versions: String = binaries.iter().map(|binary| describe_version(binary)).collect();
+        let versions = format!("{versions}{settings:?}\n");
         let is_same_build = fs::read_to_string(&versions_path).is_ok_and(|earlier| earlier == versions);
         if resume && !is_same_build && directory.exists() {
-            println!("The binaries have changed since the previous run, so its results are discarded.");
+            println!("The previous run had other binaries or settings, so its results are discarded.");
         }
         let path = directory.join("passed.txt");
         let open = || -> io::Result<Self> {
@@ -70,7 +76,8 @@ mod tests {
         let binary = directory.path().join("morpheus");
         fs::write(&binary, "first build").unwrap();
         let results = directory.path().join("results");
-        let open = |resume| TestJournal::open(&results, &[binary.clone()].into(), resume).unwrap();
+        let open =
+            |resume| TestJournal::open(&results, &[binary.clone()].into(), &BTreeSet::new(), resume).unwrap();
         let passed = |journal: TestJournal| ["a", "b", "c"].map(|id| journal.has_passed_earlier(id));
         open(false).record_pass("a", Duration::ZERO).unwrap();
         open(true).record_pass("b", Duration::ZERO).unwrap();
@@ -82,5 +89,11 @@ mod tests {
         fs::write(&binary, "second build").unwrap();
         open(true).record_pass("c", Duration::ZERO).unwrap();
         assert_eq!(passed(open(true)), [false, false, true]);
+
+        let settings = ["FOREST_CHAOS=long".to_owned()].into();
+        assert_eq!(
+            passed(TestJournal::open(&results, &[binary].into(), &settings, true).unwrap()),
+            [false; 3]
+        );
     }
 }

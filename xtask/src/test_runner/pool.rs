@@ -86,6 +86,9 @@ fn run_until_done<'a>(
         let has_passed = status.exit_status() == Some(0) && output.contains(" 1 passed;");
         if has_passed {
             fs::remove_file(&log).with_context(|| format!("failed to remove {}", log.display()))?;
+        } else {
+            fs::rename(&log, failure_log_path(log_dir, test))
+                .with_context(|| format!("failed to rename {}", log.display()))?;
         }
         on_result(TestResult { test, has_passed, duration: started_at.elapsed(), output })?;
     }
@@ -93,6 +96,11 @@ fn run_until_done<'a>(
 
 fn log_path(log_dir: &Path, test: &TestCase) -> PathBuf {
     log_dir.join(format!("{}.log", test.id.replace("::", ".")))
+}
+
+/// Returns the file with the output of the last failure of `test`. It outlasts a later pass, also in a resumed run.
+pub(super) fn failure_log_path(log_dir: &Path, test: &TestCase) -> PathBuf {
+    log_path(log_dir, test).with_extension("failed.log")
 }
 
 fn spawn(test: &TestCase, log: &Path) -> anyhow::Result<Pid> {

@@ -16,7 +16,7 @@ pub(super) struct TestReport<'a> {
     passed: usize,
     pub(super) failed: Vec<&'a TestCase>,
     /// The tests that failed and then passed. They count as passed.
-    flaky: Vec<&'a TestCase>,
+    pub(super) flaky: Vec<&'a TestCase>,
     /// Descriptions of the tests that could not run, each with the reason.
     pub(super) skipped: Vec<String>,
 }

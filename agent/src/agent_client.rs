@@ -12,8 +12,8 @@ use forest_core::http::{self, BodyReadError, ProxyPolicy, TrustRoots};
 use forest_core::id::NodeId;
 use forest_core::node_key::NodePublicKey;
 use forest_core::output::{AgentEventLogEntry, AgentEventsResponse, AgentIdentity, ErrorOutput};
-use forest_core::registry::{MAX_DOCUMENT_BYTES, RegisteredNode};
-use forest_core::signed_document::{ForestDocument, SignedForestDocument};
+use forest_core::registry::RegisteredNode;
+use forest_core::signed_document::ForestDocument;
 use forest_core::streams::StreamInventory;
 use forest_jetstream::error::NatsServerRequestError;
 use forest_jetstream::observer::ClusterObserver;
@@ -23,8 +23,6 @@ use futures::future::BoxFuture;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum response size in bytes. Any server could be listening at the address in a registry entry.
 pub(crate) const MAX_RESPONSE_BYTES: usize = 1 << 20;
-/// Timeout of a request for the signed document, which can have two megabytes.
-const DOCUMENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of a request for the stream inventory, which the agent gathers from all servers first.
 const STREAMS_TIMEOUT: Duration = Duration::from_secs(6);
 /// Maximum size of the stream inventory in bytes. It is requested only from the local agent and its peers.
@@ -100,18 +98,6 @@ pub async fn fetch_identity(address: SocketAddr) -> Result<AgentIdentity, AgentR
 /// Returns [`AgentRequestError`] if no inventory arrives in time.
 pub async fn fetch_streams(address: impl Into<AgentEndpoint>) -> Result<StreamInventory, AgentRequestError> {
     get_once(&address.into(), "streams", STREAMS_TIMEOUT, MAX_STREAMS_BYTES).await
-}
-
-/// Returns the unverified signed document of `agent`, if its counter exceeds `after`.
-///
-/// # Errors
-/// Returns [`AgentRequestError`] if the agent does not respond in time, or does not count this node as a peer.
-pub async fn fetch_newer_document(
-    agent: AgentEndpoint,
-    after: u64,
-) -> Result<Option<SignedForestDocument>, AgentRequestError> {
-    let max_bytes = usize::try_from(MAX_DOCUMENT_BYTES).unwrap_or(MAX_RESPONSE_BYTES);
-    get_once(&agent, &format!("document?after={after}"), DOCUMENT_TIMEOUT, max_bytes).await
 }
 
 /// The agent whose health port has this address. Commands see the servers through it.

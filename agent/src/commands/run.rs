@@ -604,7 +604,5 @@ fn health_port_tls(
     TlsAcceptorCache::new(settings.node.clone(), move || {
         Some(observed.borrow().share.document.as_ref()?.key.clone())
     })
-    .with_member_handler(
-        settings.has_built_in_share.then(|| BuiltInShare::new(Arc::clone(settings)).connection_handler()),
-    )
+    .with_member_handler(BuiltInShare::new(Arc::clone(settings)).connection_handler())
 }

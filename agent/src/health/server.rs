@@ -137,7 +137,6 @@ pub fn router(
         .route("/events", get(get_events))
         .route("/forest", get(get_forest))
         .route("/streams", get(get_streams))
-        .route("/document", get(get_document))
         .route("/metrics", get(get_metrics))
         .route("/targets", get(get_targets))
         .fallback(not_found)
@@ -375,24 +374,6 @@ async fn get_streams(State(state): State<HealthHandlerState>, caller: HttpCaller
     }
     let inventory = state.streams.gather_current().await;
     Json(&*inventory).into_response()
-}
-
-/// `GET /document?after=COUNTER`: a closed forest's sealed document if it is newer, or else `null`. It is for peers only.
-async fn get_document(
-    State(snapshots): State<SnapshotReceiver>,
-    ConnectInfo(caller): ConnectInfo<SocketAddr>,
-    RawQuery(query): RawQuery,
-) -> Response {
-    let snapshot = Arc::clone(&snapshots.borrow());
-    let ip = caller.ip().to_canonical();
-    // The nodes of a local forest all connect from the same loopback address.
-    if !snapshot.cluster.peer_ips.iter().any(|peer| *peer == ip || peer.is_loopback() && ip.is_loopback()) {
-        return StatusCode::FORBIDDEN.into_response();
-    }
-    let after = query.and_then(|query| query.strip_prefix("after=")?.parse().ok()).unwrap_or(0);
-    let accepted = snapshot.cluster.signed_document.as_ref();
-    let newer = accepted.filter(|accepted| !accepted.is_open() && accepted.content().counter > after);
-    Json(newer.map(|accepted| accepted.document.file())).into_response()
 }
 
 /// `GET /forest`: the health of every node, and the names of the unreachable ones. Concurrent callers share one query.

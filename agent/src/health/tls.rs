@@ -44,8 +44,8 @@ impl TlsAcceptorCache {
 
     /// Passes the connections of [other agents](super::member_tls) to `handler`. Without one, they are refused.
     #[must_use]
-    pub fn with_member_handler(self, handler: Option<MemberConnectionHandler>) -> Self {
-        Self { member_handler: handler, ..self }
+    pub fn with_member_handler(self, handler: MemberConnectionHandler) -> Self {
+        Self { member_handler: Some(handler), ..self }
     }
 
     /// Makes the handshake, and returns the connection if it carries HTTP. Any other is served to its end.

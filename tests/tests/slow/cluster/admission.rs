@@ -80,7 +80,6 @@ fn three_nodes_without_an_operator_form_an_open_cluster_that_survives_a_duplicat
     let first_members = members(&forest);
     assert_eq!(first_members.len(), 3);
     assert!(forest.nodes.iter().all(|node| node.health()["admission"] == "open"));
-    assert_eq!(forest.nodes[0].get("/document").unwrap().body, "null", "the open key must stay on the share");
 
     let duplicate = node_builder("grove-node-3", &forest.server).registry(forest.registry()).start();
     duplicate.wait_for_reason("engine:process", "id_conflict");
@@ -125,7 +124,7 @@ fn node_with_a_damaged_key_starts_no_server_until_its_new_key_is_admitted() {
     let mut document = signed::new_document("grove");
     start_member(&mut forest, &mut document, "");
     forest.wait_until_healthy();
-    assert_eq!(forest.nodes[0].get("/document").unwrap().code, 403, "only peers get the document");
+    assert_eq!(forest.nodes[0].get("/document").unwrap().code, 404, "the document needs a node's key");
     forest.stop();
     fs::write(forest.nodes[0].path("state/node.key"), "canary").unwrap();
     forest.nodes[0].start();

@@ -24,8 +24,8 @@ use serde_json::{Value, json};
 use crate::common::cloud::{cloud_with_backing, healthy_cloud};
 
 /// Every path that the agent's port serves.
-const AGENT_PATHS: [&str; 9] =
-    ["/", "/health", "/livez", "/readyz", "/events", "/forest", "/streams", "/metrics", "/document"];
+const AGENT_PATHS: [&str; 8] =
+    ["/", "/health", "/livez", "/readyz", "/events", "/forest", "/streams", "/metrics"];
 
 /// An ssh that runs the real one against a real sshd, which has the host key in `$HOME/host_key`.
 const SSH_TO_REAL_SSHD: &str = r#"#!/bin/sh

@@ -18,18 +18,8 @@ fn assert_versions_are_hidden(fixture: &FirewallFixture, node: &Node) {
         let keys = ["/releaseId", "/engine/version", "/binaries/agent", "/binaries/engine"];
         keys.iter().map(|key| Some(health.pointer(key)?.as_str()?.to_owned())).collect()
     });
-    for path in [
-        "/",
-        "/health",
-        "/livez",
-        "/readyz",
-        "/events",
-        "/forest",
-        "/streams",
-        "/metrics",
-        "/document",
-        "/other",
-    ] {
+    for path in ["/", "/health", "/livez", "/readyz", "/events", "/forest", "/streams", "/metrics", "/other"]
+    {
         let response = fixture.network.in_namespace(2, || http::get(fixture.address(1, 8223), path)).unwrap();
         let text = response.head + &response.body;
         assert_eq!(versions.iter().find(|version| text.contains(*version)), None, "{path}: {text}");

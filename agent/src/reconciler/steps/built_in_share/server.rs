@@ -39,6 +39,10 @@ enum CallerRights {
 impl CallerRights {
     /// `spki` is the key in the caller's certificate.
     fn of(spki: &[u8], document: &ForestDocument) -> Self {
+        // The document of a hand-made forest holds a key that must stay on the share.
+        if document.open_key.is_some() {
+            return Self::Nothing;
+        }
         if document.admitted_keys().any(|key| key.identity_spki() == spki) {
             return Self::All;
         }

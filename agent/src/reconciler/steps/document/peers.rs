@@ -12,7 +12,7 @@ use futures::StreamExt as _;
 use tokio::sync::{Notify, watch};
 
 use super::deliver_document;
-use crate::agent_client::{AgentEndpoint, fetch_newer_document};
+use crate::agent_client::AgentEndpoint;
 use crate::config::AgentSettings;
 use crate::node::{NodeStatusSnapshot, ObservedNodeState, ObservedShare};
 use crate::reconciler::steps::{BuiltInShare, run_blocking};
@@ -31,6 +31,8 @@ pub async fn fetch_documents_from_peers(
     mut snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
     reconcile_requests: Arc<Notify>,
 ) {
+    // The requests use the protocol of the built-in share on every kind of share, because that authenticates both nodes.
+    let client = BuiltInShare::new(Arc::clone(&settings));
     // Nodes begin at different peers, so that they do not all ask the same one.
     let first_turn = usize::from(rand::random::<u16>());
     for turn in first_turn.. {
@@ -38,7 +40,7 @@ pub async fn fetch_documents_from_peers(
         if turn > first_turn && !agents.is_empty() {
             agents = vec![agents.swap_remove(turn % agents.len())];
         }
-        let requests = futures::stream::iter(agents).map(|agent| fetch(&settings, agent, counter));
+        let requests = futures::stream::iter(agents).map(|agent| fetch(client.clone(), agent, counter));
         let mut responses = requests.buffer_unordered(MAX_CONCURRENT_REQUESTS);
         while let Some(response) = responses.next().await {
             let Some(file) = response else { continue };
@@ -54,17 +56,8 @@ pub async fn fetch_documents_from_peers(
     }
 }
 
-async fn fetch(
-    settings: &Arc<AgentSettings>,
-    agent: AgentEndpoint,
-    after: u64,
-) -> Option<SignedForestDocument> {
-    if !settings.has_built_in_share {
-        return fetch_newer_document(agent, after).await.ok()?;
-    }
-    // A removed node can read no built-in share and is no peer, so it needs its key to learn of its removal.
-    let share = BuiltInShare::new(Arc::clone(settings));
-    run_blocking(move || Ok(share.fetch_document(&agent, after))).await.ok()?
+async fn fetch(client: BuiltInShare, agent: AgentEndpoint, after: u64) -> Option<SignedForestDocument> {
+    run_blocking(move || Ok(client.fetch_document(&agent, after))).await.ok()?
 }
 
 /// Returns the counter that a document must exceed, and the agents of the other members.

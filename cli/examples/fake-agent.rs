@@ -125,6 +125,12 @@ fn ensure_engine(state_dir: &Path, runtime_dir: &Path) -> AnyResult<i32> {
     Ok(child.id().cast_signed())
 }
 
+fn read_document(config: &AgentConfigFile) -> AnyResult<TrustedDocument> {
+    let name = signed_document::document_paths(&config.string_at("forest_id").parse()?).file;
+    let file = std::fs::read(Path::new(&config.string_at("registry")).with_file_name(name))?;
+    Ok(TrustedDocument::from_own_copy(serde_json::from_slice(&file)?)?)
+}
+
 fn register_node(config: &AgentConfigFile) -> AnyResult<()> {
     let path = PathBuf::from(config.string_at("registry"));
     let backend = FsRegistryBackend::open(path.parent().expect("the path has no parent directory"), None)?;
@@ -141,11 +147,10 @@ fn register_node(config: &AgentConfigFile) -> AnyResult<()> {
         now: jiff::Timestamp::now(),
         probes: NodeLivenessResults::default(),
     };
-    let NodeRegistration { forest, node, now, .. } = &registration;
+    let NodeRegistration { node, now, .. } = &registration;
     let key: NodeKey =
         std::fs::read_to_string(Path::new(&config.string_at("state_dir")).join(NODE_KEY_FILE))?.parse()?;
-    let file = std::fs::read(path.with_file_name(signed_document::document_paths(forest).file))?;
-    let document = TrustedDocument::from_own_copy(serde_json::from_slice(&file)?)?;
+    let document = read_document(config)?;
     if !document.content().admits(node, key.public_key()) {
         return Err("the node was started before its key was admitted".into());
     }
@@ -195,7 +200,7 @@ fn health_body(config: &AgentConfigFile, engine_pid: i32) -> Value {
         "role": "none", "cpu_history": [], "routes_encrypted": false, "founder": false, "witness": false, "notes": [],
         "server_config": null,
         "binaries": {"agent": null, "engine": null}, "gate": null,
-        "nimsforest_start": null,
+        "nimsforest_start": null, "stored_document": read_document(config).ok().map(|document| document.summary()),
         "applied_document": null, "admission": "closed", "signed_document": null, "leader": null, "jetstream": null, "certificate": null, "ingress": null,
         "backup": null, "oldest_held_message_seconds": null, "remote_client_port": null, "local_users": null,
         "load": {"cpu_percent": null, "mem_mb": null, "connections": null, "external_connections": null,

@@ -25,7 +25,7 @@ use serde_json::Value;
 use crate::id::{ForestId, NodeId};
 use crate::reason::{Reason, ReceivedReasonCode};
 use crate::server_config::ServerConfigProgress;
-use crate::signed_document::SignedDocumentVersion;
+use crate::signed_document::{DocumentSummary, SignedDocumentVersion};
 use crate::time::Rfc3339Schema;
 
 pub use aggregate::{forest_status, nimsforest_status, role_labels};
@@ -116,6 +116,8 @@ pub struct HealthReport {
     pub applied_document: Option<SignedDocumentVersion>,
     /// The version of the signed document that this node follows, or `null` if it has accepted none.
     pub signed_document: Option<SignedDocumentVersion>,
+    /// The summary of that document once it is on the node's disk. `null` before that, and in a hand-made forest.
+    pub stored_document: Option<DocumentSummary>,
     /// Who may admit nodes according to that document, or `null` without one.
     pub admission: Option<AdmissionPolicy>,
     /// The node's progress in applying that document's `server` and `jetstream` sections. `null` without a document, and

@@ -298,6 +298,14 @@ reasons! {
     DocumentForeign = "document_foreign",
         "run `morpheus auth operator sign FOREST`; after a recovery, pin the new instance on this node \
          (docs/guides/operators.md)";
+    /// Two validly signed documents conflict: they have the same counter, or the later one drops a revocation.
+    DocumentForked = "document_forked", "run `morpheus node repair FOREST`, which keeps every revocation";
+    /// Too few members respond to tell which signed document is current, so nothing was signed.
+    MajorityUnreachable = "majority_unreachable",
+        "bring the missing members back, or restore this machine's network; `morpheus doctor FOREST` shows the ways out";
+    /// A change was signed, but no majority of the members has stored it. It may still take effect.
+    ChangeUncommitted = "change_uncommitted",
+        "run `morpheus doctor FOREST`, and run the command again once most members respond";
     /// The forest's signed document is not on the share.
     DocumentMissing = "document_missing",
         "run `morpheus auth operator sign FOREST`; on a hand-made node, remove `operator` from agent.yaml";

@@ -7,8 +7,9 @@
 //! ```
 //!
 //! The content of a file is available only through [`SignedForestDocument::verify`]. It accepts a document that a pinned
-//! key has signed, that names this forest and this instance of it, and that is not older than one accepted before. The
-//! signature covers the compact JSON form of the `document` key, with the keys of every object sorted.
+//! key has signed, that names this forest and this instance of it, and that has a higher counter and all the
+//! revocations of one accepted before. The signature covers the compact JSON form of the `document` key, with the keys of
+//! every object sorted.
 //!
 //! The format version is inside `document`, so that a client of the share cannot lock the operator out by claiming a later
 //! format. Every format must therefore be signed in this way.
@@ -23,6 +24,7 @@ mod sealing;
 mod server_rollout;
 mod share;
 mod statement;
+mod summary;
 mod users;
 mod view_token;
 
@@ -53,6 +55,7 @@ pub use operation::{ClosedPorts, OperationOutcome, OperationRecord, UnfinishedRe
 pub use server_rollout::ServerConfigRollout;
 pub use share::{COUNTERS_SKIPPED_BY_MOVE, ShareLocation};
 pub use statement::{InvalidSignature, StatementAuthor, StatementKey, StatementKind, StatementSignature};
+pub use summary::DocumentSummary;
 pub use users::{ExternalClientSettings, ExternalNatsUser, UserCredentials};
 pub use view_token::ViewTokenAudience;
 
@@ -389,6 +392,9 @@ pub enum DocumentRejection {
     /// The document was signed for another forest, or for another instance of this one.
     #[error("it was signed for another forest, or for another instance of this one")]
     OtherForest,
+    /// The document does not revoke a key that the accepted one revokes, so it was not derived from that.
+    #[error("it drops the revocation of {0}")]
+    DropsRevocation(NodeId),
     /// The document is older than required, or differs from the accepted one with the same counter.
     #[error("its version {found} cannot replace version {known}")]
     Outdated {
@@ -409,6 +415,7 @@ impl DocumentRejection {
             Self::Sealed => Reason::OperatorKey,
             Self::Unreadable | Self::NotSigned | Self::UnknownSigner(_) => Reason::UnsignedChange,
             Self::OtherForest => Reason::DocumentForeign,
+            Self::DropsRevocation(_) => Reason::DocumentForked,
             Self::Outdated { .. } => Reason::DocumentOutdated,
         }
     }
@@ -472,7 +479,11 @@ impl SignedForestDocument {
                 known: known.max(pins.min_counter),
             });
         }
-        Ok(document)
+        let mut revocations = replaced.into_iter().flat_map(ForestDocument::revocations);
+        match revocations.find(|revoked| !content.revokes(&revoked.key)) {
+            Some(dropped) => Err(DocumentRejection::DropsRevocation(dropped.id.clone())),
+            None => Ok(document),
+        }
     }
 
     fn part(&self, name: &str) -> Option<&Value> {

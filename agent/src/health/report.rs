@@ -86,6 +86,7 @@ pub fn build_report(
             .signed_document
             .as_ref()
             .map(|accepted| accepted.content().version()),
+        stored_document: snapshot.cluster.signed_document.as_ref().and_then(AcceptedDocument::stored_summary),
         admission: snapshot.cluster.signed_document.as_ref().map(AcceptedDocument::admission_policy),
         server_config: snapshot.cluster.server_config,
         gate: snapshot.gate.borrow().as_ref().map(|record| record.state()),

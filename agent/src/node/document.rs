@@ -5,7 +5,7 @@ use std::sync::Arc;
 use forest_core::health::AdmissionPolicy;
 use forest_core::id::NodeId;
 use forest_core::node_key::NodeKey;
-use forest_core::signed_document::{ForestDocument, FormerMember, TrustedDocument};
+use forest_core::signed_document::{DocumentSummary, ForestDocument, FormerMember, TrustedDocument};
 
 use crate::config::AgentSettings;
 use crate::fault::Fault;
@@ -55,6 +55,12 @@ impl AcceptedDocument {
     #[must_use]
     pub fn is_open(&self) -> bool {
         self.content().open_key.is_some()
+    }
+
+    /// Returns the summary that counts towards a majority. A document that a restart would forget must not count.
+    #[must_use]
+    pub fn stored_summary(&self) -> Option<DocumentSummary> {
+        (self.is_cached && !self.is_open()).then(|| self.document.summary())
     }
 
     #[must_use]

@@ -14,6 +14,7 @@ fn normalize(value: &mut Value) {
             for (key, value) in items {
                 match key.as_str() {
                     "created_at" => *value = "TIME".into(),
+                    "instance" | "digest" => *value = "RANDOM".into(),
                     "pid" => *value = 0.into(),
                     _ => normalize(value),
                 }

@@ -71,7 +71,26 @@ impl ForestDocument {
 
     /// Returns the [identity keys](NodePublicKey::identity) of the revoked nodes.
     pub fn revoked_identities(&self) -> impl Iterator<Item = &str> {
-        self.former_members.iter().filter(|former| former.is_revoked).map(|former| former.key.identity())
+        self.revocations().map(|former| former.key.identity())
+    }
+
+    /// Returns the keys that an operator has declared compromised, the oldest first.
+    pub fn revocations(&self) -> impl Iterator<Item = &FormerMember> {
+        self.former_members.iter().filter(|former| former.is_revoked)
+    }
+
+    /// Returns whether `key` is among the [revocations](Self::revocations).
+    #[must_use]
+    pub fn revokes(&self, key: &NodePublicKey) -> bool {
+        self.revocations().any(|former| former.key == *key)
+    }
+
+    /// Takes over a revocation from another document of this forest, even if this one has never known the key.
+    pub fn adopt_revocation(&mut self, revoked: &FormerMember) {
+        self.revoke(&revoked.id);
+        if !self.revokes(&revoked.key) {
+            self.former_members.push(revoked.clone());
+        }
     }
 
     /// Returns whether `node` is a member with exactly this `key`.

@@ -46,13 +46,22 @@ pub struct Member {
     pub replaces: Option<NodeId>,
     /// The admitted key. A member has none until its machine is prepared, and loses it before that is removed.
     pub(super) key: Option<NodePublicKey>,
+    /// Whether the node is leaving without ever having been active.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_join_cancelled: bool,
 }
 
 impl Member {
     /// Returns a member whose key is yet to be [admitted](super::ForestDocument::admit).
     #[must_use]
     pub fn new(id: NodeId, state: MemberState, replaces: Option<NodeId>) -> Self {
-        Self { id, state, replaces, key: None }
+        Self { id, state, replaces, key: None, is_join_cancelled: false }
+    }
+
+    /// Returns whether the node has been seen healthy, whether or not it is leaving now.
+    #[must_use]
+    pub fn has_joined(&self) -> bool {
+        self.state != MemberState::Joining && !self.is_join_cancelled
     }
 }
 
@@ -103,6 +112,7 @@ impl Membership {
     /// Changes the state of `node`, if it is a member.
     pub fn set_state(&mut self, node: &NodeId, state: MemberState) {
         if let Some(member) = self.get_mut(node) {
+            member.is_join_cancelled = state == MemberState::Leaving && !member.has_joined();
             member.state = state;
         }
         self.finish_planting();

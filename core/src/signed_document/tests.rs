@@ -92,6 +92,28 @@ fn older_document_is_rejected_by_a_node_that_knows_a_newer_one_and_by_a_new_node
 }
 
 #[test]
+fn later_document_is_rejected_until_it_has_adopted_every_revocation() {
+    let (key, mut revoking) = key_and_document();
+    let node: NodeId = "n1".parse().unwrap();
+    let without_node = ForestDocument { counter: 9, ..revoking.clone() };
+    revoking.admit(&node, NodeKey::generate().unwrap().public_key()).unwrap();
+    let with_node = ForestDocument { counter: 9, ..revoking.clone() };
+    revoking.revoke(&node);
+    let accepted = revoking.sign(&key).unwrap();
+    let verify = |document: &ForestDocument| {
+        let signed = document.sign(&key).unwrap();
+        let result = signed.file().verify(&grove(), &key_only(&key), Some(&accepted)).map(drop);
+        assert_eq!(result.is_ok(), accepted.summary().leads_to(&signed.summary()));
+        result
+    };
+    for mut fork in [without_node, with_node] {
+        assert_eq!(verify(&fork), Err(DocumentRejection::DropsRevocation(node.clone())));
+        fork.adopt_revocation(&revoking.former_members()[0]);
+        assert_eq!((verify(&fork), fork.key_of(&node)), (Ok(()), None));
+    }
+}
+
+#[test]
 fn document_of_another_forest_or_of_an_earlier_forest_with_the_same_name_is_rejected() {
     let (key, current) = key_and_document();
     let accepted = current.sign(&key).unwrap();

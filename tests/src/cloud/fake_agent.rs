@@ -3,12 +3,14 @@
 
 use std::io::{self, BufRead as _, BufReader, Read, Write};
 use std::net::{IpAddr, Ipv6Addr, TcpListener, TcpStream};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use forest_core::node_key::NodeKey;
+use forest_core::signed_document::{DocumentSummary, TrustedDocument, document_paths};
 use jiff::Timestamp;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -79,7 +81,7 @@ pub fn health_report(node: &str, ip: Ipv6Addr, step: &str, failing_checks: &[[&s
             "last_crash": null, "log_tail": []},
         "server_config": null,
         "binaries": {"agent": null, "engine": null}, "gate": null,
-        "nimsforest_start": null,
+        "nimsforest_start": null, "stored_document": null,
         "applied_document": null, "admission": "closed", "signed_document": null, "leader": null, "jetstream": null, "certificate": null, "ingress": null,
         "backup": null, "oldest_held_message_seconds": null, "remote_client_port": null, "local_users": null,
         "checks": {},
@@ -122,11 +124,13 @@ impl FakeAgent {
         node: &str,
         responses: &FakeAgentResponses,
         key: Option<&NodeKey>,
+        share: &Path,
     ) -> Self {
         let server = Arc::new(FakeAgentHttpServer {
             node: node.to_owned(),
             report: (responses.build_health)(node, ip),
             responses: responses.clone(),
+            share: share.to_owned(),
             tls: key.and_then(|key| tls_config(key, node)).filter(|_| responses.accepts_tls),
         });
         let stop = Arc::new(AtomicBool::new(false));
@@ -163,6 +167,7 @@ struct FakeAgentHttpServer {
     node: String,
     report: Value,
     responses: FakeAgentResponses,
+    share: PathBuf,
     tls: Option<Arc<ServerConfig>>,
 }
 
@@ -195,6 +200,12 @@ impl FakeAgentHttpServer {
         self.reply(StreamOwned::new(connection, stream), caller, self.responses.cpu)
     }
 
+    fn document_on_share(&self) -> Option<DocumentSummary> {
+        let forest = self.report["forest_id"].as_str()?.parse().ok()?;
+        let file = std::fs::read(self.share.join(document_paths(&forest).file)).ok()?;
+        Some(TrustedDocument::from_own_copy(serde_json::from_slice(&file).ok()?).ok()?.summary())
+    }
+
     fn reply(&self, mut stream: impl Read + Write, caller: IpAddr, cpu: f64) -> io::Result<()> {
         let lines = BufReader::new(&mut stream).lines().map_while(Result::ok);
         let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
@@ -208,6 +219,7 @@ impl FakeAgentHttpServer {
             }),
             _ => {
                 let mut report = self.report.clone();
+                report["stored_document"] = json!(self.document_on_share());
                 report["load"]["cpu_percent"] = json!(cpu);
                 report["load"]["mem_mb"] = json!(11.4);
                 report["load"]["connections"] = json!(3);

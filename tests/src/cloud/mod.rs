@@ -387,6 +387,7 @@ impl SimulatedCloudMachinePool {
                     &name,
                     &responses,
                     machine::node_key_in(&user_data).as_ref(),
+                    &self.share,
                 );
                 RunningServerSimulation::FakeAgent { _agent: agent }
             }

@@ -277,6 +277,7 @@ fn sample_http_responses_are_understood() {
     let report: HealthReport = parse_losslessly(&read_sample("0.1/http/health.json"));
     assert_eq!(report.status, HealthStatus::Pass);
     assert_eq!(report.signed_document, Some(sealed_document().content().version()));
+    assert_eq!(report.stored_document, Some(sealed_document().summary()));
 
     parse_losslessly::<LivenessResponse>(&read_sample("0.1/http/livez.json"));
     parse_losslessly::<ReadinessResponse>(&read_sample("0.1/http/readyz.json"));

@@ -55,10 +55,10 @@ pub(super) fn newest(
 /// Stores `accepted`, unless another process has stored a successor in the meantime. Returns the stored document.
 pub(super) fn store(settings: &AgentSettings, accepted: AcceptedDocument) -> Result<AcceptedDocument, Fault> {
     let _lock = node_key::lock(settings)?;
-    // The stored document is this node's vote in a move of the share, so it also wins against one of the same counter.
+    // The stored document counts towards a majority, so it also wins against one of the same counter.
     if let Some(stored) = newest(settings, &accepted.key, None)
         && stored.content().instance == accepted.content().instance
-        && let Err(DocumentRejection::Outdated { .. }) =
+        && let Err(DocumentRejection::Outdated { .. } | DocumentRejection::DropsRevocation(_)) =
             trust::accept(settings, &accepted.key, Some(&stored), accepted.document.file())
     {
         return Ok(stored);
@@ -83,7 +83,16 @@ pub fn deliver_document(
     let key = node_key::load_or_create(settings)?;
     let known = newest(settings, &key, None);
     match (trust::accept(settings, &key, known.as_ref(), file), &known) {
-        (Ok(accepted), _) => Ok(store(settings, accepted)?.content().version()),
+        (Ok(accepted), _) => {
+            let found = accepted.content().counter;
+            let stored = store(settings, accepted)?;
+            let known = stored.content().counter;
+            // Another process may have stored a rival in the meantime, which the version would not show.
+            if known <= found && stored.document.file() != file {
+                return Err(rejection_fault(settings, &DocumentRejection::Outdated { found, known }));
+            }
+            Ok(stored.content().version())
+        }
         (Err(DocumentRejection::Outdated { found, .. }), Some(known)) if found < known.content().counter => {
             Ok(known.content().version())
         }

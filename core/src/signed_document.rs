@@ -53,7 +53,7 @@ pub use key::{InvalidOperatorKey, OperatorKey, OperatorPublicKey};
 pub use membership::{ForestLifecycleStatus, Member, MemberState, Membership};
 pub use operation::{ClosedPorts, OperationOutcome, OperationRecord, UnfinishedRestore};
 pub use server_rollout::ServerConfigRollout;
-pub use share::{COUNTERS_SKIPPED_BY_MOVE, ShareLocation};
+pub use share::ShareLocation;
 pub use statement::{InvalidSignature, StatementAuthor, StatementKey, StatementKind, StatementSignature};
 pub use summary::DocumentSummary;
 pub use users::{ExternalClientSettings, ExternalNatsUser, UserCredentials};

@@ -27,7 +27,7 @@ use crate::machines::cost::MonthlyCost;
 use crate::machines::discovery::LocatedForest;
 use crate::observe::report::NodeResultStatus;
 use crate::observe::state::ObservedForest;
-use crate::plan::summary::{ChangeAction, PlanSummary};
+use crate::plan::summary::{ChangeAction, PlanSummary, PlannedChange};
 use crate::plan::{self, Operation, Plan, Target, limits};
 use crate::record::deployment::{self, SpecFileName};
 use crate::ui::progress::ProgressReporter;
@@ -125,10 +125,10 @@ impl<'a> Change<'a> {
     ) -> Result<Self, CliError> {
         let mut registry = provider.registry_client().read(id)?;
         let mut forest = LocatedForest::locate_live(provider, id).await?;
-        let located_by = provider.registry_client().read_signed(id).ok().map(|document| document.version());
+        let located_by = provider.registry_client().read_signed(id).ok();
         let mut observed = ObservedForest::read(&forest, &registry).boxed_local().await?;
         // The nodes had a newer document than the share, and it may name other members.
-        if located_by != Some(observed.document.version()) {
+        if located_by.as_ref() != Some(&observed.document) {
             registry = provider.registry_client().read(id)?;
             forest = LocatedForest::locate_live(provider, id).await?;
             observed = ObservedForest::read(&forest, &registry).boxed_local().await?;
@@ -342,6 +342,14 @@ impl ChangeReport {
     /// Returns whether the forest is as the command asked, after a real run.
     pub(super) fn has_succeeded(&self) -> bool {
         self.is_approved() && self.error.is_none()
+    }
+
+    /// Adds the `changes` that an earlier plan of the same command has applied.
+    pub(super) fn prepend_changes(&mut self, changes: Vec<PlannedChange>) {
+        if self.result == ChangeResult::Unchanged && !changes.is_empty() {
+            self.result = ChangeResult::Applied;
+        }
+        self.plan.changes.splice(0..0, changes);
     }
 
     /// Appends `line` to the text.

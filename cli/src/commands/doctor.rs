@@ -35,6 +35,7 @@ use crate::observe::doctor::remedies::{add_operations, member_findings};
 use crate::observe::doctor::root_ca::{next_root_finding, rotation_note};
 use crate::observe::doctor::{DoctorFinding, ObservedForestState, backup_health, describe_last_backup};
 use crate::observe::logs::{read_redactor, stream_redacted_logs};
+use crate::observe::majority::DocumentReading;
 use crate::observe::operations::UnfinishedOperation;
 use crate::observe::share::AuditedForest;
 use crate::observe::state::ObservedForest;
@@ -94,7 +95,7 @@ impl DoctorArgs {
         if self.acknowledge {
             acknowledge_losses(&opened.locate().await, cx.ui).await?;
         }
-        let AuditedForest { forest, registry, probes, audit } = AuditedForest::read(&opened).await?;
+        let AuditedForest { forest, registry, probes, reading, audit } = AuditedForest::read(&opened).await?;
         if forest.record.status == record::ForestLifecycleStatus::Removing && !audit.is_view_doubtful {
             let name = &forest.record.id;
             let message = format!("forest {name} is partly torn down");
@@ -152,10 +153,11 @@ impl DoctorArgs {
             }
             RepairPreview::none("another command is changing the forest")
         } else {
-            let preview = preview_repair(forest, registry, &mut findings, &probes, cx).await;
+            let is_forked = reading.as_ref().is_ok_and(|reading| reading.fork().is_some());
+            let preview = preview_repair(forest, registry, reading, &mut findings, &probes, cx).await;
             if audit.is_view_doubtful {
                 RepairPreview::none("the share and the nodes disagree about the forest")
-            } else if findings.is_empty() && !audit.findings.is_empty() {
+            } else if findings.is_empty() && !audit.findings.is_empty() && !is_forked {
                 RepairPreview::none("only files on the share are affected")
             } else {
                 preview
@@ -179,26 +181,26 @@ impl DoctorArgs {
 async fn preview_repair(
     forest: LocatedForest<'_>,
     registry: Registry,
+    reading: Result<DocumentReading, CliError>,
     findings: &mut Vec<DoctorFinding>,
     probes: &[NodeProbeResult],
     cx: &CliCommandContext<'_>,
 ) -> RepairPreview {
-    let document = match forest.provider.registry_client().read_signed(&forest.record.id) {
-        Ok(document) => document,
-        Err(error) => return RepairPreview::none(error.message),
-    };
-    let reports: Vec<_> =
-        probes.iter().flat_map(|probe| &probe.health).map(|health| health.report.clone()).collect();
-    let observed = ObservedForest::from_reports(&forest, &registry, document.clone(), &reports);
+    let observed =
+        match reading.and_then(|reading| ObservedForest::from_probes(&forest, &registry, reading, probes)) {
+            Ok(observed) => observed,
+            Err(error) => return RepairPreview::none(error.message),
+        };
     // They explain other warnings, such as the orphaned machine of a member that has left.
     let position = findings.iter().take_while(|finding| finding.status == HealthStatus::Fail).count();
     findings.splice(position..position, member_findings(&observed));
-    if findings.is_empty() {
+    if findings.is_empty() && observed.fork().is_none() {
         return RepairPreview::none("no problems were found");
     }
     let mut options = ExecutionOptions::default();
     options.safety.dry_run = true;
-    let mut change = Change::new(Executor::new(cx, forest, document, options), registry, observed);
+    let mut change =
+        Change::new(Executor::new(cx, forest, observed.document.clone(), options), registry, observed);
     Box::pin(RepairPreview::plan(&mut change, findings, probes)).await
 }
 

@@ -70,7 +70,9 @@ impl EngineEnvArgs {
         values.extend(self.unset.iter().map(|name| (name.clone(), Secret::from(""))));
         let id = &opened.record.id;
         if self.only_lists() {
-            return Ok(list_variables(&provider.registry_client().read_unsealed(id)?));
+            let document = opened.locate().await.read_document_for_display(cx.ui).await?;
+            provider.registry_client().require_unsealed(&document)?;
+            return Ok(list_variables(&document));
         }
         let mut change = Change::open(provider, id, cx, ExecutionOptions::with_dry_run(self.dry_run)).await?;
         let Target { document, summary, tasks, .. } = &mut change.target;

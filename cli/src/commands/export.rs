@@ -14,11 +14,12 @@ use forest_core::yaml::to_yaml;
 use crate::error::CliError;
 use crate::host::atomic_file;
 use crate::machines::context::OpenedForest;
+use crate::observe::majority::DocumentReading;
 use crate::observe::state::ObservedForest;
 use crate::plan::declarations::remaining_nodes;
 use crate::plan::members;
-use crate::ui::CliCommandResult;
 use crate::ui::progress::ProgressReporter;
+use crate::ui::{CliCommandResult, Ui};
 
 /// The directory next to an exported spec that holds NimsForest's files.
 const FILES_DIR: &str = "files";
@@ -42,11 +43,14 @@ pub struct ExportSpecArgs {
 }
 
 impl ExportSpecArgs {
-    pub(super) async fn run(&self, opened: OpenedForest) -> Result<CliCommandResult, CliError> {
+    pub(super) async fn run(&self, opened: OpenedForest, ui: &Ui) -> Result<CliCommandResult, CliError> {
         let registry = &opened.registry;
         let forest = opened.locate().await;
         let mut observed = ObservedForest::read(&forest, registry).await?;
         forest.provider.registry_client().require_unsealed(&observed.document)?;
+        if let Some(note) = observed.reading.as_ref().and_then(DocumentReading::staleness_note) {
+            ui.print_info(&format!("note: {note}"));
+        }
         members::write_spec(&mut observed.document, &forest.nodes.machines);
         let mut spec = observed.document.spec.clone();
         if self.streams {

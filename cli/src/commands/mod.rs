@@ -177,7 +177,7 @@ pub(crate) async fn run(
     match cli.command {
         Command::Plant(args) => plant::run(&args, cx).boxed_local().await,
         Command::Apply(args) => apply::run(&args, cx).boxed_local().await,
-        Command::Export(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest)).await,
+        Command::Export(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx.ui)).await,
         Command::Grow(args) => cx.with_forest(&args.forest, Observe, |forest| args.run(forest, cx)).await,
         Command::Upgrade(args) if !args.selects_a_binary() => {
             let message = "specify what to upgrade: the agent (--bundled-agent or --agent-binary FILE), the engine \

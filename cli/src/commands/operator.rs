@@ -23,6 +23,7 @@ use crate::execute::signing::DocumentDestination;
 use crate::execute::{ExecutionOptions, Executor};
 use crate::machines::context::{CliCommandContext, ForestAccess, OpenedForest};
 use crate::machines::dispatch;
+use crate::observe::signed_document::SilentAgents;
 use crate::plan::summary::{ChangeAction, PlanSummary};
 use crate::plan::task::Task;
 use crate::share::registry_client::takeover::mark_roots_exposed;
@@ -257,10 +258,12 @@ impl ForestOperatorCommand {
         let OpenedForest { provider, record, .. } = &opened;
         let id = &record.id;
         let share = provider.registry_client();
-        if let Self::List { .. } = self {
-            return Ok(OperatorListOutput::new(&share.read_signed(id)?).into_result(&[], cx));
-        }
         let forest = opened.locate().await;
+        if let Self::List { .. } = self {
+            return Ok(
+                OperatorListOutput::new(&forest.read_document_for_display(cx.ui).await?).into_result(&[], cx)
+            );
+        }
         let mut recovery = None;
         match self {
             Self::Recover { from_scratch, .. } => {
@@ -271,10 +274,10 @@ impl ForestOperatorCommand {
                 recovery = Some(Recovery::gather(&forest, *from_scratch).await?);
             }
             Self::Trust { .. } => {}
-            _ if dry_run => _ = forest.read_newest_document().await?,
+            _ if dry_run => _ = forest.read_document_for_display(cx.ui).await?,
             _ => {
                 forest.nodes.hosts.as_ref().map_err(Clone::clone)?;
-                forest.refresh_signed_document().await?;
+                forest.read_document(SilentAgents::AskMachines).await?.require_majority(&[])?;
             }
         }
         let summary = match &recovery {
@@ -298,24 +301,20 @@ impl ForestOperatorCommand {
                 result = forest.pin_operators(&document, &mut cx.ui.progress()).await;
             }
             (Self::Trust { key, .. }, _) => {
-                _ = share.trust_signed(id, key, forest.confirmed_instance().await)?;
-            }
-            (Self::Sign { .. }, _) => {
-                let document = share.sign_again(id)?;
-                result = forest.wait_until_accepted(&document, &mut cx.ui.progress()).await;
+                let reading = forest.read_document(SilentAgents::AskMachines).await;
+                share.trust_signed(id, key, reading.ok().and_then(|reading| reading.confirmed_instance()))?;
             }
             _ => {
                 let mut executor =
                     Executor::new(cx, forest, share.read_signed(id)?, ExecutionOptions::default());
-                let edit = |document: &mut ForestDocument| self.edit_keys(document);
-                executor.begin_urgent_task(
-                    &Task::PinOperators,
-                    &report.plan,
-                    DocumentDestination::Share,
-                    edit,
-                )?;
-                let pinned = executor.forest.pin_operators(&executor.document, &mut cx.ui.progress()).await;
-                result = executor.end_urgent_task(pinned);
+                self.sign(&mut executor, &report.plan).await?;
+                let progress = &mut cx.ui.progress();
+                result = if let Self::Sign { .. } = self {
+                    executor.forest.wait_until_accepted(&executor.document, progress).await
+                } else {
+                    let pinned = executor.forest.pin_operators(&executor.document, progress).await;
+                    executor.end_urgent_task(pinned).await
+                };
             }
         }
         let document = share.read_signed(id)?;
@@ -323,6 +322,25 @@ impl ForestOperatorCommand {
             refresh_client_contexts(provider, id, cx.env, cx.ui).await;
         }
         Ok(report.with_output(self.summarize(&document, result.is_ok(), cx).with_error(result.err())))
+    }
+
+    /// Signs and commits the document of `add`, `remove` or `sign`.
+    async fn sign(&self, executor: &mut Executor<'_>, summary: &PlanSummary) -> Result<(), CliError> {
+        let current = executor.publish_current_document().await?;
+        // The members refuse the document of an operator whose key they do not pin, and these commands are the remedy.
+        if let Err(failure) = executor.commit(current).await
+            && !failure.is_refused
+        {
+            return Err(failure.before_signing());
+        }
+        if let Self::Sign { .. } = self {
+            executor.document =
+                executor.forest.provider.registry_client().sign_again(&executor.document.forest)?;
+        } else {
+            let edit = |document: &mut ForestDocument| self.edit_keys(document);
+            executor.begin_urgent_task(&Task::PinOperators, summary, DocumentDestination::Share, edit)?;
+        }
+        executor.commit_own_copy().await
     }
 
     /// Returns the operators of the resulting `document`, with what is left to do.

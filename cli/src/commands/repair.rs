@@ -1,6 +1,6 @@
 //! `morpheus node repair`: makes a forest match its signed document. It starts nodes that are down, deletes leftovers,
-//! admits machines again that have lost their keys, corrects consumers that are ahead of their streams, and
-//! finishes or cancels interrupted commands.
+//! admits machines again that have lost their keys, corrects consumers that are ahead of their streams, resolves a fork of
+//! the document, and finishes or cancels interrupted commands.
 
 use clap::Args;
 use forest_core::health::HealthStatus;
@@ -12,14 +12,16 @@ use forest_core::streams::sequence_gap::SequenceGap;
 use futures::future::join_all;
 
 use crate::args::{ClientSafetyArgs, DataSafetyArgs, NodeBinaryAndMachineArgs, TimeoutArg};
-use crate::commands::change::{Change, ChangeResult};
+use crate::commands::change::{Change, ChangeReport, ChangeResult};
 use crate::error::CliError;
 use crate::execute::binaries::NewBinaries;
 use crate::execute::{ExecutionOptions, Executor};
 use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::observe::doctor::remedies::member_findings;
+use crate::observe::majority::DocumentReading;
 use crate::observe::report::NodeResultStatus;
 use crate::observe::state::is_working_member;
+use crate::plan::majority::plan_fork_resolution;
 use crate::ui::CliCommandResult;
 
 /// Arguments of `morpheus node repair`.
@@ -66,14 +68,39 @@ impl RepairForestArgs {
             timeout: self.timeout,
             binaries: self.binaries.clone(),
         };
-        let mut change = Change::open(provider, &record.id, cx, options.clone()).await?;
-        if self.cancel {
+        let open = async || {
+            let mut change = Change::open(provider, &record.id, cx, options.clone()).await?;
+            change.target.resolves_fork = true;
+            for name in &self.lost {
+                change.target.give_up(&[change.observed.resolve(name)?], &change.observed)?;
+            }
+            Ok::<_, CliError>(change)
+        };
+        let mut change = open().await?;
+        let mut resolution = Vec::new();
+        if plan_fork_resolution(&change.target, &change.observed).is_some() {
+            let report = change.run().await?;
+            if !report.has_succeeded() {
+                return Ok(report.into_result());
+            }
+            resolution = report.plan.changes;
+            change = open().await?;
+        }
+        let mut report = if self.cancel {
             change.target.cancel_all(&change.observed)?;
-            return Ok(change.run().await?.into_result());
-        }
-        for name in &self.lost {
-            change.target.give_up(&[change.observed.resolve(name)?], &change.observed)?;
-        }
+            change.run().await?
+        } else {
+            self.repair(change).await?
+        };
+        report.prepend_changes(resolution);
+        Ok(report.into_result())
+    }
+
+    async fn repair(&self, mut change: Change<'_>) -> Result<ChangeReport, CliError> {
+        let cx = change.executor.cx;
+        let provider = change.executor.forest.provider;
+        let record = change.executor.forest.record.clone();
+        let options = change.executor.options.clone();
         let is_complete = change.repair().await?;
         let was_working = change.are_all_nodes_working();
         if was_working || change.reports_consumer_ahead() {
@@ -94,10 +121,7 @@ impl RepairForestArgs {
             change.repair().await?;
             gaps.into_iter().for_each(|gap| change.target.close_gap(gap));
             let first = std::mem::replace(&mut report, change.run().await?);
-            if report.result == ChangeResult::Unchanged {
-                report.result = first.result;
-            }
-            report.plan.changes.splice(0..0, first.plan.changes);
+            report.prepend_changes(first.plan.changes);
         }
         if let Some(rest) = change
             .executor
@@ -120,7 +144,7 @@ impl RepairForestArgs {
                 ));
             }
         }
-        Ok(report.into_result())
+        Ok(report)
     }
 }
 
@@ -129,13 +153,15 @@ impl Change<'_> {
     pub(super) async fn inspect_machines(&mut self) -> Result<(), CliError> {
         let Executor { forest, options, .. } = &self.executor;
         let mut drift = forest.provider.machines.inspect(forest, &options.binaries).await?;
-        if let Some(node) =
-            forest.unknown_machines().next().filter(|_| self.observed.reports().next().is_none())
+        if let Some(node) = forest
+            .unknown_machines()
+            .next()
+            .filter(|_| !self.observed.reading.as_ref().is_some_and(DocumentReading::has_majority))
         {
             drift.leftovers.clear();
             drift.without_store.clear();
             drift.notes = vec![format!(
-                "no machine is deleted or created until a node confirms the signed document, which does not know {node}"
+                "no machine is deleted or created until a majority confirms the signed document, which does not know {node}"
             )];
         }
         // Only machines with a sign of life are asked, because a login to any other would time out.
@@ -202,6 +228,7 @@ impl Change<'_> {
     pub(super) async fn repair(&mut self) -> Result<bool, CliError> {
         // A repair that cannot see an unfinished rescue would start the nodes that it has given up.
         self.executor.forest.provider.registry_client().require_unsealed(&self.observed.document)?;
+        self.target.resolves_fork = true;
         self.inspect_machines().await?;
         let Executor { forest, options, inputs, cx, .. } = &mut self.executor;
         let agent = options.binaries.agent_binary.as_deref();

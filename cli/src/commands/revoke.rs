@@ -24,6 +24,7 @@ use crate::execute::{ExecutionOptions, Executor};
 use crate::machines::context::{CliCommandContext, ForestAccess, OpenedForest};
 use crate::machines::discovery::LocatedForest;
 use crate::machines::dispatch::open_from_machines;
+use crate::observe::signed_document::SilentAgents;
 use crate::observe::state::node_names;
 use crate::plan::client_addresses::has_published_addresses;
 use crate::plan::client_effects::ClientEffects;
@@ -69,7 +70,10 @@ pub(super) async fn run(
     cx.ssh.avoid(node);
     let mut opened = open_from_machines(&args.forest, cx).await?;
     // The node may have replayed an earlier document, which may also list other machines.
-    if locate_others(&opened, node).await.import_from_fastest_nodes().await? {
+    let located_by = opened.provider.registry_client().read_sealed_copy(&opened.record.id);
+    let reading =
+        locate_others(&opened, node).await.read_document(SilentAgents::AskMachinesExcept(node)).await?;
+    if located_by.is_none_or(|copy| copy.file() != reading.current.file()) {
         opened = open_from_machines(&args.forest, cx).await?;
     }
     let OpenedForest { provider, record, .. } = &opened;
@@ -94,7 +98,7 @@ pub(super) async fn run(
     }
     let mut report = ChangeReport::propose(id, summary, safety.dry_run, cx.ui);
     if report.is_approved() {
-        match executor.lock_out(node, &report.plan).await {
+        match executor.lock_out(node, &reading, &report.plan).await {
             Ok(()) => report
                 .add_line(&format!("{node} is revoked, and every member of forest {id} has confirmed it")),
             Err(error) => {

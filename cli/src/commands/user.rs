@@ -162,9 +162,10 @@ impl UserCommand {
         let open =
             || Change::open(provider, &record.id, cx, ExecutionOptions::with_dry_run(self.is_read_only()));
         match self {
-            Self::List { .. } => {
-                Ok(list_users(&record.id, &provider.registry_client().read_signed(&record.id)?.clients()))
-            }
+            Self::List { .. } => Ok(list_users(
+                &record.id,
+                &opened.locate().await.read_document_for_display(cx.ui).await?.clients(),
+            )),
             Self::Show { user, .. } => show_user(&opened, user, cx.env).await,
             Self::Add(add) => add.run(open().await?).await,
             Self::Remove { user, .. } => remove_user(open().await?, user).await,

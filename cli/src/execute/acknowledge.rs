@@ -28,9 +28,8 @@ pub(crate) async fn acknowledge_losses(forest: &LocatedForest<'_>, ui: &Ui) -> R
         ui.print_info("none of the nodes that respond reports a loss, so nothing was acknowledged");
         return Ok(());
     }
-    forest.refresh_signed_document().await?;
     for (loss, description) in losses {
-        forest.provider.registry_client().acknowledge(id, loss)?;
+        forest.commit_acknowledgement(loss).await?;
         ui.print_info(&format!("acknowledged: {}", sanitize::line(&description)));
     }
     let require_none = |probes: &[NodeProbeResult]| reported_losses(probes).pop().map_or(Ok(()), Err);

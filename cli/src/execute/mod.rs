@@ -16,6 +16,7 @@ pub(crate) mod acknowledge;
 mod balance;
 pub(crate) mod binaries;
 mod client_addresses;
+mod commit;
 mod data_guard;
 mod delivery;
 mod monitoring_access;
@@ -42,7 +43,8 @@ use std::rc::Rc;
 
 use forest_core::data_guard::DataGuard;
 use forest_core::id::NodeId;
-use forest_core::signed_document::{ForestDocument, OperationOutcome};
+use forest_core::reason::Reason;
+use forest_core::signed_document::{ForestDocument, OperationOutcome, TrustedDocument};
 use forest_core::streams::{DataSafetyPlan, DataSafetyReport};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -121,6 +123,10 @@ pub(crate) struct Executor<'a> {
     pub(crate) is_new: bool,
     /// Whether the last record of the document is this command's.
     has_record: bool,
+    /// The last document that this command has seen a majority store.
+    committed: Option<TrustedDocument>,
+    /// See [`Plan::excused`].
+    excused: Vec<NodeId>,
     /// The effects on data that the operator has confirmed.
     announced: DataSafetyPlan,
     /// The streams before the first operation that stopped a server.
@@ -157,6 +163,8 @@ impl<'a> Executor<'a> {
             results: ExecutionResults::default(),
             is_new: false,
             has_record: false,
+            committed: None,
+            excused: Vec::new(),
             announced: DataSafetyPlan::default(),
             baseline: None,
         }
@@ -168,6 +176,7 @@ impl<'a> Executor<'a> {
     /// Returns that failure, with the command that resumes the work if any is left.
     pub(crate) async fn execute(&mut self, plan: &Plan) -> Result<(), CliError> {
         self.announced = plan.summary.streams.clone().unwrap_or_default();
+        self.excused.clone_from(&plan.excused);
         if self.document.share.is_some() && !self.is_new {
             // The share may have returned or moved since the command asked for its lock.
             self.cx.lock.acquire(self.share(), &plan.document.forest).await?;
@@ -185,7 +194,7 @@ impl<'a> Executor<'a> {
                 return Err(self.handle_failure(step, error).await);
             }
         }
-        self.require_same_share().await
+        Ok(())
     }
 
     async fn run_step(&mut self, step: ExecutionStep<'_>, plan: &Plan) -> Result<(), OperationError> {
@@ -248,11 +257,17 @@ impl<'a> Executor<'a> {
                 self.forest.provider.machines.reconcile(&self.forest.record, leftovers).await?;
                 self.share().clean_registry(&self.forest.record.id)?;
             }
+            Operation::ResolveFork => {
+                let resolution = self.publish_current_document().await?;
+                self.commit(resolution).await.map_err(CliError::from)?;
+                // The members that held a conflicting document may be outside that majority.
+                self.offer_document(&Vec::from_iter(self.document.admitted_nodes().cloned())).await;
+            }
             Operation::MoveShare(share_move) => self.move_share(share_move, progress).await?,
             Operation::AwaitRecovery => self.await_recovery(progress).await?,
         }
         if operation.is_recorded() {
-            self.sign(|document| journal::complete_operation(document, operation))?;
+            self.sign(|document| journal::complete_operation(document, operation)).await?;
         }
         match operation {
             Operation::Roll(RollingChange { change: NodeChange::Binaries(_), .. }) => {
@@ -271,10 +286,12 @@ impl<'a> Executor<'a> {
         let is_harmful = matches!(error, OperationError::Harmful(_));
         let (OperationError::Interrupted(mut error) | OperationError::Harmful(mut error)) = error;
         if step != ExecutionStep::SignTarget {
-            self.record_error(&error);
+            self.record_error(&error).await;
         }
         let ExecutionStep::Run(operation) = step else { return error };
         match operation {
+            // Taking the operation back would need a majority too.
+            _ if error.reason == Reason::ChangeUncommitted => {}
             Operation::Roll(roll)
                 if is_harmful
                     && !roll.is_rollback
@@ -324,7 +341,7 @@ impl<'a> Executor<'a> {
         target.undo_failed(operation, outcome, &observed)?;
         let plan = plan::plan(&target, &observed)?;
         if plan.operations.is_empty() {
-            self.sign(|document| document.clone_from(&plan.document))?;
+            self.sign(|document| document.clone_from(&plan.document)).await?;
             // A node that stays after all gets its DNS records back.
             return self.publish_addresses(&[]).await.map(drop);
         }
@@ -337,7 +354,7 @@ impl<'a> Executor<'a> {
                 self.run_step(step, &plan).await
             {
                 if let ExecutionStep::Run(_) = step {
-                    self.record_error(&error);
+                    self.record_error(&error).await;
                 }
                 return Err(error);
             }

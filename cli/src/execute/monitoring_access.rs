@@ -13,8 +13,7 @@ use ipnet::IpNet;
 use tokio::net::TcpStream;
 
 use crate::error::CliError;
-use crate::machines::Provider;
-use crate::record::ForestRecord;
+use crate::execute::Executor;
 use crate::transport::probe::NodeProbeAddress;
 
 /// Prefix length of an IPv6 host's network. Hosts change their address within it, often daily (RFC 8981).
@@ -24,34 +23,31 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(15);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Adds the addresses at which `nodes` see this machine to the signed document and to the provider's firewall, and waits
-/// until the nodes have opened the port. A node that is reached only through ssh adds none, because its monitoring port
-/// is reached that way too.
-///
-/// # Errors
-/// Returns a [`CliError`] if the document or the firewall cannot be updated.
-pub(super) async fn allow_this_machine(
-    provider: &Provider,
-    record: &ForestRecord,
-    nodes: &[NodeProbeAddress],
-) -> Result<(), CliError> {
-    let http = provider.http();
-    let direct = nodes.iter().filter(|node| !node.ip.is_loopback() && http.may_be_direct(node));
-    let addresses = join_all(direct.clone().map(|node| http.address_seen_by(node))).await;
-    let networks: BTreeSet<String> =
-        addresses.into_iter().flatten().map(|address| host_network(address).to_string()).collect();
-    if networks.is_empty() {
-        return Ok(());
-    }
-    provider.registry_client().update_signed(&record.id, |document| {
-        document.spec.monitoring_from = Some(networks.iter().cloned().collect());
+impl Executor<'_> {
+    /// Adds the addresses at which `nodes` see this machine to the signed document and to the provider's firewall, and waits
+    /// until the nodes have opened the port. A node that is reached only through ssh adds none, because its monitoring port
+    /// is reached that way too.
+    ///
+    /// # Errors
+    /// Returns a [`CliError`] if the document or the firewall cannot be updated.
+    pub(super) async fn allow_this_machine(&mut self, nodes: &[NodeProbeAddress]) -> Result<(), CliError> {
+        let provider = self.forest.provider;
+        let http = provider.http();
+        let direct = nodes.iter().filter(|node| !node.ip.is_loopback() && http.may_be_direct(node));
+        let addresses = join_all(direct.clone().map(|node| http.address_seen_by(node))).await;
+        let networks: BTreeSet<String> =
+            addresses.into_iter().flatten().map(|address| host_network(address).to_string()).collect();
+        if networks.is_empty() {
+            return Ok(());
+        }
+        self.sign(|document| document.spec.monitoring_from = Some(networks.iter().cloned().collect()))
+            .await?;
+        provider.machines.reconcile(&self.forest.record, &[]).await?;
+        // The port may also be blocked on the way to a node, which is not an error.
+        let poller = Poller::new(OPEN_TIMEOUT, POLL_INTERVAL);
+        join_all(direct.map(|node| poller.until_true(move || is_monitoring_port_open(node)))).await;
         Ok(())
-    })?;
-    provider.machines.reconcile(record, &[]).await?;
-    // The port may also be blocked on the way to a node, which is not an error.
-    let poller = Poller::new(OPEN_TIMEOUT, POLL_INTERVAL);
-    join_all(direct.map(|node| poller.until_true(move || is_monitoring_port_open(node)))).await;
-    Ok(())
+    }
 }
 
 /// Returns whether the node's firewall lets this machine through, which drops the packets of a blocked connection.

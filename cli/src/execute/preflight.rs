@@ -33,7 +33,7 @@ impl Executor<'_> {
         streams: Option<&StreamInventory>,
     ) -> Result<(), CliError> {
         let started = plan.started_nodes();
-        let Plan { document, operations, summary } = plan;
+        let Plan { document, operations, summary, .. } = plan;
         if operations.iter().any(|operation| matches!(operation, Operation::Roll(roll) if roll.is_rollback && !roll.restarted.is_empty())) {
 let note = "the effects of a rollback are not listed: streams with one replica pause, and a memory \
                         stream that cannot be moved is lost";
@@ -64,6 +64,7 @@ summary.notes.push(note.to_owned());
                 Operation::ApplySettings { .. }
                 | Operation::DeliverDocument { .. }
                 | Operation::MoveShare(_)
+                | Operation::ResolveFork
                 | Operation::CleanUp(_)
                 | Operation::AwaitRecovery => {}
             }

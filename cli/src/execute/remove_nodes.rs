@@ -73,7 +73,8 @@ impl Executor<'_> {
                 let operation = Operation::RemoveNodes(removal.clone());
                 self.sign(|document| {
                     journal::complete_nodes(document, &operation, std::slice::from_ref(node));
-                })?;
+                })
+                .await?;
             }
         }
         if removal.successor.is_some() {
@@ -166,7 +167,7 @@ impl Executor<'_> {
             self.leave(node, force, progress).await?;
         }
         // The key goes before the machine, so that a node that is still booting cannot register.
-        self.sign(|document| document.retire(node))?;
+        self.sign(|document| document.retire(node)).await?;
         self.share().clean_registry(&record.id)?;
         progress.set_status(node.as_str(), "removing the node");
         self.forest.provider.machines.destroy(record, node).await

@@ -1,11 +1,11 @@
 //! Locks a compromised node out of its forest.
 //!
 //! ```text
-//!   sign ─┬─► deliver to the other nodes ─┬─► publish ──► remove the peer ──► verify ──► discard the machine
+//!   sign ─┬─► deliver to the other nodes ─┬─► commit ──► remove the peer ──► verify ──► discard the machine
 //!         └─► end its access to the share ┘
 //! ```
 //!
-//! The routes close on delivery. Nothing up to that point writes to the share or takes a lock, and the compromised node is
+//! The routes close on delivery. Nothing up to that point needs the share, a lock or a majority. The compromised node is
 //! never asked anything. Every step can be repeated, so an interrupted run starts over.
 
 use std::collections::BTreeMap;
@@ -19,6 +19,7 @@ use forest_core::signed_document::ForestDocument;
 use crate::error::CliError;
 use crate::execute::Executor;
 use crate::execute::signing::DocumentDestination;
+use crate::observe::majority::DocumentReading;
 use crate::observe::members::{
     APPLY_TIMEOUT, Absence, MemberGap, MemberWait, describe_gaps, require_applied,
 };
@@ -31,7 +32,12 @@ use crate::ui::progress::ProgressReporter;
 
 impl Executor<'_> {
     /// Revokes `node`. After a failure, the steps before it hold. What is left for the operator is added to the results.
-    pub(crate) async fn lock_out(&mut self, node: &NodeId, summary: &PlanSummary) -> Result<(), CliError> {
+    pub(crate) async fn lock_out(
+        &mut self,
+        node: &NodeId,
+        reading: &DocumentReading,
+        summary: &PlanSummary,
+    ) -> Result<(), CliError> {
         let id = &self.document.forest.clone();
         let progress = &mut self.cx.ui.progress();
         let task = Task::LockOut(node.clone());
@@ -45,19 +51,38 @@ impl Executor<'_> {
             members::write_spec(document, &machines);
             Ok(())
         };
-        self.begin_urgent_task(&task, summary, DocumentDestination::OwnCopy, revoke)?;
+        self.resolve_fork(reading)?;
+        let mut revoked = self.document.clone();
+        revoked.revoke(node);
+        // Without a majority, each repetition would raise the counter, until the document superseded committed ones.
+        if revoked != self.document {
+            self.begin_urgent_task(&task, summary, DocumentDestination::OwnCopy, revoke)?;
+        }
         let share_access = self.cut_off(node, progress).await;
 
-        self.renew_built_in_share(progress).await?;
+        self.renew_built_in_share(node, progress).await?;
         progress.set_status(node.as_str(), "publishing the revocation");
         self.share().make_usable(id)?;
         self.cx.take_over_lock(self.share(), id).await;
-        // Without the lock, another operator may have signed a version that still has the node. This one supersedes it.
-        self.forest.import_signed_documents().await?;
+        self.commit_revocation(node).await?;
         self.begin_urgent_task(&task, summary, DocumentDestination::Share, revoke)?;
+        self.commit_own_copy().await?;
         let result = self.remove_revoked(node, share_access, progress).await;
         progress.clear();
-        self.end_urgent_task(result)
+        self.end_urgent_task(result).await
+    }
+
+    /// Commits the delivered revocation. Without the lock, another operator may have signed a version that lacks it.
+    async fn commit_revocation(&mut self, node: &NodeId) -> Result<(), CliError> {
+        let commit = async {
+            let current = self.publish_current_document().await?;
+            Ok(self.commit(current).await?)
+        };
+        commit.await.map_err(|cause: CliError| {
+            let message =
+                format!("the revocation of {node} was sent to the members that respond, but {cause}");
+            CliError::new(Reason::RevocationUnfinished, message)
+        })
     }
 
     pub(super) async fn resume_lockout(
@@ -75,8 +100,13 @@ impl Executor<'_> {
     }
 
     /// Begins a new generation of a built-in share, which holds no lock and no other obstacle that the node has left.
-    async fn renew_built_in_share(&mut self, progress: &mut ProgressReporter) -> Result<(), CliError> {
-        let Some(location) = &self.document.share else { return Ok(()) };
+    async fn renew_built_in_share(
+        &mut self,
+        revoked: &NodeId,
+        progress: &mut ProgressReporter,
+    ) -> Result<(), CliError> {
+        let Some(location) = self.document.share.clone() else { return Ok(()) };
+        self.commit_revocation(revoked).await?;
         let probes = self.forest.provider.http().probe_all(&self.forest.nodes.targets).await;
         let running = probes.into_iter().filter(|probe| probe.health.is_ok()).map(|probe| probe.target.node);
         let host = running.min_by_key(|node| location.host.as_ref() != Some(node)).ok_or_else(|| {

@@ -51,7 +51,8 @@ impl Executor<'_> {
                     for node in batch {
                         document.assign_server_config(node, &document.next_server_config_of(node));
                     }
-                })?;
+                })
+                .await?;
             }
             for turn in turns {
                 self.report_node(turn.node(), NodeResultStatus::Failed);
@@ -70,7 +71,8 @@ impl Executor<'_> {
             {
                 self.sign(|document| {
                     journal::complete_nodes(document, &Operation::Roll(roll.clone()), batch);
-                })?;
+                })
+                .await?;
             }
         }
         self.check_turns(&mut unchecked, progress).await

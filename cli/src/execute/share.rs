@@ -1,7 +1,7 @@
 //! Moves the built-in share, without writing to the old one.
 //!
 //! ```text
-//!   read the members' documents ──► deliver the proposal ──a majority──► deliver the confirmation ──► lock the new share
+//!   read the document ──► commit the proposal ──► commit the confirmation ──► lock the new share
 //! ```
 //!
 //! An interrupted move is not resumed. The next one proposes a higher generation, which supersedes it at any stage.
@@ -11,21 +11,18 @@ use std::time::Duration;
 use forest_core::health::{HealthCheckName, HealthStatus};
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
-use forest_core::rpc::{ExportDocument, MoveShare, ShareCopies};
-use forest_core::signed_document::{COUNTERS_SKIPPED_BY_MOVE, OperatorPins, ShareLocation, TrustedDocument};
-use futures::StreamExt as _;
-use futures::future::join_all;
-use futures::stream::FuturesUnordered;
+use forest_core::rpc::{MoveShare, ShareCopies};
+use forest_core::signed_document::{ShareLocation, TrustedDocument};
 
 use crate::error::CliError;
 use crate::execute::Executor;
+use crate::execute::commit::CommitFailure;
 use crate::machines::dispatch::signed_addresses;
 use crate::observe::members::{Absence, MemberGap, MemberWait};
+use crate::observe::signed_document::SilentAgents;
 use crate::plan::ShareMove;
 use crate::ui::progress::ProgressReporter;
 
-/// Time for which the other members may still answer once a quorum has. They learn of the move from their peers.
-const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum wait for the members to reach the new host. That normally takes a second.
 const REACH_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -43,7 +40,7 @@ impl Executor<'_> {
         if self.forest.member_health(host).await.is_err() {
             return Ok(());
         }
-        members.retain(|node| Some(node) != former_host.as_ref() && !share_move.lost.contains(node));
+        members.retain(|node| Some(node) != former_host.as_ref() && !self.excused.contains(node));
         let check = async |node: &NodeId| {
             let report = self.forest.report_following(node, &self.document).await?;
             let uses_share = report.checks[HealthCheckName::ShareMounted].status == HealthStatus::Pass;
@@ -71,7 +68,7 @@ impl Executor<'_> {
         self.forest.deliver_document(started).await.into_iter().try_for_each(|(_, result)| result)
     }
 
-    /// Makes the move take effect, and returns the members that have stored it.
+    /// Makes the move take effect, and returns the members that respond.
     pub(super) async fn sign_move(
         &mut self,
         share_move: &ShareMove,
@@ -81,36 +78,37 @@ impl Executor<'_> {
         let id = &self.document.forest.clone();
         progress.set_status("share", "asking the members");
         let copies = share.copies(id);
-        let current = share.read_trusted(id)?;
+        let reading = self.forest.read_document(SilentAgents::AskMachines).await?;
+        // A proposal that cannot succeed would only take the share from those who store it.
+        reading.require_majority(&self.excused)?;
+        let current = share.unseal(reading.current.clone());
         if current.content().operations != self.document.operations
             || current.content().share != self.document.share
             || !self.has_record && current.content().version() != self.document.version()
         {
-            return Err(overtaken_error());
+            let message = "stopped, because another command has changed the forest or moved its share; run this command again";
+            return Err(CliError::new(Reason::Busy, message));
         }
-        let (members, generation) = self.read_generations(share_move, &current).await?;
+        self.document = current.content().clone();
+        self.commit(current).await.map_err(CommitFailure::before_signing)?;
         let location = ShareLocation {
-            generation: generation + 1,
+            generation: self.document.share_generation() + 1,
             host: share_move.to.clone(),
-            addresses: share_move
-                .to
-                .iter()
-                .flat_map(|host| signed_addresses(current.content(), host))
-                .collect(),
+            addresses: share_move.to.iter().flat_map(|host| signed_addresses(&self.document, host)).collect(),
             is_proposed: true,
         };
-        let proposal = share.sign_share_location(current.content(), location.clone(), 0)?;
-        let members = self.deliver_move(share_move, &proposal, &copies, &members).await?;
+        self.commit_location(location.clone(), &copies).await?;
         self.cx.lock.release();
-        let location = ShareLocation { is_proposed: false, ..location };
         let confirmation =
-            share.sign_share_location(proposal.content(), location, COUNTERS_SKIPPED_BY_MOVE)?;
-        let members = self.deliver_move(share_move, &confirmation, &copies, &members).await?;
+            self.commit_location(ShareLocation { is_proposed: false, ..location }, &copies).await?;
         share.save_own_copy(&confirmation)?;
         if share_move.to.is_none() {
             share.replace_local_files(id, &confirmation, copies)?;
         }
-        self.document = confirmation.content().clone();
+        // The old share does not announce the move, so the members outside the majority get the document too.
+        let members: Vec<NodeId> =
+            self.document.admitted_nodes().filter(|node| reading.has_answer_from(node)).cloned().collect();
+        self.forest.deliver_document(&members).await;
         self.cx.lock.acquire(share, id).await?;
         progress.finish(
             "share",
@@ -119,102 +117,26 @@ impl Executor<'_> {
         Ok(members)
     }
 
-    /// Returns the members that respond, and the highest generation that any of them knows. It fails without a quorum,
-    /// because a proposal that cannot succeed would only take the share from those who store it.
-    async fn read_generations(
-        &self,
-        share_move: &ShareMove,
-        current: &TrustedDocument,
-    ) -> Result<(Vec<NodeId>, u64), CliError> {
-        let own = current.content();
-        let export =
-            async |node: &NodeId| (node.clone(), self.forest.query_machine(node, ExportDocument).await);
-        let mut answers: FuturesUnordered<_> = own.admitted_nodes().map(export).collect();
-        let pins = OperatorPins { min_counter: 0, ..own.pins() };
-        let mut members = Vec::new();
-        let mut generation = own.share_generation();
-        let mut timeout = Duration::MAX;
-        while let Ok(Some((node, answer))) = tokio::time::timeout(timeout, answers.next()).await {
-            let file = match answer {
-                Err(error) if share_move.to.as_ref() == Some(&node) => return Err(error),
-                Err(_) => continue,
-                Ok(file) => file,
-            };
-            if let Some(Ok(theirs)) = file.map(|file| file.verify(&own.forest, &pins, None)) {
-                // A proposal changes nothing else, so any other document of its counter has more recent content.
-                let rank = |document: &TrustedDocument| {
-                    (document.content().counter, !document.content().proposes_share_move())
-                };
-                if rank(&theirs) > rank(current) {
-                    self.share().save_own_copy(&theirs)?;
-                    return Err(overtaken_error());
-                }
-                generation = generation.max(theirs.content().share_generation());
-            }
-            members.push(node);
-            if share_move.require_quorum(own, &members).is_ok()
-                && share_move.to.iter().all(|host| members.contains(host))
-            {
-                timeout = STRAGGLER_TIMEOUT;
-            }
-        }
-        share_move.require_quorum(own, &members)?;
-        Ok((members, generation))
-    }
-
-    /// Returns those of `members` that have stored exactly `document`, provided that they are a quorum with the new host.
-    async fn deliver_move(
-        &self,
-        share_move: &ShareMove,
-        document: &TrustedDocument,
+    /// Signs and commits the share's `location`. The new host gets the document first, with the `copies` of the files.
+    async fn commit_location(
+        &mut self,
+        location: ShareLocation,
         copies: &ShareCopies,
-        members: &[NodeId],
-    ) -> Result<Vec<NodeId>, CliError> {
-        let deliver = async |node: &NodeId| {
-            let copies =
-                if share_move.to.as_ref() == Some(node) { copies.clone() } else { ShareCopies::default() };
-            self.forest
-                .query_machine(node, MoveShare { document: document.file().clone(), copies })
-                .await
-                .map(|()| node.clone())
+    ) -> Result<TrustedDocument, CliError> {
+        let mut next = self.document.clone();
+        next.share = Some(location.clone());
+        let signed = self.share().sign_unpublished(&next)?;
+        let unfinished = |cause: CliError| {
+            let message =
+                format!("the move of the share is unfinished: {cause}; {}", Reason::ShareMoving.remedy());
+            CliError::new(Reason::ShareMoving, message)
         };
-        let results = join_all(members.iter().map(deliver)).await;
-        let stored: Vec<NodeId> = results.iter().flatten().cloned().collect();
-        if share_move.require_quorum(document.content(), &stored).is_ok()
-            && share_move.to.iter().all(|host| stored.contains(host))
-        {
-            return Ok(stored);
+        if let Some(host) = &location.host {
+            let request = MoveShare { document: signed.file().clone(), copies: copies.clone() };
+            self.forest.query_machine(host, request).await.map_err(unfinished)?;
         }
-        let describe = |(node, result): (&NodeId, &Result<NodeId, CliError>)| {
-            let error = result.as_ref().err()?;
-            let is_contested = error.reason == Reason::DocumentOutdated;
-            Some(if is_contested {
-                format!("{node} has stored the change of another command")
-            } else {
-                error.to_string()
-            })
-        };
-        let causes: Vec<String> = members.iter().zip(&results).filter_map(describe).collect();
-        let message =
-            format!("the share has not moved: {}; {}", causes.join("; "), Reason::ShareMoving.remedy());
-        Err(CliError::new(Reason::ShareMoving, message))
+        self.commit(signed.clone()).await?;
+        self.document = signed.content().clone();
+        Ok(signed)
     }
-
-    /// Checks that the members still follow the share on which this command has signed. A host that is cut off from them
-    /// does not learn of a move.
-    pub(super) async fn require_same_share(&self) -> Result<(), CliError> {
-        if self.has_record
-            && self.document.share.is_some()
-            && self.forest.read_newest_document().await?.0.share != self.document.share
-        {
-            return Err(overtaken_error());
-        }
-        Ok(())
-    }
-}
-
-fn overtaken_error() -> CliError {
-    let message =
-        "stopped, because another command has changed the forest or moved its share; run this command again";
-    CliError::new(Reason::Busy, message)
 }

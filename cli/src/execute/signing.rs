@@ -10,6 +10,7 @@ use jiff::Timestamp;
 use crate::clients::keyring::ClientCredentialStore;
 use crate::error::CliError;
 use crate::execute::Executor;
+use crate::execute::commit::CommitFailure;
 use crate::plan::summary::PlanSummary;
 use crate::plan::task::Task;
 use crate::plan::{Operation, Plan, journal, members};
@@ -43,12 +44,13 @@ impl Executor<'_> {
         } else {
             // The share may have moved since the plan was made.
             target.share.clone_from(&self.document.share);
-            // A successor of a replayed document would bring back the users and operators that were removed since.
-            self.forest.refresh_signed_document().await?;
         }
         target.counter = self.document.counter;
         self.has_record = target != self.document || plan.operations.iter().any(Operation::is_recorded);
         if self.has_record {
+            // The confirmation may have taken minutes, and an earlier command may have left its document uncommitted.
+            self.share().update_signed(id, |_| Ok(()))?;
+            self.commit(self.share().read_last_verified(id)?).await.map_err(CommitFailure::before_signing)?;
             self.create_user_keys(&mut target)?;
             if !self.has_same_members(&target) {
                 members::write_spec(&mut target, &self.forest.nodes.machines);
@@ -84,12 +86,21 @@ impl Executor<'_> {
             ClientCredentialStore::for_forest(id, self.cx.env)?.delete_user(name)?;
         }
         self.document = signed;
-        self.publish_status()
+        self.publish_status()?;
+        if !self.has_record {
+            return Ok(());
+        }
+        if plan.operations.iter().any(Operation::is_recorded) {
+            return self.commit_own_copy().await;
+        }
+        // To a reader, a committed document can look like a rival of the same counter, so a change is never the last
+        // document of its command.
+        self.sign(|_| ()).await
     }
 
     /// Signs `edit` and the record of `task`, for a command that responds to an attack. Unlike [`Self::sign_target`], it
     /// needs no registry, and a concurrent change does not make it fail. Repeating it keeps the record, unless another
-    /// command has replaced that. [`Self::end_urgent_task`] must follow.
+    /// command has replaced that. The caller commits the result, and [`Self::end_urgent_task`] must follow.
     pub(crate) fn begin_urgent_task(
         &mut self,
         task: &Task,
@@ -123,13 +134,23 @@ impl Executor<'_> {
     }
 
     /// Records and returns the `result` of the task that [`Self::begin_urgent_task`] has signed.
-    pub(crate) fn end_urgent_task(&mut self, result: Result<(), CliError>) -> Result<(), CliError> {
-        result.inspect_err(|error| self.record_error(error))?;
-        self.sign(|document| journal::end_operation(document, OperationOutcome::Finished))
+    pub(crate) async fn end_urgent_task(&mut self, result: Result<(), CliError>) -> Result<(), CliError> {
+        if let Err(error) = &result {
+            self.record_error(error).await;
+            return result;
+        }
+        self.sign(|document| journal::end_operation(document, OperationOutcome::Finished)).await
     }
 
-    /// Signs a `change` that records progress. It may run repeatedly.
-    pub(super) fn sign(&mut self, change: impl Fn(&mut ForestDocument)) -> Result<(), CliError> {
+    /// Signs and commits a `change` that records progress. It may run repeatedly.
+    pub(super) async fn sign(&mut self, change: impl Fn(&mut ForestDocument)) -> Result<(), CliError> {
+        self.publish_successor(&change).await?;
+        self.commit_own_copy().await
+    }
+
+    async fn publish_successor(&mut self, change: &dyn Fn(&mut ForestDocument)) -> Result<(), CliError> {
+        // A provider may have signed the keys or the machines of nodes since the last commit.
+        self.commit_own_copy().await?;
         let signed = self.share().update_signed(&self.document.forest, |document| {
             // A command that has taken the lock over has appended its own record, which this one must not edit.
             if document.operations != self.document.operations {
@@ -156,8 +177,8 @@ impl Executor<'_> {
         other.membership.without_keys() == self.document.membership.without_keys()
     }
 
-    /// Adds `error` to this command's record, if the share can still be written.
-    pub(super) fn record_error(&mut self, error: &CliError) {
+    /// Adds `error` to this command's record, if the share can still be written. Nothing depends on its commit.
+    pub(super) async fn record_error(&mut self, error: &CliError) {
         let add_error = |document: &mut ForestDocument| {
             if let Some(record) = document.operations.last_mut() {
                 record.error = Some(format!("{:.MAX_RECORDED_ERROR_LEN$}", sanitize::line(&error.message)));
@@ -165,7 +186,8 @@ impl Executor<'_> {
             }
         };
         if self.has_record
-            && let Err(cause) = self.sign(add_error)
+            && error.reason != Reason::ChangeUncommitted
+            && let Err(cause) = self.publish_successor(&add_error).await
         {
             tracing::info!(%cause, "failed to add the error to the operation record");
         }
@@ -232,7 +254,7 @@ impl Executor<'_> {
         Ok(())
     }
 
-    fn new_record(&self, summary: &PlanSummary) -> Result<OperationRecord, CliError> {
+    pub(super) fn new_record(&self, summary: &PlanSummary) -> Result<OperationRecord, CliError> {
         let now = Timestamp::now();
         Ok(OperationRecord {
             command: self.cx.lock.command().to_owned(),

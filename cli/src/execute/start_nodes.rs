@@ -10,7 +10,7 @@ use forest_core::reason::Reason;
 use forest_core::signed_document::{ForestLifecycleStatus, MemberState};
 
 use crate::error::CliError;
-use crate::execute::{Executor, monitoring_access};
+use crate::execute::Executor;
 use crate::machines::NodeAwaitingReadiness;
 use crate::machines::discovery::LocatedForest;
 use crate::observe::readiness::{NimsforestGoal, NodeReadinessCriteria};
@@ -50,7 +50,7 @@ impl Executor<'_> {
             && self.document.spec.monitoring_from.is_none()
             && unhealthy_nodes_error(&outcomes).is_none()
         {
-            monitoring_access::allow_this_machine(provider, &record, &targets).await?;
+            self.allow_this_machine(&targets).await?;
             // A node warns while it changes its firewall rules, and `plant` must leave a healthy forest.
             let awaited = targets.into_iter().map(|target| NodeAwaitingReadiness { target, agent: None });
             outcomes = self
@@ -59,6 +59,7 @@ impl Executor<'_> {
                 .await?;
         }
         self.locate().await?;
+        self.excused.retain(|node| outcomes.get(node) != Some(&NodeReadinessOutcome::Ready));
         for (node, outcome) in &outcomes {
             self.report_node(node, outcome.status());
         }
@@ -72,7 +73,8 @@ impl Executor<'_> {
         if !joined.is_empty() {
             self.sign(|document| {
                 journal::complete_nodes(document, &Operation::StartNodes(start.clone()), &joined);
-            })?;
+            })
+            .await?;
         }
         Err(error)
     }

@@ -229,12 +229,13 @@ impl LocatedForest<'_> {
         self.nodes.targets.iter().map(|target| target.node.clone()).collect()
     }
 
-    /// Returns the health report of `node`. If the provider does not know the node, its registry entry locates it.
+    /// Returns the health report of `node`. One that was not located is looked for in the registry, and at its machine.
     pub(crate) async fn member_health(&self, node: &NodeId) -> Result<HealthReport, CliError> {
         let silent = |cause: String| CliError::new(Reason::AgentUnreachable, cause);
         let target = self.target(node.as_str()).or_else(|_| {
             let entries = self.provider.registry_client().read(&self.record.id)?.entries(&self.record.id);
             NodeProbeAddress::from_entries(&entries, node)
+.or_else(|| self.target_or_machine(node).ok())
                 .ok_or_else(|| silent(format!("{node} has no registry entry")))
         })?;
         Ok(self.provider.http().health(&target).await.map_err(|err| silent(err.to_string()))?.report)

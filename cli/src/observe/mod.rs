@@ -5,6 +5,7 @@ mod catch_up;
 pub(crate) mod doctor;
 pub mod liveness;
 pub(crate) mod logs;
+pub(crate) mod majority;
 pub(crate) mod members;
 pub(crate) mod operations;
 pub(crate) mod quorum;

@@ -8,6 +8,7 @@ use forest_core::reason::Reason;
 use forest_core::signed_document::{ForestLifecycleStatus, MemberState};
 use forest_core::version::NatsVersion;
 
+use crate::error::CliError;
 use crate::machines::NodeMachine;
 use crate::observe::state::{ObservedForest, node_names};
 
@@ -103,6 +104,14 @@ impl ObservedForest {
 }
 
 impl LostQuorum {
+    /// Returns the refusal of a repair that cannot work without the missing members.
+    pub(crate) fn to_error(&self, observed: &ObservedForest) -> CliError {
+        CliError::new(
+            Reason::QuorumLost,
+            format!("{}\nnext: {}", self.describe(observed), self.remedy(observed)),
+        )
+    }
+
     /// Says what is wrong, and what would make it worse.
     pub(crate) fn describe(&self, observed: &ObservedForest) -> String {
         let missing = node_names(&self.missing).join(", ");

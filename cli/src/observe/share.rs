@@ -5,12 +5,11 @@
 //! removes a node or data.
 
 use forest_core::cluster_record::ClusterRecordProblem;
-use forest_core::health::{AdmissionPolicy, HealthReport, HealthStatus};
+use forest_core::health::{HealthReport, HealthStatus};
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::registry::{Registry, SystemClock, overdue_lease_holder};
-use forest_core::signed_document::{ForestDocument, ForestLifecycleStatus, SignedDocumentVersion};
-use futures::future::join_all;
+use forest_core::signed_document::{ForestDocument, ForestLifecycleStatus};
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -18,7 +17,8 @@ use crate::error::CliError;
 use crate::machines::context::OpenedForest;
 use crate::machines::discovery::LocatedForest;
 use crate::observe::doctor::DoctorFinding;
-use crate::observe::signed_document::{confirms, exported_content};
+use crate::observe::majority::DocumentReading;
+use crate::observe::signed_document::SilentAgents;
 use crate::observe::state::{is_listed_by_peers, node_names};
 use crate::record::{ForestRecord, deployment};
 use crate::sanitize;
@@ -60,6 +60,7 @@ pub(crate) struct AuditedForest<'a> {
     pub(crate) forest: LocatedForest<'a>,
     pub(crate) registry: Registry,
     pub(crate) probes: Vec<NodeProbeResult>,
+    pub(crate) reading: Result<DocumentReading, CliError>,
     pub(crate) audit: ShareAudit,
 }
 
@@ -74,38 +75,36 @@ impl<'a> AuditedForest<'a> {
         let id = &opened.record.id;
         let mut forest = opened.locate().await;
         let mut probes = provider.http().probe_for_display(&forest.nodes.targets).await;
-        let is_confirmed = forest.record.document(share).is_ok_and(|document| {
-            !may_have_other_members(&forest, &probes)
-                && reported_versions(&probes).all(|version| confirms(Some(&document.version()), &version))
-        });
-        if !is_confirmed && provider.kind().is_some() {
-            forest.import_signed_documents().await?;
-        }
+        let own_copy = || share.read_sealed_copy(id).map(|copy| copy.summary());
+        let located_by = own_copy();
+        let mut reading = read_document(&forest, &probes).await;
         // A node may also have restored the document on the share since the forest was opened.
         let registry = share.read(id)?;
         if let Some(record) = ForestRecord::read(share, &registry, id)?
-            && (!is_confirmed || record != forest.record)
+            && (own_copy() != located_by || record != forest.record)
         {
             forest = LocatedForest::locate(provider, &registry, record).await;
             probes = provider.http().probe_for_display(&forest.nodes.targets).await;
+            reading = read_document(&forest, &probes).await;
         }
-        let audit = ShareAudit::read(&forest, &registry, &probes).await?;
-        Ok(Self { forest, registry, probes, audit })
+        let audit = ShareAudit::read(&forest, &registry, &probes, reading.as_ref())?;
+        Ok(Self { forest, registry, probes, reading, audit })
     }
 }
 
 impl ShareAudit {
-    async fn read(
+    fn read(
         forest: &LocatedForest<'_>,
         registry: &Registry,
         probes: &[NodeProbeResult],
+        reading: Result<&DocumentReading, &CliError>,
     ) -> Result<Self, CliError> {
         let share = forest.provider.registry_client();
         let id = &forest.record.id;
         let mut audit = Self { notes: describe_locks(forest), ..Self::default() };
-        let document = match forest.record.document(share) {
-            Ok(document) => document,
-            Err(error) => {
+        let (document, reading) = match (forest.record.document(share), reading.map_err(Clone::clone)) {
+            (Ok(document), Ok(reading)) => (document, reading),
+            (Err(error), _) | (_, Err(error)) => {
                 audit.add_error(&error);
                 audit.is_view_doubtful = true;
                 if forest.record.status == ForestLifecycleStatus::Removing {
@@ -114,13 +113,18 @@ impl ShareAudit {
                 return Ok(audit);
             }
         };
-        if is_contradicted(&document, forest, probes).await {
+        audit.notes.extend(
+            reading.staleness_note().filter(|_| !reading.has_majority() && forest.nodes.shutdown.is_none()),
+        );
+        if reading.is_contradicted() || may_be_replayed(reading, forest, probes) {
             let message =
                 "the nodes do not confirm this machine's signed document, which may be a replayed one";
             let next =
                 format!("run `morpheus auth operator sign {id}` on the machine that last changed the forest");
             audit.add(Reason::DocumentOutdated, message, &next);
             audit.is_view_doubtful = true;
+        } else if let Err(error) = reading.require_no_fork() {
+            audit.add_error(&error);
         } else if let Err(error) = share.outage().map_or_else(|| share.check_offered_document(id), Err) {
             audit.add_error(&error);
         }
@@ -240,25 +244,25 @@ impl LocatedForest<'_> {
     }
 }
 
-/// Returns whether at least half of the nodes follow a later document than `document`, or that of another forest. A
-/// compromised node alone must not silence the advice to remove it.
-async fn is_contradicted(
-    document: &ForestDocument,
+/// Reads the document. A report logs in to silent machines only if they may belong to other members than it knows.
+async fn read_document(
+    forest: &LocatedForest<'_>,
+    probes: &[NodeProbeResult],
+) -> Result<DocumentReading, CliError> {
+    let silent =
+        if may_have_other_members(forest, probes) { SilentAgents::AskMachines } else { SilentAgents::Skip };
+    forest.read_document_from(probes, silent).await
+}
+
+/// Returns whether there are signs of a running forest, although none of the known members confirms the document.
+fn may_be_replayed(
+    reading: &DocumentReading,
     forest: &LocatedForest<'_>,
     probes: &[NodeProbeResult],
 ) -> bool {
-    let mut versions: Vec<_> = reported_versions(probes).collect();
-    if may_have_other_members(forest, probes) {
-        // The nodes may merely have lost their keys, so their machines are asked.
-        let files = join_all(forest.nodes.machines.keys().map(|node| forest.export_document(node))).await;
-        versions.extend(files.into_iter().flatten().filter_map(exported_content).map(|copy| copy.version()));
-        if versions.is_empty() {
-            return forest.unknown_machines().next().is_some()
-                || probes.iter().any(|probe| probe.varz.is_ok());
-        }
-    }
-    let later = versions.iter().filter(|version| !confirms(Some(&document.version()), version)).count();
-    later > 0 && later * 2 >= versions.len()
+    may_have_other_members(forest, probes)
+        && !forest.nodes.machines.keys().any(|node| reading.has_answer_from(node))
+        && (forest.unknown_machines().next().is_some() || probes.iter().any(|probe| probe.varz.is_ok()))
 }
 
 /// Returns whether no known member responds, although there are other machines, or agents with other keys.
@@ -268,12 +272,6 @@ fn may_have_other_members(forest: &LocatedForest<'_>, probes: &[NodeProbeResult]
     };
     reports(probes).next().is_none()
         && (probes.iter().any(has_unknown_key) || forest.unknown_machines().next().is_some())
-}
-
-/// Returns the versions that the nodes follow, except in an open forest, whose nodes sign new ones at any time.
-fn reported_versions(probes: &[NodeProbeResult]) -> impl Iterator<Item = SignedDocumentVersion> {
-    let pinned = reports(probes).filter(|report| report.admission != Some(AdmissionPolicy::Open));
-    pinned.filter_map(|report| report.signed_document.clone())
 }
 
 fn describe_locks(forest: &LocatedForest<'_>) -> Vec<String> {

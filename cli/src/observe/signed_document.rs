@@ -1,58 +1,38 @@
-//! Compares this machine's signed document with those of a forest's nodes before a command changes it.
+//! Reads the signed document from a forest's members. `majority` has the rule, and `execute::commit` is the counterpart.
 //!
 //! A client of the share can replace the document with an older one, and a machine without a newer copy cannot notice
 //! that. The nodes can, so they are asked. What they send is verified like any other file, and a minority of them
 //! cannot make a command fail.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use forest_core::health::HealthReport;
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::rpc::{self, ExportDocument};
 use forest_core::signed_document::{
-    DocumentRejection, ForestDocument, SignedDocumentVersion, SignedForestDocument, TrustedDocument,
+    ForestDocument, SignedDocumentVersion, SignedForestDocument, TrustedDocument,
 };
-use futures::StreamExt as _;
 use futures::future::join_all;
-use futures::stream::FuturesUnordered;
 
 use crate::error::CliError;
 use crate::machines::discovery::LocatedForest;
+use crate::observe::majority::DocumentReading;
 use crate::record::node_number;
-use crate::ui::progress::ProgressReporter;
+use crate::transport::probe::NodeProbeResult;
+use crate::ui::Ui;
 
 /// Maximum wait for a node's copy of the document.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time for which an urgent command waits for the next copy, once it has one.
-const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// What a node's `/health` says about its signed document, compared with this machine's.
+/// The treatment of agents that report no document, if the others are no majority.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum NodeDocumentState {
-    /// The node has no newer document.
-    NotNewer,
-    /// The node has a newer document or one of another instance.
-    Newer,
-    /// The node did not respond.
-    Unknown,
-}
-
-impl NodeDocumentState {
-    fn compare(own: Option<&SignedDocumentVersion>, reported: Option<&SignedDocumentVersion>) -> Self {
-        let is_newer = reported.is_some_and(|reported| {
-            own.is_none_or(|own| own.instance != reported.instance || own.counter < reported.counter)
-        });
-        if is_newer { Self::Newer } else { Self::NotNewer }
-    }
-
-    /// Returns whether to fetch the document of a node in this state, given the states of `all` nodes. A silent node is
-    /// probably down, so it is tried only if no majority confirms this machine's document.
-    fn needs_fetch(self, all: &[Self]) -> bool {
-        let confirmations = all.iter().filter(|state| **state == Self::NotNewer).count();
-        self == Self::Newer || self == Self::Unknown && confirmations * 2 <= all.len()
-    }
+pub(crate) enum SilentAgents<'a> {
+    Skip,
+    /// Logs in to their machines, because a stopped agent has still stored its document.
+    AskMachines,
+    /// Logs in to all of them except that of this node, which is compromised.
+    AskMachinesExcept(&'a NodeId),
 }
 
 /// Returns whether a node that `reported` this version follows `wanted` or a successor.
@@ -62,7 +42,7 @@ pub(crate) fn confirms(reported: Option<&SignedDocumentVersion>, wanted: &Signed
 }
 
 /// Returns the content of a node's own copy. It is not verified, so it may only be compared with a verified document.
-pub(super) fn exported_content(file: SignedForestDocument) -> Option<ForestDocument> {
+fn exported_content(file: SignedForestDocument) -> Option<ForestDocument> {
     TrustedDocument::from_own_copy(file).ok().map(|document| document.content().clone())
 }
 
@@ -84,83 +64,79 @@ fn most_have_content(own: &ForestDocument, of_nodes: Vec<ForestDocument>) -> boo
 }
 
 impl LocatedForest<'_> {
-    /// Fetches any newer signed document from the nodes, and publishes the newest one on the share. It needs no
-    /// operator key.
+    /// Asks the members which document is current. It writes nothing to the share, and needs no operator key.
     ///
     /// # Errors
-    /// Returns a [`CliError`] if no document can be verified, if most nodes follow one that this machine cannot verify,
-    /// or if the share cannot be written.
-    pub(crate) async fn refresh_signed_document(&self) -> Result<(), CliError> {
-        let id = &self.record.id;
-        let unverified = self.import_signed_documents().await?;
-        if let Some(rejection) = unverified
-            .first()
-            .filter(|_| unverified.len() * 2 > self.nodes.targets.len() + self.unprobed_nodes().count())
-        {
-            let message = format!(
-                "most nodes of {id} follow a signed document that this machine cannot accept, because {rejection}; \
-                 run `sudo forest-agent pin` on a node to see its keys, then `morpheus auth operator trust {id} KEY`; if this \
-                 error remains, delete secrets/.{id}.signed.last-good.json and secrets/{id}.signed.json from the \
-                 share, so that the nodes restore theirs, and trust the key again; \
-                 nothing was changed"
-            );
-            return Err(CliError::new(Reason::OperatorKey, message));
-        }
-        let registry_client = self.provider.registry_client();
-        registry_client.update_signed(id, |_| Ok(())).map(drop)
+    /// Fails if no document can be verified, or if this machine's copy cannot be written.
+    pub(crate) async fn read_document(&self, silent: SilentAgents<'_>) -> Result<DocumentReading, CliError> {
+        self.read_document_from(&self.provider.http().probe_agents(&self.nodes.targets).await, silent).await
     }
 
-    /// Returns the newest verified document, and the reports of the nodes that respond. It writes nothing to the share,
-    /// and runs no command on a node without a sign of a newer document.
-    ///
-    /// # Errors
-    /// Returns a [`CliError`] if no document can be verified.
-    pub(crate) async fn read_newest_document(&self) -> Result<(ForestDocument, Vec<HealthReport>), CliError> {
-        let registry_client = self.provider.registry_client();
-        let reports: Vec<HealthReport> = self.health_reports().await.into_iter().flatten().collect();
-        let mut document = registry_client.read_signed(&self.record.id);
-        let own = document.as_ref().ok().map(ForestDocument::version);
-        let is_ahead = |report: &HealthReport| {
-            NodeDocumentState::compare(own.as_ref(), report.signed_document.as_ref())
-                == NodeDocumentState::Newer
-        };
-        if reports.iter().any(is_ahead) || reports.is_empty() && self.unknown_machines().next().is_some() {
-            self.import_signed_documents().await?;
-            document = registry_client.read_signed(&self.record.id);
+    /// Like [`Self::read_document`], for a caller that has just probed the nodes.
+    pub(crate) async fn read_document_from(
+        &self,
+        probes: &[NodeProbeResult],
+        silent: SilentAgents<'_>,
+    ) -> Result<DocumentReading, CliError> {
+        let share = self.provider.registry_client();
+        let reports = probes.iter().flat_map(|probe| &probe.health).map(|health| &health.report);
+        let mut stored: BTreeMap<_, _> = reports
+            .filter_map(|report| Some((report.node_id.clone(), report.stored_document.clone()?)))
+            .collect();
+        // The share is read after the nodes, so that a concurrent change does not make them seem to be ahead of it.
+        let own = self.read_any_document().await?;
+        let mut fetched = Vec::new();
+        let mut asked: BTreeSet<NodeId> =
+            probes.iter().filter(|probe| probe.is_silent()).map(|probe| probe.target.node.clone()).collect();
+        if let SilentAgents::AskMachinesExcept(compromised) = silent {
+            asked.insert(compromised.clone());
         }
-        Ok((document?, reports))
-    }
-
-    /// Makes the newest verified document of any node this machine's copy. Returns one rejection for each node whose
-    /// document is not verified.
-    ///
-    /// # Errors
-    /// Returns a [`CliError`] if the configuration is invalid or the copy cannot be written.
-    pub(crate) async fn import_signed_documents(&self) -> Result<Vec<DocumentRejection>, CliError> {
-        let id = &self.record.id;
-        let registry_client = self.provider.registry_client();
-        let own = registry_client.read_signed(id).ok().map(|document| document.version());
-        let states = self.health_reports().await.into_iter().map(|report| {
-            report.map_or(NodeDocumentState::Unknown, |report| {
-                NodeDocumentState::compare(own.as_ref(), report.signed_document.as_ref())
-            })
-        });
-        let states: Vec<_> =
-            states.chain(self.unprobed_nodes().map(|_| NodeDocumentState::Unknown)).collect();
-        let nodes = self.nodes.targets.iter().map(|target| &target.node).chain(self.unprobed_nodes());
-        let wanted = nodes.zip(&states).filter(|(_, state)| state.needs_fetch(&states));
-        let files = join_all(wanted.clone().map(|(node, _)| self.export_document(node))).await;
-        // A replayed document may predate the SSH inventory, and must not be signed just because no node can be asked.
-        let inaccessible =
-            wanted.filter(|(node, state)| **state == NodeDocumentState::Newer && self.host(node).is_err());
-        let mut unverified: Vec<_> = inaccessible.map(|_| DocumentRejection::Unreadable).collect();
-        for file in files.iter().flatten() {
-            match registry_client.import_signed(id, file)? {
-                Ok(()) | Err(DocumentRejection::Outdated { .. }) => {}
-                Err(rejection) => unverified.push(rejection),
+        // A fetched document may list further members. No node is asked twice.
+        loop {
+            let reading = DocumentReading::new(&own, &fetched, &stored);
+            let mut wanted: BTreeSet<&NodeId> = reading.unverified.keys().collect();
+            if silent != SilentAgents::Skip && !reading.has_majority() {
+                let nodes = reading.voters.0.iter().chain(self.unknown_machines());
+                wanted.extend(nodes.filter(|node| !reading.has_answer_from(node)));
+            }
+            wanted.retain(|node| asked.insert((*node).clone()));
+            if wanted.is_empty() {
+                share.replace_own_copy(&own, &reading.current)?;
+                return Ok(reading);
+            }
+            let files = join_all(wanted.iter().map(|node| self.export_document(node))).await;
+            for (node, file) in wanted.into_iter().zip(files) {
+                let Some(Ok(claimed)) = file.map(TrustedDocument::from_own_copy) else { continue };
+                stored.insert(node.clone(), claimed.summary());
+                fetched.extend(share.verify_rival(reading.current.content(), claimed.file()));
             }
         }
-        Ok(unverified)
+    }
+
+    /// Returns the current document for a command that only shows it, and says so if no majority confirms it.
+    ///
+    /// # Errors
+    /// Fails like [`Self::read_document`].
+    pub(crate) async fn read_document_for_display(&self, ui: &Ui) -> Result<ForestDocument, CliError> {
+        if let Some(note) = self.read_document(SilentAgents::Skip).await?.staleness_note() {
+            ui.print_info(&format!("note: {note}"));
+        }
+        self.provider.registry_client().read_signed(&self.record.id)
+    }
+
+    /// Returns a verified document from which a reading can start: the share's, this machine's or else a node's.
+    async fn read_any_document(&self) -> Result<TrustedDocument, CliError> {
+        let id = &self.record.id;
+        let share = self.provider.registry_client();
+        if let Ok(own) = share.read_trusted(id) {
+            return Ok(own);
+        }
+        let nodes = self.record.members.iter().chain(self.unknown_machines());
+        let files = join_all(nodes.map(|node| self.export_document(node))).await;
+        for file in files.iter().flatten() {
+            _ = share.import_signed(id, file)?;
+        }
+        share.read_trusted(id)
     }
 
     /// Sends the newest verified document to the machines of `nodes`, concurrently and without waiting for the share.
@@ -177,31 +153,6 @@ impl LocatedForest<'_> {
             is_stored.then_some(()).ok_or(CliError::new(Reason::DocumentForeign, message))
         };
         nodes.iter().cloned().zip(join_all(nodes.iter().map(&deliver)).await).collect()
-    }
-
-    /// Like [`Self::import_signed_documents`], but does not wait for slow nodes, because members pass newer documents on
-    /// to each other. Returns whether this machine's copy has changed.
-    pub(crate) async fn import_from_fastest_nodes(&self) -> Result<bool, CliError> {
-        let id = &self.record.id;
-        let share = self.provider.registry_client();
-        let version = || share.read_signed(id).ok().map(|document| document.version());
-        let before = version();
-        let mut exports: FuturesUnordered<_> =
-            self.record.members.iter().map(|node| self.export_document(node)).collect();
-        let mut timeout = EXPORT_TIMEOUT;
-        while let Ok(Some(file)) = tokio::time::timeout(timeout, exports.next()).await {
-            if let Some(file) = file {
-                _ = share.import_signed(id, &file)?;
-                timeout = STRAGGLER_TIMEOUT;
-            }
-        }
-        Ok(version() != before)
-    }
-
-    /// Returns the nodes that have a machine but are not probed. A replayed document may not know them yet.
-    fn unprobed_nodes(&self) -> impl Iterator<Item = &NodeId> + Clone {
-        let nodes = self.record.members.iter().chain(self.unknown_machines());
-        nodes.filter(|node| self.host(node).is_ok() && self.target(node.as_str()).is_err())
     }
 
     /// Returns the machines with names that this machine's document has not given out yet.
@@ -239,16 +190,6 @@ impl LocatedForest<'_> {
         Err(CliError::new(Reason::OperatorKey, message))
     }
 
-    /// Returns the instance of this machine's document if most members still follow it. No other instance can then be
-    /// the current one, whatever the share holds.
-    pub(crate) async fn confirmed_instance(&self) -> Option<String> {
-        let instance = self.provider.registry_client().read_signed(&self.record.id).ok()?.instance;
-        let members = &self.record.members;
-        let versions = join_all(members.iter().map(|node| self.followed_version(node))).await;
-        let followers = versions.iter().flatten().filter(|version| version.instance == instance).count();
-        (followers * 2 > members.len()).then_some(instance)
-    }
-
     /// Returns the version that `node` follows. Its machine is asked if its `/health` is unavailable.
     pub(crate) async fn followed_version(&self, node: &NodeId) -> Option<SignedDocumentVersion> {
         let health = match self.target(node.as_str()) {
@@ -263,9 +204,7 @@ impl LocatedForest<'_> {
 
     /// Returns the unverified copy of `node`, or `None` if it has none or does not respond.
     pub(crate) async fn export_document(&self, node: &NodeId) -> Option<SignedForestDocument> {
-        let mut progress = ProgressReporter::silent();
-        let export = self.call(node, ExportDocument, &mut progress);
-        tokio::time::timeout(EXPORT_TIMEOUT, export).await.ok()?.ok()?
+        tokio::time::timeout(EXPORT_TIMEOUT, self.query_machine(node, ExportDocument)).await.ok()?.ok()?
     }
 }
 
@@ -274,7 +213,6 @@ mod tests {
     use forest_core::ca::RootCa;
     use forest_core::signed_document::OperatorKey;
 
-    use super::NodeDocumentState::{Newer, NotNewer, Unknown};
     use super::*;
 
     #[test]
@@ -304,19 +242,5 @@ mod tests {
         let reports = [version("a", 1), version("a", 2), version("a", 3), version("b", 3)];
         assert_eq!(reports.map(|reported| confirms(Some(&reported), &wanted)), [false, true, true, false]);
         assert!(!confirms(None, &wanted));
-    }
-
-    #[test]
-    fn document_is_fetched_from_nodes_that_are_ahead_and_from_silent_ones_unless_a_majority_confirms() {
-        let version =
-            |instance: &str, counter| SignedDocumentVersion { instance: instance.to_owned(), counter };
-        let own = version("a", 2);
-        let states = [version("a", 1), version("a", 2), version("a", 3), version("b", 1)]
-            .map(|reported| NodeDocumentState::compare(Some(&own), Some(&reported)));
-        assert_eq!(states, [NotNewer, NotNewer, Newer, Newer]);
-        assert_eq!(NodeDocumentState::compare(None, Some(&own)), Newer);
-        assert!(Newer.needs_fetch(&[NotNewer, NotNewer, Newer]));
-        assert!(!Unknown.needs_fetch(&[NotNewer, NotNewer, Unknown]));
-        assert!(Unknown.needs_fetch(&[NotNewer, Unknown, Unknown]));
     }
 }

@@ -17,13 +17,18 @@ use forest_core::version::NatsVersion;
 use crate::error::CliError;
 use crate::machines::discovery::LocatedForest;
 use crate::machines::{MachineDrift, NodeMachine};
+use crate::observe::majority::DocumentReading;
+use crate::observe::signed_document::SilentAgents;
 use crate::record::removed_nodes;
+use crate::transport::probe::NodeProbeResult;
 
 /// A forest at one moment.
 #[derive(Debug, Clone)]
 pub(crate) struct ObservedForest {
     /// The newest verified document. That of a new forest is empty and has not been signed.
     pub(crate) document: ForestDocument,
+    /// The members' confirmation of that document. It is `None` for a new forest.
+    pub(crate) reading: Option<DocumentReading>,
     /// The members, and all other nodes that have a machine or have left.
     pub(crate) nodes: BTreeMap<NodeId, ObservedNode>,
     /// The streams and consumers. They are read only if a limit is to be checked against them.
@@ -59,6 +64,7 @@ impl ObservedForest {
     pub(crate) fn new(document: ForestDocument) -> Self {
         Self {
             document,
+            reading: None,
             nodes: BTreeMap::new(),
             streams: None,
             declarations: None,
@@ -73,22 +79,25 @@ impl ObservedForest {
     /// # Errors
     /// Fails if no signed document can be verified.
     pub(crate) async fn read(forest: &LocatedForest<'_>, registry: &Registry) -> Result<Self, CliError> {
-        let (document, reports) = forest.read_newest_document().await?;
-        Ok(Self::from_reports(forest, registry, document, &reports))
+        let probes = forest.provider.http().probe_agents(&forest.nodes.targets).await;
+        let reading = forest.read_document_from(&probes, SilentAgents::AskMachines).await?;
+        Self::from_probes(forest, registry, reading, &probes)
     }
 
     /// Like [`Self::read`], for a caller that has already probed the nodes.
-    pub(crate) fn from_reports(
+    pub(crate) fn from_probes(
         forest: &LocatedForest<'_>,
         registry: &Registry,
-        document: ForestDocument,
-        reports: &[HealthReport],
-    ) -> Self {
+        reading: DocumentReading,
+        probes: &[NodeProbeResult],
+    ) -> Result<Self, CliError> {
         let id = &forest.record.id;
+        let share = forest.provider.registry_client();
+        let document = share.unseal(share.read_last_verified(id)?).content().clone();
+        let reports = || probes.iter().flat_map(|probe| &probe.health).map(|health| &health.report);
         let entries = registry.entries(id);
         let mut departing = removed_nodes(registry, id);
-        let cluster =
-            forest.provider.registry_client().read_cluster_record(id).ok().map(|verified| verified.record);
+        let cluster = share.read_cluster_record(id).ok().map(|verified| verified.record);
         let leaving = cluster.as_ref().and_then(|cluster| cluster.record()?.leaving.as_ref());
         departing.extend(leaving.and_then(|leaving| leaving.node.parse().ok()));
         let witness = cluster.as_ref().and_then(|cluster| cluster.record()?.witness.as_ref());
@@ -98,7 +107,7 @@ impl ObservedForest {
             is_registered: entries.iter().any(|entry| entry.id == node.as_str()),
             is_departing: departing.contains(node),
             hosts_witness: witness.is_some_and(|witness| witness.node == node.as_str()),
-            report: reports.iter().find(|report| report.node_id == *node).cloned(),
+            report: reports().find(|report| report.node_id == *node).cloned(),
         };
         let names = forest.record.members.iter().chain(forest.nodes.machines.keys()).chain(&departing);
         let names = names.chain(document.admitted_nodes());
@@ -107,12 +116,13 @@ impl ObservedForest {
             .as_ref()
             .and_then(|cluster| cluster.record())
             .is_some_and(|record| !record.has_named_accounts);
-        Self {
+        Ok(Self {
+            reading: Some(reading),
             nodes,
             uses_global_account,
-            share_outage: forest.provider.registry_client().outage(),
+            share_outage: share.outage(),
             ..Self::new(document)
-        }
+        })
     }
 
     /// Returns what is known about `node`, which is nothing if it is yet to be created.
@@ -145,6 +155,11 @@ impl ObservedForest {
             Some(listed) => listed != *key,
             None => self.document.membership.state_of(node) == Some(MemberState::Active),
         })
+    }
+
+    /// See [`DocumentReading::fork`].
+    pub(crate) fn fork(&self) -> Option<String> {
+        self.reading.as_ref()?.fork()
     }
 
     /// Returns the reports of the nodes that respond.

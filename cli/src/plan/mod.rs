@@ -17,6 +17,7 @@ pub(crate) mod declarations;
 pub(crate) mod engine_files;
 pub(crate) mod journal;
 pub(crate) mod limits;
+pub(crate) mod majority;
 pub(crate) mod members;
 mod operation;
 mod repair;
@@ -56,6 +57,8 @@ pub(crate) struct Plan {
     pub(crate) operations: Vec<Operation>,
     /// The description that the operator confirms.
     pub(crate) summary: PlanSummary,
+    /// The members without which a document counts as committed, until the plan has started them.
+    pub(crate) excused: Vec<NodeId>,
 }
 
 impl Plan {
@@ -74,9 +77,13 @@ impl Plan {
 /// # Errors
 /// Returns the first reason why the forest cannot or must not follow the target.
 pub(crate) fn plan(target: &Target, observed: &ObservedForest) -> Result<Plan, CliError> {
+    if let Some(plan) = majority::plan_fork_resolution(target, observed) {
+        return Ok(plan);
+    }
     let mut document = target.document.clone();
     let inherited = journal::take_over(&mut document, |operation| target.covers(operation));
-    let plan = Plan { document, operations: Vec::new(), summary: target.summary.clone() };
+    let plan =
+        Plan { document, operations: Vec::new(), summary: target.summary.clone(), excused: Vec::new() };
     let mut planner = Planner { target, observed, inherited, plan };
     planner.check_backup_target()?;
     planner.repair_keys();
@@ -99,6 +106,7 @@ pub(crate) fn plan(target: &Target, observed: &ObservedForest) -> Result<Plan, C
     planner.add_tasks()?;
     planner.await_recovery();
     planner.move_share()?;
+    planner.check_majority()?;
     planner.note_silent_nodes();
     Ok(planner.plan)
 }

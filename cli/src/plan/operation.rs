@@ -5,12 +5,10 @@ use std::collections::BTreeMap;
 
 use forest_core::engine_files::EngineFiles;
 use forest_core::id::NodeId;
-use forest_core::reason::Reason;
-use forest_core::signed_document::{ForestDocument, UnfinishedRestore};
+use forest_core::signed_document::UnfinishedRestore;
 use forest_core::version::NatsVersion;
 use serde::{Deserialize, Serialize};
 
-use crate::error::CliError;
 use crate::machines::discovery::OrphanedResource;
 use crate::observe::state::node_names;
 use crate::plan::task::Task;
@@ -44,6 +42,9 @@ pub(crate) enum Operation {
     DeliverDocument {
         nodes: Vec<NodeId>,
     },
+    /// Commits a document that supersedes the conflicting ones, and has the revocations of all.
+    #[serde(skip)]
+    ResolveFork,
     /// Gives the built-in share another host.
     #[serde(skip)]
     MoveShare(ShareMove),
@@ -140,9 +141,11 @@ impl Operation {
             Self::ApplySettings { .. } | Self::Roll(_) | Self::RemoveNodes(_) | Self::Rescue(_) => true,
             Self::StartNodes(start) => !start.joining.is_empty(),
             Self::Task(task) => task.is_recorded(),
-            Self::DeliverDocument { .. } | Self::MoveShare(_) | Self::CleanUp(_) | Self::AwaitRecovery => {
-                false
-            }
+            Self::DeliverDocument { .. }
+            | Self::ResolveFork
+            | Self::MoveShare(_)
+            | Self::CleanUp(_)
+            | Self::AwaitRecovery => false,
         }
     }
 
@@ -180,6 +183,7 @@ impl Operation {
             Self::DeliverDocument { nodes, .. } => {
                 format!("delivering the signed document to {}", list(nodes))
             }
+            Self::ResolveFork => "resolving the fork of the signed document".to_owned(),
             Self::MoveShare(_) => "moving the share".to_owned(),
             Self::CleanUp(_) => "deleting leftovers".to_owned(),
             Self::AwaitRecovery => "waiting for the nodes to recover".to_owned(),
@@ -192,39 +196,9 @@ impl Operation {
 pub(crate) struct ShareMove {
     /// The new host. It is `None` if every machine has lost its node, and the share must wait for the first to be installed.
     pub(crate) to: Option<NodeId>,
-    /// The members that the operator has given up, or whose machines have lost their keys.
-    pub(crate) lost: Vec<NodeId>,
     /// Whether the move must precede the signing of the target, because the present host cannot be relied on to store
     /// that. Otherwise the target comes first, so that a command which is killed during the move can be resumed.
     pub(crate) precedes_target: bool,
-}
-
-impl ShareMove {
-    /// Checks that `nodes` are a majority of the members in `document`, or all that are not lost.
-    ///
-    /// # Errors
-    /// Fails with `quorum_lost`, and names the other members.
-    pub(crate) fn require_quorum(&self, document: &ForestDocument, nodes: &[NodeId]) -> Result<(), CliError> {
-        let (present, mut missing): (Vec<_>, Vec<_>) =
-            document.admitted_nodes().partition(|node| nodes.contains(node));
-        let has_majority = present.len() > missing.len();
-        missing.retain(|node| !self.lost.contains(node));
-        if has_majority || missing.is_empty() {
-            return Ok(());
-        }
-        let forest = &document.forest;
-        let options: String = missing.iter().map(|node| format!(" --lost {node}")).collect();
-        let give_up = match present.is_empty() {
-            true => format!("morpheus teardown {forest} --force"),
-            false => format!("morpheus node repair {forest}{options} --accept-data-loss"),
-        };
-        let message = format!(
-            "the share cannot move without a majority of the members, and {} did not respond; bring them back, or if they \
-             will never return, run `{give_up}`",
-            node_names(missing).join(", ")
-        );
-        Err(CliError::new(Reason::QuorumLost, message))
-    }
 }
 
 #[cfg(test)]

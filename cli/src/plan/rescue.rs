@@ -105,8 +105,7 @@ impl Planner<'_> {
             self.note(lost.describe(observed));
             return Ok(());
         }
-        let message = format!("{}\nnext: {}", lost.describe(observed), lost.remedy(observed));
-        Err(CliError::new(Reason::QuorumLost, message))
+        Err(lost.to_error(observed))
     }
 }
 

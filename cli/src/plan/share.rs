@@ -21,12 +21,9 @@ impl Planner<'_> {
         let Some(mut host) = observed.document.share.as_ref().and_then(|share| share.host.clone()) else {
             return Ok(());
         };
-        let may_move = observed.drift.is_some() || target.is_planting() || !target.leaving.is_empty();
-        let changes_anything = !self.plan.operations.is_empty() || self.plan.document != observed.document;
-        if let Some(outage) = observed.share_outage.as_ref().filter(|_| changes_anything && !may_move) {
-            return Err(outage.clone());
-        }
-        if may_move && (observed.share_outage.is_some() || self.is_cut_off(&host)) {
+        let changes_members = observed.drift.is_some() || target.is_planting() || !target.leaving.is_empty();
+        let needs_share = !self.plan.operations.is_empty() || self.needs_signature();
+        if needs_share && observed.share_outage.is_some() || changes_members && self.is_cut_off(&host) {
             let Some(to) = self.move_unavailable_share(&host)? else { return Ok(()) };
             host = to;
         }
@@ -45,8 +42,7 @@ impl Planner<'_> {
             CliError::new(Reason::AgentUnreachable, message)
         })?;
         self.describe(ChangeAction::Move, "share", format!("to {to}, before {host} leaves"));
-        let lost = self.lost_members();
-        let share_move = ShareMove { to: Some(to), precedes_target: lost.contains(&host), lost };
+        let share_move = ShareMove { to: Some(to), precedes_target: !self.able_members().contains(&host) };
         self.plan.operations.insert(position, Operation::MoveShare(share_move));
         Ok(())
     }
@@ -71,8 +67,12 @@ impl Planner<'_> {
         // An interrupted move keeps its destination. Any other host has just failed.
         let has_failed = |node: &NodeId| (node == host) != document.proposes_share_move();
         let to = able.iter().min_by_key(|node| (!self.stays(node), has_failed(node))).cloned();
-        let share_move = ShareMove { to: to.clone(), lost: self.lost_members(), precedes_target: true };
-        share_move.require_quorum(document, &able)?;
+        if let Some(outage) =
+            observed.share_outage.as_ref().filter(|_| to.is_none() && self.plan.started_nodes().is_empty())
+        {
+            return Err(outage.clone());
+        }
+        let share_move = ShareMove { to: to.clone(), precedes_target: true };
         let detail = match &to {
             Some(to) if document.proposes_share_move() => {
                 format!("to {to}, because an earlier move was not finished")
@@ -117,23 +117,6 @@ impl Planner<'_> {
         let mut nodes: Vec<NodeId> = observed.document.admitted_nodes().filter(has_key).cloned().collect();
         nodes.sort_by_key(|node| (observed.node(node).report.is_none(), node_number(node.as_str())));
         nodes
-    }
-
-    fn lost_members(&self) -> Vec<NodeId> {
-        let Self { target, observed, .. } = *self;
-        let able = self.able_members();
-        let inspected = observed
-            .drift
-            .iter()
-            .flat_map(|drift| drift.stopped.iter().chain(&drift.without_store).chain(drift.keys.keys()));
-        target
-            .lost
-            .iter()
-            .chain(&target.leaving)
-            .chain(inspected)
-            .filter(|node| !able.contains(node))
-            .cloned()
-            .collect()
     }
 
     /// Refuses a schedule without a target, and tells the operator of a new forest that it has no backups.

@@ -31,6 +31,9 @@ pub(crate) enum ExecutionStep<'a> {
 impl Plan {
     /// Returns the steps that take a forest from the `current` document to this plan's.
     pub(crate) fn steps(&self, current: &ForestDocument) -> Vec<ExecutionStep<'_>> {
+        if let [operation @ Operation::ResolveFork] = self.operations.as_slice() {
+            return vec![ExecutionStep::Run(operation)];
+        }
         let has = |is_wanted: &dyn Fn(&Operation) -> bool| self.operations.iter().any(is_wanted);
         let starts_nimsforest = !self.document.suspends_nimsforest()
             && (current.suspends_nimsforest() || has(&|operation| self.may_restart_nimsforest(operation)));

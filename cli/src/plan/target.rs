@@ -26,6 +26,8 @@ pub(crate) struct Target {
     /// Whether the nodes must confirm that they follow the document.
     pub(crate) applies_settings: bool,
     pub(crate) rolls_server_config: bool,
+    /// Whether a fork of the signed document is resolved instead of refused.
+    pub(crate) resolves_fork: bool,
     pub(super) upgrade: Option<BinaryUpgrade>,
     pub(super) file_deployment: Option<FileDeployment>,
     /// The nodes whose engines are to restart.
@@ -51,6 +53,7 @@ impl Target {
             summary: PlanSummary::default(),
             applies_settings: false,
             rolls_server_config: false,
+            resolves_fork: false,
             upgrade: None,
             file_deployment: None,
             restarted: Vec::new(),
@@ -95,6 +98,7 @@ impl Target {
             Operation::DeliverDocument { .. }
             | Operation::CleanUp(_)
             | Operation::MoveShare(_)
+            | Operation::ResolveFork
             | Operation::AwaitRecovery => true,
         }
     }
@@ -122,6 +126,7 @@ impl Target {
             Operation::DeliverDocument { .. }
             | Operation::CleanUp(_)
             | Operation::MoveShare(_)
+            | Operation::ResolveFork
             | Operation::AwaitRecovery => {}
         }
     }
@@ -215,6 +220,7 @@ impl Target {
             | Operation::DeliverDocument { .. }
             | Operation::CleanUp(_)
             | Operation::MoveShare(_)
+            | Operation::ResolveFork
             | Operation::AwaitRecovery => {}
         }
         Ok(())

@@ -4,8 +4,8 @@
 //!   generation 1 on A ──propose──► generation 2, no share ──a majority has stored it: confirm──► generation 2 on B
 //! ```
 //!
-//! A node stores one document for each counter, and never one of an older generation. Of two proposals that follow the
-//! same document, at most one therefore gets a majority, and neither does if a majority has a later document.
+//! Both are committed like any other document. Of two proposals that follow the same document, at most one therefore gets
+//! a majority, and its confirmation supersedes any uncommitted document that the former host still holds.
 
 use std::net::IpAddr;
 
@@ -15,10 +15,6 @@ use super::ForestDocument;
 use crate::id::NodeId;
 use crate::registry::RegistryBackendErrorKind;
 use crate::registry::remote::ShareFailure;
-
-/// The number of counters that the confirmation of a move skips. The former host may hold documents that it never passed
-/// on, and the confirmation must supersede those too.
-pub const COUNTERS_SKIPPED_BY_MOVE: u64 = 1000;
 
 /// The member that keeps the share's directory.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

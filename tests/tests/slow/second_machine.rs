@@ -197,7 +197,7 @@ fn second_machine_refuses_a_changed_host_key_and_a_document_from_before_the_inve
     signed::write_document(&machines.path("share"), &replayed, &signed::OPERATOR_KEY);
     clear_home(machines.home.path());
     let refused = run_morpheus(&machines, "user add grove shop").assert_exit_code(1);
-    assert!(refused.stderr.contains("most nodes of grove follow"), "{refused:?}");
+    assert!(refused.stderr.contains("cannot fetch or verify"), "{refused:?}");
     assert_eq!(signed::read_document(&machines.path("share"), "grove"), replayed);
 }
 

@@ -78,7 +78,7 @@ impl BuiltInShare {
         if let Some(document) =
             self.document().ok().filter(|document| !document.content().proposes_share_move())
         {
-            directory::delete_before(&self.settings, document.content().share_generation());
+            directory::delete_generations(&self.settings, ..document.content().share_generation());
         }
     }
 

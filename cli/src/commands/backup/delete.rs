@@ -91,9 +91,7 @@ pub(super) async fn run(
         && share.read(forest).is_ok_and(|registry| !registry.entries(forest).is_empty())
     {
         let (opened, _) = open_forest(forest.as_str(), ForestAccess::Observe, cx).await?;
-        // A successor of a replayed document would take back the changes since.
-        opened.locate().await.refresh_signed_document().await?;
-        share.acknowledge(forest, AcknowledgedLoss::Backup)?;
+        opened.locate().await.commit_acknowledgement(AcknowledgedLoss::Backup).await?;
     }
     report.add_line(&format!("deleted {}", pluralize(ids.len(), "backup")));
     Ok(report.into_result())

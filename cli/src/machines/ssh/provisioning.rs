@@ -32,6 +32,7 @@ use crate::record::ForestLifecycleStatus;
 use crate::record::ForestRecord;
 use crate::record::artifacts::NodeBinaries;
 use crate::record::deployment::{self};
+use crate::share::registry_client::admit_machine;
 use crate::transport::probe::NodeProbeAddress;
 use crate::ui::progress::ProgressReporter;
 
@@ -79,10 +80,6 @@ impl MachineOrder for SshOrder<'_> {
                 return plan.write_config(&config).await.map(|()| None);
             }
             provider.prepare_machine(record, plan, &cache).await?;
-            // This is recorded before the node can create a store, so that no later run moves that store aside.
-            provider.update_inventory(record, |machines| {
-                machines.insert(node.clone(), SshMachine { is_installed: true, ..plan.machine.clone() });
-            })?;
             Ok(Some((node.clone(), provider.install(plan, &config, &binaries.agent).await?)))
         };
         for node in nodes {
@@ -91,8 +88,21 @@ impl MachineOrder for SshOrder<'_> {
         // A machine that fails does not keep the others from being installed.
         let results = join_all(self.plans.iter().filter(|(node, _)| nodes.contains(node)).map(install)).await;
         let keys: Vec<_> = results.iter().flatten().flatten().cloned().collect();
-        provider.registry_client.admit(&record.id, &keys)?;
         let admitted = self.plans.iter().filter(|(node, _)| keys.iter().any(|(other, _)| other == node));
+        // One signature records both, because the next one must wait until this is committed.
+        provider.registry_client.update_signed(&record.id, |document| {
+            deployment::require_same_forest(document, record)?;
+            let mut inventory: SshMachineInventory = deployment::section(document)?;
+            for (node, plan) in admitted.clone().filter_map(|(node, plan)| Some((node, plan.as_ref().ok()?)))
+            {
+                // This is recorded before the node can create a store, so that no later run moves that store aside.
+                inventory
+                    .machines
+                    .insert(node.clone(), SshMachine { is_installed: true, ..plan.machine.clone() });
+            }
+            deployment::set(document, &inventory);
+            keys.iter().try_for_each(|(node, key)| admit_machine(document, node, key))
+        })?;
         let started = join_all(admitted.flat_map(|(_, plan)| plan).map(MachinePlan::start_agent)).await;
         let mut errors: Vec<CliError> = results.into_iter().filter_map(Result::err).collect();
         errors.extend(started.into_iter().filter_map(Result::err));

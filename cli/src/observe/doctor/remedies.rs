@@ -82,6 +82,7 @@ pub(crate) fn fit_to_repair(
             && (finding.has_reason(Reason::ShareHostUnreachable) || finding.has_reason(Reason::ShareMoving));
         if moves_share
             || finding.has_reason(Reason::OperationInterrupted)
+            || finding.has_reason(Reason::DocumentForked)
             || finding.has_reason(Reason::ConsumerAhead)
         {
             continue;

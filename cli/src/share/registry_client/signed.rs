@@ -52,6 +52,8 @@ pub(super) struct OperatorProfile {
     accepts_open_forests: bool,
     /// Whether the last read of a document on the share failed.
     was_damaged: Arc<AtomicBool>,
+    /// Whether this command has signed a document without publishing it, so that the share is behind for a good reason.
+    has_signed_unpublished: Arc<AtomicBool>,
     /// The document that was last unsealed, because a command reads the same file many times.
     last_unsealed: Arc<Mutex<Option<TrustedDocument>>>,
     /// This machine's copy as it was last parsed, for the same reason.
@@ -298,6 +300,32 @@ impl RegistryClient {
         }
     }
 
+    /// Returns `file` if it is of the instance of `known`, and an operator has signed it. Its counter does not matter.
+    pub(crate) fn verify_rival(
+        &self,
+        known: &ForestDocument,
+        file: &SignedForestDocument,
+    ) -> Option<TrustedDocument> {
+        let mut pins = OperatorPins { min_counter: 0, ..known.pins() };
+        pins.keys.extend(self.own_key().ok().flatten().map(|key| key.public_key().clone()));
+        file.verify(&known.forest, &pins, None).ok().filter(|_| known.open_key.is_none())
+    }
+
+    /// Makes the `current` document of the members this machine's copy, even if the `previous` one has a higher counter.
+    /// A copy with a further revocation stays, because that may have reached no member yet.
+    pub(crate) fn replace_own_copy(
+        &self,
+        previous: &TrustedDocument,
+        current: &TrustedDocument,
+    ) -> Result<(), CliError> {
+        if previous.file() == current.file()
+            || !previous.summary().revoked_keys.is_subset(&current.summary().revoked_keys)
+        {
+            return Ok(());
+        }
+        self.write_own_copy(current, Some(previous))
+    }
+
     /// Signs that the operator knows of `loss`. The document of an open forest is signed with its own key, which
     /// discloses nothing, because no secret is added.
     ///
@@ -363,7 +391,9 @@ impl RegistryClient {
         let forest = &copy.content().forest;
         // A revocation reaches this machine's copy before the share, and its operator knows of the attacker.
         let copy = &self.unseal(copy.clone());
-        if copy.content().unfinished_operations().any(OperationRecord::is_revocation) {
+        if copy.content().unfinished_operations().any(OperationRecord::is_revocation)
+            || self.operator.has_signed_unpublished.swap(false, Ordering::Relaxed)
+        {
             return;
         }
         let rejection = match offered {
@@ -432,7 +462,7 @@ impl RegistryClient {
     }
 
     /// Returns `document` with its secrets if this machine can read them, and otherwise as it is.
-    fn unseal(&self, mut document: TrustedDocument) -> TrustedDocument {
+    pub(crate) fn unseal(&self, mut document: TrustedDocument) -> TrustedDocument {
         let mut last = self.operator.last_unsealed.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(last) = last.as_ref().filter(|last| last.file() == document.file()) {
             return last.clone();
@@ -515,6 +545,9 @@ impl RegistryClient {
                 "if `sudo forest-agent pin` on a node lists that key, run `morpheus auth operator trust {forest} KEY`, or for \
                  `apply` list it under `operators` in the spec"
             ),
+            DocumentRejection::DropsRevocation(_) => {
+                format!("run `morpheus node repair {forest}` to replace it")
+            }
             _ => format!("run `morpheus auth operator sign {forest}` to restore it from the nodes"),
         };
         CliError::new(
@@ -559,6 +592,14 @@ impl RegistryClient {
 
     /// Makes `document` this machine's copy, unless that is a later one.
     pub(crate) fn save_own_copy(&self, document: &TrustedDocument) -> Result<(), CliError> {
+        self.write_own_copy(document, None)
+    }
+
+    fn write_own_copy(
+        &self,
+        document: &TrustedDocument,
+        superseded: Option<&TrustedDocument>,
+    ) -> Result<(), CliError> {
         let new = document.content();
         if let Some(env) = &self.operator.env {
             super::revoked_keys::remember(new, env)?;
@@ -566,7 +607,9 @@ impl RegistryClient {
         // Another command may have stored a newer document since this one read the share.
         let is_current = |copy: TrustedDocument| {
             copy.file() == document.file()
-                || copy.content().instance == new.instance && copy.content().counter > new.counter
+                || copy.content().instance == new.instance
+                    && copy.content().counter > new.counter
+                    && superseded.is_none_or(|superseded| superseded.file() != copy.file())
         };
         let path = self.own_copy_path(&new.forest).filter(|_| {
             new.open_key.is_none() && !self.read_sealed_copy(&new.forest).is_some_and(is_current)

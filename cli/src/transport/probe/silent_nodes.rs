@@ -1,7 +1,7 @@
 //! Queries all nodes without waiting for the timeouts of a machine that its peers report as silent.
 //!
-//! Such a node is still asked, because it may be cut off only from its peers. It gets a short grace period, so the results
-//! are for display. A command that changes the forest must not give a node up that quickly.
+//! Such a node is still asked, because it may be cut off only from its peers. It gets a short grace period, which suffices to
+//! show or to plan. Before a node is removed as dead, the executor probes it with the full timeouts.
 
 use std::time::{Duration, Instant};
 
@@ -41,10 +41,27 @@ impl NodeProbeResult {
 impl NodeProbeHttpClient {
     /// Probes all nodes like [`Self::probe_all`], but soon gives up on those that their peers report as silent.
     pub async fn probe_for_display(&self, targets: &[NodeProbeAddress]) -> Vec<NodeProbeResult> {
+        self.probe_until_rest_is_silent(targets, |target| self.probe(target)).await
+    }
+
+    /// Like [`Self::probe_for_display`], but leaves the engines' monitoring ports out.
+    pub(crate) async fn probe_agents(&self, targets: &[NodeProbeAddress]) -> Vec<NodeProbeResult> {
+        let probe = |target| {
+            self.health(target)
+                .map(move |health| NodeProbeResult { health, ..NodeProbeResult::silent(target) })
+        };
+        self.probe_until_rest_is_silent(targets, probe).await
+    }
+
+    async fn probe_until_rest_is_silent<'t, F: Future<Output = NodeProbeResult>>(
+        &self,
+        targets: &'t [NodeProbeAddress],
+        probe: impl Fn(&'t NodeProbeAddress) -> F,
+    ) -> Vec<NodeProbeResult> {
         // Every node counts as silent until its probe has finished.
         let results = &watch::Sender::new(targets.iter().map(NodeProbeResult::silent).collect::<Vec<_>>());
-        let probes = join_all(targets.iter().enumerate().map(|(index, target)| async move {
-            let probe = self.probe(target).await;
+        let probes = join_all(targets.iter().map(probe).enumerate().map(|(index, probe)| async move {
+            let probe = probe.await;
             results.send_modify(|results| results[index] = probe);
         }));
         tokio::select! {

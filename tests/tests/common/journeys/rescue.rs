@@ -25,7 +25,7 @@ pub(super) fn rescue_keeps_the_survivors_data(journey: &mut Journey) {
     assert_refused(
         forest,
         &format!("node restart grove {} --accept-data-loss --timeout 1s", survivor.id),
-        "not_healthy",
+        "majority_unreachable",
     );
     assert_refused(forest, rescue.trim_end_matches("--accept-data-loss"), "data_at_risk");
     assert!(lost.iter().all(|node| !forest.state_dir(node).exists()));

@@ -8,6 +8,7 @@ use forest_tests::wait::{wait_for_value, wait_until};
 use forest_tests::{command, signed};
 use serde_json::{Value, json};
 
+use crate::common::backup::add_message;
 use crate::common::cli_host::LocalForestCliFixture;
 use crate::common::schema::assert_matches_schema;
 
@@ -66,6 +67,38 @@ fn replayed_or_deleted_document_does_not_bring_back_a_removed_user() {
     assert_eq!(cli.user_names(), ["app"]);
     cli.wait_until_healthy("grove", 2);
     cli.run_ok(&["teardown", "grove"]);
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn document_from_a_private_copy_of_the_share_does_not_bring_back_a_revoked_node() {
+    let cli = LocalForestCliFixture::new();
+    cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
+    let share = cli.share_dir();
+    let mut private_copy = signed::read_document(&share, "grove");
+    private_copy.counter += 100;
+    cli.run_ok(&["auth", "revoke", "grove", "grove-node-3"]);
+    // The device that has signed the private copy knows nothing of the revocation.
+    let put_on_share = || {
+        signed::write_document(&share, &private_copy, &signed::local_operator_key(&share).unwrap());
+        fs::remove_dir_all(cli.state.path().join("morpheus/documents")).unwrap();
+    };
+
+    put_on_share();
+    let output = command::run_with_timeout(cli.command(&["env", "grove", "TOKEN"]).env("TOKEN", "canary"));
+    assert!(output.status.success(), "{output:?}");
+    let current = signed::read_document(&share, "grove");
+    assert_eq!((current.admitted().count(), current.revoked_identities().count()), (2, 1));
+
+    put_on_share();
+    cli.wait_for_registry_reason(&json!("document_forked"));
+    let findings = cli.run(&["doctor", "grove"]).1["findings"].take();
+    assert!(findings[0]["next"].to_string().contains("morpheus node repair grove"), "{findings:#}");
+    cli.run_ok(&["node", "repair", "grove"]);
+    cli.wait_for_registry_reason(&Value::Null);
+    assert_eq!(cli.run_ok(&["env", "grove"])["variables"], json!(["TOKEN"]));
+    cli.run_ok(&["user", "add", "grove", "app", "--unrestricted"]);
+    add_message(&cli.connect_as("app"), "orders", 2, "order");
 }
 
 #[test]

@@ -28,6 +28,9 @@ use crate::common::streams::{assert_none_lost, create_orders_stream};
 const MOVE: &str = "node repair grove --yes --json --timeout 20s";
 const REPAIR: &str = "node repair grove --yes --json --timeout 5m";
 
+/// The number of the operator's machine.
+const OPERATOR: usize = 0;
+
 /// A planted forest with messages in the stream `kept`, and a spare machine.
 struct PlantedForest {
     machines: SimulatedSshMachines,
@@ -100,6 +103,22 @@ fn reconnect(machines: &SimulatedSshMachines, n: usize) {
     machines.wait_for_sshd(n);
 }
 
+/// Makes all connections between machine `n` and the `others` fail.
+fn block_traffic(machines: &SimulatedSshMachines, n: usize, others: &[usize]) {
+    let addresses: Vec<_> =
+        others.iter().map(|other| machines.network.address(other + 1).to_string()).collect();
+    let rules = format!(
+        "add table inet partition; add chain inet partition out {{ type filter hook output priority 0; }}; \
+         add rule inet partition out ip6 daddr {{ {} }} meta l4proto tcp reject with tcp reset",
+        addresses.join(", ")
+    );
+    machines.network.run(n + 1, &["nft", &rules]).unwrap();
+}
+
+fn unblock_traffic(machines: &SimulatedSshMachines, n: usize) {
+    machines.network.run(n + 1, &["nft", "delete table inet partition"]).unwrap();
+}
+
 /// Silences the first host, starts a move, and kills morpheus as soon as a node has stored the proposal.
 fn interrupt_a_move(machines: &SimulatedSshMachines) {
     silence(machines, 1);
@@ -142,8 +161,6 @@ fn silent_host_is_replaced_under_traffic_and_its_return_changes_nothing() {
     silence(machines, 1);
     wait_for_traffic();
     assert_readable_without_share(machines, "grove-node-2");
-    let refused = run_morpheus(machines, "user add grove shop --json --yes").json();
-    assert_eq!(refused["error"]["reason"], "share_host_unreachable", "{refused:#}");
 
     let replaced = run_plant(machines, "node replace grove grove-node-1 --machine ops@m4 --json --yes")
         .assert_exit_code(0)
@@ -163,6 +180,37 @@ fn silent_host_is_replaced_under_traffic_and_its_return_changes_nothing() {
         (!has_share && machines.run(1, "pgrep nats").stdout.is_empty()).then_some(())
     });
     assert_none_lost(&client, &publisher.stop().acknowledged);
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn changes_on_a_host_that_is_cut_off_stay_when_another_device_moves_the_share() {
+    let forest = PlantedForest::new(3);
+    let machines = &forest.machines;
+    let root_of =
+        |n| read_state_file(machines, n, "signed-document.json")["file"]["document"]["public"]["root"].take();
+    let old_root = root_of(1);
+    let on_second_device = |line| run_command(&mut second_device_command(machines, line));
+    write_spec(machines);
+    on_second_device("status grove.yaml --wait").assert_exit_code(0);
+
+    block_traffic(machines, 1, &[2, 3]);
+    run_command(morpheus_command(machines, "env grove TOKEN --yes").env("TOKEN", "canary"))
+        .assert_exit_code(0);
+    run_morpheus(machines, "auth rotate grove --ca --yes").assert_exit_code(0);
+    let new_root = root_of(1);
+    assert_ne!(new_root, old_root);
+
+    // Any command that needs the share moves it.
+    block_traffic(machines, OPERATOR, &[1]);
+    on_second_device("user add grove shop --yes").assert_exit_code(0);
+    assert_moved_to(machines, 2, &[2, 3]);
+
+    unblock_traffic(machines, OPERATOR);
+    unblock_traffic(machines, 1);
+    forest.assert_works(&[1, 2, 3]);
+    assert_eq!(on_second_device("env grove --json").json()["variables"][0], "TOKEN");
+    assert!((1..=3).all(|n| root_of(n) == new_root));
 }
 
 #[test]
@@ -269,7 +317,7 @@ fn share_moves_again_when_its_new_host_goes_silent_during_the_move() {
     silence(machines, 2);
     let refused = run_morpheus(machines, MOVE).json();
     assert!(
-        matches!(refused["error"]["reason"].as_str(), Some("share_moving" | "quorum_lost")),
+        matches!(refused["error"]["reason"].as_str(), Some("majority_unreachable" | "quorum_lost")),
         "{refused:#}"
     );
 
@@ -354,6 +402,18 @@ fn outdated_device_does_not_believe_a_revoked_host(forest: &PlantedForest) {
     let user = forest.assert_works(&[3, 4]);
 
     assert_eq!(stored_location(machines, 2)["generation"], generation);
+
+    let stored = || read_state_file(machines, 2, "signed-document.json");
+    let before = stored();
+    block_traffic(machines, OPERATOR, &[3, 4]);
+    let mut set_secret = second_device_command(machines, "env grove TOKEN --json --yes");
+    let refused = run_command(set_secret.env("TOKEN", "canary")).json();
+    assert_eq!(refused["error"]["reason"], "majority_unreachable", "{refused:#}");
+    assert_eq!(stored(), before);
+    let outdated = run_command(&mut second_device_command(machines, "user list grove")).assert_exit_code(0);
+    assert!(outdated.stderr.contains("may be outdated"), "{outdated:?}");
+    unblock_traffic(machines, OPERATOR);
+
     let users = run_command(&mut second_device_command(machines, "user list grove")).assert_exit_code(0);
     assert!(users.stdout.contains(&user), "{users:?}");
 }

@@ -1,5 +1,6 @@
 //! The directory of the built-in share on its host, `state_dir/share/GENERATION`.
 
+use std::ops::RangeBounds;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -118,9 +119,9 @@ pub(super) fn seed(
     Ok(())
 }
 
-pub(super) fn delete_before(settings: &AgentSettings, generation: u64) {
+pub(super) fn delete_generations(settings: &AgentSettings, generations: impl RangeBounds<u64>) {
     for entry in fs::read_dir(StateFileKind::BuiltInShare.path(settings)).into_iter().flatten().flatten() {
-        if entry.file_name().to_string_lossy().parse().is_ok_and(|number: u64| number < generation)
+        if entry.file_name().to_string_lossy().parse().is_ok_and(|number: u64| generations.contains(&number))
             && let Err(err) = fs::remove_dir_all(entry.path())
         {
             tracing::debug!(%err, path = %entry.path().display(), "failed to delete an earlier share");

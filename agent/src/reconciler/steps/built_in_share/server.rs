@@ -173,6 +173,10 @@ impl BuiltInShare {
         else {
             return Ok(());
         };
+        if location.is_proposed {
+            // A proposal that never got a majority may have left older files under the same number.
+            directory::delete_generations(&self.settings, location.generation..);
+        }
         let confirmation = (!location.is_proposed).then(|| file.render());
         let contents = [&copies.registry, &copies.cluster_record, &confirmation].map(Option::as_ref);
         directory::seed(&self.settings, location.generation, contents)

@@ -7,7 +7,7 @@
 //! | has lost its pins, and has a closed document | later closed documents that its operators have signed |
 //! | pins none, and has an open document | later open documents that have lost no member, and those of a new open forest |
 //!
-//! A later document has a higher counter, and no older generation of the built-in share.
+//! A later document has a higher counter, and a closed one also keeps every revocation.
 
 use forest_core::id::NodeId;
 use forest_core::node_key::{NodeKey, NodePublicKey};
@@ -68,13 +68,6 @@ fn verify_closed(
     file: &SignedForestDocument,
 ) -> Result<TrustedDocument, DocumentRejection> {
     let document = file.verify(&settings.forest, pins, known.map(|known| &*known.document))?;
-    let offered = document.content();
-    if let Some(known) = known.map(AcceptedDocument::content)
-        && offered.instance == known.instance
-        && offered.share_generation() < known.share_generation()
-    {
-        return Err(DocumentRejection::Outdated { found: offered.counter, known: known.counter });
-    }
     match &document.content().open_key {
         // A key that is on the share has no authority, even if someone has pinned it.
         Some(open_key) => Err(DocumentRejection::UnknownSigner(open_key.public_key().clone())),

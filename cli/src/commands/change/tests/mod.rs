@@ -2,4 +2,5 @@
 
 mod deaths;
 mod interruptions;
+mod majority;
 mod simulation;

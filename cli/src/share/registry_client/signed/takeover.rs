@@ -1,12 +1,14 @@
 //! Signs documents where the usual chain of trust is broken: after the loss of a key, and while an
 //! attacker holds the share or no node serves it.
 
+use std::sync::atomic::Ordering;
+
 use forest_core::id::{ForestId, NodeId};
 use forest_core::node_key::NodePublicKey;
 use forest_core::reason::Reason;
 use forest_core::registry::{RECORD_DIR, SharedDocument as _};
 use forest_core::rpc::{ShareCopies, document_files};
-use forest_core::signed_document::{self, ForestDocument, OperatorKey, ShareLocation, TrustedDocument};
+use forest_core::signed_document::{self, ForestDocument, OperatorKey, TrustedDocument};
 use jiff::Timestamp;
 
 use super::{BINARIES_SECTION, admit_node, first_document, sign};
@@ -28,17 +30,10 @@ impl RegistryClient {
         Ok(signed.content().clone())
     }
 
-    /// Signs a successor of `current` with another `location` of the share, after `skipped` counters. It is stored nowhere.
-    pub(crate) fn sign_share_location(
-        &self,
-        current: &ForestDocument,
-        location: ShareLocation,
-        skipped: u64,
-    ) -> Result<TrustedDocument, CliError> {
-        let mut next = current.clone();
-        next.share = Some(location);
-        next.counter = next.counter.saturating_add(skipped);
-        self.sign_successor(&next.clone(), next)
+    /// Signs `document` with its next counter. The result is stored nowhere.
+    pub(crate) fn sign_unpublished(&self, document: &ForestDocument) -> Result<TrustedDocument, CliError> {
+        self.operator.has_signed_unpublished.store(true, Ordering::Relaxed);
+        self.sign_successor(document, document.clone())
     }
 
     /// Fills the directory in which this machine keeps a built-in share until a node is installed.

@@ -58,6 +58,7 @@ impl SimulatedForest {
     /// Runs a reconcile pass on `id`, which reads the share's document and registers the node.
     pub(super) fn reconcile(&mut self, id: &NodeId) {
         if let Some(offered) = self.share.document.clone()
+            && !self.cut_off.contains(id)
             && self.documents.get(id) != Some(&offered)
         {
             _ = self.accept(id, offered.file());
@@ -119,6 +120,7 @@ impl SimulatedForest {
                 engine: Some(state.engine_digest.clone()),
             },
             signed_document: Some(document.version()),
+            stored_document: Some(self.documents[id].summary()),
             applied_document: Some(document.version()),
             server_config: Some(ServerConfigProgress {
                 counter: document.counter,

@@ -20,10 +20,12 @@ use crate::args::GlobalArgs;
 use crate::commands::change::Change;
 use crate::commands::repair::RepairForestArgs;
 use crate::error::CliError;
-use crate::execute::ExecutionOptions;
+use crate::execute::{ExecutionOptions, Executor};
 use crate::host::environment::{EnvironmentVariables, OPERATOR_KEY_VARIABLE};
 use crate::machines::Provider;
 use crate::machines::context::{CliCommandContext, OpenedForest};
+use crate::observe::signed_document::SilentAgents;
+use crate::plan::summary::PlanSummary;
 use crate::plan::tests::model::{Power, TargetEdit};
 use crate::record::ForestRecord;
 use crate::share::operation_lock::OperationLock;
@@ -41,6 +43,9 @@ pub(crate) struct Device {
     pub(crate) kill_points: Arc<BTreeSet<String>>,
     /// The nodes that die during a command, each after the given number of its effects.
     pub(crate) deaths: Vec<(usize, NodeId)>,
+    /// The nodes from which a partition separates this device.
+    pub(crate) unreachable: Vec<NodeId>,
+    pub(crate) has_ssh: bool,
 }
 
 /// What one command has done.
@@ -66,7 +71,7 @@ impl Device {
     pub(crate) fn new() -> Self {
         // morpheus syncs its copies, which takes most of the time on a disk.
         let home = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
-        Self { home, kill_points: Arc::default(), deaths: Vec::new() }
+        Self { home, kill_points: Arc::default(), deaths: Vec::new(), unreachable: Vec::new(), has_ssh: true }
     }
 
     /// Runs a command that makes `edit` to the target, and that plants the forest if there is none.
@@ -88,6 +93,20 @@ impl Device {
         self.run(forest, async |provider, cx| args.run(open(provider)?, cx).await)
     }
 
+    /// Does the work of `morpheus auth revoke`.
+    pub(crate) fn revoke(&self, forest: &SimulatedForest, id: &NodeId) -> CommandRun {
+        self.run(forest, async |provider, cx| {
+            let mut opened = open(provider)?;
+            opened.record.members.retain(|member| member != id);
+            let others = opened.locate().await;
+            let reading = others.read_document(SilentAgents::AskMachinesExcept(id)).await?;
+            let document = opened.provider.registry_client().read_unsealed(&FOREST)?;
+            let mut executor = Executor::new(cx, others, document, ExecutionOptions::default());
+            executor.lock_out(id, &reading, &PlanSummary::default()).await?;
+            Ok(CliCommandResult::new(&(), ""))
+        })
+    }
+
     fn run(
         &self,
         forest: &SimulatedForest,
@@ -101,6 +120,8 @@ impl Device {
             stages: Arc::default(),
             kill_points: Arc::clone(&self.kill_points),
             deaths: self.deaths.clone(),
+            unreachable: self.unreachable.clone(),
+            has_ssh: self.has_ssh,
         };
         connection.forest().share.expire_lease();
         let share = RegistryClient::simulated(connection.clone(), false).with_operator(None, &env);
@@ -149,6 +170,8 @@ pub(super) struct Connection {
     stages: Arc<Mutex<Vec<SimulatedForest>>>,
     kill_points: Arc<BTreeSet<String>>,
     deaths: Vec<(usize, NodeId)>,
+    unreachable: Vec<NodeId>,
+    pub(super) has_ssh: bool,
 }
 
 impl Connection {
@@ -175,12 +198,13 @@ impl Connection {
     /// Returns whether a request reaches `id`. Only then does the node read the share, so it lags as far as it can.
     pub(super) async fn reach(&self, id: &NodeId) -> bool {
         let is_running = self.forest().nodes.get(id).is_some_and(|node| node.power == Power::Running);
-        if is_running {
+        let is_reached = is_running && !self.unreachable.contains(id);
+        if is_reached {
             self.forest().reconcile(id);
         } else {
             Poller::without_timeout(CONNECT_TIMEOUT).pause().await;
         }
-        is_running
+        is_reached
     }
 }
 

@@ -244,7 +244,7 @@ impl Transport for SimulatedTransport {
         _: &mut ProgressReporter,
     ) -> Result<Vec<u8>, CliError> {
         let Self { connection, id } = self;
-        if !connection.reach(id).await {
+        if !connection.has_ssh || !connection.reach(id).await {
             return Err(CliError::new(Reason::SshFailed, format!("{label}: connection timed out")));
         }
         let answer = connection.forest().answer(id, &request);

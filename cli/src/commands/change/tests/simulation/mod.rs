@@ -70,10 +70,12 @@ pub(crate) struct SimulatedForest {
     pub(super) created: BTreeSet<NodeId>,
     /// The work that leaves no other trace, such as restarts.
     pub(super) completed_work: BTreeSet<String>,
+    /// The nodes that cannot read the share.
+    pub(super) cut_off: Vec<NodeId>,
     /// The nodes that have a tombstone.
     departed: BTreeSet<NodeId>,
     /// The document that each node has stored.
-    documents: BTreeMap<NodeId, Arc<TrustedDocument>>,
+    pub(super) documents: BTreeMap<NodeId, Arc<TrustedDocument>>,
     /// The files with which NimsForest runs.
     loaded_files: EngineFiles,
     share: ShareDirectory,
@@ -92,6 +94,18 @@ impl SimulatedForest {
 
     pub(super) fn with_power(mut self, number: usize, power: Power) -> Self {
         self.node_mut(&node(number)).power = power;
+        self
+    }
+
+    /// Returns the forest with a share that replays the signed document of `other`.
+    pub(super) fn with_document_of(mut self, other: &Self) -> Self {
+        self.share.put_document(other.share.document.clone().unwrap());
+        self
+    }
+
+    /// Returns the forest with `document` on its share, signed without asking any member.
+    pub(super) fn with_signed(mut self, document: &ForestDocument) -> Self {
+        self.share.put_document(Arc::new(document.sign(&OPERATOR).unwrap()));
         self
     }
 

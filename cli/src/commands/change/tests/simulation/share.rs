@@ -37,6 +37,11 @@ impl ShareDirectory {
         self.entries.extend([file, last_good].map(|path| (path, text.clone().into_bytes())));
     }
 
+    pub(super) fn put_document(&mut self, document: Arc<TrustedDocument>) {
+        self.entries.insert(document_paths(&FOREST).file, document.file().render().into_bytes());
+        self.document = Some(document);
+    }
+
     /// Removes the lease of a killed writer. The registry's own tests cover its expiry.
     pub(super) fn expire_lease(&mut self) {
         let registry = SharedDocumentPaths::default();

@@ -1,0 +1,190 @@
+//! The rule by which the members decide which signed document is current (docs/design/registry.md). The module is pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use forest_core::id::NodeId;
+use forest_core::reason::Reason;
+use forest_core::signed_document::{
+    DocumentSummary, ForestDocument, ForestLifecycleStatus, FormerMember, TrustedDocument,
+};
+
+use crate::error::CliError;
+use crate::ui::format_node_list;
+
+/// The members that count towards a majority. A hand-made forest has none, and therefore needs none.
+#[derive(Debug, Clone)]
+pub(crate) struct Voters(pub(crate) Vec<NodeId>);
+
+impl Voters {
+    /// Returns the admitted members that have joined. The founders join together, so all count during a plant.
+    pub(crate) fn of(document: &ForestDocument) -> Self {
+        let is_planting = document.membership.status == ForestLifecycleStatus::Provisioning;
+        let voters = document.membership.members.iter().filter(|member| {
+            document.open_key.is_none()
+                && document.key_of(&member.id).is_some()
+                && (member.has_joined() || is_planting)
+        });
+        Self(voters.map(|member| member.id.clone()).collect())
+    }
+
+    /// Returns whether `is_selected` holds for more than half of the voters.
+    fn most(&self, is_selected: impl Fn(&NodeId) -> bool) -> bool {
+        self.0.iter().filter(|node| is_selected(node)).count() * 2 > self.0.len()
+    }
+
+    /// Returns whether `is_selected` holds for a majority, or for all voters that are not `excused`.
+    pub(crate) fn suffice(&self, excused: &[NodeId], is_selected: impl Fn(&NodeId) -> bool) -> bool {
+        self.most(&is_selected) || self.0.iter().all(|node| is_selected(node) || excused.contains(node))
+    }
+}
+
+/// The current document, and how far the members confirm it.
+#[derive(Debug, Clone)]
+pub(crate) struct DocumentReading {
+    /// The document from which the next change starts. It may be sealed, and may not be committed yet.
+    pub(crate) current: TrustedDocument,
+    /// The revocations that other valid documents have and `current` lacks.
+    pub(crate) missing_revocations: Vec<FormerMember>,
+    /// The highest counter of any valid document.
+    pub(crate) highest_counter: u64,
+    pub(crate) voters: Voters,
+    /// The nodes that report a valid document or a predecessor of the current one.
+    confirmed: BTreeMap<NodeId, DocumentSummary>,
+    /// The nodes that report any other. They count as silent, because a node can claim anything.
+    pub(super) unverified: BTreeMap<NodeId, DocumentSummary>,
+}
+
+impl DocumentReading {
+    /// Chooses between this machine's `own` document and the verified ones that were `fetched` from nodes. `stored` is what
+    /// each node has reported.
+    pub(super) fn new(
+        own: &TrustedDocument,
+        fetched: &[TrustedDocument],
+        stored: &BTreeMap<NodeId, DocumentSummary>,
+    ) -> Self {
+        // The last of equal candidates wins.
+        let candidates = || fetched.iter().chain([own]);
+        let valid: Vec<DocumentSummary> = candidates().map(TrustedDocument::summary).collect();
+        let revocations: BTreeMap<String, &FormerMember> = candidates()
+            .flat_map(|candidate| candidate.content().revocations())
+            .map(|revoked| (revoked.key.fingerprint(), revoked))
+            .collect();
+        let revoked_nodes: BTreeSet<&NodeId> = revocations.values().map(|revoked| &revoked.id).collect();
+        let voters_of = |candidate: &TrustedDocument| {
+            let mut voters = Voters::of(candidate.content());
+            voters.0.retain(|node| !revoked_nodes.contains(node));
+            voters
+        };
+        let rank = |candidate: &&TrustedDocument| {
+            let summary = candidate.summary();
+            // If most members have a revocation that it lacks, it was never committed, whatever its counter.
+            let is_rejected = voters_of(candidate).most(|node| {
+                stored.get(node).is_some_and(|held| !held.revoked_keys.is_subset(&summary.revoked_keys))
+            });
+            (!is_rejected, summary.counter, stored.values().filter(|held| **held == summary).count())
+        };
+        let current = candidates().max_by_key(rank).unwrap_or(own);
+        let summary = current.summary();
+        let mut stored = stored.clone();
+        stored.retain(|node, _| !revoked_nodes.contains(node));
+        let (confirmed, unverified) =
+            stored.into_iter().partition(|(_, held)| valid.contains(held) || held.leads_to(&summary));
+        let missing = revocations.values().filter(|revoked| !current.content().revokes(&revoked.key));
+        Self {
+            missing_revocations: missing.copied().cloned().collect(),
+            highest_counter: valid.iter().map(|other| other.counter).fold(summary.counter, u64::max),
+            voters: voters_of(current),
+            current: current.clone(),
+            confirmed,
+            unverified,
+        }
+    }
+
+    /// Returns whether `node` has reported a document that this reading accounts for.
+    pub(crate) fn has_answer_from(&self, node: &NodeId) -> bool {
+        self.confirmed.contains_key(node)
+    }
+
+    /// Returns whether no committed change can be missing from the current document.
+    pub(crate) fn has_majority(&self) -> bool {
+        self.require_majority(&[]).is_ok()
+    }
+
+    /// Returns whether at least half of the answers cannot be verified. One compromised node of three cannot cause that.
+    pub(crate) fn is_contradicted(&self) -> bool {
+        !self.unverified.is_empty() && self.unverified.len() >= self.confirmed.len()
+    }
+
+    /// Returns the instance of the current document if most members follow it, whoever has signed their version.
+    pub(crate) fn confirmed_instance(&self) -> Option<String> {
+        let instance = &self.current.content().instance;
+        let follows = |node: &NodeId| {
+            self.has_answer_from(node)
+                || self.unverified.get(node).is_some_and(|held| held.instance == *instance)
+        };
+        self.voters.most(follows).then(|| instance.clone())
+    }
+
+    /// Returns the warning for a command that only reads, if it needs one.
+    pub(crate) fn staleness_note(&self) -> Option<String> {
+        let note = "no majority of the members has confirmed the signed document, so it may be outdated";
+        (!self.has_majority())
+            .then(|| note.to_owned())
+            .or(self.require_no_fork().err().map(|fork| fork.message))
+    }
+
+    /// Checks that a majority has answered, or all members that are not `excused`.
+    ///
+    /// # Errors
+    /// Fails with `operator_key` if the reading [is contradicted](Self::is_contradicted), or with `majority_unreachable`.
+    pub(crate) fn require_majority(&self, excused: &[NodeId]) -> Result<(), CliError> {
+        let id = &self.current.content().forest;
+        if self.is_contradicted() {
+            let message = format!(
+                "this machine cannot fetch or verify the signed document of {}; nothing was changed; run `sudo forest-agent \
+                 pin` on a node to see its keys, then `morpheus auth operator trust {id} KEY`; if this error remains, delete \
+                 secrets/.{id}.signed.last-good.json and secrets/{id}.signed.json from the share, so that the nodes restore \
+                 theirs, and trust the key again",
+                format_node_list(&Vec::from_iter(self.unverified.keys()))
+            );
+            return Err(CliError::new(Reason::OperatorKey, message));
+        }
+        if self.voters.suffice(excused, |node| self.has_answer_from(node)) {
+            return Ok(());
+        }
+        let silent: Vec<_> = self.voters.0.iter().filter(|node| !self.has_answer_from(node)).collect();
+        let message = format!(
+            "a change to {id} needs a majority of its members, and {} did not confirm the signed document; {}",
+            format_node_list(&silent),
+            Reason::MajorityUnreachable.remedy().replace("FOREST", id.as_str())
+        );
+        Err(CliError::new(Reason::MajorityUnreachable, message))
+    }
+
+    /// Describes why some members can never accept the current document, or must not.
+    pub(crate) fn fork(&self) -> Option<String> {
+        let current = self.current.summary();
+        let revoked: BTreeSet<&NodeId> = self.missing_revocations.iter().map(|revoked| &revoked.id).collect();
+        if !revoked.is_empty() {
+            let nodes = format_node_list(&Vec::from_iter(revoked));
+            return Some(format!("version {} lacks the revocation of {nodes}", current.counter));
+        }
+        let is_in_conflict =
+            |node: &&NodeId| self.confirmed.get(*node).is_some_and(|held| !held.leads_to(&current));
+        let nodes: Vec<_> = self.current.content().admitted_nodes().filter(is_in_conflict).collect();
+        (!nodes.is_empty()).then(|| {
+            format!("version {} conflicts with the document on {}", current.counter, format_node_list(&nodes))
+        })
+    }
+
+    /// Fails with `document_forked` if there is a [fork](Self::fork).
+    pub(crate) fn require_no_fork(&self) -> Result<(), CliError> {
+        let Some(fork) = self.fork() else { return Ok(()) };
+        let remedy =
+            Reason::DocumentForked.remedy().replace("FOREST", self.current.content().forest.as_str());
+        Err(CliError::new(
+            Reason::DocumentForked,
+            format!("the signed document has forked: {fork}; {remedy}"),
+        ))
+    }
+}

@@ -10,16 +10,16 @@ use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::streams::StreamInventory;
 use forest_core::version::{NatsVersion, StoreVersionCompatibility};
-use forest_core::wait::Poller;
 
 use super::server_version::{print_version, query_binary_version, require_supported_contents};
 use crate::binaries::engine_binary::StandbyServerRequirement;
 use crate::error::CliError;
-use crate::transport::probe::{NodeProbeAddress, NodeProbeHttpClient};
+use crate::transport::probe::{NodeProbeAddress, NodeProbeResult};
 
 /// Maximum wait for nodes to report their server versions.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(20);
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+pub(crate) const REPORT_TIMEOUT: Duration = Duration::from_secs(20);
+
+type NodeVersions = BTreeMap<NodeId, NatsVersion>;
 
 /// Applies [`require_supported_contents`] to the file at `path`.
 ///
@@ -79,21 +79,13 @@ pub struct PreUpgradeForestState {
 }
 
 impl PreUpgradeForestState {
-    /// Reads the server versions before an upgrade, from the nodes and their registry entries. It waits for
-    /// agents that have just started and do not know their server's version yet.
-    pub async fn capture(
-        http: &NodeProbeHttpClient,
+    /// Combines the versions that run on `targets` with those in their registry entries.
+    pub fn new(
+        running_versions: NodeVersions,
         targets: &[NodeProbeAddress],
         registry: &Registry,
         forest: &ForestId,
     ) -> Self {
-        let poller = Poller::new(REPORT_TIMEOUT, POLL_INTERVAL);
-        let mut running_versions = fetch_versions(http, targets).await;
-        while running_versions.values().any(Option::is_none) && poller.pause().await {
-            running_versions = fetch_versions(http, targets).await;
-        }
-        let running_versions: BTreeMap<NodeId, NatsVersion> =
-            running_versions.into_iter().filter_map(|(node, version)| Some((node, version?))).collect();
         let mut store_versions = running_versions.clone();
         for entry in registry.entries(forest) {
             if let (Ok(node), Some(version)) = (entry.id.parse(), entry.min_engine_version()) {
@@ -191,19 +183,19 @@ fn downgrade_error(node: &NodeId, newest: NatsVersion, new_version: NatsVersion,
 }
 
 /// Returns the server version of each responding node, as reported by its agent or its server.
-async fn fetch_versions(
-    http: &NodeProbeHttpClient,
-    targets: &[NodeProbeAddress],
-) -> BTreeMap<NodeId, Option<NatsVersion>> {
-    let responses = http.probe_all(targets).await.into_iter().filter_map(|probe| {
-        let varz = probe.authenticated_varz().map(|varz| varz.version.clone());
-        let reported = match probe.health {
-            Ok(health) => health.report.engine.version.or(varz),
+///
+/// # Errors
+/// Returns the same as an error while an agent that has just started does not know its server's version yet.
+pub(crate) fn running_versions(probes: &[NodeProbeResult]) -> Result<NodeVersions, NodeVersions> {
+    let responses = probes.iter().filter_map(|probe| {
+        let varz = probe.authenticated_varz().map(|varz| &varz.version);
+        let reported = match &probe.health {
+            Ok(health) => health.report.engine.version.as_ref().or(varz),
             Err(_) => Some(varz?),
         };
-        Some((probe.target.node, reported.and_then(|version| version.parse().ok())))
+        Some(reported.and_then(|version| Some((probe.target.node.clone(), version.parse().ok()?))))
     });
-    responses.collect()
+    responses.clone().collect::<Option<_>>().ok_or_else(|| responses.flatten().collect())
 }
 
 #[cfg(test)]

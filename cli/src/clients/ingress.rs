@@ -7,7 +7,6 @@ use forest_core::health::HealthReport;
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::signed_document::ExternalNatsUser;
-use forest_core::wait::Poller;
 use futures::future::join_all;
 
 use crate::clients::client_endpoints::ClientEndpoints;
@@ -17,14 +16,12 @@ use crate::host::environment::EnvironmentVariables;
 use crate::machines::Provider;
 use crate::machines::discovery::LocatedForest;
 use crate::transport::health_text::describe_worst_check;
-use crate::transport::probe::NodeProbeError;
+use crate::transport::probe::{NodeProbeError, NodeProbeResult};
 use crate::ui::Ui;
 
 /// Maximum wait for any node to report an ingress server, which accepts external clients. A busy machine can respond
 /// late.
 const INGRESS_TIMEOUT: Duration = Duration::from_secs(10);
-/// Interval between health probes.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 impl LocatedForest<'_> {
     /// Returns the health report of each node, in the order of the targets.
@@ -77,16 +74,16 @@ impl LocatedForest<'_> {
     }
 
     async fn wait_for_endpoints(&self, hostnames: &[String]) -> Result<ClientEndpoints, CliError> {
-        let fetch_urls = || async {
-            let reports = self.health_reports().await;
-            let nodes = self.nodes.targets.iter().zip(&reports);
-            let addresses = nodes.flat_map(|(target, report)| {
-                self.nodes.client_addresses(&target.node).into_iter().map(|ip| (ip, report.as_ref().ok()))
+        let find_endpoints = |probes: &[NodeProbeResult]| {
+            let addresses = self.nodes.targets.iter().flat_map(|target| {
+                let probe = probes.iter().find(|probe| probe.target == *target);
+                let report = probe.and_then(|probe| Some(&probe.health.as_ref().ok()?.report));
+                self.nodes.client_addresses(&target.node).into_iter().map(move |ip| (ip, report))
             });
             client_endpoints(hostnames, addresses)
-                .ok_or_else(|| no_ingress_error(self.record.id.as_str(), &reports))
+                .ok_or_else(|| no_ingress_error(self.record.id.as_str(), probes))
         };
-        Poller::new(INGRESS_TIMEOUT, POLL_INTERVAL).until(fetch_urls).await
+        self.await_probes(&self.nodes.targets, INGRESS_TIMEOUT, find_endpoints).await
     }
 }
 
@@ -109,18 +106,18 @@ pub(crate) async fn refresh_client_contexts(
 }
 
 /// Builds the error for a forest in which no node accepts external clients.
-fn no_ingress_error(forest: &str, reports: &[Result<HealthReport, NodeProbeError>]) -> CliError {
+fn no_ingress_error(forest: &str, probes: &[NodeProbeResult]) -> CliError {
     let advice = format!("when a node is ready, run `morpheus connect {forest} --context`");
-    match reports.iter().find_map(|report| report.as_ref().ok()) {
-        Some(report) => {
+    match probes.iter().find_map(|probe| probe.health.as_ref().ok()) {
+        Some(health) => {
             let message = format!(
                 "no node of forest {forest} accepts external clients yet: {}; {advice}",
-                describe_worst_check(report)
+                describe_worst_check(&health.report)
             );
             CliError::new(Reason::NotHealthy, message)
         }
         None => {
-            let cause = reports.iter().find_map(|report| report.as_ref().err());
+            let cause = probes.iter().find_map(|probe| probe.health.as_ref().err());
             let cause = cause.map_or_else(|| "the forest has no nodes".to_owned(), ToString::to_string);
             CliError::new(
                 Reason::AgentUnreachable,

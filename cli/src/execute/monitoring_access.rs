@@ -3,25 +3,26 @@
 //! Behind NAT, this machine does not know its own public address, so the nodes are asked for it over TLS. That happens
 //! only before the forest has served anyone, because a compromised node could name any address.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use forest_core::wait::Poller;
+use forest_core::id::NodeId;
 use futures::future::join_all;
 use ipnet::IpNet;
 use tokio::net::TcpStream;
 
 use crate::error::CliError;
 use crate::execute::Executor;
+use crate::observe::members::{Absence, MemberGap, MemberWait};
 use crate::transport::probe::NodeProbeAddress;
+use crate::ui::progress::ProgressReporter;
 
 /// Prefix length of an IPv6 host's network. Hosts change their address within it, often daily (RFC 8981).
 const IPV6_HOST_PREFIX_LEN: u8 = 64;
 /// Maximum wait for the nodes to open the port. An idle agent reads the signed document every five seconds.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(15);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Executor<'_> {
     /// Adds the addresses at which `nodes` see this machine to the signed document and to the provider's firewall, and waits
@@ -44,8 +45,21 @@ impl Executor<'_> {
             .await?;
         provider.machines.reconcile(&self.forest.record, &[]).await?;
         // The port may also be blocked on the way to a node, which is not an error.
-        let poller = Poller::new(OPEN_TIMEOUT, POLL_INTERVAL);
-        join_all(direct.map(|node| poller.until_true(move || is_monitoring_port_open(node)))).await;
+        let targets: BTreeMap<_, _> = direct.map(|target| (target.node.clone(), target)).collect();
+        let check = async |node: &NodeId| {
+            is_monitoring_port_open(targets[node])
+                .await
+                .then_some(())
+                .ok_or(MemberGap::pending("its port is closed"))
+        };
+        let wait = MemberWait { members: &Vec::from_iter(targets.keys().cloned()), timeout: OPEN_TIMEOUT };
+        wait.until_each(
+            Absence::Unexpected,
+            "opening the monitoring port",
+            &mut ProgressReporter::silent(),
+            check,
+        )
+        .await;
         Ok(())
     }
 }

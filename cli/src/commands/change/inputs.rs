@@ -390,9 +390,13 @@ impl<'a> Change<'a> {
             NewBinaries::inspect(provider, record, agent.as_deref(), engine.as_deref(), self.executor.cx.ui)
                 .await?;
         if roles.engine {
-            let stores =
-                PreUpgradeForestState::capture(provider.http(), &nodes.targets, &self.registry, &record.id)
-                    .await;
+            let wait = self.executor.forest.await_probes(
+                &nodes.targets,
+                upgrade_check::REPORT_TIMEOUT,
+                upgrade_check::running_versions,
+            );
+            let (Ok(running) | Err(running)) = wait.await;
+            let stores = PreUpgradeForestState::new(running, &nodes.targets, &self.registry, &record.id);
             match &engine {
                 Some(path) if is_nimsforest => {
                     stores.check_standby_servers(StandbyServerRequirement::of(&read_binary(path)?))?;

@@ -1,5 +1,7 @@
 //! Waits until the replicas on some nodes have caught up with their leaders. A healthy node can still be far behind.
 
+use std::cell::RefCell;
+use std::ops::ControlFlow::{Break, Continue};
 use std::time::Duration;
 
 use forest_core::id::NodeId;
@@ -10,19 +12,19 @@ use forest_core::wait::Poller;
 
 use crate::error::CliError;
 use crate::machines::discovery::LocatedForest;
+use crate::observe::members::{MemberResponses, MemberWait};
 use crate::ui::progress::{ProgressReporter, WaitKind};
 
 /// An agent gathers a new inventory at most once a second.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Number of consecutive failures to read the inventory after which the wait ends.
-const MAX_READ_FAILURES: u32 = 3;
 
 impl LocatedForest<'_> {
     /// Waits until every replica that is assigned to `nodes` is running and has caught up. Replicas on other nodes, and
     /// those that cannot have a quorum, are ignored.
     ///
     /// # Errors
-    /// Fails with `replicas_behind`, naming the streams and consumers, or with the reason why they cannot be read.
+    /// Fails with `replicas_behind`, naming the streams and consumers or a node that has died, or with the reason why
+    /// they cannot be read.
     pub(crate) async fn wait_for_replicas(
         &self,
         nodes: &[NodeId],
@@ -31,36 +33,51 @@ impl LocatedForest<'_> {
     ) -> Result<(), CliError> {
         let Some(reporter) = nodes.first() else { return Ok(()) };
         let scope = CatchUpScope::OnNodes(nodes.iter().map(ToString::to_string).collect());
-        let mut tracker = ReplicaCatchUpTracker::new(scope);
-        let poller = Poller::new(timeout, POLL_INTERVAL);
-        let mut failures = 0;
-        loop {
-            let error = match self.query(reporter, ListStreams, progress).await {
-                Ok(inventory) => {
-                    failures = 0;
-                    let lagging = tracker.observe(&inventory);
-                    if lagging.is_empty() {
-                        return Ok(());
+        let tracker = RefCell::new(ReplicaCatchUpTracker::new(scope));
+        let id = self.record.id.as_str();
+        // One node lists the replicas of all. The others only have to stay alive.
+        let ask = async |node: &NodeId| {
+            self.member_health(node).await.map_err(|cause| {
+                let message = format!(
+                    "{node} stopped responding before it had caught up: {cause}\nnext: morpheus doctor {id}"
+                );
+                CliError::new(Reason::ReplicasBehind, message)
+            })?;
+            if node != reporter {
+                return Ok(None);
+            }
+            let inventory = self.query(node, ListStreams, &mut ProgressReporter::silent()).await;
+            let lagging = inventory.map(|inventory| tracker.borrow_mut().observe(&inventory));
+            if !lagging.as_ref().is_ok_and(Vec::is_empty) {
+                Poller::without_timeout(POLL_INTERVAL).pause().await;
+            }
+            lagging.map(Some)
+        };
+        let behind = |message: String| Err(CliError::new(Reason::ReplicasBehind, message));
+        let judge = |responses: &MemberResponses<Option<Vec<String>>, CliError>| {
+            let mut result =
+                behind(format!("{reporter} did not list the replicas\nnext: morpheus doctor {id}"));
+            for (node, response) in &responses.latest {
+                match &response.result {
+                    Ok(Some(lagging)) if lagging.is_empty() => return Break(Ok(())),
+                    Ok(Some(lagging)) => {
+                        let names = format_name_list(lagging);
+                        let phase = "waiting for replicas to catch up";
+                        progress.set_status(id, phase);
+                        progress.set_wait(id, WaitKind::Normal, &format!("{phase}: {names}"));
+                        result = behind(format!(
+                            "these replicas did not catch up within {} s: {names}\nnext: morpheus stream list {id}",
+                            timeout.as_secs()
+                        ));
                     }
-                    let names = format_name_list(&lagging);
-                    let label = self.record.id.as_str();
-                    let phase = "waiting for replicas to catch up";
-                    progress.set_status(label, phase);
-                    progress.set_wait(label, WaitKind::Normal, &format!("{phase}: {names}"));
-                    let message = format!(
-                        "these replicas did not catch up within {} s: {names}\nnext: morpheus stream list {}",
-                        timeout.as_secs(),
-                        self.record.id
-                    );
-                    CliError::new(Reason::ReplicasBehind, message)
+
+                    Err(error) if response.is_silent() => return Break(Err(error.clone())),
+                    Err(error) if node == reporter => result = Err(error.clone()),
+                    Ok(None) | Err(_) => {}
                 }
-                Err(error) if failures + 1 == MAX_READ_FAILURES => return Err(error),
-                Err(error) => {
-                    failures += 1;
-                    error
-                }
-            };
-            poller.pause_or(error).await?;
-        }
+            }
+            Continue(result)
+        };
+        MemberWait { members: nodes, timeout }.until(ask, judge).await
     }
 }

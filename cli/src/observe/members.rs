@@ -235,7 +235,7 @@ impl LocatedForest<'_> {
         let target = self.target(node.as_str()).or_else(|_| {
             let entries = self.provider.registry_client().read(&self.record.id)?.entries(&self.record.id);
             NodeProbeAddress::from_entries(&entries, node)
-.or_else(|| self.target_or_machine(node).ok())
+                .or_else(|| self.target_or_machine(node).ok())
                 .ok_or_else(|| silent(format!("{node} has no registry entry")))
         })?;
         Ok(self.provider.http().health(&target).await.map_err(|err| silent(err.to_string()))?.report)

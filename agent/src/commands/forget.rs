@@ -1,6 +1,9 @@
 //! `forest-agent forget NODE`: records that a node is permanently dead. The agents of the remaining nodes then
 //! peer-remove it from the meta group and delete it from the registry. With `--rescue`, the command first restores the
 //! quorum that was lost with the node. With `--compromised`, nothing that the node says or has written counts.
+//!
+//! Only one node leaves at a time, and none can without a quorum. A rescue therefore takes over another node's departure.
+//! It removes that node too if its engine has been told to stop. Otherwise the node begins again after the rescue.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -165,20 +168,26 @@ impl ForgetDeadNodeOutput {
 impl ForgetDeadNodeCommand<'_> {
     /// Removes `nodes`. A dry run breaks off with the plan once all preconditions have been checked.
     async fn run(
-        self,
+        mut self,
         mut nodes: Vec<NodeId>,
     ) -> Result<ControlFlow<NodeDataGuard, ForgetDeadNodeOutput>, AgentCliCommandError> {
         let dir = self.registrar.open_dir().await.map_err(register::to_command_error)?;
         let (registry, record) = self.read_cluster_state(&dir).await?;
         // A revoked node counts as removed although it may still be in the meta group.
-        nodes.retain(|node| self.compromised || !self.is_removed(node, &registry, &record));
-        // An interrupted rescue may still have to scale the streams down.
+        nodes.retain(|node| self.compromised || self.rescue || !self.is_removed(node, &registry, &record));
         if nodes.is_empty() && !self.rescue {
             let output = ForgetDeadNodeOutput { already_removed: true, ..ForgetDeadNodeOutput::default() };
             return Ok(ControlFlow::Continue(output));
         }
         for node in &nodes {
             self.check_removable(node, &registry, &record).await?;
+        }
+        if let Some(leaving) =
+            record.leaving.as_ref().filter(|leaving| leaving.stage > NodeLeaveStage::Moving)
+            && !self.names.contains(&leaving.node)
+        {
+            nodes.extend(leaving.node.parse::<NodeId>());
+            self.names.push(leaving.node.clone());
         }
         // A removal that has begun blocks all others, and so does a witness on a dead node.
         nodes.sort_by_key(|node| {
@@ -190,7 +199,7 @@ impl ForgetDeadNodeCommand<'_> {
         let listed = self.names.join(", ");
         // The daemon must be running, because it takes part in the removal.
         daemon_report(self.settings).await?;
-        let quorum_needed = self.rescue_quorum(&registry).await;
+        let quorum_needed = self.rescue_quorum(&registry, &record).await;
         let mut leader = rescue::wait_for_lasting_meta_leader(self.settings, &self.names).await?;
         // A compromised node can have taken the witness's vote as well as its own, which leaves exactly half of them.
         if leader.is_none()
@@ -229,6 +238,9 @@ impl ForgetDeadNodeCommand<'_> {
             strays = self.find_stray_voters(&registry, &record).await?;
         }
         stray_voters::remove(self.settings, &strays).await?;
+        if self.takes_over_departure() {
+            self.remove_stranded_witnesses(&dir).await?;
+        }
         let mut mover = None;
         if let Err(err) = self.prepare_streams(&mut mover).await
             && !self.safety.accept_data_loss
@@ -252,6 +264,29 @@ impl ForgetDeadNodeCommand<'_> {
         }))
     }
 
+    /// Returns whether another node's departure is taken over. A revocation permits a rescue whenever data may be lost,
+    /// which is no reason to interrupt another node.
+    fn takes_over_departure(&self) -> bool {
+        self.rescue && !self.compromised && EngineProperties::of(self.settings).has_system_user
+    }
+
+    /// Removes the witnesses that an unfinished departure leaves behind: the leaving node's own, and a replacement on a
+    /// dead node, for which the departure would wait indefinitely. A survivor then starts a new one.
+    async fn remove_stranded_witnesses(&self, dir: &OpenedShare) -> Result<(), AgentCliCommandError> {
+        let (_, record) = self.read_cluster_state(dir).await?;
+        let Some(leaving) = record.leaving else { return Ok(()) };
+        let dead = record.witness.filter(|witness| self.names.contains(&witness.node));
+        for name in dead.into_iter().chain(leaving.witness).map(|witness| witness.name) {
+            stray_voters::remove(self.settings, std::slice::from_ref(&name)).await?;
+            self.cluster_records
+                .update(dir, move |secrets| {
+                    Ok(secrets.unassign_witness(&name).or_else(|| secrets.clear_leaving_witness(&name)))
+                })
+                .await?;
+        }
+        Ok(())
+    }
+
     /// Returns the voters that are removed together with a compromised node, because no command can name them.
     async fn find_stray_voters(
         &self,
@@ -268,18 +303,30 @@ impl ForgetDeadNodeCommand<'_> {
 
     /// Returns the quorum that a rescue sets: a majority of the survivors, so that they cannot elect two leaders. Other
     /// nodes may be dead along with a dead one, so they count only if they have a route. Next to a compromised node they run.
-    async fn rescue_quorum(&self, registry: &Registry) -> u64 {
-        let routez = async {
-            MonitoringClient::new(REQUEST_TIMEOUT).ok()?.routez(self.settings.listen.monitor).await.ok()
+    async fn rescue_quorum(&self, registry: &Registry, record: &SharedClusterRecord) -> u64 {
+        let read = async {
+            let monitor = MonitoringClient::new(REQUEST_TIMEOUT).ok()?;
+            let address = self.settings.listen.monitor;
+            let meta = monitor.jsz(address).await.ok().and_then(|jsz| jsz.meta_cluster);
+            Some((monitor.routez(address).await.ok()?, meta.map_or(0, |meta| meta.cluster_size)))
         };
-        let routez = routez.await.unwrap_or_default();
+        let (routez, voters) = read.await.unwrap_or_default();
         let runs = |node: &str| {
             self.compromised || node == self.settings.node.as_str() || routez.server_id(node).is_some()
         };
         let entries = registry.entries(&self.settings.forest);
         let survivors =
             entries.iter().filter(|entry| !self.names.contains(&entry.id) && runs(&entry.id)).count();
-        u64::try_from(survivors / 2 + 1).unwrap_or(1)
+        // The witness that a departure has started may not have become a voter yet.
+        let nodes: BTreeSet<_> = entries.iter().map(|entry| &entry.id).chain(&self.names).collect();
+        let has_witness = self.takes_over_departure()
+            && voters > nodes.len() as u64
+            && record
+                .witness
+                .as_ref()
+                .is_some_and(|witness| !self.names.contains(&witness.node) && runs(&witness.name));
+        let votes = survivors + usize::from(has_witness);
+        u64::try_from(votes / 2 + 1).unwrap_or(1)
     }
 
     async fn ensure_mover<'a>(
@@ -376,7 +423,9 @@ impl ForgetDeadNodeCommand<'_> {
             let message = format!("cannot forget {node}: it is the node that this command is running on");
             return Err(Fault::new(Reason::NodeAlive, message).into());
         }
-        if let Some(leaving) = record.leaving.as_ref().filter(|leaving| !self.names.contains(&leaving.node)) {
+        if let Some(leaving) = record.leaving.as_ref().filter(|leaving| !self.names.contains(&leaving.node))
+            && !self.takes_over_departure()
+        {
             let stage =
                 if leaving.stage == NodeLeaveStage::Stopped { "is being removed" } else { "is leaving" };
             let error = anyhow!(
@@ -385,11 +434,11 @@ impl ForgetDeadNodeCommand<'_> {
             );
             return Err(AgentCliCommandError::new(Reason::Busy, error));
         }
-        if self.compromised {
+        if self.compromised || self.is_removed(node, registry, record) {
             return Ok(());
         }
         let Some(entry) = self.registry_entry(node, registry) else {
-            if record.leaving.is_some() {
+            if record.leaving.as_ref().is_some_and(|leaving| self.names.contains(&leaving.node)) {
                 return Ok(());
             }
             let known_nodes: Vec<_> =
@@ -427,14 +476,28 @@ impl ForgetDeadNodeCommand<'_> {
     /// Records that `node` is dead, and waits until the agents have removed it.
     async fn remove(&self, node: &NodeId, dir: &OpenedShare) -> Result<(), AgentCliCommandError> {
         let dead = node.clone();
+        let takes_over = self.takes_over_departure();
         self.cluster_records
-            .update(dir, move |secrets| Ok(secrets.mark_dead(&dead, Timestamp::now())))
+            .update(dir, move |secrets| {
+                let now = Timestamp::now();
+                Ok(secrets.mark_dead(&dead, now).or_else(|| {
+                    let leaving = secrets.record()?.leaving.as_ref().filter(|_| takes_over)?;
+                    secrets.cancel_leave(&leaving.node.parse().ok()?)?.mark_dead(&dead, now)
+                }))
+            })
             .await?;
         let poller = Poller::new(REMOVAL_TIMEOUT, POLL_INTERVAL);
         loop {
             let (registry, record) = self.read_cluster_state(dir).await?;
             if self.is_removed(node, &registry, &record) {
                 return Ok(());
+            }
+            // A rescue needs the lock that this command holds.
+            if EngineProperties::of(self.settings).has_system_user
+                && matches!(rescue::wait_for_meta_leader(self.settings, &self.names).await, Ok(None))
+            {
+                let message = format!("the meta group lost its quorum while {node} was being removed");
+                return Err(Fault::new(Reason::QuorumLost, message).into());
             }
             let message = format!(
                 "timed out waiting for {node} to be removed; the removal continues in the background"

@@ -27,7 +27,9 @@ impl Executor<'_> {
                 Some(ServerOperation::Recreate { nodes: node_names(&start.emptied) })
             }
             Operation::RemoveNodes(removal) => Some(self.removal_of_servers(removal).await?),
-            Operation::Rescue(lost) => Some(ServerOperation::Remove { nodes: node_names(lost) }),
+            Operation::Rescue(lost) => {
+                Some(ServerOperation::Remove { nodes: node_names(&self.removed_by_rescue(lost)) })
+            }
             Operation::Task(task) => task.server_operation(),
             _ => None,
         };

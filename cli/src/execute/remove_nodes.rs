@@ -10,6 +10,7 @@ use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::rpc;
+use forest_core::signed_document::MemberState;
 
 use crate::error::CliError;
 use crate::execute::{Executor, replacement};
@@ -105,9 +106,18 @@ impl Executor<'_> {
         }
         let survivor = probes
             .into_iter()
-            .find(|probe| probe.health.as_ref().is_ok_and(|health| health.report.jetstream.is_some()));
+            .filter(|probe| probe.health.as_ref().is_ok_and(|health| health.report.jetstream.is_some()))
+            .min_by_key(|probe| {
+                self.document.membership.state_of(&probe.target.node) != Some(MemberState::Active)
+            });
         let message = "no surviving server is running; run `morpheus doctor FOREST`";
         survivor.map(|probe| probe.target.node).ok_or_else(|| CliError::new(Reason::QuorumLost, message))
+    }
+
+    /// Returns the `lost` nodes, and the revoked ones that may still be peers.
+    pub(super) fn removed_by_rescue(&self, lost: &[NodeId]) -> Vec<NodeId> {
+        let revoked = journal::unfinished_lockouts(&self.document).filter(|node| !lost.contains(node));
+        lost.iter().cloned().chain(revoked).collect()
     }
 
     /// Has a survivor restore the quorum and peer-remove the `lost` nodes. Their machines stay until that has worked.
@@ -120,7 +130,7 @@ impl Executor<'_> {
         let id = &self.forest.record.id;
         let registry = self.share().read(id)?;
         let mut nodes = Vec::new();
-        for node in lost {
+        for node in &self.removed_by_rescue(lost) {
             if registry.tombstone(id, node).is_some() || self.has_entry(node)? {
                 nodes.push(node.clone());
             }

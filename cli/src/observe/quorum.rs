@@ -1,6 +1,8 @@
 //! Decides whether a forest can regain its quorum with the stores that it has left, and otherwise what saves its data.
 //! This module does no I/O.
 
+use std::collections::BTreeSet;
+
 use forest_core::binary::EngineKind;
 use forest_core::health::{HealthCheckName, HealthReport};
 use forest_core::id::NodeId;
@@ -10,7 +12,7 @@ use forest_core::version::NatsVersion;
 
 use crate::error::CliError;
 use crate::machines::NodeMachine;
-use crate::observe::state::{ObservedForest, node_names};
+use crate::observe::state::{ObservedForest, node_names, reports_meta_leader};
 
 /// The first version of nats-server with `$JS.API.META.RESCUE`.
 const MIN_RESCUE_VERSION: NatsVersion = NatsVersion::new(2, 15, 0);
@@ -67,8 +69,13 @@ impl ObservedForest {
     /// Returns whether the voters other than `missing` have most of the votes.
     pub(crate) fn has_quorum_without(&self, missing: &[NodeId]) -> bool {
         let votes = |node: &NodeId| 1 + usize::from(self.node(node).hosts_witness);
-        let (lost, kept): (Vec<_>, Vec<_>) =
+        let (mut lost, mut kept): (BTreeSet<_>, BTreeSet<_>) =
             self.voters().into_iter().partition(|node| missing.contains(node));
+        // Only a meta leader can remove the outgoing voters. Until then they count towards the size of the group.
+        if !lost.is_empty() && !self.reports().any(reports_meta_leader) {
+            kept.retain(|node| !self.outgoing_voters.contains(node));
+            lost.extend(self.outgoing_voters.iter().cloned());
+        }
         kept.iter().map(votes).sum::<usize>() > lost.iter().map(votes).sum()
     }
 

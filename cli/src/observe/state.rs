@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
 use forest_core::binary::EngineKind;
+use forest_core::cluster_record::NodeLeaveStage;
 use forest_core::health::{HealthCheckName, HealthReport, HealthStatus};
 use forest_core::id::NodeId;
 use forest_core::node_key::NodePublicKey;
@@ -39,6 +40,8 @@ pub(crate) struct ObservedForest {
     pub(crate) uses_global_account: bool,
     /// The drift that the provider would repair. It is read only for a repair, because that may take a login to each machine.
     pub(crate) drift: Option<MachineDrift>,
+    /// The nodes that have stopped voting permanently, and whose removal from the meta group may be unfinished.
+    pub(crate) outgoing_voters: BTreeSet<NodeId>,
     /// The reason why the share cannot be used. The registry was then read from a copy.
     pub(crate) share_outage: Option<CliError>,
 }
@@ -70,6 +73,7 @@ impl ObservedForest {
             declarations: None,
             uses_global_account: false,
             drift: None,
+            outgoing_voters: BTreeSet::new(),
             share_outage: None,
         }
     }
@@ -116,9 +120,18 @@ impl ObservedForest {
             .as_ref()
             .and_then(|cluster| cluster.record())
             .is_some_and(|record| !record.has_named_accounts);
+        let stopped = leaving.filter(|leaving| leaving.stage > NodeLeaveStage::Moving);
+        // A revoked node keeps its machine until its lockout has finished.
+        let outgoing_voters = document
+            .revocations()
+            .map(|former| former.id.clone())
+            .filter(|node| forest.nodes.machines.contains_key(node) && document.key_of(node).is_none())
+            .chain(stopped.and_then(|leaving| leaving.node.parse().ok()))
+            .collect();
         Ok(Self {
             reading: Some(reading),
             nodes,
+            outgoing_voters,
             uses_global_account,
             share_outage: share.outage(),
             ..Self::new(document)

@@ -14,6 +14,7 @@ use serde::Deserialize;
 use serde_json::json;
 
 use crate::error::CliError;
+use crate::plan::task::Task;
 use crate::plan::{NodeChange, NodeRemoval, NodeStart, Operation, RollingChange};
 
 /// Returns the operations that remain of `record`.
@@ -34,6 +35,14 @@ pub(crate) fn remaining(record: &OperationRecord) -> Result<Vec<Operation>, CliE
 pub(crate) fn resumable(document: &ForestDocument) -> impl Iterator<Item = Operation> {
     let records = document.unfinished_operations().filter(|record| document.vouches_for(record));
     records.flat_map(|record| remaining(record).unwrap_or_default())
+}
+
+/// Returns the revoked nodes whose lockouts are unfinished.
+pub(crate) fn unfinished_lockouts(document: &ForestDocument) -> impl Iterator<Item = NodeId> {
+    resumable(document).filter_map(|operation| match operation {
+        Operation::Task(Task::LockOut(node)) => Some(node),
+        _ => None,
+    })
 }
 
 /// Stores `operations` in `record`, which ends with `outcome` if there are none.

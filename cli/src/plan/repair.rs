@@ -38,7 +38,9 @@ impl Target {
                 return Ok(false);
             }
             self.give_up(&resumed.lost, observed)?;
-            return Ok(is_complete);
+            // The rescue removes the revoked nodes too, because no stream gets its majority back while they are peers.
+            self.tasks.extend(journal::unfinished_lockouts(&observed.document).map(Task::LockOut));
+            return Ok(journal::resumable(&observed.document).all(|operation| self.covers(&operation)));
         }
         if observed.lost_quorum().is_some() {
             return Ok(is_complete);
@@ -134,10 +136,8 @@ impl Planner<'_> {
             leftover.id.parse().ok().and_then(|node| self.target.state_of(&node)).is_none()
         });
         // A lockout gives up its machine itself, without logging in, and only once any loss of data has been accepted.
-        for operation in journal::resumable(&self.observed.document) {
-            if let Operation::Task(Task::LockOut(node)) = operation {
-                leftovers.retain(|leftover| leftover.id != node.as_str());
-            }
+        for node in journal::unfinished_lockouts(&self.observed.document) {
+            leftovers.retain(|leftover| leftover.id != node.as_str());
         }
         for OrphanedResource { kind, id } in &leftovers {
             self.describe(

@@ -4,6 +4,7 @@
 
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
+use forest_core::signed_document::MemberState;
 
 use crate::error::CliError;
 use crate::observe::state::ObservedForest;
@@ -12,11 +13,18 @@ use crate::plan::summary::ChangeAction;
 use crate::plan::{Operation, Planner, Target};
 
 impl Target {
-    /// Declares that the members `nodes` will never return.
+    /// Declares that the members `nodes` will never return. If only leaving members survive, those that still serve stay.
     ///
     /// # Errors
     /// Fails if no member would remain.
     pub(crate) fn give_up(&mut self, nodes: &[NodeId], observed: &ObservedForest) -> Result<(), CliError> {
+        let mut survivors = self.document.membership.ids();
+        survivors.retain(|node| !nodes.contains(node) && !self.lost.contains(node));
+        if survivors.iter().all(|node| self.state_of(node) == Some(MemberState::Leaving)) {
+            survivors
+                .retain(|node| observed.node(node).is_registered && !observed.outgoing_voters.contains(node));
+            survivors.iter().for_each(|node| self.keep_member(node));
+        }
         self.remove_members(nodes, true, observed)?;
         self.lost.append(&mut self.leaving);
         self.lost.sort();

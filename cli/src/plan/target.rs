@@ -92,7 +92,11 @@ impl Target {
                 NodeChange::EngineFiles(_) => self.file_deployment.is_some(),
             },
             Operation::StartNodes(start) => includes(&self.joining, &start.joining, MemberState::Joining),
-            Operation::RemoveNodes(removal) => includes(&self.leaving, &removal.nodes, MemberState::Leaving),
+            Operation::RemoveNodes(removal) => includes(
+                &[self.leaving.as_slice(), &self.lost].concat(),
+                &removal.nodes,
+                MemberState::Leaving,
+            ),
             Operation::Rescue(lost) => includes(&self.lost, lost, MemberState::Leaving),
             Operation::Task(earlier) => self.tasks.iter().any(|task| task.supersedes(earlier)),
             Operation::DeliverDocument { .. }

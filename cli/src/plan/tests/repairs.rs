@@ -103,6 +103,18 @@ fn one_of_two_nodes_has_a_quorum_only_with_the_witness() {
 }
 
 #[test]
+fn voter_that_is_being_removed_counts_against_a_quorum_without_a_leader() {
+    let mut observed = inspect(&forest_without(2, &[2]));
+    for (id, state) in &mut observed.nodes {
+        state.hosts_witness = *id == node(1);
+        state.report.iter_mut().for_each(|report| report.leader = None);
+    }
+    assert_eq!(stages(&observed, &[2]), Err(Reason::NotSupported));
+    observed.outgoing_voters.insert(node(3));
+    assert_eq!(stages(&observed, &[2]).unwrap(), "restoring the quorum without 2");
+}
+
+#[test]
 fn rescue_must_be_needed_and_name_exactly_the_nodes_that_do_not_answer() {
     let observed = inspect(&forest_without(5, &[3, 4, 5]));
     assert_eq!(stages(&observed, &[3, 4, 5]).unwrap(), "restoring the quorum without 3, 4, 5");

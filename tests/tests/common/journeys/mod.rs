@@ -228,6 +228,18 @@ journeys! {
         rescue::killed_rescue_is_resumed(3),
     }
 
+    Slow rescue_during_a_revocation on local {
+        rescue::rescue_finishes_a_revocation(3),
+    }
+
+    Slow rescue_during_a_shrink on local {
+        rescue::rescue_removes_a_node_that_has_stopped_to_leave(3),
+    }
+
+    Slow rescue_by_a_leaving_node on local {
+        rescue::rescue_keeps_a_leaving_node_that_alone_survives(3),
+    }
+
     Slow impossible_rescue on local {
         rescue::restarted_survivor_needs_a_restore(3),
     }

@@ -1,6 +1,7 @@
 //! The steps in which a forest loses most of its nodes permanently.
 
 use forest_tests::application_probe::{REPLICATED_STREAM, SINGLE_STREAM};
+use forest_tests::cloud::cli_host::wait_for_output;
 use forest_tests::command::RunningCommand;
 use forest_tests::nats;
 use forest_tests::wait::{wait_for_value, wait_until};
@@ -10,6 +11,7 @@ use super::agreement::{Journey, doctor_findings};
 use super::commands::wait_for_replicated_mqtt_feeds;
 use super::forest::{JourneyForest, JourneyNode};
 use crate::common::schema::assert_matches_schema;
+use crate::common::streams::scale_up_streams;
 
 pub(super) fn rescue_keeps_the_survivors_data(journey: &mut Journey) {
     let forest = &mut journey.forest;
@@ -119,6 +121,81 @@ pub(super) fn restarted_survivor_needs_a_restore(journey: &mut Journey) {
     // The user's key was deleted with the user.
     forest.run_ok("user remove grove probe");
     forest.apply("").assert_exit_code(0);
+}
+
+pub(super) fn rescue_finishes_a_revocation(journey: &mut Journey) {
+    let forest = &mut journey.forest;
+    let nodes = forest.nodes();
+    let (revoke, record) =
+        start_departure(forest, "auth revoke grove grove-node-3", |record| record["witness"].is_object());
+    let (lost, survivors) = destroy_witness_host(forest, &nodes[..2], &record);
+    let revoked = wait_for_output(revoke);
+    assert_ne!(revoked.code, Some(0), "{revoked:?}");
+    wait_for_advice(forest, &format!("`morpheus {}`", rescue_command(&lost)));
+
+    forest.run_ok(&rescue_command(&lost));
+
+    assert_eq!(forest.nodes(), survivors);
+}
+
+pub(super) fn rescue_removes_a_node_that_has_stopped_to_leave(journey: &mut Journey) {
+    let forest = &mut journey.forest;
+    let nodes = forest.nodes();
+    let (shrink, record) =
+        start_departure(forest, "shrink grove grove-node-3", |record| record["leaving"]["stage"] != "moving");
+    let (lost, survivors) = destroy_witness_host(forest, &nodes[..2], &record);
+    drop(shrink);
+    wait_for_advice(forest, &format!("`morpheus {}`", rescue_command(&lost)));
+
+    // The machine of the node that has left is deleted by a plan of its own.
+    forest.run(&rescue_command(&lost)).assert_exit_code(4);
+    forest.run_ok("node repair grove");
+
+    assert_eq!(forest.nodes(), survivors);
+}
+
+pub(super) fn rescue_keeps_a_leaving_node_that_alone_survives(journey: &mut Journey) {
+    let forest = &mut journey.forest;
+    let mut lost = forest.nodes();
+    let survivor = lost.pop().unwrap();
+    let (shrink, _) = start_departure(forest, "shrink grove grove-node-3", |_| true);
+    lost.iter().for_each(|node| forest.destroy(node));
+    drop(shrink);
+    wait_for_advice(forest, &format!("`morpheus {}`", rescue_command(&lost)));
+
+    forest.run_ok(&rescue_command(&lost));
+
+    assert_eq!(forest.nodes(), [survivor]);
+}
+
+/// Gives every node all of the probe's data, and starts `morpheus LINE`. Returns the command and the cluster record once a
+/// node is leaving and the record `is_awaited`.
+fn start_departure(
+    forest: &JourneyForest,
+    line: &str,
+    is_awaited: fn(&Value) -> bool,
+) -> (RunningCommand, Value) {
+    scale_up_streams(&forest.connect(), &[SINGLE_STREAM], 3);
+    wait_for_replicated_mqtt_feeds(forest);
+    let path = forest.share_dir().join("secrets/grove.json");
+    let command = RunningCommand::new(&mut forest.command(line));
+    let read = || serde_json::from_slice(&std::fs::read(&path).unwrap_or_default()).unwrap_or(Value::Null);
+    let record = wait_for_value("the node is leaving", read, |record| {
+        record["leaving"].is_object() && is_awaited(record)
+    });
+    (command, record)
+}
+
+/// Destroys the one of `nodes` to which `record` assigns the witness. Returns it, and the others.
+fn destroy_witness_host(
+    forest: &mut JourneyForest,
+    nodes: &[JourneyNode],
+    record: &Value,
+) -> (Vec<JourneyNode>, Vec<JourneyNode>) {
+    let (lost, survivors): (Vec<_>, Vec<_>) =
+        nodes.iter().cloned().partition(|node| record["witness"]["node"] == node.id);
+    forest.destroy(&lost[0]);
+    (lost, survivors)
 }
 
 /// Returns the node with the probe's single replica, and a majority of the nodes that does not include it.

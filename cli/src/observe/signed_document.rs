@@ -57,6 +57,7 @@ fn most_have_content(own: &ForestDocument, of_nodes: Vec<ForestDocument>) -> boo
         document.instance.clone_from(&own.instance);
         document.counter = own.counter;
         document.operators.clone_from(&own.operators);
+        document.former_operators.clone_from(&own.former_operators);
         document.next_root.clone_from(&own.next_root);
         document
     });
@@ -223,7 +224,7 @@ mod tests {
         let mut same = own.clone();
         same.instance = "b".to_owned();
         same.counter = 7;
-        same.operators = vec![key()];
+        same.set_operators(vec![key()]);
         let mut other = own.clone();
         other.spec.nodes = Some(5);
         let mut newer = own.clone();

@@ -3,13 +3,15 @@
 use std::fs;
 
 use forest_core::node_key::NodeKey;
+use forest_core::registry::SingleInstanceLock;
 use forest_core::signed_document::OperatorKey;
+use forest_tests::command::RunningCommand;
 use forest_tests::wait::{wait_for_value, wait_until};
 use forest_tests::{command, signed};
 use serde_json::{Value, json};
 
 use crate::common::backup::add_message;
-use crate::common::cli_host::LocalForestCliFixture;
+use crate::common::cli_host::{LocalForestCliFixture, kill_matching};
 use crate::common::schema::assert_matches_schema;
 
 impl LocalForestCliFixture {
@@ -99,6 +101,36 @@ fn document_from_a_private_copy_of_the_share_does_not_bring_back_a_revoked_node(
     assert_eq!(cli.run_ok(&["env", "grove"])["variables"], json!(["TOKEN"]));
     cli.run_ok(&["user", "add", "grove", "app", "--unrestricted"]);
     add_message(&cli.connect_as("app"), "orders", 2, "order");
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn recovery_that_is_killed_after_the_first_node_can_be_repeated() {
+    let cli = LocalForestCliFixture::new();
+    cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
+    cli.run_ok(&["user", "add", "grove", "app"]);
+    let key = &*signed::OPERATOR_KEY;
+    let recover = ["auth", "operator", "recover", "grove"];
+    let nodes = cli.state.path().join("morpheus/local/forests/grove");
+    let follows_key = |node: &str| {
+        let document = fs::read_to_string(nodes.join(node).join("state/signed-document.json")).unwrap();
+        document.contains(&key.public_key().to_string())
+    };
+    // The second node cannot pin a key while this lock is held.
+    let lock = SingleInstanceLock::acquire(&nodes.join("grove-node-2/state/upgrade.lock")).unwrap();
+    let recovery =
+        RunningCommand::new(cli.command(&recover).env("MORPHEUS_OPERATOR_KEY", key.seed().expose()));
+    wait_until("the first node follows the new key", || follows_key("grove-node-1").then_some(()));
+    drop(recovery);
+    kill_matching(&cli, "forest-agent rpc");
+    drop(lock);
+    assert!(!follows_key("grove-node-2"));
+
+    assert_eq!(cli.run_as(key, &recover)["error"], Value::Null);
+
+    assert!(follows_key("grove-node-2") && follows_key("grove-node-3"));
+    assert_eq!(cli.run_as(key, &["user", "add", "grove", "shop"])["error"], Value::Null);
+    assert_eq!(cli.user_names(), ["app", "shop"]);
 }
 
 #[test]

@@ -1,12 +1,20 @@
 //! The view of all servers that operations need in order to check their results.
 
+use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::sync::Arc;
+use std::time::Duration;
 
 use forest_core::streams::StreamInventory;
+use forest_core::wait::Poller;
 use futures::future::BoxFuture;
+use tokio::time::Instant;
 
 use crate::error::NatsServerRequestError;
+
+/// Time for which a server must be down before an operation gives up on it. An agent restarts a crashed server sooner.
+const OUTAGE_TIMEOUT: Duration = Duration::from_secs(10);
+const OUTAGE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Reads what each server itself reports. The JetStream API offers only a leader's view, in which a replica can be
 /// current while it is still empty (measured with 2.12.8 and 2.15.1).
@@ -18,5 +26,27 @@ pub trait ClusterObserver: Debug + Send + Sync {
     /// [`check_all_caught_up`](crate::monitor::check_all_caught_up).
     fn check_ready_for_replicas(&self) -> BoxFuture<'_, Result<(), NatsServerRequestError>> {
         Box::pin(async { Ok(()) })
+    }
+}
+
+/// Waits until a node that is not `ignored` has been down for ten seconds, and returns a message that names it. A server
+/// that only responds late is not down.
+pub async fn wait_for_outage(observer: &dyn ClusterObserver, ignored: &[String]) -> String {
+    let poller = Poller::without_timeout(OUTAGE_POLL_INTERVAL);
+    let mut down_since = BTreeMap::new();
+    loop {
+        poller.pause().await;
+        let Ok(inventory) = observer.inventory().await else { continue };
+        let mut previous = std::mem::take(&mut down_since);
+        for node in &inventory.unread_nodes {
+            if node.may_be_running || ignored.contains(&node.node_id) {
+                continue;
+            }
+            let since = previous.remove(&node.node_id).unwrap_or_else(Instant::now);
+            if since.elapsed() >= OUTAGE_TIMEOUT {
+                return format!("{} stopped responding ({})", node.node_id, node.error);
+            }
+            down_since.insert(node.node_id.clone(), since);
+        }
     }
 }

@@ -10,6 +10,7 @@ use forest_core::streams::{BalanceOptions, BalancePlan, LeaderTransfer, ReplicaM
 use forest_core::wait::Poller;
 use forest_jetstream::error::NatsServerRequestError;
 use forest_jetstream::mover::{MoveStatus, ReplicaGoal, ReplicaGoals, ReplicaMover, ReplicaMoverOptions};
+use forest_jetstream::observer::wait_for_outage;
 
 use super::ControlOperation;
 use crate::fault::Fault;
@@ -28,14 +29,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 impl ControlOperation {
     pub(super) async fn rebalance(&mut self, request: &Rebalance) -> Result<BalancePlan, Fault> {
-        match tokio::time::timeout(request.timeout, self.plan_and_balance(request)).await {
-            Ok(result) => result,
-            Err(_) => Err(incomplete(format!(
-                "timed out after {} s while {}",
-                request.timeout.as_secs(),
-                self.last_note
-            ))),
-        }
+        let streams = self.daemon.streams.clone();
+        let cause = tokio::select! {
+            result = tokio::time::timeout(request.timeout, self.plan_and_balance(request)) => match result {
+                Ok(result) => return result,
+                Err(_) => format!("timed out after {} s", request.timeout.as_secs()),
+            },
+            outage = wait_for_outage(&streams, &[]) => outage,
+        };
+        Err(incomplete(format!("{cause} while {}", self.last_note)))
     }
 
     async fn plan_and_balance(&mut self, request: &Rebalance) -> Result<BalancePlan, Fault> {

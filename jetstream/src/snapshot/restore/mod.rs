@@ -38,7 +38,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{ProgressCallback, SnapshotError, SnapshotSource, StreamBackupRecord};
 use crate::client::NatsClient;
-use crate::observer::ClusterObserver;
+use crate::observer::{ClusterObserver, wait_for_outage};
 use crate::quirks::restarts_sourcing_after_restore;
 pub use crate::snapshot::record::SourceProgress;
 use crate::source_position::SourcePinOutcome;
@@ -64,6 +64,8 @@ pub struct PreparedRestore {
     /// The step for each stream of `plan`.
     steps: Vec<StreamRestoreStep>,
     overwrite: bool,
+    /// The nodes that were already down when the restore was planned.
+    down_nodes: Vec<String>,
 }
 
 /// Plans the restore of `records` into the accounts that `nats` reaches. `varz` describes the server to which that is connected.
@@ -120,6 +122,7 @@ pub async fn prepare_restore(
         let limits = serde_json::from_value(info["limits"].take()).map_err(|err| refusal(err.to_string()))?;
         accounts.insert(account.to_owned(), limits);
     }
+    let down_nodes = inventory.unread_nodes.iter().map(|node| node.node_id.clone()).collect();
     let destination = RestoreDestination {
         target,
         version,
@@ -131,7 +134,7 @@ pub async fn prepare_restore(
         now: Timestamp::now(),
     };
     let (plan, steps) = plan_backup_restore(records, &destination, overwrite);
-    Ok(PreparedRestore { nats, observer, plan, steps, overwrite })
+    Ok(PreparedRestore { nats, observer, plan, steps, overwrite, down_nodes })
 }
 
 impl PreparedRestore {
@@ -220,12 +223,14 @@ impl PreparedRestore {
         cancel: &CancellationToken,
     ) -> Result<RestoreReport, Fault> {
         self.require_no_blockers()?;
+        let cancel = &cancel.child_token();
         let restorer =
             StreamRestorer { nats: &self.nats, observer: Some(&self.observer), source, progress, cancel };
         let mut restored = BTreeMap::new();
         let mut deleted = Vec::new();
         for batch in self.batches(source, |action| action != StreamRestoreAction::Keep) {
-            let result = self.restore_batch(&restorer, &batch, &mut deleted, &mut restored).await;
+            let work = self.restore_batch(&restorer, &batch, &mut deleted, &mut restored);
+            let result = self.cancel_on_outage(Box::pin(work), cancel).await;
             deleted.retain(|name| !restored.contains_key(name));
             result.map_err(|mut fault| {
                 if !deleted.is_empty() {
@@ -254,6 +259,23 @@ impl PreparedRestore {
             stream.bytes = contents.bytes;
         }
         Ok(RestoreReport { streams, safety_backup: None })
+    }
+
+    /// Runs `work`, and cancels it if a node goes down. The meta leader keeps placing replicas on that node for minutes,
+    /// so further attempts would fail too.
+    async fn cancel_on_outage(
+        &self,
+        mut work: impl Future<Output = Result<(), Fault>> + Unpin,
+        cancel: &CancellationToken,
+    ) -> Result<(), Fault> {
+        let outage = tokio::select! {
+            result = &mut work => return result,
+            outage = wait_for_outage(&*self.observer, &self.down_nodes) => outage,
+        };
+        cancel.cancel();
+        // The cancelled work still deletes its unfinished streams.
+        _ = work.await;
+        Err(Fault::new(Reason::RestoreFailed, format!("{outage} during the restore")))
     }
 
     /// Adds each stream to `deleted` and to `restored` as that happens, and returns the first failure.

@@ -253,7 +253,7 @@ pub(super) fn kill_at(forest: &JourneyForest, line: &str, stage: KillStage) {
 }
 
 /// Returns the condition that a command which starts now has reached `stage`.
-fn watch_for(forest: &JourneyForest, stage: KillStage) -> Box<dyn Fn() -> bool + '_> {
+pub(super) fn watch_for(forest: &JourneyForest, stage: KillStage) -> Box<dyn Fn() -> bool + '_> {
     match stage {
         Locked => {
             let names = || dir_entry_names(&forest.share_dir());

@@ -9,6 +9,7 @@ mod agreement;
 mod balance;
 mod churn;
 mod commands;
+mod deaths;
 mod deploy;
 mod external;
 mod faults;
@@ -183,6 +184,12 @@ journeys! {
 
     Slow killed_revocations on local {
         interrupted::killed_revocations(5),
+    }
+
+    Slow deaths_during_commands on local {
+        deaths::restore_names_the_dead_node(3),
+        deaths::rebalance_names_the_dead_node(3),
+        deaths::grow_names_the_dead_member(4),
     }
 
     Slow gates on local {

@@ -157,6 +157,41 @@ pub async fn fetch_server_info(
     serde_json::from_value(server).map_err(|err| to_error(err.to_string().into()))
 }
 
+/// Makes the server `name` broadcast its statistics, and waits until they have reached the meta leader.
+///
+/// A meta leader places no replica on a member whose statistics it lacks, and a server delays its own broadcast by up to
+/// a second (`selectPeerGroup` and `limitStatsz` in nats-server 2.15). A ping without a reply subject lifts that limit.
+/// The leader discards the statistics when it gets its first general route to the server (`addRoute`), which can be later
+/// than the route of the system account.
+///
+/// # Errors
+/// Fails if the leader has no such route yet, or if a request is refused or times out.
+pub async fn announce_server(
+    nats: &NatsClient,
+    name: &str,
+    leader: &str,
+    request_timeout: Duration,
+) -> Result<(), NatsServerRequestError> {
+    if name != leader {
+        let subject = "$SYS.REQ.SERVER.PING.ROUTEZ";
+        let filter = json!({"server_name": leader, "exact_match": true});
+        let routez: Value = nats.request_monitoring(subject, &filter, request_timeout).await?;
+        let mut routes = routez["routes"].as_array().into_iter().flatten();
+        if !routes.any(|route| route["remote_name"] == name && route["account"].is_null()) {
+            return Err(nats.request_error(subject, "the meta leader has no general route to the server yet"));
+        }
+    }
+    let subject = "$SYS.REQ.SERVER.PING";
+    let filter = json!({"server_name": name, "exact_match": true}).to_string();
+    nats.client()
+        .publish(subject, filter.into())
+        .await
+        .map_err(|err| nats.request_error(subject, err.to_string()))?;
+    // The server handles its pings in order, and the leader has one queue for statistics and `JSZ` requests.
+    fetch_server_info(nats, name, request_timeout).await?;
+    fetch_meta_group(nats, request_timeout).await.map(drop)
+}
+
 /// Fetches the routes of the server with the id `server_id`.
 ///
 /// # Errors

@@ -32,6 +32,8 @@ pub struct ProbedClusterState {
     pub peer_reported_leader: Option<(String, String)>,
     /// The meta group, as reported by its leader.
     pub meta_group: Option<MetaGroup>,
+    /// Whether the meta leader may still lack the statistics that it needs to place a replica on the local server.
+    pub is_unannounced: bool,
     /// The members that have only just stopped being current, which health does not report yet.
     pub briefly_behind: BTreeSet<String>,
     /// Streams with a replica on the local witness. They are queried only with NimsForest, which may place replicas

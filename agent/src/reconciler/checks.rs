@@ -401,11 +401,12 @@ fn quorum_lost_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
 }
 
 /// Returns a fault if the server appears healthy but is not a member of the meta group. A leader does not readmit a
-/// server within five minutes of its peer-remove.
+/// server within five minutes of its peer-remove. A server has not finished joining until it can be given replicas.
 fn not_member_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
     let group = inputs.observed.cluster.view.meta_group.as_ref()?;
     let own_id = inputs.settings.node.as_str();
-    let is_member = group.members.iter().any(|member| member.name == own_id);
+    let is_member = group.members.iter().any(|member| member.name == own_id)
+        && !inputs.observed.cluster.view.is_unannounced;
     // Only a generated configuration guarantees that the server is named after the node.
     (EngineProperties::of(inputs.settings).reads_generated_config && !is_member).then(|| {
         let message = format!("this node is not yet a member of the meta group led by {}", group.leader);

@@ -1,5 +1,5 @@
 //! The prober: periodically probes the engine and the peers, and sends the results to the reconciler. It changes
-//! nothing.
+//! nothing, except that it has a new engine announce itself to the meta leader.
 //!
 //! A probe runs at the poll interval, and also when the engine logs a line, the connection to a peer ends or the
 //! membership changes. While all peers are healthy, the number of its requests does not depend on the size of the forest.
@@ -23,6 +23,7 @@ use forest_core::registry::RegisteredNode;
 use forest_jetstream::client::CachedNatsClient;
 use forest_jetstream::liveness::{LivenessProbeResult, PortProbeResult, probe_client_port};
 use forest_jetstream::monitor::{MonitoringClient, dial_address};
+use forest_jetstream::system::announce_server;
 use tokio::sync::{mpsc, watch};
 
 use crate::config::AgentSettings;
@@ -177,6 +178,8 @@ struct NodeServerProber {
     leader_search: PeerLeaderSearch,
     member_lag: MemberLagTracker,
     stalls: ServerStallMonitor,
+    /// The pid of the engine whose statistics have reached the meta leader.
+    announced_pid: Option<u32>,
 }
 
 impl NodeServerProber {
@@ -191,6 +194,7 @@ impl NodeServerProber {
             client_counter: EngineClientCounter::default(),
             message_rate: RateMeter::default(),
             stalls: ServerStallMonitor::default(),
+            announced_pid: None,
         })
     }
 
@@ -231,6 +235,19 @@ impl NodeServerProber {
         Some(result)
     }
 
+    /// Makes a new engine eligible for replicas, before the probe reports it as a member. Cancel safe.
+    async fn announce_engine(&mut self, node: &str, view: &ProbedClusterState) {
+        if self.announced_pid != view.responding_pid
+            && let Some(group) = view.meta_group.as_ref().filter(|group| group.has_member(node))
+            && let Some(nats) = self.system_client.connected()
+        {
+            match announce_server(nats, node, &group.leader, REQUEST_TIMEOUT).await {
+                Ok(()) => self.announced_pid = view.responding_pid,
+                Err(err) => tracing::debug!(%err, "failed to announce the engine to the meta leader"),
+            }
+        }
+    }
+
     /// Returns the responses of the engine `pid`, the servers' view of the cluster, and their clients. Cancel safe.
     async fn run(
         &mut self,
@@ -258,6 +275,9 @@ impl NodeServerProber {
             local_servers::probe(settings, state, &mut self.system_client, &self.monitor, engine.as_ref())
                 .await;
         self.stalls.record_probe(started_at.elapsed(), &self.monitor, settings.listen.monitor);
+        self.announce_engine(settings.node.as_str(), &view).await;
+        view.is_unannounced =
+            EngineProperties::of(settings).has_system_user && self.announced_pid != view.responding_pid;
         view.briefly_behind = self.member_lag.briefly_behind(view.meta_group.as_ref(), Instant::now());
         view.foreign_routes = servers.foreign_routes;
         let messages = local

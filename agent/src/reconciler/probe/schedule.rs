@@ -66,7 +66,9 @@ impl ClusterMembershipFingerprint {
         let Some(record) = self.record.as_ref().filter(|_| probe.engine.is_some()) else {
             return false;
         };
-        let is_joined = record.join_slots.is_empty() && probe.peers.iter().all(|peer| peer.has_route);
+        let is_joined = record.join_slots.is_empty()
+            && !probe.view.is_unannounced
+            && probe.peers.iter().all(|peer| peer.has_route);
         let is_witness_retiring = record.witness.as_ref().is_some_and(|assignment| assignment.retiring);
         let mut members = probe.view.meta_group.iter().flat_map(|group| &group.members);
         !is_joined || is_witness_retiring || record.leaving.is_some() || members.any(|member| !member.current)

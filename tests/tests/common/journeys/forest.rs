@@ -81,9 +81,22 @@ impl JourneyForest {
                 nats::oldest_supported().display()
             ));
         } else {
-            self.run_ok(&format!("{plant} --engine-binary {}", nats::server().display()));
+            let planted = self.run_ok(&format!("{plant} --engine-binary {}", nats::server().display()));
+            self.assert_first_stream_is_placed(&planted);
             self.apply("").assert_exit_code(0);
         }
+    }
+
+    /// Asserts that the forest that was just `planted` does not refuse a stream with the default number of replicas.
+    fn assert_first_stream_is_placed(&self, planted: &Value) {
+        let nodes = parse_nodes(planted);
+        let config = json!({"name": "FIRST", "num_replicas": if nodes.len() < 3 { 1 } else { 3 }});
+        let client = self.connect_to(&nodes[0]);
+        let response: Value = wait_until("the servers respond", || {
+            client.run(async |js| js.request("STREAM.CREATE.FIRST", &config).await.ok())
+        });
+        assert_eq!(response["error"], Value::Null);
+        self.delete_streams(&["FIRST"]);
     }
 
     /// Plants a forest on ssh machines as the production guide does.
@@ -243,12 +256,7 @@ impl JourneyForest {
     }
 
     pub(super) fn nodes(&self) -> Vec<JourneyNode> {
-        let status = self.run("status grove").json();
-        let parse = |node: &Value| JourneyNode {
-            id: node["node_id"].as_str().unwrap().to_owned(),
-            ip: node["ip"].as_str().unwrap().parse().unwrap(),
-        };
-        status["nodes"].as_array().unwrap().iter().map(parse).collect()
+        parse_nodes(&self.run("status grove").json())
     }
 
     /// Runs `work` on the host of `node`, with the address at which programs there reach the node.
@@ -414,4 +422,13 @@ impl JourneyForest {
         );
         result
     }
+}
+
+/// Returns the nodes that the `output` of a command lists.
+fn parse_nodes(output: &Value) -> Vec<JourneyNode> {
+    let parse = |node: &Value| JourneyNode {
+        id: node["node_id"].as_str().unwrap().to_owned(),
+        ip: node["ip"].as_str().unwrap().parse().unwrap(),
+    };
+    output["nodes"].as_array().unwrap().iter().map(parse).collect()
 }

@@ -192,7 +192,32 @@ impl Change<'_> {
         drift.keys = keys.into_iter().flatten().collect();
         self.executor.inputs.unrepairable.clone_from(&drift.unrepairable);
         self.observed.drift = Some(drift);
+        if !self.executor.options.safety.accept_data_loss {
+            self.postpone_empty_nodes();
+        }
         Ok(())
+    }
+
+    /// Leaves the nodes without stores to the next repair if the stopped ones are needed for the quorum. Until they run,
+    /// the effects of an empty store are unknown, and the whole plan would be refused.
+    fn postpone_empty_nodes(&mut self) {
+        let observed = &mut self.observed;
+        let voters = observed.voters();
+        let down: Vec<NodeId> =
+            voters.iter().filter(|node| observed.node(node).report.is_none()).cloned().collect();
+        let regains_quorum = observed.lost_quorum().is_none() && !observed.has_quorum_without(&down);
+        let Some(drift) = observed.drift.as_mut().filter(|drift| regains_quorum && !drift.stopped.is_empty())
+        else {
+            return;
+        };
+        for node in drift.without_store.extract_if(.., |node| voters.contains(node)) {
+            let message = format!(
+                "{node} has lost its store, and is not created before the other nodes run; then run `morpheus node repair {}` again",
+                observed.document.forest
+            );
+            drift.notes.push(message.clone());
+            self.executor.inputs.unrepairable.push((node, CliError::new(Reason::NotHealthy, message)));
+        }
     }
 
     fn are_all_nodes_working(&self) -> bool {

@@ -242,7 +242,7 @@ reasons! {
         "wait for the restart; if this happens again, check the engine's log and its disk";
     /// The engine's configuration has changed in a way that requires a restart.
     EngineRestartNeeded = "engine_restart_needed",
-        "run `morpheus node restart FOREST` (on a single node, `sudo forest-agent restart`) when convenient";
+        "run `morpheus node restart FOREST` (on a single node, `sudo forest-agent restart`) at a time when all nodes are up";
     /// The engine is logging at an excessive rate.
     EngineLogFlood = "engine_log_flood",
         "check the engine's log; its size is limited, so the oldest lines have been dropped";

@@ -115,6 +115,15 @@ pub(crate) fn fit_to_repair(
                 ["bring back any node that is down"].into_iter().chain(others).collect::<Vec<_>>().join("; ");
         }
     }
+    // A restart of the last survivor can make a rescue impossible.
+    for finding in findings.iter_mut().filter(|_| observed.lost_quorum().is_some()) {
+        if ["morpheus node restart", "forest-agent restart"]
+            .iter()
+            .any(|command| finding.next.contains(command))
+        {
+            "restore the quorum first".clone_into(&mut finding.next);
+        }
+    }
     if is_blocked {
         findings.sort_by_key(|finding| {
             !finding.has_reason(Reason::AgentUnreachable) || finding.suggests_repair()

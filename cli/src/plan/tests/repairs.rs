@@ -216,9 +216,10 @@ fn grow_adds_no_node_to_the_survivor_of_a_lost_quorum() {
 }
 
 #[test]
-fn doctor_suggests_no_replacement_while_the_quorum_is_lost() {
+fn doctor_suggests_no_replacement_or_restart_while_the_quorum_is_lost() {
     let forest = forest_without(3, &[2]).with_power(1, Power::Stopped).with_power(3, Power::Dead);
-    let mut findings = vec![finding(Reason::AgentUnreachable)];
+    let mut findings = vec![finding(Reason::AgentUnreachable), finding(Reason::EngineRestartNeeded)];
     fit_to_repair(&mut findings, &inspect(&forest), &[], false, false);
     assert!(findings[0].next.contains("cannot be replaced without a quorum"), "{findings:?}");
+    assert_eq!(findings[1].next, "restore the quorum first");
 }

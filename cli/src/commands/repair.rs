@@ -71,8 +71,10 @@ impl RepairForestArgs {
         let open = async || {
             let mut change = Change::open(provider, &record.id, cx, options.clone()).await?;
             change.target.resolves_fork = true;
-            for name in &self.lost {
-                change.target.give_up(&[change.observed.resolve(name)?], &change.observed)?;
+            if !self.lost.is_empty() {
+                let lost: Result<Vec<_>, _> =
+                    self.lost.iter().map(|name| change.observed.resolve(name)).collect();
+                change.target.give_up(&lost?, &change.observed)?;
             }
             Ok::<_, CliError>(change)
         };
@@ -130,8 +132,12 @@ impl RepairForestArgs {
             .next()
             .filter(|_| report.error.is_none() && !self.safety.dry_run)
         {
-            let message =
-                format!("`{}` is still unfinished; run `morpheus doctor {}`", rest.command, record.id);
+            let id = &record.id;
+            let next = match has_rescued {
+                true => format!("the quorum is restored, so finish it with `morpheus node repair {id}`"),
+                false => format!("run `morpheus doctor {id}`"),
+            };
+            let message = format!("`{}` is still unfinished; {next}", rest.command);
             report.fail(CliError::new(Reason::NotHealthy, message));
         }
         if report.error.is_none() && !self.safety.dry_run {

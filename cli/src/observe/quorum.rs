@@ -38,7 +38,7 @@ impl ObservedForest {
         };
         let (survivors, missing): (Vec<_>, Vec<_>) =
             self.voters().into_iter().partition(|node| match &self.node(node).report {
-                _ if drift.without_store.contains(node) => false,
+                _ if drift.without_store.contains(node) || self.is_stranded_joiner(node) => false,
                 Some(report) => !waits_with_empty_store(report),
                 None => drift.stopped.contains(node) || is_reached(node),
             });
@@ -46,6 +46,15 @@ impl ObservedForest {
         let emptied = missing.iter().filter(|node| drift.without_store.contains(node)).count();
         let is_undecided = survivors.is_empty() && (emptied == missing.len() || emptied == 0);
         (!is_undecided && !self.has_quorum_without(&missing)).then_some(LostQuorum { survivors, missing })
+    }
+
+    /// Returns whether `node` is a new one whose server runs, while a voter is silent and no meta leader can add it.
+    pub(crate) fn is_stranded_joiner(&self, node: &NodeId) -> bool {
+        let voters = self.voters();
+        self.document.membership.state_of(node) == Some(MemberState::Joining)
+            && voters.contains(node)
+            && voters.iter().any(|voter| self.node(voter).report.is_none())
+            && !self.reports().any(reports_meta_leader)
     }
 
     /// Returns the members of the meta group. A forest that is being planted may not have one yet.
@@ -137,8 +146,10 @@ impl LostQuorum {
     /// Returns the ways out. A partition looks like a loss, so the choice is the operator's.
     pub(crate) fn remedy(&self, observed: &ObservedForest) -> String {
         let last_resort = observed.obstacle_to_rescue().unwrap_or_else(|| {
+            let joiners = self.missing.iter().filter(|node| observed.is_stranded_joiner(node));
+            let power_off: String = joiners.map(|node| format!("power {node} off, which cannot join, and ")).collect();
             format!(
-                "run `morpheus node repair {} --lost {} --accept-data-loss`, which keeps what the survivors hold",
+                "{power_off}run `morpheus node repair {} --lost {} --accept-data-loss`, which keeps what the survivors hold",
                 observed.document.forest,
                 node_names(&self.missing).join(" --lost ")
             )

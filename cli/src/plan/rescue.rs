@@ -81,6 +81,12 @@ impl Planner<'_> {
         let Self { target, observed, .. } = *self;
         let forest = &observed.document.forest;
         let answers = |node: &NodeId| observed.node(node).report.is_some();
+        // A rescue lowers the quorum of every running server, and one with an empty store must not become the leader.
+        if let Some(lost) = observed.lost_quorum()
+            && lost.missing.iter().any(|node| observed.is_stranded_joiner(node))
+        {
+            return Err(lost.to_error(observed));
+        }
         if let Some(node) = target.lost.iter().find(|node| answers(node)) {
             return Err(answering_node_error(node));
         }

@@ -2,7 +2,7 @@
 
 use forest_core::health::{HealthReport, HealthStatus, JetStreamUsageReport};
 use forest_core::reason::Reason;
-use forest_core::signed_document::OperationRecord;
+use forest_core::signed_document::{MemberState, OperationRecord};
 use jiff::Timestamp;
 
 use super::model::{ModelForest, Power, node, plan_edit};
@@ -112,6 +112,24 @@ fn voter_that_is_being_removed_counts_against_a_quorum_without_a_leader() {
     assert_eq!(stages(&observed, &[2]), Err(Reason::NotSupported));
     observed.outgoing_voters.insert(node(3));
     assert_eq!(stages(&observed, &[2]).unwrap(), "restoring the quorum without 2");
+}
+
+#[test]
+fn new_node_that_cannot_join_gives_no_quorum_and_must_be_off_for_a_rescue() {
+    let with_joiner = |power| {
+        let mut observed = inspect(&forest_without(3, &[2]).with_power(3, power));
+        observed.document.membership.set_state(&node(3), MemberState::Joining);
+        observed.nodes.values_mut().flat_map(|node| &mut node.report).for_each(|report| report.leader = None);
+        observed
+    };
+    for lost in [&[][..], &[2], &[2, 3]] {
+        let refusal = repair(&with_joiner(Power::Running), lost).unwrap_err().message;
+        assert!(
+            refusal.contains("power grove-node-3 off") && refusal.contains("--lost grove-node-3"),
+            "{refusal}"
+        );
+    }
+    assert_eq!(stages(&with_joiner(Power::Stopped), &[2, 3]).unwrap(), "restoring the quorum without 2, 3");
 }
 
 #[test]

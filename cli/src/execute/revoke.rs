@@ -158,13 +158,16 @@ impl Executor<'_> {
                 self.results.tasks.lines.push(advice);
             }
         }
-        self.remove_foreign_voters(node, helper, progress).await.map_err(|error| {
-            match require_no_gaps(&gaps) {
-                // The removal may have needed one of those members.
+        if let Err(error) = self.remove_foreign_voters(node, helper, progress).await {
+            // The removal may have needed a member that was silent before, or that has died since.
+            gaps.extend(
+                self.await_self_reports(&members, "applying the revocation", progress, |_| None).await,
+            );
+            return Err(match require_no_gaps(&gaps) {
                 Err(unconfirmed) => CliError::new(unconfirmed.reason, format!("{unconfirmed}; {error}")),
                 Ok(()) => error,
-            }
-        })?;
+            });
+        }
         let admitted: Vec<NodeId> = self.document.admitted_nodes().cloned().collect();
         let find_gap = |report: &SelfReportOutput| lockout_gap(report, &admitted);
         gaps.extend(self.await_self_reports(&members, "verifying the lockout", progress, find_gap).await);

@@ -97,6 +97,8 @@ impl Executor<'_> {
         let known = others.iter().map(|other| &other.node).chain(nodes);
         let staying = known.filter(|node| record.members.contains(node) && !leaving.contains(node)).count();
         let unreachable = provider.http().filter_unreachable(others).await;
+        // A revoked node stays in the meta group until its lockout is resumed, which needs the others to run.
+        let revoked = journal::unfinished_lockouts(&self.document);
         let goal = if self.document.suspends_nimsforest() {
             NimsforestGoal::Suspended
         } else {
@@ -105,7 +107,7 @@ impl Executor<'_> {
         Ok(NodeReadinessCriteria {
             peers: staying.saturating_sub(1),
             leaving,
-            unreachable_peers: unreachable.into_iter().map(|other| other.node).collect(),
+            unreachable_peers: unreachable.into_iter().map(|other| other.node).chain(revoked).collect(),
             nimsforest: (nodes.len() == record.members.len()).then_some(goal),
         })
     }

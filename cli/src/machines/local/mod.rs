@@ -190,13 +190,18 @@ impl LocalForestProvider {
         let pins = self.registry_client.read_signed(&record.id)?.pins();
         node::write_node_config(&self.layout, record, node, &pins, &ArtifactCache::of(record, &self.env)?)?;
         let dir = self.layout.node(&record.id, node);
+        let target = probe_target(record, node)?;
+        let responds = self.http.health(&target).await.is_ok();
         let requested_at = Instant::now();
         for agent in process::find_agents(&dir) {
             agent.send_sighup().map_err(|err| {
                 CliError::new(Reason::AgentStart, format!("failed to signal the agent of {node}: {err}"))
             })?;
         }
-        let target = probe_target(record, node)?;
+        // An agent that hangs handles the signal when it continues.
+        if !responds {
+            return Ok(());
+        }
         // A reload resets the agent's uptime.
         let has_reloaded = || async {
             let health = self.http.health(&target).await;

@@ -6,8 +6,10 @@ use forest_core::node_key::NodeKey;
 use forest_core::registry::SingleInstanceLock;
 use forest_core::signed_document::OperatorKey;
 use forest_tests::command::RunningCommand;
+use forest_tests::process::signal;
 use forest_tests::wait::{wait_for_value, wait_until};
 use forest_tests::{command, signed};
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::common::backup::add_message;
@@ -221,4 +223,28 @@ fn operator_keys_can_be_added_and_removed_and_root_access_replaces_a_lost_one() 
     cli.wait_until_healthy("grove", 1);
     cli.run_ok(&["user", "add", "grove", "new"]);
     cli.run_ok(&["teardown", "grove"]);
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn changes_wait_for_neither_a_frozen_agent_nor_a_node_that_was_revoked_while_the_forest_was_stopped() {
+    let cli = LocalForestCliFixture::new();
+    cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
+    let is_agent = |(_, line): &(u32, String)| line.contains("grove-node-3/forest-agent");
+    let (agent, _) = cli.processes().into_iter().find(is_agent).unwrap();
+    signal(agent, Signal::STOP);
+    let output = command::run_with_timeout(cli.command(&["env", "grove", "TOKEN"]).env("TOKEN", "canary"));
+    signal(agent, Signal::CONT);
+    assert!(output.status.success(), "{output:?}");
+
+    cli.run_ok(&["node", "stop", "grove", "--accept-data-loss"]);
+    assert_eq!(
+        cli.run(&["auth", "revoke", "grove", "grove-node-3"]).1["error"]["reason"],
+        "revocation_unfinished"
+    );
+    cli.run_ok(&["node", "repair", "grove"]);
+
+    cli.wait_until_healthy("grove", 2);
+    cli.run_ok(&["user", "add", "grove", "app", "--unrestricted"]);
+    add_message(&cli.connect_as("app"), "orders", 2, "order");
 }

@@ -13,7 +13,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::common::backup::add_message;
-use crate::common::cli_host::{LocalForestCliFixture, kill_matching};
+use crate::common::cli_host::{LocalForestCliFixture, kill_matching, planned_subjects};
 use crate::common::schema::assert_matches_schema;
 
 impl LocalForestCliFixture {
@@ -230,6 +230,8 @@ fn operator_keys_can_be_added_and_removed_and_root_access_replaces_a_lost_one() 
 fn changes_wait_for_neither_a_frozen_agent_nor_a_node_that_was_revoked_while_the_forest_was_stopped() {
     let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
+    repair_restores_the_quorum_before_it_creates_an_empty_node(&cli);
+
     let is_agent = |(_, line): &(u32, String)| line.contains("grove-node-3/forest-agent");
     let (agent, _) = cli.processes().into_iter().find(is_agent).unwrap();
     signal(agent, Signal::STOP);
@@ -247,4 +249,16 @@ fn changes_wait_for_neither_a_frozen_agent_nor_a_node_that_was_revoked_while_the
     cli.wait_until_healthy("grove", 2);
     cli.run_ok(&["user", "add", "grove", "app", "--unrestricted"]);
     add_message(&cli.connect_as("app"), "orders", 2, "order");
+}
+
+fn repair_restores_the_quorum_before_it_creates_an_empty_node(cli: &LocalForestCliFixture) {
+    kill_matching(cli, "/grove-node-1/");
+    kill_matching(cli, "/grove-node-2/");
+    fs::remove_dir_all(cli.state.path().join("morpheus/local/forests/grove/grove-node-2")).unwrap();
+
+    let (_, first) = cli.run(&["node", "repair", "grove"]);
+
+    assert_eq!(planned_subjects(&first, "start"), ["grove-node-1"], "{first:#}");
+    assert!(first["error"].to_string().contains("`morpheus node repair grove` again"), "{first:#}");
+    cli.run_ok(&["node", "repair", "grove"]);
 }

@@ -59,15 +59,3 @@ fn dead_node_of_two_is_replaced_without_a_majority() {
     let replace = |target: &mut Target, observed: &ObservedForest| target.replace_member(&node(1), observed);
     forest.after(&replace).assert_matches_document();
 }
-
-#[test]
-fn repair_restores_the_quorum_before_it_creates_an_empty_node() {
-    let mut forest = SimulatedForest::of(3).with_power(1, Power::Stopped);
-    forest.nodes.remove(&node(2));
-    forest.created.remove(&node(2));
-
-    let first = Device::new().repair(&forest, "");
-
-    assert_eq!(first.forest.nodes_with(Power::Running), [node(1), node(3)]);
-    assert!(first.result.unwrap_err().message.contains("`morpheus node repair grove` again"));
-}

@@ -18,6 +18,7 @@ pub mod clock_skew;
 pub mod cluster_record;
 #[cfg(feature = "async")]
 pub mod data_guard;
+pub mod diagnosis;
 pub mod engine_files;
 pub mod env_var;
 pub mod error;

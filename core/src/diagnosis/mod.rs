@@ -1,0 +1,5 @@
+//! Turns the desired and the observed state of a forest into a list of problems. The module is pure.
+
+mod remedy;
+
+pub use remedy::{Remedy, RemedyAction, RemedyCommand};

@@ -1,0 +1,199 @@
+//! The next step for a problem: a typed command, or an instruction that no command can carry out.
+
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use crate::suggested_command::{fill_placeholder, quote_if_needed};
+
+/// A command of morpheus that cures a problem.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum RemedyAction {
+    /// Starts stopped nodes, moves the built-in share and resumes unfinished operations.
+    Repair {
+        /// Whether the repair recreates a lost store, or resumes a command that accepted a loss.
+        accept_data_loss: bool,
+    },
+    /// Gives up the unfinished operations.
+    Cancel,
+    /// Restores the quorum without the given nodes.
+    Rescue(Vec<String>),
+    /// Replaces a node that is down.
+    Replace {
+        /// The node to replace.
+        node: String,
+        /// Whether the operator must name the new machine, because the provider cannot create one.
+        needs_machine: bool,
+        /// Whether data may exist only on that node.
+        accept_data_loss: bool,
+    },
+    /// Adds nodes.
+    Grow {
+        /// The number of nodes to add.
+        nodes: usize,
+        /// Whether the operator must name the new machines.
+        needs_machine: bool,
+    },
+    /// Removes the given node.
+    Shrink(String),
+    /// Starts a local forest that is stopped.
+    Start,
+    /// Restarts the server of the given node, or of each node in turn.
+    Restart(Option<String>),
+    /// Applies the forest's spec.
+    Apply,
+    /// Restores streams that do not exist.
+    Restore {
+        /// The id of a backup that holds them.
+        backup: String,
+        /// The qualified names of the streams.
+        streams: Vec<String>,
+    },
+    /// Takes a backup.
+    CreateBackup,
+    /// Compares the replicas of all streams.
+    Verify {
+        /// Whether the replicas that differ are rebuilt.
+        repair: bool,
+    },
+    /// Stops the reports of the losses so far.
+    Acknowledge,
+    /// Writes the signed document to the share again.
+    Sign,
+}
+
+const MACHINE: &str = "USER@HOST";
+const SPEC_FILE: &str = "FILE";
+const ACCEPT_DATA_LOSS: &str = "--accept-data-loss";
+
+impl RemedyAction {
+    fn arguments(&self, forest: &str) -> Vec<String> {
+        let line = |words: &[&str]| words.iter().map(|&word| word.to_owned()).collect::<Vec<_>>();
+        let optional = |is_given: bool, words: &[&str]| line(if is_given { words } else { &[] });
+        let repeated =
+            |flag: &str, values: &[String]| values.iter().flat_map(|value| line(&[flag, value])).collect();
+        let (command, options): (&[&str], Vec<String>) = match self {
+            Self::Repair { .. } => (&["node", "repair", forest], Vec::new()),
+            Self::Cancel => (&["node", "repair", forest, "--cancel"], Vec::new()),
+            Self::Rescue(lost) => (&["node", "repair", forest], repeated("--lost", lost)),
+            Self::Replace { node, needs_machine, .. } => {
+                (&["node", "replace", forest, node], optional(*needs_machine, &["--machine", MACHINE]))
+            }
+            Self::Grow { nodes, needs_machine: true } => {
+                (&["grow", forest], line(&["--machine", MACHINE].repeat(*nodes)))
+            }
+            Self::Grow { nodes, .. } => (&["grow", forest, "--nodes"], vec![nodes.to_string()]),
+            Self::Shrink(node) => (&["shrink", forest, node], Vec::new()),
+            Self::Start => (&["node", "start", forest], Vec::new()),
+            Self::Restart(node) => (&["node", "restart", forest], Vec::from_iter(node.clone())),
+            Self::Apply => (&["apply", "-f", SPEC_FILE], Vec::new()),
+            Self::Restore { backup, streams } => {
+                (&["backup", "restore", forest, "--from", backup], repeated("--stream", streams))
+            }
+            Self::CreateBackup => (&["backup", "create", forest], Vec::new()),
+            Self::Verify { repair } => (&["stream", "verify", forest], optional(*repair, &["--repair"])),
+            Self::Acknowledge => (&["doctor", forest, "--acknowledge"], Vec::new()),
+            Self::Sign => (&["auth", "operator", "sign", forest], Vec::new()),
+        };
+        [line(command), options, optional(self.is_destructive(), &[ACCEPT_DATA_LOSS])].concat()
+    }
+
+    /// Returns the argument that the operator must replace, with its meaning.
+    fn placeholder(&self) -> Option<(&'static str, &'static str)> {
+        match self {
+            Self::Replace { needs_machine: true, .. } | Self::Grow { needs_machine: true, .. } => {
+                Some((MACHINE, "a new machine"))
+            }
+            Self::Apply => Some((SPEC_FILE, "the forest's spec")),
+            _ => None,
+        }
+    }
+
+    /// Returns whether the command gives up data.
+    #[must_use]
+    pub fn is_destructive(&self) -> bool {
+        matches!(
+            self,
+            Self::Rescue(_)
+                | Self::Repair { accept_data_loss: true }
+                | Self::Replace { accept_data_loss: true, .. }
+        )
+    }
+}
+
+/// The command of a remedy, for programs.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
+pub struct RemedyCommand {
+    /// The command as a type.
+    #[serde(skip)]
+    pub action: RemedyAction,
+    /// The arguments of `morpheus`, without any shell quoting.
+    pub arguments: Vec<String>,
+    /// The argument that stands for a value that the operator must supply, or `null` if the command is complete.
+    pub placeholder: Option<&'static str>,
+    /// What the operator must do or decide first, or `null` if the command can be run at once.
+    pub precondition: Option<String>,
+    /// Whether the command gives up data. Its plan names that data.
+    pub destructive: bool,
+}
+
+/// The next step for a problem.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
+pub struct Remedy {
+    /// The next step, for people.
+    pub next: String,
+    /// The command in `next`, or `null` if no command of morpheus cures the problem.
+    pub command: Option<RemedyCommand>,
+}
+
+impl Remedy {
+    /// Returns the advice to run `action` on `forest`.
+    #[must_use]
+    pub fn run(forest: &str, action: RemedyAction) -> Self {
+        let arguments = action.arguments(forest);
+        let words: Vec<_> = arguments.iter().map(|argument| quote_if_needed(argument)).collect();
+        let explanation = action.placeholder().map(|(name, meaning)| format!(", where {name} is {meaning}"));
+        Self {
+            next: format!("run `morpheus {}`{}", words.join(" "), explanation.unwrap_or_default()),
+            command: Some(RemedyCommand {
+                arguments,
+                placeholder: action.placeholder().map(|(name, _)| name),
+                precondition: None,
+                destructive: action.is_destructive(),
+                action,
+            }),
+        }
+    }
+
+    /// Returns an `instruction` that no command of morpheus carries out. `FOREST` in its commands stands for `forest`.
+    #[must_use]
+    pub fn manual(forest: &str, instruction: &str) -> Self {
+        Self { next: fill_placeholder(instruction, "FOREST", forest), command: None }
+    }
+
+    /// Makes the remedy the second step after `step`, such as `raise max_file in the spec`.
+    #[must_use]
+    pub fn after(self, step: &str) -> Self {
+        self.with_precondition(step, ", and then ")
+    }
+
+    /// Makes the remedy depend on `choice`, which ends in a condition such as `if the machine is permanently lost`.
+    #[must_use]
+    pub fn only(self, choice: &str) -> Self {
+        self.with_precondition(choice, ", ")
+    }
+
+    fn with_precondition(self, text: &str, conjunction: &str) -> Self {
+        Self {
+            next: format!("{text}{conjunction}{}", self.next),
+            command: self
+                .command
+                .map(|command| RemedyCommand { precondition: Some(text.to_owned()), ..command }),
+        }
+    }
+
+    /// Returns the typed command, if the remedy has one.
+    #[must_use]
+    pub fn action(&self) -> Option<&RemedyAction> {
+        self.command.as_ref().map(|command| &command.action)
+    }
+}

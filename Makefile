@@ -21,8 +21,8 @@ NEEDS_LINUX = `make $(MAKECMDGOALS)` needs Linux, because forest-agent does not 
 	Linux virtual machine, or install morpheus as docs/guides/install.md describes and use `morpheus plant cloud` or \
 	`morpheus plant ssh`
 
-.PHONY: help build install demo test test-system test-slow test-full test-live vm lint fmt doc deny tools manual book \
-	pictures alerts bench fuzz dist installed fresh newcomer prerequisites require-linux require-root build-dev build-tests
+.PHONY: help build install demo test test-system test-slow test-full test-live sweep vm lint fmt doc deny tools manual \
+	book pictures alerts bench fuzz dist installed fresh newcomer prerequisites require-linux require-root build-dev build-tests
 
 help: ## show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -55,6 +55,11 @@ test-live: require-linux prerequisites ## check everything against the real Hetz
 	$(if $(HCLOUD_TOKEN),,$(error `make test-live` needs the API token of an empty Hetzner Cloud project in HCLOUD_TOKEN))
 	cargo build --locked --release -p forest-agent -p morpheus -p xtask
 	target/release/xtask live
+
+SEED = 1
+MINUTES = 20
+sweep: build-dev ## run random commands and faults on a local forest, and follow doctor's remedies (SEED=N, MINUTES=M)
+	target/debug/xtask sweep --seed $(SEED) --minutes $(MINUTES)
 
 vm: require-root build-dev ## run scenarios on virtual machines with cloud-init, systemd and CIFS (needs root; VM="NAME..." selects some)
 	target/debug/xtask vm $(VM)

@@ -100,11 +100,11 @@ pub fn sleep_before_fault(delay: Duration) {
     std::thread::sleep(delay);
 }
 
-/// Returns the number of rounds for a randomized test: `short` by default, `long` if `FOREST_CHAOS` is `long`, or the
+/// Returns the number of rounds for a randomized test: `short` by default, `long` if `FOREST_ROUNDS` is `long`, or the
 /// number in that variable.
 #[must_use]
 pub fn round_count(short: u64, long: u64) -> u64 {
-    match std::env::var("FOREST_CHAOS").as_deref() {
+    match std::env::var("FOREST_ROUNDS").as_deref() {
         Ok("long") => long,
         requested => requested.ok().and_then(|requested| requested.parse().ok()).unwrap_or(short),
     }

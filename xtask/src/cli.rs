@@ -8,6 +8,8 @@ use crate::nats_server::{self, PinnedNatsServerVersion};
 pub(crate) enum XtaskSubcommand {
     /// Run a test tier, after installing what it needs.
     Test(crate::test_runner::XtaskTestCommandArgs),
+    /// Run random commands and faults on a local forest, and follow the remedies of `doctor`.
+    Sweep(crate::test_runner::sweep::SweepArgs),
     /// Run scenarios on virtual machines, after installing what they need. Needs root.
     Vm {
         /// The scenarios to run. The default is all regular ones.
@@ -33,6 +35,7 @@ impl XtaskSubcommand {
     pub(crate) fn run(self) -> anyhow::Result<()> {
         match self {
             Self::Test(args) => crate::test_runner::run(&args),
+            Self::Sweep(args) => crate::test_runner::sweep::run(&args),
             Self::Vm { scenarios } => crate::vm_runner::run(&scenarios),
             Self::Live(args) => crate::live::run(&args),
             Self::Tools => install_servers(),

@@ -10,6 +10,7 @@ mod orphans;
 mod pool;
 mod report;
 mod shard;
+pub(crate) mod sweep;
 mod tier;
 
 use std::collections::BTreeSet;
@@ -119,14 +120,19 @@ fn prepare(tier: TestTier, with_vms: bool) -> anyhow::Result<()> {
     system_packages::install(&[&tier.packages(), vm_packages].concat())?;
     workspace::run("tools/install.sh", &["s3"])?;
     if tier.suites().contains(&TestSuite::Slow) {
-        if std::env::var_os("FOREST_TEST_PROGRAMS").is_none() {
-            workspace::run("make", &["--no-print-directory", "build"])?;
-        }
+        build_optimized_programs()?;
         workspace::run("tools/install.sh", &["webdav"])?;
         workspace::run("tools/install.sh", &["clients"])?;
     }
     if with_vms {
         vm_runner::build_image()?;
+    }
+    Ok(())
+}
+
+fn build_optimized_programs() -> anyhow::Result<()> {
+    if std::env::var_os("FOREST_TEST_PROGRAMS").is_none() {
+        workspace::run("make", &["--no-print-directory", "build"])?;
     }
     Ok(())
 }
@@ -137,6 +143,7 @@ fn select_tests(args: &XtaskTestCommandArgs) -> anyhow::Result<Vec<TestCase>> {
     for suite in args.tier.suites() {
         tests.extend(discovery::discover(*suite)?);
     }
+    tests.retain(|test| test.name != sweep::SWEEP_TEST);
     // Cargo would report a run without tests as passed, which hides a typo.
     for filter in &args.filters {
         ensure!(

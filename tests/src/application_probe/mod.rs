@@ -12,7 +12,10 @@ mod payments;
 mod stream;
 mod websocket;
 
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
+
+use tokio::time::timeout;
 
 pub use self::login::ExternalLogin;
 use crate::client::BlockingJetStreamTestClient;
@@ -29,6 +32,11 @@ pub const RETAINED_STREAM: &str = "$MQTT_rmsgs";
 
 /// Maximum wait for one response or delivery. It is the usual request timeout of NATS clients.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The pause between two messages of the traffic on a stream.
+const TRAFFIC_INTERVAL: Duration = Duration::from_millis(100);
+/// The time after which the traffic goes on to its next message, so that a stalled consumer does not end the writes.
+const TRAFFIC_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Something that does not work for an application.
 #[derive(Debug)]
@@ -79,11 +87,7 @@ impl ApplicationProbe {
         clients: &[BlockingJetStreamTestClient],
         login: Option<&ExternalLogin>,
     ) -> Vec<ProbeFailure> {
-        let mut failures = Vec::new();
-        for record in [&mut self.replicated, &mut self.single] {
-            let result = clients.iter().try_for_each(|client| client.run(async |js| record.check(&js).await));
-            failures.extend(ProbeFailure::from_result(record.name, result));
-        }
+        let mut failures = self.run_streams(clients);
         if let Some(login) = login {
             // These clients publish to a stream, whose failure says nothing about their URLs.
             if failures.is_empty() {
@@ -98,6 +102,41 @@ impl ApplicationProbe {
             failures.extend(clients.iter().find_map(|client| payments.check(client)));
         }
         failures
+    }
+
+    /// Like [`Self::run`], for only the two streams and their consumers.
+    pub fn run_streams(&mut self, clients: &[BlockingJetStreamTestClient]) -> Vec<ProbeFailure> {
+        let check = |record: &mut stream::StreamRecord| {
+            // The stream's leader answers these reads, whichever node the client is connected to.
+            let result = clients[0].run(async |js| record.check_messages(&js).await).and_then(|()| {
+                clients.iter().try_for_each(|client| client.run(async |js| record.check_flow(&js).await))
+            });
+            ProbeFailure::from_result(record.name, result)
+        };
+        [&mut self.replicated, &mut self.single].into_iter().filter_map(check).collect()
+    }
+
+    /// Runs `work` while both streams are written and read through `client`. Requests may fail meanwhile, but the next
+    /// run checks all that were acknowledged.
+    pub fn with_traffic<T>(&mut self, client: &BlockingJetStreamTestClient, work: impl FnOnce() -> T) -> T {
+        std::thread::scope(|scope| {
+            // The senders are also dropped by a panic, which must end the threads.
+            let _senders = [&mut self.replicated, &mut self.single].map(|record| {
+                let (sender, receiver) = mpsc::channel::<()>();
+                scope.spawn(move || {
+                    while receiver.recv_timeout(TRAFFIC_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                        let _ = client.run(async |js| timeout(TRAFFIC_TIMEOUT, record.exchange(&js)).await);
+                    }
+                });
+                sender
+            });
+            work()
+        })
+    }
+
+    /// Like [`Self::accept_loss_in_single_stream`], and creates the stream and its consumer if they are gone.
+    pub fn recreate_single_stream(&mut self, client: &BlockingJetStreamTestClient) {
+        self.single = client.run(async |js| stream::StreamRecord::create(&js, SINGLE_STREAM, 1).await);
     }
 
     /// Forgets the contents of [`SINGLE_STREAM`], as an application does whose operator has accepted their loss.

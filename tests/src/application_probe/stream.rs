@@ -6,11 +6,13 @@ use anyhow::{Context as _, anyhow, ensure};
 use async_nats::jetstream::consumer::{PullConsumer, pull};
 use async_nats::jetstream::{Context, stream};
 use futures::StreamExt as _;
+use futures::future::try_join_all;
 
 use super::{STEP_TIMEOUT, unique_token};
 use crate::client::{create_stream_with_retry, retry};
 
 const CONSUMER: &str = "worker";
+const CONCURRENT_READS: usize = 25;
 
 /// The work that a stream and its consumer have confirmed.
 #[derive(Debug)]
@@ -44,14 +46,24 @@ impl StreamRecord {
         Self::empty(name)
     }
 
-    pub(super) async fn check(&mut self, js: &Context) -> anyhow::Result<()> {
+    /// Checks that every acknowledged message is still stored.
+    pub(super) async fn check_messages(&self, js: &Context) -> anyhow::Result<()> {
         let stream = js.get_stream(self.name).await?;
-        for (sequence, payload) in &self.acknowledged {
+        let check = async |(sequence, payload): &(u64, String)| {
             let stored = stream.get_raw_message(*sequence).await;
             let stored =
                 stored.with_context(|| format!("failed to read the acknowledged message {sequence}"))?;
             ensure!(stored.payload == payload.as_bytes(), "another message has the sequence {sequence}");
+            Ok(())
+        };
+        for messages in self.acknowledged.chunks(CONCURRENT_READS) {
+            try_join_all(messages.iter().map(&check)).await?;
         }
+        Ok(())
+    }
+
+    /// Checks that the consumer has kept its position, and that a new message reaches it.
+    pub(super) async fn check_flow(&mut self, js: &Context) -> anyhow::Result<()> {
         let mut consumer: PullConsumer = js.get_consumer_from_stream(CONSUMER, self.name).await?;
         let ack_floor = consumer.cached_info().ack_floor.stream_sequence;
         ensure!(ack_floor >= self.ack_floor, "the consumer went back from {} to {ack_floor}", self.ack_floor);
@@ -61,6 +73,12 @@ impl StreamRecord {
         self.ack_floor = consumer.info().await?.ack_floor.stream_sequence;
         // This message waits for the next run, which notices if the consumer has jumped over it.
         self.publish(js).await
+    }
+
+    /// Publishes a message, and consumes all that are due.
+    pub(super) async fn exchange(&mut self, js: &Context) -> anyhow::Result<()> {
+        self.publish(js).await?;
+        self.consume_all(&js.get_consumer_from_stream(CONSUMER, self.name).await?).await
     }
 
     /// Publishes a message, and records it if it is acknowledged.

@@ -2,7 +2,6 @@
 
 pub(crate) mod backup;
 pub(crate) mod built_in_share;
-pub(crate) mod chaos;
 pub(crate) mod cli_host;
 pub(crate) mod cloud;
 pub(crate) mod cluster;

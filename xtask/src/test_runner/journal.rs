@@ -90,7 +90,7 @@ mod tests {
         open(true).record_pass("c", Duration::ZERO).unwrap();
         assert_eq!(passed(open(true)), [false, false, true]);
 
-        let settings = ["FOREST_CHAOS=long".to_owned()].into();
+        let settings = ["FOREST_ROUNDS=long".to_owned()].into();
         assert_eq!(
             passed(TestJournal::open(&results, &[binary].into(), &settings, true).unwrap()),
             [false; 3]

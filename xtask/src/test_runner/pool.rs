@@ -22,7 +22,7 @@ use crate::{interrupt, workspace};
 /// Interval at which the pool checks for an interrupt and for exited processes.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The interval while only slow tests run, when each poll also reads the CPU's load.
-const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(100);
+pub(super) const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The result of one run of a test.
 pub(super) struct TestResult<'a> {
@@ -103,8 +103,8 @@ pub(super) fn failure_log_path(log_dir: &Path, test: &TestCase) -> PathBuf {
     log_path(log_dir, test).with_extension("failed.log")
 }
 
-fn spawn(test: &TestCase, log: &Path) -> anyhow::Result<Pid> {
-    let output = File::create(log).with_context(|| format!("failed to create {}", log.display()))?;
+/// Returns the command that runs only `test`.
+pub(super) fn test_command(test: &TestCase) -> Command {
     let mut command = Command::new(&test.executable);
     command.args([&test.name, "--exact", "--include-ignored", "--no-capture"]).current_dir(&test.directory);
     // Some tests read their name from their thread. With a single thread, the harness would use the main one.
@@ -112,6 +112,11 @@ fn spawn(test: &TestCase, log: &Path) -> anyhow::Result<Pid> {
     // Otherwise each snapshot test would ask Cargo for the path.
     command.env("INSTA_WORKSPACE_ROOT", workspace::root());
     command.env("FOREST_TEST_PROGRAMS", test.suite.programs_dir());
-    let child = command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output).spawn();
+    command
+}
+
+fn spawn(test: &TestCase, log: &Path) -> anyhow::Result<Pid> {
+    let output = File::create(log).with_context(|| format!("failed to create {}", log.display()))?;
+    let child = test_command(test).stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output).spawn();
     Ok(Pid::from_child(&child.with_context(|| format!("failed to start {}", test.executable.display()))?))
 }

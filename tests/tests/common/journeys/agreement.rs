@@ -6,7 +6,7 @@ use forest_core::signed_document::OperatorPublicKey;
 use forest_tests::application_probe::{
     ApplicationProbe, BUCKET_STREAM, ExternalLogin, ProbeFailure, REPLICATED_STREAM, SINGLE_STREAM,
 };
-use forest_tests::client::retry;
+use forest_tests::client::{BlockingJetStreamTestClient, retry};
 use forest_tests::jetstream_fixture::api;
 use forest_tests::wait::wait_for_value;
 use serde_json::{Value, json};
@@ -15,6 +15,9 @@ use super::accounts::OrderCounts;
 use super::forest::{JourneyForest, JourneyHosts, JourneyNode};
 use crate::common::schema::assert_matches_schema;
 use crate::common::streams::replicated_stream_config;
+
+/// The number of commands within which the remedies of `doctor` must restore health.
+pub(super) const MAX_REMEDIES: usize = 3;
 
 /// A planted forest with applications on it.
 pub(super) struct Journey {
@@ -96,12 +99,10 @@ impl Journey {
             self.forest.run("doctor grove").assert_exit_code(3);
             return;
         }
-        let nodes = self.forest.nodes();
-        self.update_login(&nodes);
-        let clients: Vec<_> = nodes.iter().map(|node| self.forest.connect_to(node)).collect();
+        let clients = self.connect_probe();
+        let expectation = self.expectation;
         let observe = || {
-            let failures = self.probe.run(&clients, self.login.as_ref().map(|(login, _)| login));
-            println!("{} probe failures: {failures:?}", jiff::Timestamp::now());
+            let failures = self.run_probe(&clients);
             if failures.is_empty() && self.expectation == Expectation::Healthy {
                 wait_until_doctor_passes(&self.forest);
                 return (failures, Vec::new());
@@ -111,7 +112,7 @@ impl Journey {
         let agree = |(failures, findings): &(Vec<ProbeFailure>, Vec<Value>)| {
             let is_named =
                 |failure: &ProbeFailure| findings.iter().any(|finding| names(finding, &failure.object));
-            let is_expected = match self.expectation {
+            let is_expected = match expectation {
                 Expectation::Healthy => failures.is_empty(),
                 Expectation::Degraded => !findings.is_empty(),
                 Expectation::Broken(object) => failures.iter().any(|failure| failure.object == object),
@@ -123,6 +124,20 @@ impl Journey {
         if self.forest.has_accounts && self.expectation == Expectation::Healthy {
             self.orders.assert_applications_work(&self.forest);
         }
+    }
+
+    /// Returns a client of each node, and brings the probe's login up to date.
+    pub(super) fn connect_probe(&mut self) -> Vec<BlockingJetStreamTestClient> {
+        let nodes = self.forest.nodes();
+        self.update_login(&nodes);
+        nodes.iter().map(|node| self.forest.connect_to(node)).collect()
+    }
+
+    /// Runs the probe once, and returns its failures.
+    pub(super) fn run_probe(&mut self, clients: &[BlockingJetStreamTestClient]) -> Vec<ProbeFailure> {
+        let failures = self.probe.run(clients, self.login.as_ref().map(|(login, _)| login));
+        println!("{} probe failures: {failures:?}", jiff::Timestamp::now());
+        failures
     }
 
     /// Asserts that a healthy forest still passes once the agents have seen the probe's last work. An earlier `doctor`
@@ -198,6 +213,12 @@ pub(super) fn doctor_findings(forest: &JourneyForest) -> Vec<Value> {
     findings
 }
 
+/// Returns the arguments of the command that cures `finding`, if it has one.
+pub(super) fn remedy_line(finding: &Value) -> Option<String> {
+    let arguments = finding["command"]["arguments"].as_array()?;
+    Some(arguments.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(" "))
+}
+
 fn wait_until_doctor_passes(forest: &JourneyForest) {
     wait_for_value("doctor passes, as the probe has", || doctor_findings(forest), Vec::is_empty);
 }
@@ -214,6 +235,8 @@ fn health_problems(forest: &JourneyForest, node: &JourneyNode) -> Vec<Value> {
 }
 
 /// Returns whether a finding or a problem is about `object`. A mention in its remedy does not count.
-fn names(report: &Value, object: &str) -> bool {
-    ["message", "names", "nodes"].iter().any(|key| report[key].to_string().contains(object))
+pub(super) fn names(report: &Value, object: &str) -> bool {
+    ["message", "names", "nodes", "effect", "symptoms"]
+        .iter()
+        .any(|key| report[key].to_string().contains(object))
 }

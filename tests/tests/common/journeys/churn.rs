@@ -1,5 +1,6 @@
-//! Applications that create, purge, delete and recreate their streams and consumers must raise no alarm.
+//! Ordinary applications must raise no alarm, even if they create, purge, delete and recreate streams and consumers.
 
+use std::net::{Ipv4Addr, TcpListener};
 use std::time::{Duration, Instant};
 
 use async_nats::jetstream::Context;
@@ -7,13 +8,15 @@ use async_nats::jetstream::consumer::PullConsumer;
 use forest_core::wait::Poller;
 use forest_tests::client::{BlockingJetStreamTestClient, publish_with_retry, retry};
 use forest_tests::wait::sleep_poll_intervals;
+use forest_tests::webhook::WebhookReceiver;
 use futures::StreamExt as _;
 use serde_json::{Value, json};
 
 use super::agreement::{Journey, doctor_findings};
+use super::traffic;
 
-/// The agents check the streams several times within this time.
-const CHURN_DURATION: Duration = Duration::from_mins(3);
+/// This is longer than the time for which the agents tolerate any state of a stream or a consumer.
+const CHURN_DURATION: Duration = Duration::from_mins(10);
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(100);
 /// Each stream, with the longest time between two changes to it. Some are recreated several times between two checks
 /// by the agents, and others live long enough to be remembered.
@@ -24,12 +27,20 @@ const STREAMS: [(&str, Duration); 4] = [
     ("LONG", Duration::from_secs(30)),
 ];
 
-pub(super) fn churn_raises_no_alarm(journey: &mut Journey) {
+pub(super) fn applications_raise_no_alarm(journey: &mut Journey) {
     let forest = &journey.forest;
+    let webhook = WebhookReceiver::start(TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap());
+    let notify = format!("notify: {{ url: '{}', heartbeat_url: '{}' }}", webhook.url, webhook.heartbeat_url);
+    forest.apply(&format!("{}\n{notify}", traffic::DECLARATIONS)).assert_exit_code(0);
     let client = &forest.connect();
     let start = Instant::now();
     let mut alarms = 0;
     std::thread::scope(|scope| {
+        scope.spawn(|| {
+            while start.elapsed() < CHURN_DURATION {
+                client.run(traffic::run_session);
+            }
+        });
         let applications =
             STREAMS.map(|(name, max_delay)| scope.spawn(move || churn(client, name, max_delay)));
         while !applications.iter().all(std::thread::ScopedJoinHandle::is_finished) {
@@ -41,6 +52,10 @@ pub(super) fn churn_raises_no_alarm(journey: &mut Journey) {
         }
     });
     assert_eq!(alarms, 0, "doctor reported the false alarms above");
+    assert_eq!(webhook.summary(), [""; 0], "the agents sent false alarms");
+    assert!(webhook.state().heartbeats > 0, "the agents should have reached the webhook");
+    // The webhook ends with this step, which the agents would report.
+    forest.apply(traffic::DECLARATIONS).assert_exit_code(0);
 }
 
 /// Takes streams with the same name and changing settings through their whole lives, for [`CHURN_DURATION`].

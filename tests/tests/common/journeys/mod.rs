@@ -23,7 +23,9 @@ mod power_loss;
 mod rescue;
 mod runner;
 mod setups;
+mod sweep;
 mod team;
+mod traffic;
 
 /// Expands each `TIER NAME on SETUP { MODULE::STEP(NODES), … }` to the test `journeys::NAME`. A setup is a function of
 /// [`setups`]. `NODES` is the size of the forest before the step, which is planted if the step runs alone.
@@ -217,8 +219,11 @@ journeys! {
         hostile_share::replays_and_deletions_only_delay(3),
     }
 
+    Slow ordinary_traffic on local {
+        churn::applications_raise_no_alarm(3),
+    }
+
     Slow busy_forest on local {
-        churn::churn_raises_no_alarm(3),
         balance::rebalance_sixty_busy_streams(3),
     }
 

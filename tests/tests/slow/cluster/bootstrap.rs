@@ -9,12 +9,9 @@ use forest_tests::client::{BlockingJetStreamTestClient, create_stream_with_retry
 use forest_tests::nats;
 use forest_tests::node::node_builder;
 use forest_tests::signed::{self, OPERATOR_KEY};
-use forest_tests::wait::{sleep_before_fault, wait_until};
-use rand::rngs::StdRng;
-use rand::{RngExt as _, SeedableRng as _};
+use forest_tests::wait::{sleep_random, wait_until};
 use rustix::process::Signal;
 
-use crate::common::chaos::{ChaosKillTarget, kill_and_restart, run_rounds};
 use crate::common::cluster::TestForest;
 use crate::common::streams::replicated_stream_config;
 
@@ -110,22 +107,13 @@ fn first_node_bootstraps_the_cluster_even_if_a_peers_nats_server_cannot_start() 
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn bootstrap_forms_one_meta_group_despite_random_kills() {
-    run_rounds("bootstrap", (2, 20), |seed, server| {
-        let mut random = StdRng::seed_from_u64(seed);
-        let mut forest = forest_with_announced_founders(server, 3);
-        let history = [(); 3].map(|()| {
-            sleep_before_fault(Duration::from_millis(random.random_range(0..700)));
-            let victim = [
-                ChaosKillTarget::Agent,
-                ChaosKillTarget::Engine,
-                ChaosKillTarget::Host,
-                ChaosKillTarget::All,
-            ][random.random_range(0..4)];
-            format!("{victim:?} of {}", kill_and_restart(&mut forest, victim, &mut random))
-        });
-        forest.wait_until_healthy();
-        forest.stop();
-        format!("one meta group; killed: {}", history.join(", "))
-    });
+fn bootstrap_forms_one_meta_group_although_each_node_is_killed() {
+    let mut forest = forest_with_announced_founders(&nats::server(), 3);
+    for node in &mut forest.nodes {
+        sleep_random(Duration::from_millis(700));
+        node.kill();
+        node.start();
+    }
+    forest.wait_until_healthy();
+    forest.stop();
 }

@@ -1,6 +1,5 @@
 //! Nodes join a forest and leave it permanently while it is under load, and no data is lost.
 
-mod chaos;
 mod dead;
 mod refused;
 mod rejoin;

@@ -3,7 +3,6 @@
 mod admission;
 mod bootstrap;
 mod cert_renewal;
-mod chaos;
 mod cloned_vm;
 mod disks;
 mod faults;

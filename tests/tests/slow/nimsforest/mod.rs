@@ -1,12 +1,12 @@
 //! Forests whose engine is the fake NimsForest, or the binary that `FOREST_TEST_NIMSFOREST` names.
 
 mod changes;
-mod chaos;
 mod commands;
 mod conformance;
 mod failover;
 mod healing;
 mod health;
+mod kills;
 mod leader_failure;
 mod payments;
 mod ports;

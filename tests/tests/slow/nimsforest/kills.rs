@@ -1,5 +1,5 @@
 //! Kills the active NimsForest process or its whole host at random times, in a forest of three nodes. Acknowledged
-//! messages must arrive, and two instances must never run at once. `FOREST_CHAOS=long` runs 30 rounds.
+//! messages must arrive, and two instances must never run at once. `FOREST_ROUNDS=long` runs 30 rounds.
 
 use std::time::{Duration, Instant};
 

@@ -25,7 +25,7 @@ use crate::machines::Provider;
 use crate::machines::context::CliCommandContext;
 use crate::machines::cost::MonthlyCost;
 use crate::machines::discovery::LocatedForest;
-use crate::observe::report::NodeResultStatus;
+use crate::observe::node_result::NodeResultStatus;
 use crate::observe::state::ObservedForest;
 use crate::plan::summary::{ChangeAction, PlanSummary, PlannedChange};
 use crate::plan::{self, Operation, Plan, Target, limits};

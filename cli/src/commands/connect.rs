@@ -23,9 +23,9 @@ use crate::error::CliError;
 use crate::machines::Provider;
 use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::machines::discovery::LocatedForest;
-use crate::observe::report::client_urls;
 use crate::sanitize;
 use crate::transport::TunnelUse;
+use crate::transport::probe::client_urls;
 use crate::transport::probe::{NodeProbeAddress, NodeProbeResult};
 use crate::ui::{CliCommandResult, Ui};
 

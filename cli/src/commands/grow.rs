@@ -1,5 +1,7 @@
 //! `morpheus grow`: reports the load of a forest and adds nodes.
 
+pub(super) mod report;
+
 use clap::Args;
 use forest_core::binary::EngineKind;
 use forest_core::health::HealthStatus;
@@ -10,14 +12,13 @@ use jiff::Timestamp;
 
 use crate::args::{self, DataSafetyArgs, TimeoutArg};
 use crate::commands::change::{Change, ChangeReport, ChangeResult, ChangeSource};
+use crate::commands::grow::report::{GrowCommandReport, cooldown_remaining, should_add_node};
 use crate::error::CliError;
 use crate::execute::ExecutionOptions;
 use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::machines::discovery::LocatedForest;
 use crate::machines::{Provider, unmanaged_forest_error};
-use crate::observe::report::{
-    self, GrowCommandReport, NodeResultStatus, cooldown_remaining, should_add_node,
-};
+use crate::observe::node_result::NodeResultStatus;
 use crate::record::ForestRecord;
 use crate::ui::table::{or_dash, render_table};
 use crate::ui::{CliCommandResult, pluralize};

@@ -19,7 +19,7 @@ use crate::machines::context::CliCommandContext;
 use crate::machines::discovery::LocatedForest;
 use crate::machines::local::REMOTE_FOREST_ADVICE;
 use crate::machines::{dispatch, name_generator};
-use crate::observe::report::client_urls;
+use crate::transport::probe::client_urls;
 use crate::ui::CliCommandResult;
 
 /// A positional argument of `plant`: a target, a size or an SSH destination.

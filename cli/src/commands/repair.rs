@@ -19,7 +19,7 @@ use crate::execute::{ExecutionOptions, Executor};
 use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::observe::doctor::remedies::member_findings;
 use crate::observe::majority::DocumentReading;
-use crate::observe::report::NodeResultStatus;
+use crate::observe::node_result::NodeResultStatus;
 use crate::observe::state::is_working_member;
 use crate::plan::majority::plan_fork_resolution;
 use crate::ui::CliCommandResult;

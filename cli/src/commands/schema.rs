@@ -25,10 +25,12 @@ use super::{
     VersionOutput, backup, config, connect, doctor, env, events, list, notify, open, operator, revoke,
     streams, use_forest, verify,
 };
+use crate::commands::grow::report::GrowCommandReport;
 use crate::config::ConfigYaml;
 use crate::error::CliError;
+use crate::execute::rotation::ClientCaBundleReport;
 use crate::machines::checks::SetupCheckOutput;
-use crate::observe::report::{ClientCaBundleReport, GrowCommandReport, StatusReport};
+use crate::observe::report::StatusReport;
 use crate::transport::logs::LogLine;
 use crate::ui::CliCommandResult;
 use crate::ui::table::render_table;

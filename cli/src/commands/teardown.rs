@@ -12,7 +12,7 @@ use crate::execute::teardown::teardown;
 use crate::machines::MachineTeardownOptions;
 use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::machines::discovery::LocatedForest;
-use crate::observe::report::NodeResultStatus;
+use crate::observe::node_result::NodeResultStatus;
 use crate::plan::client_addresses::has_published_addresses;
 use crate::plan::client_effects::ClientEffects;
 use crate::plan::members;

@@ -9,10 +9,10 @@ use forest_core::signed_document::MemberState;
 use crate::error::CliError;
 use crate::execute::Executor;
 use crate::observe::members::{Absence, MemberGap, MemberWait};
-use crate::observe::report::{describe_unhealthy_node, reports_transient_problem};
 use crate::observe::state::is_working_member;
 use crate::transport::health_text::describe_root_cause;
 use crate::transport::probe::NodeProbeResult;
+use crate::transport::probe::describe_unhealthy_node;
 use crate::ui::progress::ProgressReporter;
 
 /// Default wait for a forest to become healthy after a repair.
@@ -83,4 +83,11 @@ impl Executor<'_> {
         let probes = self.forest.provider.http().probe_all(&self.forest.nodes.targets).await;
         probes.iter().filter_map(describe_unhealthy_node).for_each(|warning| self.cx.ui.print_info(&warning));
     }
+}
+
+/// Returns whether the node reports a problem that is normal for a few seconds after another has started or left.
+fn reports_transient_problem(probe: &NodeProbeResult) -> bool {
+    let Ok(health) = &probe.health else { return false };
+    let unsettled = health.report.checks.iter().into_iter().filter(|(_, check)| !check.is_settled());
+    unsettled.filter_map(|(_, check)| check.reason.as_ref()?.known()).any(Reason::is_transient)
 }

@@ -15,7 +15,7 @@ use forest_core::signed_document::MemberState;
 use crate::error::CliError;
 use crate::execute::{Executor, replacement};
 use crate::observe::liveness::NodeLiveness;
-use crate::observe::report::NodeResultStatus;
+use crate::observe::node_result::NodeResultStatus;
 use crate::plan::rescue::answering_node_error;
 use crate::plan::{NodeRemoval, Operation, journal};
 use crate::share::registry_client::is_retired;

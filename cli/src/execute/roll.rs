@@ -26,7 +26,7 @@ use crate::execute::binaries::BinaryInstall;
 use crate::execute::roll::turn::NodeTurn;
 use crate::execute::{Executor, OperationError};
 use crate::observe::members::MemberWait;
-use crate::observe::report::NodeResultStatus;
+use crate::observe::node_result::NodeResultStatus;
 use crate::plan::{BinaryUpgrade, NodeChange, Operation, RollingChange, journal};
 use crate::record::artifacts::NodeBinaries;
 use crate::ui::progress::ProgressReporter;

@@ -3,14 +3,25 @@
 
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
+use schemars::JsonSchema;
+use serde::Serialize;
 
 use crate::clients::keyring::ClientCredentialStore;
 use crate::error::CliError;
 use crate::execute::Executor;
 use crate::observe::doctor::root_ca::is_ca_used_by_clients;
 use crate::observe::members::{APPLY_TIMEOUT, Absence, MemberWait, require_applied};
-use crate::observe::report::{ClientCaBundleReport, NodeResultStatus};
+use crate::observe::node_result::NodeResultStatus;
 use crate::ui::progress::ProgressReporter;
+
+/// The CA certificates that external clients need.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
+pub struct ClientCaBundleReport {
+    /// Path of the PEM file on this machine.
+    pub ca_file: String,
+    /// Whether the servers keep their current CA until `auth rotate --switch-ca` is run.
+    pub switch_pending: bool,
+}
 
 impl Executor<'_> {
     /// Waits until the servers of every member that responds have loaded the signed root, and names the other members.

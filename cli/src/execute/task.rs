@@ -16,9 +16,10 @@ use forest_core::streams::verification::{StreamVerification, VerificationReport}
 use futures::future::try_join_all;
 
 use crate::error::CliError;
+use crate::execute::rotation::ClientCaBundleReport;
 use crate::execute::{ExecutionResults, Executor};
 use crate::machines::{NodeOutcome, unmanaged_share_accounts_error};
-use crate::observe::report::{ClientCaBundleReport, NodeResultStatus, PerNodeCommandResult};
+use crate::observe::node_result::{NodeResultStatus, PerNodeCommandResult};
 use crate::plan::declarations::comparison_request;
 use crate::plan::summary::PlanSummary;
 use crate::plan::task::Task;

@@ -7,6 +7,7 @@ pub mod liveness;
 pub(crate) mod logs;
 pub(crate) mod majority;
 pub(crate) mod members;
+pub(crate) mod node_result;
 pub(crate) mod operations;
 pub(crate) mod quorum;
 pub mod readiness;

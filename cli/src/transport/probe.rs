@@ -207,6 +207,26 @@ impl NodeProbeResult {
     }
 }
 
+/// Returns the client URLs of the engines that respond and accept clients from this machine.
+pub fn client_urls(probes: &[NodeProbeResult]) -> Vec<String> {
+    probes
+        .iter()
+        .filter_map(NodeProbeResult::client_address)
+        .map(|address| format!("nats://{address}"))
+        .collect()
+}
+
+/// Describes a node that responds but is unhealthy, including the cause.
+pub(crate) fn describe_unhealthy_node(probe: &NodeProbeResult) -> Option<String> {
+    let report = &probe.health.as_ref().ok()?.report;
+    let node = &probe.target.node;
+    match report.status {
+        HealthStatus::Pass => None,
+        HealthStatus::Warn => Some(format!("{node} has a warning: {}", describe_root_cause(report))),
+        HealthStatus::Fail => Some(format!("{node} is unhealthy: {}", describe_root_cause(report))),
+    }
+}
+
 fn varz_load(varz: &Varz) -> EngineLoad {
     EngineLoad {
         cpu_percent: Some(varz.cpu),

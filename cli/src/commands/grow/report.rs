@@ -1,0 +1,325 @@
+//! The load report of `grow`, and the pure functions that build it from probe results.
+
+use forest_core::error::ReportedError;
+use forest_core::health::HealthStatus;
+use forest_core::id::NodeId;
+use jiff::{SignedDuration, Timestamp};
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use crate::machines::discovery::NodeWithoutAddress;
+use crate::record::node_number;
+use crate::transport::probe::{NodeProbeResult, describe_unhealthy_node};
+
+/// The output of `grow`.
+#[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
+pub struct GrowCommandReport {
+    pub forest_id: String,
+    pub total_nodes: usize,
+    /// Number of nodes whose agent responds.
+    pub reachable_nodes: usize,
+    /// Total number of local and external clients on the nodes whose load is authenticated.
+    pub total_connections: u64,
+    /// Average CPU load of the engines whose load is authenticated, in percent of one core.
+    pub avg_cpu_percent: f64,
+    /// Average resident memory of the engines whose load is authenticated, in MiB.
+    pub avg_mem_mb: f64,
+    /// Whether the average CPU load is above the threshold.
+    pub cpu_high: bool,
+    /// The CPU load, in percent, above which `grow` considers the load high.
+    pub threshold: f64,
+    pub nodes: Vec<GrowCommandNodeEntry>,
+    pub added: Vec<NodeId>,
+    /// Sentences that explain the decision to add a node or not, and any health problems.
+    pub reasons: Vec<String>,
+    /// Set if the requested change was not made.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "ReportedError")]
+    pub error: Option<ReportedError>,
+    #[serde(skip)]
+    pub problems: NodeProblemDescriptions,
+}
+
+/// The problems of the nodes, from which `grow` builds its messages.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct NodeProblemDescriptions {
+    /// Descriptions of the unhealthy nodes, which are included in the reasons that `grow` prints.
+    unhealthy_nodes: Vec<String>,
+    /// The next step for the first node whose agent does not respond.
+    pub unreachable_remedy: Option<String>,
+    /// The next step if the CPU load is high.
+    pub high_load_remedy: Option<String>,
+}
+
+/// One node in the output of `grow`.
+#[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
+pub struct GrowCommandNodeEntry {
+    pub node_id: String,
+    pub ip: String,
+    /// Whether the node's agent responds.
+    pub reachable: bool,
+    /// CPU load of the engine, in percent of one core.
+    pub cpu_percent: Option<f64>,
+    /// Resident memory of the engine, in MiB.
+    pub mem_mb: Option<f64>,
+    /// Number of local and external clients, without the agents' own connections.
+    pub connections: Option<u64>,
+    /// Whether the load is known from an authenticated response. Other figures do not count towards the forest's load.
+    pub load_authenticated: bool,
+    /// The health status that the agent reports.
+    pub health: Option<HealthStatus>,
+    pub error: Option<String>,
+}
+
+/// Builds the `grow` report from probe results, with no added nodes.
+pub fn grow_report(forest: &str, probes: &[NodeProbeResult], threshold: f64) -> GrowCommandReport {
+    let loads: Vec<_> = probes.iter().filter_map(NodeProbeResult::authenticated_load).collect();
+    let average = |values: Vec<f64>| match values.len() {
+        0 => 0.0,
+        #[expect(clippy::cast_precision_loss, reason = "node counts are small")]
+        count => round_to_tenths(values.iter().sum::<f64>() / count as f64),
+    };
+    let cpu = average(loads.iter().filter_map(|load| load.cpu_percent).collect());
+    GrowCommandReport {
+        forest_id: forest.to_owned(),
+        total_nodes: probes.len(),
+        reachable_nodes: probes.iter().filter(|probe| probe.health.is_ok()).count(),
+        total_connections: loads.iter().filter_map(|load| load.connections).sum(),
+        avg_cpu_percent: cpu,
+        avg_mem_mb: average(loads.iter().filter_map(|load| load.mem_mb).collect()),
+        cpu_high: cpu > threshold,
+        threshold,
+        nodes: probes.iter().map(node_load).collect(),
+        added: Vec::new(),
+        reasons: Vec::new(),
+        error: None,
+        problems: NodeProblemDescriptions {
+            unhealthy_nodes: probes.iter().filter_map(describe_unhealthy_node).collect(),
+            unreachable_remedy: probes
+                .iter()
+                .find(|probe| probe.health.is_err())
+                .map(|probe| crate::observe::liveness::remedy(forest, probe.target.node.as_str(), probes)),
+            high_load_remedy: (cpu > threshold)
+                .then(|| format!("add a node with `morpheus grow {forest} --nodes 1`")),
+        },
+    }
+    .with_reasons()
+}
+
+impl GrowCommandReport {
+    /// Adds the nodes without a known address to the `grow` report as unreachable.
+    pub fn with_absent(mut self, absent: Vec<NodeWithoutAddress>) -> Self {
+        self.total_nodes += absent.len();
+        if !absent.is_empty() {
+            self.problems.unreachable_remedy = Some(format!("run `morpheus node repair {}`", self.forest_id));
+        }
+        self.nodes.extend(absent.into_iter().map(|node| GrowCommandNodeEntry {
+            node_id: node.node_id,
+            ip: String::new(),
+            reachable: false,
+            cpu_percent: None,
+            mem_mb: None,
+            connections: None,
+            load_authenticated: false,
+            health: None,
+            error: Some(node.error),
+        }));
+        self.nodes.sort_by_key(|node| node_number(&node.node_id).unwrap_or(u64::MAX));
+        self.with_reasons()
+    }
+
+    fn with_reasons(mut self) -> Self {
+        self.reasons = [self.describe_load(), self.describe_health()].concat();
+        self
+    }
+
+    fn describe_load(&self) -> Vec<String> {
+        let comparison = if self.cpu_high { "above" } else { "not above" };
+        let unauthenticated =
+            self.nodes.iter().filter(|node| node.cpu_percent.is_some() && !node.load_authenticated);
+        let unauthenticated: Vec<&str> = unauthenticated.map(|node| node.node_id.as_str()).collect();
+        let mut reasons = vec![match self.nodes.iter().any(|node| node.load_authenticated) {
+            true => {
+                format!(
+                    "the average CPU load of {} % is {comparison} the threshold of {} %",
+                    self.avg_cpu_percent, self.threshold
+                )
+            }
+            false if unauthenticated.is_empty() => {
+                "the load is unknown because no NATS server is reachable".to_owned()
+            }
+            false => "the load is unknown because no agent reports it".to_owned(),
+        }];
+        if !unauthenticated.is_empty() {
+            let nodes = unauthenticated.join(", ");
+            reasons.push(format!(
+                "the figures of {nodes} do not count, because the monitoring port is not authenticated"
+            ));
+        }
+        reasons
+    }
+
+    fn describe_health(&self) -> Vec<String> {
+        let mut reasons = Vec::new();
+        let unreachable: Vec<&str> =
+            self.nodes.iter().filter(|node| !node.reachable).map(|node| node.node_id.as_str()).collect();
+        if !unreachable.is_empty() {
+            reasons.push(format!("unreachable nodes: {}", unreachable.join(", ")));
+        }
+        reasons.extend(self.problems.unhealthy_nodes.iter().cloned());
+        reasons
+    }
+}
+
+fn node_load(probe: &NodeProbeResult) -> GrowCommandNodeEntry {
+    let load = probe.load();
+    let health = probe.health.as_ref().ok();
+    // A failed `/varz` request is not an error if the agent reported the load instead.
+    let varz_error = probe.varz.as_ref().err().filter(|_| load.cpu_percent.is_none());
+    GrowCommandNodeEntry {
+        node_id: probe.target.node.to_string(),
+        ip: probe.target.ip.to_string(),
+        reachable: health.is_some(),
+        cpu_percent: load.cpu_percent,
+        mem_mb: load.mem_mb.map(round_to_tenths),
+        connections: load.connections,
+        load_authenticated: probe.authenticated_load().is_some(),
+        health: health.map(|health| health.report.status),
+        error: probe.health.as_ref().err().or(varz_error).map(ToString::to_string),
+    }
+}
+
+/// Returns whether the load is high and the forest is below its maximum size.
+pub fn should_add_node(report: &GrowCommandReport, max_nodes: u8) -> bool {
+    report.cpu_high && report.total_nodes < usize::from(max_nodes)
+}
+
+/// Returns the seconds that remain of the `cooldown` after the last added node, or `None` if it has passed.
+pub fn cooldown_remaining(grown_at: Option<Timestamp>, cooldown: u32, now: Timestamp) -> Option<i64> {
+    let deadline = grown_at?.checked_add(SignedDuration::from_secs(i64::from(cooldown))).ok()?;
+    // Cap the wait, so that a clock that was set back does not extend it.
+    let remaining = deadline.duration_since(now).as_secs_f64().ceil().min(f64::from(cooldown));
+    #[expect(clippy::cast_possible_truncation, reason = "the value is capped at a u32")]
+    (remaining > 0.0).then_some(remaining as i64)
+}
+
+fn round_to_tenths(value: f64) -> f64 {
+    (value * 10.0).round() / 10.0
+}
+
+#[cfg(test)]
+mod tests {
+    use forest_core::nats_monitor::Varz;
+    use serde_json::json;
+
+    use super::*;
+    use crate::observe::doctor::tests::{healthy_probe, report_mut};
+    use crate::transport::probe::{FetchedAgentHealthReport, NodeProbeAddress};
+    use crate::transport::probe::{NodeProbeError, client_urls};
+
+    fn fake_probe(n: u8, cpu: Option<f64>) -> NodeProbeResult {
+        NodeProbeResult {
+            target: NodeProbeAddress::with_default_ports(
+                format!("n{n}").parse().unwrap(),
+                [127, 1, 1, n].into(),
+            ),
+            health: Err(NodeProbeError::refused()),
+            varz: cpu
+                .map(|cpu| Varz {
+                    version: "2.15.1".to_owned(),
+                    host: "127.0.0.1".to_owned(),
+                    port: 4222,
+                    cpu,
+                    mem: 1_572_864,
+                    connections: 3,
+                    ..Varz::default()
+                })
+                .ok_or_else(NodeProbeError::refused),
+        }
+    }
+
+    #[test]
+    fn cluster_cpu_and_memory_averages_include_only_servers_that_respond() {
+        let report = grow_report(
+            "grove",
+            &[fake_probe(1, Some(90.0)), fake_probe(2, Some(80.0)), fake_probe(3, None)],
+            80.0,
+        );
+        assert_eq!((report.total_nodes, report.reachable_nodes, report.total_connections), (3, 0, 6));
+        assert_eq!((report.avg_cpu_percent, report.avg_mem_mb, report.cpu_high), (85.0, 1.5, true));
+        assert!(should_add_node(&report, 4) && !should_add_node(&report, 3));
+        assert_eq!(
+            report.nodes[2].error.as_deref(),
+            Some("request to http://node/health failed: connection refused")
+        );
+        let unreachable = grow_report("grove", &[fake_probe(1, None)], 0.0);
+        assert_eq!((unreachable.avg_cpu_percent, unreachable.cpu_high), (0.0, false));
+    }
+
+    #[test]
+    fn node_load_is_taken_from_the_agents_health_report_when_the_monitoring_port_is_closed() {
+        let check = json!([{"status": "pass", "time": "", "observedValue": null, "observedUnit": ""}]);
+        let keys = ["engine:process", "nats:server", "nats:jetstream", "peers:reachable", "registry:entry"];
+        let checks: serde_json::Map<_, _> = keys
+            .into_iter()
+            .chain(["share:mounted", "firewall:rules"])
+            .map(|key| (key.to_owned(), check.clone()))
+            .collect();
+        let body = json!({
+            "status": "pass", "version": "1", "releaseId": "0.1.0", "serviceId": "n1", "forest_id": "grove",
+            "role": "none", "cpu_history": [], "routes_encrypted": false, "founder": false, "witness": false, "notes": [],
+            "node_id": "n1", "address": null, "uptime_seconds": 1, "step": "ready",
+            "engine": {"kind": "nats-server", "version": null, "pid": null, "restarts": 0, "last_exit": null, "log_tail": []},
+            "load": {"cpu_percent": 91.0, "mem_mb": 20.5, "connections": 4},
+            "checks": checks,
+        });
+        let report = serde_json::from_value(body.clone()).unwrap();
+        let closed =
+            NodeProbeResult { health: Ok(FetchedAgentHealthReport { report, body }), ..fake_probe(1, None) };
+        let report = grow_report("grove", &[closed, fake_probe(2, Some(81.0))], 80.0);
+        assert_eq!((report.avg_cpu_percent, report.avg_mem_mb, report.total_connections), (86.0, 11.0, 7));
+        let node = &report.nodes[0];
+        assert_eq!((node.cpu_percent, node.mem_mb, node.connections), (Some(91.0), Some(20.5), Some(4)));
+        assert_eq!((node.error.as_deref(), report.cpu_high), (None, true));
+    }
+
+    #[test]
+    fn load_from_the_monitoring_port_of_a_remote_node_is_shown_but_adds_no_node() {
+        let mut remote = fake_probe(1, Some(99.0));
+        remote.target.ip = "fd00::1".parse().unwrap();
+        let report = grow_report("grove", &[remote], 80.0);
+        assert_eq!((report.nodes[0].cpu_percent, report.nodes[0].load_authenticated), (Some(99.0), false));
+        assert!(!should_add_node(&report, 10));
+        assert!(report.reasons[1].contains("n1 do not count"), "{:?}", report.reasons);
+    }
+
+    #[test]
+    fn auto_grow_cooldown_counts_down_from_when_the_last_node_was_added() {
+        let now: Timestamp = "2026-11-22T20:16:55Z".parse().unwrap();
+        let ago = |seconds| now.checked_sub(SignedDuration::from_secs(seconds)).ok();
+        assert_eq!(cooldown_remaining(None, 300, now), None);
+        assert_eq!(cooldown_remaining(ago(0), 0, now), None);
+        assert_eq!(cooldown_remaining(ago(299), 300, now), Some(1));
+        assert_eq!(cooldown_remaining(ago(300), 300, now), None);
+        assert_eq!(cooldown_remaining(ago(-10_000), 300, now), Some(300));
+    }
+
+    #[test]
+    fn client_urls_include_only_nats_servers_reachable_from_this_machine() {
+        assert_eq!(client_urls(&[fake_probe(1, None), fake_probe(2, Some(0.0))]), ["nats://127.1.1.2:4222"]);
+        // A remote engine that listens on loopback accepts only clients on its own machine.
+        let mut remote = fake_probe(3, Some(0.0));
+        remote.target.ip = "fd00::3".parse().unwrap();
+        assert_eq!(client_urls(&[remote]), [""; 0]);
+    }
+
+    #[test]
+    fn client_url_of_a_remote_node_comes_from_its_agent_and_never_from_the_monitoring_port() {
+        let mut probes = [healthy_probe(1)];
+        probes[0].target.ip = "fd00::1".parse().unwrap();
+        probes[0].varz = Ok(Varz { host: "0.0.0.0".to_owned(), port: 9, ..Varz::default() });
+        assert_eq!(client_urls(&probes), [""; 0]);
+        report_mut(&mut probes[0]).remote_client_port = Some(4333);
+        assert_eq!(client_urls(&probes), ["nats://[fd00::1]:4333"]);
+    }
+}

@@ -6,8 +6,8 @@
 
 use std::io;
 use std::pin::Pin;
-use std::task::{Context, Poll, ready};
-use std::time::Duration;
+use std::task::{Context, Poll, Waker, ready};
+use std::time::{Duration, Instant};
 
 use rustix::net::sockopt;
 use tokio::io::{AsyncRead as _, AsyncWriteExt as _, ReadBuf};
@@ -31,6 +31,8 @@ const USER_TIMEOUT_MILLIS: u32 = 1500;
 pub(super) struct PeerKeepaliveConnection {
     stream: TcpStream,
     received_bytes: usize,
+    /// The time at which the request was sent.
+    pub(super) opened_at: Instant,
 }
 
 impl PeerKeepaliveConnection {
@@ -41,7 +43,12 @@ impl PeerKeepaliveConnection {
         sockopt::set_tcp_user_timeout(&stream, USER_TIMEOUT_MILLIS)?;
         sockopt::set_socket_keepalive(&stream, true)?;
         stream.write_all(FIRST_REQUEST).await?;
-        Ok(Self { stream, received_bytes: 0 })
+        Ok(Self { stream, received_bytes: 0, opened_at: Instant::now() })
+    }
+
+    /// Returns whether the peer's kernel keeps the connection open, but its server has not responded yet.
+    pub(super) fn is_unanswered(&mut self) -> bool {
+        self.poll_closed(&mut Context::from_waker(Waker::noop())).is_pending() && self.received_bytes == 0
     }
 
     /// Discards the response, and is ready once the connection has ended.

@@ -1,8 +1,8 @@
 //! Tracks whether each peer is reachable, without contacting the healthy ones at every probe.
 //!
 //! A peer with a route counts as reachable while a [connection](super::peer_connection) to it stays open. Any other peer
-//! is dialed. A peer is unreachable only if this node has failed to connect to its cluster port, and never on the word
-//! of another node, because morpheus takes each node's result as independent evidence.
+//! is dialed. A peer is unreachable only if this node has failed to connect to its cluster port or finds its server
+//! frozen, and never on the word of another node, because morpheus takes each node's result as independent evidence.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -43,6 +43,8 @@ const PEERS_PER_RECHECK: usize = 2;
 const MIN_LOSS_INTERVAL: Duration = Duration::from_secs(1);
 /// Time for which a message on its route shows that a peer works. An idle server sends its statistics every 10 s.
 const ROUTE_TRAFFIC_TTL: Duration = Duration::from_secs(15);
+/// Time without a response after which a server counts as frozen. The request needs none of a busy server's locks.
+const FROZEN_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The reachability of all peers.
 #[derive(Debug)]
@@ -60,6 +62,9 @@ struct TrackedPeer {
     is_routed: bool,
     rtt: Option<Duration>,
     connection: Option<PeerKeepaliveConnection>,
+    /// The connection of an earlier dial, until the server responds on it. The kernel also accepts connections for a
+    /// process that is frozen.
+    unanswered: Option<PeerKeepaliveConnection>,
     /// Whether the connection has ended since the peer was last dialed.
     has_lost_connection: bool,
     /// Time at which the end of a connection last started a probe.
@@ -129,6 +134,11 @@ impl PeerReachabilityTracker {
     /// Schedules a dial of the connected peers with the oldest results, because only a new connection reveals a
     /// firewall that lets established ones pass. Their open connections stay, which costs less than replacing them.
     pub(super) fn schedule_rechecks(&mut self, now: Instant) {
+        for peer in &mut self.peers {
+            if peer.is_frozen() && peer.connection.is_some() {
+                peer.last_dial = None;
+            }
+        }
         if now < self.last_recheck + RECHECK_INTERVAL {
             return;
         }
@@ -237,6 +247,7 @@ impl TrackedPeer {
             is_routed: false,
             rtt: None,
             connection: None,
+            unanswered: None,
             has_lost_connection: false,
             lost_at: None,
             last_dial: None,
@@ -259,6 +270,18 @@ impl TrackedPeer {
         }
     }
 
+    fn is_frozen(&mut self) -> bool {
+        self.unanswered.take_if(|connection| !connection.is_unanswered());
+        self.unanswered.as_ref().is_some_and(|connection| connection.opened_at.elapsed() >= FROZEN_TIMEOUT)
+    }
+
+    /// Sends a request on `stream`, unless an earlier one is still unanswered.
+    async fn expect_response(&mut self, stream: TcpStream) {
+        if self.unanswered.is_none() {
+            self.unanswered = PeerKeepaliveConnection::hold(stream).await.ok();
+        }
+    }
+
     async fn dial(&mut self, settings: &AgentSettings, share: &ObservedShare) {
         let is_forest_growing = share
             .cluster_record()
@@ -270,8 +293,10 @@ impl TrackedPeer {
         };
         // Suspect a firewall only if the connection was not refused and the peer is not on loopback, because a firewall
         // drops packets silently.
-        let is_dropped =
-            error.as_ref().is_some_and(|error| !error.is_refused()) && !self.node.address.ip().is_loopback();
+        let is_dropped = error
+            .as_ref()
+            .is_some_and(|error| !error.is_refused() && !matches!(error, PeerConnectError::Frozen))
+            && !self.node.address.ip().is_loopback();
         let unlisted_source = match is_dropped.then(|| source_mismatch::own_entry(settings, share)).flatten()
         {
             Some(entry) => source_mismatch::unlisted_source_address(self.node.agent_addr(), &entry).await,
@@ -291,12 +316,19 @@ impl TrackedPeer {
     /// Checks that the peer's cluster port is reachable. If the peer has a route or `is_joining`, reaching its
     /// monitoring port is enough, because every connection to the cluster port leaves two lines in the peer's log.
     #[expect(clippy::disallowed_methods, reason = "the delay lets an exiting server close its listener")]
-    async fn connect(&self, is_joining: bool) -> Result<Option<PeerKeepaliveConnection>, PeerConnectError> {
+    async fn connect(
+        &mut self,
+        is_joining: bool,
+    ) -> Result<Option<PeerKeepaliveConnection>, PeerConnectError> {
+        if self.is_frozen() {
+            return Err(PeerConnectError::Frozen);
+        }
         if (self.is_routed || is_joining)
             && !self.has_lost_connection
             && let Ok(stream) = try_connect(self.node.monitor_addr(), REQUEST_TIMEOUT / 2).await
         {
             if !self.is_routed || self.connection.is_some() {
+                self.expect_response(stream).await;
                 return Ok(None);
             }
             return Ok(PeerKeepaliveConnection::hold(stream).await.ok());
@@ -304,7 +336,14 @@ impl TrackedPeer {
         if self.has_lost_connection {
             tokio::time::sleep(SOCKET_CLOSE_DELAY).await;
         }
-        try_connect(self.node.cluster_addr(), REQUEST_TIMEOUT).await.map(|_| None)
+        try_connect(self.node.cluster_addr(), REQUEST_TIMEOUT).await?;
+        if !self.is_routed
+            && !is_joining
+            && let Ok(stream) = try_connect(self.node.monitor_addr(), REQUEST_TIMEOUT / 2).await
+        {
+            self.expect_response(stream).await;
+        }
+        Ok(None)
     }
 
     fn result(&self) -> Option<PeerReachabilityResult> {
@@ -341,6 +380,8 @@ impl TrackedPeer {
 
 #[derive(Debug, thiserror::Error)]
 enum PeerConnectError {
+    #[error("its machine accepts connections, but its server does not respond")]
+    Frozen,
     #[error("TCP {port}: {err}")]
     Failed { port: u16, err: io::Error },
     #[error("TCP {port}: connect timed out after {} s", timeout.as_secs())]

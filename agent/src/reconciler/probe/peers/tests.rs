@@ -112,3 +112,21 @@ async fn peer_that_cannot_be_dialed_is_down_unless_its_route_keeps_delivering_me
     tracker.set_routes(None);
     assert_eq!(tracker.results()[0].outage, Some(PeerOutage::Server));
 }
+
+#[tokio::test]
+async fn peer_that_accepts_connections_is_silent_for_as_long_as_it_does_not_respond() {
+    let (mut tracker, _cluster, monitor) = routed_peer();
+    tracker.set_routes(None);
+    assert_eq!(probe(&mut tracker, Duration::ZERO).await, (true, false));
+
+    tracker.peers[0].unanswered.as_mut().unwrap().opened_at -= FROZEN_TIMEOUT;
+    probe(&mut tracker, MAX_REDIAL_DELAY).await;
+    assert!(tracker.results()[0].is_silent());
+
+    let (mut connection, _) = monitor.accept().unwrap();
+    io::Write::write_all(&mut connection, b"HTTP/1.1 200 OK").unwrap();
+    let poller = forest_core::wait::Poller::new(Duration::from_secs(60), Duration::from_millis(1));
+    while probe(&mut tracker, MAX_REDIAL_DELAY).await != (true, false) {
+        assert!(poller.pause().await, "the peer stays silent");
+    }
+}

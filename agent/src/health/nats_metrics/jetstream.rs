@@ -117,6 +117,8 @@ struct ConsumerFigures {
 #[serde(default)]
 struct ConsumerDescription {
     description: String,
+    durable_name: Option<String>,
+    inactive_threshold: u64,
 }
 
 #[derive(Default, Deserialize)]
@@ -191,6 +193,10 @@ impl JetStreamSamples {
             *labels = samples.add_stream(labels, stream, node);
         }
         for (labels, stream) in streams {
+            // Each ephemeral consumer has a new name, and would leave its series behind in Prometheus.
+            stream.consumer_detail.retain(|ConsumerFigures { config, .. }| {
+                config.durable_name.is_some() || config.inactive_threshold == 0
+            });
             stream.consumer_detail.sort_by(|a, b| a.name.cmp(&b.name));
             for consumer in std::mem::take(&mut stream.consumer_detail) {
                 samples.add_consumer(&labels, &consumer, node, jsz.now);
@@ -342,7 +348,8 @@ mod tests {
     fn samples(limit: usize) -> JetStreamSamples {
         let jsz = r#"{"account_details": [{"name": "A", "stream_detail": [
             {"name": "Z", "sources": [{"name": "B", "lag": 1}, {"name": "B", "lag": 2}]},
-            {"name": "B", "consumer_detail": [{"name": "c", "num_pending": 7, "config": {"description": "a \"b\"\n\\"}}]}
+            {"name": "B", "consumer_detail": [{"name": "ephemeral", "config": {"inactive_threshold": 5000000000}},
+                {"name": "c", "num_pending": 7, "config": {"description": "a \"b\"\n\\"}}]}
         ]}]}"#;
         JetStreamSamples::new(serde_json::from_str(jsz).unwrap(), "n1", limit)
     }
@@ -353,6 +360,11 @@ mod tests {
         assert!(text.contains(r#"is_consumer_leader="true",consumer_desc="a \"b\"\n\\"} 7"#), "{text}");
         assert!(text.contains(r#"source_name="B"} 3"#), "{text}");
         assert_eq!(text.matches("jetstream_stream_source_lag{").count(), 1);
+    }
+
+    #[test]
+    fn ephemeral_consumers_have_no_series() {
+        assert!(!samples(100).into_text().any(|text| text.contains("ephemeral")));
     }
 
     #[test]

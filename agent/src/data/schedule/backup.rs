@@ -14,7 +14,7 @@ use forest_core::reason::Reason;
 use forest_core::signed_document::AcknowledgedLoss;
 use jiff::Timestamp;
 
-use super::{JobState, MAX_IDLE_POLL_INTERVAL, Schedule, ScheduledJob, Scheduler};
+use super::{JobState, MAX_DUE_POLL_INTERVAL, MAX_IDLE_POLL_INTERVAL, Schedule, ScheduledJob, Scheduler};
 use crate::data::backup::open_bucket_repository;
 use crate::host::share::OpenedShare;
 use crate::host::state_file::{AgentStateFile, PersistedValue};
@@ -39,13 +39,22 @@ pub(super) struct BackupJob<'a> {
     history: PersistedValue<BackupHistory>,
     every: Option<Duration>,
     latest: LatestBackups,
+    /// The good backup that this node has just taken, which the next reading must find.
+    taken: Option<BackupSummary>,
     last_error: Option<ReportedError>,
 }
 
 impl<'a> BackupJob<'a> {
     pub(super) async fn load(scheduler: &'a Scheduler) -> Self {
         let history = PersistedValue::load(AgentStateFile::new(&scheduler.settings)).await;
-        Self { scheduler, history, every: None, latest: LatestBackups::default(), last_error: None }
+        Self {
+            scheduler,
+            history,
+            every: None,
+            latest: LatestBackups::default(),
+            taken: None,
+            last_error: None,
+        }
     }
 
     fn publish(&self) {
@@ -125,6 +134,7 @@ impl ScheduledJob for BackupJob<'_> {
         }
         self.every = schedule.map(|schedule| schedule.every);
         self.latest = LatestBackups::default();
+        self.taken = None;
         self.last_error = None;
         self.publish();
     }
@@ -134,14 +144,29 @@ impl ScheduledJob for BackupJob<'_> {
         if self.latest.good > self.history.value.last_good_at() {
             self.last_error = None;
         }
+        if let Some(taken) = self.taken.take().filter(|taken| self.latest.good < Some(taken.started_at)) {
+            tracing::warn!(id = %taken.id, "a scheduled backup cannot be listed");
+            let message = "the backup was written, but its target does not list it".to_owned();
+            self.last_error = Some(ReportedError { reason: Reason::BackupStorage.into(), message });
+        } else if self.latest.good.is_none() && self.latest.attempted.is_some() && self.last_error.is_none() {
+            // The node that knew the cause may have restarted since.
+            let message = "every backup so far lacks streams".to_owned();
+            self.last_error = Some(ReportedError { reason: Reason::BackupIncomplete.into(), message });
+        }
         if let Some(time) = self.history.value.record(self.latest, schedule.settings.acknowledgement) {
             self.scheduler.record_event(format!("the backup of {time:.0} has disappeared"));
         }
         self.history.save();
         self.publish();
+        let until_due = self.latest.time_until_due(schedule.every, Timestamp::now());
         Some(JobState {
             last_run: self.latest.attempted,
-            until_due: self.latest.time_until_due(schedule.every, Timestamp::now()),
+            // A manual backup ends the problem, which must be noticed soon.
+            until_due: if self.last_error.is_some() {
+                until_due.min(MAX_DUE_POLL_INTERVAL)
+            } else {
+                until_due
+            },
             is_postponed: self.latest.good.is_none() && self.has_recent_command(schedule.every),
         })
     }
@@ -167,6 +192,7 @@ impl ScheduledJob for BackupJob<'_> {
         if let Some(backup) = output.backup.filter(BackupSummary::is_good) {
             tracing::info!(id = %backup.id, streams = backup.streams, "took a scheduled backup");
             scheduler.record_event(format!("took the scheduled backup {}", backup.id));
+            self.taken = Some(backup);
         }
         let Some(error) = output.error.filter(|error| error.reason.known() != Some(Reason::BackupRunning))
         else {

@@ -34,7 +34,7 @@ pub use crash::EngineCrashReport;
 pub use headline::{
     CONSEQUENCES_OF_AN_OUTAGE, ForestHeadline, NodeObservation, forest_headline, unreachable_seconds,
 };
-pub use jetstream::JetStreamUsageReport;
+pub use jetstream::{JetStreamUsageReport, LowDiskReport};
 pub use monitoring::{
     ForestProblem, NotificationReport, NotificationStage, NotifiedProblem, ScheduledVerificationReport,
 };

@@ -488,6 +488,35 @@ reasons! {
     JetstreamApiUnreachable = "jetstream_api_unreachable", "wait; if this persists, check the engine's log";
 
     section "Streams and consumers";
+    /// A stream, bucket or object store that the spec declares does not exist.
+    StreamMissing = "stream_missing",
+        "restore it if a backup has it; otherwise run `morpheus apply -f FILE`, which creates it empty";
+    /// A consumer that the spec declares does not exist.
+    DeclaredConsumerMissing = "declared_consumer_missing",
+        "run `morpheus apply -f FILE`; the new consumer starts where its deliver_policy says";
+    /// A stream or a consumer differs from its declaration in the spec.
+    DeclarationDrift = "declaration_drift",
+        "run `morpheus apply -f FILE`, or first copy the current values from `morpheus export FOREST --streams`";
+    /// A stream or a bucket has reached `max_bytes`, refuses new messages, and will not make room by itself.
+    StreamFull = "stream_full", "raise its max_bytes";
+    /// An account has no room for another message within `max_file` or `max_mem`.
+    AccountFull = "account_full", "raise the limit in the spec and run `morpheus apply -f FILE`, or delete messages";
+    /// An account is above 85 % of `max_file` or `max_mem`.
+    AccountNearlyFull = "account_nearly_full",
+        "raise the limit in the spec and run `morpheus apply -f FILE`, or limit the account's streams";
+    /// A stream mirrors or sources from a stream that does not exist.
+    OriginMissing = "origin_missing", "create the origin, or correct its name";
+    /// A stream has failed for 20 seconds to read a source or the stream that it mirrors.
+    OriginFailing = "origin_failing",
+        "correct the error that the server reports; a copy across accounts must import the service $JS.FC.>";
+    /// A stream has heard nothing for 30 seconds from an origin in another account or domain.
+    OriginSilent = "origin_silent", "check the origin's server, and the leaf connection or the imports that lead to it";
+    /// The file system of a node's store is more than 90 % full, mostly of streams.
+    DiskFilledByStreams = "disk_filled_by_streams",
+        "enlarge the disk, or limit the largest streams in `morpheus stream list FOREST`";
+    /// The file system of a node's store is more than 90 % full, mostly of files other than streams.
+    DiskFilledByOtherFiles = "disk_filled_by_other_files",
+        "delete other files from the file system of the node's store, or enlarge it";
     /// A stream exists, but no responding server runs a replica of it.
     StreamOffline = "stream_offline",
         "bring its node back with `morpheus node repair FOREST`; the messages are lost if the node is removed, or \
@@ -501,9 +530,10 @@ reasons! {
     StreamReplicaDown = "stream_replica_down",
         "run `morpheus node repair FOREST` before you stop another node; if the node is up, look for the stream's name \
          in `morpheus logs FOREST`";
-    /// A stream is assigned to fewer nodes than its configured number of replicas.
+    /// A stream is assigned to fewer nodes than its configured or declared number of replicas.
     StreamUnderReplicated = "stream_under_replicated",
-        "add a node with `morpheus grow FOREST --nodes 1`, and the server places the missing replica on it";
+        "if the forest is too small, run `morpheus grow FOREST --nodes 1`; for a declared stream, run \
+         `morpheus apply -f FILE`";
     /// A replica of a stream lacks messages that another one has, or has other contents.
     StreamDiverged = "stream_diverged",
         "run `morpheus stream verify FOREST --repair` before you add, remove or replace a node";

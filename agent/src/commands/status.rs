@@ -80,7 +80,7 @@ fn details(report: &HealthReport) -> String {
         text.push_str(&format!(
             "\n\nstreams: [{}] {description}; {}",
             problem.reason,
-            problem.remedy(report.forest_id.as_str())
+            problem.remedy(report.forest_id.as_str(), false).next
         ));
     }
     for note in &report.notes {

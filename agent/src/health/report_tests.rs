@@ -305,12 +305,14 @@ fn health_report_notes_unencrypted_cluster_routes_for_nats_server_and_nimsforest
 #[test]
 fn full_store_is_a_settled_warning_and_untrusted_callers_see_no_stream_names() {
     use forest_core::health::JetStreamUsageReport;
-    use forest_core::streams::{StreamHealthReport, StreamProblem};
+    use forest_core::streams::{RemedyFacts, StreamHealthReport, StreamProblem};
 
     let now = Instant::now();
     let mut snapshot = healthy_snapshot(now);
     let problem = StreamProblem {
         detail: None,
+        since: None,
+        facts: RemedyFacts { spec_key: Some("streams.PAYROLL".to_owned()), ..RemedyFacts::default() },
         reason: Reason::StoreFull.into(),
         status: HealthStatus::Fail,
         count: 1,

@@ -137,6 +137,7 @@ pub fn router(
         .route("/events", get(get_events))
         .route("/forest", get(get_forest))
         .route("/streams", get(get_streams))
+        .route("/streams/health", get(get_stream_health))
         .route("/metrics", get(get_metrics))
         .route("/targets", get(get_targets))
         .fallback(not_found)
@@ -365,15 +366,26 @@ fn forest_status(health_by_node: &BTreeMap<NodeId, Option<NodeHealth>>) -> Healt
 
 /// `GET /streams`: the current inventory of the forest's streams and consumers, for trusted callers only.
 async fn get_streams(State(state): State<HealthHandlerState>, caller: HttpCaller) -> Response {
-    let trust = caller.trust(&state.snapshots.borrow());
-    if trust == HttpCallerTrustLevel::Untrusted {
-        let reason = Reason::StreamsHidden;
-        let message =
-            format!("only this host, its peers and operators may list the streams; {}", reason.remedy());
-        return (StatusCode::FORBIDDEN, Json(ErrorOutput::new(reason, message))).into_response();
+    if caller.trust(&state.snapshots.borrow()) == HttpCallerTrustLevel::Untrusted {
+        return streams_hidden();
     }
     let inventory = state.streams.gather_current().await;
     Json(&*inventory).into_response()
+}
+
+/// `GET /streams/health`: the problems in a new inventory, or `null` from a node that does not monitor the streams.
+async fn get_stream_health(State(state): State<HealthHandlerState>, caller: HttpCaller) -> Response {
+    if caller.trust(&state.snapshots.borrow()) == HttpCallerTrustLevel::Untrusted {
+        return streams_hidden();
+    }
+    Json(state.streams.current_health().await).into_response()
+}
+
+fn streams_hidden() -> Response {
+    let reason = Reason::StreamsHidden;
+    let message =
+        format!("only this host, its peers and operators may list the streams; {}", reason.remedy());
+    (StatusCode::FORBIDDEN, Json(ErrorOutput::new(reason, message))).into_response()
 }
 
 /// `GET /forest`: the health of every node, and the names of the unreachable ones. Concurrent callers share one query.
@@ -448,7 +460,7 @@ fn redact_events(
 async fn not_found(request: Request) -> Response {
     let message = format!(
         "unknown path {}; the endpoints are / (status page), /health, /livez, /readyz, /events, /forest, \
-         /streams, /metrics and /targets",
+         /streams, /streams/health, /metrics and /targets",
         request.uri().path()
     );
     (StatusCode::NOT_FOUND, Json(ErrorOutput::new(Reason::NotFound, message))).into_response()

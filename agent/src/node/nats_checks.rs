@@ -164,6 +164,7 @@ impl EngineProbeResult {
             quorum_lowered: jsz.meta_cluster.as_ref().is_some_and(|meta| meta.rescue),
             started_alone: self.started_alone,
             stream_health,
+            low_disk: None,
         })
     }
 

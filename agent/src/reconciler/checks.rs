@@ -43,6 +43,8 @@ pub struct HealthCheckInputs<'a> {
     pub diagnosis: Option<&'a Fault>,
     /// Current error from the running engine's log.
     pub log_error: Option<&'a Fault>,
+    /// The store's file system if it is low on space. It affects no check.
+    pub low_disk: Option<forest_core::health::LowDiskReport>,
     /// Latest probe result. Its engine data always refers to the running process.
     pub probe: Option<&'a NodeHealthProbeResult>,
     /// The current time.

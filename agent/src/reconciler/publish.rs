@@ -228,6 +228,9 @@ fn jetstream_usage(inputs: &HealthCheckInputs<'_>) -> Option<Arc<JetStreamUsageR
     if let Some(interval) = inputs.observed.store_sync_interval(inputs.settings) {
         Arc::make_mut(&mut usage).sync = Some(JetStreamSyncPolicy::Interval(interval).to_string());
     }
+    if inputs.low_disk.is_some() {
+        Arc::make_mut(&mut usage).low_disk = inputs.low_disk;
+    }
     Some(usage)
 }
 

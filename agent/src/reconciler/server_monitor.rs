@@ -7,7 +7,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
+use forest_core::health::LowDiskReport;
 use forest_core::reason::Reason;
+use forest_core::time::round_to_seconds;
+use jiff::Timestamp;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use crate::config::AgentSettings;
@@ -23,6 +26,8 @@ use crate::servers::engine::nats_server::NatsServerEngine;
 
 /// Free bytes below which JetStream's next writes are likely to fail.
 const DISK_FULL_THRESHOLD: u64 = 32 << 20;
+/// Percentage of its file system above which a store is reported as low on space. That stops no server.
+const LOW_DISK_PERCENT: u128 = 90;
 /// Free bytes below which even an idle node checks its disks every second.
 const AMPLE_SPACE_THRESHOLD: u64 = 2 << 30;
 
@@ -49,6 +54,7 @@ struct DiskCheckResult {
     log_and_store_full: bool,
     /// Whether both disks are unlikely to fill up between two checks of an idle node.
     has_ample_space: bool,
+    low_disk: Option<LowDiskReport>,
     /// Device and inode of the store directory.
     store_inode: Option<(u64, u64)>,
 }
@@ -81,6 +87,11 @@ impl RunningServerMonitor {
             || self.witness_hints.has_recent_write_error(now)
     }
 
+    /// Returns the file system of the engine's store if it is low on space.
+    pub(super) fn low_disk(&self) -> Option<LowDiskReport> {
+        self.last_disk_check.low_disk
+    }
+
     /// Starts a disk check in the background. Returns `false` if the previous one is still running.
     pub(super) fn start_disk_check(&mut self) -> bool {
         if self.disk_check.is_some() {
@@ -94,7 +105,9 @@ impl RunningServerMonitor {
         let client_address = self.client_address;
         self.disk_check = Some(tokio::spawn(async move {
             let check_settings = Arc::clone(&settings);
-            let current = spawn_blocking(move || check_disks(&check_settings)).await.unwrap_or(previous);
+            let current = spawn_blocking(move || check_disks(&check_settings, previous.low_disk))
+                .await
+                .unwrap_or(previous);
             let mut confirmed = ConfirmedStoreErrors::default();
             // A line is read a moment after it was written, so the previous check counts too.
             if let Some(hint) = engine_hint
@@ -199,7 +212,7 @@ impl RunningServerMonitor {
 }
 
 /// Measures the disks of the engine's store and of the state directory, which holds the logs and the witness's store.
-fn check_disks(settings: &AgentSettings) -> DiskCheckResult {
+fn check_disks(settings: &AgentSettings, was_low: Option<LowDiskReport>) -> DiskCheckResult {
     let store = &settings.engine.data_dir;
     let state = &settings.state_dir;
     let free = [free_bytes(store), free_bytes(state)];
@@ -208,8 +221,21 @@ fn check_disks(settings: &AgentSettings) -> DiskCheckResult {
         witness: disk_space(free[1]),
         has_ample_space: free.iter().all(|bytes| *bytes >= Some(AMPLE_SPACE_THRESHOLD)),
         log_and_store_full: has_no_free_blocks(store) && has_no_free_blocks(state),
+        low_disk: low_disk(store, was_low),
         store_inode: device_and_inode(store),
     }
+}
+
+/// Measures the usage like `df`, which leaves out the blocks that are reserved for root.
+fn low_disk(dir: &Path, previous: Option<LowDiskReport>) -> Option<LowDiskReport> {
+    let stat = rustix::fs::statvfs(dir).ok()?;
+    let used = stat.f_blocks.saturating_sub(stat.f_bfree);
+    (u128::from(used) * 100 > u128::from(used.saturating_add(stat.f_bavail)) * LOW_DISK_PERCENT).then(|| {
+        LowDiskReport {
+            used_bytes: used.saturating_mul(stat.f_frsize),
+            since: previous.map_or_else(|| round_to_seconds(Timestamp::now()), |previous| previous.since),
+        }
+    })
 }
 
 fn free_bytes(dir: &Path) -> Option<u64> {

@@ -450,6 +450,7 @@ impl Reconciler {
             witness: &witness,
             diagnosis: self.diagnoser.fault(),
             log_error: log_error.as_ref(),
+            low_disk: self.monitor.low_disk(),
             probe: self.last_probe.as_ref(),
             now: Instant::now(),
         };
@@ -490,6 +491,7 @@ impl Reconciler {
                 witness: &witness,
                 diagnosis: None,
                 log_error: None,
+                low_disk: self.monitor.low_disk(),
                 probe: self.last_probe.as_ref(),
                 now: Instant::now(),
             };

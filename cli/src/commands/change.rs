@@ -25,6 +25,7 @@ use crate::machines::Provider;
 use crate::machines::context::CliCommandContext;
 use crate::machines::cost::MonthlyCost;
 use crate::machines::discovery::LocatedForest;
+use crate::observe::backup::backups_of_created_streams;
 use crate::observe::node_result::NodeResultStatus;
 use crate::observe::state::ObservedForest;
 use crate::plan::summary::{ChangeAction, PlanSummary, PlannedChange};
@@ -172,7 +173,12 @@ impl<'a> Change<'a> {
                 let node = forest.select_working_node("compare the declared streams").await?;
                 forest.call(&node, request, &mut ProgressReporter::silent()).await
             };
-            self.observed.declarations = Some(compare.boxed_local().await);
+            let compared = compare.boxed_local().await;
+            if let Ok(compared) = &compared {
+                self.observed.backups =
+                    backups_of_created_streams(forest.provider.registry_client(), document, compared);
+            }
+            self.observed.declarations = Some(compared);
         }
         let mut plan = plan::plan(&self.target, &self.observed)?;
         self.executor

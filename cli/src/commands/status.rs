@@ -279,7 +279,11 @@ fn format_recent_crash(probe: &NodeProbeResult, forest: &str) -> Option<String> 
 /// Formats a stream problem of `forest` as one line, with its severity and its remedy.
 pub(super) fn format_stream_problem(problem: &StreamProblem, forest: &str) -> String {
     let label = if problem.is_notice() { "note" } else { problem.status.as_str() };
-    sanitize::line(&format!("{label}: {}; {}", problem.describe_with_nodes(), problem.remedy(forest)))
+    sanitize::line(&format!(
+        "{label}: {}; {}",
+        problem.describe_with_nodes(),
+        problem.remedy(forest, false).next
+    ))
 }
 
 /// Returns a line with the number of clients that the agents report, or `None` if they report none.

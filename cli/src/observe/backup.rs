@@ -2,6 +2,7 @@
 
 pub(crate) mod location;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -15,6 +16,7 @@ use forest_core::reason::Reason;
 use forest_core::rpc::UnlockedSnapshot;
 use forest_core::secret::Secret;
 use forest_core::signed_document::{ForestDocument, OperatorPublicKey, StatementAuthor, TrustedDocument};
+use forest_core::streams::declared::{DeclarationAction, DeclarationPlan};
 use forest_core::version::{MIN_SUPPORTED_VERSION, NatsVersion};
 use jiff::Timestamp;
 
@@ -163,6 +165,25 @@ impl OpenedBackup {
             self.snapshots.iter().filter_map(|snapshot| snapshot.stream.server_version.parse().ok());
         versions.fold(MIN_SUPPORTED_VERSION, NatsVersion::max)
     }
+}
+
+/// Returns the newest backup of each stream of `document` that `plan` would create empty.
+pub(crate) fn backups_of_created_streams(
+    share: &RegistryClient,
+    document: &ForestDocument,
+    plan: &DeclarationPlan,
+) -> BTreeMap<String, BackupId> {
+    let creations = plan.changes.iter().filter(|change| change.action == DeclarationAction::Create);
+    let keys: BTreeSet<_> = creations.map(|change| &change.key).collect();
+    let created = document.spec.declared_streams().filter(|declared| keys.contains(&declared.key()));
+    let streams: BTreeSet<_> = created.map(|declared| declared.stream_name()).collect();
+    if streams.is_empty() {
+        return BTreeMap::new();
+    }
+    let target = BackupLocation::target(share, &document.forest);
+    target
+        .map(|target| target.repository.newest_holding(streams, &BackupTrust::of(document)))
+        .unwrap_or_default()
 }
 
 fn revoked_error(manifest: &BackupManifest) -> CliError {

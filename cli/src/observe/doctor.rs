@@ -218,7 +218,7 @@ impl ObservedForestState<'_> {
             nodes: problem.nodes.iter().map(|node| sanitize::line(node)).collect(),
             reason: Some(problem.reason.clone()),
             message: sanitize::line(&problem.describe()),
-            next: problem.remedy(self.forest),
+            next: problem.remedy(self.forest, false).next,
         })
     }
 

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
+use forest_core::backup::BackupId;
 use forest_core::binary::EngineKind;
 use forest_core::cluster_record::NodeLeaveStage;
 use forest_core::health::{HealthCheckName, HealthReport, HealthStatus};
@@ -36,6 +37,8 @@ pub(crate) struct ObservedForest {
     pub(crate) streams: Option<StreamInventory>,
     /// The comparison of the target's declarations with the servers. It is made only if the target applies them.
     pub(crate) declarations: Option<Result<DeclarationPlan, CliError>>,
+    /// The newest backup of each stream that this comparison would create, if it has one.
+    pub(crate) backups: BTreeMap<String, BackupId>,
     /// Whether the forest's clients are in `$G`, beside which it can have no account.
     pub(crate) uses_global_account: bool,
     /// The drift that the provider would repair. It is read only for a repair, because that may take a login to each machine.
@@ -71,6 +74,7 @@ impl ObservedForest {
             nodes: BTreeMap::new(),
             streams: None,
             declarations: None,
+            backups: BTreeMap::new(),
             uses_global_account: false,
             drift: None,
             outgoing_voters: BTreeSet::new(),

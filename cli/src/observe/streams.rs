@@ -4,6 +4,7 @@ use forest_core::health::{HealthReport, HealthStatus};
 use forest_core::reason::Reason;
 use forest_core::rpc::ListStreams;
 use forest_core::streams::{InventoryCompleteness, StreamHealthReport, StreamInventory};
+use futures::future::join_all;
 
 use crate::error::CliError;
 use crate::machines::discovery::LocatedForest;
@@ -20,6 +21,31 @@ fn reports(probes: &[NodeProbeResult]) -> impl Iterator<Item = &HealthReport> {
 /// Returns the stream health in the nodes' health reports.
 pub(crate) fn reported_stream_health(probes: &[NodeProbeResult]) -> Option<StreamHealthReport> {
     StreamHealthReport::select(reports(probes)).map(|(_, health)| health.clone())
+}
+
+/// Returns the stream health in an inventory that starts after this call. If no agent provides one, it returns the
+/// reported health, which is inconclusive unless the agents are too old or do not trust this machine.
+pub(crate) async fn fresh_stream_health(
+    http: &NodeProbeHttpClient,
+    probes: &[NodeProbeResult],
+) -> Option<StreamHealthReport> {
+    let requests = probes.iter().filter(|probe| probe.health.is_ok()).map(|probe| async move {
+        match http.stream_health(&probe.target).await? {
+            // Only a second inventory tells the start of a problem from ordinary traffic.
+            Some(health) if health.is_conclusive() && !health.unconfirmed.is_empty() => {
+                http.stream_health(&probe.target).await
+            }
+            health => Ok(health),
+        }
+    });
+    let responses = join_all(requests).await;
+    let is_refused = responses.iter().any(|response| {
+        matches!(response, Err(NodeProbeError::Forbidden { .. } | NodeProbeError::Unsupported { .. }))
+    });
+    responses.into_iter().flatten().flatten().max_by_key(StreamHealthReport::rank).or_else(|| {
+        let reported = reported_stream_health(probes)?;
+        Some(StreamHealthReport { settling: reported.settling || !is_refused, ..reported })
+    })
 }
 
 impl LocatedForest<'_> {

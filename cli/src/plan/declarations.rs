@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use forest_core::binary::EngineKind;
+use forest_core::diagnosis::{Remedy, RemedyAction};
 use forest_core::reason::Reason;
 use forest_core::rpc::PlanDeclarations;
 use forest_core::signed_document::{ForestDocument, MemberState};
@@ -184,10 +185,28 @@ impl Planner<'_> {
                 "with --keep-undeclared, streams and consumers that leave the spec stay on the servers",
             );
         }
+        self.warn_of_backups();
         if !effects.is_empty() {
             self.plan.summary.add_stream_effects(effects);
         }
         Ok(())
+    }
+
+    /// Warns of the streams that are created empty although a backup has them.
+    fn warn_of_backups(&mut self) {
+        let mut by_backup = BTreeMap::<_, Vec<_>>::new();
+        for (stream, backup) in &self.observed.backups {
+            by_backup.entry(backup.to_string()).or_default().push(stream.clone());
+        }
+        for (backup, streams) in by_backup {
+            let warning = format!(
+                "{} will be created empty, although backup {backup} has a copy",
+                format_name_list(&streams)
+            );
+            let restore =
+                Remedy::run(self.target.document.forest.as_str(), RemedyAction::Restore { backup, streams });
+            self.note(format!("{warning}; to get the messages back, first {}", restore.next));
+        }
     }
 
     /// Describes the declarations that change in the spec, unless the `compared` plan has covered them.

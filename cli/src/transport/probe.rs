@@ -28,7 +28,7 @@ use forest_core::registry::RegistryNodeEntry;
 use forest_core::registry::model::{HEALTH_PORT, MONITOR_PORT};
 use forest_core::rpc::MAX_MESSAGE_BYTES;
 use forest_core::secret::Secret;
-use forest_core::streams::StreamInventory;
+use forest_core::streams::{StreamHealthReport, StreamInventory};
 use forest_core::wait::Poller;
 use futures::FutureExt as _;
 use futures::future::join_all;
@@ -110,6 +110,8 @@ pub enum NodeProbeError {
     TimedOut { url: String },
     #[error("{url} does not accept this machine as an operator")]
     Forbidden { url: String },
+    #[error("the agent is too old to serve {url}")]
+    Unsupported { url: String },
     #[error("the node responds neither to this machine nor to its peers")]
     Silent,
     #[error("the response from {url} exceeds the size limit")]
@@ -474,7 +476,24 @@ impl NodeProbeHttpClient {
     /// # Errors
     /// Returns an error if the request fails, or if the agent does not trust this machine.
     pub async fn streams(&self, target: &NodeProbeAddress) -> Result<StreamInventory, NodeProbeError> {
-        let request = self.prepare_request(target, target.health_port, "streams").await?;
+        self.fetch_gathered(target, "streams").await
+    }
+
+    /// Fetches the problems in a new inventory, or `None` if the agent does not monitor the streams.
+    pub(crate) async fn stream_health(
+        &self,
+        target: &NodeProbeAddress,
+    ) -> Result<Option<StreamHealthReport>, NodeProbeError> {
+        self.fetch_gathered(target, "streams/health").await
+    }
+
+    /// Fetches a response for which the agent first reads all servers.
+    async fn fetch_gathered<T: for<'de> Deserialize<'de>>(
+        &self,
+        target: &NodeProbeAddress,
+        path: &str,
+    ) -> Result<T, NodeProbeError> {
+        let request = self.prepare_request(target, target.health_port, path).await?;
         let display_url = request.display_url.clone();
         let failed = |err: &reqwest::Error| NodeProbeError::Transport {
             url: display_url.clone(),
@@ -483,6 +502,9 @@ impl NodeProbeHttpClient {
         let response = request.builder().timeout(STREAMS_TIMEOUT).send().await;
         if response.as_ref().is_ok_and(|response| response.status() == StatusCode::FORBIDDEN) {
             return Err(NodeProbeError::Forbidden { url: display_url });
+        }
+        if response.as_ref().is_ok_and(|response| response.status() == StatusCode::NOT_FOUND) {
+            return Err(NodeProbeError::Unsupported { url: display_url });
         }
         let response = response.and_then(Response::error_for_status).map_err(|err| failed(&err))?;
         // The same inventory can arrive as the result of an rpc request.

@@ -1,13 +1,18 @@
-//! Decides from the most recent backups when the next one is due.
+//! Decides from the most recent backups when the next one is due, and which one holds a missing stream.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use jiff::Timestamp;
 
-use super::{BackupAuthor, BackupError, BackupRepository, BackupStorage, BackupTrust, VerifiedBackup};
+use super::{
+    BackupAuthor, BackupError, BackupId, BackupRepository, BackupStorage, BackupTrust, VerifiedBackup,
+};
 
 /// Delay before the first retry after a backup that lacks streams.
 const MIN_RETRY_DELAY: Duration = Duration::from_mins(1);
+/// Maximum number of manifests that are searched for a stream.
+const MAX_SEARCHED_BACKUPS: usize = 50;
 
 /// The start times of a forest's most recent backups.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -39,6 +44,32 @@ impl LatestBackups {
 }
 
 impl<S: BackupStorage + ?Sized> BackupRepository<S> {
+    /// Returns the newest usable backup of each of `streams` that has one. What cannot be read is passed over.
+    #[must_use]
+    pub fn newest_holding(
+        &self,
+        mut streams: BTreeSet<String>,
+        trust: &BackupTrust,
+    ) -> BTreeMap<String, BackupId> {
+        let mut found = BTreeMap::new();
+        for id in self.ids().unwrap_or_default().iter().take(MAX_SEARCHED_BACKUPS) {
+            if !streams.is_empty()
+                && let Ok(VerifiedBackup { manifest, author }) = self.existing(id, trust)
+                && author != BackupAuthor::Revoked
+                // A safety backup holds what the operator wanted to replace.
+                && manifest.backup.before_restore_of.is_none()
+            {
+                found.extend(
+                    manifest
+                        .streams
+                        .iter()
+                        .filter_map(|stream| Some((streams.take(&stream.name)?, id.clone()))),
+                );
+            }
+        }
+        found
+    }
+
     /// Finds the most recent backups of this `instance` of the forest. Only those of current members count.
     ///
     /// # Errors

@@ -282,6 +282,8 @@ mod tests {
             names: vec!["ORDERS".to_owned()],
             nodes: Vec::new(),
             detail: None,
+            since: None,
+            facts: crate::streams::RemedyFacts::default(),
         }
     }
 

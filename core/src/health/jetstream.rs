@@ -1,10 +1,10 @@
 //! JetStream usage, as each node reports it.
 
+use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::HealthReport;
-use crate::reason::Reason;
 use crate::size;
 use crate::streams::{StoreUsage, StreamHealthReport};
 
@@ -36,6 +36,18 @@ pub struct JetStreamUsageReport {
     pub started_alone: bool,
     /// The health of all streams of the forest. Two nodes monitor the streams, and it is `null` on the others.
     pub stream_health: Option<StreamHealthReport>,
+    /// The file system of the store if it is more than 90 % full, and otherwise `null`.
+    pub low_disk: Option<LowDiskReport>,
+}
+
+/// A file system that is low on space.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct LowDiskReport {
+    /// Bytes in all of its files.
+    pub used_bytes: u64,
+    /// The time at which the agent first found it low.
+    #[schemars(with = "crate::time::Rfc3339Schema")]
+    pub since: Timestamp,
 }
 
 impl JetStreamUsageReport {
@@ -60,15 +72,11 @@ impl JetStreamUsageReport {
 }
 
 impl StreamHealthReport {
-    /// Returns the best informed stream health among the nodes' reports, with the node that reported it. A node that
-    /// is cut off sees less of the forest, and one that has just started has not confirmed any problem yet. One whose
-    /// own disk went back does not know of the rollback.
+    /// Returns the best informed stream health among the nodes' reports, with the node that reported it.
     pub fn select<'a>(reports: impl IntoIterator<Item = &'a HealthReport>) -> Option<(&'a str, &'a Self)> {
         let candidates = reports.into_iter().filter_map(|report| {
             Some((report.node_id.as_str(), report.jetstream.as_ref()?.stream_health.as_ref()?))
         });
-        candidates.max_by_key(|(_, health)| {
-            (health.completeness, health.has_problem(Reason::StreamRolledBack), health.problems.len())
-        })
+        candidates.max_by_key(|(_, health)| health.rank())
     }
 }

@@ -26,6 +26,10 @@ pub struct Jsz {
     pub storage: u64,
     /// The server's limits.
     pub config: JszConfig,
+    /// The server's limits for the settings of streams and consumers.
+    pub limits: super::JetStreamServerLimits,
+    /// The time of the response, by the server's clock.
+    pub now: Timestamp,
     /// The server's JetStream API.
     pub api: JszApi,
     /// Number of streams on the server.
@@ -205,6 +209,14 @@ impl RaftPeer {
 pub struct AccountDetail {
     /// The account name.
     pub name: String,
+    /// Bytes in the account's file streams on all servers.
+    pub storage: u64,
+    /// Bytes in its memory streams.
+    pub memory: u64,
+    /// The limit for `storage`, despite its name. It is `u64::MAX` if there is none.
+    pub reserved_storage: u64,
+    /// The same for `memory`.
+    pub reserved_memory: u64,
     /// The streams that the server has a replica of. Empty unless the request has `streams=true`.
     pub stream_detail: Vec<StreamDetail>,
 }
@@ -217,14 +229,14 @@ pub struct StreamDetail {
     pub name: String,
     /// Creation time of the stream.
     pub created: Option<Timestamp>,
-    /// The default value unless the request has `config=true`. It lacks most of `other`, so it cannot serve as an update.
+    /// The default value unless the request has `config=true`. Most of `other` is [packed](StreamConfig::unpacked).
     #[serde(deserialize_with = "lean_stream_config")]
     pub config: StreamConfig,
     /// The contents of this replica.
     pub state: StreamState,
     /// The stream's leader and replicas. `None` on a standalone server.
     pub cluster: Option<RaftGroup>,
-    /// Empty unless the request has `consumers=true`. The configurations lack `other`.
+    /// Empty unless the request has `consumers=true`. The configurations are [packed](ConsumerConfig::unpacked).
     #[serde(deserialize_with = "lean_consumers")]
     pub consumer_detail: Vec<ConsumerInfo>,
     /// The name of the stream's Raft group. `None` unless the request has `raft=true`.
@@ -235,9 +247,10 @@ pub struct StreamDetail {
     pub sources: Vec<StreamOriginState>,
 }
 
-/// Drops the uninterpreted fields as soon as a stream has been decoded. They would be most of a large `/jsz` in memory.
+/// Packs the uninterpreted fields as soon as a stream has been decoded. As maps, they would be most of a large `/jsz` in memory.
 fn lean_stream_config<'de, D: Deserializer<'de>>(deserializer: D) -> Result<StreamConfig, D::Error> {
     let mut config = StreamConfig::deserialize(deserializer)?;
+    config.packed = serde_json::to_string(&config.other).unwrap_or_default().into();
     config.other = config.other.remove_entry("first_seq").into_iter().collect();
     Ok(config)
 }
@@ -246,7 +259,7 @@ fn lean_stream_config<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Stre
 fn lean_consumers<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<ConsumerInfo>, D::Error> {
     let mut consumers = Vec::<ConsumerInfo>::deserialize(deserializer)?;
     for consumer in &mut consumers {
-        consumer.config.other = Map::new();
+        consumer.config.packed = Value::from(std::mem::take(&mut consumer.config.other)).to_string().into();
         // The server annotates every consumer with its own version and level.
         let is_annotated = consumer.config.metadata.0.keys().any(|key| !key.starts_with("_nats."));
         if !is_annotated && consumer.config.metadata.required_api_level() == 0 {
@@ -350,6 +363,9 @@ pub struct StreamConfig {
     /// The limits for the stream's consumers.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub consumer_limits: Option<StreamConsumerLimits>,
+    /// In `/jsz`, the fields of `other` as JSON text.
+    #[serde(skip)]
+    pub packed: Box<str>,
     /// The fields that this program does not interpret. An update sends them back unchanged.
     #[serde(flatten)]
     pub other: Map<String, Value>,
@@ -450,6 +466,12 @@ pub struct StreamConsumerLimits {
 }
 
 impl StreamConfig {
+    /// Returns a configuration from `/jsz` with all of its fields.
+    #[must_use]
+    pub fn unpacked(&self) -> Self {
+        Self { other: serde_json::from_str(&self.packed).unwrap_or_default(), ..self.clone() }
+    }
+
     /// Returns the streams of the same account that this one mirrors or sources from.
     pub fn local_origins(&self) -> impl Iterator<Item = &str> {
         self.sources.iter().chain(&self.mirror).filter_map(StreamOrigin::local_name)
@@ -570,12 +592,21 @@ pub struct ConsumerConfig {
     pub filter_subjects: Vec<String>,
     /// Maximum number of messages in a pull request. It applies only if it is positive.
     pub max_batch: i64,
+    /// In `/jsz`, the fields of `other` as JSON text.
+    #[serde(skip)]
+    pub packed: Box<str>,
     /// The fields that this program does not interpret. An update sends them back unchanged.
     #[serde(flatten)]
     pub other: Map<String, Value>,
 }
 
 impl ConsumerConfig {
+    /// Returns a configuration from `/jsz` with all of its fields.
+    #[must_use]
+    pub fn unpacked(&self) -> Self {
+        Self { other: serde_json::from_str(&self.packed).unwrap_or_default(), ..self.clone() }
+    }
+
     /// Returns the subject filters. Without any, the consumer receives every message.
     pub fn filters(&self) -> impl Iterator<Item = &str> {
         self.filter_subjects.iter().chain(&self.filter_subject).map(String::as_str)

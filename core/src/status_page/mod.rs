@@ -216,7 +216,7 @@ impl StatusPage<'_> {
                     @let tone = if problem.is_notice() { StatusTone::Info } else { problem.status.into() };
                     // Clients choose the names of streams, which must not be displayed as commands.
                     @let description = problem.describe_with_nodes().replace('`', "'");
-                    (self.messages.render_notice(tone, &format!("{description}; {}", problem.remedy(self.forest))))
+                    (self.messages.render_notice(tone, &format!("{description}; {}", problem.remedy(self.forest, false).next)))
                 }
             }
         }

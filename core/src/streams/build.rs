@@ -67,7 +67,8 @@ impl StreamServerResponses {
     }
 
     /// Returns the reports of each stream that some server runs, by the stream's name in the inventory.
-    pub(super) fn reports_by_stream(&self) -> BTreeMap<String, BTreeMap<&str, &StreamDetail>> {
+    #[must_use]
+    pub fn reports_by_stream(&self) -> BTreeMap<String, BTreeMap<&str, &StreamDetail>> {
         let mut reports: BTreeMap<String, ReportsByNode<'_, StreamDetail>> = BTreeMap::new();
         for (node, jsz) in &self.servers {
             for account in &jsz.account_details {
@@ -77,6 +78,17 @@ impl StreamServerResponses {
             }
         }
         reports
+    }
+
+    /// Returns each stream of `inventory` whose leader was read, with that leader's report.
+    pub fn leader_reports<'a>(
+        &'a self,
+        inventory: &'a StreamInventory,
+    ) -> impl Iterator<Item = (&'a InventoryStream, &'a StreamDetail)> {
+        let reports = self.reports_by_stream();
+        inventory.streams.iter().filter_map(move |stream| {
+            Some((stream, *reports.get(&stream.name)?.get(stream.replication.leader.as_deref()?)?))
+        })
     }
 
     /// Returns whether `node` was not read although its server may be running.

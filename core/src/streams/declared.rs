@@ -101,6 +101,19 @@ pub fn require_available(unavailable: &BTreeSet<String>) -> Result<(), Fault> {
         .with_remedy("run `morpheus doctor FOREST`, and try again afterwards"))
 }
 
+/// A declared stream or consumer that `apply` would create or change.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DeclarationDrift {
+    /// The qualified name of the stream, or `STREAM > CONSUMER`.
+    pub name: String,
+    /// The kind of the difference.
+    pub reason: Reason,
+    /// The fields that differ, or the reason why `apply` would refuse.
+    pub detail: Option<String>,
+    /// Whether `apply` would refuse the change.
+    pub is_refused: bool,
+}
+
 /// One change to a stream or a consumer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeclarationChange {

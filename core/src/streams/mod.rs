@@ -36,7 +36,9 @@ pub use gate::{GateBaseline, GateCheck, GateVerdict};
 pub use history::{StreamHistory, StreamHistoryEvidence, StreamRollback};
 pub use plan::balance::{BalanceOptions, BalancePlan, LeaderTransfer, ReplicaMove};
 pub use plan::{DataAtRiskError, DataEffectKind, DataSafetyPlan, PlannedDataEffect, ServerOperation};
-pub use problems::{StreamHealthReport, StreamProblem, StreamProblemTracker};
+pub use problems::{
+    RemedyFacts, StreamHealthInputs, StreamHealthReport, StreamProblem, StreamProblemTracker,
+};
 pub use restart::{CatchUpScope, ReplicaCatchUpTracker, format_name_list};
 pub use suspicion::ReplicaSuspicion;
 

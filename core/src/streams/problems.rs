@@ -1,6 +1,8 @@
 //! Finds the problems in a series of stream inventories. A problem is reported only once it has lasted, because every
 //! stream is briefly leaderless or incomplete while it is created, moved or electing a leader.
 
+mod limits;
+mod origins;
 mod sightings;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,12 +12,16 @@ use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::declared::DeclarationDrift;
 use super::{
-    InventoryCompleteness, ReplicaState, ReplicationState, StreamInventory, StreamRollback, format_count,
+    InventoryCompleteness, ReplicaState, ReplicationState, StreamInventory, StreamRollback,
+    StreamServerResponses,
 };
+use crate::backup::BackupId;
 use crate::health::HealthStatus;
 use crate::reason::{Reason, ReceivedReasonCode};
-use crate::suggested_command::{adapt_to_account, fill_placeholder};
+use crate::spec::ForestSpec;
+use crate::time::round_to_seconds;
 use sightings::{ProblemKey, ProblemSighting, failed_nodes, find_problems};
 
 /// Time for which a stream's problem must last. An election takes up to nine seconds.
@@ -27,7 +33,8 @@ const CONSUMER_GRACE_PERIOD: Duration = Duration::from_secs(20);
 const STUCK_CONSUMER_GRACE_PERIOD: Duration = Duration::from_secs(60);
 /// Time for which an origin must work and yet stay silent. A stream needs up to 20 seconds to notice that one is back.
 const STALLED_SOURCE_GRACE_PERIOD: Duration = Duration::from_secs(20);
-/// Time for which a stream must be closed or unreadable. A small restore and a busy moment pass unreported.
+/// Time for which a stream must be closed, unreadable or short of replicas. A small restore, a busy moment and the
+/// scale-up after a `grow` pass unreported.
 const INTERRUPTION_GRACE_PERIOD: Duration = Duration::from_secs(20);
 /// Number of inventories that must lack an assigned stream or consumer although all servers respond. Such an object has no
 /// creation time, so a few slow inventories could each catch another one of that name while it is created or deleted.
@@ -36,8 +43,10 @@ const MIN_SIGHTINGS_OF_ABSENCE: u32 = 6;
 const RECENT_PROBLEM_AGE: Duration = Duration::from_secs(300);
 /// Maximum number of names in one problem, which keeps `/health` small.
 const MAX_NAMES: usize = 10;
-/// The remedy for a stream or consumer that a running server has failed to load.
-const LOAD_FAILURE_REMEDY: &str = Reason::ConsumerReplicaDown.remedy();
+/// Maximum number of streams in the restore that a remedy advises.
+const MAX_RESTORED_STREAMS: usize = 100;
+/// Maximum length of a problem's detail, which can quote a client's configuration.
+const MAX_DETAIL_CHARS: usize = 300;
 
 /// The health of all streams of a forest, as one node sees it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -58,6 +67,12 @@ pub struct StreamHealthReport {
     pub unread_nodes: u64,
     /// The lasting problems, one for each reason code, the most urgent first.
     pub problems: Vec<StreamProblem>,
+    /// The reason codes of what the latest inventory shows, but has not lasted long enough to be a problem.
+    #[serde(default)]
+    pub unconfirmed: Vec<ReceivedReasonCode>,
+    /// Whether some of that was in the previous inventory too, so that ordinary traffic does not explain it.
+    #[serde(default)]
+    pub settling: bool,
 }
 
 /// A problem that some streams, consumers or stores have in common.
@@ -76,16 +91,67 @@ pub struct StreamProblem {
     pub nodes: Vec<String>,
     /// More about the first of `names`, such as the server's reason, or `null`. It is withheld together with the names.
     pub detail: Option<String>,
+    /// The time at which the reporting agent first saw the problem, or `null` if it is unknown.
+    #[schemars(with = "Option<crate::time::Rfc3339Schema>")]
+    pub since: Option<Timestamp>,
+    /// The facts from which the remedy is chosen. They are withheld together with the names.
+    #[serde(default)]
+    pub facts: RemedyFacts,
+}
+
+/// The facts that determine the remedy for the first object of a problem.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct RemedyFacts {
+    /// The dotted key under which the spec declares the object or its limit, or `null` if it does not.
+    pub spec_key: Option<String>,
+    /// Whether the object cannot be changed as the problem requires.
+    pub fixed: bool,
+    /// Whether the object differs from its declaration.
+    pub drifted: bool,
+    /// Whether the stream has several replicas.
+    pub replicated: bool,
+    /// Number of nodes that the forest lacks for the stream's replicas.
+    pub missing_nodes: usize,
+    /// The account from which the stream's account fails to import flow control, or `null`.
+    pub missing_import_from: Option<String>,
+    /// The newest backup that holds some of the missing streams, or `null` if none is known.
+    pub backup: Option<String>,
+    /// The missing streams that it holds.
+    pub backed_up: Vec<String>,
+}
+
+/// Everything besides the inventory in which problems are found.
+#[derive(Debug, Default)]
+pub struct StreamHealthInputs<'a> {
+    /// The responses from which the inventory was built.
+    pub responses: StreamServerResponses,
+    /// The forest's spec, if a pinned key has signed it.
+    pub spec: Option<&'a ForestSpec>,
+    /// The differences between its declarations and the servers.
+    pub drift: &'a [DeclarationDrift],
+    /// The newest backup of each missing stream that has one.
+    pub backups: BTreeMap<String, BackupId>,
+    /// The unacknowledged rollbacks, by stream name.
+    pub rollbacks: BTreeMap<String, StreamRollback>,
+    /// Whether a command of an operator is changing the forest.
+    pub is_command_running: bool,
+    /// The time of the inventory.
+    pub time: Timestamp,
 }
 
 impl StreamHealthReport {
     /// The reason codes of stream problems with their severities, the most urgent first.
-    pub const REASONS: [(Reason, HealthStatus); 18] = [
+    pub const REASONS: [(Reason, HealthStatus); 27] = [
         // A full store comes first, because it makes its replicated streams leaderless.
         (Reason::StoreFull, HealthStatus::Fail),
+        (Reason::AccountFull, HealthStatus::Fail),
+        (Reason::StreamMissing, HealthStatus::Fail),
         (Reason::StreamOffline, HealthStatus::Fail),
         (Reason::StreamLeaderless, HealthStatus::Fail),
         (Reason::StreamClosed, HealthStatus::Fail),
+        (Reason::StreamFull, HealthStatus::Fail),
+        (Reason::DeclaredConsumerMissing, HealthStatus::Fail),
         (Reason::ConsumerUnavailable, HealthStatus::Fail),
         (Reason::ConsumerMissing, HealthStatus::Fail),
         (Reason::ConsumerAhead, HealthStatus::Fail),
@@ -93,14 +159,33 @@ impl StreamHealthReport {
         (Reason::StreamRolledBack, HealthStatus::Warn),
         (Reason::StreamUnreadable, HealthStatus::Warn),
         (Reason::StreamDiverged, HealthStatus::Warn),
+        (Reason::OriginMissing, HealthStatus::Warn),
+        (Reason::OriginFailing, HealthStatus::Warn),
+        (Reason::OriginSilent, HealthStatus::Warn),
         (Reason::StreamSourceStalled, HealthStatus::Warn),
         (Reason::StreamReplicaDown, HealthStatus::Warn),
         (Reason::StreamUnderReplicated, HealthStatus::Warn),
         (Reason::ConsumerReplicaDown, HealthStatus::Warn),
         (Reason::StoreNearlyFull, HealthStatus::Warn),
+        (Reason::AccountNearlyFull, HealthStatus::Warn),
+        (Reason::DeclarationDrift, HealthStatus::Warn),
         (Reason::ConsumerStuck, HealthStatus::Warn),
         (Reason::StreamNotFaultTolerant, HealthStatus::Pass),
     ];
+
+    /// Returns whether nothing has been sighted that is likely to become a problem.
+    #[must_use]
+    pub fn is_conclusive(&self) -> bool {
+        !self.settling
+    }
+
+    /// Returns a key by which the best informed of several nodes' reports is the greatest. A node that is cut off sees
+    /// less of the forest, and one that has just started has not confirmed any problem yet. One whose own disk went back
+    /// does not know of the rollback.
+    #[must_use]
+    pub fn rank(&self) -> (InventoryCompleteness, bool, usize, bool) {
+        (self.completeness, self.has_problem(Reason::StreamRolledBack), self.problems.len(), self.settling)
+    }
 
     /// Returns whether one of the lasting problems has this reason.
     #[must_use]
@@ -139,92 +224,7 @@ impl StreamProblem {
     pub fn withhold_names(&mut self) {
         self.names.clear();
         self.detail = None;
-    }
-
-    /// Describes the problem, such as `1 stream is offline: LOGS`. The names come from clients and are not sanitized.
-    #[must_use]
-    pub fn describe(&self) -> String {
-        let (is, has) = if self.count == 1 { ("is", "has") } else { ("are", "have") };
-        let (noun, predicate) = match self.reason.known() {
-            Some(Reason::StreamOffline) => ("stream", format!("{is} offline")),
-            Some(Reason::StreamLeaderless) => {
-                ("stream", format!("{has} no leader and cannot accept messages"))
-            }
-            Some(Reason::StreamDiverged) => ("stream", format!("{has} replicas that differ")),
-            Some(Reason::StreamSourceStalled) => {
-                ("stream", format!("{has} stopped reading a source or a mirrored stream"))
-            }
-            Some(Reason::StreamReplicaDown) => ("stream", format!("{has} a replica that is not running")),
-            Some(Reason::StreamUnderReplicated) => {
-                ("stream", format!("{has} fewer replicas than configured"))
-            }
-            Some(Reason::StreamNotFaultTolerant) => (
-                "stream",
-                format!("{has} fewer than three replicas and can be stopped by the failure of one node"),
-            ),
-            Some(Reason::StreamClosed) => {
-                ("stream", format!("{is} closed to publishers by an unfinished restore"))
-            }
-            Some(Reason::StreamRolledBack) => ("stream", format!("{has} lost acknowledged messages")),
-            Some(Reason::StreamUnreadable) => ("stream", format!("{is} in an unknown state")),
-            Some(Reason::ConsumerMissing) => ("stream", format!("{is} missing a required consumer")),
-            Some(Reason::MirrorAhead) => {
-                ("mirror", format!("{is} ahead of the origin and will skip new messages"))
-            }
-            Some(Reason::ConsumerAhead) => {
-                ("consumer", format!("{is} ahead of the stream and will skip new messages"))
-            }
-            Some(Reason::ConsumerReplicaDown) => ("consumer", format!("{has} a replica that is not running")),
-            Some(Reason::ConsumerUnavailable) => ("consumer", format!("{is} offline or leaderless")),
-            Some(Reason::ConsumerStuck) => ("consumer", format!("{is} stuck at max_ack_pending")),
-            Some(Reason::StoreFull) => ("store", format!("{is} full and cannot accept messages")),
-            Some(Reason::StoreNearlyFull) => ("store", format!("{is} more than 85 % full")),
-            _ => ("object", format!("{has} the problem {}", self.reason)),
-        };
-        let summary = format!("{} {predicate}", format_count(self.count, noun));
-        let mut names = self.names.clone();
-        if let Some((first, detail)) = names.first_mut().zip(self.detail.as_ref()) {
-            *first = format!("{first} ({detail})");
-        }
-        let names = names.join(", ");
-        match self.count.saturating_sub(to_u64(self.names.len())) {
-            _ if names.is_empty() => summary,
-            _ if noun == "store" => format!("{summary}; largest streams: {names}"),
-            0 => format!("{summary}: {names}"),
-            omitted => format!("{summary}: {names} and {omitted} more"),
-        }
-    }
-
-    /// Describes the problem like [`Self::describe`], preceded by the nodes that cause it.
-    #[must_use]
-    pub fn describe_with_nodes(&self) -> String {
-        match self.nodes.is_empty() {
-            true => self.describe(),
-            false => format!("{}: {}", self.nodes.join(", "), self.describe()),
-        }
-    }
-
-    /// Returns the remedy for the problem in `forest`. Its commands name the first stream, and the node if there is only one.
-    #[must_use]
-    pub fn remedy(&self, forest: &str) -> String {
-        let remedy = match self.reason.known() {
-            // A server has given its reason, so no node needs to be brought back.
-            Some(reason) if Self::NOT_RUNNING_REASONS.contains(&reason) && self.detail.is_some() => {
-                LOAD_FAILURE_REMEDY
-            }
-            reason => reason.map_or("run `morpheus stream list FOREST`", Reason::remedy),
-        };
-        let mut remedy = fill_placeholder(remedy, "FOREST", forest);
-        if let [node] = self.nodes.as_slice() {
-            remedy = fill_placeholder(&remedy, "NODE", node);
-        }
-        if let Some(name) = self.names.first() {
-            for (placeholder, value) in ["STREAM", "CONSUMER"].into_iter().zip(name.split(" > ")) {
-                remedy = fill_placeholder(&remedy, placeholder, value);
-            }
-            remedy = adapt_to_account(&remedy, name);
-        }
-        remedy
+        self.facts = RemedyFacts::default();
     }
 }
 
@@ -232,7 +232,6 @@ impl StreamProblem {
 #[derive(Debug, Default)]
 pub struct StreamProblemTracker {
     first_seen: BTreeMap<ProblemKey, FirstSighting>,
-    rollbacks: BTreeMap<String, StreamRollback>,
     /// The streams that were offline in the previous inventory.
     offline_streams: Vec<String>,
 }
@@ -240,6 +239,10 @@ pub struct StreamProblemTracker {
 #[derive(Debug, Clone, Copy)]
 struct FirstSighting {
     time: Instant,
+    /// The same moment by the wall clock.
+    since: Timestamp,
+    /// Whether the problem has been reported.
+    is_confirmed: bool,
     /// Number of inventories in a row that have shown the problem.
     count: u32,
     /// The creation time of the stream or consumer, once it is known.
@@ -247,14 +250,14 @@ struct FirstSighting {
 }
 
 impl StreamProblemTracker {
-    /// Sets the unacknowledged rollbacks, by stream name, that the following reports include.
-    pub fn set_rollbacks(&mut self, rollbacks: BTreeMap<String, StreamRollback>) {
-        self.rollbacks = rollbacks;
-    }
-
     /// Records the inventory that was gathered at `now`, and returns the problems that have lasted long enough.
-    pub fn observe(&mut self, inventory: &StreamInventory, now: Instant) -> StreamHealthReport {
-        let mut sightings = find_problems(inventory);
+    pub fn observe(
+        &mut self,
+        inventory: &StreamInventory,
+        inputs: &StreamHealthInputs<'_>,
+        now: Instant,
+    ) -> StreamHealthReport {
+        let mut sightings = find_problems(inventory, inputs);
         // Only the meta leader lists an offline stream, so its absence from an unlisted inventory is no recovery.
         if inventory.completeness == InventoryCompleteness::Unknown {
             let offline = self.offline_streams.iter().filter(|name| inventory.stream(name).is_none());
@@ -267,35 +270,31 @@ impl StreamProblemTracker {
         self.offline_streams = offline.map(|seen| seen.key.subject.clone()).collect();
         let leaderless = sightings.iter().filter(|seen| {
             matches!(seen.reason, Reason::StreamOffline | Reason::StreamLeaderless | Reason::StreamUnreadable)
-                && (!inventory.unread_nodes.is_empty() || self.first_sighting(seen, now).time < now)
+                && (!inventory.unread_nodes.is_empty() || self.first_sighting(seen, inputs, now).time < now)
         });
         let streams_without_leader = to_u64(leaderless.clone().count());
         let streams_offline = to_u64(leaderless.filter(|seen| seen.reason == Reason::StreamOffline).count());
         self.first_seen =
-            sightings.iter().map(|seen| (seen.key.clone(), self.first_sighting(seen, now))).collect();
-        sightings.retain(|seen| {
-            let first = self.first_seen[&seen.key];
-            let is_doubtful =
-                seen.is_absent && seen.nodes.is_empty() && first.count < MIN_SIGHTINGS_OF_ABSENCE;
-            now >= first.time + grace_period(seen.reason) && !is_doubtful
-        });
-        sightings.extend(self.rollbacks.iter().map(|(name, rollback)| {
-            ProblemSighting::new(Reason::StreamRolledBack, name.clone(), vec![rollback.node_id.clone()])
-                .with_detail(rollback.describe())
-        }));
+            sightings.iter().map(|seen| (seen.key.clone(), self.first_sighting(seen, inputs, now))).collect();
+        let (confirmed, unconfirmed): (Vec<_>, Vec<_>) =
+            sightings.iter().partition(|seen| self.first_seen[&seen.key].is_confirmed);
         let problems = StreamHealthReport::REASONS.into_iter().filter_map(|(reason, status)| {
-            let group: Vec<_> = sightings.iter().filter(|seen| seen.reason == reason).collect();
+            let group: Vec<_> = confirmed.iter().filter(|seen| seen.reason == reason).collect();
             let names: BTreeSet<_> = group.iter().flat_map(|seen| &seen.names).collect();
             let nodes: BTreeSet<_> = group.iter().flat_map(|seen| &seen.nodes).collect();
-            (!group.is_empty()).then(|| StreamProblem {
+            let first = group.iter().min_by_key(|seen| &seen.names)?;
+            Some(StreamProblem {
                 reason: reason.into(),
                 status,
                 count: to_u64(group.len()),
+                facts: inputs.complete_facts(first.facts.clone(), &names),
                 names: names.into_iter().take(MAX_NAMES).cloned().collect(),
                 nodes: nodes.into_iter().cloned().collect(),
-                detail: group.iter().min_by_key(|seen| &seen.names).and_then(|seen| seen.detail.clone()),
+                detail: first.detail.as_ref().map(|detail| detail.chars().take(MAX_DETAIL_CHARS).collect()),
+                since: group.iter().map(|seen| self.first_seen[&seen.key].since).min(),
             })
         });
+        let unconfirmed_reasons: BTreeSet<_> = unconfirmed.iter().map(|seen| seen.reason).collect();
         let replicas = inventory.streams.iter().flat_map(|stream| &stream.replication.replicas);
         StreamHealthReport {
             streams_without_leader,
@@ -304,21 +303,40 @@ impl StreamProblemTracker {
             completeness: inventory.completeness,
             replicas_behind: to_u64(replicas.filter(|replica| replica.state == ReplicaState::Behind).count()),
             problems: problems.collect(),
+            unconfirmed: unconfirmed_reasons.into_iter().map(Into::into).collect(),
+            // A slow application keeps its consumer at the limit for many inventories.
+            settling: unconfirmed
+                .iter()
+                .any(|seen| seen.reason != Reason::ConsumerStuck && self.first_seen[&seen.key].count > 1),
         }
     }
 
-    /// The problem of a stream or consumer that has been recreated under its name is a new one.
-    fn first_sighting(&self, seen: &ProblemSighting, now: Instant) -> FirstSighting {
-        match self.first_seen.get(&seen.key) {
-            Some(first) if first.created.zip(seen.created).is_none_or(|(old, new)| old == new) => {
-                FirstSighting {
-                    time: first.time,
-                    count: first.count.saturating_add(1),
-                    created: first.created.or(seen.created),
-                }
-            }
-            _ => FirstSighting { time: now, count: 1, created: seen.created },
+    /// Continues the record of `seen`. The problem of a stream or consumer that has been recreated under its name is a new one.
+    fn first_sighting(
+        &self,
+        seen: &ProblemSighting,
+        inputs: &StreamHealthInputs<'_>,
+        now: Instant,
+    ) -> FirstSighting {
+        let mut first = match self.first_seen.get(&seen.key) {
+            Some(first) if first.created.zip(seen.created).is_none_or(|(old, new)| old == new) => *first,
+            _ => FirstSighting {
+                time: now,
+                since: round_to_seconds(inputs.time),
+                is_confirmed: false,
+                count: 0,
+                created: None,
+            },
+        };
+        first.count = first.count.saturating_add(1);
+        first.created = first.created.or(seen.created);
+        // A problem from before the command stays, because it would otherwise seem to be resolved.
+        if inputs.is_command_running && seen.may_be_work_in_progress() && !first.is_confirmed {
+            first.time = now;
         }
+        let is_doubtful = seen.is_absent && seen.nodes.is_empty() && first.count < MIN_SIGHTINGS_OF_ABSENCE;
+        first.is_confirmed = now >= first.time + grace_period(seen.reason) && !is_doubtful;
+        first
     }
 
     /// Returns the time after which a recent problem should be confirmed or cleared, or `None` if there is none.
@@ -327,7 +345,7 @@ impl StreamProblemTracker {
         let recent = self.first_seen.iter().filter(|(_, first)| now < first.time + RECENT_PROBLEM_AGE);
         let delays = recent.filter_map(|(key, _)| match key.reason {
             // A busy forest always has consumers that are at their limit, or seem to be ahead.
-            Some(Reason::ConsumerStuck | Reason::StreamNotFaultTolerant) => None,
+            Some(Reason::ConsumerStuck | Reason::StreamNotFaultTolerant | Reason::StreamRolledBack) => None,
             Some(reason @ (Reason::ConsumerAhead | Reason::MirrorAhead)) => Some(grace_period(reason)),
             _ => Some(Duration::ZERO),
         });
@@ -335,14 +353,46 @@ impl StreamProblemTracker {
     }
 }
 
+impl StreamHealthInputs<'_> {
+    /// Adds what the spec and the backups say about the objects called `names` to the `facts` of the first.
+    fn complete_facts(&self, mut facts: RemedyFacts, names: &BTreeSet<&String>) -> RemedyFacts {
+        facts.spec_key = facts.spec_key.or_else(|| self.spec_key(names.first()?));
+        if let Some(newest) = names.iter().filter_map(|name| self.backups.get(*name)).max() {
+            let held = names.iter().copied().filter(|name| self.backups.get(*name) == Some(newest));
+            facts.backed_up = held.take(MAX_RESTORED_STREAMS).cloned().collect();
+            facts.backup = Some(newest.to_string());
+        }
+        facts
+    }
+
+    fn spec_key(&self, object: &str) -> Option<String> {
+        let mut parts = object.split(" > ");
+        let stream = parts.next()?;
+        let declared = self.spec?.declared_streams().find(|declared| declared.stream_name() == stream)?;
+        match parts.next() {
+            Some(name) => declared.spec.consumers.contains_key(name).then(|| declared.consumer_key(name)),
+            None => Some(declared.key()),
+        }
+    }
+}
+
 fn grace_period(reason: Reason) -> Duration {
     match reason {
-        Reason::StoreFull | Reason::StoreNearlyFull | Reason::StreamNotFaultTolerant => Duration::ZERO,
-        Reason::StreamClosed | Reason::StreamUnreadable => INTERRUPTION_GRACE_PERIOD,
+        Reason::StoreFull
+        | Reason::StoreNearlyFull
+        | Reason::AccountFull
+        | Reason::AccountNearlyFull
+        | Reason::StreamRolledBack
+        | Reason::StreamNotFaultTolerant => Duration::ZERO,
+        Reason::StreamClosed | Reason::StreamUnreadable | Reason::StreamUnderReplicated => {
+            INTERRUPTION_GRACE_PERIOD
+        }
         Reason::ConsumerUnavailable | Reason::ConsumerReplicaDown | Reason::ConsumerMissing => {
             CONSUMER_GRACE_PERIOD
         }
-        Reason::StreamSourceStalled => STALLED_SOURCE_GRACE_PERIOD,
+        Reason::StreamSourceStalled | Reason::OriginFailing | Reason::OriginSilent => {
+            STALLED_SOURCE_GRACE_PERIOD
+        }
         Reason::ConsumerStuck => STUCK_CONSUMER_GRACE_PERIOD,
         _ => STREAM_GRACE_PERIOD,
     }

@@ -2,8 +2,10 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
+use super::declared::DeclarationDrift;
 use super::*;
 use crate::reason::Reason;
+use crate::spec::ForestSpec;
 
 /// Returns one server's report of the stream `ORDERS`, shortened from a response of nats-server 2.15.1.
 fn orders(replicas: usize, leader: &str, peers: &[(&str, bool)]) -> Value {
@@ -63,9 +65,9 @@ fn lasting_problems(inventory: &StreamInventory) -> Vec<String> {
     let mut tracker = StreamProblemTracker::default();
     let start = Instant::now();
     for seconds in (0..120).step_by(10) {
-        tracker.observe(inventory, start + Duration::from_secs(seconds));
+        tracker.observe(inventory, &StreamHealthInputs::default(), start + Duration::from_secs(seconds));
     }
-    let health = tracker.observe(inventory, start + Duration::from_secs(120));
+    let health = tracker.observe(inventory, &StreamHealthInputs::default(), start + Duration::from_secs(120));
     health.problems.iter().map(StreamProblem::describe_with_nodes).collect()
 }
 
@@ -83,9 +85,14 @@ fn offline_stream_is_still_reported_after_the_meta_leader_is_lost() {
     let responses = responses(&[("n1", None)], &["n2"]);
     let mut tracker = StreamProblemTracker::default();
     let start = Instant::now();
-    tracker.observe(&StreamInventory::build(&responses, &listed(&[])), start);
+    tracker.observe(&StreamInventory::build(&responses, &listed(&[])), &StreamHealthInputs::default(), start);
     let unlisted = StreamInventory::build(&responses, &AssignedStreams::Unlisted("timed out".to_owned()));
-    assert_eq!(tracker.observe(&unlisted, start + Duration::from_secs(10)).problems[0].names, ["ORDERS"]);
+    assert_eq!(
+        tracker.observe(&unlisted, &StreamHealthInputs::default(), start + Duration::from_secs(10)).problems
+            [0]
+        .names,
+        ["ORDERS"]
+    );
 }
 
 #[test]
@@ -143,7 +150,11 @@ fn failed_read_of_a_server_that_may_be_running_leaves_unknown_only_what_no_leade
         assert_eq!(inventory.completeness, InventoryCompleteness::Partial);
         assert_eq!(inventory.streams[0].replication.availability, DataAvailability::Unknown);
         assert_eq!(lasting_problems(&inventory), problem.as_slice());
-        let health = StreamProblemTracker::default().observe(&inventory, Instant::now());
+        let health = StreamProblemTracker::default().observe(
+            &inventory,
+            &StreamHealthInputs::default(),
+            Instant::now(),
+        );
         assert_eq!(health.streams_without_leader, u64::from(problem.is_some()));
     }
 }
@@ -179,9 +190,9 @@ fn unregistered_server_leads_only_while_it_has_a_route() {
 fn grace_period_continues_when_the_availability_of_a_stream_changes() {
     let mut tracker = StreamProblemTracker::default();
     let start = Instant::now();
-    tracker.observe(&single_server(orders(1, "", &[])), start);
+    tracker.observe(&single_server(orders(1, "", &[])), &StreamHealthInputs::default(), start);
     let offline = StreamInventory::build(&responses(&[("n1", None)], &["n2"]), &listed(&[]));
-    let health = tracker.observe(&offline, start + Duration::from_secs(10));
+    let health = tracker.observe(&offline, &StreamHealthInputs::default(), start + Duration::from_secs(10));
     assert_eq!(health.problems[0].describe(), "1 stream is offline: ORDERS");
 }
 
@@ -205,7 +216,7 @@ fn stream_with_fewer_peers_than_configured_is_under_replicated() {
         [("n1", Some(orders(3, "n1", &[("n2", false)]))), ("n2", Some(orders(3, "n1", &[("n1", true)])))];
     let inventory = StreamInventory::build(&responses(&servers, &[]), &listed(&[]));
     assert_eq!(replica_states(&inventory), [ReplicaState::Current, ReplicaState::Behind]);
-    assert_eq!(lasting_problems(&inventory), ["1 stream has fewer replicas than configured: ORDERS"]);
+    assert_eq!(lasting_problems(&inventory), ["1 stream is under-replicated: ORDERS"]);
 }
 
 #[test]
@@ -213,7 +224,8 @@ fn one_replica_stream_is_a_notice_only_in_a_forest_of_three_or_more() {
     assert_eq!(lasting_problems(&single_server(orders(1, "n1", &[]))), [""; 0]);
     let servers = [("n1", Some(orders(1, "n1", &[]))), ("n2", None), ("n3", None)];
     let inventory = StreamInventory::build(&responses(&servers, &[]), &listed(&[]));
-    let health = StreamProblemTracker::default().observe(&inventory, Instant::now());
+    let health =
+        StreamProblemTracker::default().observe(&inventory, &StreamHealthInputs::default(), Instant::now());
     assert!(health.problems[0].is_notice());
     assert_eq!(health.forest_status(), crate::health::HealthStatus::Pass);
 }
@@ -227,7 +239,10 @@ fn stream_problem_is_reported_only_after_it_has_lasted_without_interruption() {
     let timeline =
         [(0, &electing), (8, &electing), (9, &healthy), (12, &electing), (22, &electing), (23, &healthy)];
     let counts = timeline.map(|(seconds, inventory)| {
-        tracker.observe(inventory, start + Duration::from_secs(seconds)).problems.len()
+        tracker
+            .observe(inventory, &StreamHealthInputs::default(), start + Duration::from_secs(seconds))
+            .problems
+            .len()
     });
     assert_eq!(counts, [0, 0, 0, 0, 1, 0]);
 }
@@ -238,9 +253,14 @@ fn consumer_at_max_ack_pending_is_stuck_only_if_it_makes_no_progress() {
     assert_eq!(lasting_problems(&blocked), ["1 consumer is stuck at max_ack_pending: ORDERS > mail"]);
     let mut tracker = StreamProblemTracker::default();
     let start = Instant::now();
-    tracker.observe(&blocked, start);
+    tracker.observe(&blocked, &StreamHealthInputs::default(), start);
     let advanced = single_server(orders_with_blocked_consumer(2));
-    assert!(tracker.observe(&advanced, start + Duration::from_secs(120)).problems.is_empty());
+    assert!(
+        tracker
+            .observe(&advanced, &StreamHealthInputs::default(), start + Duration::from_secs(120))
+            .problems
+            .is_empty()
+    );
 }
 
 #[test]
@@ -252,10 +272,7 @@ fn store_is_reported_with_its_largest_streams_above_85_percent_and_at_its_limit(
     };
     assert_eq!(problems_at(850), [""; 0]);
     assert_eq!(problems_at(851), ["n1: 1 store is more than 85 % full; largest streams: ORDERS"]);
-    assert_eq!(
-        problems_at(1001),
-        ["n1: 1 store is full and cannot accept messages; largest streams: ORDERS"]
-    );
+    assert_eq!(problems_at(1001), ["n1: 1 store is full; largest streams: ORDERS"]);
 }
 
 #[test]
@@ -339,8 +356,13 @@ fn consumer_is_ahead_only_if_it_stays_at_a_delivered_message_beyond_its_stream()
     assert_eq!(lasting_problems(&waiting), [""; 0]);
     let mut tracker = StreamProblemTracker::default();
     let start = Instant::now();
-    tracker.observe(&at(101), start);
-    assert!(tracker.observe(&at(102), start + Duration::from_secs(120)).problems.is_empty());
+    tracker.observe(&at(101), &StreamHealthInputs::default(), start);
+    assert!(
+        tracker
+            .observe(&at(102), &StreamHealthInputs::default(), start + Duration::from_secs(120))
+            .problems
+            .is_empty()
+    );
 }
 
 #[test]
@@ -374,7 +396,11 @@ fn stream_that_is_recreated_between_inventories_never_has_a_lasting_problem() {
     for minute in 0..3 {
         let mut electing = orders(1, "", &[]);
         electing["created"] = json!(format!("2026-12-01T00:0{minute}:00Z"));
-        let health = tracker.observe(&single_server(electing), start + Duration::from_mins(minute));
+        let health = tracker.observe(
+            &single_server(electing),
+            &StreamHealthInputs::default(),
+            start + Duration::from_mins(minute),
+        );
         assert_eq!((health.problems.len(), health.streams_without_leader), (0, 0));
     }
 }
@@ -384,8 +410,12 @@ fn a_few_slow_inventories_do_not_prove_that_a_stream_has_failed_to_load() {
     let absent = StreamInventory::build(&responses(&[("n1", None)], &[]), &listed(&[]));
     let mut tracker = StreamProblemTracker::default();
     let start = Instant::now();
-    let is_reported =
-        |minute: &u64| !tracker.observe(&absent, start + Duration::from_mins(*minute)).problems.is_empty();
+    let is_reported = |minute: &u64| {
+        !tracker
+            .observe(&absent, &StreamHealthInputs::default(), start + Duration::from_mins(*minute))
+            .problems
+            .is_empty()
+    };
     assert_eq!((1..10).find(is_reported), Some(6));
 }
 
@@ -404,10 +434,120 @@ fn mirror_beyond_the_end_of_its_local_origin_is_reported() {
 fn operator_is_not_advised_to_scale_a_stream_that_the_agents_have_scaled_down() {
     let mut inventory = test_inventory::forest("+++", vec![with_consumers(RIVER, "+", Vec::new())]);
     let has_advice = |inventory: &StreamInventory| {
-        let report = StreamProblemTracker::default().observe(inventory, Instant::now());
+        let report = StreamProblemTracker::default().observe(
+            inventory,
+            &StreamHealthInputs::default(),
+            Instant::now(),
+        );
         report.problems.iter().any(|problem| problem.reason.known() == Some(Reason::StreamNotFaultTolerant))
     };
     assert!(has_advice(&inventory));
     inventory.nimsforest_node = Some("n1".to_owned());
     assert!(!has_advice(&inventory));
+}
+
+/// Returns the reason and the remedy of each lasting problem in `responses`, for a forest whose spec has `keys`.
+fn advice(responses: StreamServerResponses, keys: &str) -> String {
+    let spec = ForestSpec::parse(&format!("name: grove\n{keys}")).unwrap();
+    let inventory = StreamInventory::build(&responses, &AssignedStreams::Listed(BTreeMap::new()));
+    let inputs = StreamHealthInputs { responses, spec: Some(&spec), ..StreamHealthInputs::default() };
+    let mut tracker = StreamProblemTracker::default();
+    tracker.observe(&inventory, &inputs, Instant::now());
+    let problems = tracker.observe(&inventory, &inputs, Instant::now() + Duration::from_mins(2)).problems;
+    Vec::from_iter(
+        problems.iter().map(|problem| format!("{}: {}", problem.reason, problem.remedy("grove", false).next)),
+    )
+    .join("\n")
+}
+
+fn first_reason(responses: StreamServerResponses) -> String {
+    advice(responses, "").split(':').next().unwrap().to_owned()
+}
+
+#[test]
+fn origin_that_cannot_be_read_is_reported_by_its_cause() {
+    let far = json!({"api": "far.API"});
+    for (state, reason) in [
+        (json!({"name": "TYPO", "active": -1}), "origin_missing"),
+        (json!({"name": "A", "external": far, "error": {"err_code": 10059}}), "origin_missing"),
+        (json!({"name": "A", "external": far, "error": {"err_code": 12345}}), "origin_failing"),
+        (json!({"name": "A", "external": far, "active": 143_000_000_000_u64}), "origin_silent"),
+        (json!({"name": "A", "external": far, "active": 5, "lag": 9}), ""),
+    ] {
+        let mut report = orders(1, "n1", &[]);
+        report["mirror"] = state;
+        assert_eq!(first_reason(responses(&[("n1", Some(report))], &[])), reason);
+    }
+}
+
+#[test]
+fn account_is_full_when_another_message_does_not_fit_and_nearly_full_only_if_it_can_fill() {
+    for (limit, max_bytes, reason) in
+        [(u64::MAX, -1, ""), (1000, -1, "account_nearly_full"), (1000, 950, ""), (901, -1, "account_full")]
+    {
+        let mut report = orders(1, "n1", &[]);
+        report["config"]["max_bytes"] = max_bytes.into();
+        let mut responses = responses(&[("n1", Some(report))], &[]);
+        let account = &mut responses.servers.get_mut("n1").unwrap().account_details[0];
+        account.storage = 900;
+        account.reserved_storage = limit;
+        assert_eq!(first_reason(responses), reason);
+    }
+}
+
+#[test]
+fn stream_at_its_limit_is_full_only_if_it_will_not_make_room() {
+    for (discard, max_age_seconds, reason) in
+        [("new", 5, "stream_full"), ("new", 0, "stream_full"), ("new", 90, ""), ("old", 0, "")]
+    {
+        let mut report = orders(1, "n1", &[]);
+        report["config"] =
+            json!({"max_bytes": 901, "discard": discard, "max_age": max_age_seconds * 1_000_000_000_u64});
+        report["state"]["first_ts"] = json!(Timestamp::UNIX_EPOCH - Duration::from_mins(1));
+        assert_eq!(first_reason(responses(&[("n1", Some(report))], &[])), reason);
+    }
+}
+
+#[test]
+fn edit_is_advised_neither_for_a_declared_object_nor_for_an_async_stream() {
+    let on_three_nodes = |report| responses(&[("n1", Some(report)), ("n2", None), ("n3", None)], &[]);
+    let blocked = on_three_nodes(orders_with_blocked_consumer(1));
+    assert_eq!(advice(blocked.clone(), "").matches(" edit ORDERS").count(), 2);
+    let declared = advice(blocked, "streams: { ORDERS: { num_replicas: 1, consumers: { mail: {} } } }");
+    assert_eq!(declared.matches("`morpheus apply").count(), 2, "{declared}");
+    let mut deferred = orders(1, "n1", &[]);
+    deferred["config"]["persist_mode"] = "async".into();
+    assert_eq!(advice(on_three_nodes(deferred), ""), "");
+}
+
+#[test]
+fn stream_that_stays_scaled_down_is_under_replicated_once_the_forest_has_grown() {
+    let mut report = orders(1, "n1", &[]);
+    report["config"]["metadata"] = json!({"forest.desired_replicas": "3", "forest.scaled_to": "1"});
+    let servers = [("n1", Some(report)), ("n2", None), ("n3", None)];
+    assert_eq!(
+        [1, 3].map(|nodes| first_reason(responses(&servers[..nodes], &[]))),
+        ["", "stream_under_replicated"]
+    );
+}
+
+#[test]
+fn running_command_delays_a_new_difference_from_the_spec_but_hides_no_reported_one() {
+    let inventory = single_server(orders(1, "n1", &[]));
+    let drift = &[DeclarationDrift {
+        name: "GONE".to_owned(),
+        reason: Reason::StreamMissing,
+        detail: None,
+        is_refused: false,
+    }];
+    let mut tracker = StreamProblemTracker::default();
+    let start = Instant::now();
+    let reports =
+        [(0, true), (60, true), (62, false), (70, false), (80, true)].map(|(seconds, is_command_running)| {
+            let inputs = StreamHealthInputs { drift, is_command_running, ..StreamHealthInputs::default() };
+            tracker.observe(&inventory, &inputs, start + Duration::from_secs(seconds))
+        });
+    assert_eq!(reports.each_ref().map(|report| report.problems.len()), [0, 0, 0, 1, 1]);
+    assert_eq!(reports.each_ref().map(|report| report.unconfirmed.len()), [1, 1, 1, 0, 0]);
+    assert_eq!(reports.each_ref().map(StreamHealthReport::is_conclusive), [true, false, false, true, true]);
 }

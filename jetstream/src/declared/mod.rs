@@ -10,6 +10,7 @@
 //! reading confirms the result. A stream or consumer that is neither declared nor removed is never changed.
 
 mod config;
+mod drift;
 mod plan;
 mod reachability;
 #[cfg(test)]
@@ -37,6 +38,7 @@ use crate::client::NatsClient;
 use crate::error::NatsServerRequestError;
 use crate::mover::{ReplicaCountGoal, ReplicaGoal, ReplicaMover};
 pub(crate) use config::describe_config_differences;
+pub use drift::find_drift;
 use plan::{DeclarationSteps, ExistingStream, StreamStep, defaults_for};
 pub use reachability::await_streams;
 

@@ -1,5 +1,6 @@
 use forest_core::nats_monitor::StreamInfo;
 use forest_core::streams::declared::DeclarationChange;
+use forest_core::streams::{AssignedStreams, StreamInventory, StreamServerResponses};
 
 use super::*;
 
@@ -113,4 +114,31 @@ fn new_inactive_threshold_counts_as_the_loss_of_its_consumer() {
         .map(|keys| format!("streams: {{ A: {{ consumers: {{ c: {{ {keys} }} }} }} }}"));
     assert_eq!(compare(&before, &after).effects[0].kind, DataEffectKind::Lost);
     assert_eq!(compare(&after, &before).effects, []);
+}
+
+#[test]
+fn inventory_shows_the_differences_that_apply_would_remove() {
+    let keys = "streams: { A: { compression: s2, consumers: { c: { max_deliver: 3 } } } }";
+    let ExistingStream { info, consumers } = &created(keys, 1)["A"];
+    let report = json!({"name": "A", "config": info.config, "consumer_detail": [{"name": "c", "config": consumers["c"].config}]});
+    let jsz = json!({"account_details": [{"stream_detail": [report]}]}).to_string();
+    let servers = [("n1".to_owned(), serde_json::from_str(&jsz).unwrap())].into();
+    let responses = StreamServerResponses { servers, ..StreamServerResponses::default() };
+    let inventory = StreamInventory::build(
+        &responses,
+        &AssignedStreams::Listed([("OFFLINE".to_owned(), Vec::new())].into()),
+    );
+    for (from, to, expected) in [
+        ("A:", "OFFLINE: {}, A:", None),
+        ("A:", "B:", Some((Reason::StreamMissing, "B", false))),
+        ("c:", "d:", Some((Reason::DeclaredConsumerMissing, "A > d", false))),
+        ("3", "4", Some((Reason::DeclarationDrift, "A > c", false))),
+        ("s2", "s2, storage: memory", Some((Reason::DeclarationDrift, "A", true))),
+        ("s2", "s2, num_replicas: 3", Some((Reason::StreamUnderReplicated, "A", false))),
+    ] {
+        let found = find_drift(&request(&keys.replace(from, to), 1).spec, &inventory, &responses);
+        let found =
+            Vec::from_iter(found.iter().map(|drift| (drift.reason, drift.name.as_str(), drift.is_refused)));
+        assert_eq!(found, expected.as_slice(), "{to}");
+    }
 }

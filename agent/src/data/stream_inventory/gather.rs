@@ -13,7 +13,7 @@ use forest_core::health::HealthCheckName;
 use forest_core::nats_monitor::{HealthzDetails, Jsz, Routez};
 use forest_core::registry::RegisteredNode;
 use forest_core::streams::{
-    AssignedStreams, StreamInventory, StreamServerResponses, UnreadNode, is_mqtt_stream,
+    AssignedStreams, StreamHealthReport, StreamInventory, StreamServerResponses, UnreadNode, is_mqtt_stream,
 };
 use forest_jetstream::api::BOOTSTRAP_STREAM;
 use forest_jetstream::client::NatsClient;
@@ -25,7 +25,7 @@ use forest_jetstream::quirks;
 use futures::future::{BoxFuture, join_all};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use tokio::sync::{Mutex, watch};
+use tokio::sync::{Mutex, oneshot, watch};
 use tokio::time::{sleep, timeout};
 
 use crate::config::AgentSettings;
@@ -56,7 +56,9 @@ const MAX_CONCURRENT_LISTINGS: usize = 32;
 pub struct StreamInventoryGatherer {
     pub settings: Arc<AgentSettings>,
     pub observed: watch::Receiver<ObservedNodeState>,
-    snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
+    pub(super) snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
+    /// The callers that wait for the monitor's next inventory.
+    pub(super) health_requests: watch::Sender<Vec<oneshot::Sender<StreamHealthReport>>>,
     latest: Arc<Mutex<Option<CachedInventory>>>,
     shared_connections: watch::Sender<Option<LocalServerConnections>>,
 }
@@ -88,6 +90,7 @@ impl StreamInventoryGatherer {
             settings,
             observed,
             snapshots,
+            health_requests: watch::Sender::default(),
             latest: Arc::default(),
             shared_connections: watch::Sender::new(None),
         }
@@ -123,7 +126,7 @@ impl StreamInventoryGatherer {
         }
         *latest = None;
         let started_at = Instant::now();
-        let inventory = Arc::new(self.read_inventory(&[]).await);
+        let inventory = Arc::new(self.read_inventory(&[]).await.0);
         tokio::spawn(expire(Arc::clone(&self.latest)));
         *latest = Some(CachedInventory {
             started_at,
@@ -137,7 +140,7 @@ impl StreamInventoryGatherer {
     pub async fn gather_with_witness(&self) -> Arc<StreamInventory> {
         match &self.eligible_witnesses()[..] {
             [] => self.gather_current().await,
-            witnesses => Arc::new(self.read_inventory(witnesses).await),
+            witnesses => Arc::new(self.read_inventory(witnesses).await.0),
         }
     }
 
@@ -157,7 +160,19 @@ impl StreamInventoryGatherer {
         current.into_iter().chain(retiring).map(|witness| witness.name.clone()).collect()
     }
 
-    async fn read_inventory(&self, witnesses: &[String]) -> StreamInventory {
+    /// Returns the health of the streams in an inventory that starts after this call, or `None` if this node does not
+    /// monitor them.
+    pub async fn current_health(&self) -> Option<StreamHealthReport> {
+        let (request, response) = oneshot::channel();
+        self.health_requests.send_modify(|requests| requests.push(request));
+        response.await.ok()
+    }
+
+    /// Returns a new inventory, and the responses from which it was built.
+    pub(super) async fn read_inventory(
+        &self,
+        witnesses: &[String],
+    ) -> (StreamInventory, StreamServerResponses) {
         let (mut responses, witness_reports, names) = tokio::join!(
             self.read_servers(PHASE_TIMEOUT),
             join_all(
@@ -184,7 +199,7 @@ impl StreamInventoryGatherer {
             inventory.mark_unequal_counts(&responses, &later);
         }
         self.identify_transient_consumers(&mut inventory).await;
-        inventory
+        (inventory, responses)
     }
 
     /// Returns the name and the report of a witness, or `None` if there is no way to it.

@@ -9,15 +9,20 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use forest_core::health::{HealthCheckName, HealthStatus};
+use forest_core::reason::Reason;
 use forest_core::signed_document::AcknowledgedLoss;
+use forest_core::streams::declared::DeclarationDrift;
 use forest_core::streams::{
-    InventoryCompleteness, StreamHealthReport, StreamHistory, StreamInventory, StreamProblem,
-    StreamProblemTracker,
+    InventoryCompleteness, StreamHealthInputs, StreamHealthReport, StreamHistory, StreamInventory,
+    StreamProblem, StreamProblemTracker, StreamServerResponses,
 };
+use forest_jetstream::declared::find_drift;
+use jiff::Timestamp;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 
 use super::StreamInventoryGatherer;
+use super::backup_search::BackupSearch;
 use super::stalled_origins::StalledOriginGuard;
 use super::suspect_leaders::SuspectLeaderGuard;
 use crate::host::state_file::PersistedValue;
@@ -33,6 +38,10 @@ const PAUSE_FACTOR: u32 = 10;
 const MAX_PAUSE: Duration = Duration::from_secs(10);
 /// Interval between two inventories while nothing changes.
 const IDLE_GATHER_INTERVAL: Duration = Duration::from_secs(30);
+/// The same in a forest that copies from another account or domain, whose failure changes nothing else.
+const EXTERNAL_ORIGIN_INTERVAL: Duration = Duration::from_secs(15);
+/// Minimum pause before an inventory that a caller waits for. A stream that is being created has a leader by then.
+const MIN_REQUEST_PAUSE: Duration = Duration::from_millis(300);
 /// Time for which a server's reason is reused, because the server logs a warning whenever it is asked.
 const CAUSE_TTL: Duration = Duration::from_mins(1);
 
@@ -45,6 +54,7 @@ struct StreamChangeIndicators {
     is_monitoring_node: bool,
     routed_peers: Vec<String>,
     acknowledgement: u64,
+    is_command_running: bool,
     meta_leader: Option<String>,
     local_streams: Option<u64>,
     /// Whether the file store and the memory store are nearly full, and whether they are full.
@@ -64,6 +74,7 @@ impl StreamChangeIndicators {
             is_monitoring_node: is_serving && (rank < MONITORING_NODES || monitor.has_rollback()),
             routed_peers,
             acknowledgement: monitor.gatherer.acknowledgement(AcknowledgedLoss::Messages),
+            is_command_running: monitor.gatherer.observed.borrow().share.is_command_running(),
             meta_leader: snapshot.cluster.leader.clone(),
             local_streams: usage.map(|usage| usage.streams),
             store_pressure: usage
@@ -76,6 +87,10 @@ impl StreamChangeIndicators {
 struct StreamMonitor {
     gatherer: StreamInventoryGatherer,
     tracker: StreamProblemTracker,
+    /// The differences from the spec in the last inventory that listed everything.
+    drift: Vec<DeclarationDrift>,
+    backups: BackupSearch,
+    idle_interval: Duration,
     history: PersistedValue<StreamHistory>,
     events: mpsc::UnboundedSender<String>,
     /// The servers' reasons for not running a stream or a consumer, by its name, with the time at which they were asked.
@@ -87,7 +102,11 @@ impl StreamMonitor {
         !self.history.value.rollbacks.is_empty() || self.history.value.has_suspicion()
     }
 
-    async fn assess(&mut self, mut inventory: StreamInventory) -> StreamHealthReport {
+    async fn assess(
+        &mut self,
+        mut inventory: StreamInventory,
+        responses: StreamServerResponses,
+    ) -> StreamHealthReport {
         inventory.mqtt_servers = self.gatherer.count_mqtt_servers(&inventory).await;
         for message in self.gatherer.update_history(&mut self.history.value, &inventory).await {
             tracing::warn!("{message}");
@@ -97,8 +116,35 @@ impl StreamMonitor {
         self.history.save();
         // A suspended NimsForest is not expected to have consumers.
         inventory.nimsforest_node.take_if(|_| self.gatherer.is_nimsforest_suspended());
-        self.tracker.set_rollbacks(self.history.value.rollbacks.clone());
-        let mut report = self.tracker.observe(&inventory, Instant::now());
+        let mut settings = inventory.streams.iter().filter_map(|stream| stream.settings.as_ref());
+        let is_self_contained = settings.all(|settings| settings.external_origins.is_empty());
+        self.idle_interval = if is_self_contained { IDLE_GATHER_INTERVAL } else { EXTERNAL_ORIGIN_INTERVAL };
+        let snapshot = Arc::clone(&self.gatherer.snapshots.borrow());
+        let spec = snapshot.authorized_spec();
+        if inventory.listing_error.is_none() {
+            self.drift = spec.map(|spec| find_drift(spec, &inventory, &responses)).unwrap_or_default();
+        }
+        let missing = self
+            .drift
+            .iter()
+            .filter(|drift| drift.reason == Reason::StreamMissing)
+            .map(|drift| drift.name.clone())
+            .collect();
+        let backups = self.backups.poll(&self.gatherer, missing).await;
+        let inputs = StreamHealthInputs {
+            responses,
+            spec,
+            drift: &self.drift,
+            backups,
+            rollbacks: self.history.value.rollbacks.clone(),
+            is_command_running: self.gatherer.observed.borrow().share.is_command_running(),
+            time: Timestamp::now(),
+        };
+        let mut report = self.tracker.observe(&inventory, &inputs, Instant::now());
+        if self.history.value.has_suspicion() {
+            report.unconfirmed.push(Reason::StreamRolledBack.into());
+            report.settling = true;
+        }
         self.add_causes(&inventory, &mut report).await;
         report
     }
@@ -132,7 +178,7 @@ impl StreamMonitor {
         if has_failure || is_unlisted || self.history.value.has_suspicion() {
             return Duration::ZERO;
         }
-        self.tracker.recheck_delay(Instant::now()).unwrap_or(IDLE_GATHER_INTERVAL)
+        self.tracker.recheck_delay(Instant::now()).unwrap_or(self.idle_interval)
     }
 }
 
@@ -148,18 +194,23 @@ pub async fn run_stream_monitor(
     let mut monitor = StreamMonitor {
         gatherer: gatherer.clone(),
         tracker: StreamProblemTracker::default(),
+        drift: Vec::new(),
+        backups: BackupSearch::default(),
+        idle_interval: IDLE_GATHER_INTERVAL,
         history: gatherer.load_history().await,
         events,
         causes: BTreeMap::new(),
     };
     let mut suspects = SuspectLeaderGuard::default();
     let mut stalls = StalledOriginGuard::default();
+    let mut requests = gatherer.health_requests.subscribe();
     loop {
+        let callers = gatherer.health_requests.send_replace(Vec::new());
         let indicators = StreamChangeIndicators::new(&snapshots.borrow(), &monitor);
         let mut interval = IDLE_GATHER_INTERVAL;
         if indicators.is_monitoring_node {
             let started_at = Instant::now();
-            let inventory = gatherer.gather().await;
+            let (inventory, responses) = gatherer.read_inventory(&[]).await;
             // Waiting for a meta leader has put no load on the forest.
             let pause = match inventory.completeness {
                 InventoryCompleteness::Unknown => MIN_GATHER_INTERVAL,
@@ -167,20 +218,34 @@ pub async fn run_stream_monitor(
             };
             suspects.observe(&inventory);
             stalls.observe(&inventory);
-            let report = monitor.assess(Arc::unwrap_or_clone(inventory)).await;
+            let report = monitor.assess(inventory, responses).await;
             interval = monitor.interval_after(&report).saturating_sub(pause);
+            for caller in callers {
+                // The caller may have disconnected.
+                let _ = caller.send(report.clone());
+            }
             publish(&health, Some(report));
             suspects.transfer_leadership(&gatherer).await;
             stalls.restart_stalled(&gatherer).await;
-            sleep(pause).await;
+            sleep(MIN_REQUEST_PAUSE).await;
+            let _ = timeout(
+                pause.saturating_sub(MIN_REQUEST_PAUSE),
+                requests.wait_for(|callers| !callers.is_empty()),
+            )
+            .await;
         } else {
             // Nothing is known about the time in between, so no problem can count as having lasted through it.
             monitor.tracker = StreamProblemTracker::default();
+            monitor.drift.clear();
             publish(&health, None);
+            drop(callers);
         }
         let change =
             snapshots.wait_for(|snapshot| StreamChangeIndicators::new(snapshot, &monitor) != indicators);
-        let is_stopping = matches!(timeout(interval, change).await, Ok(Err(_)));
+        let is_stopping = tokio::select! {
+            change = timeout(interval, change) => matches!(change, Ok(Err(_))),
+            _ = requests.wait_for(|callers| !callers.is_empty()) => false,
+        };
         if is_stopping {
             return;
         }

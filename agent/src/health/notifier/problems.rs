@@ -120,7 +120,7 @@ impl ForestObservation {
             reason: problem.reason.clone(),
             nodes: problem.nodes.clone(),
             message: problem.describe_with_nodes(),
-            remedy: problem.remedy(&self.name),
+            remedy: problem.remedy(&self.name, false).next,
         });
         let of_forest =
             streams.chain(self.job_problems()).map(|problem| (problem.reason.to_string(), problem));

@@ -85,6 +85,7 @@ impl HealthCheckFixture {
             witness: &self.witness,
             diagnosis: self.diagnosis.as_ref(),
             log_error: None,
+            low_disk: None,
             probe: self.probe.as_ref(),
             now: self.now,
         })

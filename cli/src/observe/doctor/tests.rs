@@ -272,6 +272,8 @@ fn doctor_command_names_an_offline_stream_and_warns_before_advising_to_remove_it
     kill_node(&mut probes, 2);
     let problem = |reason: Reason, status| StreamProblem {
         detail: None,
+        since: None,
+        facts: forest_core::streams::RemedyFacts::default(),
         reason: reason.into(),
         status,
         count: 1,

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::*;
 use crate::nats_monitor::JetStreamMetadata;
 use crate::streams::suspicion::set_failed_replicas;
-use crate::streams::{AssignedStreams, StreamProblemTracker};
+use crate::streams::{AssignedStreams, StreamHealthInputs, StreamProblemTracker};
 
 /// The first sequence number, last sequence number and message count of the replicas on `n1`, `n2` and `n3`.
 type ReplicaCounts = [(u64, u64, u64); 3];
@@ -136,8 +136,9 @@ fn diverged_stream_is_reported_with_its_node_once_the_suspicion_has_lasted() {
     assert_eq!(inventory.streams[0].table_row()[1..5], ["diverged", "3/3", "n1", "n2, n3 (suspect)"]);
     let mut tracker = StreamProblemTracker::default();
     let start = Instant::now();
-    assert_eq!(tracker.observe(&inventory, start).problems, []);
-    let problems = tracker.observe(&inventory, start + Duration::from_secs(10)).problems;
+    assert_eq!(tracker.observe(&inventory, &StreamHealthInputs::default(), start).problems, []);
+    let problems =
+        tracker.observe(&inventory, &StreamHealthInputs::default(), start + Duration::from_secs(10)).problems;
     assert_eq!(problems[0].describe_with_nodes(), "n3: 1 stream has replicas that differ: ORDERS");
-    assert!(problems[0].remedy("grove").contains("morpheus stream verify grove --repair"));
+    assert!(problems[0].remedy("grove", false).next.contains("morpheus stream verify grove --repair"));
 }

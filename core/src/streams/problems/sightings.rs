@@ -1,9 +1,11 @@
 //! Finds what is wrong in a single inventory, whether or not it will last.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
 use jiff::Timestamp;
 
+use super::{RemedyFacts, StreamHealthInputs, limits, origins};
 use crate::account::qualify;
 use crate::reason::Reason;
 use crate::streams::{
@@ -24,6 +26,7 @@ pub(super) struct ProblemSighting {
     pub(super) names: Vec<String>,
     pub(super) nodes: Vec<String>,
     pub(super) detail: Option<String>,
+    pub(super) facts: RemedyFacts,
     /// The creation time of the stream or consumer, if a server runs it. An offline consumer has its stream's.
     pub(super) created: Option<Timestamp>,
     /// Whether no server runs the stream or consumer.
@@ -37,8 +40,8 @@ pub(super) struct ProblemKey {
     pub(super) reason: Option<Reason>,
     pub(super) subject: String,
     /// The delivered and acknowledged sequence numbers of a consumer that is stuck or ahead. A busy consumer is often at
-    /// its limit too, or is read later than its stream, but then these advance.
-    position: Option<(u64, u64)>,
+    /// its limit too, or is read later than its stream, but then these advance. Likewise for a stream.
+    pub(super) position: Option<(u64, u64)>,
 }
 
 impl ProblemSighting {
@@ -49,14 +52,37 @@ impl ProblemSighting {
                 | Reason::StreamLeaderless
                 | Reason::StreamReplicaDown
                 | Reason::StreamUnderReplicated
+                | Reason::StreamUnreadable
         );
         let names = vec![subject.clone()];
         let key = ProblemKey { reason: (!is_availability).then_some(reason), subject, position: None };
-        Self { key, reason, names, nodes, detail: None, created: None, is_absent: false }
+        Self {
+            key,
+            reason,
+            names,
+            nodes,
+            detail: None,
+            facts: RemedyFacts::default(),
+            created: None,
+            is_absent: false,
+        }
     }
 
     pub(super) fn with_detail(self, detail: String) -> Self {
         Self { detail: Some(detail), ..self }
+    }
+
+    /// Returns whether a command causes this state on its way to the spec, which it signs first.
+    pub(super) fn may_be_work_in_progress(&self) -> bool {
+        self.facts.drifted
+            || matches!(
+                self.reason,
+                Reason::StreamUnderReplicated
+                    | Reason::StreamClosed
+                    | Reason::OriginMissing
+                    | Reason::OriginFailing
+                    | Reason::OriginSilent
+            )
     }
 
     fn of_group(self, replication: &ReplicationState) -> Self {
@@ -68,14 +94,59 @@ impl ProblemSighting {
     }
 }
 
-pub(super) fn find_problems(inventory: &StreamInventory) -> Vec<ProblemSighting> {
+pub(super) fn find_problems(
+    inventory: &StreamInventory,
+    inputs: &StreamHealthInputs<'_>,
+) -> Vec<ProblemSighting> {
+    let mut found = inventory_problems(inventory);
+    for drift in inputs.drift {
+        let mut sighting = ProblemSighting::new(drift.reason, drift.name.clone(), Vec::new());
+        sighting.key.reason = Some(drift.reason);
+        sighting.detail.clone_from(&drift.detail);
+        sighting.facts = RemedyFacts { drifted: true, fixed: drift.is_refused, ..RemedyFacts::default() };
+        found.push(sighting);
+    }
+    found.extend(limits::account_problems(inventory, &inputs.responses));
+    let mut unscalable = BTreeSet::new();
+    for (stream, report) in inputs.responses.leader_reports(inventory) {
+        found.extend(limits::full_stream(stream, report, &inputs.responses));
+        found.extend(origins::origin_problem(inventory, inputs, stream, report));
+        if report.config.num_replicas <= 1
+            && report.config.unpacked().other.get("persist_mode").is_some_and(|mode| mode == "async")
+        {
+            unscalable.insert(stream.name.clone());
+        }
+    }
+    // The notice would repeat the problem of a stream that lacks replicas, and the server refuses to replicate an async one.
+    let lacking = found.iter().filter(|seen| seen.reason == Reason::StreamUnderReplicated);
+    unscalable.extend(lacking.map(|seen| seen.key.subject.clone()));
+    found.retain(|seen| {
+        seen.reason != Reason::StreamNotFaultTolerant || !unscalable.contains(&seen.key.subject)
+    });
+    found.extend(inputs.rollbacks.iter().map(|(name, rollback)| {
+        ProblemSighting::new(Reason::StreamRolledBack, name.clone(), vec![rollback.node_id.clone()])
+            .with_detail(rollback.describe())
+    }));
+    found
+}
+
+fn inventory_problems(inventory: &StreamInventory) -> Vec<ProblemSighting> {
     let node_count = inventory.stores.len() + inventory.unread_nodes.len();
     let mut found: Vec<_> =
         inventory.stores.iter().filter_map(|store| store_problem(inventory, store)).collect();
     for stream in &inventory.streams {
         let replication = &stream.replication;
         let nodes = failed_nodes(inventory, replication);
+        // The agents scale these streams themselves, and report `nimsforest_under_replicated` until then.
+        let is_scaled_by_agents =
+            inventory.nimsforest_node.is_some() && NIMSFOREST_STREAMS.contains(&stream.name.as_str());
+        let could_be_scaled_up = !is_scaled_by_agents
+            && inventory.unread_nodes.is_empty()
+            && replication
+                .scaled_down_from
+                .is_some_and(|count| count.min(node_count) > replication.replicas.len());
         let reason = match replication.availability {
+            DataAvailability::Available if could_be_scaled_up => Some(Reason::StreamUnderReplicated),
             DataAvailability::Offline => Some(Reason::StreamOffline),
             DataAvailability::Leaderless => Some(Reason::StreamLeaderless),
             DataAvailability::UnderReplicated if nodes.is_empty() => Some(Reason::StreamUnderReplicated),
@@ -83,8 +154,12 @@ pub(super) fn find_problems(inventory: &StreamInventory) -> Vec<ProblemSighting>
             DataAvailability::Unknown if replication.leader.is_none() => Some(Reason::StreamUnreadable),
             DataAvailability::Unknown | DataAvailability::Available => None,
         };
-        let sighting =
-            |reason, nodes| ProblemSighting::new(reason, stream.name.clone(), nodes).of_group(replication);
+        let sighting = |reason, nodes| {
+            let mut sighting = ProblemSighting::new(reason, stream.name.clone(), nodes).of_group(replication);
+            sighting.facts.replicated = replication.replicas.len() > 1;
+            sighting.facts.missing_nodes = replication.configured.count.saturating_sub(node_count);
+            sighting
+        };
         found.extend(reason.map(|reason| sighting(reason, nodes)));
         if stream.settings.as_ref().is_some_and(|settings| settings.restoring) {
             found.push(sighting(Reason::StreamClosed, Vec::new()));
@@ -99,9 +174,7 @@ pub(super) fn find_problems(inventory: &StreamInventory) -> Vec<ProblemSighting>
         }
         let has_few_replicas =
             replication.desired_replicas.is_some_and(|count| count < FAULT_TOLERANT_REPLICAS);
-        // The agents scale these streams themselves, and report `nimsforest_under_replicated` until then.
-        let is_scaled_by_agents =
-            inventory.nimsforest_node.is_some() && NIMSFOREST_STREAMS.contains(&stream.name.as_str());
+
         if has_few_replicas && node_count >= FAULT_TOLERANT_REPLICAS && !is_scaled_by_agents {
             found.push(sighting(Reason::StreamNotFaultTolerant, Vec::new()));
         }

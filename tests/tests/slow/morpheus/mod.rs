@@ -6,6 +6,7 @@ mod apply;
 mod backup_data;
 mod binary_cache;
 mod data_safety;
+mod diagnosis;
 mod evacuation;
 mod every_object;
 mod external_clients;

@@ -1,0 +1,54 @@
+//! Searches the backups for missing streams, without making the monitor wait for the share or the bucket.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use forest_core::backup::{BackupId, BackupTrust};
+use tokio::task::{JoinHandle, spawn_blocking};
+
+use super::StreamInventoryGatherer;
+use crate::data::backup::open_target;
+
+/// Time for which a result is reused. Retention may delete the backup, and an unreadable target may return.
+const RESULT_TTL: Duration = Duration::from_mins(1);
+
+#[derive(Debug, Default)]
+pub(super) struct BackupSearch {
+    /// The start of the last search, and the streams that it was for.
+    started: Option<(Instant, BTreeSet<String>)>,
+    /// Only one search runs at a time, because the share may hang.
+    running: Option<JoinHandle<BTreeMap<String, BackupId>>>,
+    found: BTreeMap<String, BackupId>,
+}
+
+impl BackupSearch {
+    /// Returns the newest known backup of each `missing` stream, and starts a search if that may be out of date.
+    pub(super) async fn poll(
+        &mut self,
+        gatherer: &StreamInventoryGatherer,
+        missing: BTreeSet<String>,
+    ) -> BTreeMap<String, BackupId> {
+        if let Some(search) = self.running.take_if(|search| search.is_finished()) {
+            self.found = search.await.unwrap_or_default();
+        }
+        self.found.retain(|stream, _| missing.contains(stream));
+        self.started.take_if(|(time, streams)| time.elapsed() >= RESULT_TTL || *streams != missing);
+        if self.started.is_none()
+            && self.running.is_none()
+            && !missing.is_empty()
+            && let Some(secrets) = &gatherer.observed.borrow().share.secrets
+        {
+            let document = Arc::clone(&secrets.document);
+            let settings = Arc::clone(&gatherer.settings);
+            self.started = Some((Instant::now(), missing.clone()));
+            self.running = Some(spawn_blocking(move || {
+                let trust = BackupTrust::of(document.content());
+                open_target(&settings, document.content())
+                    .map(|target| target.newest_holding(missing, &trust))
+                    .unwrap_or_default()
+            }));
+        }
+        self.found.clone()
+    }
+}

@@ -1,0 +1,256 @@
+//! The description, the effect and the remedy of each problem of streams, consumers, accounts and stores.
+
+use super::{Remedy, RemedyAction};
+use crate::health::{HealthReport, HealthStatus};
+use crate::reason::Reason;
+use crate::streams::{HUMUS, RIVER, RemedyFacts, StreamProblem, format_count};
+use crate::suggested_command::{adapt_to_account, fill_placeholder};
+
+/// Maximum number of names in a description.
+const MAX_DESCRIBED_NAMES: usize = 3;
+
+impl StreamProblem {
+    /// Returns the problem of the nodes whose stores are on a disk that is low on space. Each node measures its own.
+    pub fn of_low_disks<'a>(reports: impl IntoIterator<Item = &'a HealthReport>) -> Option<Self> {
+        let low = reports.into_iter().filter_map(|report| {
+            let usage = report.jetstream.as_ref()?;
+            Some((report.node_id.to_string(), usage.storage_bytes, usage.low_disk?))
+        });
+        let low: Vec<_> = low.collect();
+        let (_, stream_bytes, disk) = low.first()?;
+        let reason = if *stream_bytes > disk.used_bytes / 2 {
+            Reason::DiskFilledByStreams
+        } else {
+            Reason::DiskFilledByOtherFiles
+        };
+        Some(Self {
+            reason: reason.into(),
+            status: HealthStatus::Warn,
+            count: low.len() as u64,
+            names: Vec::new(),
+            nodes: low.iter().map(|(node, ..)| node.clone()).collect(),
+            detail: None,
+            since: low.iter().map(|(.., disk)| disk.since).min(),
+            facts: RemedyFacts::default(),
+        })
+    }
+
+    /// Describes the problem, such as `1 stream is offline: LOGS`. The names come from clients and are not sanitized.
+    #[must_use]
+    pub fn describe(&self) -> String {
+        let (noun, predicate) = self.noun_and_predicate();
+        let summary = format!("{} {predicate}", format_count(self.count, noun));
+        let mut names: Vec<_> = self.names.iter().take(MAX_DESCRIBED_NAMES).cloned().collect();
+        if let Some((first, detail)) = names.first_mut().zip(self.detail.as_ref()) {
+            *first = format!("{first} ({detail})");
+        }
+        let list = names.join(", ");
+        match self.count.saturating_sub(names.len() as u64) {
+            _ if names.is_empty() => summary,
+            _ if noun == "store" => format!("{summary}; largest streams: {list}"),
+            0 => format!("{summary}: {list}"),
+            omitted => format!("{summary}: {list} and {omitted} more"),
+        }
+    }
+
+    /// Describes the problem like [`Self::describe`], preceded by the nodes that cause it.
+    #[must_use]
+    pub fn describe_with_nodes(&self) -> String {
+        match self.nodes.is_empty() {
+            true => self.describe(),
+            false => format!("{}: {}", self.nodes.join(", "), self.describe()),
+        }
+    }
+
+    fn noun_and_predicate(&self) -> (&'static str, String) {
+        let (is, has) = if self.count == 1 { ("is", "has") } else { ("are", "have") };
+        match self.reason.known() {
+            Some(Reason::StreamMissing) => ("declared stream", format!("{is} missing")),
+            Some(Reason::DeclaredConsumerMissing) => ("declared consumer", format!("{is} missing")),
+            Some(Reason::DeclarationDrift) => ("declared object", format!("{is} different from the spec")),
+            Some(Reason::StreamOffline) => ("stream", format!("{is} offline")),
+            Some(Reason::StreamLeaderless) => ("stream", format!("{has} no leader")),
+            Some(Reason::StreamFull) => ("stream", format!("{is} full")),
+            Some(Reason::StreamDiverged) => ("stream", format!("{has} replicas that differ")),
+            Some(Reason::StreamSourceStalled) => {
+                ("stream", format!("{has} stopped reading a source or a mirrored stream"))
+            }
+            Some(Reason::OriginMissing) => ("stream", format!("{has} an origin that does not exist")),
+            Some(Reason::OriginFailing) => ("stream", format!("{is} failing to copy an origin")),
+            Some(Reason::OriginSilent) => ("stream", format!("{has} an external origin that is silent")),
+            Some(Reason::StreamReplicaDown) => ("stream", format!("{has} a replica that is not running")),
+            Some(Reason::StreamUnderReplicated) => ("stream", format!("{is} under-replicated")),
+            Some(Reason::StreamNotFaultTolerant) => ("stream", format!("{has} fewer than three replicas")),
+            Some(Reason::StreamClosed) => ("stream", format!("{is} closed by an unfinished restore")),
+            Some(Reason::StreamRolledBack) => ("stream", format!("{has} lost acknowledged messages")),
+            Some(Reason::StreamUnreadable) => ("stream", format!("{is} in an unknown state")),
+            Some(Reason::ConsumerMissing) => ("stream", format!("{is} missing a required consumer")),
+            Some(Reason::MirrorAhead) => ("mirror", format!("{is} ahead of the origin")),
+            Some(Reason::ConsumerAhead) => ("consumer", format!("{is} ahead of the stream")),
+            Some(Reason::ConsumerReplicaDown) => ("consumer", format!("{has} a replica that is not running")),
+            Some(Reason::ConsumerUnavailable) => ("consumer", format!("{is} offline or leaderless")),
+            Some(Reason::ConsumerStuck) => ("consumer", format!("{is} stuck at max_ack_pending")),
+            Some(Reason::AccountFull) => ("account", format!("{is} full")),
+            Some(Reason::AccountNearlyFull) => ("account", format!("{is} more than 85 % full")),
+            Some(Reason::StoreFull) => ("store", format!("{is} full")),
+            Some(Reason::StoreNearlyFull) => ("store", format!("{is} more than 85 % full")),
+            Some(Reason::DiskFilledByStreams) => {
+                ("disk", format!("{is} more than 90 % full, mostly of streams"))
+            }
+            Some(Reason::DiskFilledByOtherFiles) => {
+                ("disk", format!("{is} more than 90 % full, mostly of files other than streams"))
+            }
+            _ => ("object", format!("{has} the problem {}", self.reason)),
+        }
+    }
+
+    /// Returns the effect on applications, as a clause without a final period.
+    #[must_use]
+    pub fn effect(&self) -> &'static str {
+        match self.reason.known() {
+            Some(Reason::StreamMissing | Reason::StreamOffline | Reason::StreamLeaderless) => {
+                "applications can neither publish nor consume there"
+            }
+            Some(Reason::StoreFull | Reason::AccountFull | Reason::StreamFull | Reason::StreamClosed) => {
+                "new messages are refused"
+            }
+            Some(
+                Reason::StoreNearlyFull
+                | Reason::AccountNearlyFull
+                | Reason::DiskFilledByStreams
+                | Reason::DiskFilledByOtherFiles,
+            ) => "new messages will be refused when the space runs out",
+            Some(
+                Reason::DeclaredConsumerMissing
+                | Reason::ConsumerMissing
+                | Reason::ConsumerUnavailable
+                | Reason::ConsumerStuck,
+            ) => "new messages are not delivered",
+            Some(
+                Reason::OriginMissing
+                | Reason::OriginFailing
+                | Reason::OriginSilent
+                | Reason::StreamSourceStalled,
+            ) => "the copy gets no new messages",
+            Some(
+                Reason::StreamReplicaDown
+                | Reason::ConsumerReplicaDown
+                | Reason::StreamUnderReplicated
+                | Reason::StreamNotFaultTolerant,
+            ) => "applications work, but the failure of one node can stop them",
+            Some(Reason::ConsumerAhead | Reason::MirrorAhead) => "new messages are skipped",
+            Some(Reason::StreamRolledBack) => {
+                "those messages are gone, and new ones get their sequence numbers"
+            }
+            Some(Reason::StreamDiverged) => "messages can disappear or change when the leader changes",
+            Some(Reason::DeclarationDrift) => "applications run with settings that the spec does not declare",
+            _ => "applications may be affected",
+        }
+    }
+
+    /// Returns the remedy for the first object of the problem, on the assumption that all nodes of `forest` are up.
+    /// `needs_machine` says whether the operator must name the machine of a new node.
+    #[must_use]
+    pub fn remedy(&self, forest: &str, needs_machine: bool) -> Remedy {
+        let facts = &self.facts;
+        let run = |action| Remedy::run(forest, action);
+        let manual = |instruction: &str| Remedy::manual(forest, &self.fill_names(instruction));
+        let apply_after = |step: &str| run(RemedyAction::Apply).after(step);
+        // The next `apply` would undo an edit of a declared object.
+        let change = |setting: &str, edit: &str| match &facts.spec_key {
+            Some(key) => apply_after(&format!("{setting} under {key} in the spec")),
+            None => manual(&format!("{setting} with `nats {edit}`")),
+        };
+        let Some(reason) = self.reason.known() else { return manual("run `morpheus stream list FOREST`") };
+        let first = self.names.first().map(String::as_str);
+        match reason {
+            Reason::DiskFilledByStreams | Reason::DiskFilledByOtherFiles => manual(reason.remedy()),
+            _ if first.is_none() => {
+                manual("run `morpheus doctor FOREST` as an operator, who may see the streams")
+            }
+            _ if facts.drifted && facts.fixed => {
+                apply_after(&format!("make the spec agree with `morpheus export {forest} --streams`"))
+            }
+            Reason::StreamMissing => match facts.backup.clone() {
+                Some(backup) => run(RemedyAction::Restore { backup, streams: facts.backed_up.clone() }),
+                None => run(RemedyAction::Apply),
+            },
+            _ if facts.drifted => run(RemedyAction::Apply),
+            Reason::StreamUnderReplicated if facts.missing_nodes > 0 => {
+                run(RemedyAction::Grow { nodes: facts.missing_nodes, needs_machine })
+            }
+            Reason::StreamUnderReplicated => {
+                manual("wait for the new replica; `morpheus events FOREST` shows what prevents it")
+            }
+            Reason::StreamNotFaultTolerant => {
+                change("set num_replicas to 3", "stream edit STREAM --replicas 3")
+            }
+            Reason::StreamFull => change("raise max_bytes", "stream edit STREAM --max-bytes SIZE"),
+            Reason::ConsumerStuck => {
+                change("raise max_ack_pending", "consumer edit STREAM CONSUMER --max-pending N")
+                    .only("check that its application runs and acknowledges messages; if it does")
+            }
+            Reason::AccountFull | Reason::AccountNearlyFull => apply_after(&format!(
+                "raise {} in the spec",
+                facts.spec_key.as_deref().unwrap_or("the limit")
+            )),
+            Reason::StoreFull | Reason::StoreNearlyFull if facts.spec_key.is_some() => apply_after(
+                "raise the store's limit in the jetstream section of the spec or lower the limits of these streams",
+            ),
+            Reason::OriginMissing if facts.spec_key.is_some() => apply_after(match facts.fixed {
+                true => {
+                    "declare the origin, or correct its name and rename the mirror, because a mirror cannot change"
+                }
+                false => "declare the origin or correct its name in the spec",
+            }),
+            Reason::OriginFailing => match &facts.missing_import_from {
+                Some(exporter) => apply_after(&format!(
+                    "export the service $JS.FC.> from account {exporter} and import it in account {}",
+                    crate::account::account_of(first.unwrap_or_default())
+                )),
+                None => manual(reason.remedy()),
+            },
+            Reason::StreamSourceStalled if facts.replicated => manual(
+                "run `nats stream cluster step-down STREAM`, after which a work queue may repeat finished jobs",
+            ),
+            Reason::StreamSourceStalled => {
+                run(RemedyAction::Restart(self.nodes.first().filter(|_| self.nodes.len() == 1).cloned()))
+            }
+            Reason::StreamDiverged => run(RemedyAction::Verify { repair: true }),
+            Reason::StreamClosed | Reason::ConsumerAhead => {
+                run(RemedyAction::Repair { accept_data_loss: false })
+            }
+            Reason::StreamRolledBack => {
+                run(RemedyAction::Acknowledge).after("publish the lost messages again if you can")
+            }
+            Reason::ConsumerMissing => match first {
+                Some(RIVER) => manual("wait until the agent has restarted NimsForest"),
+                Some(HUMUS) => run(RemedyAction::Restart(None)),
+                _ => manual("apply the spec once without clients.mqtt and once with it"),
+            },
+            // A server has given its reason for not loading the object.
+            _ if Self::NOT_RUNNING_REASONS.contains(&reason) && self.detail.is_some() => {
+                manual(Reason::ConsumerReplicaDown.remedy())
+            }
+            // No server takes over a stream that was placed on a removed node, so none responds to its deletion either.
+            Reason::StreamOffline => manual(
+                "if it was lost with a removed node, run `nats stream rm STREAM`, which takes effect even if it \
+                 times out, and create it again without a placement on that node",
+            ),
+            _ if Self::NOT_RUNNING_REASONS.contains(&reason) => {
+                manual("look for its name in `morpheus logs FOREST`")
+            }
+            _ => manual(reason.remedy()),
+        }
+    }
+
+    /// Makes the commands in `instruction` name the first object, and reach its account.
+    fn fill_names(&self, instruction: &str) -> String {
+        let mut text = instruction.to_owned();
+        let Some(name) = self.names.first() else { return text };
+        for (placeholder, value) in ["STREAM", "CONSUMER"].into_iter().zip(name.split(" > ")) {
+            text = fill_placeholder(&text, placeholder, value);
+        }
+        adapt_to_account(&text, name)
+    }
+}

@@ -1,0 +1,102 @@
+//! Runs the comparison of `apply --check` on the responses from which an inventory was built. The module is pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use forest_core::nats_monitor::{ConsumerInfo, StreamInfo};
+use forest_core::reason::Reason;
+use forest_core::rpc::PlanDeclarations;
+use forest_core::spec::ForestSpec;
+use forest_core::streams::declared::{DeclarationAction, DeclarationDrift};
+use forest_core::streams::{RESTORING_KEY, StreamInventory, StreamServerResponses};
+
+use super::config::REPLICAS_FIELD;
+use super::plan::{DeclarationSteps, ExistingStream, plan};
+
+/// Returns the declarations of `spec` that the servers do not match. `inventory` must list all streams and consumers.
+/// Those that have no leader or are being restored are left out, because they have a problem of their own.
+#[must_use]
+pub fn find_drift(
+    spec: &ForestSpec,
+    inventory: &StreamInventory,
+    responses: &StreamServerResponses,
+) -> Vec<DeclarationDrift> {
+    let declared: BTreeMap<_, _> =
+        spec.declared_streams().map(|stream| (stream.stream_name(), stream.spec)).collect();
+    let Some(server) = responses.servers.values().next().filter(|_| !declared.is_empty()) else {
+        return Vec::new();
+    };
+    let reports = responses.reports_by_stream();
+    let existing = responses.leader_reports(inventory).filter_map(|(stream, report)| {
+        let declaration = declared.get(&stream.name);
+        let names = declaration.into_iter().flat_map(|declaration| declaration.consumers.keys());
+        let mut consumers = BTreeMap::new();
+        for consumer in names.filter_map(|name| stream.consumer(name)) {
+            let host = reports.get(&stream.name)?.get(consumer.replication.leader.as_deref()?)?;
+            let config =
+                host.consumer_detail.iter().find(|info| info.name == consumer.name)?.config.unpacked();
+            consumers.insert(consumer.name.clone(), ConsumerInfo { config, ..ConsumerInfo::default() });
+        }
+        // Only the subjects and the origins of an undeclared stream matter.
+        let config = if declaration.is_some() { report.config.unpacked() } else { report.config.clone() };
+        let info = StreamInfo { config, ..StreamInfo::default() };
+        report
+            .config
+            .metadata
+            .get(RESTORING_KEY)
+            .is_none()
+            .then(|| (stream.name.clone(), ExistingStream { info, consumers }))
+    });
+    let existing: BTreeMap<_, _> = existing.collect();
+    let names = inventory.streams.iter().map(|stream| stream.name.clone());
+    let unavailable: BTreeSet<_> = names.filter(|name| !existing.contains_key(name)).collect();
+    let request = PlanDeclarations {
+        spec: spec.clone().into(),
+        removed: Vec::new(),
+        nodes: inventory.node_ids().count(),
+    };
+    let plan = plan(&request, &existing, unavailable, server.limits);
+    let mut found = Vec::new();
+    for step in &plan.steps {
+        let replicas = step.config.replica_setting();
+        let lacks_replicas = replicas.count < replicas.desired_for_stream();
+        let reason = step.action.map(|action| match action {
+            DeclarationAction::Create => Reason::StreamMissing,
+            _ if lacks_replicas && plan.changed_fields(&step.key).eq([REPLICAS_FIELD]) => {
+                Reason::StreamUnderReplicated
+            }
+            _ => Reason::DeclarationDrift,
+        });
+        found.extend(reason.map(|reason| plan.drift(reason, step.stream.clone(), &step.key)));
+        // The consumers of a missing stream are only a consequence.
+        for (name, (action, _)) in step.consumers.iter().filter(|_| reason != Some(Reason::StreamMissing)) {
+            let reason = match action {
+                DeclarationAction::Create => Reason::DeclaredConsumerMissing,
+                _ => Reason::DeclarationDrift,
+            };
+            found.push(plan.drift(
+                reason,
+                format!("{} > {name}", step.stream),
+                &format!("{}.consumers.{name}", step.key),
+            ));
+        }
+    }
+    found
+}
+
+impl DeclarationSteps {
+    fn changed_fields(&self, key: &str) -> impl Iterator<Item = &str> {
+        self.changes
+            .iter()
+            .filter(move |change| change.key == key)
+            .filter_map(|change| change.field.as_deref())
+    }
+
+    fn drift(&self, reason: Reason, name: String, key: &str) -> DeclarationDrift {
+        let mut refusals = self.refusals.iter();
+        let refusal = refusals
+            .find(|refusal| refusal.strip_prefix(key).is_some_and(|rest| rest.starts_with([' ', '.'])));
+        let fields =
+            (reason == Reason::DeclarationDrift).then(|| Vec::from_iter(self.changed_fields(key)).join(", "));
+        DeclarationDrift { name, reason, detail: refusal.cloned().or(fields), is_refused: refusal.is_some() }
+    }
+}

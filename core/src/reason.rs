@@ -576,15 +576,15 @@ reasons! {
     /// A consumer has been at `max_ack_pending` for a minute without progress, and delivers no new messages.
     ConsumerStuck = "consumer_stuck",
         "check that its application is running and acknowledges messages, or raise the limit with `nats consumer \
-         edit STREAM CONSUMER --max-pending N`";
+         edit STREAM CONSUMER --max-pending N`, or in the spec if that declares it";
     /// A node's file or memory store is above 85 % of its limit.
     StoreNearlyFull = "store_nearly_full",
-        "limit the largest streams with `nats stream edit STREAM --max-age AGE`, or delete messages with `nats \
+        "limit undeclared streams with `nats stream edit STREAM --max-age AGE`, or delete messages with `nats \
          stream purge STREAM --keep N`; to keep them, enlarge the disk or raise the limit in the jetstream section \
          of the spec";
     /// A node's file or memory store has reached its limit, so its server refuses new messages.
     StoreFull = "store_full",
-        "discard a large stream's oldest messages with `nats stream edit STREAM --max-bytes SIZE`, which takes \
+        "discard an undeclared stream's oldest messages with `nats stream edit STREAM --max-bytes SIZE`, which takes \
          effect even if it times out; to keep them, raise jetstream.max_file_store or max_memory_store in the spec \
          and run `morpheus apply -f FILE`; a limit in agent.yaml needs a reload of the agent and `forest-agent \
          restart`";

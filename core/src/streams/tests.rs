@@ -551,3 +551,11 @@ fn running_command_delays_a_new_difference_from_the_spec_but_hides_no_reported_o
     assert_eq!(reports.each_ref().map(|report| report.unconfirmed.len()), [1, 1, 1, 0, 0]);
     assert_eq!(reports.each_ref().map(StreamHealthReport::is_conclusive), [true, false, false, true, true]);
 }
+
+#[test]
+fn command_for_a_consumer_of_a_named_account_needs_a_user_of_that_account() {
+    let mut responses = responses(&[("n1", Some(orders_with_blocked_consumer(1)))], &[]);
+    responses.servers.get_mut("n1").unwrap().account_details[0].name = "shop".to_owned();
+    let advice = advice(responses, "");
+    assert!(advice.contains("`nats --context CONTEXT consumer edit ORDERS mail "), "{advice}");
+}

@@ -78,7 +78,6 @@ impl ProblemSighting {
             || matches!(
                 self.reason,
                 Reason::StreamUnderReplicated
-                    | Reason::StreamClosed
                     | Reason::OriginMissing
                     | Reason::OriginFailing
                     | Reason::OriginSilent

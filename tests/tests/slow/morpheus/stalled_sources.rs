@@ -95,7 +95,7 @@ fn stalled_sources_are_reported_and_resume() {
         "doctor names the stalled streams",
         || cli.run(&["doctor", "grove"]).1["findings"].to_string(),
         |findings| {
-            findings.contains("stream_source_stalled") && findings.contains("copy, jobs, mirror, tasks")
+            findings.contains("stream_source_stalled") && findings.contains("copy, jobs, mirror and 1 more")
         },
     );
     assert!(findings.contains("step-down") && findings.contains("morpheus node restart grove"), "{findings}");

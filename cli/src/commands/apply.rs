@@ -121,7 +121,10 @@ impl ApplyOperation<'_> {
         opened: OpenedForest,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        self.apply(Change::open(&opened.provider, &opened.record.id, cx, self.options()).await?).await
+        let mut change = Change::open(&opened.provider, &opened.record.id, cx, self.options()).await?;
+        let machines = cx.ssh.with_recorded_accounts(&self.spec.machines);
+        change.executor.options.binaries.machines.clone_from(&machines);
+        Self { args: self.args, spec: ForestSpec { machines, ..self.spec.clone() } }.apply(change).await
     }
 
     fn options(&self) -> ExecutionOptions {

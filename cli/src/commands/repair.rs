@@ -3,10 +3,12 @@
 //! the document, and finishes or cancels interrupted commands.
 
 use clap::Args;
+use forest_core::diagnosis::{Remedy, RemedyAction};
 use forest_core::health::HealthStatus;
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::rpc::ShowKey;
+use forest_core::spec::MachineProviderKind;
 use forest_core::streams::StreamHealthReport;
 use forest_core::streams::sequence_gap::SequenceGap;
 use futures::future::join_all;
@@ -143,11 +145,12 @@ impl RepairForestArgs {
         if report.error.is_none() && !self.safety.dry_run {
             report.add_line(&format!("repair of {} finished: all nodes are running", record.id));
             if !self.lost.is_empty() {
-                report.add_line(&format!(
-                    "next: add nodes with `morpheus grow {} --nodes {count}`",
-                    record.id,
-                    count = self.lost.len()
-                ));
+                let needs_machine = provider.kind() == Some(MachineProviderKind::Ssh);
+                let grow = Remedy::run(
+                    record.id.as_str(),
+                    RemedyAction::Grow { nodes: self.lost.len(), needs_machine },
+                );
+                report.add_line(&format!("next: to replace the lost nodes, {}", grow.next));
             }
         }
         Ok(report)

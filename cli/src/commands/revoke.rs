@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 
 use clap::Args;
 use forest_core::data_guard::DataGuard;
+use forest_core::diagnosis::{Remedy, RemedyAction};
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use forest_core::signed_document::ForestDocument;
@@ -121,11 +122,9 @@ pub(super) async fn run(
     let to = if has_backup_target { "" } else { " --to DIRECTORY" };
     next_steps.push(format!("Restoring a backup that {node} has made needs --accept-revoked, so run `morpheus backup create {id}{to}`."));
     if report.has_succeeded() && record.members.contains(node) {
-        let machine =
-            if provider.kind() == Some(MachineProviderKind::Ssh) { " --machine USER@HOST" } else { "" };
-        next_steps.push(format!(
-            "Replace {node} before you restart anything: run `morpheus grow {id}{machine} --nodes 1`."
-        ));
+        let needs_machine = provider.kind() == Some(MachineProviderKind::Ssh);
+        let grow = Remedy::run(id.as_str(), RemedyAction::Grow { nodes: 1, needs_machine });
+        next_steps.push(format!("Replace {node} before you restart anything: {}.", grow.next));
     }
     next_steps.extend(spec_file_advice(&previous_document, &executor.document));
     next_steps.iter().for_each(|step| report.add_line(&format!("next:     {step}")));

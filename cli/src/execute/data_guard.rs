@@ -34,7 +34,24 @@ impl Executor<'_> {
             _ => None,
         };
         let Some(on_servers) = on_servers else { return Ok(None) };
-        Ok(Some(DataGuard::check(&on_servers, async || self.read_streams().await).await))
+        let guard = DataGuard::check(&on_servers, async || self.read_streams().await).await;
+        if guard.plan().unreadable.is_some() && !self.options.safety.accept_data_loss {
+            self.read_streams_if_possible().await?;
+        }
+        Ok(Some(guard))
+    }
+
+    /// Reads the streams, or returns `None` if the forest cannot list them.
+    ///
+    /// # Errors
+    /// Fails if the login to a running node fails, because accepting a loss of data is no remedy for that.
+    pub(super) async fn read_streams_if_possible(&self) -> Result<Option<StreamInventory>, CliError> {
+        match self.read_streams().await {
+            Err(error) if error.reason == Reason::SshFailed && !self.options.safety.accept_data_loss => {
+                Err(error)
+            }
+            result => Ok(result.ok()),
+        }
     }
 
     async fn removal_of_servers(

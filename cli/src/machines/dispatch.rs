@@ -542,6 +542,7 @@ pub(crate) async fn find_on_machines(spec: &ForestSpec, cx: &CliCommandContext<'
     if spec.machines.is_empty() {
         return Ok(());
     }
+    cx.ssh.prefer_accounts_of(&spec.machines, cx.env)?;
     let is_available = open_share_of(Some(id), cx).await?.is_none_or(|share| share.outage().is_none());
     if is_available && matches!(find_forest(id, cx), Ok(Some(_))) {
         return Ok(());

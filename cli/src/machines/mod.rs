@@ -336,7 +336,10 @@ fn generate_node_key() -> Result<NodeKey, CliError> {
 
 /// Returns the advice for a member whose machine is off or does not answer.
 fn silent_machine_advice(forest: &ForestId, node: &NodeId) -> String {
-    format!("power the machine on, or replace it with `morpheus node replace {forest} {node}`")
+    // Whether a replacement can work depends on the quorum, which a provider does not know.
+    format!(
+        "power the machine on; if {node} is permanently lost, `morpheus doctor {forest}` shows how to go on without it"
+    )
 }
 
 /// Returns the refusal to rotate share accounts that the operator has created.

@@ -2,9 +2,11 @@
 //!
 //! Two parts of a forest that carry on separately can never merge, so the operator names each lost node.
 
+use forest_core::diagnosis::{Remedy, RemedyAction};
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::signed_document::MemberState;
+use forest_core::spec::MachineProviderKind;
 
 use crate::error::CliError;
 use crate::observe::state::ObservedForest;
@@ -99,8 +101,18 @@ impl Planner<'_> {
                 format!("{node} does not answer either; bring it back first, or add --lost {node}"),
             )
         } else if !is_resumed && observed.has_quorum_without(&target.lost) {
+            let replace = |node: &NodeId| {
+                let action = RemedyAction::Replace {
+                    node: node.to_string(),
+                    needs_machine: observed.document.spec.provider == Some(MachineProviderKind::Ssh),
+                    accept_data_loss: false,
+                };
+                Remedy::run(forest.as_str(), action).next
+            };
+            let steps: Vec<_> = target.lost.iter().map(replace).collect();
             let message = format!(
-                "the other nodes have a quorum, so no rescue is needed; run `morpheus node replace {forest} NODE` for each lost node"
+                "the other nodes have a quorum, so no rescue is needed; {}",
+                steps.join(", and then ")
             );
             (Reason::NotSupported, message)
         } else if let Some(obstacle) = observed.obstacle_to_rescue() {

@@ -59,7 +59,7 @@ impl Planner<'_> {
         {
             let message = format!(
                 "the plant is unfinished, and only its first node may bootstrap the cluster; bring {host} back and run \
-                 `morpheus node repair {0}`, or start again after `morpheus teardown {0} --force`",
+                 `morpheus node repair {0}`; only if it is permanently lost, start again after `morpheus teardown {0} --force`",
                 document.forest
             );
             return Err(CliError::new(Reason::ShareHostUnreachable, message));

@@ -78,10 +78,10 @@ impl RemedyAction {
             Self::Replace { node, needs_machine, .. } => {
                 (&["node", "replace", forest, node], optional(*needs_machine, &["--machine", MACHINE]))
             }
-            Self::Grow { nodes, needs_machine: true } => {
-                (&["grow", forest], line(&["--machine", MACHINE].repeat(*nodes)))
+            Self::Grow { nodes, needs_machine } => {
+                let machines = optional(*needs_machine, &["--machine", MACHINE].repeat(*nodes));
+                (&["grow", forest, "--nodes"], [vec![nodes.to_string()], machines].concat())
             }
-            Self::Grow { nodes, .. } => (&["grow", forest, "--nodes"], vec![nodes.to_string()]),
             Self::Shrink(node) => (&["shrink", forest, node], Vec::new()),
             Self::Start => (&["node", "start", forest], Vec::new()),
             Self::Restart(node) => (&["node", "restart", forest], Vec::from_iter(node.clone())),

@@ -47,7 +47,7 @@ fn cluster_creation_over_ssh_resumes_after_a_kill_and_refuses_machines_of_anothe
     assert_uninstalled(&machines, 1);
     machines.power_on(2);
     wait_until("sshd responds", || (machines.run(2, "true").code == Some(0)).then_some(()));
-    // Run the commands that the error message suggested.
+    // Run the commands of the guide.
     let _ = machines.run(2, "forest-agent uninstall && rm /etc/morpheus/agent.yaml").assert_exit_code(0);
     let _ = run_plant(&machines, &format!("{elm} --dry-run")).assert_exit_code(0);
 }

@@ -3,6 +3,8 @@
 //!
 //! A command logs in to each machine at most once while the connection lasts, because hosts limit the rate of logins:
 //! `ufw limit ssh` blocks the sixth in 30 seconds. A failed login is not repeated in that time either.
+//!
+//! The inventory has the account of the operator who added a machine. A colleague's own account is never signed.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -12,13 +14,14 @@ use std::time::{Duration, Instant};
 
 use forest_core::id::NodeId;
 use forest_core::platform::OperatingSystem;
+use forest_core::spec::MachineSpec;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};
 use tokio::net::TcpStream;
 
-use super::connection::{SshConnection, SshLoginTarget};
+use super::connection::{SshConnection, SshLoginTarget, is_refused_login};
 use super::inventory::SshMachine;
-use super::settings::SshHostSettings;
+use super::settings::{SshHostSettings, without_user};
 use crate::error::CliError;
 use crate::host::environment::EnvironmentVariables;
 use crate::transport::probe::NodePortForwarder;
@@ -51,6 +54,10 @@ struct SshClientCache {
     accepted_at: BTreeMap<String, Instant>,
     /// The machines of the inventories that the command has read.
     machines: BTreeMap<NodeId, SshMachine>,
+    /// The destinations in the spec file that the command has read.
+    listed: Vec<String>,
+    /// For each destination, the one with the account that its machine has accepted.
+    accepted_as: BTreeMap<String, String>,
     /// The addresses that the nodes have written to the registry.
     registered_addresses: BTreeMap<NodeId, IpAddr>,
 }
@@ -101,8 +108,29 @@ impl SshClient {
 
     fn machine_at(&self, destination: &str) -> Option<SshMachine> {
         self.with_cache(|cache| {
-            cache.machines.values().find(|machine| machine.destination == destination).cloned()
+            let recorded =
+                find_machine(cache.machines.values().map(|machine| &machine.destination), destination)?;
+            cache.machines.values().find(|machine| machine.destination == *recorded).cloned()
         })
+    }
+
+    /// Makes later logins prefer the accounts in the `machines` of a spec.
+    pub(super) fn prefer_accounts_of(&self, machines: &[String]) {
+        let listed = machines.iter().filter_map(|item| Some(item.parse::<MachineSpec>().ok()?.destination));
+        self.with_cache(|cache| cache.listed = listed.collect());
+    }
+
+    /// Returns the destination under which the spec lists the machine that the inventory has as `recorded`.
+    fn listed_destination(&self, recorded: &str) -> Option<String> {
+        let listed = self.with_cache(|cache| find_machine(cache.listed.iter(), recorded).cloned())?;
+        (self.machine_at(&listed)?.destination == recorded).then_some(listed)
+    }
+
+    /// Returns an `item` of the spec's `machines` with the inventory's account, or `None` if it is not a known machine.
+    pub(super) fn with_recorded_account(&self, item: &str) -> Option<String> {
+        let listed = item.parse::<MachineSpec>().ok()?.destination;
+        let recorded = self.machine_at(&listed)?.destination;
+        (self.listed_destination(&recorded)? == listed).then(|| item.replacen(&listed, &recorded, 1))
     }
 
     /// Returns the settings that the operator's SSH configuration has for `destination`.
@@ -146,6 +174,35 @@ impl SshClient {
     /// Fails with `ssh_failed` and what the host printed.
     pub(super) async fn connect(&self, destination: &str) -> Result<Arc<SshConnection>, CliError> {
         self.connect_at(destination, None).await
+    }
+
+    /// Logs in to an existing node's `destination` with the first account that its machine does not refuse: that of the
+    /// spec, that of the destination, or the one that ssh uses for the host by default. Fails with the first refusal.
+    pub(super) async fn connect_with_any_account(
+        &self,
+        destination: &str,
+        moved_to: Option<IpAddr>,
+    ) -> Result<Arc<SshConnection>, CliError> {
+        let accepted = self.with_cache(|cache| cache.accepted_as.get(destination).cloned());
+        let preferred = accepted.or_else(|| self.listed_destination(destination));
+        let mut result = self.connect_at(preferred.as_deref().unwrap_or(destination), moved_to).await;
+        if result.as_ref().is_err_and(is_refused_login) {
+            let host = without_user(destination);
+            let mut default_user = SshHostSettings::query(&self.commands, host, None).await.user;
+            if default_user == self.settings(destination).await.user {
+                default_user = None;
+            }
+            let default = default_user.map(|user| format!("{user}@{host}"));
+            for other in std::iter::once(destination).chain(default.as_deref()) {
+                if let Ok(connection) = self.connect_at(other, moved_to).await {
+                    result = Ok(connection);
+                    break;
+                }
+            }
+        }
+        let accepted = result.clone()?.target.destination.clone();
+        self.with_cache(|cache| cache.accepted_as.insert(destination.to_owned(), accepted));
+        result
     }
 
     async fn connect_at(
@@ -196,6 +253,7 @@ impl SshClient {
     /// Returns an open connection to `destination` at any address, so that an address that failed is not tried again.
     fn find_open_connection(&self, destination: &str) -> Option<Arc<SshConnection>> {
         self.with_cache(|cache| {
+            let destination = cache.accepted_as.get(destination).map_or(destination, String::as_str);
             let mut logins = cache.logins.iter().filter(|(target, _)| target.destination == destination);
             logins.find_map(|(_, last_login)| {
                 let (_, result) = last_login.peek()?;
@@ -217,7 +275,7 @@ impl SshClient {
         if let Some(connection) = self.find_open_connection(&machine.destination) {
             return Ok(connection);
         }
-        let error = match self.connect_at(&machine.destination, machine.moved_to).await {
+        let error = match self.connect_with_any_account(&machine.destination, machine.moved_to).await {
             Ok(connection) => return Ok(connection),
             Err(error) => error,
         };
@@ -230,7 +288,7 @@ impl SshClient {
         let registered = registered.filter(|_| was_own_address && registered != failed_address);
         let configured = machine.moved_to.map(|_| None);
         for moved_to in registered.map(Some).into_iter().chain(configured) {
-            if let Ok(connection) = self.connect_at(&machine.destination, moved_to).await {
+            if let Ok(connection) = self.connect_with_any_account(&machine.destination, moved_to).await {
                 return Ok(connection);
             }
         }
@@ -253,6 +311,13 @@ impl SshClient {
     }
 }
 
+/// Returns the one of `known` that names the machine at `destination`, possibly with another account. If several have its
+/// host, that is a gateway on which the account selects the machine.
+fn find_machine<'a>(known: impl Iterator<Item = &'a String>, destination: &str) -> Option<&'a String> {
+    let on_host: Vec<_> = known.filter(|other| without_user(other) == without_user(destination)).collect();
+    on_host.iter().copied().find(|other| on_host.len() == 1 || *other == destination)
+}
+
 /// Forwards the ports of a node over the connection to its machine, which is opened on first use.
 #[derive(Debug)]
 pub(super) struct SshNodePortForwarder {
@@ -269,5 +334,19 @@ impl NodePortForwarder for SshNodePortForwarder {
 
     fn accepts_connections(&self) -> BoxFuture<'_, bool> {
         self.client.accepts_connections(&self.machine).boxed()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn another_account_names_the_same_machine_except_on_a_gateway() {
+        let known = ["alice@a", "one@gateway", "two@gateway"].map(str::to_owned);
+        let find = |destination| find_machine(known.iter(), destination).map(String::as_str);
+        assert_eq!(["bob@a", "a"].map(find), [Some("alice@a"); 2]);
+        assert_eq!(find("two@gateway"), Some("two@gateway"));
+        assert_eq!(["three@gateway", "alice@a:2222", "alice@b"].map(find), [None; 3]);
     }
 }

@@ -194,7 +194,7 @@ impl SshProvider {
         }
         let message = format!(
             "the machine of {node} now runs another node, so this device has an outdated copy of the forest; nothing was \
-             removed; pass the spec file in place of the forest's name, or --force to skip that machine"
+             removed; pass the spec file in place of the forest's name"
         );
         Err(CliError::new(Reason::DocumentOutdated, message))
     }

@@ -29,6 +29,21 @@ impl SshConnections {
         self.http.get_or_init(NodeProbeHttpClient::new).clone()
     }
 
+    /// Makes the logins of this run prefer the accounts in the `machines` of a spec.
+    pub(crate) fn prefer_accounts_of(
+        &self,
+        machines: &[String],
+        env: &EnvironmentVariables,
+    ) -> Result<(), CliError> {
+        self.client(env).map(|client| client.prefer_accounts_of(machines))
+    }
+
+    /// Returns those `machines` with the accounts of the inventory that has been read, so that another account is no change.
+    pub(crate) fn with_recorded_accounts(&self, machines: &[String]) -> Vec<String> {
+        let recorded = |item: &str| self.client.get()?.as_ref().ok()?.with_recorded_account(item);
+        machines.iter().map(|item| recorded(item).unwrap_or_else(|| item.clone())).collect()
+    }
+
     /// Keeps the shares that are opened from now on away from the compromised `node`, even if it is their host.
     pub(crate) fn avoid(&self, node: &NodeId) {
         self.avoided.get_or_init(|| node.clone());

@@ -14,6 +14,7 @@ use futures::future::{Either, join_all, select};
 
 use super::SshProvider;
 use super::client::SshNodePortForwarder;
+use super::connection::is_refused_login;
 use super::inventory::{SshMachine, not_in_inventory_error};
 use super::provisioning::spec_item;
 use super::transport::SshTransport;
@@ -184,7 +185,7 @@ impl Machines for SshProvider {
                     warn_machine_skipped(machine, &error);
                     Ok(())
                 }
-                Err(error) if error.reason == Reason::SshFailed => {
+                Err(error) if error.reason == Reason::SshFailed && !is_refused_login(&error) => {
                     let message = format!(
                         "{}; if the machine is permanently down, pass --force to abandon it",
                         error.message

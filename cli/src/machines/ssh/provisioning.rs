@@ -13,6 +13,7 @@ use forest_core::spec::MachineSpec;
 use futures::future::join_all;
 
 use super::SshProvider;
+use super::connection::is_refused_login;
 use super::facts::InstalledAgentConfig;
 use super::inventory::{SshMachine, SshMachineInventory};
 use super::paths::REMOTE_ARTIFACT_DIR;
@@ -192,7 +193,7 @@ impl SshProvider {
                 Err(error) if running.contains_key(node) => {
                     drift.notes.push(format!("{node} is running, but was not inspected: {error}"));
                 }
-                Err(error) if error.reason == Reason::SshFailed => {
+                Err(error) if error.reason == Reason::SshFailed && !is_refused_login(error) => {
                     drift.notes.push(format!(
                         "{node} does not answer ({error}); {}",
                         silent_machine_advice(&record.id, node)

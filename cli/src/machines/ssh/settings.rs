@@ -51,7 +51,7 @@ impl SshAliasTarget {
 pub(super) struct SshHostSettings {
     host_name: String,
     port: Option<String>,
-    user: Option<String>,
+    pub(super) user: Option<String>,
     /// The name under which `known_hosts` has the host's key.
     host_key_name: String,
     /// Whether ssh connects through `ProxyJump` or `ProxyCommand`.
@@ -77,7 +77,10 @@ impl SshHostSettings {
             Some(target) if own.alias_target.is_none() && !own.is_proxied => {
                 let defaults =
                     Self::query_with(commands, destination, &["-F", "/dev/null"], Vec::new()).await;
-                Self::query_with(commands, destination, &[], target.overrides(&own, &defaults)).await
+                let mut overrides = target.overrides(&own, &defaults);
+                // The option would replace an account that the destination names.
+                overrides.retain(|option| !(option.starts_with("User=") && destination.contains('@')));
+                Self::query_with(commands, destination, &[], overrides).await
             }
             _ => own,
         }
@@ -118,7 +121,7 @@ impl SshHostSettings {
         let known = NEWER_OPTIONS.into_iter().filter(|(key, _)| value(key).is_some());
         let overrides = known.map(|(key, value)| format!("{key}={value}"));
         let is_proxied = value("proxyjump").or(value("proxycommand")).is_some_and(|proxy| proxy != "none");
-        let named_host = destination.rsplit('@').next().unwrap_or_default();
+        let named_host = without_user(destination);
         let is_alias = !is_proxied && !named_host.eq_ignore_ascii_case(&host_name);
         let alias_target = value("port").zip(value("user")).filter(|_| is_alias).and_then(|(port, user)| {
             Some(SshAliasTarget {
@@ -187,6 +190,11 @@ impl SshHostSettings {
         // ssh uses the first value of an option, and the overrides may have a host name too.
         redirect.chain(self.overrides.iter().cloned()).collect()
     }
+}
+
+/// Returns the host of `destination`, with its port if it has one.
+pub(super) fn without_user(destination: &str) -> &str {
+    destination.rsplit_once('@').map_or(destination, |(_, host)| host)
 }
 
 /// Splits `user@host:port` or `user@[address]:port`, which ssh does not accept, into a destination and its port.

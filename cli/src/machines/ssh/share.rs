@@ -99,7 +99,8 @@ pub(crate) async fn discover(
     let forest = &spec.name;
     let ssh = cx.ssh.client(cx.env)?;
     let ask = async |machine: &String| {
-        let connection = ssh.connect(&machine.parse::<MachineSpec>().ok()?.destination).await.ok()?;
+        let destination = machine.parse::<MachineSpec>().ok()?.destination;
+        let connection = ssh.connect_with_any_account(&destination, None).await.ok()?;
         let mut session = ShareSession::start(connection.root_command(&RPC_COMMAND_LINE)).ok()?;
         // No node hosts generation 0, so each sends its copies.
         let ShareOverview::Cached { document, copies, .. } =

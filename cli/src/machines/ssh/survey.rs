@@ -12,7 +12,7 @@ use forest_core::spec::MachineSpec;
 use futures::future::{join_all, try_join_all};
 
 use super::connection::SshConnection;
-use super::facts::{FoundStore, InstalledAgentConfig, MachineFacts};
+use super::facts::{FoundStore, InstalledAgentConfig, MachineFacts, OwningNode};
 use super::inventory::{SshMachine, not_in_inventory_error};
 use super::paths::DEFAULT_DATA_DIR;
 use super::peer_address::{MachineAddresses, PeerAddress, select_peer_addresses};
@@ -22,7 +22,8 @@ use crate::binaries::elf::CpuArchitecture;
 use crate::error::CliError;
 use crate::machines::checks::SetupCheckCollector;
 use crate::machines::plant_preview::PlannedStoreUse;
-use crate::record::ForestRecord;
+use crate::record::{ForestRecord, node_number};
+use crate::sanitize;
 use crate::ui::pluralize;
 
 /// A machine, and what installing or repairing its node does there.
@@ -161,12 +162,16 @@ impl SshProvider {
         spec: Option<&MachineSpec>,
         is_running: bool,
     ) -> Result<MachinePlan, CliError> {
-        let connection = match (spec, recorded) {
-            (Some(spec), _) => self.ssh.connect(&spec.destination).await?,
-            (None, Some(recorded)) => self.ssh.connect_to_machine(node, recorded).await?,
+        let (destination, connection) = match (spec, recorded) {
+            (Some(spec), Some(recorded)) if spec.destination == recorded.destination => {
+                (&spec.destination, self.ssh.connect_with_any_account(&spec.destination, None).await?)
+            }
+            (Some(spec), _) => (&spec.destination, self.ssh.connect(&spec.destination).await?),
+            (None, Some(recorded)) => {
+                (&recorded.destination, self.ssh.connect_to_machine(node, recorded).await?)
+            }
             (None, None) => return Err(not_in_inventory_error(node)),
         };
-        let destination = connection.target.destination.clone();
         let facts = self.gather_facts(&connection).await?;
         let config = facts.config.as_ref();
         if let Some(other) = config.filter(|config| !config.owner.is(&record.id, node)) {
@@ -179,7 +184,7 @@ impl SshProvider {
         }
         let is_other_machine =
             recorded.is_none_or(|recorded| recorded.machine_id != connection.identity.machine_id);
-        let is_other_destination = recorded.is_some_and(|recorded| recorded.destination != destination);
+        let is_other_destination = recorded.is_some_and(|recorded| recorded.destination != *destination);
         if is_running && is_other_machine && (config.is_none() || is_other_destination) {
             let message = format!(
                 "{node} is still running on a machine other than {destination}; to move it, use \
@@ -203,6 +208,7 @@ impl SshProvider {
         };
         let recorded_address = recorded.map(|recorded| recorded.peer_address).unwrap_or_default();
         let machine = SshMachine {
+            destination: destination.clone(),
             peer_address: merge_peer_address(spec.and_then(|spec| spec.address), config, recorded_address),
             data_dir,
             is_installed: recorded.is_none_or(|recorded| recorded.is_installed),
@@ -232,9 +238,14 @@ impl SshProvider {
         if available.len() < count {
             let in_use: String =
                 in_use.into_iter().map(|spec| format!("; {} is already a node", spec.destination)).collect();
+            let hint = if record.is_none() && !in_use.is_empty() {
+                "; if you meant an existing forest, compare its name with `morpheus list`"
+            } else {
+                ""
+            };
             let message = format!(
                 "{} needed but only {} available; list machines as user@host with --machine or under \
-                 `machines` in the configuration{in_use}",
+                 `machines` in the configuration{in_use}{hint}",
                 pluralize(count, "machine"),
                 available.len()
             );
@@ -258,12 +269,7 @@ impl SshProvider {
         let connection = self.ssh.connect(&spec.destination).await?;
         let facts = self.gather_facts(&connection).await?;
         if let Some(config) = &facts.config {
-            let message = format!(
-                "{} already has forest-agent installed for {}; to manage that forest from here, pass its spec file \
-                 in place of its name; if that node is no longer needed, run as root on that machine: \
-                 forest-agent uninstall && rm /etc/morpheus/agent.yaml",
-                spec.destination, config.owner
-            );
+            let message = describe_installed_node(record, &spec.destination, &config.owner);
             return Err(CliError::new(Reason::NotSupported, message));
         }
         self.plan_installation(record, spec, connection, facts).await
@@ -332,6 +338,30 @@ impl SshProvider {
             checks.warn("ssh", "compatibility", error.message);
         }
     }
+}
+
+/// Explains why a machine on which `owner` is installed cannot become a new node of `record`, or of a new forest.
+///
+/// Only a node that this forest has removed is known to be dispensable. Any other may be serving clients.
+fn describe_installed_node(record: Option<&ForestRecord>, destination: &str, owner: &OwningNode) -> String {
+    let forest = sanitize::line(&owner.forest_id);
+    let next = match record.filter(|record| record.id.as_str() == forest) {
+        Some(record) if record.members.iter().any(|member| owner.is(&record.id, member)) => format!(
+            "a new node needs another machine; to reach the existing one under this name, run \
+             `morpheus node repair {forest} --machine {destination}`"
+        ),
+        Some(record) if node_number(&owner.node_id).is_some_and(|number| number < record.next_node) => {
+            "that node is no longer a member, so run as root on that machine: forest-agent uninstall && rm \
+                    /etc/morpheus/agent.yaml"
+                .to_owned()
+        }
+        _ => format!(
+            "to manage that forest, use a spec file with `name: {forest}` and its machines; otherwise, choose another \
+             machine, or see \"Reuse a machine\" in docs/guides/machines.md"
+        ),
+    };
+    let node = sanitize::line(&owner.node_id);
+    format!("{destination} already hosts {node} of forest {forest}; nothing was changed; {next}")
 }
 
 /// Returns the inventory entry of a machine that has no node and no settings yet.

@@ -213,8 +213,8 @@ impl BinaryWithSource {
     fn warn_if_unoptimized(&self, platform: &TargetPlatform, ui: &Ui) {
         let Some(bytes) = self.bytes.as_ref().filter(|_| !platform.is_local) else { return };
         if memchr::memmem::find(bytes, UNOPTIMIZED_AGENT_MARKER.as_bytes()).is_some() {
-            ui.print_info(&format!(
-                "warning: {} is an unoptimized build, which is several times larger and slower; for production, run \
+            ui.print_warning(&format!(
+                "{} is an unoptimized build, which is several times larger and slower; for production, run \
                  `make install` and use the programs that it installs",
                 self.describe_source()
             ));

@@ -101,7 +101,7 @@ pub(crate) async fn refresh_client_contexts(
     let refresh =
         async { LocatedForest::locate_live(provider, id).await?.write_client_contexts(&keyring).await };
     if let Err(error) = refresh.await {
-        ui.print_info(&format!("note: failed to update the nats contexts: {}", error.message));
+        ui.print_warning(&format!("failed to update the nats contexts: {}", error.message));
     }
 }
 

@@ -33,7 +33,7 @@ use crate::plan::{self, Operation, Plan, Target, limits};
 use crate::record::deployment::{self, SpecFileName};
 use crate::ui::progress::ProgressReporter;
 use crate::ui::table::render_table;
-use crate::ui::{CliCommandResult, Ui, print_stderr};
+use crate::ui::{CliCommandResult, Ui, print_stderr, warnings};
 
 pub(super) use self::inputs::{NewForestInputs, UpgradeInputs};
 
@@ -222,6 +222,7 @@ impl<'a> Change<'a> {
         {
             return Ok(report);
         }
+        summary.warnings.iter().for_each(|warning| warnings::remember(warning));
         if self.executor.is_new {
             ensure_key(self.executor.cx).await?;
         }
@@ -300,6 +301,9 @@ impl ChangeReport {
         };
         if is_dry_run {
             report.text.extend(report.plan.machine_details.iter().map(|details| format!("\n\n{details}\n")));
+            if ui.is_verbose() {
+                report.text.extend(report.plan.machine_files().map(|file| format!("\n{file}\n")));
+            }
             let verdict = refusal.map(|refusal| format!("this plan would be refused: {refusal}"));
             report.add_line(&format!("dry run: {}", verdict.as_deref().unwrap_or("nothing was changed")));
         } else if has_changes {
@@ -368,8 +372,7 @@ impl ChangeReport {
     pub(super) fn fail(&mut self, error: CliError) {
         if self.result == ChangeResult::Unchanged {
             // The text says that the forest is as requested.
-            self.text =
-                self.plan.notes.iter().map(|note| format!("note:     {note}")).collect::<Vec<_>>().join("\n");
+            self.text = self.plan.remarks().join("\n");
         }
         if self.error.is_none() {
             self.result = ChangeResult::Failed;

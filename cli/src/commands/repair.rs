@@ -253,7 +253,7 @@ impl Change<'_> {
     /// Streams that cannot be read must not prevent the repair that brings them back. Its last wait reads them again.
     async fn readable_gaps(&self) -> Vec<SequenceGap> {
         Box::pin(self.executor.find_sequence_gaps()).await.unwrap_or_else(|error| {
-            self.executor.cx.ui.print_info(&format!("could not check the consumers' positions: {error}"));
+            self.executor.cx.ui.print_warning(&format!("could not check the consumers' positions: {error}"));
             Vec::new()
         })
     }

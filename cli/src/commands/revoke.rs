@@ -174,6 +174,6 @@ async fn offer_root_rotation(args: &RevokeNodeArgs, report: &mut ChangeReport, c
     let result = cx.with_forest(&args.forest, ForestAccess::Manage, |forest| rotate.run(forest, cx)).await;
     report.add_line(&match result.and_then(|result| result.error.map_or(Ok(result.text), Err)) {
         Ok(text) => format!("ran `morpheus auth rotate {} --ca`:\n{text}", args.forest),
-        Err(error) => format!("note:     the root CA was not rotated: {error}"),
+        Err(error) => format!("warning:  the root CA was not rotated: {error}"),
     });
 }

@@ -32,6 +32,7 @@ use crate::commands::user::output::{
     UserAddOutput, UserDetails, UserFromOutput, UserListEntry, UserListOutput, UserShowOutput,
 };
 use crate::commands::user::permissions::UserSpecArgs;
+use crate::commands::user::snippets::SnippetLanguage;
 use crate::error::CliError;
 use crate::execute::{ExecutionOptions, Executor};
 use crate::host::environment::EnvironmentVariables;
@@ -51,14 +52,19 @@ pub enum UserCommand {
     /// A new user gets only what the flags grant. An existing user keeps its login and its permissions, and each flag
     /// replaces only its own part.
     Add(Box<UserAddArgs>),
-    /// Show a user's permissions, the URLs, the CA and the code that connects as the user
-    #[command(after_help = "Examples:\n  morpheus user show grove shop")]
+    /// Show a user's permissions, URLs and files, or the code that connects as the user
+    #[command(
+        after_help = "Examples:\n  morpheus user show grove shop\n  morpheus user show grove shop --code python"
+    )]
     Show {
         /// Name of the forest
         forest: String,
         /// Name of the user
         #[arg(value_name = "NAME")]
         user: NatsUserName,
+        /// Print only the code that connects as the user, in this language
+        #[arg(long, value_name = "LANGUAGE")]
+        code: Option<SnippetLanguage>,
     },
     /// List the users and their permissions
     #[command(after_help = "Examples:\n  morpheus user list grove")]
@@ -166,7 +172,7 @@ impl UserCommand {
                 &record.id,
                 &opened.locate().await.read_document_for_display(cx.ui).await?.clients(),
             )),
-            Self::Show { user, .. } => show_user(&opened, user, cx.env).await,
+            Self::Show { user, code, .. } => show_user(&opened, user, *code, cx).await,
             Self::Add(add) => add.run(open().await?).await,
             Self::Remove { user, .. } => remove_user(open().await?, user).await,
             Self::From { networks, .. } => {
@@ -308,9 +314,7 @@ impl UserAddArgs {
             _ => "rtt",
         };
         lines.extend(context.as_ref().map(|context| format!("try:      nats --context {context} {example}")));
-        lines.push(format!(
-            "code:     `morpheus user show {id} {name}` prints it for Python, Node.js, Go and Rust"
-        ));
+        lines.push(code_hint(id, name));
         let output = UserAddOutput { details, tested_servers, context };
         Ok(report.with_output(
             CliCommandResult::new(&output, lines.join("\n")).with_error(test.error(id, &clients)),
@@ -337,6 +341,10 @@ fn render_details(details: &UserDetails<'_>) -> String {
     lines.extend(permissions::hint(spec).map(|hint| format!("note:     {hint}")));
     lines.extend(warnings.iter().map(|warning| format!("warning:  {warning}")));
     lines.join("\n")
+}
+
+fn code_hint(forest: &ForestId, user: &NatsUserName) -> String {
+    format!("code:     `morpheus user show {forest} {user} --code python`, or javascript, go or rust")
 }
 
 fn format_networks(networks: Option<&[String]>) -> String {
@@ -418,7 +426,7 @@ async fn set_allowed_networks(
         reports.filter(has_no_firewall).map(|report| report.node_id.into()).collect();
     if !without_firewall.is_empty() {
         text.push_str(&format!(
-            "\nnote:     forest-agent manages no firewall on {}, so clients can connect there from any \
+            "\nwarning:  forest-agent manages no firewall on {}, so clients can connect there from any \
              address",
             without_firewall.join(", ")
         ));
@@ -439,14 +447,16 @@ fn require_user(clients: &ExternalClientSettings, name: &NatsUserName) -> Result
 async fn show_user(
     opened: &OpenedForest,
     name: &NatsUserName,
-    env: &EnvironmentVariables,
+    language: Option<SnippetLanguage>,
+    cx: &CliCommandContext<'_>,
 ) -> Result<CliCommandResult, CliError> {
     let id = &opened.record.id;
-    let document = opened.provider.registry_client().read_signed(id)?;
+    let forest = opened.locate().await;
+    let document = forest.read_document_for_display(cx.ui).await?;
     let clients = document.clients();
     let user = require_user(&clients, name)?;
-    let keyring = &ClientCredentialStore::for_forest(id, env)?;
-    let written = opened.locate().await.write_client_contexts(keyring).await;
+    let keyring = &ClientCredentialStore::for_forest(id, cx.env)?;
+    let written = forest.write_client_contexts(keyring).await;
     let connection =
         written.and_then(|(endpoints, _)| ConnectionDetails::new(id, &clients, &user, &endpoints, keyring));
     let mut details = UserDetails::new(id.as_str(), &user, connection.as_ref().ok());
@@ -457,7 +467,9 @@ async fn show_user(
     lines.extend(details.keys.iter().map(|key| format!("nkey:     {key}")));
     lines.push(format!("from:     {}", format_networks(clients.from.as_deref())));
     lines.push(render_details(&details));
-    if let Some(SubjectPermissions { publish, subscribe }) = &details.subjects {
+    if let Some(SubjectPermissions { publish, subscribe }) =
+        details.subjects.as_ref().filter(|_| cx.ui.is_verbose())
+    {
         for (heading, subjects) in [
             ("may publish to", &publish.allow),
             ("may not publish to", &publish.deny),
@@ -474,8 +486,15 @@ async fn show_user(
         .ok()
         .filter(|_| user.spec.may_use(UserProtocol::Nats))
         .map(|connection| connection.snippets(&user));
-    lines.extend(ca.as_ref().map(|ca| format!("\n{}", ca.trim_end())));
-    lines.extend(snippets.as_ref().map(|snippets| format!("\n{}", snippets.render().trim_end())));
+    match (language, &snippets) {
+        (Some(language), Some(snippets)) => lines = vec![snippets.render(language)],
+        (Some(_), None) => {
+            let message =
+                format!("there is no code for user {name}, because its `protocols` do not include nats");
+            return Err(connection.err().unwrap_or(CliError::new(Reason::NotSupported, message)));
+        }
+        (None, _) => lines.extend(snippets.is_some().then(|| code_hint(id, name))),
+    }
     let output = UserShowOutput { details, from: clients.from.as_deref(), ca, snippets };
     Ok(CliCommandResult::new(&output, lines.join("\n")))
 }

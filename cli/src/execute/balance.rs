@@ -59,7 +59,7 @@ impl LocatedForest<'_> {
         if usages.any(|usage| usage.streams > 0)
             && let Err(error) = self.rebalance(request, ui).await
         {
-            ui.print_info(&format!("warning: the leaders were not evened out: {}", error.message));
+            ui.print_warning(&format!("the leaders were not evened out: {}", error.message));
         }
     }
 }

@@ -1,18 +1,58 @@
-//! Keeps the forest's DNS names in step with its members, where the provider hosts their zones.
+//! Assesses a plan's effect on clients, and keeps the forest's DNS names in step with its members,
+//! where the provider hosts their zones.
 
 use std::time::Duration;
 
 use forest_core::id::NodeId;
+use forest_core::rpc::ListClients;
 
 use super::Executor;
 use crate::error::CliError;
 use crate::machines::ManagedHostnames;
+use crate::plan::locked_out_clients::ClientAccessChange;
 use crate::plan::{Operation, Plan};
 use crate::ui::progress::ProgressReporter;
 
+/// Maximum wait for the list of clients, which must not hold up the revocation of a user.
+const CLIENT_LIST_TIMEOUT: Duration = Duration::from_secs(10);
+
 impl Executor<'_> {
+    /// Adds a warning to `plan` that names the connected clients that it locks out.
+    async fn warn_of_lockouts(&self, plan: &mut Plan) {
+        let forest = &self.forest;
+        let change = ClientAccessChange {
+            before: self.document.clients(),
+            after: plan.document.clients(),
+            node_addresses: forest
+                .record
+                .members
+                .iter()
+                .flat_map(|node| forest.nodes.client_addresses(node))
+                .collect(),
+        };
+        if !change.may_lock_out() {
+            return;
+        }
+        let list = async {
+            forest.query_machine(&forest.select_working_node("list the clients").await?, ListClients).await
+        };
+        let Ok(Ok(list)) = tokio::time::timeout(CLIENT_LIST_TIMEOUT, list).await else {
+            let warning = "this change may lock out connected clients, which could not be listed";
+            return plan.summary.warnings.push(warning.to_owned());
+        };
+        plan.summary.warnings.extend(change.warnings(&list.clients));
+        if list.total > list.clients.len() {
+            plan.summary.notes.push(format!(
+                "only {} of {} connections were checked against the new settings",
+                list.clients.len(),
+                list.total
+            ));
+        }
+    }
+
     /// Adds the effect on clients to `plan`.
     pub(super) async fn assess_clients(&self, plan: &mut Plan) -> Result<(), CliError> {
+        self.warn_of_lockouts(plan).await;
         let hostnames = &plan.document.spec.clients.hostnames;
         // Other plans, such as the removal of a user, must work without the provider's API.
         let may_change_addresses = plan.document.spec.clients != self.document.spec.clients

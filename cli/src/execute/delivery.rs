@@ -11,7 +11,7 @@ impl Executor<'_> {
         self.forest.provider.http().trust_forest(self.share(), &self.document.forest);
         for (_, result) in self.forest.deliver_document(nodes).await {
             if let Err(error) = result {
-                self.cx.ui.print_info(&format!("note: failed to deliver the signed document: {error}"));
+                self.cx.ui.print_warning(&format!("failed to deliver the signed document: {error}"));
             }
         }
     }

@@ -58,7 +58,7 @@ impl Executor<'_> {
             damaged.join(", ")
         );
         if self.options.safety.accept_data_loss {
-            summary.notes.push(loss);
+            summary.warnings.push(loss);
             return Ok(());
         }
         let message = format!(

@@ -61,7 +61,9 @@ impl Executor<'_> {
         match forest.wait_for_replicas(&nodes, self.restart_timeout(), progress).await {
             // The streams cannot be read without ssh access, which starting a cloud server does not need.
             Err(error) if error.reason != Reason::ReplicasBehind => {
-                self.cx.ui.print_info(&format!("could not check that the replicas have caught up: {error}"));
+                self.cx
+                    .ui
+                    .print_warning(&format!("could not check that the replicas have caught up: {error}"));
                 Ok(())
             }
             result => result,

@@ -96,7 +96,7 @@ impl CliCommandContext<'_> {
             Ok(None) => {}
             Ok(Some(holder)) => self.ui.print_info(&format!("note: took the operation lock from {holder}")),
             Err(error) => {
-                self.ui.print_info(&format!("note: continuing without the operation lock: {error}"));
+                self.ui.print_warning(&format!("continuing without the operation lock: {error}"));
             }
         }
     }

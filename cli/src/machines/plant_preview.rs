@@ -16,7 +16,8 @@ pub struct PlannedMachineInstall {
     pub destination: String,
     /// The CPU architecture, such as `x86_64`.
     pub architecture: String,
-    /// The IP address at which the other nodes would reach the machine, or `null` if its agent would select one.
+    /// The IP address at which the other nodes would reach the machine, or `null` if it has none. Unless agent.yaml
+    /// sets it, this predicts the choice of the agent.
     pub address: Option<String>,
     pub store: PlannedStoreUse,
     /// The agent.yaml that would be written, or `null` if the machine would keep its own.
@@ -35,7 +36,7 @@ pub enum PlannedStoreUse {
     MoveAside,
 }
 
-/// Renders the plans for existing machines as a table, followed by each new agent.yaml.
+/// Renders the plans for existing machines as a table.
 pub fn render_machine_installs(installs: &[PlannedMachineInstall]) -> String {
     let row = |install: &PlannedMachineInstall| {
         let store = match install.store {
@@ -43,17 +44,12 @@ pub fn render_machine_installs(installs: &[PlannedMachineInstall]) -> String {
             PlannedStoreUse::Reuse => "kept",
             PlannedStoreUse::MoveAside => "new, and the old one is renamed",
         };
-        let address = install.address.as_deref().unwrap_or("auto");
+        let address = install.address.as_deref().unwrap_or("unknown");
         [install.node_id.as_str(), &install.destination, &install.architecture, address, store]
             .map(str::to_owned)
             .to_vec()
     };
-    let table =
-        render_table(&["node", "machine", "architecture", "address", "store"], installs.iter().map(row));
-    let configs = installs.iter().filter_map(|install| {
-        Some(format!("agent.yaml on {}:\n{}", install.destination, install.agent_yaml.as_ref()?.trim_end()))
-    });
-    std::iter::once(table).chain(configs).collect::<Vec<_>>().join("\n\n")
+    render_table(&["node", "machine", "architecture", "address", "store"], installs.iter().map(row))
 }
 
 /// The cloud resources that `plant` would create.

@@ -120,7 +120,7 @@ impl LocatedForest<'_> {
     /// Fails like [`Self::read_document`].
     pub(crate) async fn read_document_for_display(&self, ui: &Ui) -> Result<ForestDocument, CliError> {
         if let Some(note) = self.read_document(SilentAgents::Skip).await?.staleness_note() {
-            ui.print_info(&format!("note: {note}"));
+            ui.print_warning(&note);
         }
         self.provider.registry_client().read_signed(&self.record.id)
     }

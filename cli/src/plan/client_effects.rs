@@ -55,11 +55,11 @@ impl ClientEffects {
             .then(|| format!("{clients} lose the last address that they were given"))
     }
 
-    pub(super) fn render(&self) -> String {
-        let mut lines = vec![match &self.removed_addresses[..] {
-            [] => "no published address goes away".to_owned(),
-            addresses => format!("these addresses go away: {}", addresses.join(", ")),
-        }];
+    pub(super) fn render(&self) -> Option<String> {
+        let mut lines = Vec::new();
+        if !self.removed_addresses.is_empty() {
+            lines.push(format!("these addresses go away: {}", self.removed_addresses.join(", ")));
+        }
         if !self.managed_hostnames.is_empty() {
             lines.push(format!(
                 "morpheus keeps the DNS records of {} current",
@@ -73,6 +73,6 @@ impl ClientEffects {
             ));
         }
         lines.extend(self.describe_stranded());
-        format!("clients:  {}", lines.join("\n          "))
+        (!lines.is_empty()).then(|| format!("clients:  {}", lines.join("\n          ")))
     }
 }

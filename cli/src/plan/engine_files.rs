@@ -75,7 +75,7 @@ impl Planner<'_> {
             false => "once, by a switchover if possible; it is rolled back if a script does not load",
         };
         self.describe(ChangeAction::Restart, "NimsForest", detail);
-        self.plan.summary.notes.extend(describe_unset_variables(&target.document));
+        self.plan.summary.warnings.extend(describe_unset_variables(&target.document));
         let change = NodeChange::EngineFiles(deployment.clone());
         self.plan.operations.push(Operation::Roll(RollingChange { change, restarted, nodes, is_rollback }));
         Ok(())
@@ -119,7 +119,7 @@ pub(crate) fn describe_changes(before: &EngineFiles, after: &EngineFiles) -> Vec
     changes
 }
 
-/// Returns a note if forest.yaml refers to variables that the forest lacks. NimsForest takes them as empty, and then
+/// Returns a warning if forest.yaml refers to variables that the forest lacks. NimsForest takes them as empty, and then
 /// accepts webhooks without a signature.
 pub(crate) fn describe_unset_variables(document: &ForestDocument) -> Option<String> {
     let files = &document.engine_files;

@@ -20,7 +20,7 @@ pub(crate) fn plan_fork_resolution(target: &Target, observed: &ObservedForest) -
     let mut summary = PlanSummary::default();
     let detail = format!("{fork}, so it is signed again with every revocation");
     summary.add(ChangeAction::Change, "the signed document", detail);
-    summary.notes.push("any other change in a conflicting document is discarded".to_owned());
+    summary.warnings.push("any other change in a conflicting document is discarded".to_owned());
     Some(Plan {
         document: observed.document.clone(),
         operations: vec![Operation::ResolveFork],
@@ -55,7 +55,7 @@ impl Planner<'_> {
         }
         // A plan that finds nothing to do has only read the document.
         if self.plan.operations.is_empty() {
-            self.plan.summary.notes.extend(reading.staleness_note());
+            self.plan.summary.warnings.extend(reading.staleness_note());
         }
         Ok(())
     }

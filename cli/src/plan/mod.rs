@@ -17,6 +17,7 @@ pub(crate) mod declarations;
 pub(crate) mod engine_files;
 pub(crate) mod journal;
 pub(crate) mod limits;
+pub(crate) mod locked_out_clients;
 pub(crate) mod majority;
 pub(crate) mod members;
 mod operation;
@@ -150,6 +151,10 @@ impl Planner<'_> {
 
     fn describe(&mut self, action: ChangeAction, subject: impl Into<String>, detail: impl Into<String>) {
         self.plan.summary.changes.push(PlannedChange::new(action, subject, detail));
+    }
+
+    fn warn(&mut self, warning: impl Into<String>) {
+        self.plan.summary.warnings.push(warning.into());
     }
 
     fn note(&mut self, note: impl Into<String>) {

@@ -100,6 +100,10 @@ impl Target {
                 }
             }
         }
+        if observed.document.unfinished_operations().next().is_some() {
+            let note = "the users and settings that were already signed stay in effect; to take them back, apply the earlier spec";
+            self.summary.notes.push(note.to_owned());
+        }
         for record in self.document.operations.iter_mut().filter(|record| record.outcome.is_none()) {
             record.outcome = Some(OperationOutcome::Cancelled);
             record.remaining.clear();

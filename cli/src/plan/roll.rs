@@ -134,7 +134,7 @@ impl Planner<'_> {
         let nodes = self.order_turns(|node| self.target.rebooted.contains_key(node), false)?;
         self.describe_restarts("machines", &nodes, "; each reboots, and its clients reconnect");
         if let Some(node) = nodes.iter().find(|node| self.observed.node(node).hosts_witness) {
-            self.note(format!("{node} also runs the witness, so JetStream has no quorum while it reboots"));
+            self.warn(format!("{node} also runs the witness, so JetStream has no quorum while it reboots"));
         }
         self.add_restarts(NodeChange::Reboot(self.target.rebooted.clone()), nodes);
         Ok(())

@@ -115,7 +115,7 @@ impl Planner<'_> {
             self.note("an earlier change to the server configuration has reached only some nodes");
         }
         if finished.store_encryption_digests() != document.store_encryption_digests() {
-            self.note("encryption at rest cannot be turned off again, and its key cannot be changed");
+            self.warn("encryption at rest cannot be turned off again, and its key cannot be changed");
         }
     }
 }

@@ -71,8 +71,7 @@ impl Planner<'_> {
         }
         let mut changes_local_users = before.clients.local_users != after.clients.local_users;
         if changes_local_users && after.clients.local_users.is_some() {
-            self.note(
-                "on the nodes, Unix users outside clients.local_users lose their access and their open connections; \
+            self.warn("on the nodes, Unix users outside clients.local_users lose their access and their open connections; \
                  `morpheus connect` works only if its ssh user is root or listed",
             );
         }
@@ -138,7 +137,10 @@ impl Planner<'_> {
                 after.spec.account(account).into_iter().flat_map(|account| account.undeclared_grants(user));
             let mut notes: Vec<_> =
                 undeclared.map(|object| format!("the spec does not declare the {object}")).collect();
-            notes.extend(user.destruction_warning());
+            self.plan
+                .summary
+                .warnings
+                .extend(user.destruction_warning().map(|warning| format!("{key}: {warning}")));
             notes.extend(
                 user.may_do_nothing().then(|| "it has no permissions, so it can only log in".to_owned()),
             );
@@ -233,7 +235,7 @@ impl Planner<'_> {
         let changes_ca =
             before.certificate.map(|supplied| supplied.ca) != after.certificate.map(|supplied| supplied.ca);
         if changes_ca && !before.users.is_empty() {
-            self.note("external clients can reconnect only if they trust the CA of the new certificate");
+            self.warn("external clients can reconnect only if they trust the CA of the new certificate");
         }
         if let Some(key) = spec.clients.key_that_needs_ingress().filter(|_| !has_users) {
             self.note(format!("clients.{key} has no effect until the forest has a user"));

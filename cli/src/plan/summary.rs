@@ -6,8 +6,8 @@ use serde::Serialize;
 
 use super::client_effects::ClientEffects;
 use crate::machines::plant_preview::{CloudPlantPreview, CloudServerOffer, PlannedMachineInstall};
-use crate::ui::pluralize;
 use crate::ui::table::render_table;
+use crate::ui::{pluralize, warnings};
 
 /// The kind of a planned change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]
@@ -152,6 +152,8 @@ pub(crate) struct PlanSummary {
     pub(crate) clients: Option<ClientEffects>,
     /// Remarks for people, which may change in any release.
     pub(crate) notes: Vec<String>,
+    /// The risks and probable mistakes, for people. They may change in any release.
+    pub(crate) warnings: Vec<String>,
 }
 
 impl PlanSummary {
@@ -212,8 +214,29 @@ impl PlanSummary {
                 .filter(|streams| !interrupts || !streams.is_empty())
                 .map(DataSafetyPlan::render),
         );
-        lines.extend(self.clients.as_ref().map(ClientEffects::render));
-        lines.extend(self.notes.iter().map(|note| format!("note:     {note}")));
+        lines.extend(self.clients.as_ref().and_then(ClientEffects::render));
+        lines.extend(self.remarks());
         lines.join("\n")
+    }
+
+    /// Returns the lines of the notes and the warnings.
+    pub(crate) fn remarks(&self) -> Vec<String> {
+        let notes = self.notes.iter().map(|note| format!("note:     {note}"));
+        notes.chain(self.warnings.iter().map(|warning| warnings::label(warning))).collect()
+    }
+
+    /// Returns the files that new machines get, each below a heading. Cloud servers differ only in their node IDs.
+    pub(crate) fn machine_files(&self) -> impl Iterator<Item = String> {
+        let configs = self.machines.iter().filter_map(|install| {
+            Some(format!(
+                "agent.yaml on {}:\n{}",
+                install.destination,
+                install.agent_yaml.as_ref()?.trim_end()
+            ))
+        });
+        let server = self.cloud.as_ref().and_then(|cloud| cloud.servers.first());
+        configs.chain(server.map(|server| {
+            format!("user data of {} (secrets masked):\n{}", server.node_id, server.user_data.trim_end())
+        }))
     }
 }

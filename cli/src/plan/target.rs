@@ -211,11 +211,11 @@ impl Target {
             }
             Operation::Task(Task::Restore(_)) => {
                 let note = "a stream that the restore has deleted or left closed lacks its messages until you restore it; check `morpheus stream list FOREST`";
-                self.summary.notes.push(note.replace("FOREST", self.document.forest.as_str()));
+                self.summary.warnings.push(note.replace("FOREST", self.document.forest.as_str()));
             }
             Operation::Task(Task::AdvanceStream(_)) => {
                 let note = "consumers that the correction has paused stay so until you run `morpheus node repair FOREST`";
-                self.summary.notes.push(note.replace("FOREST", self.document.forest.as_str()));
+                self.summary.warnings.push(note.replace("FOREST", self.document.forest.as_str()));
             }
             Operation::Task(task) => {
                 task.obstacle_to_cancelling().map(refusal).map_or(Ok(()), Err)?;

@@ -33,7 +33,16 @@ pub(crate) fn error_prefix() -> String {
     colourize("error:", "1;31")
 }
 
-/// Colours each status word that fills a table cell or is the whole value after a name and a colon.
+/// Colours the label of each line that is a warning.
+pub(super) fn colourize_warnings(text: &str) -> String {
+    let lines = text.split_inclusive('\n').map(|line| match line.strip_prefix("warning:") {
+        Some(message) => colourize("warning:", "1;33") + message,
+        None => line.to_owned(),
+    });
+    lines.collect()
+}
+
+/// Colours each warning, and each status word that fills a table cell or is the whole value after a name and a colon.
 pub(crate) fn colourize_statuses(text: &str) -> String {
     let lines = text.split('\n').map(|line| {
         let cells = line.split("  ").map(|cell| {
@@ -50,7 +59,7 @@ pub(crate) fn colourize_statuses(text: &str) -> String {
         });
         cells.collect::<Vec<_>>().join("  ")
     });
-    lines.collect::<Vec<_>>().join("\n")
+    colourize_warnings(&lines.collect::<Vec<_>>().join("\n"))
 }
 
 #[cfg(test)]

@@ -7,12 +7,14 @@ mod log;
 pub mod progress;
 pub(crate) mod suggestions;
 pub(crate) mod table;
+pub(crate) mod warnings;
 mod yaml;
 
 use std::ffi::OsString;
 use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
 
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
 use serde::Serialize;
@@ -121,6 +123,7 @@ impl Ui {
         let args: Vec<_> = args.into_iter().map(|arg| arg.to_string_lossy().into_owned()).collect();
         let suggestions = SuggestionContext::new(args.first(), global.config.as_deref(), env);
         let format = global.output_format();
+        warnings::set_coloured(colour::is_enabled(&io::stderr(), env));
         if global.verbose {
             log::init();
         }
@@ -169,6 +172,11 @@ impl Ui {
     /// Returns whether the output is machine-readable (JSON or YAML).
     pub fn is_machine_readable(&self) -> bool {
         matches!(self.format, OutputFormat::Json | OutputFormat::Yaml)
+    }
+
+    /// Returns whether details were requested with `--verbose`.
+    pub fn is_verbose(&self) -> bool {
+        self.verbose
     }
 
     /// Returns whether wide table output (`-o wide`) was requested.
@@ -306,6 +314,19 @@ impl Ui {
         }
     }
 
+    /// Like [`Self::print_info`], for a warning.
+    pub(crate) fn print_warning(&self, message: &str) {
+        self.print_info(&warnings::label(message));
+        warnings::remember(message);
+    }
+
+    /// Prints the warnings again that the operator may have missed during a long command.
+    fn repeat_warnings(&self) {
+        for message in warnings::take_old(Instant::now()) {
+            self.print_info(&warnings::label(&message));
+        }
+    }
+
     /// Prints one line of streamed output, such as a log. Returns `false` if the reader has closed the pipe.
     pub fn print_stream_item(&self, item: &impl Serialize, text: &str) -> Result<bool, CliError> {
         match self.is_machine_readable() {
@@ -348,6 +369,7 @@ impl Ui {
             self.print_error(&write_error);
             return ExitCode::from(write_error.exit_kind() as u8);
         }
+        self.repeat_warnings();
         let exit = output.error.as_ref().map_or(CliExitCode::Success, CliError::exit_kind);
         ExitCode::from(output.child_exit_code.unwrap_or(exit as u8))
     }
@@ -362,6 +384,8 @@ impl Ui {
     }
 
     fn print_error(&self, error: &CliError) {
+        // The error has the next step, so it comes last.
+        self.repeat_warnings();
         let prefix = if self.colours.stderr { colour::error_prefix() } else { "error:".to_owned() };
         let mut stderr = io::stderr().lock();
         // If stderr is closed, the error cannot be reported anywhere.
@@ -401,6 +425,6 @@ pub(crate) fn print_stdout(text: &str) -> Result<bool, CliError> {
 /// Prints sanitized text to stderr. Write errors are ignored, because they cannot be reported anywhere.
 pub(crate) fn print_stderr(text: &str, terminator: &str) {
     let mut stderr = io::stderr().lock();
-    let _ = write!(stderr, "{}{terminator}", sanitize::text(text));
+    let _ = write!(stderr, "{}{terminator}", warnings::highlight(&sanitize::text(text)));
     let _ = stderr.flush();
 }

@@ -154,7 +154,7 @@ impl<'a> Change<'a> {
         summary
             .changes
             .extend(engine_files::describe_changes(&EngineFiles::default(), &document.engine_files));
-        summary.notes.extend(engine_files::describe_unset_variables(document));
+        summary.warnings.extend(engine_files::describe_unset_variables(document));
         let variables: BTreeSet<&String> = document.env.keys().chain(config.secrets.keys()).collect();
         summary.changes.extend(variables.into_iter().map(|name| PlannedChange::upload(name)));
         if !server_options::validate_locally(&config.clone().with_accounts_of(&spec), local_engine.as_deref())
@@ -208,10 +208,7 @@ impl<'a> Change<'a> {
                 }
             }
             (None, None) if is_known => {
-                self.target
-                    .summary
-                    .notes
-                    .push(format!("{id} and {secret} are not set, so the nodes keep their credentials"));
+                tracing::info!("{id} and {secret} are not set, so the nodes keep their credentials");
             }
             _ => {
                 return Err(CliError::usage(format!(
@@ -239,7 +236,7 @@ impl<'a> Change<'a> {
                     }
                 }
                 None if notify_variables.contains_key(name) => {
-                    summary.notes.push(format!("{name} is not set, so the nodes keep its URL"));
+                    tracing::info!("{name} is not set, so the nodes keep its URL");
                 }
                 _ => {
                     let problem = format!("notify needs an HTTP or HTTPS URL in {name}");
@@ -271,11 +268,9 @@ impl<'a> Change<'a> {
                 && earlier_users.get(name).is_some_and(|(_, earlier)| earlier.password == user.password);
             match passwords::read_hash(name, variable, stored.as_deref(), self.executor.cx.upload_guard())? {
                 Some(hash) => *stored = Some(hash),
-                None if is_known => self
-                    .target
-                    .summary
-                    .notes
-                    .push(format!("{variable} is not set, so user {name} keeps its password")),
+                None if is_known => {
+                    tracing::info!("{variable} is not set, so user {name} keeps its password");
+                }
                 None => {
                     return Err(CliError::usage(format!(
                         "the password of user {name} is in {variable}, which is empty or not set; nothing was changed; run \

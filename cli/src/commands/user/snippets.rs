@@ -12,6 +12,15 @@ use serde_json::json;
 /// Seconds between a client's pings. It gives a server up after two of them without a response.
 const PING_INTERVAL_SECONDS: u32 = 5;
 
+/// A language for which there is a snippet.
+#[derive(Debug, Clone, Copy, clap::ValueEnum)]
+pub enum SnippetLanguage {
+    Python,
+    Javascript,
+    Go,
+    Rust,
+}
+
 /// A function `connect` in each language, which returns a client of the user.
 #[derive(Debug, Serialize, JsonSchema)]
 pub struct ConnectionSnippets {
@@ -54,13 +63,15 @@ impl ConnectionSnippets {
         }
     }
 
-    /// Renders each snippet below a heading.
-    pub(super) fn render(&self) -> String {
-        let Self { python, javascript, go, rust } = self;
-        format!(
-            "# Python, with nats-py[nkeys]\n{python}\n// Node.js, with @nats-io/transport-node\n{javascript}\n\
-             // Go, with nats.go\n{go}\n// Rust, with async-nats\n{rust}"
-        )
+    /// Renders the snippet in `language`, below a comment that names its library.
+    pub(super) fn render(&self, language: SnippetLanguage) -> String {
+        let (heading, code) = match language {
+            SnippetLanguage::Python => ("# Python, with nats-py[nkeys]", &self.python),
+            SnippetLanguage::Javascript => ("// Node.js, with @nats-io/transport-node", &self.javascript),
+            SnippetLanguage::Go => ("// Go, with nats.go", &self.go),
+            SnippetLanguage::Rust => ("// Rust, with async-nats", &self.rust),
+        };
+        format!("{heading}\n{}", code.trim_end())
     }
 }
 

@@ -116,15 +116,7 @@ fn render_text(
         ));
     }
     text.push_str(&format!("\nSSH key: {}", preflight.key.name));
-    if let Some((node, user_data)) = node_user_data.first() {
-        text.push_str(&format!("\n\nuser data of {node} (secrets masked):\n{}", user_data.trim_end()));
-    }
-    if node_user_data.len() > 1 {
-        text.push_str(
-            "\n\nthe other nodes get the same user data except for node_id; use --json to see \
-                       each one",
-        );
-    }
+
     text
 }
 

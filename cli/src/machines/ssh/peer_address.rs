@@ -6,6 +6,7 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
+use forest_core::address::NodeAddress;
 use forest_core::reason::Reason;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
@@ -125,6 +126,15 @@ pub(super) fn select_peer_addresses(
         }
     };
     machines.iter().enumerate().map(select).collect()
+}
+
+/// Returns the address that an agent normally selects from those that are `assigned` to its machine.
+pub(super) fn predict_auto_address(assigned: &[AssignedAddress]) -> Option<IpAddr> {
+    let ranked = assigned.iter().filter_map(|assigned| {
+        let address = NodeAddress::try_from(assigned.address.addr()).ok()?;
+        Some((!assigned.has_default_route, address.class(), address.ip()))
+    });
+    ranked.min().map(|(_, _, ip)| ip)
 }
 
 fn conflict_error(destination: &str, ip: IpAddr) -> CliError {

@@ -33,8 +33,8 @@ use crate::share::registry_client::RegistryClient;
 use crate::transport::Transport;
 use crate::transport::hosts::{ProviderReportedAddress, ProviderReportedAddresses};
 use crate::transport::probe::NodeProbeAddress;
-use crate::ui::print_stderr;
 use crate::ui::progress::ProgressReporter;
+use crate::ui::warnings;
 
 /// Returns troubleshooting advice for a machine that does not respond.
 pub(crate) fn unreachable_hint(node: &NodeId) -> String {
@@ -157,8 +157,9 @@ impl Machines for SshProvider {
     ) -> Result<Vec<NodeOutcome>, CliError> {
         let machines = match self.load_inventory(record) {
             Err(_) if options.force => {
-                let note = "note: the SSH inventory is unreadable; run `sudo forest-agent uninstall` on each machine";
-                print_stderr(note, "\n");
+                let note =
+                    "the SSH inventory is unreadable; run `sudo forest-agent uninstall` on each machine";
+                warnings::print(note);
                 BTreeMap::new()
             }
             inventory => inventory?.machines,
@@ -306,22 +307,19 @@ impl SshProvider {
 
 fn warn_machine_skipped(machine: &SshMachine, error: &CliError) {
     let destination = &machine.destination;
-    print_stderr(
-        &format!(
-            "note: {}; if {destination} comes back, run as root on that machine: forest-agent uninstall",
-            error.message
-        ),
-        "\n",
-    );
+    warnings::print(&format!(
+        "{}; if {destination} comes back, run as root on that machine: forest-agent uninstall",
+        error.message
+    ));
 }
 
 /// Tells the operator that `node` was removed without a login to its machine, which this machine does not know.
 fn warn_machine_unknown(node: &NodeId) {
     let note = format!(
-        "note: {node} is not in the forest's SSH inventory, so its machine may still have the forest's \
+        "{node} is not in the forest's SSH inventory, so its machine may still have the forest's \
          credentials; unless it was uninstalled before, run as root on that machine: forest-agent uninstall"
     );
-    print_stderr(&note, "\n");
+    warnings::print(&note);
 }
 
 #[cfg(test)]

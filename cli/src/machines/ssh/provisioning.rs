@@ -17,7 +17,7 @@ use super::connection::is_refused_login;
 use super::facts::InstalledAgentConfig;
 use super::inventory::{SshMachine, SshMachineInventory};
 use super::paths::REMOTE_ARTIFACT_DIR;
-use super::peer_address::PeerAddress;
+use super::peer_address::{PeerAddress, predict_auto_address};
 use super::plan::with_address;
 use super::survey::{MachinePlan, SurveyScope};
 use crate::args::NodeBinaryAndMachineArgs;
@@ -225,7 +225,12 @@ impl SshProvider {
             node_id: node.clone(),
             destination: plan.machine.destination.clone(),
             architecture: plan.facts.architecture.clone(),
-            address: plan.machine.peer_address.ip().map(|ip| ip.to_string()),
+            address: plan
+                .machine
+                .peer_address
+                .ip()
+                .or_else(|| predict_auto_address(&plan.facts.addresses))
+                .map(|ip| ip.to_string()),
             store: plan.store,
             agent_yaml: agent_yaml.transpose()?,
         })

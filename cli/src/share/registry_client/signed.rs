@@ -35,7 +35,7 @@ use crate::config::operator_key;
 use crate::error::CliError;
 use crate::host::atomic_file;
 use crate::host::environment::EnvironmentVariables;
-use crate::ui::print_stderr;
+use crate::ui::warnings;
 
 /// Directory of this machine's copies of signed documents, relative to the state directory.
 const COPIES_DIR: &str = "documents";
@@ -402,11 +402,11 @@ impl RegistryClient {
         };
         if let Some(rejection) = rejection.filter(|rejection| *rejection != DocumentRejection::Missing) {
             let warning = format!(
-                "warning: replacing the signed document of {forest} on the share, because {rejection}; `morpheus doctor` \
+                "replacing the signed document of {forest} on the share, because {rejection}; `morpheus doctor` \
                  will no longer report this. Unless an operator changed or restored that file, a node or another client \
                  of the share may be compromised; see docs/guides/runbook.md"
             );
-            print_stderr(&warning, "\n");
+            warnings::print(&warning);
         }
     }
 

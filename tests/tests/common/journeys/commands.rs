@@ -335,6 +335,13 @@ pub(super) fn add_and_remove_a_user(journey: &mut Journey) {
     let context = fs::read(forest.config_dir().join("nats/context/grove.shop.json")).unwrap();
     assert_eq!(serde_json::from_slice::<Value>(&context).unwrap()["inbox_prefix"], "_INBOX_shop");
 
+    let warnings = |line: &str| forest.run_ok(&format!("{line} --dry-run"))["warnings"].to_string();
+    assert_eq!(warnings("user remove grove shop"), "[]");
+    let removal = warnings("user remove grove probe");
+    assert!(removal.contains("is removed: probe at "), "{removal}");
+    let typo = warnings("user from grove 192.0.2.0/24");
+    assert_eq!(typo.contains("lacks their address: probe at "), forest.is_remote(), "{typo}");
+
     forest.run_ok(&format!("user from grove 127.0.0.0/8 {}", forest.if_ssh("fd00::/8")));
     forest.run_ok("user remove grove shop");
 }

@@ -115,9 +115,11 @@ fn unusable_machine_is_refused_with_the_cause_and_a_dry_run_changes_nothing() {
     let address = machines.network.address(3);
     let line = format!("plant ssh root@m1 root@m2,address={address} --name grove --dry-run");
     let text = run_plant(&machines, &line).assert_exit_code(0).stdout;
-    assert!(text.contains("root@m2") && text.contains("node_id: grove-node-2"), "{text}");
+    assert!(text.contains("root@m2") && !text.contains("node_id:"), "{text}");
+    let text = run_plant(&machines, &format!("{line} -v")).assert_exit_code(0).stdout;
+    assert!(text.contains("node_id: grove-node-2"), "{text}");
     let plan = run_plant(&machines, &format!("{line} --json")).assert_exit_code(0).json();
-    assert_eq!(plan["machines"][0]["address"], Value::Null, "{plan:#}");
+    assert_eq!(plan["machines"][0]["address"], machines.network.address(2).to_string(), "{plan:#}");
     assert_eq!(plan["machines"][1]["address"], address.to_string(), "{plan:#}");
     assert_eq!(read_registry(&machines), Value::Null);
     assert_eq!(dir_entry_names(&machines.disk_path(1, "opt")), [""; 0]);

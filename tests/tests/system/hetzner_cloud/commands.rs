@@ -94,7 +94,8 @@ fn cloud_dry_run_shows_servers_prices_and_cloud_init_data_and_creates_nothing() 
         "{user_data}"
     );
     assert!(!user_data.contains("monitoring_from"), "{user_data}");
-    let text = dry_run(&[]).stdout;
+    assert!(!dry_run(&[]).stdout.contains("user data"));
+    let text = dry_run(&["-v"]).stdout;
     let mut settings = insta::Settings::clone_current();
     settings.add_filter(r"(agent|server)-x86_64-[0-9a-f]{16}", "$1-x86_64-SHA");
     settings.add_filter(r"\b[0-9a-f]{64}\b", "SHA256");

@@ -180,6 +180,7 @@ impl SimulatedForest {
             AnyAgentRequest::ListStreams(_) => {
                 json!(StreamInventory { completeness: InventoryCompleteness::Complete, ..<_>::default() })
             }
+            AnyAgentRequest::ListClients(_) => json!({"total": 0, "clients": []}),
             AnyAgentRequest::CheckOptions(_) => {
                 json!({"overridden": [], "max_file_bytes": 0, "max_memory_bytes": 0})
             }

@@ -12,7 +12,7 @@ use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::sanitize;
 use forest_core::signed_document::{ForestDocument, MemberState, OperatorKey};
-use forest_core::streams::DataSafetyReport;
+use forest_core::streams::{DataSafetyReport, format_name_list};
 use futures::FutureExt as _;
 use schemars::JsonSchema;
 use serde::{Serialize, Serializer};
@@ -251,7 +251,7 @@ impl<'a> Change<'a> {
         if !pruned.is_empty() && self.source == (ChangeSource::File { prune: false }) {
             let message = format!(
                 "removing {} requires --prune; nothing was changed; if the file is outdated, update it from `morpheus export {}`",
-                pruned.join(", "),
+                format_name_list(&pruned),
                 plan.document.forest
             );
             return Err(CliError::new(Reason::ConfirmationNeeded, message));
@@ -390,6 +390,9 @@ impl ChangeReport {
         }
         results.tasks.lines.iter().for_each(|line| self.add_line(line));
         self.text.extend(results.data_safety.as_ref().map(DataSafetyReport::render));
+        for stream in results.emptied_streams.iter().flatten() {
+            self.add_line(&format!("emptied:  {}", sanitize::line(stream)));
+        }
         if let Some(cost) = self.cost.as_ref().and_then(MonthlyCost::summary) {
             self.add_line(&cost);
         }

@@ -5,9 +5,13 @@ use std::time::Duration;
 use forest_core::health::GateState;
 use forest_core::reason::Reason;
 use forest_core::signed_document::AcknowledgedLoss;
+use forest_core::streams::DataEffectKind;
+use jiff::Timestamp;
 
 use crate::error::CliError;
+use crate::execute::Executor;
 use crate::machines::discovery::LocatedForest;
+use crate::plan::Operation;
 use crate::sanitize;
 use crate::transport::probe::NodeProbeResult;
 use crate::ui::Ui;
@@ -41,6 +45,50 @@ pub(crate) async fn acknowledge_losses(forest: &LocatedForest<'_>, ui: &Ui) -> R
          leader; run `morpheus doctor {id}`"
     );
     Err(CliError::new(Reason::NotHealthy, message))
+}
+
+impl Executor<'_> {
+    /// Returns the streams that the accepted plan lists as lost, if `operation` gives up stores. Those that have already
+    /// lost messages are left out, because the plan did not name that loss.
+    pub(super) async fn losses_accepted_for(&self, operation: &Operation) -> Vec<String> {
+        let gives_up_stores = match operation {
+            Operation::StartNodes(start) => !start.emptied.is_empty(),
+            _ => matches!(operation, Operation::RemoveNodes(_) | Operation::Rescue(_)),
+        };
+        let lost = self.announced.effects.iter().filter(|effect| {
+            gives_up_stores && effect.kind == DataEffectKind::Lost && effect.consumer.is_none()
+        });
+        let mut streams: Vec<String> = lost.map(|effect| effect.stream.clone()).collect();
+        if !streams.is_empty() {
+            let probes = self.forest.provider.http().probe_all(&self.forest.nodes.targets).await;
+            streams.retain(|stream| !reports_rollback_of(stream, &probes));
+        }
+        streams
+    }
+
+    /// Signs that the operator knows what `streams` have lost, and waits until no node reports it.
+    pub(super) async fn acknowledge_losses_of(&mut self, streams: &[String]) -> Result<(), CliError> {
+        if streams.is_empty() {
+            return Ok(());
+        }
+        self.sign(|document| document.accept_losses_of(streams, Timestamp::now())).await?;
+        let require_none = |probes: &[NodeProbeResult]| {
+            streams.iter().all(|stream| !reports_rollback_of(stream, probes)).then_some(()).ok_or(())
+        };
+        // A node that is late applies the acknowledgement by itself.
+        _ = self.forest.await_probes(&self.forest.nodes.targets, CONFIRMATION_TIMEOUT, require_none).await;
+        Ok(())
+    }
+}
+
+fn reports_rollback_of(stream: &String, probes: &[NodeProbeResult]) -> bool {
+    let reports = probes
+        .iter()
+        .filter_map(|probe| probe.health.as_ref().ok()?.report.jetstream.as_ref()?.stream_health.as_ref());
+    let mut problems = reports.flat_map(|streams| &streams.problems);
+    problems.any(|problem| {
+        problem.reason.known() == Some(Reason::StreamRolledBack) && problem.names.contains(stream)
+    })
 }
 
 /// Returns the distinct losses that the nodes report, each with its description.

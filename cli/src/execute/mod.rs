@@ -105,6 +105,9 @@ pub(crate) struct ExecutionResults {
     pub(crate) nodes: Vec<PerNodeCommandResult>,
     /// The comparison of the streams with their state before the command, or `null` if none was needed.
     pub(crate) data_safety: Option<DataSafetyReport>,
+    /// The streams that a rescue has emptied because only the lost nodes had them, or `null` if there was no rescue or
+    /// they could not be listed.
+    pub(crate) emptied_streams: Option<Vec<String>>,
     #[serde(skip)]
     pub(crate) tasks: TaskResults,
 }
@@ -228,6 +231,7 @@ impl<'a> Executor<'a> {
 
     async fn run(&mut self, operation: &Operation) -> Result<(), OperationError> {
         let progress = &mut self.cx.ui.progress();
+        let accepted_losses = self.losses_accepted_for(operation).await;
         if operation.suspends_nimsforest() {
             self.await_nimsforest(NimsforestGoal::Suspended, progress).await?;
         }
@@ -266,6 +270,7 @@ impl<'a> Executor<'a> {
             Operation::MoveShare(share_move) => self.move_share(share_move, progress).await?,
             Operation::AwaitRecovery => self.await_recovery(progress).await?,
         }
+        self.acknowledge_losses_of(&accepted_losses).await?;
         if operation.is_recorded() {
             self.sign(|document| journal::complete_operation(document, operation)).await?;
         }

@@ -11,6 +11,7 @@ use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::rpc;
 use forest_core::signed_document::MemberState;
+use forest_core::streams::InventoryCompleteness;
 
 use crate::error::CliError;
 use crate::execute::{Executor, replacement};
@@ -141,9 +142,22 @@ impl Executor<'_> {
             rescue: true,
             compromised: false,
         };
+        let before = self.forest.query(&survivor, rpc::ListStreams, progress).await;
         progress.set_status(survivor.as_str(), "restoring the quorum");
         self.forest.call(&survivor, request, progress).await?;
         progress.finish(survivor.as_str(), "has a quorum");
+        match (before, self.forest.query(&survivor, rpc::ListStreams, progress).await) {
+            (Ok(before), Ok(after)) if after.completeness != InventoryCompleteness::Unknown => {
+                let had_no_survivor =
+                    |name: &String| before.stream(name).is_none_or(|stream| stream.contents.is_none());
+                self.results.emptied_streams = Some(
+                    after.streams.into_iter().map(|stream| stream.name).filter(had_no_survivor).collect(),
+                );
+            }
+            _ => self.cx.ui.print_warning(&format!(
+                "could not list the streams that were emptied; check `morpheus stream list {id}`"
+            )),
+        }
         self.publish_addresses(lost).await?;
         for node in lost {
             self.remove_node(node, true, progress).await?;

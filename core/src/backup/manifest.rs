@@ -16,6 +16,7 @@ use crate::binary::{Sha256, Sha256Hasher};
 use crate::id::ForestId;
 use crate::reason::Reason;
 use crate::signed_document::StatementSignature;
+use crate::streams::format_name_list;
 use crate::time::Rfc3339Schema;
 
 /// The version of the repository's layout and of the manifest. The signature covers the fields in their order, so any
@@ -170,7 +171,7 @@ impl BackupSummary {
     /// Returns the warning about the [recopied](Self::recopied) streams, if there are any.
     #[must_use]
     pub fn damage_warning(&self) -> Option<String> {
-        let streams = self.recopied.join(", ");
+        let streams = format_name_list(&self.recopied);
         (!streams.is_empty()).then(|| {
             format!("copied {streams} again, because the earlier snapshot is damaged or was replaced")
         })
@@ -180,7 +181,8 @@ impl BackupSummary {
     #[must_use]
     pub fn incompleteness(&self) -> Option<BackupError> {
         let failed: Vec<_> = self.failed.iter().map(OmittedStream::to_string).collect();
-        let message = format!("backup {} lacks these streams or consumers: {}", self.id, failed.join(", "));
+        let message =
+            format!("backup {} lacks these streams or consumers: {}", self.id, format_name_list(&failed));
         (!failed.is_empty()).then(|| BackupError::new(Reason::BackupIncomplete, message))
     }
 }

@@ -6,6 +6,7 @@
 use jiff::Timestamp;
 
 use super::ForestDocument;
+use crate::binary::Sha256;
 
 /// A kind of loss that the operator can acknowledge.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -16,6 +17,8 @@ pub enum AcknowledgedLoss {
     Replicas,
     /// The last good backup is gone.
     Backup,
+    /// The operator has accepted a plan that lists streams as lost. See [`ForestDocument::accepted_loss_of`].
+    Planned,
 }
 
 impl AcknowledgedLoss {
@@ -24,6 +27,7 @@ impl AcknowledgedLoss {
             Self::Messages => "messages",
             Self::Replicas => "replicas",
             Self::Backup => "backup",
+            Self::Planned => "planned",
         }
     }
 }
@@ -41,4 +45,22 @@ impl ForestDocument {
         let counter = self.acknowledgement(loss).saturating_add(1).max(now.as_second().unsigned_abs());
         self.acknowledged.insert(loss.key().to_owned(), counter);
     }
+
+    /// Records that the operator has accepted what `streams` have lost so far.
+    pub fn accept_losses_of(&mut self, streams: &[String], now: Timestamp) {
+        self.acknowledge(AcknowledgedLoss::Planned, now);
+        let counter = self.acknowledgement(AcknowledgedLoss::Planned);
+        self.acknowledged.extend(streams.iter().map(|stream| (stream_key(stream), counter)));
+    }
+
+    /// Returns the counter of the last [planned loss](AcknowledgedLoss::Planned) that named `stream`, or 0.
+    #[must_use]
+    pub fn accepted_loss_of(&self, stream: &str) -> u64 {
+        self.acknowledged.get(&stream_key(stream)).copied().unwrap_or_default()
+    }
+}
+
+/// A digest keeps the document small, and the names that clients have chosen off the share.
+fn stream_key(stream: &str) -> String {
+    Sha256::digest(stream).hex_prefix(16)
 }

@@ -13,6 +13,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::plan::format_subject;
+use super::restart::join_bounded;
 use super::{
     ConsumerProgress, DataAvailability, DataEffectKind, DataSafetyPlan, InventoryCompleteness,
     InventoryConsumer, InventoryStream, ReplicationState, StreamContents, StreamInventory, format_count,
@@ -73,7 +74,7 @@ impl DataSafetyReport {
             let details: Vec<_> = others.into_iter().map(describe).collect();
             sentences.push(format!(
                 "streams or consumers are worse off than before the operation: {}",
-                details.join("; ")
+                join_bounded(&details, "; ")
             ));
         }
         if !unreadable.is_empty() {
@@ -95,7 +96,8 @@ impl DataSafetyReport {
         let losses = self.plan.effects.iter().filter(|effect| effect.kind.is_loss());
         let names: Vec<_> =
             losses.map(|effect| format_subject(&effect.stream, effect.consumer.as_deref())).collect();
-        let accepted = (!names.is_empty()).then(|| format!("\naccepted data loss: {}", names.join(", ")));
+        let accepted =
+            (!names.is_empty()).then(|| format!("\naccepted data loss: {}", format_name_list(&names)));
         let gap = self
             .comparison_error
             .iter()

@@ -29,6 +29,9 @@ pub struct StreamHistory {
     pub rollbacks: BTreeMap<String, StreamRollback>,
     /// The counter of the last acknowledgement that was applied.
     acknowledgement: u64,
+    /// The counter of the last planned loss that was applied.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    planned_loss: Option<u64>,
     #[serde(skip)]
     suspected: BTreeMap<String, SuspectedRollback>,
 }
@@ -148,6 +151,22 @@ impl StreamHistory {
     #[must_use]
     pub fn has_suspicion(&self) -> bool {
         !self.suspected.is_empty()
+    }
+
+    /// Returns the names of the file streams that existed when the forest last had a quorum.
+    pub fn stream_names(&self) -> impl Iterator<Item = &String> {
+        self.streams.keys()
+    }
+
+    /// Forgets the past of the streams whose loss the operator has accepted since the last call. `latest` is the counter
+    /// of the last planned loss, and `counter_of` returns that of the last one that named a stream.
+    pub fn forget_accepted_losses(&mut self, latest: u64, counter_of: impl Fn(&str) -> u64) {
+        let applied = self.planned_loss.unwrap_or_default();
+        if latest > applied {
+            self.streams.retain(|name, _| counter_of(name) <= applied);
+            self.rollbacks.retain(|name, _| counter_of(name) <= applied);
+            self.planned_loss = Some(latest);
+        }
     }
 
     /// Records the inventory that was gathered at `now`.

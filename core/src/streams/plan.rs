@@ -12,6 +12,7 @@ mod tests;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::restart::join_bounded;
 use super::{InventoryCompleteness, StreamInventory};
 
 /// An operation that stops, removes or empties servers. Nodes are named by id.
@@ -223,7 +224,7 @@ impl DataSafetyPlan {
             return Err(DataAtRiskError(format!(
                 "the operation would spread the damage of a diverged replica ({}); nothing was changed; run \
                  `morpheus stream verify FOREST --repair` first",
-                blockers.join("; ")
+                join_bounded(&blockers, "; ")
             )));
         }
         if accept_data_loss || !self.requires_accept_data_loss {
@@ -234,7 +235,7 @@ impl DataSafetyPlan {
         Err(DataAtRiskError(format!(
             "the operation could lose data ({}); nothing was changed; remove the cause, or run the command \
              again with --accept-data-loss",
-            risks.join("; ")
+            join_bounded(&risks, "; ")
         )))
     }
 
@@ -251,7 +252,7 @@ impl DataSafetyPlan {
         Err(DataAtRiskError(format!(
             "these streams cannot be moved to a remaining node ({}); nothing was changed; change their placement \
              or max_bytes, make room or add a node, and run the command again",
-            unmovable.join("; ")
+            join_bounded(&unmovable, "; ")
         )))
     }
 

@@ -41,6 +41,11 @@ impl StreamInventoryGatherer {
             store_generations: self.store_generations(),
             acknowledgement: self.acknowledgement(AcknowledgedLoss::Messages),
         };
+        if let Some(document) = &self.observed.borrow().share.document {
+            let document = document.content();
+            let latest = document.acknowledgement(AcknowledgedLoss::Planned);
+            history.forget_accepted_losses(latest, |stream| document.accepted_loss_of(stream));
+        }
         let known = history.rollbacks.clone();
         history.observe(inventory, &evidence, Instant::now());
         let new = history.rollbacks.iter().filter(|(stream, rollback)| known.get(*stream) != Some(rollback));

@@ -53,8 +53,8 @@ pub type StreamHealthReceiver = watch::Receiver<Option<StreamHealthReport>>;
 struct StreamChangeIndicators {
     is_monitoring_node: bool,
     routed_peers: Vec<String>,
-    acknowledgement: u64,
     is_command_running: bool,
+    acknowledgements: [u64; 2],
     meta_leader: Option<String>,
     local_streams: Option<u64>,
     /// Whether the file store and the memory store are nearly full, and whether they are full.
@@ -73,8 +73,9 @@ impl StreamChangeIndicators {
         Self {
             is_monitoring_node: is_serving && (rank < MONITORING_NODES || monitor.has_rollback()),
             routed_peers,
-            acknowledgement: monitor.gatherer.acknowledgement(AcknowledgedLoss::Messages),
             is_command_running: monitor.gatherer.observed.borrow().share.is_command_running(),
+            acknowledgements: [AcknowledgedLoss::Messages, AcknowledgedLoss::Planned]
+                .map(|loss| monitor.gatherer.acknowledgement(loss)),
             meta_leader: snapshot.cluster.leader.clone(),
             local_streams: usage.map(|usage| usage.streams),
             store_pressure: usage

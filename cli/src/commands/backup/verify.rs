@@ -12,6 +12,7 @@ use forest_core::platform::{self, OperatingSystem};
 use forest_core::reason::Reason;
 use forest_core::rpc::{SUBCOMMAND, VerifySnapshots};
 use forest_core::signed_document::{DocumentRejection, OperatorPublicKey};
+use forest_core::streams::format_name_list;
 use forest_core::streams::restore::SnapshotVerification;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -177,8 +178,10 @@ impl VerifyBackupArgs {
         let error = if damaged.is_empty() {
             backup.incompleteness().filter(|_| self.content.stream.is_empty())
         } else {
-            let message =
-                format!("these streams of backup {id} failed the verification: {}", damaged.join(", "));
+            let message = format!(
+                "these streams of backup {id} failed the verification: {}",
+                format_name_list(&damaged)
+            );
             Some(BackupError::new(Reason::BackupCorrupt, message))
         };
         // A check of `latest` must not pass because an older backup is sound.

@@ -108,3 +108,22 @@ fn repeated_creation_does_not_explain_a_step_backwards_but_being_a_mirror_does()
     old.settings.as_mut().unwrap().mirror = Some("ORIGIN".to_owned());
     assert_eq!(count(&old), 0);
 }
+
+#[test]
+fn accepted_loss_covers_only_the_named_stream_and_only_once() {
+    let evidence = StreamHistoryEvidence::default();
+    let old = orders("+", 100, 0);
+    // The acceptance arrives before the loss is seen, while it is suspected, or after it is confirmed.
+    for readings in [0, 1, 3] {
+        let mut history = history_at_200("+");
+        observe(&mut history, &evidence, &vec![&old; readings]);
+        let mut other = history.clone();
+        other.forget_accepted_losses(1, |name| u64::from(name == "OTHER"));
+        assert_eq!(observe(&mut other, &evidence, &[&old; 3]).len(), 1);
+
+        history.forget_accepted_losses(1, |name| u64::from(name == "ORDERS"));
+        assert_eq!(observe(&mut history, &evidence, &[&old; 3]), [""; 0]);
+        history.forget_accepted_losses(2, |name| u64::from(name == "ORDERS"));
+        assert_eq!(observe(&mut history, &evidence, &[&orders("+", 50, 0); 3]).len(), 1);
+    }
+}

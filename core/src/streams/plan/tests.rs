@@ -322,3 +322,13 @@ fn stop_loses_what_is_only_in_memory_however_many_replicas_it_has() {
     let with_worker = InventoryStream { consumers: vec![worker], ..stream("S", "+++") };
     assert_eq!(kinds("+++", with_worker, &stop), [Lost]);
 }
+
+#[test]
+fn refusal_counts_most_of_many_lost_streams_and_the_plan_lists_them_all() {
+    let streams = (0..300).map(|n| stream(&format!("S{n}"), "+")).collect();
+    let removal = ServerOperation::Remove { nodes: vec!["n1".to_owned()] };
+    let plan = DataSafetyPlan::new(&forest("+", streams), &removal);
+    let refusal = plan.approve(false).unwrap_err().to_string();
+    assert!(refusal.len() < 1500 && refusal.contains("292 more"), "{refusal}");
+    assert!(plan.render().contains("S299"));
+}

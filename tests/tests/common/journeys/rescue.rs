@@ -5,7 +5,7 @@ use forest_tests::cloud::cli_host::wait_for_output;
 use forest_tests::command::RunningCommand;
 use forest_tests::nats;
 use forest_tests::wait::{wait_for_value, wait_until};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::agreement::{Journey, doctor_findings};
 use super::commands::wait_for_replicated_mqtt_feeds;
@@ -19,6 +19,8 @@ pub(super) fn rescue_keeps_the_survivors_data(journey: &mut Journey) {
     let (survivor, lost) = choose_majority(forest);
     let rescue = rescue_command(&lost);
     assert_refused(forest, &rescue, "node_alive");
+    let placement = json!({"tags": [format!("node:{}", lost[0].id)]});
+    forest.connect().request("STREAM.CREATE.DOOMED", &json!({"name": "DOOMED", "placement": placement}));
     lost.iter().for_each(|node| forest.destroy(node));
 
     let finding = wait_for_advice(forest, &format!("`morpheus {rescue}`"));
@@ -32,8 +34,12 @@ pub(super) fn rescue_keeps_the_survivors_data(journey: &mut Journey) {
     assert_refused(forest, rescue.trim_end_matches("--accept-data-loss"), "data_at_risk");
     assert!(lost.iter().all(|node| !forest.state_dir(node).exists()));
 
-    forest.run_ok(&rescue);
+    let rescued = forest.run_ok(&rescue);
 
+    let emptied = rescued["emptied_streams"].as_array().unwrap();
+    assert!(emptied.contains(&json!("DOOMED")), "{rescued:#}");
+    assert!(!emptied.contains(&json!(SINGLE_STREAM)) && !emptied.contains(&json!(REPLICATED_STREAM)));
+    forest.delete_streams(&["DOOMED"]);
     assert_eq!(forest.nodes(), [survivor]);
     let doctor = forest.run("doctor grove").json();
     assert!(doctor["notes"].to_string().contains("quorum is lowered"), "{doctor:#}");

@@ -22,7 +22,7 @@ use crate::config::operator_key;
 use crate::error::CliError;
 use crate::execute::{ExecutionOptions, ExecutionResults, Executor};
 use crate::machines::Provider;
-use crate::machines::context::CliCommandContext;
+use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::machines::cost::MonthlyCost;
 use crate::machines::discovery::LocatedForest;
 use crate::observe::backup::backups_of_created_streams;
@@ -415,6 +415,24 @@ impl ChangeReport {
     pub(super) fn into_result(self) -> CliCommandResult {
         CliCommandResult::new(&self, &self.text).with_error(self.error)
     }
+}
+
+/// Moves a built-in share whose host is down, for a command that signs a document without the planner.
+///
+/// # Errors
+/// Fails if the share cannot move, or if the operator does not confirm the move.
+pub(super) async fn move_unavailable_share(
+    opened: &OpenedForest,
+    cx: &CliCommandContext<'_>,
+) -> Result<(), CliError> {
+    let share = opened.provider.registry_client();
+    if !share.is_built_in() || share.outage().is_none() {
+        return Ok(());
+    }
+    let mut change =
+        Change::open(&opened.provider, &opened.record.id, cx, ExecutionOptions::default()).await?;
+    change.target.needs_share = true;
+    change.run().await?.error.map_or(Ok(()), Err)
 }
 
 /// Returns how to update the file from which the forest was applied, if there is one and `document` differs from the

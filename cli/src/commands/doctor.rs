@@ -93,6 +93,7 @@ impl DoctorArgs {
     ) -> Result<CliCommandResult, CliError> {
         let provider = &opened.provider;
         if self.acknowledge {
+            Box::pin(super::change::move_unavailable_share(&opened, cx)).await?;
             acknowledge_losses(&opened.locate().await, cx.ui).await?;
         }
         let AuditedForest { forest, registry, probes, reading, audit } = AuditedForest::read(&opened).await?;

@@ -13,7 +13,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use self::recover::Recovery;
-use super::change::ensure_key;
+use super::change::{ensure_key, move_unavailable_share};
 use crate::clients::ingress::refresh_client_contexts;
 use crate::commands::change::ChangeReport;
 use crate::commands::revoke::exposure::{self, ExposedSecret, FormerInsider};
@@ -258,6 +258,9 @@ impl ForestOperatorCommand {
         let OpenedForest { provider, record, .. } = &opened;
         let id = &record.id;
         let share = provider.registry_client();
+        if !dry_run && matches!(self, Self::Add { .. } | Self::Remove { .. } | Self::Sign { .. }) {
+            Box::pin(move_unavailable_share(&opened, cx)).await?;
+        }
         let forest = opened.locate().await;
         if let Self::List { .. } = self {
             return Ok(

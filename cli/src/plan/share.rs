@@ -22,7 +22,7 @@ impl Planner<'_> {
             return Ok(());
         };
         let changes_members = observed.drift.is_some() || target.is_planting() || !target.leaving.is_empty();
-        let needs_share = !self.plan.operations.is_empty() || self.needs_signature();
+        let needs_share = target.needs_share || !self.plan.operations.is_empty() || self.needs_signature();
         if needs_share && observed.share_outage.is_some() || changes_members && self.is_cut_off(&host) {
             let Some(to) = self.move_unavailable_share(&host)? else { return Ok(()) };
             host = to;

@@ -28,6 +28,8 @@ pub(crate) struct Target {
     pub(crate) rolls_server_config: bool,
     /// Whether a fork of the signed document is resolved instead of refused.
     pub(crate) resolves_fork: bool,
+    /// Whether the command writes to the share after this plan, so that an unavailable one must move.
+    pub(crate) needs_share: bool,
     pub(super) upgrade: Option<BinaryUpgrade>,
     pub(super) file_deployment: Option<FileDeployment>,
     /// The nodes whose engines are to restart.
@@ -54,6 +56,7 @@ impl Target {
             applies_settings: false,
             rolls_server_config: false,
             resolves_fork: false,
+            needs_share: false,
             upgrade: None,
             file_deployment: None,
             restarted: Vec::new(),

@@ -1,14 +1,16 @@
-//! A plant over ssh that fails or is interrupted.
+//! A plant over ssh that fails or is interrupted, and a built-in share that loses its host.
 
 use std::fs;
 
 use forest_tests::command::RunningCommand;
+use forest_tests::ssh::SimulatedSshMachines;
 use forest_tests::wait::wait_until;
 use serde_json::Value;
 
+use crate::common::built_in_share::assert_moved_to;
 use crate::common::ssh::{
-    assert_uninstalled, dir_entry_names, machines_with_share, plant_command, read_registry, run_morpheus,
-    run_plant,
+    assert_uninstalled, dir_entry_names, machines_with_share, plant_command, read_registry,
+    retry_until_success, run_morpheus, run_plant,
 };
 
 #[test]
@@ -50,4 +52,22 @@ fn cluster_creation_over_ssh_resumes_after_a_kill_and_refuses_machines_of_anothe
     // Run the commands of the guide.
     let _ = machines.run(2, "forest-agent uninstall && rm /etc/morpheus/agent.yaml").assert_exit_code(0);
     let _ = run_plant(&machines, &format!("{elm} --dry-run")).assert_exit_code(0);
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn commands_without_a_planned_change_move_a_built_in_share_whose_host_is_down() {
+    let mut machines = SimulatedSshMachines::without_config(3);
+    run_plant(&machines, "plant ssh ops@m1 ops@m2 ops@m3 --name grove --yes").assert_exit_code(0);
+
+    // Both commands also report the dead node, so only the moves are checked.
+    machines.kill(1);
+    println!("{:?}", run_morpheus(&machines, "doctor grove --acknowledge --yes"));
+    assert_moved_to(&machines, 2, &[2, 3]);
+
+    machines.power_on(1);
+    retry_until_success(&machines, "status grove");
+    machines.kill(2);
+    println!("{:?}", run_morpheus(&machines, "auth operator sign grove --yes"));
+    assert_moved_to(&machines, 1, &[1, 3]);
 }

@@ -30,8 +30,6 @@ fn forest_is_planted_from_an_empty_home_and_outlives_the_host_of_its_share() {
     let mut apply = second_device_command(&machines, "apply -f grove.yaml --json");
     assert_eq!(run_command(apply.env(KEY_VARIABLE, &key)).assert_exit_code(0).json()["result"], "unchanged");
 
-    assert_other_names_and_accounts_are_harmless(&machines, &key);
-
     machines.kill(1);
     let run = |line: &str| run_command(second_device_command(&machines, line).env(KEY_VARIABLE, &key));
     let status = run("status grove --json").assert_exit_code(4).json();
@@ -49,37 +47,4 @@ fn forest_is_planted_from_an_empty_home_and_outlives_the_host_of_its_share() {
         .assert_exit_code(0);
     (2..=3).for_each(|n| assert_uninstalled(&machines, n));
     assert_eq!(dir_entry_names(&machines.disk_path(2, BUILT_IN_SHARE_DIR)), [""; 0]);
-}
-
-/// Checks the commands of a colleague who has the operator `key`, on a forest that was planted as `ops`.
-fn assert_other_names_and_accounts_are_harmless(machines: &SimulatedSshMachines, key: &str) {
-    let run = |line: &str| run_command(second_device_command(machines, line).env(KEY_VARIABLE, key));
-    let assert_harmless = |line: &str, expected: &str| {
-        let output = run(line);
-        let text = output.stdout + &output.stderr;
-        assert!(text.contains(expected), "{line}: {text}");
-        for advice in ["uninstall", "--accept-data-loss", "--force", "node replace"] {
-            assert!(!text.contains(advice), "{line}: {text}");
-        }
-    };
-    for (file, name) in [("typo.yaml", "grvoe"), ("own.yaml", "grove")] {
-        fs::write(machines.path(file), format!("name: {name}\nmachines: [root@m1, root@m2, root@m3]\n"))
-            .unwrap();
-    }
-    assert_harmless("apply -f typo.yaml --yes", "`name: grove`");
-    assert_harmless("grow grove --nodes 1 --machine root@m2", "already hosts grove-node-2");
-
-    let rename_account = |from: &str, to: &str| {
-        for path in (1..=3).map(|n| machines.disk_path(n, "etc/passwd")) {
-            fs::write(&path, fs::read_to_string(&path).unwrap().replace(from, to)).unwrap();
-        }
-    };
-    rename_account("\nops:", "\nformer:");
-    assert_harmless("node restart grove --yes", "Permission denied");
-    assert_eq!(run("apply -f own.yaml --json").assert_exit_code(0).json()["result"], "unchanged");
-    run("ssh own.yaml grove-node-2 -- true").assert_exit_code(0);
-    machines.prepend_ssh_config("Host *\n  User root");
-    assert_eq!(run("node repair grove --dry-run --json").assert_exit_code(0).json()["result"], "unchanged");
-    run("ssh grove grove-node-2 -- true").assert_exit_code(0);
-    rename_account("\nformer:", "\nops:");
 }

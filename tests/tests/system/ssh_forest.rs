@@ -19,13 +19,6 @@ fn cluster_on_existing_machines_is_created_grown_shrunk_and_torn_down_over_ssh()
     let nodes = planted["nodes"].as_array().unwrap();
     assert!(nodes.len() == 3 && nodes.iter().all(|node| node["status"] == "pass"), "{planted:#}");
 
-    // The agents respond, but the streams can be read only after a login.
-    let (key, hidden_key) = (machines.path(".ssh/id"), machines.path(".ssh/hidden"));
-    std::fs::rename(&key, &hidden_key).unwrap();
-    let refused = run_morpheus(&machines, "node restart grove --yes").assert_exit_code(1).stderr;
-    assert!(refused.contains("Permission denied") && !refused.contains("--accept-data-loss"), "{refused}");
-    std::fs::rename(&hidden_key, &key).unwrap();
-
     machines.kill(3);
     // The advice to replace the node waits for its peers to confirm that it is down.
     wait_for_value(

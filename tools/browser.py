@@ -167,7 +167,7 @@ def check_pages(browser, url, node_ip, pictures, large_page, kill_command):
     take_screenshots(browser, pictures, "healthy", "light")
 
     subprocess.run(kill_command, shell=True, check=True)
-    outage = ["2 of 3 nodes up", "grove-node-2 unreachable for", "all streams available", "1 of 3 up"]
+    outage = ["2 of 3 nodes up", "grove-node-2: the node is unreachable", "all streams available", "1 of 3 up"]
     browser.wait_for_text(*outage, "under-replicated", "a replica that is not running")
     failures += inspect(browser, "dead node")
     take_screenshots(browser, pictures, "dead-node", "dark")

@@ -1,7 +1,7 @@
 //! morpheus: plants, grows, watches and tears down forests of NATS servers.
 //!
 //! A command is a function from its arguments to an output or an error. Decisions are made in pure functions
-//! (`plan`, `observe::report`), and only `ui` prints. Only [`main`] reads the process environment. This crate
+//! (`plan`, the diagnosis), and only `ui` prints. Only [`main`] reads the process environment. This crate
 //! never imports the agent: it runs it as a separate process and queries it over HTTP.
 #![expect(
     unreachable_pub,

@@ -1,14 +1,13 @@
 //! The body of `GET /health`, which forest-agent writes and morpheus reads.
 //!
 //! The format is `application/health+json` (draft-inadarei-api-health-check). Every key is always present, except
-//! `reason`, `peers`, `output` and `not_current` in a check.
+//! `reason`, `since`, `remedy`, `peers`, `output` and `not_current` in a check.
 
-mod aggregate;
 mod backup;
 mod crash;
-mod headline;
 mod jetstream;
 mod monitoring;
+mod roles;
 mod schema;
 mod status;
 mod step;
@@ -17,6 +16,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::{Index, IndexMut};
 
+use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -26,18 +26,16 @@ use crate::id::{ForestId, NodeId};
 use crate::reason::{Reason, ReceivedReasonCode};
 use crate::server_config::ServerConfigProgress;
 use crate::signed_document::{DocumentSummary, SignedDocumentVersion};
+use crate::suggested_command::fill_placeholder;
 use crate::time::Rfc3339Schema;
 
-pub use aggregate::{forest_status, nimsforest_status, role_labels};
 pub use backup::BackupHealthReport;
 pub use crash::EngineCrashReport;
-pub use headline::{
-    CONSEQUENCES_OF_AN_OUTAGE, ForestHeadline, NodeObservation, forest_headline, unreachable_seconds,
-};
 pub use jetstream::{JetStreamUsageReport, LowDiskReport};
 pub use monitoring::{
     ForestProblem, NotificationReport, NotificationStage, NotifiedProblem, ScheduledVerificationReport,
 };
+pub use roles::role_labels;
 pub use status::HealthStatus;
 pub use step::{AgentStep, ReconcileStepName};
 
@@ -493,6 +491,14 @@ pub struct ReportedHealthCheckResult {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "ReceivedReasonCode")]
     pub reason: Option<ReceivedReasonCode>,
+    /// The time since which the check has not passed, if the agent knows it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Rfc3339Schema")]
+    pub since: Option<Timestamp>,
+    /// The advice at the end of `output`. Only set if it is not the usual one for the reason code.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    pub remedy: Option<String>,
     /// The state of each peer. Only set for `peers:reachable`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Vec<PeerConnectivityReport>")]
@@ -527,6 +533,20 @@ pub struct PeerConnectivityReport {
 }
 
 impl ReportedHealthCheckResult {
+    /// Returns the reason, if the check has one that this build knows.
+    #[must_use]
+    pub fn known_reason(&self) -> Option<Reason> {
+        self.reason.as_ref()?.known()
+    }
+
+    /// Returns the output of a node of `forest` without the advice at its end.
+    #[must_use]
+    pub fn cause(&self, forest: &str) -> &str {
+        let advice = self.remedy.as_deref().or(self.known_reason().map(Reason::remedy)).unwrap_or_default();
+        let suffix = format!("; {}", fill_placeholder(advice, "FOREST", forest));
+        self.output.strip_suffix(&suffix).unwrap_or(&self.output)
+    }
+
     /// Returns whether the health check reports `reason`.
     #[must_use]
     pub fn has_reason(&self, reason: Reason) -> bool {
@@ -556,6 +576,12 @@ impl ReportedHealthCheckResult {
 }
 
 impl HealthReport {
+    /// Returns what the node reports about its peers.
+    #[must_use]
+    pub fn peers(&self) -> &[PeerConnectivityReport] {
+        self.checks[HealthCheckName::PeersReachable].peers.as_deref().unwrap_or_default()
+    }
+
     /// Returns whether all health checks are [settled](ReportedHealthCheckResult::is_settled), so that further waiting would not
     /// improve the report.
     #[must_use]
@@ -578,6 +604,8 @@ mod tests {
             observed_unit: "pid".to_owned(),
             output: String::new(),
             reason: None,
+            since: None,
+            remedy: None,
             peers: None,
             not_current: Vec::new(),
         }

@@ -109,8 +109,7 @@ reasons! {
     ShareNotMounted = "share_not_mounted", "start the agent with `forest-agent run`, which mounts the share";
     /// The member that keeps the built-in share does not serve it. Streams keep working.
     ShareHostUnreachable = "share_host_unreachable",
-        "bring that node back and allow TCP port 8223 between the nodes, or move the share with `morpheus node repair FOREST`; \
-         if all machines are lost, run `morpheus teardown FOREST --force` and restore a backup";
+        "allow TCP port 8223 between the nodes, and run `morpheus node repair FOREST`, which starts that node or moves the share";
     /// A move of the built-in share has begun, and a majority of the members has yet to confirm it.
     ShareMoving = "share_moving", "unless a command is still running, finish the move with `morpheus node repair FOREST`";
 
@@ -730,6 +729,16 @@ reasons! {
     Busy = "busy", "wait for the other command to finish";
     /// A command that changes the forest has not finished, and is no longer running.
     OperationInterrupted = "operation_interrupted", "`morpheus doctor FOREST` shows how to finish or cancel it";
+    /// A member is half added or half removed, although no operation is unfinished.
+    MembershipUnfinished = "membership_unfinished", "`morpheus doctor FOREST` shows how to finish the change";
+    /// A server or a directory of the forest belongs to no node.
+    OrphanedMachine = "orphaned_machine", "run `morpheus node repair FOREST`, which deletes it unless it is in use";
+    /// The nodes run different engines or versions.
+    VersionSkew = "version_skew", "`morpheus doctor FOREST` shows the upgrade that aligns them";
+    /// No process of a local forest is running.
+    ForestStopped = "forest_stopped", "run `morpheus node start FOREST`";
+    /// `morpheus doctor` has found no problem, but could not confirm that every stream and consumer works.
+    StateUnknown = "state_unknown", "see their state with `morpheus stream list FOREST --consumers`, and check again in a minute";
     /// A required binary was not found.
     BinaryMissing = "binary_missing", "install it, or specify its path";
     /// A binary is not the engine that the forest runs, such as a nats-server in place of NimsForest.
@@ -1003,7 +1012,9 @@ mod tests {
     #[test]
     fn no_fixed_remedy_advises_removing_another_node() {
         for reason in Reason::ALL {
-            for command in ["morpheus node replace", "morpheus shrink", "forest-agent forget", "--rescue"] {
+            for command in
+                ["morpheus node replace", "morpheus shrink", "forest-agent forget", "FOREST --force"]
+            {
                 assert!(!reason.remedy().contains(command), "{reason}: {}", reason.remedy());
             }
         }

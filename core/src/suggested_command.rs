@@ -169,6 +169,17 @@ pub fn equivalent_for_unmanaged_forest(line: &str, forest: &str) -> Option<Adapt
     Some(AdaptedCommand { line: format!("sudo {command}"), remark: Some(format!("on {place}")) })
 }
 
+/// Adapts a message from the agent of `node`, so that the forest-agent commands in it can be run with morpheus.
+#[must_use]
+pub fn for_node(message: &str, node: &str) -> String {
+    adapt_commands(message, |command| {
+        let is_for_node = command.is_instruction && command.line.starts_with("forest-agent ");
+        // The daemon would end with the session.
+        (is_for_node && command.line != "forest-agent run")
+            .then(|| format!("morpheus ssh FOREST {} -- {}", quote_if_needed(node), command.line).into())
+    })
+}
+
 /// Quotes `word` so that a POSIX shell reads it as one literal argument.
 #[must_use]
 pub fn quote(word: &str) -> String {

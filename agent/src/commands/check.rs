@@ -355,6 +355,8 @@ mod tests {
     #[test]
     fn dry_run_predicts_failure_for_a_setup_step_that_the_running_agent_reports_as_failing() {
         let check = |reason: Option<Reason>| ReportedHealthCheckResult {
+            since: None,
+            remedy: None,
             status: if reason.is_some() { HealthStatus::Warn } else { HealthStatus::Pass },
             time: String::new(),
             observed_value: serde_json::Value::Null,

@@ -1,8 +1,8 @@
 //! Collects the health of the whole forest with one request.
 //!
-//! Every agent subscribes to a subject in the system account through its local server. NimsForest's servers have no
-//! user in that account, so there each agent is queried over HTTP. A node that does not respond in time is reported as
-//! unreachable, and one that is known to be down is not waited for.
+//! Every agent subscribes to a subject in the system account through its local server. An agent that does not respond there
+//! is queried over HTTP, as are all beside NimsForest, whose servers have no user in that account. A node that does not
+//! respond in time is reported as unreachable, and one that is known to be down is not waited for.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -123,18 +123,18 @@ impl NatsHealthReportExchange {
         let mut responses: BTreeMap<_, _> = peers.clone().map(|node| (node.id, None)).collect();
         responses.insert(local.report.node_id.clone(), Some(local));
         if has_system_user {
-            // If the request fails, the other nodes are reported as unreachable.
-            let _ = self.query_over_nats(&mut responses).await;
-        } else {
-            // Over HTTP, an agent responds even if its server is down.
-            let silent = self.peers_where(PeerReachabilityResult::is_silent);
-            let document = self.observed.borrow().share.document.clone();
-            let queries = peers.filter(|node| !silent.contains(node.id.as_str())).filter_map(|node| {
-                let agent = agent_client::AgentEndpoint::of_peer(&node, document.as_ref()?.content())?;
-                Some(query_over_http(node, agent))
-            });
-            responses.extend(join_all(queries).await);
+            self.query_over_nats(&mut responses).await;
         }
+        // Over HTTP, an agent responds even if its server is down, and only its report says why.
+        let silent = self.peers_where(PeerReachabilityResult::is_silent);
+        let document = self.observed.borrow().share.document.clone();
+        let missing =
+            peers.filter(|node| responses[&node.id].is_none() && !silent.contains(node.id.as_str()));
+        let queries = join_all(missing.filter_map(|node| {
+            let agent = agent_client::AgentEndpoint::of_peer(&node, document.as_ref()?.content())?;
+            Some(query_over_http(node, agent))
+        }));
+        responses.extend(queries.await);
         responses
     }
 }

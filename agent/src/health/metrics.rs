@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use std::fmt;
 use std::sync::atomic::AtomicU64;
 
+use forest_core::diagnosis::Problem;
 use forest_core::health::{
     EngineLoad, HealthCheckName, HealthReport, HealthStatus, JetStreamUsageReport, NimsforestRole,
     PeerConnectivityReport,
@@ -60,6 +61,12 @@ struct StreamProblemMetricLabels {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct ProblemMetricLabels {
+    reason: String,
+    status: &'static str,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct PeerMetricLabels {
     peer: String,
 }
@@ -75,8 +82,12 @@ struct ReconcileOutcomeMetricLabels {
     outcome: &'static str,
 }
 
-/// Renders all metrics, from `report` and the `snapshot` of which it was made.
-pub fn render_metrics(report: &HealthReport, snapshot: &NodeStatusSnapshot) -> Result<String, fmt::Error> {
+/// Renders all metrics, from `report`, the `snapshot` of which it was made, and the forest's `problems`.
+pub fn render_metrics(
+    report: &HealthReport,
+    snapshot: &NodeStatusSnapshot,
+    problems: &[Problem],
+) -> Result<String, fmt::Error> {
     let mut registry = Registry::with_prefix(PREFIX);
     register_agent_metrics(&mut registry, report);
     register_check_metrics(&mut registry, report);
@@ -86,6 +97,7 @@ pub fn render_metrics(report: &HealthReport, snapshot: &NodeStatusSnapshot) -> R
     register_peer_metrics(&mut registry, report);
     register_step_metrics(&mut registry, &snapshot.step_stats);
     register_host_metrics(&mut registry, report);
+    register_problem_metrics(&mut registry, problems);
     let help = "1 if a command that changes the forest is unfinished and no longer runs, otherwise 0";
     let is_interrupted = f64::from(u8::from(snapshot.cluster.has_interrupted_operation));
     register_gauge(&mut registry, "operation_interrupted", help, Some(is_interrupted));
@@ -137,6 +149,16 @@ fn register_agent_metrics(registry: &mut Registry, report: &HealthReport) {
     registry.register("role", "1 for this node's current NimsForest role, 0 for the other roles", roles);
     let status = Some(status_value(report.status));
     register_gauge(registry, "health_status", "Overall health of this node: 0 pass, 1 warn, 2 fail", status);
+}
+
+fn register_problem_metrics(registry: &mut Registry, problems: &[Problem]) {
+    let counts = Family::<ProblemMetricLabels, Gauge>::default();
+    for Problem { reason, status, .. } in problems {
+        counts
+            .get_or_create(&ProblemMetricLabels { reason: reason.to_string(), status: status.as_str() })
+            .inc();
+    }
+    registry.register("problems", "Problems of the whole forest, without their symptoms", counts);
 }
 
 fn register_backup_metrics(registry: &mut Registry, report: &HealthReport) {

@@ -9,6 +9,7 @@ mod caller;
 mod conn_limit;
 pub mod fanout;
 mod forest_cache;
+mod forest_state;
 pub mod member_tls;
 pub mod metrics;
 mod nats_metrics;

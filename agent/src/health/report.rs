@@ -153,6 +153,8 @@ pub fn redact_peer_report(report: HealthReport, trust: HttpCallerTrustLevel) -> 
 /// Removes versions, log lines, pids, users, stream names and addresses from a health report. The node's own address is
 /// removed too, because it may be a private one that the caller did not use.
 fn strip_private_fields(mut report: HealthReport) -> HealthReport {
+    // Specific advice may contain a path.
+    report.checks.iter_mut().for_each(|check| check.remedy = None);
     report.release_id = None;
     report.engine.version = None;
     // The digest of a published binary identifies its version.
@@ -219,6 +221,8 @@ fn build_checks(
             observed_unit: name.unit().to_owned(),
             output: output.clone(),
             reason: result.reason.map(Into::into),
+            since: result.since,
+            remedy: result.remedy_override.clone(),
             peers: result.peers.as_ref().map(|peers| peer_reports(peers, snapshot, now)),
             not_current: result.not_current.clone(),
         };
@@ -271,6 +275,7 @@ fn build_checks(
             check.status =
                 if name.is_fatal() { HealthStatus::Fail } else { check.status.max(HealthStatus::Warn) };
             check.reason = Some(Reason::Stale.into());
+            check.remedy = None;
             let previous_output = if output.is_empty() { "passed" } else { output };
             check.output =
                 format!("last checked {} s ago; previous result: {previous_output}", age.as_secs());

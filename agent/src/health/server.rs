@@ -15,7 +15,8 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Extension, Json, Router, middleware};
 use backon::{BackoffBuilder, ExponentialBuilder};
-use forest_core::health::{CONTENT_TYPE, HealthCheckName, HealthReport, HealthStatus, NodeObservation};
+use forest_core::diagnosis::{ForestState, diagnose};
+use forest_core::health::{CONTENT_TYPE, HealthReport, HealthStatus};
 use forest_core::id::NodeId;
 use forest_core::output::{
     AgentEventLogEntry, AgentEventsResponse, AgentIdentity, ErrorOutput, ForestHealthResponse,
@@ -23,8 +24,7 @@ use forest_core::output::{
 };
 use forest_core::reason::Reason;
 use forest_core::status_page::widgets::MessageRenderer;
-use forest_core::status_page::{StatusPage, StatusPageNode, StatusPageServer};
-use forest_core::streams::StreamHealthReport;
+use forest_core::status_page::{StatusPage, StatusPageServer};
 use forest_core::suggested_command::fill_placeholder;
 use futures::{Stream, StreamExt as _, stream};
 use jiff::Timestamp;
@@ -38,6 +38,7 @@ use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::health::accept::{HealthListenerLimits, accept, listen};
 use crate::health::caller::HttpCaller;
 use crate::health::forest_cache::ForestHealthCache;
+use crate::health::forest_state::{forest_state, is_watching};
 use crate::health::metrics::{self, render_metrics};
 use crate::health::report_cache::HealthReportCache;
 use crate::health::tls::TlsAcceptorCache;
@@ -224,7 +225,11 @@ async fn get_metrics(
     let report = build_report(&snapshot, trust, Instant::now(), Timestamp::now());
     let accepts = headers.get(header::ACCEPT).and_then(|types| types.to_str().ok()).unwrap_or_default();
     let wants_plain = accepts.contains("text/plain") && !accepts.contains("application/openmetrics-text");
-    let (content_type, own) = match render_metrics(&report, &snapshot) {
+    let problems = match is_watching(&snapshot) {
+        true => diagnose(&state_of(&snapshot, &*state.forest_cache.get().await)).problems,
+        false => Vec::new(),
+    };
+    let (content_type, own) = match render_metrics(&report, &snapshot, &problems) {
         Ok(text) if wants_plain => (metrics::PROMETHEUS_CONTENT_TYPE, metrics::to_prometheus_text(&text)),
         Ok(text) => (metrics::CONTENT_TYPE, text),
         Err(err) => return (StatusCode::INTERNAL_SERVER_ERROR, err.to_string()).into_response(),
@@ -318,50 +323,44 @@ async fn get_page(State(state): State<HealthHandlerState>, caller: HttpCaller) -
         report: redact_peer_report(health.report.clone(), trust),
         events: redact_events(trust, health.events.clone()),
     };
-    let redacted: Vec<_> =
-        health_by_node.iter().map(|(node, health)| (node.as_str(), health.as_ref().map(redact))).collect();
+    let redacted: BTreeMap<_, _> =
+        health_by_node.iter().map(|(node, health)| (node.clone(), health.as_ref().map(redact))).collect();
     let forest = snapshot.agent.forest.as_str();
     let adapt = |message: &str, _: Option<&str>| fill_placeholder(message, "FOREST", forest);
+    let forest_state = state_of(&snapshot, &redacted);
+    let mut diagnosis = diagnose(&forest_state);
+    // The record of an operation names a user and a host, and its error can name anything.
+    for problem in
+        diagnosis.problems.iter_mut().filter(|problem| problem.has_reason(Reason::OperationInterrupted))
+    {
+        if trust == HttpCallerTrustLevel::Untrusted {
+            "a command that changes the forest was interrupted".clone_into(&mut problem.message);
+            problem.symptoms.clear();
+        }
+    }
     let mut page = StatusPage {
-        forest,
+        state: forest_state,
+        diagnosis,
         messages: MessageRenderer { adapt: &adapt },
         server: StatusPageServer::Agent(snapshot.agent.node.as_str()),
-        nodes: Vec::new(),
         events: Vec::new(),
         now: Timestamp::now(),
     };
     for (name, health) in &redacted {
-        let observation = match health {
-            Some(health) => NodeObservation::Reported(&health.report),
-            None if is_reached_by_peers(name, &health_by_node) => NodeObservation::Responding,
-            None => NodeObservation::Silent,
-        };
-        page.nodes.push(StatusPageNode { name, observation, error: None });
-        page.events.extend(health.iter().flat_map(|health| &health.events).map(|event| (*name, event)));
+        page.events
+            .extend(health.iter().flat_map(|health| &health.events).map(|event| (name.as_str(), event)));
     }
     page.to_http_response().into_response()
 }
 
-/// Returns whether all nodes that report on `node` reach its server, which keeps running if only its agent dies.
-fn is_reached_by_peers(node: &str, health_by_node: &BTreeMap<NodeId, Option<NodeHealth>>) -> bool {
-    let mut sightings = health_by_node
-        .values()
-        .flatten()
-        .flat_map(|health| health.report.checks[HealthCheckName::PeersReachable].peers.iter().flatten())
-        .filter(|peer| peer.node_id == node)
-        .peekable();
-    sightings.peek().is_some() && sightings.all(|peer| peer.route && peer.tcp)
-}
-
-/// Returns the overall status of the forest, computed as in `morpheus status`.
-fn forest_status(health_by_node: &BTreeMap<NodeId, Option<NodeHealth>>) -> HealthStatus {
-    let reports = health_by_node.values().map(|health| health.as_ref().map(|health| &health.report));
-    let statuses: Vec<_> = reports.clone().map(|report| report.map(|report| report.status)).collect();
-    let streams = StreamHealthReport::select(health_by_node.values().flatten().map(|health| &health.report));
-    let streams = streams.map_or(HealthStatus::Pass, |(_, health)| health.forest_status());
-    forest_core::health::forest_status(&statuses)
-        .max(forest_core::health::nimsforest_status(reports))
-        .max(streams)
+fn state_of<'a>(
+    snapshot: &'a NodeStatusSnapshot,
+    nodes: &'a BTreeMap<NodeId, Option<NodeHealth>>,
+) -> ForestState<'a> {
+    forest_state(
+        snapshot,
+        nodes.iter().map(|(node, health)| (node.as_str(), health.as_ref().map(|health| &health.report))),
+    )
 }
 
 /// `GET /streams`: the current inventory of the forest's streams and consumers, for trusted callers only.
@@ -398,7 +397,7 @@ async fn get_forest(
     let health_by_node = state.forest_cache.get().await;
     let unreachable: Vec<_> =
         health_by_node.iter().filter(|(_, health)| health.is_none()).map(|(node, _)| node.clone()).collect();
-    let status = forest_status(&health_by_node);
+    let status = diagnose(&state_of(&snapshot, &health_by_node)).status;
     let nodes: Vec<_> = health_by_node
         .iter()
         .map(|(node, health)| {

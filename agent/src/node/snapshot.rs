@@ -17,6 +17,7 @@ use forest_core::reason::Reason;
 use forest_core::server_config::ServerConfigProgress;
 use forest_core::signed_document::{OperatorPublicKey, SignedDocumentVersion};
 use forest_core::spec::ForestSpec;
+use jiff::Timestamp;
 use tokio::sync::watch;
 
 use crate::fault::Fault;
@@ -135,7 +136,10 @@ impl ClusterStatusSnapshot {
     pub fn next_unreachable_since(&self, checks: &CheckResults, now: Instant) -> BTreeMap<String, Instant> {
         let peers = checks[HealthCheckName::PeersReachable].peers.iter().flatten();
         let since = |node: &str| self.unreachable_since.get(node).copied().unwrap_or(now);
-        peers.filter(|peer| !peer.reachable).map(|peer| (peer.node.clone(), since(&peer.node))).collect()
+        peers
+            .filter(|peer| !peer.reachable || peer.is_down())
+            .map(|peer| (peer.node.clone(), since(&peer.node)))
+            .collect()
     }
 }
 
@@ -174,6 +178,10 @@ pub struct HealthCheckResult {
     pub reason: Option<Reason>,
     /// Message for the operator.
     pub output: String,
+    /// The advice at the end of `output`, if it is not the usual one for the reason.
+    pub remedy_override: Option<String>,
+    /// The time since which the check has not passed. It is set when the result is published.
+    pub since: Option<Timestamp>,
     /// Message for untrusted callers. It is empty if the health check passes.
     pub public_output: String,
     /// Whether the health check does not pass but the agent is about to fix the cause.
@@ -248,6 +256,8 @@ impl HealthCheckResult {
             status: HealthStatus::Pass,
             reason: None,
             output: output.into(),
+            remedy_override: None,
+            since: None,
             public_output: String::new(),
             in_progress: false,
             observed_value,
@@ -268,6 +278,8 @@ impl HealthCheckResult {
             status,
             reason: Some(fault.reason),
             output: format!("{}; {}", fault.message, fault.remedy()),
+            remedy_override: fault.remedy_override.clone(),
+            since: None,
             // Use the generic remedy, because a specific one may also contain a path.
             public_output: format!("{}; {}", fault.public_message(), fault.reason.remedy()),
             in_progress: false,
@@ -276,6 +288,12 @@ impl HealthCheckResult {
             peers: None,
             not_current: Vec::new(),
         }
+    }
+
+    /// Returns the output without the advice at its end.
+    pub fn cause(&self) -> &str {
+        let advice = self.remedy_override.as_deref().or(self.reason.map(Reason::remedy)).unwrap_or_default();
+        self.output.strip_suffix(&format!("; {advice}")).unwrap_or(&self.output)
     }
 
     /// Marks the health check's problem as one that the agent is about to fix.
@@ -289,6 +307,8 @@ impl HealthCheckResult {
             status: HealthStatus::Fail,
             reason: Some(Reason::Starting),
             output: "not checked yet".to_owned(),
+            remedy_override: None,
+            since: None,
             public_output: "not checked yet".to_owned(),
             in_progress: true,
             observed_value: HealthCheckMeasurement::Absent,

@@ -10,6 +10,8 @@ use forest_core::health::{
 use forest_core::jetstream_config::JetStreamSyncPolicy;
 use forest_core::output::{EventStatus, EventSubject};
 use forest_core::reason::Reason;
+use forest_core::time::round_to_seconds;
+use jiff::Timestamp;
 use tokio::sync::watch;
 
 use crate::firewall::policy::peer_addresses;
@@ -79,8 +81,12 @@ impl NodeStatusPublisher {
 
     /// Publishes the current state. `step_override` replaces the reconcile step name during shutdown.
     pub(super) fn publish(&mut self, inputs: &HealthCheckInputs<'_>, step_override: Option<AgentStep>) {
-        let checks = compute_checks(inputs);
+        let mut checks = compute_checks(inputs);
         let previous = Arc::clone(&self.outputs.snapshots.borrow());
+        for (check, (_, earlier)) in checks.iter_mut().zip(previous.checks.iter()) {
+            check.since =
+                check.reason.map(|_| earlier.since.unwrap_or_else(|| round_to_seconds(Timestamp::now())));
+        }
         let mut events = previous.events.clone();
         log_check_changes(&previous.checks, &checks);
         self.report_witness_fallback(inputs, &mut events);

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use forest_core::diagnosis::describe_cause;
 use forest_core::health::HealthReport;
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
@@ -15,7 +16,6 @@ use crate::error::CliError;
 use crate::host::environment::EnvironmentVariables;
 use crate::machines::Provider;
 use crate::machines::discovery::LocatedForest;
-use crate::transport::health_text::describe_worst_check;
 use crate::transport::probe::{NodeProbeError, NodeProbeResult};
 use crate::ui::Ui;
 
@@ -112,7 +112,7 @@ fn no_ingress_error(forest: &str, probes: &[NodeProbeResult]) -> CliError {
         Some(health) => {
             let message = format!(
                 "no node of forest {forest} accepts external clients yet: {}; {advice}",
-                describe_worst_check(&health.report)
+                describe_cause(&health.report)
             );
             CliError::new(Reason::NotHealthy, message)
         }

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forest_core::address::{IpAddressScope, NodeAddress};
+use forest_core::diagnosis::{Problem, ProblemSubject, Remedy};
 use forest_core::health::HealthStatus;
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
@@ -25,8 +26,6 @@ use self::handshake::ClientHandshake;
 use crate::clients::client_endpoints::{format_url, url_scheme};
 use crate::clients::ingress::client_endpoints;
 use crate::clients::supplied_certificate::client_tls_config;
-use crate::observe::doctor::DoctorFinding;
-use crate::sanitize;
 use crate::share::registry_client::RegistryClient;
 use crate::transport::probe::{NodeProbeHttpClient, NodeProbeResult};
 
@@ -39,7 +38,7 @@ const HIDDEN_CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 #[derive(Debug, Default)]
 pub(crate) struct ClientUrlReport {
     /// The URLs that should work from this machine.
-    pub(crate) findings: Vec<DoctorFinding>,
+    pub(crate) findings: Vec<Problem>,
     /// The URLs that are hidden from this machine.
     pub(crate) notes: Vec<String>,
 }
@@ -95,12 +94,11 @@ pub(crate) async fn check_client_urls(
 
 impl ClientUrlReport {
     fn add_finding(&mut self, status: HealthStatus, reason: Reason, message: &str, forest: &ForestId) {
-        self.findings.push(DoctorFinding {
+        let remedy = Remedy::manual(forest.as_str(), reason.remedy());
+        let effect = "clients that use these URLs may be unable to connect";
+        self.findings.push(Problem {
             status,
-            nodes: Vec::new(),
-            reason: Some(reason.into()),
-            message: sanitize::line(message),
-            next: reason.remedy().replace("FOREST", forest.as_str()),
+            ..Problem::new(ProblemSubject::Forest, reason, message, effect, remedy)
         });
     }
 }

@@ -1,49 +1,40 @@
 //! `morpheus doctor`: lists the problems of a forest with their remedies, the most urgent first. It can also write a
 //! support bundle with the state and logs of all nodes.
 
-mod repair_preview;
-
 use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use clap::Args;
-use forest_core::health::{BackupHealthReport, HealthStatus};
+use forest_core::diagnosis::{Diagnosis, ForestState, Problem, ProblemSubject, Remedy};
+use forest_core::health::BackupHealthReport;
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::redact::Redactor;
-use forest_core::registry::Registry;
-use forest_core::streams::{InventoryCompleteness, StreamProblem};
+use forest_core::streams::StreamProblem;
 use forest_core::time::rfc3339;
+use forest_core::wait::Poller;
 use futures::future::join_all;
 use jiff::{SignedDuration, Timestamp};
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use self::repair_preview::RepairPreview;
-use super::change::Change;
-use super::status::format_stream_problem;
+use super::examination::Examination;
 use crate::clients::url_check::check_client_urls;
 use crate::error::CliError;
 use crate::execute::acknowledge::acknowledge_losses;
-use crate::execute::{ExecutionOptions, Executor};
 use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::machines::discovery::LocatedForest;
 use crate::observe::backup::find_rejected_manifest;
-use crate::observe::doctor::remedies::{add_operations, member_findings};
-use crate::observe::doctor::root_ca::{next_root_finding, rotation_note};
-use crate::observe::doctor::{DoctorFinding, ObservedForestState, backup_health, describe_last_backup};
 use crate::observe::logs::{read_redactor, stream_redacted_logs};
-use crate::observe::majority::DocumentReading;
-use crate::observe::operations::UnfinishedOperation;
-use crate::observe::share::AuditedForest;
-use crate::observe::state::ObservedForest;
-use crate::observe::streams::reported_stream_health;
-use crate::record;
+use crate::observe::root_ca::rotation_note;
+use crate::observe::streams::fresh_stream_health;
 use crate::share::registry_client::RegistryClient;
 use crate::transport::logs::{LogLine, LogQuery};
 use crate::transport::probe::{NodeProbeAddress, NodeProbeError, NodeProbeHttpClient, NodeProbeResult};
+use crate::ui::problems::{join_paragraphs, render_notes, render_problems};
 use crate::ui::{CliCommandResult, pluralize, print_stderr};
 
 /// Arguments of `morpheus doctor`.
@@ -69,17 +60,17 @@ pub struct DoctorArgs {
 pub(super) struct DoctorOutput<'a> {
     forest_id: &'a str,
     /// Problems that need action, most urgent first. Empty if there are none.
-    findings: &'a [DoctorFinding],
+    findings: &'a [Problem],
     /// Information about streams that requires no action.
     notices: Vec<&'a StreamProblem>,
     /// Remarks that require no action, such as a running operation or a client URL that could not be checked.
     notes: Vec<String>,
-    /// The plan of `morpheus node repair`.
-    repair: RepairPreview,
     /// The scheduled backups, or `null` if no node reports a schedule.
     backup: Option<BackupHealthReport>,
 }
 
+/// Pause between two observations of a forest whose state is still changing.
+const SETTLING_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum age of the log lines in a support bundle.
 const MAX_BUNDLE_LOG_AGE: SignedDuration = SignedDuration::from_mins(15);
 /// Maximum number of log lines in a support bundle. The newest are kept.
@@ -92,128 +83,103 @@ impl DoctorArgs {
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
         let provider = &opened.provider;
+        let share = provider.registry_client();
+        let id = &opened.record.id;
         if self.acknowledge {
             Box::pin(super::change::move_unavailable_share(&opened, cx)).await?;
             acknowledge_losses(&opened.locate().await, cx.ui).await?;
         }
-        let AuditedForest { forest, registry, probes, reading, audit } = AuditedForest::read(&opened).await?;
-        if forest.record.status == record::ForestLifecycleStatus::Removing && !audit.is_view_doubtful {
-            let name = &forest.record.id;
-            let message = format!("forest {name} is partly torn down");
-            let next = forest.teardown_advice(&probes);
-            let error = CliError::new(Reason::NotHealthy, format!("{message}; {next}"));
-            let reason = Some(Reason::OperationInterrupted.into());
-            let finding =
-                DoctorFinding { status: HealthStatus::Fail, nodes: Vec::new(), reason, message, next };
-            let repair = RepairPreview::none("a teardown cannot be taken back");
-            return Ok(self.build_output(&[finding], &[], Vec::new(), &[], repair).with_error(Some(error)));
+        let mut examination = examine_until_settled(&opened, cx).await?;
+        examination.inspect_machines().await;
+        let urls = check_client_urls(provider.http(), share, id, &examination.probes).await;
+        examination.other_problems = urls.findings;
+        examination.other_problems.extend(find_rejected_manifest(share, id));
+        let Examination { forest, probes, streams, .. } = &examination;
+        let state = examination.state();
+        let mut diagnosis = examination.diagnose();
+        if diagnosis.problems.is_empty() && !diagnosis.are_streams_known && !state.is_command_running {
+            diagnosis.problems.push(unknown_state(id));
         }
-        let stream_problems = reported_stream_health(&probes).unwrap_or_default().problems;
-        let urls =
-            check_client_urls(provider.http(), provider.registry_client(), &forest.record.id, &probes).await;
-        let is_managed = provider.kind().is_some();
-        let mut findings = ObservedForestState {
-            forest: forest.record.id.as_str(),
-            probes: &probes,
-            absent: &forest.nodes.absent,
-            orphans: &forest.nodes.orphans,
-            stream_problems: &stream_problems,
-            client_url_findings: &urls.findings,
-            provider_error: forest.nodes.hosts.as_ref().err(),
-            now: Timestamp::now(),
+        let rotation = Vec::from_iter(examination.document().and_then(rotation_note));
+        let notes = [examination.notes(), urls.notes, rotation, collect_notes(probes)].concat();
+        let mut text = render(&state, &diagnosis, &notes, cx.ui.is_verbose());
+        if let Some(path) = &self.bundle {
+            let redactor = bundle_redactor(share, id)?;
+            let logs = collect_logs(forest, probes).await;
+            self.write_bundle(path, &diagnosis.problems, probes, provider.http(), logs, &redactor).await?;
+            text.push_str(&format!(
+                "\n\nwrote the support bundle to {}; it contains addresses, stream names and user names, so review it \
+                 before sharing",
+                path.display()
+            ));
         }
-        .findings();
-        if forest.record.status == record::ForestLifecycleStatus::Active
-            && let Some(shutdown) = forest.nodes.shutdown
-        {
-            let unreachable = Some(Reason::AgentUnreachable.into());
-            for finding in findings.iter_mut().filter(|finding| finding.reason == unreachable) {
-                finding.message = shutdown.describe(&self.forest);
-                finding.next = shutdown.remedy(&self.forest);
-            }
-        }
-        let share = provider.registry_client();
-        findings.extend(find_rejected_manifest(share, &forest.record.id));
-        let document = share.read_signed(&forest.record.id).ok();
-        findings.extend(document.as_ref().and_then(next_root_finding));
-        let notes =
-            [audit.notes.clone(), urls.notes, Vec::from_iter(document.as_ref().and_then(rotation_note))];
-        let bundle = match &self.bundle {
-            Some(path) => {
-                Some((path, bundle_redactor(share, &forest.record.id)?, collect_logs(&forest, &probes).await))
-            }
-            None => None,
+        let output = DoctorOutput {
+            forest_id: id.as_str(),
+            findings: &diagnosis.problems,
+            notices: streams
+                .iter()
+                .flat_map(|health| &health.problems)
+                .filter(|problem| problem.is_notice())
+                .collect(),
+            notes,
+            backup: BackupHealthReport::combine(state.reports()),
         };
-        let operations = UnfinishedOperation::read(share, &forest.record.id, cx.env, cx.ui);
-        add_operations(&mut findings, &operations);
-        let repair = if !is_managed {
-            RepairPreview::none("morpheus does not manage the machines of this forest")
-        } else if operations.iter().any(|operation| operation.running) {
-            for finding in findings.iter_mut().filter(|finding| finding.suggests_repair()) {
-                Reason::Busy.remedy().clone_into(&mut finding.next);
-            }
-            RepairPreview::none("another command is changing the forest")
-        } else {
-            let is_forked = reading.as_ref().is_ok_and(|reading| reading.fork().is_some());
-            let preview = preview_repair(forest, registry, reading, &mut findings, &probes, cx).await;
-            if audit.is_view_doubtful {
-                RepairPreview::none("the share and the nodes disagree about the forest")
-            } else if findings.is_empty() && !audit.findings.is_empty() && !is_forked {
-                RepairPreview::none("only files on the share are affected")
-            } else {
-                preview
-            }
-        };
-        audit.merge_into(&mut findings);
-        if let Some((path, redactor, logs)) = bundle {
-            self.write_bundle(path, &findings, &probes, provider.http(), logs, &redactor).await?;
-        }
-        Ok(self.build_output(
-            &findings,
-            &stream_problems,
-            collect_notes(notes.concat(), &operations, &probes),
-            &probes,
-            repair,
-        ))
+        let error = CliError::new(Reason::NotHealthy, format!("forest {id} has problems"));
+        Ok(CliCommandResult::new(&output, text).with_error((!diagnosis.problems.is_empty()).then_some(error)))
     }
 }
 
-/// Adds the findings about the signed members, and plans the repair if there is any finding.
-async fn preview_repair(
-    forest: LocatedForest<'_>,
-    registry: Registry,
-    reading: Result<DocumentReading, CliError>,
-    findings: &mut Vec<DoctorFinding>,
-    probes: &[NodeProbeResult],
+/// Observes the forest until a restart, a repair or a failure that has just happened has shown its outcome.
+async fn examine_until_settled<'a>(
+    opened: &'a OpenedForest,
     cx: &CliCommandContext<'_>,
-) -> RepairPreview {
-    let observed =
-        match reading.and_then(|reading| ObservedForest::from_probes(&forest, &registry, reading, probes)) {
-            Ok(observed) => observed,
-            Err(error) => return RepairPreview::none(error.message),
-        };
-    // They explain other warnings, such as the orphaned machine of a member that has left.
-    let position = findings.iter().take_while(|finding| finding.status == HealthStatus::Fail).count();
-    findings.splice(position..position, member_findings(&observed));
-    if findings.is_empty() && observed.fork().is_none() {
-        return RepairPreview::none("no problems were found");
+) -> Result<Examination<'a>, CliError> {
+    let started_at = Instant::now();
+    let mut notice = Some("the forest's state is changing; waiting for the outcome");
+    loop {
+        let mut examination = Examination::read(opened).await?;
+        // Without a meta leader, a new inventory would only wait for its timeouts.
+        if examination.state().has_quorum() {
+            examination.streams = fresh_stream_health(opened.provider.http(), &examination.probes).await;
+        }
+        if started_at.elapsed() >= examination.diagnose().settling_time {
+            return Ok(examination);
+        }
+        notice.take().inspect(|notice| cx.ui.print_info(notice));
+        Poller::without_timeout(SETTLING_INTERVAL).pause().await;
     }
-    let mut options = ExecutionOptions::default();
-    options.safety.dry_run = true;
-    let mut change =
-        Change::new(Executor::new(cx, forest, observed.document.clone(), options), registry, observed);
-    Box::pin(RepairPreview::plan(&mut change, findings, probes)).await
 }
 
-/// Adds the states that are no faults to `notes`.
-fn collect_notes(
-    mut notes: Vec<String>,
-    operations: &[UnfinishedOperation],
-    probes: &[NodeProbeResult],
-) -> Vec<String> {
-    notes.extend(
-        operations.iter().filter(|operation| operation.running).map(|operation| operation.message.clone()),
-    );
+fn unknown_state(forest: &ForestId) -> Problem {
+    let remedy = Remedy::manual(forest.as_str(), Reason::StateUnknown.remedy());
+    let message = "the nodes work, but not all streams and consumers are known to work";
+    Problem::new(ProblemSubject::Streams, Reason::StateUnknown, message, "it is not known yet", remedy)
+}
+
+/// Returns the text of `doctor`.
+pub(super) fn render(
+    state: &ForestState<'_>,
+    diagnosis: &Diagnosis,
+    notes: &[String],
+    with_symptoms: bool,
+) -> String {
+    let verdict = match diagnosis.problems.len() {
+        0 => format!("no problems found on {}", pluralize(state.nodes.len(), "node")),
+        1 => "1 problem".to_owned(),
+        count => format!("{count} problems, the most urgent first"),
+    };
+    let backup = BackupHealthReport::combine(state.reports())
+        .filter(|backup| !backup.overdue && backup.last_error.is_none());
+    let mut paragraphs = vec![format!("{}: {verdict}", state.forest)];
+    paragraphs.extend(render_problems(&diagnosis.problems, state.now, with_symptoms));
+    paragraphs.push(render_notes(notes, diagnosis));
+    paragraphs.extend(backup.map(|backup| backup.describe_age()));
+    join_paragraphs(paragraphs)
+}
+
+/// Returns the states of the nodes that are no faults.
+fn collect_notes(probes: &[NodeProbeResult]) -> Vec<String> {
+    let mut notes = Vec::new();
     let mut servers = probes.iter().filter_map(|probe| probe.health.as_ref().ok()?.report.jetstream.as_ref());
     if servers.any(|server| server.quorum_lowered) {
         let note = "the quorum is lowered for five minutes after a rescue; keep the lost machines off, because a \
@@ -267,71 +233,11 @@ async fn collect_logs(forest: &LocatedForest<'_>, probes: &[NodeProbeResult]) ->
 }
 
 impl DoctorArgs {
-    fn build_output(
-        &self,
-        findings: &[DoctorFinding],
-        stream_problems: &[StreamProblem],
-        notes: Vec<String>,
-        probes: &[NodeProbeResult],
-        repair: RepairPreview,
-    ) -> CliCommandResult {
-        let forest = &self.forest;
-        let are_streams_known = reported_stream_health(probes).is_some_and(|health| {
-            health.completeness != InventoryCompleteness::Unknown && health.streams_without_leader == 0
-        });
-        let mut text = match findings.len() {
-            0 if !are_streams_known => format!(
-                "{forest}: no problems found on {}, but not all streams are known to work yet; run `morpheus stream list \
-                 {forest}`",
-                pluralize(probes.len(), "node")
-            ),
-            0 => {
-                format!("{forest}: no problems found on {}", pluralize(probes.len(), "node"))
-            }
-            1 => format!("{forest}: 1 problem"),
-            count => format!("{forest}: {count} problems, the most urgent first"),
-        };
-        for (index, DoctorFinding { nodes, message, next, .. }) in findings.iter().enumerate() {
-            let prefix = if nodes.is_empty() { String::new() } else { format!("{}: ", nodes.join(", ")) };
-            text.push_str(&format!("\n\n{}. {prefix}{message}\n   next: {next}", index + 1));
-        }
-        if !findings.is_empty() {
-            text.push_str(&format!("\n\n{}", repair.render(forest)));
-        }
-        let notices: Vec<_> = stream_problems.iter().filter(|problem| problem.is_notice()).collect();
-        for notice in &notices {
-            text.push_str(&format!("\n\n{}", format_stream_problem(notice, forest)));
-        }
-        for note in &notes {
-            text.push_str(&format!("\n\nnote: {note}"));
-        }
-        let backup = backup_health(probes);
-        if let Some(backup) = backup.as_ref().filter(|backup| !backup.overdue && backup.last_error.is_none())
-        {
-            text.push_str(&format!("\n\n{}", describe_last_backup(backup)));
-        }
-        if let Some(path) = &self.bundle {
-            let path = path.display();
-            text.push_str(&format!(
-                "\n\nwrote the support bundle to {path}; it contains addresses, stream names and user \
-                 names, so review it before sharing"
-            ));
-        }
-        let problem = findings.first().map(|first| {
-            CliError::new(Reason::NotHealthy, format!("forest {forest} has problems; next: {}", first.next))
-        });
-        CliCommandResult::new(
-            &DoctorOutput { forest_id: forest, findings, notices, notes, repair, backup },
-            text,
-        )
-        .with_error(problem)
-    }
-
     /// Writes the support bundle to a new file with mode 0600. Fails if the file exists.
     async fn write_bundle(
         &self,
         path: &Path,
-        findings: &[DoctorFinding],
+        findings: &[Problem],
         probes: &[NodeProbeResult],
         http: &NodeProbeHttpClient,
         logs: Vec<Value>,

@@ -4,6 +4,7 @@ use clap::Args;
 use forest_core::output::{AgentEventLogEntry, EventStatus, EventSubject};
 use forest_core::reason::Reason;
 use forest_core::signed_document::{OperationOutcome, OperationRecord};
+use forest_core::suggested_command::for_node;
 use forest_core::time::round_to_seconds;
 use jiff::Timestamp;
 use schemars::JsonSchema;
@@ -13,7 +14,7 @@ use crate::error::CliError;
 use crate::machines::context::OpenedForest;
 use crate::sanitize;
 use crate::transport::logs::parse_since;
-use crate::ui::{CliCommandResult, Ui, suggestions};
+use crate::ui::{CliCommandResult, Ui};
 
 /// Arguments of `morpheus events`.
 #[derive(Debug, Args)]
@@ -128,7 +129,7 @@ fn sort_and_filter_events(
 fn format_event(node: &str, event: &AgentEventLogEntry) -> String {
     let AgentEventLogEntry { time, step, status, reason, message } = event;
     let reason = reason.as_ref().map(|reason| format!(" ({reason})")).unwrap_or_default();
-    let message = suggestions::for_node(message, node);
+    let message = for_node(message, node);
     let message = if message.is_empty() { String::new() } else { format!(": {message}") };
     sanitize::line(&format!("{time}  {node}  {step} {status}{reason}{message}"))
 }

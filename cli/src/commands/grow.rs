@@ -4,6 +4,7 @@ pub(super) mod report;
 
 use clap::Args;
 use forest_core::binary::EngineKind;
+use forest_core::diagnosis::{ForestState, diagnose};
 use forest_core::health::HealthStatus;
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
@@ -12,6 +13,7 @@ use jiff::Timestamp;
 
 use crate::args::{self, DataSafetyArgs, TimeoutArg};
 use crate::commands::change::{Change, ChangeReport, ChangeResult, ChangeSource};
+use crate::commands::examination::node_states;
 use crate::commands::grow::report::{GrowCommandReport, cooldown_remaining, should_add_node};
 use crate::error::CliError;
 use crate::execute::ExecutionOptions;
@@ -138,7 +140,13 @@ impl GrowForestArgs {
     async fn probe_load(&self, provider: &Provider, id: &ForestId) -> Result<GrowCommandReport, CliError> {
         let nodes = LocatedForest::locate_live(provider, id).await?.nodes;
         let probes = provider.http().probe_all(&nodes.targets).await;
-        Ok(report::grow_report(id.as_str(), &probes, self.threshold).with_absent(nodes.absent))
+        let diagnosis =
+            diagnose(&ForestState::new(id.as_str(), provider.kind(), node_states(&probes, &nodes.absent)));
+        let mut load = report::grow_report(id.as_str(), &probes, self.threshold).with_absent(nodes.absent);
+        if load.reachable_nodes < load.total_nodes {
+            load.problems.remedy = diagnosis.problems.into_iter().next().map(|problem| problem.remedy.next);
+        }
+        Ok(load)
     }
 
     /// Adds a node if the `load` calls for one. It never asks, and always prints the load report as JSON.
@@ -244,7 +252,7 @@ fn render_report(report: &GrowCommandReport) -> String {
     for reason in &report.reasons {
         text.push_str(&format!("\n- {reason}"));
     }
-    text.extend(report.problems.unreachable_remedy.iter().map(|remedy| format!("\nnext: {remedy}")));
+    text.extend(report.problems.remedy.iter().map(|remedy| format!("\nnext: {remedy}")));
     if let Some(remedy) = &report.problems.high_load_remedy {
         text.push_str(&format!("\nthe load is high; {remedy}"));
     }

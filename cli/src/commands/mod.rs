@@ -10,7 +10,9 @@ mod connect;
 mod doctor;
 mod env;
 mod events;
+mod examination;
 mod export;
+mod failure_cause;
 mod grow;
 mod help;
 mod init;
@@ -173,8 +175,22 @@ pub(crate) async fn run(
     if let Some(warning) = ignored_sections_warning(config_path, env) {
         ui.print_info(&warning);
     }
-    let cx = &CliCommandContext { config_path, env, ui, lock, ssh: SshConnections::default() };
-    match cli.command {
+    let cx = CliCommandContext { config_path, env, ui, lock, ssh: SshConnections::default() };
+    // These commands show the diagnosis themselves, or have no working forest to compare with.
+    let needs_no_cause = matches!(
+        cli.command,
+        Command::Status(_)
+            | Command::Doctor(_)
+            | Command::Stream(nested::StreamCommand::List(_))
+            | Command::Plant(_)
+            | Command::Teardown(_)
+    );
+    let result = dispatch(cli.command, &cx).await;
+    if needs_no_cause { result } else { failure_cause::explain(result, cx).await }
+}
+
+async fn dispatch(command: Command, cx: &CliCommandContext<'_>) -> Result<CliCommandResult, CliError> {
+    match command {
         Command::Plant(args) => plant::run(&args, cx).boxed_local().await,
         Command::Apply(args) => apply::run(&args, cx).boxed_local().await,
         Command::Export(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx.ui)).await,
@@ -195,7 +211,9 @@ pub(crate) async fn run(
         Command::Open(args) => cx.with_forest(&args.forest, Observe, |forest| args.run(forest, cx)).await,
         Command::Doctor(args) => cx.with_forest(&args.forest, Observe, |forest| args.run(forest, cx)).await,
         Command::Notify(args) => cx.with_forest(&args.forest, Manage, |forest| notify::run(forest, cx)).await,
-        Command::Events(args) => cx.with_forest(&args.forest, Observe, |forest| args.run(forest, ui)).await,
+        Command::Events(args) => {
+            cx.with_forest(&args.forest, Observe, |forest| args.run(forest, cx.ui)).await
+        }
         Command::Logs(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
         Command::Connect(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
         Command::User(args) => cx.with_forest(args.forest(), Manage, |forest| args.run(forest, cx)).await,

@@ -3,26 +3,28 @@
 //! the document, and finishes or cancels interrupted commands.
 
 use clap::Args;
-use forest_core::diagnosis::{Remedy, RemedyAction};
+use forest_core::diagnosis::{ForestState, NodeState, Remedy, RemedyAction, diagnose};
 use forest_core::health::HealthStatus;
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::rpc::ShowKey;
 use forest_core::spec::MachineProviderKind;
-use forest_core::streams::StreamHealthReport;
 use forest_core::streams::sequence_gap::SequenceGap;
+use forest_core::streams::{StreamHealthReport, StreamProblem};
 use futures::future::join_all;
 
 use crate::args::{ClientSafetyArgs, DataSafetyArgs, NodeBinaryAndMachineArgs, TimeoutArg};
 use crate::commands::change::{Change, ChangeReport, ChangeResult};
+use crate::commands::examination::add_members;
 use crate::error::CliError;
 use crate::execute::binaries::NewBinaries;
 use crate::execute::{ExecutionOptions, Executor};
+use crate::machines::MachineDrift;
 use crate::machines::context::{CliCommandContext, OpenedForest};
-use crate::observe::doctor::remedies::member_findings;
+use crate::machines::discovery::LocatedForest;
 use crate::observe::majority::DocumentReading;
 use crate::observe::node_result::NodeResultStatus;
-use crate::observe::state::is_working_member;
+use crate::observe::state::{ObservedForest, is_working_member};
 use crate::plan::majority::plan_fork_resolution;
 use crate::ui::CliCommandResult;
 
@@ -161,44 +163,7 @@ impl Change<'_> {
     /// Has the provider find the nodes that are down and the leftovers, which the plan then repairs.
     pub(super) async fn inspect_machines(&mut self) -> Result<(), CliError> {
         let Executor { forest, options, .. } = &self.executor;
-        let mut drift = forest.provider.machines.inspect(forest, &options.binaries).await?;
-        if let Some(node) = forest
-            .unknown_machines()
-            .next()
-            .filter(|_| !self.observed.reading.as_ref().is_some_and(DocumentReading::has_majority))
-        {
-            drift.leftovers.clear();
-            drift.without_store.clear();
-            drift.notes = vec![format!(
-                "no machine is deleted or created until a majority confirms the signed document, which does not know {node}"
-            )];
-        }
-        // Only machines with a sign of life are asked, because a login to any other would time out.
-        let ask_for_key = async |node: &NodeId| {
-            let is_suspect = match &self.observed.node(node).report {
-                _ if drift.stopped.contains(node) => !drift.powered_off.contains(node),
-                Some(report) => !is_working_member(report),
-                None if drift.without_store.contains(node) => false,
-                None if forest.provider.is_local() => true,
-                None => {
-                    let health = forest.provider.http().health(&forest.target_or_machine(node).ok()?).await;
-                    health.is_err_and(|error| error.is_unauthenticated_response())
-                }
-            };
-            if !is_suspect {
-                return None;
-            }
-            Some((node.clone(), forest.query_machine(node, ShowKey).await.ok()?))
-        };
-        let keys = join_all(
-            forest
-                .record
-                .present_members()
-                .filter(|node| forest.nodes.machines.contains_key(node))
-                .map(&ask_for_key),
-        )
-        .await;
-        drift.keys = keys.into_iter().flatten().collect();
+        let drift = find_drift(forest, &self.observed, &options.binaries).await?;
         self.executor.inputs.unrepairable.clone_from(&drift.unrepairable);
         self.observed.drift = Some(drift);
         if !self.executor.options.safety.accept_data_loss {
@@ -207,15 +172,20 @@ impl Change<'_> {
         Ok(())
     }
 
-    /// Leaves the nodes without stores to the next repair if the stopped ones are needed for the quorum. Until they run,
-    /// the effects of an empty store are unknown, and the whole plan would be refused.
+    /// Leaves the nodes without stores to the next repair if the stopped ones are needed for the quorum or a stream.
+    /// Until they run, the effects of an empty store are unknown, and the whole plan would be refused.
     fn postpone_empty_nodes(&mut self) {
         let observed = &mut self.observed;
         let voters = observed.voters();
         let down: Vec<NodeId> =
             voters.iter().filter(|node| observed.node(node).report.is_none()).cloned().collect();
         let regains_quorum = observed.lost_quorum().is_none() && !observed.has_quorum_without(&down);
-        let Some(drift) = observed.drift.as_mut().filter(|drift| regains_quorum && !drift.stopped.is_empty())
+        let may_regain_data = StreamHealthReport::select(observed.reports())
+            .is_some_and(|(_, health)| health.problems.iter().any(StreamProblem::is_unavailable));
+        let Some(drift) = observed
+            .drift
+            .as_mut()
+            .filter(|drift| (regains_quorum || may_regain_data) && !drift.stopped.is_empty())
         else {
             return;
         };
@@ -272,11 +242,7 @@ impl Change<'_> {
                 Some(NewBinaries::inspect(forest.provider, &forest.record, agent, engine, cx.ui).await?);
         }
         let is_complete = self.target.resume_all(&self.observed)?;
-        let advice = member_findings(&self.observed).into_iter().filter(|finding| !finding.suggests_repair());
-        self.target
-            .summary
-            .notes
-            .extend(advice.map(|finding| format!("{}; {}", finding.message, finding.next)));
+        self.target.summary.notes.extend(describe_pending_removals(&self.observed));
         if !is_complete {
             self.target
                 .summary
@@ -285,4 +251,65 @@ impl Change<'_> {
         }
         Ok(is_complete)
     }
+}
+
+/// Returns what a repair of `forest` would start, recreate and delete, and the keys of the machines that do not work.
+pub(super) async fn find_drift(
+    forest: &LocatedForest<'_>,
+    observed: &ObservedForest,
+    binaries: &NodeBinaryAndMachineArgs,
+) -> Result<MachineDrift, CliError> {
+    let mut drift = forest.provider.machines.inspect(forest, binaries).await?;
+    if let Some(node) = forest
+        .unknown_machines()
+        .next()
+        .filter(|_| !observed.reading.as_ref().is_some_and(DocumentReading::has_majority))
+    {
+        drift.leftovers.clear();
+        drift.without_store.clear();
+        drift.notes = vec![format!(
+            "no machine is deleted or created until a majority confirms the signed document, which does not know {node}"
+        )];
+    }
+    // Only machines with a sign of life are asked, because a login to any other would time out.
+    let ask_for_key = async |node: &NodeId| {
+        let is_suspect = match &observed.node(node).report {
+            _ if drift.stopped.contains(node) => !drift.powered_off.contains(node),
+            Some(report) => !is_working_member(report),
+            None if drift.without_store.contains(node) => false,
+            None if forest.provider.is_local() => true,
+            None => {
+                let health = forest.provider.http().health(&forest.target_or_machine(node).ok()?).await;
+                health.is_err_and(|error| error.is_unauthenticated_response())
+            }
+        };
+        if !is_suspect {
+            return None;
+        }
+        Some((node.clone(), forest.query_machine(node, ShowKey).await.ok()?))
+    };
+    let keys = join_all(
+        forest
+            .record
+            .present_members()
+            .filter(|node| forest.nodes.machines.contains_key(node))
+            .map(&ask_for_key),
+    )
+    .await;
+    drift.keys = keys.into_iter().flatten().collect();
+    Ok(drift)
+}
+
+/// Describes the members that are half removed, because a repair leaves those to `shrink`.
+fn describe_pending_removals(observed: &ObservedForest) -> Vec<String> {
+    let nodes = observed
+        .reports()
+        .map(|report| NodeState::new(report.node_id.as_str(), Some(report).into()))
+        .collect();
+    let mut state =
+        ForestState::new(observed.document.forest.as_str(), observed.document.spec.provider, nodes);
+    add_members(&mut state, observed);
+    let mut problems = diagnose(&state).problems;
+    problems.retain(|problem| matches!(problem.remedy.action(), Some(RemedyAction::Shrink(_))));
+    problems.iter().map(|problem| format!("{}; {}", problem.message, problem.remedy.next)).collect()
 }

@@ -10,7 +10,6 @@ use crate::commands::change::Change;
 use crate::error::CliError;
 use crate::execute::ExecutionOptions;
 use crate::machines::context::{CliCommandContext, OpenedForest};
-use crate::observe::doctor::root_ca::is_ca_used_by_clients;
 use crate::plan::summary::ChangeAction;
 use crate::plan::task::Task;
 use crate::plan::{Operation, Target, journal};
@@ -60,7 +59,7 @@ impl RotateSecretsArgs {
         if self.discard_prepared && document.next_root.take().is_some() {
             summary.add(ChangeAction::Change, "the prepared CA", "it is discarded");
         }
-        if self.ca && is_ca_used_by_clients(document) {
+        if self.ca && document.is_ca_used_by_clients() {
             return prepare_ca(change).await;
         }
         if self.ca && document.next_root.is_none() {

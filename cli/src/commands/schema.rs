@@ -26,11 +26,11 @@ use super::{
     streams, use_forest, verify,
 };
 use crate::commands::grow::report::GrowCommandReport;
+use crate::commands::status::report::StatusReport;
 use crate::config::ConfigYaml;
 use crate::error::CliError;
 use crate::execute::rotation::ClientCaBundleReport;
 use crate::machines::checks::SetupCheckOutput;
-use crate::observe::report::StatusReport;
 use crate::transport::logs::LogLine;
 use crate::ui::CliCommandResult;
 use crate::ui::table::render_table;

@@ -1,5 +1,6 @@
 //! `morpheus status`: shows the health of a forest and of each node.
 
+pub(super) mod report;
 mod sync;
 mod wide;
 
@@ -8,26 +9,25 @@ use std::pin::pin;
 use std::time::Duration;
 
 use clap::Args;
-use forest_core::health::{ForestHeadline, HealthStatus, InformationalHealthNotice, NimsforestRole};
+use forest_core::diagnosis::{Diagnosis, ForestState, NodeObservation};
+use forest_core::health::{HealthStatus, InformationalHealthNotice, NimsforestRole};
 use forest_core::reason::Reason;
-use forest_core::streams::{InventoryCompleteness, StreamHealthReport, StreamProblem};
 use forest_core::wait::Poller;
 use jiff::Timestamp;
 
+use self::report::StatusReport;
+use super::examination::Examination;
 use crate::args::parse_timeout;
+use crate::clients::ingress::client_endpoints;
 use crate::error::CliError;
 use crate::machines::context::{CliCommandContext, ForestAccess, OpenedForest};
 use crate::machines::shutdown::ForestShutdown;
-use crate::observe::liveness;
-use crate::observe::operations::UnfinishedOperation;
-use crate::observe::report::{self, StatusReport};
-use crate::observe::share::AuditedForest;
-use crate::observe::streams::{reported_stream_health, stream_inventory};
-use crate::transport::health_text::{clock_skew_check, describe_root_cause};
+use crate::observe::streams::stream_inventory;
+use crate::sanitize;
 use crate::transport::probe::NodeProbeResult;
+use crate::ui::CliCommandResult;
+use crate::ui::problems::{join_paragraphs, render_notes, render_problems};
 use crate::ui::table::{or_dash, render_table};
-use crate::ui::{CliCommandResult, suggestions};
-use crate::{record, sanitize};
 
 /// Arguments of `morpheus status`.
 #[derive(Debug, Args)]
@@ -89,69 +89,40 @@ impl StatusArgs {
         opened: OpenedForest,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        let provider = &opened.provider;
-        let AuditedForest { forest, probes, audit, .. } = AuditedForest::read(&opened).await?;
-        let name = forest.record.id.as_str();
-        let has_no_drift = forest.nodes.orphans.is_empty()
-            && forest
-                .record
-                .members
-                .iter()
-                .all(|node| forest.nodes.hosts.is_err() || forest.host(node).is_ok());
-        let stream_health = reported_stream_health(&probes);
-        let details = match cx.ui.is_wide() {
-            true => {
-                Some(wide::render_tables(&probes, &stream_inventory(provider.http(), name, &probes).await))
-            }
-            false => None,
+        let examination = Examination::read(&opened).await?;
+        let Examination { forest, probes, audit, .. } = &examination;
+        let state = examination.state();
+        let diagnosis = examination.diagnose();
+        let name = state.forest;
+        let shutdown = forest
+            .nodes
+            .shutdown
+            .filter(|_| state.halt.iter().any(|halt| halt.has_reason(Reason::ForestStopped)));
+        let mut report = StatusReport {
+            stopped: shutdown == Some(ForestShutdown::Stopped),
+            orphans: forest.nodes.orphans.clone(),
+            share: audit.clone(),
+            ..StatusReport::new(&state, &diagnosis, probes)
         };
-        let has_stream_problem =
-            stream_health.as_ref().map(StreamHealthReport::forest_status) == Some(HealthStatus::Warn);
-        let is_managed = provider.kind().is_some();
-        let advice = match has_no_drift {
-            _ if !is_managed || audit.is_view_doubtful => format!("run `morpheus doctor {name}`"),
-            _ if forest.record.status == record::ForestLifecycleStatus::Removing => {
-                format!("the forest is partly torn down; {}", forest.teardown_advice(&probes))
-            }
-            true => match probes.iter().find(|probe| probe.health.is_err()) {
-                Some(NodeProbeResult { target, .. }) => liveness::remedy(name, target.node.as_str(), &probes),
-                None if has_stream_problem || probes.iter().any(reports_clock_skew) => {
-                    format!("run `morpheus doctor {name}`")
-                }
-                None => format!("run `morpheus doctor {name}` or `morpheus logs {name}`"),
-            },
-            false if has_stream_problem => format!("run `morpheus doctor {name}`"),
-            false => format!("run `morpheus node repair {name}`, then check `morpheus logs {name}`"),
-        };
-        let headline = report::headline(&probes, &forest.nodes.absent);
         let listed_provider =
             opened.registry.forest(&forest.record.id).and_then(|copy| copy.get("provider")?.as_str());
-        let provider_name =
-            if is_managed { &forest.record.provider } else { listed_provider.unwrap_or("unknown") };
-        let report = report::status_report(name, provider_name, &probes, forest.nodes.orphans);
-        let report = report.with_absent(forest.nodes.absent).with_stream_health(stream_health);
-        let report = report.with_operations(UnfinishedOperation::read(
-            provider.registry_client(),
-            &forest.record.id,
-            cx.env,
-            cx.ui,
-        ));
-        let report = report.with_share(audit);
-        let is_active = forest.record.status == record::ForestLifecycleStatus::Active;
-        if is_active
-            && headline.nodes_up == 0
-            && let Some(shutdown) = forest.nodes.shutdown
-        {
-            let stopped = shutdown == ForestShutdown::Stopped;
-            return Ok(render_shutdown(&StatusReport { stopped, ..report }, shutdown));
+        if let Some(listed) = listed_provider.filter(|_| state.provider.is_none()) {
+            listed.clone_into(&mut report.provider);
         }
-        let client_hint = match format_client_hint(&report.client_urls) {
-            client_hint if client_hint.is_empty() && is_managed => {
-                format!("\n\nclients:  morpheus connect {name}")
+        if let Some(shutdown) = shutdown {
+            return Ok(render_shutdown(&report, shutdown));
+        }
+        let details = match cx.ui.is_wide() {
+            true => {
+                wide::render_tables(probes, &stream_inventory(forest.provider.http(), name, probes).await)
             }
-            client_hint => client_hint,
+            false => String::new(),
         };
-        Ok(render_status(&report, &headline, &probes, &client_hint, &advice, details))
+        let view = StatusView { state: &state, diagnosis: &diagnosis, report: &report, probes };
+        let text = view.render(details, examination.notes(), cx.ui.is_verbose());
+        let error = CliError::new(Reason::NotHealthy, format!("forest {name} is not healthy"));
+        Ok(CliCommandResult::new(&report, text)
+            .with_error((report.status != HealthStatus::Pass).then_some(error)))
     }
 }
 
@@ -173,92 +144,76 @@ async fn wait_until_healthy<F: Future<Output = Result<CliCommandResult, CliError
     Ok(result)
 }
 
-/// Returns whether the node's warnings merely repeat that a peer is missing, which the headline has said.
-fn warns_only_about_peers(probe: &NodeProbeResult) -> bool {
-    let Ok(health) = &probe.health else { return false };
-    let reasons = [Reason::PeerUnreachable, Reason::MemberNotCurrent];
-    health.report.status == HealthStatus::Warn
-        && health.report.checks.iter().into_iter().all(|(_, check)| {
-            check.status == HealthStatus::Pass || reasons.iter().any(|reason| check.has_reason(*reason))
-        })
+/// Everything from which the text of `status` is made.
+pub(super) struct StatusView<'a> {
+    pub(super) state: &'a ForestState<'a>,
+    pub(super) diagnosis: &'a Diagnosis,
+    pub(super) report: &'a StatusReport,
+    pub(super) probes: &'a [NodeProbeResult],
 }
 
-fn reports_clock_skew(probe: &NodeProbeResult) -> bool {
-    probe.health.as_ref().is_ok_and(|health| clock_skew_check(&health.report).is_some())
-}
+impl StatusView<'_> {
+    /// Returns the text. `details` are the tables of `-o wide`.
+    pub(super) fn render(&self, details: String, mut notes: Vec<String>, with_symptoms: bool) -> String {
+        let Self { state, diagnosis, report, probes } = *self;
+        let name = state.forest;
+        let overview = format!(
+            "{name}: {}\n{}\n{}",
+            diagnosis.status.as_str(),
+            diagnosis.headline(),
+            self.render_nodes()
+        );
+        let share = report.share.host.as_ref().map(|host| format!("share: built in, kept by {host}"));
+        let facts = [connection_summary(probes), sync::summary(probes), encryption_summary(probes), share];
+        notes.extend(
+            probes.iter().filter_map(|probe| format_recent_crash(probe, name)).chain(collect_notes(probes)),
+        );
+        let mut paragraphs = vec![overview, details];
+        paragraphs.extend(render_problems(&diagnosis.problems, state.now, with_symptoms));
+        paragraphs.push(render_notes(&notes, diagnosis));
+        paragraphs
+            .push(facts.into_iter().flatten().chain(self.client_lines()).collect::<Vec<_>>().join("\n"));
+        join_paragraphs(paragraphs)
+    }
 
-/// Renders the status report.
-///
-/// `client_hint` explains how clients connect, `advice` is the advice for an unhealthy forest, and `details` are
-/// the tables of `-o wide`.
-fn render_status(
-    report: &StatusReport,
-    headline: &ForestHeadline,
-    probes: &[NodeProbeResult],
-    client_hint: &str,
-    advice: &str,
-    details: Option<String>,
-) -> CliCommandResult {
-    let name = &report.forest_id;
-    let has_roles = probes.iter().any(|probe| probe.role() != NimsforestRole::None);
-    let rows = report.nodes.iter().map(|node| {
-        let probe = probes.iter().find(|probe| probe.target.node.as_str() == node.node_id);
-        let (status, detail) = probe
-            .map_or_else(|| ("unreachable", node.error.clone().unwrap_or_default()), node_health_summary);
-        let has_outage = headline.nodes_up + headline.nodes_unverified < headline.nodes_total;
-        let detail = match has_outage && probe.is_some_and(warns_only_about_peers) {
-            true => "warns only about other nodes".to_owned(),
-            false => suggestions::for_node(&detail, &node.node_id),
+    fn render_nodes(&self) -> String {
+        let has_roles = self.state.reports().any(|report| report.role != NimsforestRole::None);
+        let rows = self.state.nodes.iter().zip(&self.report.nodes).map(|(node, entry)| {
+            let health = match node.observation {
+                NodeObservation::Reported(_) if self.state.is_down(node) => "fail",
+                NodeObservation::Reported(_) if self.diagnosis.problem_of(node.name).is_some() => "warn",
+                NodeObservation::Reported(_) => "pass",
+                NodeObservation::Unverified => "unknown",
+                _ if self.state.is_down(node) => "unreachable",
+                _ => "no agent",
+            };
+            let role =
+                has_roles.then(|| or_dash(node.observation.report().map(|report| report.role.as_str())));
+            [entry.node_id.clone(), entry.ip.clone()]
+                .into_iter()
+                .chain(role)
+                .chain([health.to_owned()])
+                .collect()
+        });
+        render_table(
+            if has_roles { &["node", "address", "role", "health"] } else { &["node", "address", "health"] },
+            rows,
+        )
+    }
+
+    /// Returns the lines with the URLs for local clients, and for the external users if there are any.
+    fn client_lines(&self) -> impl Iterator<Item = String> {
+        let local = match self.report.client_urls.as_slice() {
+            [] => self.state.provider.map(|_| format!("clients:  morpheus connect {}", self.state.forest)),
+            urls => Some(format!("clients:  {}", urls.join(","))),
         };
-        let mut row = vec![node.node_id.clone(), node.ip.clone(), status.to_owned(), detail];
-        if has_roles {
-            row.insert(2, or_dash(probe.map(|probe| probe.role().as_str().to_owned())));
-        }
-        row
-    });
-    let headers: &[&str] = if has_roles {
-        &["node", "address", "role", "health", ""]
-    } else {
-        &["node", "address", "health", ""]
-    };
-    let mut text = format!("{name}: {}\n{headline}\n{}", report.status.as_str(), render_table(headers, rows));
-    if let Some(details) = details {
-        text.push_str(&format!("\n\n{details}\n"));
+        let nodes = self.probes.iter().map(|probe| (probe.target.ip, probe.observation().report()));
+        let endpoints =
+            self.state.document.and_then(|document| client_endpoints(&document.clients().hostnames, nodes));
+        local
+            .into_iter()
+            .chain(endpoints.map(|endpoints| format!("users:    {}", endpoints.nats_urls().join(","))))
     }
-    for UnfinishedOperation { running, message, .. } in &report.operations {
-        text.push_str(&format!("\n{}: {message}", if *running { "note" } else { "warn" }));
-    }
-    for problem in report.stream_health.iter().flat_map(|health| &health.problems) {
-        text.push_str(&format!("\n{}", format_stream_problem(problem, name)));
-    }
-    let completeness = report.stream_health.as_ref().map(|health| health.completeness);
-    if report.status != HealthStatus::Pass && completeness == Some(InventoryCompleteness::Unknown) {
-        text.push_str("\nwarn: more streams may be affected, because the meta leader did not list them");
-    }
-    text.extend(probes.iter().filter_map(|probe| format_recent_crash(probe, name)));
-    text.extend(report.share.findings.iter().map(|finding| format!("\nwarn: {}", finding.message)));
-    for orphan in &report.orphans {
-        text.push_str(&format!("\norphaned: {} {}", orphan.kind, sanitize::line(&orphan.id)));
-    }
-    if let Some(connections) = connection_summary(probes) {
-        text.push_str(&format!("\n{connections}"));
-    }
-    if let Some(sync) = sync::summary(probes) {
-        text.push_str(&format!("\n{sync}"));
-    }
-    if let Some(encryption) = encryption_summary(probes) {
-        text.push_str(&format!("\n{encryption}"));
-    }
-    text.extend(report.share.host.iter().map(|host| format!("\nshare: built in, kept by {host}")));
-    for note in report.share.notes.iter().chain(&collect_notes(probes)) {
-        text.push_str(&format!("\nnote: {note}"));
-    }
-    text.push_str(client_hint);
-    let interrupted = report.operations.iter().find(|operation| !operation.running);
-    let advice = interrupted.map_or(advice, |operation| &operation.next);
-    let problem = (report.status != HealthStatus::Pass)
-        .then(|| CliError::new(Reason::NotHealthy, format!("forest {name} is not healthy; next: {advice}")));
-    CliCommandResult::new(report, text).with_error(problem)
 }
 
 fn render_shutdown(report: &StatusReport, shutdown: ForestShutdown) -> CliCommandResult {
@@ -269,21 +224,11 @@ fn render_shutdown(report: &StatusReport, shutdown: ForestShutdown) -> CliComman
     CliCommandResult::new(report, text).with_error(Some(shutdown.to_error(&report.forest_id)))
 }
 
-/// Returns a new line about a recent crash on a node of `forest`. No health check shows it after the recovery.
+/// Returns a note about a recent crash on a node of `forest`. No health check shows it after the recovery.
 fn format_recent_crash(probe: &NodeProbeResult, forest: &str) -> Option<String> {
     let crash = probe.health.as_ref().ok()?.report.engine.recent_crash()?;
     let node = &probe.target.node;
-    Some(format!("\nnote: {node}: {crash}; see `morpheus logs {forest} {node}`"))
-}
-
-/// Formats a stream problem of `forest` as one line, with its severity and its remedy.
-pub(super) fn format_stream_problem(problem: &StreamProblem, forest: &str) -> String {
-    let label = if problem.is_notice() { "note" } else { problem.status.as_str() };
-    sanitize::line(&format!(
-        "{label}: {}; {}",
-        problem.describe_with_nodes(),
-        problem.remedy(forest, false).next
-    ))
+    Some(format!("{node}: {crash}; see `morpheus logs {forest} {node}`"))
 }
 
 /// Returns a line with the number of clients that the agents report, or `None` if they report none.
@@ -318,19 +263,6 @@ fn collect_notes(probes: &[NodeProbeResult]) -> BTreeSet<String> {
         sanitize::line(&format!("{}{}", note.output, remedy.unwrap_or_default()))
     };
     reports.flat_map(|report| &report.notes).map(describe).collect()
-}
-
-/// Returns a short health status for a node, and the reason for it.
-fn node_health_summary(probe: &NodeProbeResult) -> (&'static str, String) {
-    match &probe.health {
-        Err(error) if error.is_unauthenticated_response() => ("unknown", error.to_string()),
-        Err(_) if probe.varz.is_ok() => {
-            ("no agent", "the agent is unreachable, but the NATS server is still running".to_owned())
-        }
-        Err(error) => ("unreachable", error.to_string()),
-        Ok(health) if health.report.status == HealthStatus::Pass => ("pass", String::new()),
-        Ok(health) => (health.report.status.as_str(), describe_root_cause(&health.report)),
-    }
 }
 
 /// Returns the client URLs and a sample `nats` command, or an empty string if there is no URL.

@@ -1,17 +1,22 @@
 //! `morpheus stream list`: lists every stream and consumer of a forest, with the state of their replicas.
 
 use clap::Args;
+use forest_core::diagnosis::{Problem, ProblemSubject};
+use forest_core::health::HealthStatus;
 use forest_core::reason::Reason;
 use forest_core::streams::{InventoryCompleteness, InventoryConsumer, InventoryStream, StreamInventory};
+use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::Serialize;
 
+use super::examination::Examination;
 use crate::error::CliError;
 use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::observe::streams::stream_inventory;
 use crate::sanitize;
-use crate::ui::CliCommandResult;
+use crate::ui::problems::render_problems;
 use crate::ui::table::{or_dash, render_table};
+use crate::ui::{CliCommandResult, Ui};
 
 /// Maximum number of characters shown of a stream name outside `morpheus stream list`.
 const MAX_SHORT_NAME_CHARS: usize = 40;
@@ -34,6 +39,8 @@ pub struct ListStreamsArgs {
 #[derive(Debug, Serialize, JsonSchema)]
 pub(super) struct StreamsOutput<'a> {
     forest_id: &'a str,
+    /// The problems of the streams, and the failures that affect them.
+    findings: &'a [Problem],
     #[serde(flatten)]
     inventory: &'a StreamInventory,
 }
@@ -44,14 +51,18 @@ impl ListStreamsArgs {
         opened: OpenedForest,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        let provider = &opened.provider;
-        let forest = opened.locate().await;
-        let probes = provider.http().probe_for_display(&forest.nodes.targets).await;
-        let inventory = stream_inventory(provider.http(), forest.record.id.as_str(), &probes).await?;
-        Ok(self.build_output(&inventory, cx.ui.is_wide()))
+        let examination = Examination::read(&opened).await?;
+        let inventory =
+            stream_inventory(opened.provider.http(), opened.record.id.as_str(), &examination.probes).await?;
+        let mut problems = examination.diagnose().problems;
+        problems.retain(|problem| {
+            problem.subject == ProblemSubject::Streams || problem.status == HealthStatus::Fail
+        });
+        Ok(self.build_output(&inventory, &problems, cx.ui))
     }
 
-    fn build_output(&self, inventory: &StreamInventory, wide: bool) -> CliCommandResult {
+    fn build_output(&self, inventory: &StreamInventory, findings: &[Problem], ui: &Ui) -> CliCommandResult {
+        let wide = ui.is_wide();
         let forest = &self.forest;
         let is_listed = inventory.completeness != InventoryCompleteness::Unknown;
         let mut sections = Vec::new();
@@ -77,6 +88,7 @@ impl ListStreamsArgs {
             sections.push(render_table(&InventoryConsumer::TABLE_HEADERS, consumers));
         }
         sections.extend(describe_gaps(inventory));
+        sections.extend(render_problems(findings, Timestamp::now(), ui.is_verbose()));
         // A script must not mistake a partial list for all streams.
         let problem = (!is_listed).then(|| {
             let message = format!(
@@ -84,8 +96,11 @@ impl ListStreamsArgs {
             );
             CliError::new(Reason::NotHealthy, message)
         });
-        CliCommandResult::new(&StreamsOutput { forest_id: forest, inventory }, sections.join("\n\n"))
-            .with_error(problem)
+        CliCommandResult::new(
+            &StreamsOutput { forest_id: forest, findings, inventory },
+            sections.join("\n\n"),
+        )
+        .with_error(problem)
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use forest_core::diagnosis::describe_cause;
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::signed_document::MemberState;
@@ -10,7 +11,6 @@ use crate::error::CliError;
 use crate::execute::Executor;
 use crate::observe::members::{Absence, MemberGap, MemberWait};
 use crate::observe::state::is_working_member;
-use crate::transport::health_text::describe_root_cause;
 use crate::transport::probe::NodeProbeResult;
 use crate::transport::probe::describe_unhealthy_node;
 use crate::ui::progress::ProgressReporter;
@@ -35,7 +35,7 @@ impl Executor<'_> {
             async |node: &NodeId| match forest.provider.http().health(&forest.target_or_machine(node)?).await
             {
                 Ok(health) if is_working_member(&health.report) => Ok(()),
-                Ok(health) => Err(MemberGap::pending(describe_root_cause(&health.report))),
+                Ok(health) => Err(MemberGap::pending(describe_cause(&health.report))),
                 // An agent whose new key was just admitted has no certificate yet.
                 Err(cause) if cause.is_unauthenticated_response() => {
                     Err(MemberGap::pending(cause.to_string()))

@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use forest_core::diagnosis::NodeLiveness;
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
@@ -15,11 +16,11 @@ use forest_core::streams::InventoryCompleteness;
 
 use crate::error::CliError;
 use crate::execute::{Executor, replacement};
-use crate::observe::liveness::NodeLiveness;
 use crate::observe::node_result::NodeResultStatus;
 use crate::plan::rescue::answering_node_error;
 use crate::plan::{NodeRemoval, Operation, journal};
 use crate::share::registry_client::is_retired;
+use crate::transport::probe::liveness;
 use crate::ui::progress::ProgressReporter;
 
 /// Default wait for the replicas of a replaced node to be rebuilt.
@@ -97,10 +98,7 @@ impl Executor<'_> {
         let probes = self.forest.provider.http().probe_all(&self.forest.nodes.targets).await;
         // The peers' reports may be out of date, and the survivor's agent looks for itself.
         let answers = |node: &&NodeId| {
-            matches!(
-                NodeLiveness::of(node.as_str(), &probes),
-                NodeLiveness::Responding | NodeLiveness::ServerOnly
-            )
+            matches!(liveness(node, &probes), NodeLiveness::Responding | NodeLiveness::ServerOnly)
         };
         if let Some(node) = lost.iter().find(answers) {
             return Err(answering_node_error(node));
@@ -240,7 +238,7 @@ impl Executor<'_> {
     /// Adds the ways to proceed to the error of a node that cannot be asked to leave.
     async fn unreachable_node_error(&self, node: &NodeId, cause: &CliError) -> CliError {
         let probes = self.forest.provider.http().probe_all(&self.forest.nodes.targets).await;
-        let advice = match NodeLiveness::of(node.as_str(), &probes) {
+        let advice = match liveness(node, &probes) {
             NodeLiveness::Down => "pass --force to remove a dead node",
             _ => "run `morpheus doctor FOREST` to find the cause; the node may still be running",
         };

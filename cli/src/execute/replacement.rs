@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
+use forest_core::diagnosis::NodeLiveness;
 use forest_core::health::{HealthCheckName, HealthStatus};
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 
 use crate::error::CliError;
 use crate::machines::discovery::LocatedForest;
-use crate::observe::liveness::{self, NodeLiveness};
 use crate::observe::state::reports_meta_leader;
-use crate::transport::probe::NodeProbeResult;
+use crate::transport::probe::{NodeProbeResult, liveness};
 
 /// Maximum wait for a meta leader, and for the peers to notice the death of a node. An election takes up to nine seconds.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
@@ -25,7 +25,7 @@ pub(super) async fn check_replaceable(forest: &LocatedForest<'_>, old: &NodeId) 
         let unclear_state = needs_forced_removal(id, old, membership, probes).err();
         let lost_quorum = find_lost_quorum(id, probes);
         // The advice for a lost quorum gives the node up, so a sign of life takes precedence.
-        let obstacle = match NodeLiveness::of(old.as_str(), probes) {
+        let obstacle = match liveness(old, probes) {
             NodeLiveness::Unconfirmed => lost_quorum.or(unclear_state),
             _ => unclear_state.or(lost_quorum),
         };
@@ -108,7 +108,7 @@ fn needs_forced_removal(
     probes: &[NodeProbeResult],
 ) -> Result<bool, CliError> {
     let own_probe = probes.iter().find(|probe| probe.target.node == *node);
-    let state = match NodeLiveness::of(node.as_str(), probes) {
+    let state = match liveness(node, probes) {
         NodeLiveness::Down => return Ok(true),
         // Peers do not report on a node without an entry.
         NodeLiveness::Unconfirmed
@@ -128,16 +128,16 @@ fn needs_forced_removal(
         NodeLiveness::Unconfirmed => "it does not respond, but no peer confirms that it is down",
     };
     let cause = own_probe.and_then(|probe| probe.health.as_ref().err()).map(|error| format!(" ({error})"));
-    let remedy = liveness::remedy(forest, node.as_str(), probes);
-    let message = format!("{node} was kept: {state}{}; {remedy}", cause.unwrap_or_default());
+    let message =
+        format!("{node} was kept: {state}{}\nnext: morpheus doctor {forest}", cause.unwrap_or_default());
     Err(CliError::new(Reason::AgentUnreachable, message))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::observe::doctor::tests::{healthy_probe, kill_node, report_mut};
     use crate::transport::probe::NodeProbeError;
+    use crate::transport::probe::samples::{healthy_probe, kill_node, report_mut};
 
     #[test]
     fn replace_forces_a_removal_only_on_authenticated_evidence() {

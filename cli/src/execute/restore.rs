@@ -6,6 +6,7 @@ use std::rc::Rc;
 
 use forest_core::backup::{BackupId, BackupTrust, SnapshotFileKind, map_concurrently};
 use forest_core::binary::EngineKind;
+use forest_core::diagnosis::describe_cause;
 use forest_core::reason::Reason;
 use forest_core::rpc::{self, SnapshotLocation, UnlockedSnapshot};
 use forest_core::signed_document::{ClosedPorts, ForestLifecycleStatus};
@@ -22,7 +23,6 @@ use crate::observe::state::is_working_member;
 use crate::plan::summary::{ChangeAction, PlanSummary};
 use crate::plan::task::BackupRestore;
 use crate::sanitize;
-use crate::transport::health_text::describe_root_cause;
 use crate::transport::rpc::RpcFileAccess;
 use crate::transport::shell_quote::quote;
 use crate::ui::pluralize;
@@ -242,7 +242,7 @@ impl Executor<'_> {
             let message = format!(
                 "the restore has ended, but {} is unhealthy: {}; run `morpheus doctor {}`",
                 failing.node_id,
-                describe_root_cause(failing),
+                describe_cause(failing),
                 self.document.forest
             );
             Continue(Err(CliError::new(Reason::NotHealthy, sanitize::line(&message))))

@@ -9,7 +9,6 @@ use serde::Serialize;
 use crate::clients::keyring::ClientCredentialStore;
 use crate::error::CliError;
 use crate::execute::Executor;
-use crate::observe::doctor::root_ca::is_ca_used_by_clients;
 use crate::observe::members::{APPLY_TIMEOUT, Absence, MemberWait, require_applied};
 use crate::observe::node_result::NodeResultStatus;
 use crate::ui::progress::ProgressReporter;
@@ -50,7 +49,7 @@ impl Executor<'_> {
             self.report_node(node, NodeResultStatus::Unreachable);
             self.results.tasks.lines.push(format!("{node} does not respond, and switches when it is back"));
         }
-        if is_ca_used_by_clients(&self.document) {
+        if self.document.is_ca_used_by_clients() {
             let bundle = self.write_ca_bundle()?;
             self.results.tasks.lines.push(format!(
                 "{} now has only the new CA; give it to the external clients, so that they stop trusting the old one",

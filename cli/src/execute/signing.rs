@@ -266,6 +266,7 @@ impl Executor<'_> {
             updated_at: now,
             accepts_data_loss: self.options.safety.accept_data_loss,
             suspends_nimsforest: false,
+            rolling_nodes: Vec::new(),
             restore: None,
             stage: String::new(),
             remaining: Vec::new(),

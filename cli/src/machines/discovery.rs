@@ -10,6 +10,7 @@ use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::rpc::AgentRequest;
+use forest_core::suggested_command::for_node;
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -22,7 +23,6 @@ use crate::transport::hosts::{ProviderReportedAddress, ProviderReportedAddresses
 use crate::transport::probe::NodeProbeAddress;
 use crate::transport::rpc::{RpcFileAccess, parse_result};
 use crate::ui::progress::ProgressReporter;
-use crate::ui::suggestions;
 
 /// Maximum time for a request that only reads, including the ssh connection.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(20);
@@ -197,9 +197,8 @@ impl<'a> LocatedForest<'a> {
             self.host(node)?;
         }
         let line = self.access(node).await?.send(node.as_str(), request.into(), files, progress).await;
-        line.and_then(|line| parse_result::<R>(node.as_str(), &line)).map_err(|error| {
-            CliError::new(error.reason, suggestions::for_node(&error.message, node.as_str()))
-        })
+        line.and_then(|line| parse_result::<R>(node.as_str(), &line))
+            .map_err(|error| CliError::new(error.reason, for_node(&error.message, node.as_str())))
     }
 
     /// Like [`Self::call`], with a timeout, for a request that only reads.

@@ -1,5 +1,6 @@
 //! Describes a local forest that has no running process. This module does no I/O.
 
+use forest_core::diagnosis::{Problem, ProblemSubject, Remedy, RemedyAction};
 use forest_core::reason::Reason;
 
 use crate::error::CliError;
@@ -22,25 +23,30 @@ impl ForestShutdown {
         }
     }
 
-    /// Says why `forest` is not running.
-    pub fn describe(self, forest: &str) -> String {
-        match self {
-            Self::Stopped => format!("forest {forest} is stopped"),
-            Self::Crashed => format!("forest {forest} has crashed or was killed"),
-        }
-    }
-
-    /// Returns the next step for `forest`.
-    pub fn remedy(self, forest: &str) -> String {
-        let start = format!("start it with `morpheus node start {forest}`");
-        match self {
-            Self::Stopped => start,
-            Self::Crashed => format!("{start}, and look for the cause in `morpheus logs {forest}`"),
-        }
+    /// Returns the problem of `forest`, which explains why no node responds.
+    pub fn to_problem(self, forest: &str) -> Problem {
+        let start = Remedy::run(forest, RemedyAction::Start);
+        let (state, remedy) = match self {
+            Self::Stopped => ("is stopped", start),
+            Self::Crashed => (
+                "has crashed or was killed",
+                start.followed_by(&format!(", and look for the cause in `morpheus logs {forest}`")),
+            ),
+        };
+        let message = format!("forest {forest} {state}");
+        Problem::new(
+            ProblemSubject::Forest,
+            Reason::ForestStopped,
+            &message,
+            "clients cannot connect",
+            remedy,
+        )
+        .failing()
     }
 
     /// Returns the error of a command that needs `forest` to be running.
     pub fn to_error(self, forest: &str) -> CliError {
-        CliError::new(Reason::NotHealthy, format!("{}; {}", self.describe(forest), self.remedy(forest)))
+        let Problem { message, remedy, .. } = self.to_problem(forest);
+        CliError::new(Reason::NotHealthy, format!("{message}; {}", remedy.next))
     }
 }

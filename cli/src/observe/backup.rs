@@ -10,7 +10,7 @@ use forest_core::backup::{
     BackupAuthor, BackupError, BackupId, BackupIdentity, BackupManifest, BackupRepository, BackupTrust,
     BucketAccess, VerifiedBackup,
 };
-use forest_core::health::HealthStatus;
+use forest_core::diagnosis::{Problem, ProblemSubject, Remedy};
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::rpc::UnlockedSnapshot;
@@ -25,7 +25,6 @@ use crate::config::operator_key;
 use crate::error::CliError;
 use crate::machines::backups::find_backup_share;
 use crate::machines::context::CliCommandContext;
-use crate::observe::doctor::DoctorFinding;
 use crate::sanitize;
 use crate::share::registry_client::{RegistryClient, revoked_keys};
 
@@ -211,7 +210,7 @@ pub(crate) fn load_trust(
 }
 
 /// Reports a forged or damaged manifest that is newer than the last usable backup.
-pub(crate) fn find_rejected_manifest(share: &RegistryClient, forest: &ForestId) -> Option<DoctorFinding> {
+pub(crate) fn find_rejected_manifest(share: &RegistryClient, forest: &ForestId) -> Option<Problem> {
     let repository = BackupLocation::target(share, forest).ok()?.repository;
     let ids = repository.ids().ok().filter(|ids| !ids.is_empty())?;
     let document = share.read_signed(forest).ok().filter(|document| document.open_key.is_none())?;
@@ -221,15 +220,15 @@ pub(crate) fn find_rejected_manifest(share: &RegistryClient, forest: &ForestId) 
             Ok(found) if found.author != BackupAuthor::Revoked => break,
             // Retention may have deleted the backup since the listing.
             Err(err) if require_backup(&repository, id).is_ok() => {
-                return Some(DoctorFinding {
-                    status: HealthStatus::Warn,
-                    nodes: Vec::new(),
-                    reason: Some(err.reason.into()),
-                    message: sanitize::line(&err.message),
-                    next: format!(
-                        "find out who changed the backups; `morpheus backup list {forest}` shows the usable backups"
-                    ),
-                });
+                let next = "find out who changed the backups; `morpheus backup list FOREST` shows the usable backups";
+                let remedy = Remedy::manual(forest.as_str(), next);
+                return Some(Problem::new(
+                    ProblemSubject::Backups,
+                    err.reason,
+                    &err.message,
+                    Problem::BACKUP_EFFECT,
+                    remedy,
+                ));
             }
             _ => {}
         }

@@ -8,6 +8,7 @@ use std::convert::Infallible;
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::time::Duration;
 
+use forest_core::diagnosis::{describe_cause, describe_fault};
 use forest_core::health::HealthReport;
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
@@ -19,7 +20,6 @@ use futures::stream::FuturesUnordered;
 use crate::error::CliError;
 use crate::machines::discovery::LocatedForest;
 use crate::observe::signed_document::confirms;
-use crate::transport::health_text::{describe_fault, describe_worst_check};
 use crate::transport::probe::{NodeProbeAddress, NodeProbeResult};
 use crate::ui::progress::{ProgressReporter, WaitKind};
 
@@ -212,7 +212,7 @@ pub(crate) fn require_applied(
 pub(crate) fn unapplied_gap(report: &HealthReport) -> MemberGap {
     match describe_fault(report) {
         Some(fault) => MemberGap::Pending(WaitKind::Fault, fault),
-        None => MemberGap::pending(describe_worst_check(report)),
+        None => MemberGap::pending(describe_cause(report)),
     }
 }
 

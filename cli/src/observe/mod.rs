@@ -2,16 +2,13 @@
 
 pub(crate) mod backup;
 mod catch_up;
-pub(crate) mod doctor;
-pub mod liveness;
 pub(crate) mod logs;
 pub(crate) mod majority;
 pub(crate) mod members;
 pub(crate) mod node_result;
-pub(crate) mod operations;
 pub(crate) mod quorum;
 pub mod readiness;
-pub mod report;
+pub(crate) mod root_ca;
 pub(crate) mod share;
 pub(crate) mod signed_document;
 pub(crate) mod startup_phase;

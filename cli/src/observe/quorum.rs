@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use forest_core::binary::EngineKind;
+use forest_core::diagnosis::LostQuorum;
 use forest_core::health::{HealthCheckName, HealthReport};
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
@@ -16,15 +17,6 @@ use crate::observe::state::{ObservedForest, node_names, reports_meta_leader};
 
 /// The first version of nats-server with `$JS.API.META.RESCUE`.
 const MIN_RESCUE_VERSION: NatsVersion = NatsVersion::new(2, 15, 0);
-
-/// The voters of a forest that has too few left for a quorum.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct LostQuorum {
-    /// The members that run or can be started with their stores.
-    pub(crate) survivors: Vec<NodeId>,
-    /// The members that are silent or have lost their stores.
-    pub(crate) missing: Vec<NodeId>,
-}
 
 impl ObservedForest {
     /// Returns the voters if starting every node that has its store would not restore the quorum.
@@ -45,11 +37,22 @@ impl ObservedForest {
         // If no store is left, there is nothing to protect. If all nodes are silent, this machine may be at fault.
         let emptied = missing.iter().filter(|node| drift.without_store.contains(node)).count();
         let is_undecided = survivors.is_empty() && (emptied == missing.len() || emptied == 0);
-        (!is_undecided && !self.has_quorum_without(&missing)).then_some(LostQuorum { survivors, missing })
+        (!is_undecided && !self.has_quorum_without(&missing)).then(|| LostQuorum {
+            survivors: node_names(&survivors),
+            missing: node_names(&missing),
+            stranded: node_names(missing.iter().filter(|node| self.is_stranded_joiner(node))),
+            obstacle_to_rescue: self.obstacle_to_rescue(),
+        })
+    }
+
+    /// Returns the refusal of a repair that cannot work without the missing members.
+    pub(crate) fn quorum_error(&self, lost: &LostQuorum) -> CliError {
+        let remedy = lost.remedy(self.document.forest.as_str());
+        CliError::new(Reason::QuorumLost, format!("{}\nnext: {}", lost.describe(), remedy.next))
     }
 
     /// Returns whether `node` is a new one whose server runs, while a voter is silent and no meta leader can add it.
-    pub(crate) fn is_stranded_joiner(&self, node: &NodeId) -> bool {
+    fn is_stranded_joiner(&self, node: &NodeId) -> bool {
         let voters = self.voters();
         self.document.membership.state_of(node) == Some(MemberState::Joining)
             && voters.contains(node)
@@ -116,47 +119,6 @@ impl ObservedForest {
     /// Returns whether a node reports that a rescue has lowered its quorum.
     pub(crate) fn is_quorum_lowered(&self) -> bool {
         self.reports().filter_map(|report| report.jetstream.as_ref()).any(|server| server.quorum_lowered)
-    }
-}
-
-impl LostQuorum {
-    /// Returns the refusal of a repair that cannot work without the missing members.
-    pub(crate) fn to_error(&self, observed: &ObservedForest) -> CliError {
-        CliError::new(
-            Reason::QuorumLost,
-            format!("{}\nnext: {}", self.describe(observed), self.remedy(observed)),
-        )
-    }
-
-    /// Says what is wrong, and what would make it worse.
-    pub(crate) fn describe(&self, observed: &ObservedForest) -> String {
-        let missing = node_names(&self.missing).join(", ");
-        let problem =
-            format!("the forest has no quorum without {missing}, and empty nodes cannot restore it");
-        match self.survivors.as_slice() {
-            [survivor] if observed.obstacle_to_rescue().is_none() => {
-                format!(
-                    "{problem}; do not restart {survivor}, the only survivor, because that can make a rescue impossible"
-                )
-            }
-            _ => problem,
-        }
-    }
-
-    /// Returns the ways out. A partition looks like a loss, so the choice is the operator's.
-    pub(crate) fn remedy(&self, observed: &ObservedForest) -> String {
-        let last_resort = observed.obstacle_to_rescue().unwrap_or_else(|| {
-            let joiners = self.missing.iter().filter(|node| observed.is_stranded_joiner(node));
-            let power_off: String = joiners.map(|node| format!("power {node} off, which cannot join, and ")).collect();
-            format!(
-                "{power_off}run `morpheus node repair {} --lost {} --accept-data-loss`, which keeps what the survivors hold",
-                observed.document.forest,
-                node_names(&self.missing).join(" --lost ")
-            )
-        });
-        format!(
-            "power the missing machines on, or restore their network; if they are lost permanently, {last_resort}"
-        )
     }
 }
 

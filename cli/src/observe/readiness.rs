@@ -1,6 +1,7 @@
 //! Decides from a health report whether a node is ready, and explains why if it is not. This module does no I/O.
 
 use forest_core::binary::EngineKind;
+use forest_core::diagnosis::describe_cause;
 use forest_core::health::{
     AgentStep, HealthCheckName, HealthReport, HealthStatus, NimsforestRole, PeerConnectivityReport,
     ReconcileStepName,
@@ -9,7 +10,6 @@ use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 
 use crate::sanitize;
-use crate::transport::health_text::{describe_root_cause, describe_worst_check};
 
 /// The state of NimsForest that a command waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -112,7 +112,7 @@ impl NodeReadinessCriteria {
                 format!("step {}", sanitize::line(&report.step.to_string()))
             }
             _ if report.step != AgentStep::Ready => {
-                format!("step {}: {}", sanitize::line(&report.step.to_string()), describe_root_cause(report))
+                format!("step {}: {}", sanitize::line(&report.step.to_string()), describe_cause(report))
             }
             undiscovered if report.is_settled() && undiscovered > 0 => {
                 format!("{undiscovered} of the node's {} peers not found in the registry yet", self.peers)
@@ -120,7 +120,7 @@ impl NodeReadinessCriteria {
             _ if report.is_settled() && self.has_unneeded_witness(report) => {
                 "removing the witness from the meta group, which no longer needs it".to_owned()
             }
-            _ => describe_worst_check(report),
+            _ => describe_cause(report),
         }
     }
 }

@@ -5,8 +5,9 @@
 //! removes a node or data.
 
 use forest_core::cluster_record::ClusterRecordProblem;
-use forest_core::health::{HealthReport, HealthStatus};
-use forest_core::id::NodeId;
+use forest_core::diagnosis::{Problem, ProblemSubject, Remedy, RemedyAction};
+use forest_core::health::HealthReport;
+use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use forest_core::registry::{Registry, SystemClock, overdue_lease_holder};
 use forest_core::signed_document::{ForestDocument, ForestLifecycleStatus};
@@ -14,40 +15,25 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::error::CliError;
+use crate::host::environment::EnvironmentVariables;
 use crate::machines::context::OpenedForest;
 use crate::machines::discovery::LocatedForest;
-use crate::observe::doctor::DoctorFinding;
 use crate::observe::majority::DocumentReading;
 use crate::observe::signed_document::SilentAgents;
 use crate::observe::state::{is_listed_by_peers, node_names};
 use crate::record::{ForestRecord, deployment};
-use crate::sanitize;
 use crate::share::operation_lock::describe_lock_holder;
+use crate::share::registry_client::RegistryClient;
 use crate::transport::probe::{NodeProbeError, NodeProbeResult};
-
-/// The parts of a remedy by which it removes a node or data.
-const DESTRUCTIVE_ADVICE: [&str; 9] = [
-    "morpheus teardown",
-    "morpheus node replace",
-    "morpheus shrink",
-    "morpheus auth revoke",
-    "forest-agent forget",
-    "--prune",
-    "--accept-data-loss",
-    "--from-scratch",
-    "--overwrite",
-];
 
 /// The state of a forest's files on the share.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, JsonSchema)]
 pub struct ShareAudit {
     /// The files that are forged, missing or outdated.
-    pub findings: Vec<DoctorFinding>,
+    pub findings: Vec<Problem>,
     /// The locks that delay changes, and who controls a hand-made forest, for people.
     pub notes: Vec<String>,
-    /// Whether the forest is hand-made, so that every client of the share can add nodes.
-    #[serde(skip)]
-    is_open: bool,
+
     /// The member that keeps the built-in share, or `null`.
     pub host: Option<NodeId>,
     /// Whether this machine's view of the members may be wrong.
@@ -105,7 +91,7 @@ impl ShareAudit {
         let (document, reading) = match (forest.record.document(share), reading.map_err(Clone::clone)) {
             (Ok(document), Ok(reading)) => (document, reading),
             (Err(error), _) | (_, Err(error)) => {
-                audit.add_error(&error);
+                audit.add_error(id, &error);
                 audit.is_view_doubtful = true;
                 if forest.record.status == ForestLifecycleStatus::Removing {
                     audit.notes.push("the registry says that the forest is being removed, which any client of the share can write".to_owned());
@@ -113,6 +99,7 @@ impl ShareAudit {
                 return Ok(audit);
             }
         };
+        audit.host = document.share_host().ok().cloned();
         audit.notes.extend(
             reading.staleness_note().filter(|_| !reading.has_majority() && forest.nodes.shutdown.is_none()),
         );
@@ -121,21 +108,18 @@ impl ShareAudit {
                 "the nodes do not confirm this machine's signed document, which may be a replayed one";
             let next =
                 format!("run `morpheus auth operator sign {id}` on the machine that last changed the forest");
-            audit.add(Reason::DocumentOutdated, message, &next);
+            audit.add(id, Reason::DocumentOutdated, message, &next);
             audit.is_view_doubtful = true;
         } else if let Err(error) = reading.require_no_fork() {
-            audit.add_error(&error);
+            audit.add_error(id, &error);
         } else if let Err(error) = share.outage().map_or_else(|| share.check_offered_document(id), Err) {
-            audit.add_error(&error);
+            audit.add_error(id, &error);
         }
-        if let Ok(host) = document.share_host() {
-            audit.host = Some(host.clone());
-        }
+
         // The forest may have been opened with a forged copy of its record, and therefore with the wrong provider.
         audit.is_view_doubtful |= !deployment::is_planted(&document) && forest.provider.kind().is_some();
         audit.check_statements(forest, &document, registry, probes)?;
         if document.open_key.is_some() {
-            audit.is_open = true;
             audit
                 .notes
                 .push("the forest is hand-made, so every client of the share can add nodes".to_owned());
@@ -164,7 +148,7 @@ impl ShareAudit {
                 "the share was tampered with; ignoring what no member has signed: {}",
                 forged.join(", ")
             );
-            self.add(Reason::ShareTampered, &message, Reason::ShareTampered.remedy());
+            self.add(id, Reason::ShareTampered, &message, Reason::ShareTampered.remedy());
         }
         let is_hidden = |node: &&NodeId| {
             (!has_entry(registry, &forest.record, node) || registry.tombstone(id, node).is_some())
@@ -174,61 +158,41 @@ impl ShareAudit {
         if !hidden.is_empty() {
             let message =
                 format!("the registry no longer lists {}, but the nodes still do", hidden.join(", "));
-            self.add(Reason::RegistryRolledBack, &message, Reason::RegistryRolledBack.remedy());
+            self.add(id, Reason::RegistryRolledBack, &message, Reason::RegistryRolledBack.remedy());
             self.is_view_doubtful = true;
         }
         Ok(())
     }
 
-    /// Replaces the remedy `next` if it is destructive and may follow from what a client of the share has done.
-    pub(crate) fn withhold_destructive_advice(&self, next: &mut String) {
-        let harmless = if self.is_view_doubtful {
-            "remove nothing until the share and the nodes agree again"
-        } else if self.is_open {
-            // On a machine without a copy, an attacker can pass any forest off as an open one with nodes of their own.
-            "run `sudo forest-agent check` on the nodes, and see docs/guides/runbook.md"
-        } else {
-            return;
-        };
-        if DESTRUCTIVE_ADVICE.iter().any(|part| next.contains(part)) {
-            harmless.clone_into(next);
-        }
+    fn add_error(&mut self, id: &ForestId, error: &CliError) {
+        let usual = error.reason.remedy();
+        let (message, next) = error
+            .message
+            .rsplit_once("; ")
+            .filter(|_| !error.message.ends_with(usual))
+            .unwrap_or((error.message.trim_end_matches(usual).trim_end_matches([' ', ';']), usual));
+        self.add(id, error.reason, message, next);
     }
 
-    /// Adds the findings to those of `doctor`, first if the others may be their consequences.
-    pub(crate) fn merge_into(&self, findings: &mut Vec<DoctorFinding>) {
-        findings.iter_mut().for_each(|finding| self.withhold_destructive_advice(&mut finding.next));
-        let mut own = self.findings.clone();
-        own.retain(|finding| findings.iter().all(|other| other.reason != finding.reason));
-        let position = if self.is_view_doubtful { 0 } else { findings.len() };
-        findings.splice(position..position, own);
-    }
-
-    fn add_error(&mut self, error: &CliError) {
-        let (message, next) =
-            error.message.rsplit_once("; ").unwrap_or((&error.message, error.reason.remedy()));
-        self.add(error.reason, message, next);
-    }
-
-    fn add(&mut self, reason: Reason, message: &str, next: &str) {
-        self.findings.push(DoctorFinding {
-            status: HealthStatus::Warn,
-            nodes: Vec::new(),
-            reason: Some(reason.into()),
-            message: sanitize::line(message),
-            next: next.to_owned(),
-        });
+    fn add(&mut self, id: &ForestId, reason: Reason, message: &str, next: &str) {
+        let remedy = Remedy::for_reason(id.as_str(), reason, next);
+        let problem = Problem::new(ProblemSubject::Share, reason, message, Problem::SHARE_EFFECT, remedy);
+        self.findings.push(Problem { suspects: node_names(&self.host), ..problem });
     }
 }
 
 impl LocatedForest<'_> {
     /// Returns the next step for a forest whose document says that it is being torn down. Unless a node confirms that,
     /// the share may have replayed the last document of an earlier forest of this name, which had other machines.
-    pub(crate) fn teardown_advice(&self, probes: &[NodeProbeResult]) -> String {
+    pub(crate) fn teardown_remedy(&self, probes: &[NodeProbeResult]) -> Remedy {
+        let name = self.record.id.as_str();
         if self.provider.is_local() || reports(probes).next().is_some() {
-            return format!("run `morpheus teardown {}` to finish", self.record.id);
+            return Remedy::run(name, RemedyAction::FinishTeardown).followed_by(" to finish");
         }
-        "no node confirms this; if an operator did begin to remove the forest, let them run that command again".to_owned()
+        Remedy::manual(
+            name,
+            "no node confirms this; if an operator did begin to remove the forest, let them run that command again",
+        )
     }
 
     /// Returns those of `nodes` that have an entry in `registry`, or whose peers remember one that was deleted.
@@ -274,6 +238,19 @@ fn may_have_other_members(forest: &LocatedForest<'_>, probes: &[NodeProbeResult]
         && (probes.iter().any(has_unknown_key) || forest.unknown_machines().next().is_some())
 }
 
+/// Returns whether a command is working on the unfinished operations of `document`. Otherwise they were interrupted.
+pub(crate) fn is_command_running(
+    share: &RegistryClient,
+    document: &ForestDocument,
+    env: &EnvironmentVariables,
+) -> bool {
+    let forest = &document.forest;
+    document.unfinished_operations().next().is_some()
+        && (describe_lock_holder(share, forest, env.state_dir().ok().as_deref()).is_some()
+// The command may have finished and released its lock since the document was read.
+|| share.read_signed(forest).is_ok_and(|newest| newest.version() != document.version()))
+}
+
 fn describe_locks(forest: &LocatedForest<'_>) -> Vec<String> {
     let share = forest.provider.registry_client();
     let state_dir = forest.provider.env.state_dir().ok();
@@ -297,23 +274,4 @@ fn has_entry(registry: &Registry, record: &ForestRecord, node: &NodeId) -> bool 
 
 fn reports(probes: &[NodeProbeResult]) -> impl Iterator<Item = &HealthReport> {
     probes.iter().flat_map(|probe| &probe.health).map(|health| &health.report)
-}
-
-#[cfg(test)]
-mod tests {
-
-    use super::*;
-    use crate::observe::liveness::unreachable_node_remedy;
-
-    #[test]
-    fn replacement_is_advised_neither_from_a_doubtful_view_nor_in_an_open_forest() {
-        let is_advised = |audit: ShareAudit| {
-            let mut next = unreachable_node_remedy("grove", "grove-node-1");
-            audit.withhold_destructive_advice(&mut next);
-            next.contains("replace")
-        };
-        assert!(is_advised(ShareAudit::default()));
-        assert!(!is_advised(ShareAudit { is_view_doubtful: true, ..ShareAudit::default() }));
-        assert!(!is_advised(ShareAudit { is_open: true, ..ShareAudit::default() }));
-    }
 }

@@ -1,9 +1,9 @@
 //! Reduces the many states of a starting node to a few phases, and distinguishes normal waits from faults. This module
 //! does no I/O.
 
+use forest_core::diagnosis::describe_fault;
 use forest_core::health::{HealthCheckName, HealthReport, HealthStatus};
 
-use crate::transport::health_text::describe_fault;
 use crate::transport::probe::{NodeProbeAddress, NodeProbeError};
 use crate::ui::progress::WaitKind;
 

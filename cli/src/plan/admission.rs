@@ -2,7 +2,6 @@
 
 use forest_core::health::HealthStatus;
 
-use crate::observe::doctor::root_ca::is_ca_used_by_clients;
 use crate::observe::state::ObservedNode;
 use crate::plan::summary::ChangeAction;
 use crate::plan::{Operation, Planner, Target};
@@ -17,7 +16,7 @@ impl Target {
              of the current root CA was lost",
             document.forest
         );
-        if !document.root.has_key() && is_ca_used_by_clients(document) && !summary.notes.contains(&note) {
+        if !document.root.has_key() && document.is_ca_used_by_clients() && !summary.notes.contains(&note) {
             summary.notes.push(note);
         }
     }

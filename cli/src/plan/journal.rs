@@ -49,6 +49,10 @@ pub(crate) fn unfinished_lockouts(document: &ForestDocument) -> impl Iterator<It
 fn set_remaining(record: &mut OperationRecord, operations: &[Operation], outcome: OperationOutcome) {
     record.remaining = operations.iter().map(|operation| json!(operation)).collect();
     record.suspends_nimsforest = operations.iter().any(Operation::suspends_nimsforest);
+    record.rolling_nodes = match operations.first() {
+        Some(Operation::Roll(roll)) => roll.nodes.clone(),
+        _ => Vec::new(),
+    };
     record.restore = operations.iter().find_map(Operation::unfinished_restore);
     record.stage = operations.first().map(Operation::stage).unwrap_or_default();
     record.outcome = operations.is_empty().then_some(outcome);

@@ -49,7 +49,7 @@ impl Planner<'_> {
         let lost_quorum = observed.lost_quorum().filter(|_| !reading.is_contradicted());
         reading
             .require_majority(&self.plan.excused)
-            .map_err(|error| lost_quorum.map_or(error, |lost| lost.to_error(observed)))?;
+            .map_err(|error| lost_quorum.map_or(error, |lost| observed.quorum_error(&lost)))?;
         if self.needs_signature() && reading.has_majority() {
             reading.require_no_fork()?;
         }

@@ -85,9 +85,9 @@ impl Planner<'_> {
         let answers = |node: &NodeId| observed.node(node).report.is_some();
         // A rescue lowers the quorum of every running server, and one with an empty store must not become the leader.
         if let Some(lost) = observed.lost_quorum()
-            && lost.missing.iter().any(|node| observed.is_stranded_joiner(node))
+            && !lost.stranded.is_empty()
         {
-            return Err(lost.to_error(observed));
+            return Err(observed.quorum_error(&lost));
         }
         if let Some(node) = target.lost.iter().find(|node| answers(node)) {
             return Err(answering_node_error(node));
@@ -128,10 +128,10 @@ impl Planner<'_> {
         let Self { target, observed, .. } = *self;
         let (Some(lost), Some(drift)) = (observed.lost_quorum(), &observed.drift) else { return Ok(()) };
         if drift.without_store.is_empty() || !target.nodes_to_repair(observed).is_empty() {
-            self.note(lost.describe(observed));
+            self.note(lost.describe());
             return Ok(());
         }
-        Err(lost.to_error(observed))
+        Err(observed.quorum_error(&lost))
     }
 }
 

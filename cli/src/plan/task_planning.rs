@@ -10,7 +10,6 @@ use forest_core::streams::format_name_list;
 use forest_core::streams::sequence_gap::SequenceGap;
 
 use crate::error::CliError;
-use crate::observe::doctor::root_ca::is_ca_used_by_clients;
 use crate::observe::state::{ObservedForest, node_names};
 use crate::plan::summary::ChangeAction;
 use crate::plan::task::{BackupRestore, Task, describe_lockout};
@@ -148,7 +147,7 @@ impl Planner<'_> {
 
     fn describe_root_switch(&mut self) {
         let document = &self.target.document;
-        if document.root == self.observed.document.root || !is_ca_used_by_clients(document) {
+        if document.root == self.observed.document.root || !document.is_ca_used_by_clients() {
             return self.describe(ChangeAction::Rotate, "the root CA", "the servers get new certificates");
         }
         let detail = format!(

@@ -1,6 +1,5 @@
 //! The ways to reach a node: read-only HTTP requests, and programs that run on its machine.
 
-pub(crate) mod health_text;
 pub mod hosts;
 pub(crate) mod journal;
 pub(crate) mod log_files;

@@ -7,6 +7,8 @@
 //! An agent trusts requests through ssh and over loopback. Those over TLS carry a view token, so that it trusts them too.
 
 mod route;
+#[cfg(test)]
+pub(crate) mod samples;
 mod silent_nodes;
 mod trust;
 
@@ -15,9 +17,10 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use forest_core::diagnosis::{NodeLiveness, NodeObservation, describe_cause, describe_fault};
 use forest_core::error::root_cause_message;
 use forest_core::health::{
-    AgentStep, EngineLoad, HealthCheckName, HealthReport, HealthStatus, NimsforestRole, NodeObservation,
+    AgentStep, EngineLoad, HealthCheckName, HealthReport, HealthStatus, NimsforestRole,
 };
 use forest_core::http::{self, BodyReadError, ProxyPolicy, TrustRoots};
 use forest_core::id::{ForestId, NodeId};
@@ -37,7 +40,6 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use self::trust::{ForestTrust, ForestTrustCache};
-use super::health_text::{describe_fault, describe_root_cause};
 use crate::error::CliError;
 use crate::share::registry_client::RegistryClient;
 
@@ -155,12 +157,18 @@ pub struct NodeProbeResult {
 }
 
 impl NodeProbeResult {
-    /// Returns the outcome of the probe as the headline and the status page classify it.
+    /// Returns the outcome of the probe as the diagnosis classifies it.
     pub fn observation(&self) -> NodeObservation<'_> {
         match &self.health {
             Ok(health) => NodeObservation::Reported(&health.report),
-            Err(_) if self.varz.is_ok() => NodeObservation::Responding,
-            Err(error) if error.is_unauthenticated_response() => NodeObservation::Unverified,
+            Err(
+                NodeProbeError::TlsRejected { .. }
+                | NodeProbeError::NoCertificate { .. }
+                | NodeProbeError::TooLarge { .. }
+                | NodeProbeError::InvalidJson { .. }
+                | NodeProbeError::InvalidReport { .. },
+            ) => NodeObservation::Unverified,
+            Err(_) if self.varz.is_ok() => NodeObservation::ServerOnly,
             Err(_) => NodeObservation::Silent,
         }
     }
@@ -224,9 +232,20 @@ pub(crate) fn describe_unhealthy_node(probe: &NodeProbeResult) -> Option<String>
     let node = &probe.target.node;
     match report.status {
         HealthStatus::Pass => None,
-        HealthStatus::Warn => Some(format!("{node} has a warning: {}", describe_root_cause(report))),
-        HealthStatus::Fail => Some(format!("{node} is unhealthy: {}", describe_root_cause(report))),
+        HealthStatus::Warn => Some(format!("{node} has a warning: {}", describe_cause(report))),
+        HealthStatus::Fail => Some(format!("{node} is unhealthy: {}", describe_cause(report))),
     }
+}
+
+/// Judges `node` from the probes of the whole forest. The node itself need not be among them.
+pub(crate) fn liveness(node: &NodeId, probes: &[NodeProbeResult]) -> NodeLiveness {
+    let own = probes.iter().find(|probe| probe.target.node == *node);
+    let reports = probes.iter().filter_map(|probe| probe.observation().report());
+    NodeLiveness::of(
+        node.as_str(),
+        own.map_or(NodeObservation::Silent, NodeProbeResult::observation),
+        reports,
+    )
 }
 
 fn varz_load(varz: &Varz) -> EngineLoad {
@@ -282,7 +301,7 @@ async fn explain_tls_failure(
         && let Ok(report) = http.get_unauthenticated::<HealthReport>(target, "health").await
         && report.step != AgentStep::Ready
     {
-        let problem = describe_root_cause(&report);
+        let problem = describe_cause(&report);
         return NodeProbeError::NoCertificate { problem, is_fault: describe_fault(&report).is_some() };
     }
     let is_other_key = cause.contains("ApplicationVerificationFailure");

@@ -33,11 +33,14 @@ pub(crate) fn error_prefix() -> String {
     colourize("error:", "1;31")
 }
 
-/// Colours the label of each line that is a warning.
+/// Colours the label of each line that is a warning or a problem.
 pub(super) fn colourize_warnings(text: &str) -> String {
-    let lines = text.split_inclusive('\n').map(|line| match line.strip_prefix("warning:") {
-        Some(message) => colourize("warning:", "1;33") + message,
-        None => line.to_owned(),
+    let lines = text.split_inclusive('\n').map(|line| match line.split_once(": ") {
+        Some((label @ ("warning" | "warn"), message)) => {
+            format!("{} {message}", colourize(&format!("{label}:"), "1;33"))
+        }
+        Some(("fail", message)) => format!("{} {message}", colourize("fail:", "1;31")),
+        _ => line.to_owned(),
     });
     lines.collect()
 }

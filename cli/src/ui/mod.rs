@@ -4,10 +4,12 @@
 mod colour;
 pub mod interrupt;
 mod log;
+pub(crate) mod problems;
 pub mod progress;
 pub(crate) mod suggestions;
 pub(crate) mod table;
 pub(crate) mod warnings;
+pub(crate) mod wrap;
 mod yaml;
 
 use std::ffi::OsString;
@@ -157,6 +159,11 @@ impl Ui {
     /// Names the forest that the commands in later messages refer to.
     pub(crate) fn set_forest(&self, forest: &str) {
         self.suggestions().forest = Some(forest.to_owned());
+    }
+
+    /// Returns the forest that the command has opened, if it has.
+    pub(crate) fn forest(&self) -> Option<String> {
+        self.suggestions().forest.clone()
     }
 
     /// Adapts the commands in later messages to the way in which the forest's nodes are reached.
@@ -341,7 +348,7 @@ impl Ui {
         if self.is_machine_readable() {
             return print_stdout(&self.serialize_stream_item(&output.json));
         }
-        let text = self.prepare_text(&output.text);
+        let text = wrap::fit_to(io::stdout(), self.prepare_text(&output.text));
         let text = if self.colours.stdout { colour::colourize_statuses(&text) } else { text };
         let error = output.error.as_ref().map(|error| format!("\n{}", self.prepare_text(&error.message)));
         let clear = if io::stdout().is_terminal() { CLEAR_SCREEN } else { "" };
@@ -356,7 +363,7 @@ impl Ui {
         } else if self.is_machine_readable() || output.always_json {
             print_stdout(&self.serialize(&output.json))
         } else {
-            let text = self.prepare_text(&output.text);
+            let text = wrap::fit_to(io::stdout(), self.prepare_text(&output.text));
             let write_result = match (text.is_empty(), self.colours.stdout) {
                 (true, _) => Ok(true),
                 (false, true) => print_stdout(&colour::colourize_statuses(&text)),
@@ -386,10 +393,12 @@ impl Ui {
     fn print_error(&self, error: &CliError) {
         // The error has the next step, so it comes last.
         self.repeat_warnings();
-        let prefix = if self.colours.stderr { colour::error_prefix() } else { "error:".to_owned() };
+        let text = wrap::fit_to(io::stderr(), format!("error: {}", self.prepare_text(&error.message)));
+        let text =
+            if self.colours.stderr { text.replacen("error:", &colour::error_prefix(), 1) } else { text };
         let mut stderr = io::stderr().lock();
         // If stderr is closed, the error cannot be reported anywhere.
-        let _ = writeln!(stderr, "{prefix} {}", self.prepare_text(&error.message));
+        let _ = writeln!(stderr, "{text}");
     }
 }
 
@@ -425,6 +434,10 @@ pub(crate) fn print_stdout(text: &str) -> Result<bool, CliError> {
 /// Prints sanitized text to stderr. Write errors are ignored, because they cannot be reported anywhere.
 pub(crate) fn print_stderr(text: &str, terminator: &str) {
     let mut stderr = io::stderr().lock();
-    let _ = write!(stderr, "{}{terminator}", warnings::highlight(&sanitize::text(text)));
+    let _ = write!(
+        stderr,
+        "{}{terminator}",
+        warnings::highlight(&wrap::fit_to(io::stderr(), sanitize::text(text).into_owned()))
+    );
     let _ = stderr.flush();
 }

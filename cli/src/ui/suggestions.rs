@@ -120,18 +120,10 @@ impl SuggestionContext {
     }
 }
 
-/// Adapts a message from the agent of `node`, so that the forest-agent commands in it can be run from this machine.
-pub(crate) fn for_node(message: &str, node: &str) -> String {
-    adapt_commands(message, |command| {
-        let is_for_node = command.is_instruction && command.line.starts_with("forest-agent ");
-        // The daemon would end with the session.
-        (is_for_node && command.line != "forest-agent run")
-            .then(|| format!("morpheus ssh FOREST {} -- {}", quote_if_needed(node), command.line).into())
-    })
-}
-
 #[cfg(test)]
 mod tests {
+    use forest_core::suggested_command::for_node;
+
     use super::*;
 
     fn context(reach: ForestReach) -> SuggestionContext {

@@ -1,6 +1,219 @@
 //! Turns the desired and the observed state of a forest into a list of problems. The module is pure.
+//!
+//! ```text
+//!   ForestState ──► everything that is wrong ──► causes with their symptoms ──► remedies that can run now
+//!                   nodes, checks, streams,      causes.rs                      feasibility.rs
+//!                   operations, upkeep
+//! ```
+//!
+//! `status`, `doctor`, `stream list`, the status page, the notifications and a metric all render the result of
+//! [`diagnose`]. They differ only in how much they have observed.
 
+mod causes;
+mod checks;
+mod feasibility;
+mod liveness;
+mod nodes;
+mod operations;
+mod problem;
+mod quorum;
 mod remedy;
+mod state;
 mod streams;
+mod upkeep;
 
+use std::cmp::Reverse;
+use std::time::Duration;
+
+pub use checks::{describe_cause, describe_fault};
+pub use liveness::NodeLiveness;
+pub use operations::describe_operation;
+pub use problem::{Problem, ProblemSubject, Symptom};
+pub use quorum::LostQuorum;
 pub use remedy::{Remedy, RemedyAction, RemedyCommand};
+pub use state::{ForestState, MachineState, NodeObservation, NodeState};
+
+use crate::health::HealthStatus;
+use crate::reason::Reason;
+use crate::streams::{InventoryCompleteness, StreamHealthReport, StreamProblem, format_count};
+
+/// Time that the forest may need to show the outcome of a recent event. It covers an election, and the grace period of a
+/// consumer.
+const RECENT_EVENT_SETTLING_TIME: Duration = Duration::from_secs(35);
+/// Time in which even an idle agent repeats its checks.
+const RECHECK_TIME: Duration = Duration::from_secs(6);
+/// Age in seconds from which a problem is no longer a recent event.
+const LASTING_PROBLEM_SECONDS: u64 = 45;
+
+/// What is wrong with a forest.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Diagnosis {
+    /// `pass` without problems, `fail` if the forest has no quorum or no node reports, and otherwise `warn`.
+    pub status: HealthStatus,
+    /// The problems, in the order in which to cure them.
+    pub problems: Vec<Problem>,
+    /// The states that would be problems if no running command accounted for them.
+    pub expected: Vec<Problem>,
+    /// Advice that requires no action.
+    pub notices: Vec<Problem>,
+    /// A summary such as `2 of 3 nodes up`.
+    pub node_summary: String,
+    /// A summary such as `all streams available`. It names no stream.
+    pub stream_summary: String,
+    /// Whether the state of every stream and consumer is known.
+    pub are_streams_known: bool,
+    /// The time for which it is worth observing the forest again, because the result may change by itself.
+    pub settling_time: Duration,
+}
+
+impl Diagnosis {
+    /// Returns one line, such as `2 of 3 nodes up; all streams available`.
+    #[must_use]
+    pub fn headline(&self) -> String {
+        format!("{}; {}", self.node_summary, self.stream_summary)
+    }
+
+    /// Returns the most urgent problem whose cause is on `node`. The symptoms that the node reports do not count.
+    #[must_use]
+    pub fn problem_of(&self, node: &str) -> Option<&Problem> {
+        let of_nodes = |problem: &&Problem| problem.subject != ProblemSubject::Streams;
+        self.problems.iter().chain(&self.expected).filter(of_nodes).find(|problem| problem.concerns(node))
+    }
+}
+
+/// Returns the problems of the forest in `state`. Each cause is one problem with one remedy.
+#[must_use]
+pub fn diagnose(state: &ForestState<'_>) -> Diagnosis {
+    let low_disks = StreamProblem::of_low_disks(state.reports());
+    let of_streams = state.streams.iter().flat_map(|health| &health.problems).chain(&low_disks);
+    let (notices, of_streams): (Vec<_>, Vec<_>) = of_streams
+        .map(|problem| stream_problem(state, problem))
+        .partition(|problem| problem.status == HealthStatus::Pass);
+    // Of two problems with one reason, the earlier one supplies the wording.
+    let found = match &state.halt {
+        Some(halt) => vec![halt.clone()],
+        None => [
+            upkeep::find_clock_skew(state),
+            nodes::find(state),
+            of_streams,
+            checks::find(state),
+            operations::find(state),
+            upkeep::find(state),
+            state.other_problems.clone(),
+        ]
+        .concat(),
+    };
+    let (expected, mut problems) = operations::separate_expected(state, causes::group(state, found));
+    problems.iter_mut().for_each(|problem| feasibility::adjust(state, problem));
+    problems.sort_by_key(|problem| (urgency(state, problem), Reverse(problem.status)));
+    let are_streams_known = match state.streams {
+        Some(health) => reflects_outages(state, health) && health.is_conclusive(),
+        None => state.reports().all(|report| report.jetstream.is_none()),
+    };
+    Diagnosis {
+        status: match problems.is_empty() {
+            _ if !state.has_quorum() || state.reports().next().is_none() => HealthStatus::Fail,
+            true => HealthStatus::Pass,
+            false => HealthStatus::Warn,
+        },
+        settling_time: settling_time(state, &problems, are_streams_known),
+        node_summary: summarize_nodes(state),
+        stream_summary: summarize_streams(state),
+        are_streams_known,
+        problems,
+        expected,
+        notices,
+    }
+}
+
+fn stream_problem(state: &ForestState<'_>, problem: &StreamProblem) -> Problem {
+    // Clients choose the names of streams, which must not be displayed as commands.
+    let message = problem.describe().replace('`', "'");
+    let remedy = problem.remedy(state.forest, state.needs_machine());
+    Problem {
+        status: problem.status,
+        nodes: problem.nodes.clone(),
+        suspects: problem.nodes.clone(),
+        since: problem.since,
+        ..Problem::new(ProblemSubject::Streams, problem.reason.clone(), &message, problem.effect(), remedy)
+    }
+}
+
+/// The order of the problems. Each kind would stop the remedies of those after it.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Urgency {
+    DoubtfulView,
+    Quorum,
+    Node,
+    FailedGate,
+    Operation,
+    Other,
+}
+
+fn urgency(state: &ForestState<'_>, problem: &Problem) -> Urgency {
+    match problem.subject {
+        ProblemSubject::Share if state.is_view_doubtful => Urgency::DoubtfulView,
+        _ if problem.has_reason(Reason::QuorumLost) => Urgency::Quorum,
+        ProblemSubject::Node => Urgency::Node,
+        _ if problem.has_reason(Reason::GateFailed) => Urgency::FailedGate,
+        ProblemSubject::Operation => Urgency::Operation,
+        _ => Urgency::Other,
+    }
+}
+
+fn settling_time(state: &ForestState<'_>, problems: &[Problem], are_streams_known: bool) -> Duration {
+    let is_lasting =
+        |problem: &Problem| problem.age_seconds(state.now).is_some_and(|age| age >= LASTING_PROBLEM_SECONDS);
+    let is_outcome_open = match state.has_quorum() {
+        true => !are_streams_known,
+        // The survivors name a leader and list their routes for some seconds after the others have died.
+        false => state.reports().any(|report| report.leader.is_some()),
+    };
+    let has_lasting_cause =
+        problems.iter().any(|problem| is_lasting(problem) && !problem.symptoms.is_empty());
+    let transient = || problems.iter().filter(|problem| problem.is_transient());
+    if state.halt.is_some() || state.is_command_running {
+        Duration::ZERO
+    } else if is_outcome_open && !has_lasting_cause || !transient().all(is_lasting) {
+        RECENT_EVENT_SETTLING_TIME
+    } else if transient().next().is_some() {
+        RECHECK_TIME
+    } else {
+        Duration::ZERO
+    }
+}
+
+/// An inventory that missed fewer nodes than are down was gathered before the latest failure.
+fn reflects_outages(state: &ForestState<'_>, health: &StreamHealthReport) -> bool {
+    let down = state.down_members().count() as u64;
+    health.completeness != InventoryCompleteness::Unknown && health.unread_nodes >= down
+}
+
+fn summarize_nodes(state: &ForestState<'_>) -> String {
+    let is_verified = |node: &&NodeState<'_>| !matches!(node.observation, NodeObservation::Unverified);
+    let verified = || state.nodes.iter().filter(is_verified);
+    let up = verified().filter(|node| !state.is_down(node)).count();
+    let certainty = if verified().count() == state.nodes.len() { "" } else { "known to be " };
+    format!("{up} of {} {certainty}up", format_count(state.nodes.len() as u64, "node"))
+}
+
+const ALL_STREAMS_AVAILABLE: &str = "all streams available";
+
+/// The streams are called available only if an inventory that reflects the outages shows that.
+fn summarize_streams(state: &ForestState<'_>) -> String {
+    const UNKNOWN: &str = "stream availability unknown";
+    let Some(health) = state.streams.filter(|health| reflects_outages(state, health)) else {
+        return UNKNOWN.to_owned();
+    };
+    if let Some(failure) = health.problems.iter().find(|problem| problem.status == HealthStatus::Fail) {
+        let mut failure = failure.clone();
+        failure.withhold_names();
+        return failure.describe();
+    }
+    // These counts have no grace period, so that a stream that has just failed is not called available.
+    match (health.streams_offline, health.streams_without_leader) {
+        (0, 0) => ALL_STREAMS_AVAILABLE.to_owned(),
+        (0, electing) => format!("{} without a known leader", format_count(electing, "stream")),
+        (offline, _) => format!("{} offline", format_count(offline, "stream")),
+    }
+}

@@ -3,6 +3,7 @@
 use schemars::JsonSchema;
 use serde::Serialize;
 
+use crate::reason::Reason;
 use crate::suggested_command::{fill_placeholder, quote_if_needed};
 
 /// A command of morpheus that cures a problem.
@@ -59,6 +60,8 @@ pub enum RemedyAction {
     Acknowledge,
     /// Writes the signed document to the share again.
     Sign,
+    /// Finishes a teardown that an operator has begun.
+    FinishTeardown,
 }
 
 const MACHINE: &str = "USER@HOST";
@@ -83,6 +86,7 @@ impl RemedyAction {
                 (&["grow", forest, "--nodes"], [vec![nodes.to_string()], machines].concat())
             }
             Self::Shrink(node) => (&["shrink", forest, node], Vec::new()),
+            Self::FinishTeardown => (&["teardown", forest], Vec::new()),
             Self::Start => (&["node", "start", forest], Vec::new()),
             Self::Restart(node) => (&["node", "restart", forest], Vec::from_iter(node.clone())),
             Self::Apply => (&["apply", "-f", SPEC_FILE], Vec::new()),
@@ -94,7 +98,7 @@ impl RemedyAction {
             Self::Acknowledge => (&["doctor", forest, "--acknowledge"], Vec::new()),
             Self::Sign => (&["auth", "operator", "sign", forest], Vec::new()),
         };
-        [line(command), options, optional(self.is_destructive(), &[ACCEPT_DATA_LOSS])].concat()
+        [line(command), options, optional(self.accepts_data_loss(), &[ACCEPT_DATA_LOSS])].concat()
     }
 
     /// Returns the argument that the operator must replace, with its meaning.
@@ -108,9 +112,7 @@ impl RemedyAction {
         }
     }
 
-    /// Returns whether the command gives up data.
-    #[must_use]
-    pub fn is_destructive(&self) -> bool {
+    fn accepts_data_loss(&self) -> bool {
         matches!(
             self,
             Self::Rescue(_)
@@ -158,7 +160,7 @@ impl Remedy {
                 arguments,
                 placeholder: action.placeholder().map(|(name, _)| name),
                 precondition: None,
-                destructive: action.is_destructive(),
+                destructive: action.accepts_data_loss() || action == RemedyAction::FinishTeardown,
                 action,
             }),
         }
@@ -168,6 +170,38 @@ impl Remedy {
     #[must_use]
     pub fn manual(forest: &str, instruction: &str) -> Self {
         Self { next: fill_placeholder(instruction, "FOREST", forest), command: None }
+    }
+
+    /// Returns the `advice` that a node or the table of reason codes gives for `reason`, with its command as a type.
+    #[must_use]
+    pub fn for_reason(forest: &str, reason: Reason, advice: &str) -> Self {
+        let Self { next, .. } = Self::manual(forest, advice);
+        let action = match reason {
+            Reason::ShareHostUnreachable
+            | Reason::ShareMoving
+            | Reason::DocumentForked
+            | Reason::NotAdmitted
+            | Reason::NimsforestSuspended => RemedyAction::Repair { accept_data_loss: false },
+            Reason::UnsignedChange
+            | Reason::DocumentOutdated
+            | Reason::DocumentForeign
+            | Reason::DocumentMissing => RemedyAction::Sign,
+            Reason::EngineRestartNeeded => RemedyAction::Restart(None),
+            Reason::GateFailed => RemedyAction::Verify { repair: true },
+            Reason::ScheduledVerificationFailed => RemedyAction::Verify { repair: false },
+            Reason::BackupLost => RemedyAction::Acknowledge,
+            _ => return Self { next, command: None },
+        };
+        // A node may know better than the table.
+        let is_advised =
+            |command: &RemedyCommand| next.contains(&format!("`morpheus {}`", command.arguments.join(" ")));
+        Self { command: Self::run(forest, action).command.filter(is_advised), next }
+    }
+
+    /// Appends `remark` to the text, such as ` to resume it`.
+    #[must_use]
+    pub fn followed_by(self, remark: &str) -> Self {
+        Self { next: self.next + remark, ..self }
     }
 
     /// Makes the remedy the second step after `step`, such as `raise max_file in the spec`.

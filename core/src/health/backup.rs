@@ -3,7 +3,12 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::HealthReport;
 use crate::error::ReportedError;
+use crate::time::format_duration;
+
+/// Seconds by which the nodes' clocks may make the age of one backup differ.
+const AGE_TOLERANCE_SECONDS: u64 = 60;
 
 /// The state of a forest's scheduled backups, as one node sees it. It does not affect the node's status, because a late
 /// backup must not block the operations that repair a forest.
@@ -21,4 +26,30 @@ pub struct BackupHealthReport {
     /// Why this node's last attempt failed, or `null` if there has been a good backup since. The message is empty for
     /// untrusted callers.
     pub last_error: Option<ReportedError>,
+}
+
+impl BackupHealthReport {
+    /// Combines the nodes' reports. Nodes that have not seen the newest backup yet are disregarded.
+    pub fn combine<'a>(reports: impl Iterator<Item = &'a HealthReport> + Clone) -> Option<Self> {
+        let reports = reports.filter_map(|report| report.backup.as_ref());
+        let age = |report: &&Self| report.last_good_age_seconds.unwrap_or(u64::MAX);
+        let newest = reports.clone().min_by_key(age)?;
+        let lost = reports.clone().filter_map(|report| report.lost.clone()).max();
+        let mut current = reports.filter(|report| age(report) - age(&newest) <= AGE_TOLERANCE_SECONDS);
+        Some(Self {
+            overdue: current.clone().any(|report| report.overdue),
+            last_error: current.find_map(|report| report.last_error.clone()),
+            lost,
+            ..newest.clone()
+        })
+    }
+
+    /// Says how old the last good backup is.
+    #[must_use]
+    pub fn describe_age(&self) -> String {
+        match self.last_good_age_seconds {
+            Some(age) => format!("the last good backup is {} old", format_duration(age)),
+            None => "there is no good backup yet".to_owned(),
+        }
+    }
 }

@@ -8,6 +8,7 @@ use serde_json::Value;
 
 use super::ForestDocument;
 use crate::backup::BackupId;
+use crate::id::NodeId;
 
 /// Number of finished records that the document keeps for `morpheus events`.
 const MAX_FINISHED_RECORDS: usize = 20;
@@ -37,6 +38,9 @@ pub struct OperationRecord {
     pub remaining: Vec<Value>,
     /// Whether a remaining operation changes NimsForest's streams, so that no node may run it.
     pub suspends_nimsforest: bool,
+    /// The nodes that the current operation has yet to change in turn, so that one of them may be down.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub rolling_nodes: Vec<NodeId>,
     /// The restore among the remaining operations, if there is one.
     pub restore: Option<UnfinishedRestore>,
     /// The error at which the command stopped, or `None` if it is running, was killed or has succeeded.

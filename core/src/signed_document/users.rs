@@ -122,6 +122,13 @@ impl ExternalClientSettings {
 }
 
 impl ForestDocument {
+    /// Returns whether external clients verify the servers with the forest's CA.
+    #[must_use]
+    pub fn is_ca_used_by_clients(&self) -> bool {
+        let clients = self.clients();
+        !clients.users.is_empty() && clients.certificate.is_none()
+    }
+
     /// Returns the external users that have their credentials, and the settings of the servers that accept them.
     #[must_use]
     pub fn clients(&self) -> ExternalClientSettings {

@@ -24,7 +24,7 @@ pub struct NotifySpec {
     /// and one when it ends.
     #[serde(default, skip_serializing_if = "is_default")]
     pub url: Option<String>,
-    /// A URL, or its variable as `"${NAME}"`, that gets a GET every minute while the forest is healthy.
+    /// A URL, or its variable as `"${NAME}"`, that gets a GET every minute while the forest has a quorum.
     #[serde(default, skip_serializing_if = "is_default")]
     pub heartbeat_url: Option<String>,
 }

@@ -15,13 +15,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::Timestamp;
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 
-use crate::health::{
-    ForestHeadline, HealthReport, HealthStatus, NodeObservation, forest_headline, forest_status,
-    nimsforest_status,
-};
+use crate::diagnosis::{Diagnosis, ForestState, Problem};
+use crate::health::{HealthReport, HealthStatus};
 use crate::output::AgentEventLogEntry;
 use crate::size::format_bytes;
-use crate::streams::StreamHealthReport;
 use nodes::NodeRow;
 use widgets::{MISSING_VALUE, MessageRenderer, StatusTone, format_number, render_age, render_panel};
 
@@ -37,12 +34,12 @@ const VISIBLE_EVENTS: usize = 5;
 
 /// The data that the status page shows. The caller removes whatever the viewer may not see.
 pub struct StatusPage<'a> {
-    /// The forest id.
-    pub forest: &'a str,
+    /// The forest and its nodes.
+    pub state: ForestState<'a>,
+    /// The diagnosis of that state.
+    pub diagnosis: Diagnosis,
     /// The program that serves the page.
     pub server: StatusPageServer<'a>,
-    /// All nodes of the forest, in any order.
-    pub nodes: Vec<StatusPageNode<'a>>,
     /// Recent events in the order in which each node recorded them, each with the name of its node.
     pub events: Vec<(&'a str, &'a AgentEventLogEntry)>,
     /// The time from which ages are computed.
@@ -68,16 +65,6 @@ pub enum StatusPageServer<'a> {
     },
 }
 
-/// One node on the status page.
-pub struct StatusPageNode<'a> {
-    /// The node id, as commands accept it.
-    pub name: &'a str,
-    /// The node's response.
-    pub observation: NodeObservation<'a>,
-    /// The reason why there is no health report, if it is known.
-    pub error: Option<String>,
-}
-
 impl StatusPage<'_> {
     /// Returns the HTTP headers and the body of the page. Its Content Security Policy allows only its own style and
     /// script, and requests only to its own server.
@@ -99,7 +86,7 @@ impl StatusPage<'_> {
     }
 
     fn reports(&self) -> impl Iterator<Item = &HealthReport> {
-        self.nodes.iter().filter_map(|node| node.observation.report())
+        self.state.reports()
     }
 
     /// Returns the meta leader that most nodes name. A node that is cut off may still name a former one.
@@ -112,24 +99,21 @@ impl StatusPage<'_> {
     }
 
     fn render_document(&self, nonce: &str) -> Markup {
-        let observations: Vec<_> = self.nodes.iter().map(|node| (node.name, node.observation)).collect();
-        let headline = forest_headline(&observations);
-        let rows =
-            NodeRow::for_page(self, headline.nodes_up + headline.nodes_unverified < headline.nodes_total);
+        let rows = NodeRow::for_page(self);
         let (server_name, events_url, extra_style) = match &self.server {
             StatusPageServer::Agent(node) => (*node, Some("events?follow"), ""),
             StatusPageServer::Morpheus { style, .. } => ("morpheus open", None, *style),
         };
-        let is_stopped = headline.nodes_up == 0
+        let is_stopped = self.reports().next().is_none()
             && matches!(self.server, StatusPageServer::Morpheus { is_stopped: true, .. });
-        let title = if is_stopped { "stopped".to_owned() } else { headline.to_string() };
+        let title = if is_stopped { "stopped".to_owned() } else { self.diagnosis.headline() };
         html! {
             (DOCTYPE)
             html lang="en" {
                 head {
                     meta charset="utf-8";
                     meta name="viewport" content="width=device-width, initial-scale=1";
-                    title { (self.forest) ": " (title) }
+                    title { (self.state.forest) ": " (title) }
                     style nonce=(nonce) { (PreEscaped(STYLE)) (PreEscaped(extra_style)) }
                 }
                 body data-events=[events_url] {
@@ -140,7 +124,7 @@ impl StatusPage<'_> {
                         main { (self.render_stopped_headline()) }
                     } @else {
                         main {
-                            (self.render_headline(&headline))
+                            (self.render_headline())
                             (self.render_totals())
                             div .cluster .dense[rows.len() > MAX_SPACIOUS_NODES] {
                                 (nodes::render_section(&rows, self.messages))
@@ -149,7 +133,7 @@ impl StatusPage<'_> {
                             @if let StatusPageServer::Morpheus { sections, .. } = &self.server { (sections) }
                             (self.render_events())
                             @if events_url.is_some() {
-                                p .footnote { "To see streams, clients and backups, run " code { "morpheus open " (self.forest) } }
+                                p .footnote { "To see streams, clients and backups, run " code { "morpheus open " (self.state.forest) } }
                             }
                         }
                     }
@@ -162,7 +146,7 @@ impl StatusPage<'_> {
     fn render_top_bar(&self) -> Markup {
         html! {
             header #top-bar {
-                p .forest { svg .icon aria-hidden="true" { use href="#icon-forest" {} } (self.forest) }
+                p .forest { svg .icon aria-hidden="true" { use href="#icon-forest" {} } (self.state.forest) }
                 p .source {
                     @match &self.server {
                         StatusPageServer::Agent(node) => { "As seen from " (node) }
@@ -185,15 +169,10 @@ impl StatusPage<'_> {
         }
     }
 
-    fn render_headline(&self, headline: &ForestHeadline) -> Markup {
-        let streams = StreamHealthReport::select(self.reports()).map(|(_, health)| health);
-        let problems = streams.map_or(&[][..], |health| &health.problems);
-        let statuses: Vec<_> =
-            self.nodes.iter().map(|node| node.observation.report().map(|report| report.status)).collect();
-        let status = forest_status(&statuses)
-            .max(nimsforest_status(self.nodes.iter().map(|node| node.observation.report())))
-            .max(streams.map_or(HealthStatus::Pass, StreamHealthReport::forest_status));
-        let tone = StatusTone::from(status);
+    fn render_headline(&self) -> Markup {
+        let Diagnosis { status, problems, expected, notices, node_summary, stream_summary, .. } =
+            &self.diagnosis;
+        let tone = StatusTone::from(*status);
         let label = match status {
             HealthStatus::Pass => "Healthy",
             HealthStatus::Warn => "Degraded",
@@ -204,19 +183,38 @@ impl StatusPage<'_> {
                 div .verdict .(tone.class()) {
                     (tone.render_icon())
                     div {
-                        // Only the heading is announced, because the causes contain a running duration.
-                        h1 aria-live="polite" aria-atomic="true" { span { (label) ":" } " " (headline.node_summary()) }
-                        p { @for cause in &headline.causes { strong { (cause) } "; " } (headline.streams) }
-                    }
-                    @if status != HealthStatus::Pass {
-                        p .next-step { small { "Next step" } (self.messages.render("`morpheus doctor FOREST`")) }
+                        h1 aria-live="polite" aria-atomic="true" { span { (label) ":" } " " (node_summary) }
+                        p { (stream_summary) }
                     }
                 }
-                @for problem in problems {
-                    @let tone = if problem.is_notice() { StatusTone::Info } else { problem.status.into() };
-                    // Clients choose the names of streams, which must not be displayed as commands.
-                    @let description = problem.describe_with_nodes().replace('`', "'");
-                    (self.messages.render_notice(tone, &format!("{description}; {}", problem.remedy(self.forest, false).next)))
+                @for (index, problem) in problems.iter().enumerate() { (self.render_problem(index, problem)) }
+                @if !expected.is_empty() {
+                    (self.messages.render_notice(StatusTone::Info, "A command is changing the forest."))
+                }
+                @for notice in notices {
+                    (self.messages.render_notice(StatusTone::Info, &format!("{}; {}", notice.describe(), notice.remedy.next)))
+                }
+            }
+        }
+    }
+
+    fn render_problem(&self, index: usize, problem: &Problem) -> Markup {
+        html! {
+            div .notice {
+                (StatusTone::from(problem.status).render_labelled_icon())
+                div .finding {
+                    p {
+                        strong { (self.messages.render(&problem.describe())) }
+                        @if let Some(since) = problem.since { " " span .muted { "began " (render_age(since, self.now)) } }
+                    }
+                    p { span .muted { "Effect: " } (problem.effect) }
+                    p { span .muted { "Next: " } (self.messages.render(&problem.remedy.next)) }
+                    @if !problem.symptoms.is_empty() {
+                        details id={ "symptoms-" (index) } {
+                            summary .muted { "Symptoms" }
+                            @for symptom in &problem.symptoms { p { (symptom.describe()) } }
+                        }
+                    }
                 }
             }
         }

@@ -4,14 +4,12 @@ use std::cmp::Reverse;
 
 use maud::{Markup, html};
 
+use super::StatusPage;
 use super::widgets::{
     MISSING_VALUE, MessageRenderer, StatusTone, format_number, format_round_trip, render_panel,
 };
-use super::{StatusPage, StatusPageNode};
-use crate::health::{
-    CONSEQUENCES_OF_AN_OUTAGE, HealthCheckName, HealthReport, HealthStatus, NodeObservation,
-    PeerConnectivityReport, ReportedHealthCheckResult, role_labels, unreachable_seconds,
-};
+use crate::diagnosis::NodeState;
+use crate::health::{HealthReport, PeerConnectivityReport, role_labels};
 use crate::size::format_bytes;
 use crate::streams::StoreUsage;
 use crate::time::format_duration;
@@ -33,55 +31,37 @@ pub(super) struct NodeRow<'a> {
 
 impl<'a> NodeRow<'a> {
     /// Returns the rows of all nodes, ordered so that `node-9` precedes `node-10`.
-    pub(super) fn for_page(page: &'a StatusPage<'a>, has_outage: bool) -> Vec<Self> {
+    pub(super) fn for_page(page: &'a StatusPage<'a>) -> Vec<Self> {
         let leader = page.meta_leader();
-        let mut rows: Vec<_> =
-            page.nodes.iter().map(|node| Self::new(page, node, has_outage, leader)).collect();
+        let mut rows: Vec<_> = page.state.nodes.iter().map(|node| Self::new(page, node, leader)).collect();
         rows.sort_by_key(|row| (row.name.trim_end_matches(char::is_numeric), row.name.len(), row.name));
         rows
     }
 
-    fn new(
-        page: &StatusPage<'_>,
-        node: &'a StatusPageNode<'a>,
-        has_outage: bool,
-        leader: Option<&str>,
-    ) -> Self {
-        let (tone, state, problem) = match node.observation {
-            NodeObservation::Reported(report) => {
-                match (report.status, find_own_problem(report, has_outage)) {
-                    (HealthStatus::Fail, problem) => (StatusTone::Fail, "down", problem),
-                    (_, Some(problem)) => (StatusTone::Warn, "warning", Some(problem)),
-                    (_, None) => (StatusTone::Pass, "up", report.engine.recent_crash()),
-                }
-            }
-            NodeObservation::Silent => {
-                let problem = match unreachable_seconds(node.name, page.reports()) {
-                    Some(seconds) => format!("No response for {}", format_duration(seconds)),
-                    None => "No response from its agent".to_owned(),
-                };
-                (StatusTone::Fail, "unreachable", Some(problem))
-            }
-            NodeObservation::Responding | NodeObservation::Unverified => {
-                (StatusTone::Warn, "no report", node.error.clone())
-            }
+    fn new(page: &StatusPage<'_>, node: &'a NodeState<'a>, leader: Option<&str>) -> Self {
+        let report = node.observation.report();
+        let problem = page.diagnosis.problem_of(node.name).map(|problem| problem.message.clone());
+        let (tone, state) = match (page.state.is_down(node), report) {
+            (true, Some(_)) => (StatusTone::Fail, "down"),
+            (true, None) => (StatusTone::Fail, "unreachable"),
+            (false, None) => (StatusTone::Warn, "no report"),
+            (false, Some(_)) if problem.is_some() => (StatusTone::Warn, "warning"),
+            (false, Some(_)) => (StatusTone::Pass, "up"),
         };
         Self {
             name: node.name,
             tone,
             is_leader: leader == Some(node.name) && tone != StatusTone::Fail,
             state,
-            report: node.observation.report(),
+            report,
             error: node.error.as_deref(),
-            problem,
+            problem: problem.or_else(|| report?.engine.recent_crash()),
         }
     }
 
     /// Returns what the node reports about its peers.
     pub(super) fn peers(&self) -> &'a [PeerConnectivityReport] {
-        self.report
-            .and_then(|report| report.checks[HealthCheckName::PeersReachable].peers.as_deref())
-            .unwrap_or_default()
+        self.report.map(HealthReport::peers).unwrap_or_default()
     }
 
     fn render(&self, messages: MessageRenderer<'_>) -> Markup {
@@ -138,21 +118,6 @@ pub(super) fn render_section(rows: &[NodeRow<'_>], messages: MessageRenderer<'_>
         "Select a node to see its checks",
         &html! { @for row in rows { (row.render(messages)) } },
     )
-}
-
-/// Describes a node's worst check. Like the headline, it ignores the consequences of an outage, because one dead node
-/// would otherwise make all the others look unhealthy.
-fn find_own_problem(report: &HealthReport, has_outage: bool) -> Option<String> {
-    let is_consequence = |check: &ReportedHealthCheckResult| {
-        has_outage && CONSEQUENCES_OF_AN_OUTAGE.iter().any(|reason| check.has_reason(*reason))
-    };
-    let (name, check) = report
-        .checks
-        .iter()
-        .into_iter()
-        .filter(|(_, check)| check.status != HealthStatus::Pass && !is_consequence(check))
-        .min_by_key(|(_, check)| Reverse(check.status))?;
-    Some(format!("{name}: {}", check.output))
 }
 
 fn render_load(report: &HealthReport) -> Markup {
@@ -214,7 +179,7 @@ fn render_checks(report: &HealthReport, messages: MessageRenderer<'_>) -> Markup
                 li {
                     (StatusTone::from(check.status).render_labelled_icon())
                     b { (name.as_str()) }
-                    p { (messages.render_from(report.node_id.as_str(), &check.output)) @if let Some(reason) = &check.reason { " " code { (reason.as_str()) } } }
+                    p { (messages.render_from(report.node_id.as_str(), check.cause(report.forest_id.as_str()))) @if let Some(reason) = &check.reason { " " code { (reason.as_str()) } } }
                 }
             }
             @for note in &report.notes {

@@ -192,16 +192,6 @@ impl StreamHealthReport {
     pub fn has_problem(&self, reason: Reason) -> bool {
         self.problems.iter().any(|problem| problem.reason.known() == Some(reason))
     }
-
-    /// Returns the forest's status as far as its streams determine it, which is `pass` or `warn`. A stuck consumer does
-    /// not count, because the fault is in its application.
-    #[must_use]
-    pub fn forest_status(&self) -> HealthStatus {
-        let counts = |problem: &StreamProblem| {
-            !problem.is_notice() && problem.reason.known() != Some(Reason::ConsumerStuck)
-        };
-        if self.problems.iter().any(counts) { HealthStatus::Warn } else { HealthStatus::Pass }
-    }
 }
 
 impl StreamProblem {
@@ -218,6 +208,13 @@ impl StreamProblem {
     #[must_use]
     pub fn is_notice(&self) -> bool {
         self.status == HealthStatus::Pass
+    }
+
+    /// Returns whether streams or consumers have stopped, because too few of their replicas run.
+    #[must_use]
+    pub fn is_unavailable(&self) -> bool {
+        self.status == HealthStatus::Fail
+            && self.reason.known().is_some_and(|reason| Self::NOT_RUNNING_REASONS.contains(&reason))
     }
 
     /// Removes what only trusted callers may see.

@@ -227,7 +227,6 @@ fn one_replica_stream_is_a_notice_only_in_a_forest_of_three_or_more() {
     let health =
         StreamProblemTracker::default().observe(&inventory, &StreamHealthInputs::default(), Instant::now());
     assert!(health.problems[0].is_notice());
-    assert_eq!(health.forest_status(), crate::health::HealthStatus::Pass);
 }
 
 #[test]

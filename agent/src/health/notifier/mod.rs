@@ -1,7 +1,7 @@
 //! Tells the operator's webhook when a problem starts and ends, and sends the heartbeat. It uses neither the share nor NATS.
 //!
 //! ```text
-//!   every 5 s:  each agent's /health ──► problems ──► ledger ──on the sender──► webhook
+//!   every 5 s:  each agent's /health ─► diagnosis ──► ledger ──on the sender──► webhook
 //!                         └──────── the other nodes' ledgers ──┘
 //! ```
 //!
@@ -9,15 +9,15 @@
 //! so a new sender continues where the last one stopped.
 
 mod ledger;
-mod problems;
+mod round;
 pub mod webhook;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use forest_core::health::{HealthCheckName, HealthReport, NotificationReport};
+use forest_core::health::{HealthReport, NotificationReport};
 use forest_core::secret::Secret;
-use forest_core::signed_document::MemberState;
 use forest_core::spec::NotifyUrls;
 use futures::future::join_all;
 use jiff::Timestamp;
@@ -25,10 +25,11 @@ use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval};
 
 use self::ledger::{NotificationLedger, ProblemSightings};
-use self::problems::ForestObservation;
+use self::round::NotifierRound;
 use crate::agent_client::{AgentEndpoint, fetch_health};
 use crate::config::AgentSettings;
 use crate::fault::Fault;
+use crate::health::forest_state::{forest_state, is_watching};
 use crate::health::{HttpCallerTrustLevel, build_report};
 use crate::host::state_file::{AgentStateFile, PersistedValue};
 use crate::node::{BackgroundStatus, NodeStatusSnapshot, ObservedNodeState};
@@ -40,8 +41,6 @@ const HEARTBEAT_ROUNDS: u32 = 12;
 const RETRY_ROUNDS: u32 = 3;
 /// Time for which a node whose request has failed leaves the sending to the others.
 const FAILURE_TTL: Duration = Duration::from_mins(2);
-/// Number of nodes that watch the forest. With all of them, the requests would grow with the square of its size.
-const WATCHING_NODES: usize = 3;
 
 /// The task that sends notifications.
 pub struct Notifier {
@@ -105,7 +104,7 @@ impl Notifier {
         let mut rounds = interval(ROUND_INTERVAL);
         rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            let is_watching = self.is_watching();
+            let is_watching = is_watching(&self.snapshots.borrow());
             let failure = messages.last_failure.as_ref().or(heartbeats.last_failure.as_ref());
             let report = is_watching.then(|| NotificationReport {
                 problems: ledger.value.problems.clone(),
@@ -117,16 +116,17 @@ impl Notifier {
             if configured_urls(&self.observed.borrow()).as_ref() != Some(urls) {
                 return;
             }
-            let forest = if is_watching { self.observe(urls).await } else { None };
-            let Some(forest) = forest else {
+            let responses = if is_watching { self.observe(urls).await } else { None };
+            let Some(responses) = responses else {
                 sightings = ProblemSightings::default();
                 continue;
             };
-            responding_nodes = forest.reports().map(|report| report.node_id.to_string()).collect();
-            let problems = forest.problems();
-            let is_healthy = problems.is_empty();
-            sightings.record(problems, self.observed.borrow().share.is_command_running());
-            ledger.value.merge(forest.reports().filter_map(|report| report.notifications.as_ref()));
+            let snapshot = Arc::clone(&self.snapshots.borrow());
+            let responses = responses.iter().map(|(node, report)| (node.as_str(), report.as_ref()));
+            let forest = NotifierRound::new(forest_state(&snapshot, responses));
+            responding_nodes = forest.state.reports().map(|report| report.node_id.to_string()).collect();
+            sightings.record(forest.problems(), forest.state.is_command_running);
+            ledger.value.merge(forest.state.reports().filter_map(|report| report.notifications.as_ref()));
             let is_sender = forest.sender() == Some(self.settings.node.as_str());
             if is_sender {
                 ledger.value.open(sightings.lasting());
@@ -139,7 +139,7 @@ impl Notifier {
             }
             ledger.save();
             if heartbeats.begin_round()
-                && let Some(url) = urls.heartbeat.as_ref().filter(|_| is_sender && is_healthy)
+                && let Some(url) = urls.heartbeat.as_ref().filter(|_| is_sender && forest.is_serving())
                 && heartbeats.record(webhook::send_heartbeat(url).await)
             {
                 heartbeats.rounds_to_wait = HEARTBEAT_ROUNDS;
@@ -153,37 +153,25 @@ impl Notifier {
         url: Option<&Secret>,
         ledger: &mut NotificationLedger,
         sightings: &ProblemSightings,
-        forest: &ForestObservation,
+        forest: &NotifierRound<'_>,
     ) -> Option<Result<(), Fault>> {
         let url = url?;
         let (id, next) =
-            ledger.next_message(|id, problem| sightings.has_cleared(id) && forest.would_show(problem))?;
+            ledger.next_message(|id, problem| sightings.has_cleared(id) && forest.would_show(id, problem))?;
         let result = webhook::send_problem(url, &self.settings, &id, &next).await;
         Some(result.map(|()| ledger.store(id, next.problem, next.stage)))
     }
 
-    fn is_watching(&self) -> bool {
-        let snapshot = self.snapshots.borrow();
-        let peers = snapshot.checks[HealthCheckName::PeersReachable].peers.iter().flatten();
-        let earlier = peers.filter(|peer| {
-            peer.has_route && !peer.is_down() && peer.node.as_str() < self.settings.node.as_str()
-        });
-        earlier.count() < WATCHING_NODES
-    }
-
     /// Asks all members for their health. Returns `None` if this node reaches neither most of them nor the webhook. It is
     /// then the one that is cut off, and must not report the others as down when it returns.
-    async fn observe(&self, urls: &NotifyUrls) -> Option<ForestObservation> {
+    async fn observe(&self, urls: &NotifyUrls) -> Option<BTreeMap<String, Option<HealthReport>>> {
         let share = self.observed.borrow().share.clone();
         let document = share.document.as_ref()?.content();
         let peers = share.peers();
-        // A node that is joining or leaving is expected to be down for a while.
-        let members = document
-            .admitted_nodes()
-            .filter(|node| document.membership.state_of(node) == Some(MemberState::Active));
+
         let mut queries = Vec::new();
         let mut nodes = Vec::new();
-        for node in members {
+        for node in document.admitted_nodes() {
             if *node == self.settings.node {
                 nodes.push((node.to_string(), Some(self.own_report())));
             } else if let Some(peer) = peers.peers.iter().find(|peer| peer.id.as_str() == node.as_str()) {
@@ -192,13 +180,9 @@ impl Notifier {
             }
         }
         nodes.extend(join_all(queries).await);
-        let forest = ForestObservation {
-            name: self.settings.forest.to_string(),
-            nodes: nodes.into_iter().collect(),
-            has_interrupted_operation: self.snapshots.borrow().cluster.has_interrupted_operation,
-        };
-        let has_majority = forest.reports().count() * 2 > forest.nodes.len();
-        (has_majority || webhook::is_reachable(urls.webhook.as_ref()?).await).then_some(forest)
+        let has_majority = nodes.iter().filter(|(_, report)| report.is_some()).count() * 2 > nodes.len();
+        (has_majority || webhook::is_reachable(urls.webhook.as_ref()?).await)
+            .then(|| nodes.into_iter().collect())
     }
 
     fn own_report(&self) -> HealthReport {

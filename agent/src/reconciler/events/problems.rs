@@ -106,16 +106,13 @@ impl ProblemTracker {
                 since + STEADY_REPORT_DELAY
             };
             let message = if !may_be_normal(check, reason, activity, is_changing) {
-                check.output.clone()
+                check.cause().to_owned()
             } else if is_peer_loss {
                 with_duration(check, STEADY_REPORT_DELAY)
             } else if now >= deadline {
                 with_duration(check, now.saturating_duration_since(since))
             } else if !is_changing && self.flaps.record(name, &check.output, since, now) {
-                annotate(
-                    &check.output,
-                    &format!("{FLAP_EPISODES} times in {} minutes", FLAP_WINDOW.as_secs() / 60),
-                )
+                format!("{} ({FLAP_EPISODES} times in {} minutes)", check.cause(), FLAP_WINDOW.as_secs() / 60)
             } else {
                 continue;
             };
@@ -159,13 +156,7 @@ impl ProblemTracker {
 }
 
 fn with_duration(check: &HealthCheckResult, duration: Duration) -> String {
-    annotate(&check.output, &format!("for {} s", duration.as_secs()))
-}
-
-/// Adds `note` to the first clause of a check's output, because the rest is advice.
-fn annotate(output: &str, note: &str) -> String {
-    let (cause, advice) = output.split_at(output.find("; ").unwrap_or(output.len()));
-    format!("{cause} ({note}){advice}")
+    format!("{} (for {} s)", check.cause(), duration.as_secs())
 }
 
 /// Returns whether a problem needs no event however long it lasts, because it was requested or follows from another.

@@ -45,8 +45,8 @@ pub struct GrowCommandReport {
 pub struct NodeProblemDescriptions {
     /// Descriptions of the unhealthy nodes, which are included in the reasons that `grow` prints.
     unhealthy_nodes: Vec<String>,
-    /// The next step for the first node whose agent does not respond.
-    pub unreachable_remedy: Option<String>,
+    /// The next step for the forest's most urgent problem.
+    pub remedy: Option<String>,
     /// The next step if the CPU load is high.
     pub high_load_remedy: Option<String>,
 }
@@ -95,10 +95,7 @@ pub fn grow_report(forest: &str, probes: &[NodeProbeResult], threshold: f64) -> 
         error: None,
         problems: NodeProblemDescriptions {
             unhealthy_nodes: probes.iter().filter_map(describe_unhealthy_node).collect(),
-            unreachable_remedy: probes
-                .iter()
-                .find(|probe| probe.health.is_err())
-                .map(|probe| crate::observe::liveness::remedy(forest, probe.target.node.as_str(), probes)),
+            remedy: None,
             high_load_remedy: (cpu > threshold)
                 .then(|| format!("add a node with `morpheus grow {forest} --nodes 1`")),
         },
@@ -110,9 +107,7 @@ impl GrowCommandReport {
     /// Adds the nodes without a known address to the `grow` report as unreachable.
     pub fn with_absent(mut self, absent: Vec<NodeWithoutAddress>) -> Self {
         self.total_nodes += absent.len();
-        if !absent.is_empty() {
-            self.problems.unreachable_remedy = Some(format!("run `morpheus node repair {}`", self.forest_id));
-        }
+
         self.nodes.extend(absent.into_iter().map(|node| GrowCommandNodeEntry {
             node_id: node.node_id,
             ip: String::new(),
@@ -213,7 +208,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::observe::doctor::tests::{healthy_probe, report_mut};
+    use crate::transport::probe::samples::{healthy_probe, report_mut};
     use crate::transport::probe::{FetchedAgentHealthReport, NodeProbeAddress};
     use crate::transport::probe::{NodeProbeError, client_urls};
 

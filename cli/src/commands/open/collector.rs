@@ -15,6 +15,8 @@ use forest_core::id::NodeId;
 use forest_core::output::{AgentEventLogEntry, ClientListOutput};
 use forest_core::reason::Reason;
 use forest_core::rpc::ListClients;
+use forest_core::signed_document::ForestDocument;
+use forest_core::spec::MachineProviderKind;
 use forest_core::storage_box::login_retry_delay;
 use forest_core::streams::StreamInventory;
 use forest_core::wait::Poller;
@@ -25,6 +27,7 @@ use crate::error::CliError;
 use crate::machines::discovery::{LocatedForest, NodeWithoutAddress};
 use crate::machines::shutdown::ForestShutdown;
 use crate::observe::backup::location::BackupLocation;
+use crate::observe::share::is_command_running;
 use crate::observe::streams::stream_inventory;
 use crate::record::ForestRecord;
 use crate::share::registry_client::RegistryClient;
@@ -52,6 +55,9 @@ pub(super) struct PageSnapshot {
     pub(super) forest: String,
     pub(super) probed_at: Timestamp,
     pub(super) is_stopped: bool,
+    pub(super) provider: Option<MachineProviderKind>,
+    pub(super) document: Option<ForestDocument>,
+    pub(super) is_command_running: bool,
     pub(super) probes: Vec<NodeProbeResult>,
     pub(super) absent: Vec<NodeWithoutAddress>,
     pub(super) events: Vec<(NodeId, Vec<AgentEventLogEntry>)>,
@@ -131,7 +137,11 @@ pub(super) struct PageDataCollector<'a> {
 impl<'a> PageDataCollector<'a> {
     /// Creates a collector and probes the nodes once, so that there is always a page to show.
     pub(super) async fn new(source: LocatedForest<'a>) -> Self {
-        let snapshot = PageSnapshot { forest: source.record.id.to_string(), ..PageSnapshot::default() };
+        let snapshot = PageSnapshot {
+            forest: source.record.id.to_string(),
+            provider: source.provider.kind(),
+            ..PageSnapshot::default()
+        };
         let collector = Self {
             source: RefCell::new(Rc::new(source)),
             requests: watch::Sender::new(()),
@@ -301,14 +311,22 @@ impl<'a> PageDataCollector<'a> {
         let record = ForestRecord::require_live(provider.registry_client(), &registry, &forest)?;
         let source = LocatedForest::locate(provider, &registry, record).await;
         self.source.replace(Rc::new(source));
+        let env = provider.env.clone();
+        let read = move |share: &RegistryClient| {
+            share.read_signed(&forest).map(|document| (is_command_running(share, &document, &env), document))
+        };
         // A forest that was set up by hand may have no signed document, and then it has no users.
-        if let Ok(document) = self.read_share(move |share| share.read_signed(&forest)).await {
+        if let Ok((is_running, document)) = self.read_share(read).await {
             let users = document.clients().users;
             // A server reports a client by its key, or by its name if it has used a password.
             let names =
                 users.iter().flat_map(|user| user.keys().map(|key| (key.to_string(), user.name.to_string())));
             let names = names.collect();
-            self.publish(|snapshot| snapshot.user_names = names);
+            self.publish(|snapshot| {
+                snapshot.user_names = names;
+                snapshot.document = Some(document);
+                snapshot.is_command_running = is_running;
+            });
         }
         Ok(())
     }

@@ -17,7 +17,7 @@ use super::server::LocalPageServer;
 use super::view::{adapt_message, build_page};
 use crate::error::CliError;
 use crate::machines::discovery::NodeWithoutAddress;
-use crate::observe::doctor::tests::{healthy_probe, kill_node, report_mut};
+use crate::transport::probe::samples::{NOW, healthy_probe, kill_node, report_mut};
 use crate::ui::Ui;
 
 fn healthy_forest(node_count: u8) -> PageSnapshot {
@@ -25,7 +25,8 @@ fn healthy_forest(node_count: u8) -> PageSnapshot {
     PageSnapshot {
         forest: "grove".to_owned(),
         probes,
-        probed_at: Timestamp::now(),
+        probed_at: NOW.parse().unwrap(),
+        provider: Some(forest_core::spec::MachineProviderKind::Local),
         ..PageSnapshot::default()
     }
 }
@@ -73,7 +74,13 @@ fn status_page_leads_with_a_dead_node_and_shows_its_peers_as_up() {
     let page = render(&snapshot);
     assert_in_order(
         &page,
-        &["Degraded", "2 of 3 nodes up", "grove-node-2 unreachable", "morpheus doctor grove"],
+        &[
+            "Degraded",
+            "2 of 3 nodes up",
+            "grove-node-2: the node is unreachable",
+            "morpheus node repair grove",
+            "Symptoms",
+        ],
     );
     assert_in_order(&page, &["<b>grove-node-2</b>", ">unreachable<", "<b>grove-node-1</b>", ">up<", ">up<"]);
 }

@@ -1,22 +1,23 @@
 //! Builds the status page with the sections that only `morpheus open` shows: streams, clients and backups.
 
 use forest_core::backup::BackupSummary;
-use forest_core::health::NodeObservation;
+use forest_core::diagnosis::{ForestState, diagnose};
 use forest_core::output::{ClientListOutput, ConnectedClient};
 use forest_core::size::format_bytes;
 use forest_core::status_page::widgets::{
     MISSING_VALUE, MessageRenderer, StatusTone, format_number, render_age, render_panel, seconds_since,
 };
-use forest_core::status_page::{StatusPage, StatusPageNode, StatusPageServer};
+use forest_core::status_page::{StatusPage, StatusPageServer};
 use forest_core::streams::{
     DataAvailability, InventoryReplica, InventoryStream, ReplicaState, StreamInventory,
 };
+use forest_core::suggested_command::for_node;
 use forest_core::time::format_duration;
 use jiff::Timestamp;
 use maud::{Markup, html};
 
 use super::collector::{PageSnapshot, RecentBackups, SectionReading};
-use crate::ui::suggestions::for_node;
+use crate::commands::examination::node_states;
 use crate::ui::{Ui, pluralize};
 
 const STYLE: &str = include_str!("style.css");
@@ -78,16 +79,16 @@ pub(super) fn build_page<'a>(
     now: Timestamp,
     messages: MessageRenderer<'a>,
 ) -> StatusPage<'a> {
-    let probed = snapshot.probes.iter().map(|probe| StatusPageNode {
-        name: probe.target.node.as_str(),
-        observation: probe.observation(),
-        error: probe.health.as_ref().err().map(ToString::to_string),
-    });
-    let absent = snapshot.absent.iter().map(|node| StatusPageNode {
-        name: &node.node_id,
-        observation: NodeObservation::Silent,
-        error: Some(node.error.clone()),
-    });
+    let state = ForestState {
+        document: snapshot.document.as_ref(),
+        is_command_running: snapshot.is_command_running,
+        now: snapshot.probed_at,
+        ..ForestState::new(
+            &snapshot.forest,
+            snapshot.provider,
+            node_states(&snapshot.probes, &snapshot.absent),
+        )
+    };
     let events = snapshot
         .events
         .iter()
@@ -103,14 +104,14 @@ pub(super) fn build_page<'a>(
     });
     let sections = html! { (streams) (clients) (backups) };
     StatusPage {
-        forest: &snapshot.forest,
+        diagnosis: diagnose(&state),
+        state,
         server: StatusPageServer::Morpheus {
             probed_at: snapshot.probed_at,
             is_stopped: snapshot.is_stopped,
             sections,
             style: STYLE,
         },
-        nodes: probed.chain(absent).collect(),
         events: events.collect(),
         now,
         messages,
@@ -283,23 +284,8 @@ fn render_backups(
     let forest = &snapshot.forest;
     let reports: Vec<_> =
         snapshot.probes.iter().filter_map(|probe| Some(&probe.health.as_ref().ok()?.report)).collect();
-    // The node that knows the newest backup is the best informed.
-    let schedule = reports
-        .iter()
-        .filter_map(|report| report.backup.as_ref())
-        .min_by_key(|schedule| schedule.last_good_age_seconds.unwrap_or(u64::MAX));
-    let failures = reports.iter().filter_map(|report| {
-        let reason = &report.backup.as_ref()?.last_error.as_ref()?.reason;
-        Some(format!(
-            "The last backup on {0} failed ({reason}). For details, run `morpheus logs {forest} {0}`",
-            report.node_id
-        ))
-    });
+    let schedule = reports.iter().find_map(|report| report.backup.as_ref());
     let body = html! {
-        @if schedule.is_some_and(|schedule| schedule.overdue) {
-            (messages.render_notice(StatusTone::Warn, &format!("The scheduled backup is overdue. Run `morpheus backup create {forest}`")))
-        }
-        @for failure in failures { (messages.render_notice(StatusTone::Warn, &failure)) }
         (render_table(&BACKUP_COLUMNS, backups.readable.iter().map(|backup| backup_cells(backup, now))))
         @for (id, error) in &backups.unreadable { (messages.render_notice(StatusTone::Warn, &format!("Backup {id} is not usable: {error}"))) }
         @if backups.total == 0 {

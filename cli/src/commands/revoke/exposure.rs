@@ -10,7 +10,6 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::commands::user::permissions::add_command;
-use crate::observe::doctor::root_ca::is_ca_used_by_clients;
 
 /// A secret that someone who is no longer trusted may know.
 #[derive(Debug, Serialize, JsonSchema)]
@@ -44,7 +43,7 @@ pub(in crate::commands) fn list(document: &ForestDocument, insider: FormerInside
         if insider == FormerInsider::Node { "key of its intermediate CA" } else { "key of the root CA" };
     let risk = "Its holder can pose as the forest to clients until the root is rotated.";
     let prepare = format!("morpheus auth rotate {forest} --ca");
-    if is_ca_used_by_clients(document) {
+    if document.is_ca_used_by_clients() {
         let advice = format!("{risk} Give the clients the new ca.pem after each command.");
         add(ca_key, &advice, &[&prepare, &format!("morpheus auth rotate {forest} --switch-ca")]);
     } else {

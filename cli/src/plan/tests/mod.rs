@@ -2,5 +2,5 @@
 
 mod admission;
 pub(crate) mod model;
-mod repairs;
+pub(crate) mod repairs;
 mod specs;

@@ -26,7 +26,7 @@ pub(crate) fn node(number: usize) -> NodeId {
     format!("grove-node-{number}").parse().unwrap()
 }
 
-pub(super) fn new_key() -> NodePublicKey {
+pub(crate) fn new_key() -> NodePublicKey {
     NodeKey::generate().unwrap().public_key().clone()
 }
 
@@ -60,24 +60,24 @@ pub(crate) enum Power {
 
 /// A machine with a node on it.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct ModelNode {
-    pub(super) machine: NodeMachine,
-    pub(super) power: Power,
-    pub(super) is_protected: bool,
+pub(crate) struct ModelNode {
+    pub(crate) machine: NodeMachine,
+    pub(crate) power: Power,
+    pub(crate) is_protected: bool,
 }
 
 /// A forest at one moment.
 #[derive(Debug, Clone)]
-pub(super) struct ModelForest {
-    pub(super) document: ForestDocument,
-    pub(super) nodes: BTreeMap<NodeId, ModelNode>,
+pub(crate) struct ModelForest {
+    pub(crate) document: ForestDocument,
+    pub(crate) nodes: BTreeMap<NodeId, ModelNode>,
     /// The nodes that have a tombstone.
-    pub(super) departed: BTreeSet<NodeId>,
+    pub(crate) departed: BTreeSet<NodeId>,
 }
 
 impl ModelForest {
     /// Returns a healthy forest with a `machine` for each of `names`.
-    pub(super) fn on(machine: fn(String) -> NodeMachine, names: &[&str]) -> Self {
+    pub(crate) fn on(machine: fn(String) -> NodeMachine, names: &[&str]) -> Self {
         let mut document =
             first_document(&spec("").name, "a".to_owned(), &OperatorKey::generate().unwrap()).unwrap();
         document.membership.status = ForestLifecycleStatus::Active;
@@ -92,20 +92,20 @@ impl ModelForest {
     }
 
     /// Returns a healthy forest of `size` cloud servers of the type `old`.
-    pub(super) fn of(size: usize) -> Self {
+    pub(crate) fn of(size: usize) -> Self {
         Self::on(NodeMachine::Cloud, &vec!["old"; size])
     }
 
-    pub(super) fn with_power(mut self, number: usize, power: Power) -> Self {
+    pub(crate) fn with_power(mut self, number: usize, power: Power) -> Self {
         self.node_mut(&node(number)).power = power;
         self
     }
 
-    pub(super) fn node_mut(&mut self, id: &NodeId) -> &mut ModelNode {
+    pub(crate) fn node_mut(&mut self, id: &NodeId) -> &mut ModelNode {
         self.nodes.get_mut(id).unwrap()
     }
 
-    pub(super) fn nodes_with(&self, power: Power) -> Vec<NodeId> {
+    pub(crate) fn nodes_with(&self, power: Power) -> Vec<NodeId> {
         let nodes = self.nodes.iter().filter(|(id, node)| node.power == power && !self.departed.contains(id));
         nodes.map(|(id, _)| id.clone()).collect()
     }
@@ -128,7 +128,7 @@ impl ModelForest {
         }
     }
 
-    pub(super) fn observe(&self) -> ObservedForest {
+    pub(crate) fn observe(&self) -> ObservedForest {
         let mut observed = ObservedForest::new(self.document.clone());
         for id in &self.membership().ids() {
             let node = self.nodes.get(id);
@@ -146,7 +146,7 @@ impl ModelForest {
     }
 
     /// Like [`Self::observe`], with what the provider finds for a repair.
-    pub(super) fn inspect(&self) -> ObservedForest {
+    pub(crate) fn inspect(&self) -> ObservedForest {
         let mut without_store = self.membership().ids();
         without_store.retain(|id| !self.nodes.contains_key(id) && !self.departed.contains(id));
         let drift = MachineDrift {
@@ -158,7 +158,7 @@ impl ModelForest {
     }
 }
 
-pub(super) fn plan_edit(observed: &ObservedForest, edit: &dyn TargetEdit) -> Result<Plan, CliError> {
+pub(crate) fn plan_edit(observed: &ObservedForest, edit: &dyn TargetEdit) -> Result<Plan, CliError> {
     let mut target = Target::new(observed);
     edit(&mut target, observed)?;
     plan::plan(&target, observed)

@@ -1,15 +1,12 @@
-//! Repairs of forests that have lost nodes, and what `doctor` says about them.
+//! Repairs of forests that have lost nodes.
 
-use forest_core::health::{HealthReport, HealthStatus, JetStreamUsageReport};
+use forest_core::health::{HealthReport, JetStreamUsageReport};
 use forest_core::reason::Reason;
 use forest_core::signed_document::{MemberState, OperationRecord};
 use jiff::Timestamp;
 
 use super::model::{ModelForest, Power, node, plan_edit};
 use crate::error::CliError;
-use crate::observe::doctor::DoctorFinding;
-use crate::observe::doctor::remedies::{add_operations, fit_to_repair, member_findings};
-use crate::observe::operations::UnfinishedOperation;
 use crate::observe::state::ObservedForest;
 use crate::plan::{Operation, Plan, Target, journal};
 
@@ -44,30 +41,32 @@ fn stages(observed: &ObservedForest, lost: &[usize]) -> Result<String, Reason> {
     Ok(operations.iter().map(Operation::stage).collect::<String>().replace("grove-node-", ""))
 }
 
-fn finding(reason: Reason) -> DoctorFinding {
-    DoctorFinding {
-        status: HealthStatus::Fail,
-        nodes: vec![node(3).to_string()],
-        reason: Some(reason.into()),
-        message: String::new(),
-        next: reason.remedy().to_owned(),
-    }
+/// Returns a forest whose rescue was killed just after it was signed.
+pub(crate) fn killed_rescue() -> ModelForest {
+    let forest = ModelForest::of(3).with_power(2, Power::Dead).with_power(3, Power::Dead);
+    let plan = repair(&inspect(&forest), &[2, 3]).unwrap();
+    interrupt(forest, plan, "node repair", true)
 }
 
-/// Returns a forest whose rescue was killed just after it was signed.
-fn killed_rescue() -> ModelForest {
-    let forest = ModelForest::of(3).with_power(2, Power::Dead).with_power(3, Power::Dead);
-    let Plan { mut document, operations, .. } = repair(&inspect(&forest), &[2, 3]).unwrap();
+/// Returns `forest` after `command` was killed just after it had signed `plan`.
+pub(crate) fn interrupt(
+    forest: ModelForest,
+    plan: Plan,
+    command: &str,
+    accepts_data_loss: bool,
+) -> ModelForest {
+    let Plan { mut document, operations, .. } = plan;
     let record = OperationRecord {
-        command: "node repair".to_owned(),
+        command: command.to_owned(),
         summary: String::new(),
         user: "ana@laptop".to_owned(),
         operator: document.operators[0].to_string(),
         instance: document.instance.clone(),
         started_at: Timestamp::UNIX_EPOCH,
         updated_at: Timestamp::UNIX_EPOCH,
-        accepts_data_loss: true,
+        accepts_data_loss,
         suspends_nimsforest: false,
+        rolling_nodes: Vec::new(),
         restore: None,
         stage: String::new(),
         remaining: Vec::new(),
@@ -152,7 +151,7 @@ fn restore_is_named_where_a_rescue_cannot_work() {
         let mut observed = inspect(&forest_without(3, &[2, 3]));
         observed.document.spec.engine.kind = None;
         observed.nodes.values_mut().filter_map(|node| node.report.as_mut()).for_each(add_obstacle);
-        let remedy = observed.lost_quorum().unwrap().remedy(&observed);
+        let remedy = observed.lost_quorum().unwrap().remedy("grove").next;
         assert!(remedy.contains("backup restore grove") && !remedy.contains("--lost"), "{remedy}");
         assert_eq!(stages(&observed, &[2, 3]), Err(Reason::QuorumLost));
     }
@@ -166,59 +165,12 @@ fn resumed_rescue_starts_no_lost_node_and_stops_if_one_answers() {
 }
 
 #[test]
-fn interrupted_operation_follows_only_a_failed_gate_and_a_running_one_is_no_finding() {
-    let reasons = |running| {
-        let mut findings = vec![finding(Reason::AgentUnreachable), finding(Reason::GateFailed)];
-        add_operations(&mut findings, &UnfinishedOperation::list(&killed_rescue().document, running));
-        findings.into_iter().filter_map(|finding| finding.reason?.known()).collect::<Vec<_>>()
-    };
-    assert_eq!(reasons(false), [Reason::GateFailed, Reason::OperationInterrupted, Reason::AgentUnreachable]);
-    assert_eq!(reasons(true), [Reason::AgentUnreachable, Reason::GateFailed]);
-}
-
-#[test]
-fn operation_from_before_a_recovery_is_to_be_cancelled() {
-    let mut document = killed_rescue().document;
-    document.instance = "recovered".to_owned();
-    assert!(
-        UnfinishedOperation::list(&document, false)[0]
-            .next
-            .starts_with("run `morpheus node repair grove --cancel`")
-    );
-}
-
-#[test]
 fn record_from_before_a_recovery_is_not_resumed() {
     let mut forest = killed_rescue();
     forest.document.instance = "recovered".to_owned();
     assert_eq!(stages(&inspect(&forest), &[]), Err(Reason::DocumentForeign));
     let cancelled = plan_edit(&forest.observe(), &Target::cancel_all).unwrap();
     assert_eq!(cancelled.document.unfinished_operations().count(), 0);
-}
-
-#[test]
-fn doctor_suggests_a_repair_only_if_it_starts_the_node() {
-    for (power, is_suggested) in [(Power::Stopped, true), (Power::Dead, false)] {
-        let mut findings = vec![finding(Reason::AgentUnreachable), finding(Reason::StreamOffline)];
-        fit_to_repair(&mut findings, &inspect(&ModelForest::of(3).with_power(3, power)), &[], false, false);
-        assert!(findings.iter().all(|finding| finding.suggests_repair() == is_suggested), "{findings:?}");
-    }
-}
-
-#[test]
-fn member_that_has_left_or_is_leaving_without_a_record_needs_a_shrink() {
-    let mut departed = forest_without(3, &[2]);
-    departed.departed.insert(node(2));
-    let mut leaving = killed_rescue();
-    assert_eq!(member_findings(&inspect(&leaving)), []);
-    leaving.document.operations.clear();
-    for forest in [departed, leaving] {
-        assert!(
-            member_findings(&inspect(&forest))[0]
-                .next
-                .starts_with("run `morpheus shrink grove grove-node-2`")
-        );
-    }
 }
 
 #[test]
@@ -231,13 +183,4 @@ fn grow_adds_no_node_to_the_survivor_of_a_lost_quorum() {
         .for_each(|report| report.leader = None);
     let grow = |target: &mut Target, _: &ObservedForest| target.add_members(1);
     assert_eq!(plan_edit(&observed, &grow).unwrap_err().reason, Reason::QuorumLost);
-}
-
-#[test]
-fn doctor_suggests_no_replacement_or_restart_while_the_quorum_is_lost() {
-    let forest = forest_without(3, &[2]).with_power(1, Power::Stopped).with_power(3, Power::Dead);
-    let mut findings = vec![finding(Reason::AgentUnreachable), finding(Reason::EngineRestartNeeded)];
-    fit_to_repair(&mut findings, &inspect(&forest), &[], false, false);
-    assert!(findings[0].next.contains("cannot be replaced without a quorum"), "{findings:?}");
-    assert_eq!(findings[1].next, "restore the quorum first");
 }

@@ -152,7 +152,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::observe::doctor::tests::{healthy_probe, report_mut};
+    use crate::transport::probe::samples::{healthy_probe, report_mut};
 
     fn pending(n: u8) -> NodeProbeResult {
         NodeProbeResult::silent(&healthy_probe(n).target)

@@ -81,7 +81,7 @@ pub(super) fn repair_corrects_a_consumer(journey: &mut Journey) {
     journey.assert_reported("consumer_ahead", "ORDERS > billing", Instant::now());
     let forest = &journey.forest;
     assert_eq!(
-        planned_subjects(&forest.run("doctor grove").json()["repair"]["plan"], "change"),
+        planned_subjects(&forest.run("node repair grove --dry-run").json(), "change"),
         ["stream ORDERS"]
     );
     forest.connect().run(async |js| {

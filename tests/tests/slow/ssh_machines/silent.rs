@@ -23,11 +23,11 @@ fn doctor_names_the_offline_stream_of_a_silent_machine(forest: &SilentMachineFor
     let findings = doctor["findings"].as_array().unwrap();
     assert!(findings[0]["next"].as_str().unwrap().contains("power"), "{doctor:#}");
     assert!(!doctor["findings"].to_string().contains("morpheus node repair"), "{doctor:#}");
-    let offline = findings.iter().find(|finding| finding["reason"] == "stream_offline");
-    let message = offline.and_then(|finding| finding["message"].as_str()).unwrap_or_default();
+    assert!(findings.len() == 1 && findings[0]["command"]["placeholder"] == "USER@HOST", "{doctor:#}");
+    let message = findings[0]["effect"].as_str().unwrap();
     assert!(message.contains(SINGLE_REPLICA_STREAM) && !message.contains("REPLICATED"), "{doctor:#}");
     // A command that had waited for the node would report a timeout instead.
-    for line in ["status grove", "doctor grove", "events grove"] {
+    for line in ["status grove -v", "doctor grove -v", "events grove"] {
         let output = forest.run(line).stdout;
         assert!(output.contains("nor to its peers"), "{line}: {output}");
     }

@@ -25,7 +25,7 @@ use crate::execute::ExecutionOptions;
 use crate::machines::context::CliCommandContext;
 use crate::machines::dispatch;
 use crate::observe::backup::OpenedBackup;
-use crate::observe::doctor::root_ca::{is_ca_used_by_clients, rotation_note};
+use crate::observe::root_ca::rotation_note;
 use crate::record::ForestLifecycleStatus;
 use crate::record::deployment::{self, SignedBinaries};
 use crate::ui::CliCommandResult;
@@ -162,7 +162,7 @@ fn keep_roots(
     lost: &ForestDocument,
     backup: &OpenedBackup,
 ) -> Result<(), CliError> {
-    if new.adopt_roots_of(lost).is_err() && is_ca_used_by_clients(lost) {
+    if new.adopt_roots_of(lost).is_err() && lost.is_ca_used_by_clients() {
         let message = format!(
             "the root CA in backup {} is sealed to the operators of that time, and this machine has none of their keys; nothing \
              was changed; use such a key, or add --new-ca and give the new ca.pem to every external client",

@@ -1,104 +1,42 @@
+//! The diagnosis of known faults, and its text.
+
+use forest_core::diagnosis::{LostQuorum, NodeLiveness, describe_fault};
+use forest_core::health::HealthCheckName::{
+    self, EngineProcess, FirewallRules, NatsJetstream, NatsServer, RegistryEntry, ShareMounted,
+};
+use forest_core::health::HealthStatus::{self, Fail, Warn};
 use forest_core::health::NimsforestRole;
-use forest_core::id::NodeId;
 use forest_core::nats_monitor::Varz;
-use serde_json::{Value, json};
+use forest_core::streams::{InventoryCompleteness, RemedyFacts, StreamProblem};
 
 use super::*;
-use crate::observe::report::{headline, status_report};
-use crate::transport::probe::{FetchedAgentHealthReport, NodeProbeAddress, NodeProbeError};
+use crate::commands::doctor;
+use crate::commands::status::StatusView;
+use crate::commands::status::report::StatusReport;
+use crate::golden::assert_text_matches_golden_file;
+use crate::transport::probe::samples::{
+    NOW, fail_engine, healthy_probe, kill_node, mark_unreachable_on_peers, node, report_mut, set_check,
+};
+use crate::transport::probe::{NodeProbeError, liveness};
+use crate::ui::wrap::wrap;
 
-use HealthCheckName::{EngineProcess, FirewallRules, NatsJetstream, NatsServer, RegistryEntry, ShareMounted};
-use HealthStatus::{Fail, Warn};
-
-const NOW: &str = "2026-11-22T20:16:55Z";
-
-fn node(n: u8) -> NodeId {
-    format!("grove-node-{n}").parse().unwrap()
-}
-
-/// Returns the probe result of a healthy node in a forest of three.
-pub(crate) fn healthy_probe(n: u8) -> NodeProbeResult {
-    let check = |name: HealthCheckName| {
-        let check = json!({"status": "pass", "time": NOW, "observedValue": 3, "observedUnit": name.unit(), "output": "ok"});
-        (name.as_str().to_owned(), json!([check]))
-    };
-    let checks: serde_json::Map<_, _> = HealthCheckName::ALL.into_iter().map(check).collect();
-    let body = json!({
-        "status": "pass", "version": "1", "releaseId": "0.1.0", "serviceId": node(n), "forest_id": "grove",
-        "role": "none", "cpu_history": [], "routes_encrypted": false, "founder": false, "witness": false, "notes": [],
-        "load": {"cpu_percent": null, "mem_mb": null, "connections": null},
-        "node_id": node(n), "address": null, "uptime_seconds": 1, "step": "ready",
-        "engine": {"kind": "nats-server", "version": "2.15.1", "pid": null, "restarts": 0, "last_exit": null, "log_tail": []},
-        "checks": checks,
-    });
-    let report = serde_json::from_value(body.clone()).unwrap();
-    let target = NodeProbeAddress::with_default_ports(node(n), [127, 1, 1, n].into());
-    NodeProbeResult {
-        target,
-        health: Ok(FetchedAgentHealthReport { report, body }),
-        varz: Ok(Varz::default()),
+/// Returns the state of an ssh forest whose machines morpheus cannot start.
+pub(super) fn state(probes: &[NodeProbeResult]) -> ForestState<'_> {
+    let mut nodes = node_states(probes, &[]);
+    nodes.iter_mut().for_each(|node| node.machine = MachineState::NothingToStart);
+    ForestState {
+        now: NOW.parse().unwrap(),
+        ..ForestState::new("grove", Some(MachineProviderKind::Ssh), nodes)
     }
 }
 
-pub(crate) fn report_mut(probe: &mut NodeProbeResult) -> &mut HealthReport {
-    &mut probe.health.as_mut().unwrap().report
-}
-
-fn set_check(probe: &mut NodeProbeResult, name: HealthCheckName, status: HealthStatus, reason: Reason) {
-    let check = &mut report_mut(probe).checks[name];
-    check.status = status;
-    check.reason = Some(reason.into());
-    check.output = format!("something is wrong; {}", reason.remedy());
-}
-
-/// Simulates the loss of a node's machine, which its peers notice.
-pub(crate) fn kill_node(probes: &mut [NodeProbeResult], n: usize) {
-    probes[n].health = Err(NodeProbeError::refused());
-    probes[n].varz = Err(NodeProbeError::refused());
-    mark_unreachable_on_peers(probes, n);
-}
-
-/// Simulates an engine that is down for `reason`, which its peers notice.
-fn fail_engine(probes: &mut [NodeProbeResult], n: usize, reason: Reason) {
-    set_check(&mut probes[n], EngineProcess, Fail, reason);
-    set_check(&mut probes[n], NatsServer, Fail, Reason::NatsUnreachable);
-    set_check(&mut probes[n], NatsJetstream, Warn, Reason::JetstreamApiUnreachable);
-    mark_unreachable_on_peers(probes, n);
-}
-
-fn mark_unreachable_on_peers(probes: &mut [NodeProbeResult], n: usize) {
-    let down_node = probes[n].target.node.to_string();
-    let others = probes.iter_mut().filter(|probe| probe.target.node.as_str() != down_node);
-    for probe in others.filter(|probe| probe.health.is_ok()) {
-        set_check(probe, HealthCheckName::PeersReachable, Warn, Reason::PeerUnreachable);
-        let peer =
-            json!({"node_id": down_node, "address": null, "tcp": false, "route": false, "error": "refused"});
-        let peers = report_mut(probe).checks[HealthCheckName::PeersReachable].peers.get_or_insert_default();
-        peers.push(serde_json::from_value(peer).unwrap());
-        set_check(probe, NatsJetstream, Warn, Reason::MemberNotCurrent);
-        report_mut(probe).checks[NatsJetstream].not_current = vec![down_node.clone()];
-    }
-}
-
-fn findings(probes: &[NodeProbeResult]) -> Vec<DoctorFinding> {
-    let now = NOW.parse().unwrap();
-    ObservedForestState {
-        forest: "grove",
-        probes,
-        absent: &[],
-        orphans: &[],
-        stream_problems: &[],
-        client_url_findings: &[],
-        provider_error: None,
-        now,
-    }
-    .findings()
+fn findings(probes: &[NodeProbeResult]) -> Vec<Problem> {
+    diagnose(&state(probes)).problems
 }
 
 type FaultInjector = fn(&mut [NodeProbeResult]);
 
-/// Test cases: a description, the fault, the expected number of findings, and the reason code of the first (empty for
-/// none).
+/// Test cases: a description, the fault, the expected number of findings, and the reason code of the first.
 const FAULTS: &[(&str, FaultInjector, usize, &str)] = &[
     ("a machine is down", |nodes| kill_node(nodes, 1), 1, "agent_unreachable"),
     (
@@ -109,7 +47,7 @@ const FAULTS: &[(&str, FaultInjector, usize, &str)] = &[
             set_check(&mut nodes[0], NatsJetstream, Warn, Reason::JetstreamNoLeader);
         },
         1,
-        "agent_unreachable",
+        "quorum_lost",
     ),
     ("an agent is down", |nodes| nodes[0].health = Err(NodeProbeError::refused()), 1, "agent_unreachable"),
     (
@@ -136,7 +74,7 @@ const FAULTS: &[(&str, FaultInjector, usize, &str)] = &[
             fail_engine(nodes, 1, Reason::EngineCrashLoop);
             set_check(&mut nodes[2], NatsJetstream, Warn, Reason::QuorumLost);
         },
-        1,
+        2,
         "engine_crash_loop",
     ),
     ("a volume is not mounted", |nodes| fail_engine(nodes, 0, Reason::StoreMissing), 1, "store_missing"),
@@ -207,7 +145,7 @@ const FAULTS: &[(&str, FaultInjector, usize, &str)] = &[
         "an upgrade was not finished",
         |nodes| report_mut(&mut nodes[2]).engine.version = Some("2.12.8".to_owned()),
         1,
-        "",
+        "version_skew",
     ),
     (
         "a server hangs",
@@ -254,49 +192,40 @@ fn doctor_command_reports_the_root_cause_of_each_fault_first_and_omits_its_conse
         fault(&mut probes);
         let actual = findings(&probes);
         assert_eq!(actual.len(), *count, "{description}: {actual:#?}");
-        assert_eq!(
-            actual[0].reason.as_ref().map_or("", ReceivedReasonCode::as_str),
-            *reason,
-            "{description}"
-        );
+        assert_eq!(actual[0].reason.as_str(), *reason, "{description}");
         assert!(
-            !actual[0].message.contains(actual[0].next.as_str()),
+            !actual[0].message.contains(actual[0].remedy.next.as_str()),
             "{description}: the message repeats the remedy"
         );
     }
 }
 
 #[test]
-fn doctor_command_names_an_offline_stream_and_warns_before_advising_to_remove_its_node() {
+fn replacement_is_advised_neither_from_a_doubtful_view_nor_in_an_open_forest() {
     let mut probes = [1, 2, 3].map(healthy_probe);
     kill_node(&mut probes, 2);
-    let problem = |reason: Reason, status| StreamProblem {
-        detail: None,
-        since: None,
-        facts: forest_core::streams::RemedyFacts::default(),
-        reason: reason.into(),
-        status,
-        count: 1,
-        names: vec!["LOGS".to_owned()],
-        nodes: vec!["grove-node-3".to_owned()],
+    let is_advised = |state| {
+        let Remedy { next, command } = diagnose(&state).problems.remove(0).remedy;
+        command.is_some() || next.contains("replace") || next.contains("forget")
     };
-    let problems =
-        [problem(Reason::StreamOffline, Fail), problem(Reason::StreamNotFaultTolerant, HealthStatus::Pass)];
-    let state = ObservedForestState {
-        forest: "grove",
-        probes: &probes,
-        absent: &[],
-        orphans: &[],
-        stream_problems: &problems,
-        client_url_findings: &[],
-        provider_error: None,
-        now: NOW.parse().unwrap(),
-    };
-    let actual = state.findings();
-    assert_eq!(actual.len(), 2, "a notice is not a finding: {actual:?}");
-    let (warning, _) = actual[0].next.split_once("morpheus node replace grove grove-node-3").unwrap();
-    assert!(warning.contains("`morpheus stream list grove` first") && warning.contains("consumers are lost"));
-    assert_eq!(actual[1].message, "1 stream is offline: LOGS");
+    assert!(is_advised(state(&probes)));
+    assert!(!is_advised(ForestState { is_view_doubtful: true, ..state(&probes) }));
+    assert!(!is_advised(ForestState { provider: None, ..state(&probes) }));
+}
+
+#[test]
+fn dead_host_of_the_share_is_one_problem_and_the_witness_keeps_the_quorum() {
+    let mut probes = [1, 2].map(healthy_probe);
+    kill_node(&mut probes, 1);
+    set_check(&mut probes[0], ShareMounted, Warn, Reason::ShareHostUnreachable);
+    for (has_witness, reason, status) in
+        [(true, Reason::AgentUnreachable, Warn), (false, Reason::QuorumLost, Fail)]
+    {
+        report_mut(&mut probes[0]).witness = has_witness;
+        let diagnosis = diagnose(&state(&probes));
+        assert!(matches!(&diagnosis.problems[..], [only] if only.has_reason(reason)), "{diagnosis:#?}");
+        assert_eq!(diagnosis.status, status);
+    }
 }
 
 #[test]
@@ -326,8 +255,6 @@ fn doctor_command_reports_clock_skew_and_mixed_agent_versions() {
             "the nodes run different versions of forest-agent: 0.1.0, 0.2.0"
         ]
     );
-    let value: Value = serde_json::to_value(&findings(&probes)[1]).unwrap();
-    assert_eq!(value["reason"], Value::Null);
 }
 
 #[test]
@@ -387,8 +314,8 @@ fn removing_a_node_is_advised_only_if_its_peers_confirm_that_it_is_down() {
     for (description, fault, expected) in cases {
         let mut probes = [1, 2, 3].map(healthy_probe);
         fault(&mut probes);
-        assert_eq!(NodeLiveness::of("grove-node-3", &probes), expected, "{description}");
-        let next = &findings(&probes)[0].next;
+        assert_eq!(liveness(&node(3), &probes), expected, "{description}");
+        let next = &findings(&probes)[0].remedy.next;
         let is_destructive = ["shrink", "replace", "--force"].iter().any(|word| next.contains(word));
         assert_eq!(is_destructive, expected == NodeLiveness::Down, "{description}: {next}");
     }
@@ -396,8 +323,6 @@ fn removing_a_node_is_advised_only_if_its_peers_confirm_that_it_is_down() {
 
 #[test]
 fn progress_names_a_fault_among_the_states_that_are_normal_during_startup() {
-    use crate::transport::health_text::describe_fault;
-
     let mut node = healthy_probe(1);
     set_check(&mut node, EngineProcess, Fail, Reason::DataDir);
     set_check(&mut node, NatsServer, Fail, Reason::NatsUnreachable);
@@ -419,11 +344,14 @@ fn doctor_command_compares_only_minor_versions_in_a_nimsforest_forest() {
     };
     assert_eq!(findings_for([("nimsforest", "2.12.3"), ("nimsforest", "2.12.8")]), []);
     let minor = &findings_for([("nimsforest", "2.12.3"), ("nimsforest", "2.15.1")])[0];
-    assert!(minor.message.ends_with("2.12, 2.15") && !minor.next.contains("--engine-binary"), "{minor:?}");
+    assert!(
+        minor.message.ends_with("2.12, 2.15") && !minor.remedy.next.contains("--engine-version 2.12.8"),
+        "{minor:?}"
+    );
     let mixed = &findings_for([("nimsforest", "2.12.3"), ("nats-server", "2.12.8")])[0];
     assert_eq!(mixed.message, "the nodes run different engines: nats-server, nimsforest");
     let patch = &findings_for([("nats-server", "2.12.3"), ("nats-server", "2.12.8")])[0];
-    assert!(patch.next.contains("--engine-binary"), "{patch:?}");
+    assert!(patch.remedy.next.contains("--engine-version 2.12.8"), "{patch:?}");
 }
 
 #[test]
@@ -432,15 +360,109 @@ fn forest_of_healthy_standby_nodes_is_unhealthy_until_one_runs_nimsforest() {
     for probe in &mut probes {
         report_mut(probe).role = NimsforestRole::Standby;
     }
-    let status = |probes: &[NodeProbeResult]| {
-        status_report("grove", "ssh", probes, Vec::new()).with_absent(Vec::new()).status
-    };
+    let status = |probes: &[NodeProbeResult]| diagnose(&state(probes)).status;
     assert_eq!(status(&probes), Warn);
-    assert_eq!(headline(&probes, &[]).causes, ["no node runs NimsForest"]);
     assert!(findings(&probes)[0].has_reason(Reason::NimsforestNotReady));
 
     report_mut(&mut probes[1]).role = NimsforestRole::Active;
 
     assert_eq!(status(&probes), HealthStatus::Pass);
     assert_eq!(findings(&probes), []);
+}
+
+/// Returns a problem of the declared object `name`, which a backup holds.
+pub(super) fn stream_problem(reason: Reason, name: &str, nodes: &[u8]) -> StreamProblem {
+    StreamProblem {
+        reason: reason.into(),
+        status: StreamHealthReport::REASONS.iter().find(|(other, _)| *other == reason).unwrap().1,
+        count: 1,
+        names: vec![name.to_owned()],
+        nodes: nodes.iter().map(|number| node(*number).to_string()).collect(),
+        detail: None,
+        since: "2026-11-22T20:14:00Z".parse().ok(),
+        facts: RemedyFacts {
+            spec_key: Some(format!("streams.{}", name.replace(" > ", ".consumers."))),
+            backup: Some("20261122-180000-123".to_owned()),
+            backed_up: vec![name.to_owned()],
+            missing_nodes: 2,
+            ..RemedyFacts::default()
+        },
+    }
+}
+
+pub(super) fn stream_health(unread_nodes: usize, problems: Vec<StreamProblem>) -> StreamHealthReport {
+    let completeness =
+        if unread_nodes == 0 { InventoryCompleteness::Complete } else { InventoryCompleteness::Partial };
+    StreamHealthReport {
+        completeness,
+        unread_nodes: unread_nodes as u64,
+        problems,
+        ..StreamHealthReport::default()
+    }
+}
+
+#[test]
+fn streams_are_not_called_available_at_any_stage_of_losing_one() {
+    let mut probes = [1, 2, 3].map(healthy_probe);
+    kill_node(&mut probes, 1);
+    let diagnose =
+        |health: &StreamHealthReport| diagnose(&ForestState { streams: Some(health), ..state(&probes) });
+    let outdated = diagnose(&stream_health(0, Vec::new()));
+    assert_eq!(outdated.headline(), "2 of 3 nodes up; stream availability unknown");
+    assert!(!outdated.are_streams_known && !outdated.settling_time.is_zero());
+    let mut health = stream_health(1, Vec::new());
+    assert!(diagnose(&health).settling_time.is_zero());
+    health.streams_without_leader = 1;
+    assert_eq!(diagnose(&health).stream_summary, "1 stream without a known leader");
+    health.streams_offline = 1;
+    assert_eq!(diagnose(&health).stream_summary, "1 stream offline");
+}
+
+#[test]
+fn status_and_doctor_explain_the_most_common_faults_in_80_columns() {
+    let dead_node = vec![
+        stream_problem(Reason::StreamOffline, "LOGS", &[2]),
+        stream_problem(Reason::StreamReplicaDown, "ORDERS", &[2]),
+    ];
+    let cases: [(&str, FaultInjector, Vec<StreamProblem>); 6] = [
+        ("dead-node", |nodes| kill_node(nodes, 1), dead_node),
+        ("lost-quorum", |nodes| (1..3).for_each(|index| kill_node(nodes, index)), Vec::new()),
+        ("stopped-agent", |nodes| nodes[2].health = Err(NodeProbeError::refused()), Vec::new()),
+        ("missing-stream", |_| {}, vec![stream_problem(Reason::StreamMissing, "ORDERS", &[])]),
+        ("full-store", |_| {}, vec![stream_problem(Reason::StoreFull, "ORDERS", &[1])]),
+        ("stuck-consumer", |_| {}, vec![stream_problem(Reason::ConsumerStuck, "ORDERS > billing", &[])]),
+    ];
+    for (name, fault, problems) in cases {
+        let mut probes = [1, 2, 3].map(healthy_probe);
+        probes.iter_mut().flat_map(|probe| &mut probe.varz).for_each(|varz| varz.port = 4222);
+        fault(&mut probes);
+        let down =
+            probes.iter().filter(|probe| probe.varz.is_err()).map(|probe| probe.target.node.to_string());
+        let missing: Vec<_> = down.collect();
+        let streams = stream_health(missing.len(), problems);
+        let mut state = ForestState { streams: Some(&streams), ..state(&probes) };
+        if !state.has_quorum() {
+            let survivors = vec![node(1).to_string()];
+            state.lost_quorum =
+                Some(LostQuorum { survivors, missing, stranded: Vec::new(), obstacle_to_rescue: None });
+            state.streams = None;
+        }
+        for node in
+            state.nodes.iter_mut().filter(|node| matches!(node.observation, NodeObservation::ServerOnly))
+        {
+            node.machine = MachineState::Startable;
+        }
+
+        let diagnosis = diagnose(&state);
+
+        let report = StatusReport::new(&state, &diagnosis, &probes);
+        let status = StatusView { state: &state, diagnosis: &diagnosis, report: &report, probes: &probes };
+        let text = format!(
+            "$ morpheus status grove\n{}\n\n$ morpheus doctor grove\n{}\n",
+            status.render(String::new(), Vec::new(), false),
+            doctor::render(&state, &diagnosis, &[], false),
+        );
+        assert_eq!(diagnosis.problems.len(), 1, "{text}");
+        assert_text_matches_golden_file(&format!("fault-{name}.txt"), &wrap(&text, 80));
+    }
 }

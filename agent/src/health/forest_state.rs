@@ -1,0 +1,35 @@
+//! Assembles the input of the diagnosis from what this node knows, for the page, the metrics and the notifications.
+
+use forest_core::diagnosis::{ForestState, NodeState};
+use forest_core::health::{HealthCheckName, HealthReport};
+
+use crate::node::{AcceptedDocument, NodeStatusSnapshot};
+
+/// Number of nodes that watch the forest. With all of them, the requests would grow with the square of its size.
+const WATCHING_NODES: usize = 3;
+
+/// Returns whether this node is one of those that regularly ask all others for their health.
+pub(super) fn is_watching(snapshot: &NodeStatusSnapshot) -> bool {
+    let peers = snapshot.checks[HealthCheckName::PeersReachable].peers.iter().flatten();
+    let earlier = peers.filter(|peer| {
+        peer.has_route && !peer.is_down() && peer.node.as_str() < snapshot.agent.node.as_str()
+    });
+    earlier.count() < WATCHING_NODES
+}
+
+/// Returns the state of the forest, given each node's name and its report if it has responded.
+pub(super) fn forest_state<'a>(
+    snapshot: &'a NodeStatusSnapshot,
+    responses: impl Iterator<Item = (&'a str, Option<&'a HealthReport>)>,
+) -> ForestState<'a> {
+    let nodes = responses.map(|(name, report)| NodeState::new(name, report.into())).collect();
+    let document = snapshot.cluster.signed_document.as_ref().map(AcceptedDocument::content);
+    let is_unfinished = document.is_some_and(|document| document.unfinished_operations().next().is_some());
+    let provider = snapshot.authorized_spec().and_then(|spec| spec.provider);
+    ForestState {
+        document,
+        is_command_running: is_unfinished && !snapshot.cluster.has_interrupted_operation,
+        observer: snapshot.agent.node.as_str(),
+        ..ForestState::new(snapshot.agent.forest.as_str(), provider, nodes)
+    }
+}

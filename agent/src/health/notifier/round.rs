@@ -1,0 +1,114 @@
+//! Decides which node sends, which problems it reports, and which it may call resolved. It does no I/O.
+
+use std::collections::BTreeMap;
+
+use forest_core::diagnosis::{Diagnosis, ForestState, Problem, ProblemSubject, diagnose};
+use forest_core::health::ForestProblem;
+use forest_core::reason::Reason;
+use forest_core::streams::{InventoryCompleteness, StreamHealthReport};
+
+/// Seconds that an agent needs after a start or a reload to find the problems of its checks and its backups again.
+const REDISCOVERY_SECONDS: u64 = 75;
+const NODE_ID_PREFIX: &str = "node_down/";
+
+/// The forest as the notifier sees it in one round.
+pub(super) struct NotifierRound<'a> {
+    pub(super) state: ForestState<'a>,
+    diagnosis: Diagnosis,
+    /// Whether a node responds to another one, although not to this one.
+    has_broken_link: bool,
+}
+
+impl<'a> NotifierRound<'a> {
+    pub(super) fn new(mut state: ForestState<'a>) -> Self {
+        // A node that responds to another one is not down. Without it, the broken link remains as the problem.
+        let others = state.reports().filter_map(|report| report.notifications.as_ref());
+        let responding: Vec<_> =
+            others.flat_map(|other| &other.responding_nodes).map(String::as_str).collect();
+        let count = state.nodes.len();
+        state.nodes.retain(|node| node.observation.report().is_some() || !responding.contains(&node.name));
+        Self { diagnosis: diagnose(&state), has_broken_link: state.nodes.len() < count, state }
+    }
+
+    /// Returns the node that sends the notifications.
+    pub(super) fn sender(&self) -> Option<&str> {
+        let candidates = self.state.reports().filter_map(|report| {
+            Some((report.notifications.as_ref()?.last_error.is_some(), report.node_id.as_str()))
+        });
+        candidates.min().map(|(_, node)| node)
+    }
+
+    /// Returns whether JetStream works, whatever problems single nodes or applications have.
+    pub(super) fn is_serving(&self) -> bool {
+        self.state.has_quorum() && self.state.reports().any(|report| report.leader.is_some())
+    }
+
+    /// Includes the states that a command accounts for, because the ledger reports those if they last for minutes.
+    fn all_problems(&self) -> impl Iterator<Item = &Problem> {
+        let expected =
+            self.diagnosis.expected.iter().filter(|problem| problem.subject == ProblemSubject::Node);
+        let of_members =
+            |problem: &&Problem| !problem.nodes.iter().any(|node| self.state.is_in_transition(node));
+        self.diagnosis.problems.iter().chain(expected.filter(of_members))
+    }
+
+    /// Returns the problems by id. An id is `node_down/NODE`, `share`, or else a reason code.
+    pub(super) fn problems(&self) -> BTreeMap<String, ForestProblem> {
+        // Running NimsForest without an AI service is a choice, and a failed request is repeated anyway.
+        let is_news = |problem: &&Problem| {
+            !problem.has_reason(Reason::NimsforestNoKey) && !problem.has_reason(Reason::NotificationFailed)
+        };
+        let mut by_id = BTreeMap::new();
+        for problem in self.all_problems().filter(is_news) {
+            let ids = match problem.subject {
+                ProblemSubject::Node => {
+                    problem.nodes.iter().map(|node| format!("{NODE_ID_PREFIX}{node}")).collect()
+                }
+                // One outage of the share, or of the place for backups, goes through several reasons.
+                ProblemSubject::Share => vec!["share".to_owned()],
+                ProblemSubject::Backups if !problem.has_reason(Reason::BackupLost) => {
+                    vec![Reason::BackupOverdue.to_string()]
+                }
+                _ => vec![problem.reason.to_string()],
+            };
+            for id in ids {
+                by_id.entry(id).or_insert_with(|| ForestProblem {
+                    reason: problem.reason.clone(),
+                    nodes: problem.nodes.clone(),
+                    message: format!("{}\nEffect: {}", problem.describe(), problem.effect),
+                    remedy: problem.remedy.next.clone(),
+                });
+            }
+        }
+        by_id
+    }
+
+    /// Returns whether [`Self::problems`] would list `problem` if it still existed. Otherwise its absence is no recovery.
+    pub(super) fn would_show(&self, id: &str, problem: &ForestProblem) -> bool {
+        let Self { state, diagnosis, has_broken_link } = self;
+        let is_unobserved = state.nodes.iter().any(|node| {
+            let has_no_report = node.observation.report().is_none() || state.is_down(node);
+            has_no_report
+                && problem.nodes.iter().any(|name| name == node.name)
+                && id != Reason::QuorumLost.code()
+        });
+        // The node at the other end of a broken link may be a sender too, and would report again what only it can see.
+        if *has_broken_link || is_unobserved || !self.is_serving() {
+            return false;
+        }
+        if id.starts_with(NODE_ID_PREFIX) || id == Reason::QuorumLost.code() {
+            return true;
+        }
+        let mut symptoms = diagnosis.problems.iter().flat_map(|problem| &problem.symptoms);
+        let concerns_streams =
+            StreamHealthReport::REASONS.iter().any(|(other, _)| problem.reason.known() == Some(*other));
+        let is_gone_from_streams = state.streams.is_some_and(|health| {
+            health.completeness != InventoryCompleteness::Unknown
+                && !health.unconfirmed.contains(&problem.reason)
+        });
+        let has_had_time = state.reports().all(|report| report.uptime_seconds >= REDISCOVERY_SECONDS);
+        !state.is_command_running
+            && symptoms.all(|symptom| symptom.reason != problem.reason)
+            && if concerns_streams { is_gone_from_streams } else { has_had_time }
+    }
+}

@@ -1,0 +1,267 @@
+//! Observes a forest for [`diagnose`], on behalf of the commands that report its problems. It changes nothing.
+
+use std::time::Duration;
+
+use forest_core::diagnosis::{
+    Diagnosis, ForestState, MachineState, NodeObservation, NodeState, Problem, ProblemSubject, Remedy,
+    RemedyAction, describe_operation, diagnose,
+};
+use forest_core::id::NodeId;
+use forest_core::reason::Reason;
+use forest_core::signed_document::{ForestDocument, ForestLifecycleStatus};
+use forest_core::spec::MachineProviderKind;
+use forest_core::streams::StreamHealthReport;
+use jiff::Timestamp;
+use tokio::time::timeout;
+
+use super::repair::find_drift;
+use crate::args::NodeBinaryAndMachineArgs;
+use crate::error::CliError;
+use crate::machines::MachineDrift;
+use crate::machines::context::OpenedForest;
+use crate::machines::discovery::{LocatedForest, NodeWithoutAddress, OrphanedResource};
+use crate::observe::share::{AuditedForest, ShareAudit, is_command_running};
+use crate::observe::state::{ObservedForest, is_listed_by_peers, is_working_member, reports_meta_leader};
+use crate::observe::streams::reported_stream_health;
+use crate::plan::{Operation, journal};
+use crate::record::node_number;
+use crate::transport::probe::NodeProbeResult;
+
+/// Time limit for the inspection of the machines. It outlasts a login that times out.
+const INSPECTION_TIMEOUT: Duration = Duration::from_secs(45);
+/// That limit if the peers report the machines as silent. It lets a provider's API answer, but no login time out.
+const SILENT_INSPECTION_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Everything that morpheus has observed of a forest.
+pub(super) struct Examination<'a> {
+    pub(super) forest: LocatedForest<'a>,
+    pub(super) probes: Vec<NodeProbeResult>,
+    pub(super) audit: ShareAudit,
+    pub(super) streams: Option<StreamHealthReport>,
+    /// The problems that the command has found with checks of its own.
+    pub(super) other_problems: Vec<Problem>,
+    pub(super) is_command_running: bool,
+    /// `None` if no signed document can be verified.
+    observed: Option<ObservedForest>,
+    probed_at: Timestamp,
+}
+
+impl<'a> Examination<'a> {
+    /// Probes the nodes and audits the share. It inspects the machines only if that needs no request.
+    ///
+    /// # Errors
+    /// Fails if the share is not accessible.
+    pub(super) async fn read(opened: &'a OpenedForest) -> Result<Self, CliError> {
+        let AuditedForest { forest, registry, probes, reading, audit } = AuditedForest::read(opened).await?;
+        let provider = forest.provider;
+        let observed = reading
+            .and_then(|reading| ObservedForest::from_probes(&forest, &registry, reading, &probes))
+            .ok();
+        let is_command_running = observed.as_ref().is_some_and(|observed| {
+            is_command_running(provider.registry_client(), &observed.document, &provider.env)
+        });
+        let mut examination = Self {
+            streams: reported_stream_health(&probes),
+            other_problems: Vec::new(),
+            probed_at: Timestamp::now(),
+            forest,
+            probes,
+            audit,
+            is_command_running,
+            observed,
+        };
+        examination.inspect_without_delay().await;
+        Ok(examination)
+    }
+
+    /// Inspects the machines if the result is known at once.
+    pub(super) async fn inspect_without_delay(&mut self) {
+        let provider = self.forest.provider;
+        if provider.is_local()
+            || provider.kind() == Some(MachineProviderKind::Ssh) && self.are_faulty_nodes_silent()
+        {
+            self.inspect_machines().await;
+        }
+    }
+
+    /// Has the provider look at the nodes that do not work, so that their remedies can be exact.
+    pub(super) async fn inspect_machines(&mut self) {
+        let Self { forest, is_command_running, .. } = &*self;
+        let is_needed = !self.faulty_nodes().is_empty() || !forest.nodes.orphans.is_empty();
+        let are_silent = self.are_faulty_nodes_silent();
+        if !is_needed || *is_command_running || self.halt().is_some() {
+            return;
+        }
+        let Some(observed) = self.observed.as_mut().filter(|observed| observed.drift.is_none()) else {
+            return;
+        };
+        let binaries = NodeBinaryAndMachineArgs::default();
+        let inspection = Box::pin(find_drift(&self.forest, observed, &binaries));
+        let drift = async {
+            match self.forest.provider.kind()? {
+                // A machine that does not answer cannot be started from here.
+                MachineProviderKind::Ssh if are_silent => Some(MachineDrift::default()),
+                MachineProviderKind::Hetzner if are_silent => timeout(SILENT_INSPECTION_TIMEOUT, inspection)
+                    .await
+                    .unwrap_or(Ok(MachineDrift::default()))
+                    .ok(),
+                _ => timeout(INSPECTION_TIMEOUT, inspection).await.ok()?.ok(),
+            }
+        };
+        observed.drift = drift.await;
+    }
+
+    fn faulty_nodes(&self) -> Vec<NodeState<'_>> {
+        let mut nodes = node_states(&self.probes, &self.forest.nodes.absent);
+        nodes.retain(|node| !node.observation.report().is_some_and(is_working_member));
+        nodes
+    }
+
+    fn are_faulty_nodes_silent(&self) -> bool {
+        let state = self.state();
+        let is_silent = |node: &NodeState<'_>| {
+            matches!(node.observation, NodeObservation::Silent) && state.is_reported_silent(node.name)
+        };
+        self.faulty_nodes().iter().map(is_silent).min() == Some(true)
+    }
+
+    pub(super) fn document(&self) -> Option<&ForestDocument> {
+        self.observed.as_ref().map(|observed| &observed.document)
+    }
+
+    pub(super) fn diagnose(&self) -> Diagnosis {
+        diagnose(&self.state())
+    }
+
+    /// Returns the input of the diagnosis.
+    pub(super) fn state(&self) -> ForestState<'_> {
+        let LocatedForest { provider, record, nodes } = &self.forest;
+        let name = record.id.as_str();
+        let unlisted = nodes.hosts.as_ref().err().map(|error| {
+            let message = format!("failed to list the forest's machines: {error}");
+            let remedy = Remedy::manual(name, error.reason.remedy());
+            Problem::new(
+                ProblemSubject::Forest,
+                error.reason,
+                &message,
+                "no machine can be changed from here",
+                remedy,
+            )
+        });
+        let others = self.other_problems.iter().chain(&self.audit.findings).cloned();
+        let orphans = nodes.orphans.iter().map(|orphan| self.orphan_problem(orphan));
+        let mut state = ForestState {
+            is_command_running: self.is_command_running,
+            streams: self.streams.as_ref(),
+            halt: self.halt(),
+            other_problems: unlisted.into_iter().chain(others).chain(orphans).collect(),
+            is_view_doubtful: self.audit.is_view_doubtful,
+            now: self.probed_at,
+            ..ForestState::new(name, provider.kind(), node_states(&self.probes, &nodes.absent))
+        };
+        if let Some(observed) = &self.observed {
+            add_members(&mut state, observed);
+        }
+        state
+    }
+
+    fn halt(&self) -> Option<Problem> {
+        let LocatedForest { record, nodes, .. } = &self.forest;
+        let name = record.id.as_str();
+        match record.status {
+            ForestLifecycleStatus::Removing if !self.audit.is_view_doubtful => {
+                let message = format!("forest {name} is partly torn down");
+                let remedy = self.forest.teardown_remedy(&self.probes);
+                let effect = "the remaining machines may still run and cost money";
+                Some(
+                    Problem::new(
+                        ProblemSubject::Operation,
+                        Reason::OperationInterrupted,
+                        &message,
+                        effect,
+                        remedy,
+                    )
+                    .failing(),
+                )
+            }
+            ForestLifecycleStatus::Active if self.probes.iter().all(|probe| probe.health.is_err()) => {
+                nodes.shutdown.map(|shutdown| shutdown.to_problem(name))
+            }
+            _ => None,
+        }
+    }
+
+    fn orphan_problem(&self, orphan: &OrphanedResource) -> Problem {
+        let name = self.forest.record.id.as_str();
+        let drift = self.observed.as_ref().and_then(|observed| observed.drift.as_ref());
+        let remedy = match drift.is_none_or(|drift| drift.leftovers.contains(orphan)) {
+            true => Remedy::run(name, RemedyAction::Repair { accept_data_loss: false }),
+            false => Remedy::manual(
+                name,
+                "find out what uses it, because it is not deleted automatically while it runs",
+            ),
+        };
+        let message = format!("orphaned {} {} belongs to no node", orphan.kind, orphan.id);
+        Problem::new(ProblemSubject::Forest, Reason::OrphanedMachine, &message, Problem::NO_EFFECT, remedy)
+    }
+
+    /// Returns the remarks on the share and on running commands, which require no action.
+    pub(super) fn notes(&self) -> Vec<String> {
+        let running = self.document().filter(|_| self.is_command_running).into_iter();
+        let running = running
+            .flat_map(ForestDocument::unfinished_operations)
+            .map(|record| describe_operation(record, true));
+        let sealed = "unfinished operations are not shown, because only an operator's key unseals them";
+        let sealed = self.document().is_some_and(ForestDocument::is_sealed).then(|| sealed.to_owned());
+        running.chain(sealed).chain(self.audit.notes.iter().cloned()).collect()
+    }
+}
+
+/// Returns the nodes that were probed and those without an address, in the order of their numbers.
+pub(super) fn node_states<'a>(
+    probes: &'a [NodeProbeResult],
+    absent: &'a [NodeWithoutAddress],
+) -> Vec<NodeState<'a>> {
+    let probed = probes.iter().map(|probe| NodeState {
+        error: probe.health.as_ref().err().map(ToString::to_string),
+        ..NodeState::new(probe.target.node.as_str(), probe.observation())
+    });
+    let absent = absent.iter().map(|node| NodeState {
+        error: Some(node.error.clone()),
+        ..NodeState::new(&node.node_id, NodeObservation::Silent)
+    });
+    let mut nodes: Vec<_> = probed.chain(absent).collect();
+    nodes.sort_by_key(|node| node_number(node.name).unwrap_or(u64::MAX));
+    nodes
+}
+
+/// Adds the document, the machines and the votes to `state`, as the planner would see them.
+pub(super) fn add_members<'a>(state: &mut ForestState<'a>, observed: &'a ObservedForest) {
+    let has_left = |id: &&NodeId| {
+        let node = observed.node(id);
+        node.is_departing && !node.is_registered && !is_listed_by_peers(id, observed.reports())
+    };
+    let is_rescuing =
+        journal::resumable(&observed.document).any(|operation| matches!(operation, Operation::Rescue(_)));
+    state.document = Some(&observed.document);
+    state.departed = observed.nodes.keys().filter(has_left).map(NodeId::as_str).collect();
+    // The count of votes depends on the cluster record, which may have been deleted or replayed.
+    state.lost_quorum =
+        observed.lost_quorum().filter(|_| !is_rescuing && !observed.reports().any(reports_meta_leader));
+    let Some(drift) = &observed.drift else { return };
+    for node in &mut state.nodes {
+        let is_this = |id: &NodeId| id.as_str() == node.name;
+        node.machine = match drift.unrepairable.iter().find(|(id, _)| is_this(id)) {
+            _ if drift.without_store.iter().any(is_this) => MachineState::WithoutStore,
+            _ if observed.unlisted_keys().any(|(id, _)| is_this(id)) => MachineState::KeyLost,
+            _ if drift.stopped.iter().any(is_this) => MachineState::Startable,
+            Some((_, error)) => MachineState::Unrepairable(error.message.clone()),
+            None => MachineState::NothingToStart,
+        };
+    }
+}
+
+#[cfg(test)]
+mod remedy_tests;
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,209 @@
+//! Checks the remedies against the command line and the planner, for generated states of a forest.
+
+use clap::Parser as _;
+use forest_core::diagnosis::RemedyCommand;
+use forest_core::health::HealthCheckName::{EngineProcess, NatsJetstream, ShareMounted};
+use forest_core::health::{HealthStatus, JetStreamUsageReport};
+use forest_core::signed_document::MemberState;
+use proptest::prelude::*;
+use proptest::sample::select;
+
+use super::tests::{state, stream_health, stream_problem};
+use super::*;
+use crate::commands::Cli;
+use crate::machines::NodeMachine;
+use crate::plan::tests::model::{ModelForest, Power, node, plan_edit};
+use crate::plan::tests::repairs::{interrupt, killed_rescue};
+use crate::plan::{Plan, Target};
+use crate::transport::probe::samples::{fail_engine, healthy_probe, kill_node, report_mut, set_check};
+
+/// A forest as both the planner and the diagnosis see it.
+struct Scene {
+    observed: ObservedForest,
+    probes: Vec<NodeProbeResult>,
+    streams: StreamHealthReport,
+}
+
+impl Scene {
+    fn of(forest: &ModelForest) -> Self {
+        let mut observed = forest.inspect();
+        let running = forest.nodes_with(Power::Running);
+        let mut probes: Vec<_> =
+            (1..).zip(&observed.nodes).map(|(number, _)| healthy_probe(number)).collect();
+        let mut down = observed.document.membership.ids();
+        down.retain(|id| !running.contains(id));
+        for (index, _) in observed.nodes.keys().enumerate().filter(|(_, id)| down.contains(id)) {
+            kill_node(&mut probes, index);
+        }
+        let leader = running.first().filter(|_| observed.has_quorum_without(&down)).map(ToString::to_string);
+        for probe in probes.iter_mut().filter(|probe| probe.health.is_ok()) {
+            let report = report_mut(probe);
+            report.leader.clone_from(&leader);
+            report.jetstream = Some(JetStreamUsageReport::default());
+            observed.nodes.get_mut(&report.node_id).unwrap().report = Some(report.clone());
+        }
+        Self { observed, probes, streams: stream_health(down.len(), Vec::new()) }
+    }
+
+    fn state(&self) -> ForestState<'_> {
+        let mut state = ForestState { streams: Some(&self.streams), ..state(&self.probes) };
+        add_members(&mut state, &self.observed);
+        state
+    }
+
+    fn actions(&self) -> Vec<RemedyAction> {
+        diagnose(&self.state())
+            .problems
+            .iter()
+            .filter_map(|problem| problem.remedy.action().cloned())
+            .collect()
+    }
+
+    /// Plans `action` as its command does. Returns `None` if it changes no member.
+    fn plan(&self, action: &RemedyAction) -> Option<Result<Plan, CliError>> {
+        let id = |name: &String| name.parse::<NodeId>().unwrap();
+        let uninspected = &ObservedForest { drift: None, ..self.observed.clone() };
+        Some(match action {
+            RemedyAction::Repair { .. } => {
+                plan_edit(&self.observed, &|target: &mut Target, observed: &ObservedForest| {
+                    target.resume_all(observed).map(drop)
+                })
+            }
+            RemedyAction::Rescue(lost) => {
+                plan_edit(&self.observed, &|target: &mut Target, observed: &ObservedForest| {
+                    target.give_up(&lost.iter().map(id).collect::<Vec<_>>(), observed)?;
+                    target.resume_all(observed).map(drop)
+                })
+            }
+            RemedyAction::Replace { node, .. } => {
+                plan_edit(uninspected, &|target: &mut Target, observed: &ObservedForest| {
+                    target.replace_member(&id(node), observed)
+                })
+            }
+            RemedyAction::Grow { nodes, .. } => {
+                plan_edit(uninspected, &|target: &mut Target, _: &ObservedForest| target.add_members(*nodes))
+            }
+            _ => return None,
+        })
+    }
+}
+
+/// The state of a machine, which is `None` if it has been deleted with its store.
+fn machine_state() -> impl Strategy<Value = Option<Power>> {
+    select(vec![
+        Some(Power::Running),
+        Some(Power::Running),
+        Some(Power::Running),
+        Some(Power::Stopped),
+        Some(Power::Dead),
+        None,
+    ])
+}
+
+fn interrupted_command(forest: ModelForest, command: &str) -> ModelForest {
+    let last = node(forest.nodes.len());
+    let plan =
+        plan_edit(&forest.observe(), &|target: &mut Target, observed: &ObservedForest| match command {
+            "grow" => target.add_members(1),
+            "shrink" => target.remove_members(std::slice::from_ref(&last), false, observed),
+            _ => target.replace_member(&last, observed),
+        });
+    plan.map_or(forest.clone(), |plan| interrupt(forest, plan, command, false))
+}
+
+proptest! {
+    #[test]
+    fn remedy_is_complete_is_accepted_by_the_planner_and_gives_up_data_only_as_a_last_resort(
+        machines in prop::collection::vec(machine_state(), 1..=5),
+        is_ssh: bool,
+        interrupted in prop::option::of(select(vec!["grow", "shrink", "node replace"])),
+        stream_reason in select(StreamHealthReport::REASONS.to_vec()),
+        has_offline_stream: bool,
+        warning in select(vec![(EngineProcess, Reason::EngineRestartNeeded), (NatsJetstream, Reason::GateFailed), (ShareMounted, Reason::ShareHostUnreachable)]),
+    ) {
+        let kind = if is_ssh { NodeMachine::Ssh } else { NodeMachine::Cloud };
+        let mut forest = ModelForest::on(kind, &["a", "b", "c", "d", "e"][..machines.len()]);
+        if let Some(command) = interrupted {
+            forest = interrupted_command(forest, command);
+        }
+        for (number, power) in (1..).zip(&machines) {
+            match power {
+                Some(power) => forest.node_mut(&node(number)).power = *power,
+                None => _ = forest.nodes.remove(&node(number)),
+            }
+        }
+        let mut scene = Scene::of(&forest);
+        if let Some(probe) = scene.probes.iter_mut().find(|probe| probe.health.is_ok()) {
+            set_check(probe, warning.0, HealthStatus::Warn, warning.1);
+        }
+        let reasons = [stream_reason.0].into_iter().chain(has_offline_stream.then_some(Reason::StreamOffline));
+        scene.streams.problems = reasons.map(|reason| stream_problem(reason, "ORDERS", &[])).collect();
+        let provider = Some(if is_ssh { MachineProviderKind::Ssh } else { MachineProviderKind::Hetzner });
+        let has_leader = scene.observed.reports().any(reports_meta_leader);
+        let can_start_node = machines.contains(&Some(Power::Stopped));
+
+        let problems = diagnose(&ForestState { provider, ..scene.state() }).problems;
+
+        prop_assert!(!problems.is_empty());
+        for problem in &problems {
+            let next = &problem.remedy.next;
+            prop_assert!(!next.contains("FOREST") && !next.contains("NODE"), "{next}");
+            prop_assert!(!next.contains("teardown") || !machines.contains(&Some(Power::Running)) && !can_start_node, "{next}");
+            let Some(RemedyCommand { action, arguments, placeholder, precondition, destructive }) = &problem.remedy.command else {
+                continue;
+            };
+            prop_assert!(Cli::try_parse_from([&["morpheus".to_owned()], &arguments[..]].concat()).is_ok(), "{next}");
+            prop_assert!(placeholder.is_none_or(|name| next.contains(&format!("where {name} is"))), "{next}");
+            prop_assert!(!destructive || precondition.is_some() && !can_start_node, "{next}");
+            if matches!(action, RemedyAction::Replace { .. } | RemedyAction::Grow { .. }) {
+                prop_assert_eq!(next.contains("--machine"), is_ssh, "{}", next);
+                prop_assert!(has_leader && (next.contains("replace") || next.contains("--nodes")), "{next}");
+            }
+            let Some(plan) = scene.plan(action) else { continue };
+            let plan = plan.map_err(|error| TestCaseError::fail(format!("{next}: {error}")))?;
+            if matches!(action, RemedyAction::Repair { .. }) && !problem.nodes.is_empty() && problem.status == HealthStatus::Fail {
+                prop_assert!(!plan.started_nodes().is_empty(), "{next} starts no node: {problem:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn interrupted_rescue_explains_the_lost_nodes_and_is_cancelled_after_a_recovery() {
+    let mut forest = killed_rescue();
+    assert_eq!(Scene::of(&forest).actions(), [RemedyAction::Repair { accept_data_loss: true }]);
+    forest.document.instance = "recovered".to_owned();
+    assert_eq!(Scene::of(&forest).actions(), [RemedyAction::Cancel]);
+}
+
+#[test]
+fn member_that_has_left_or_is_leaving_without_a_record_needs_a_shrink() {
+    let mut leaving = ModelForest::of(3);
+    leaving.document.membership.set_state(&node(2), MemberState::Leaving);
+    let mut departed = Scene::of(&ModelForest::of(3));
+    let state = departed.observed.nodes.get_mut(&node(2)).unwrap();
+    (state.is_departing, state.is_registered) = (true, false);
+    for scene in [Scene::of(&leaving), departed] {
+        assert_eq!(scene.actions(), [RemedyAction::Shrink(node(2).to_string())]);
+    }
+}
+
+#[test]
+fn running_command_accounts_only_for_the_node_that_it_restarts() {
+    let count_problems = |restarted, reason| {
+        let mut scene = Scene::of(&interrupted_command(ModelForest::of(3), "grow"));
+        scene.observed.document.operations[0].rolling_nodes = vec![node(restarted)];
+        fail_engine(&mut scene.probes, 1, reason);
+        diagnose(&ForestState { is_command_running: true, ..scene.state() }).problems.len()
+    };
+    assert_eq!(count_problems(2, Reason::EngineStarting), 0);
+    assert_eq!(count_problems(3, Reason::EngineStarting), 1);
+    assert_eq!(count_problems(2, Reason::EngineCrashLoop), 1);
+}
+
+#[test]
+fn last_survivor_is_not_to_be_restarted() {
+    let mut scene = Scene::of(&ModelForest::of(3).with_power(2, Power::Dead).with_power(3, Power::Dead));
+    set_check(&mut scene.probes[0], EngineProcess, HealthStatus::Warn, Reason::EngineRestartNeeded);
+    assert_eq!(scene.actions(), [RemedyAction::Rescue(vec![node(2).to_string(), node(3).to_string()])]);
+}

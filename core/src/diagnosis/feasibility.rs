@@ -1,0 +1,79 @@
+//! Fits each remedy to the forest as a whole, so that none is advised that would be refused or could do harm.
+
+use super::operations::repair;
+use super::{ForestState, MachineState, Problem, ProblemSubject, RemedyAction};
+use crate::reason::Reason;
+use crate::suggested_command::{adapt_commands, equivalent_for_unmanaged_forest};
+
+/// The parts of a remedy by which it removes a node or data. Remedies also come from the nodes, as text.
+const DESTRUCTIVE_ADVICE: [&str; 9] = [
+    "morpheus teardown",
+    "morpheus node replace",
+    "morpheus shrink",
+    "morpheus auth revoke",
+    "forest-agent forget",
+    "--prune",
+    "--accept-data-loss",
+    "--from-scratch",
+    "--overwrite",
+];
+
+pub(super) fn adjust(state: &ForestState<'_>, problem: &mut Problem) {
+    let repair = repair(state);
+    if problem.remedy.action() == Some(&RemedyAction::Repair { accept_data_loss: false })
+        && problem.remedy.action() != repair.action()
+    {
+        problem.remedy = repair;
+    }
+    if let Some(instruction) = find_prior_step(state, problem) {
+        problem.remedy = state.instruct(&instruction);
+    }
+    // morpheus resumes and cancels operations even where it has no access to the machines.
+    if state.provider.is_none() && !problem.has_reason(Reason::OperationInterrupted) {
+        let next = adapt_commands(&problem.remedy.next, |command| {
+            equivalent_for_unmanaged_forest(command.line, state.forest)
+        });
+        if next != problem.remedy.next {
+            problem.remedy = state.instruct(&next);
+        }
+    }
+}
+
+/// Returns what must happen in place of the remedy of `problem`, if that cannot be followed now.
+fn find_prior_step(state: &ForestState<'_>, problem: &Problem) -> Option<String> {
+    let mentions = |parts: &[&str]| parts.iter().any(|part| problem.remedy.next.contains(part));
+    let action = problem.remedy.action();
+    let can_start_node = state.nodes.iter().any(|node| node.machine == MachineState::Startable);
+    let needs_quorum = match action {
+        _ if state.halt.is_some() || problem.has_reason(Reason::QuorumLost) => false,
+        // A restart of the last survivor can make a rescue impossible.
+        None => state.lost_quorum.is_some() && mentions(&["morpheus node restart", "forest-agent restart"]),
+        Some(RemedyAction::Repair { .. }) => {
+            state.lost_quorum.is_some() && !can_start_node && !problem.has_reason(Reason::NotAdmitted)
+        }
+        Some(RemedyAction::Cancel | RemedyAction::Sign) => false,
+        Some(_) => problem.subject != ProblemSubject::Node || state.lost_quorum.is_some(),
+    };
+    let needs_all_nodes = matches!(
+        action,
+        Some(RemedyAction::Restart(_) | RemedyAction::Verify { .. } | RemedyAction::Grow { .. })
+    );
+    let step = if mentions(&DESTRUCTIVE_ADVICE) && state.is_view_doubtful {
+        "remove nothing until the share and the nodes agree again"
+    } else if mentions(&DESTRUCTIVE_ADVICE) && state.provider.is_none() {
+        // On a machine without a copy, an attacker can pass any forest off as a hand-made one with nodes of their own.
+        "run `sudo forest-agent check` on the nodes, and see docs/guides/runbook.md"
+    } else if action.is_some() && state.is_command_running {
+        Reason::Busy.remedy()
+    } else if can_start_node
+        && problem.remedy.command.iter().any(|command| command.destructive && command.precondition.is_some())
+    {
+        "start the stopped nodes first, because they may have the data that is unavailable"
+    } else if needs_quorum && !state.has_quorum() {
+        "restore the quorum first"
+    } else {
+        let down = state.down_members().find(|node| needs_all_nodes && !problem.concerns(node.name))?;
+        return Some(format!("bring {} back first", down.name));
+    };
+    Some(step.to_owned())
+}

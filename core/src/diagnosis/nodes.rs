@@ -1,0 +1,146 @@
+//! Finds the nodes that give no report, and chooses the way to bring each of them back.
+
+use jiff::SignedDuration;
+
+use super::operations::repair;
+use super::{
+    ALL_STREAMS_AVAILABLE, ForestState, MachineState, NodeLiveness, NodeObservation, NodeState, Problem,
+    ProblemSubject, Remedy, RemedyAction, Symptom, quorum, reflects_outages, summarize_streams,
+};
+use crate::health::NimsforestRole;
+use crate::reason::Reason;
+use crate::sanitize;
+use crate::spec::MachineProviderKind;
+use crate::streams::StreamProblem;
+use crate::time::round_to_seconds;
+
+pub(super) fn find(state: &ForestState<'_>) -> Vec<Problem> {
+    let of_forest = |reason, message, effect| {
+        Problem::new(ProblemSubject::Forest, reason, message, effect, state.usual_remedy(reason))
+    };
+    if state.nodes.is_empty() {
+        return vec![
+            of_forest(Reason::ForestEmpty, "the forest has no nodes", "clients cannot connect").failing(),
+        ];
+    }
+    // A standby node is healthy on its own, so only the reports of all nodes show that the application is not running.
+    if state.reports().filter(|report| report.role == NimsforestRole::Standby).count() == state.nodes.len() {
+        return vec![of_forest(
+            Reason::NimsforestNotReady,
+            "no node runs NimsForest",
+            "its input is not processed",
+        )];
+    }
+    let nodes = state
+        .nodes
+        .iter()
+        .filter(|node| node.observation.report().is_none() || node.machine == MachineState::KeyLost);
+    quorum::combine(state, nodes.map(|node| node_problem(state, node)).collect())
+}
+
+fn node_problem(state: &ForestState<'_>, node: &NodeState<'_>) -> Problem {
+    let is_down = state.is_down(node);
+    let (reason, message) = match node.observation {
+        _ if node.machine == MachineState::KeyLost => {
+            (Reason::NotAdmitted, "the machine has lost the key that the signed document lists")
+        }
+        NodeObservation::Unverified => {
+            (Reason::AgentUnreachable, node.error.as_deref().unwrap_or("the agent gives no verified report"))
+        }
+        _ if is_down => (Reason::AgentUnreachable, "the node is unreachable"),
+        _ => (Reason::AgentUnreachable, "the agent is unreachable, but the NATS server is still running"),
+    };
+    let effect = match is_down {
+        true => describe_outage(state),
+        false => "the node may not follow changes, or restart its server after a crash".to_owned(),
+    };
+    // An agent that has restarted knows only a part of the outage, so the longest time counts.
+    let seconds = state.sightings(node.name).filter_map(|peer| peer.unreachable_seconds).max();
+    let age = seconds.and_then(|seconds| seconds.try_into().ok()).map(SignedDuration::from_secs);
+    let nodes = vec![node.name.to_owned()];
+    let mut problem = Problem {
+        nodes: nodes.clone(),
+        since: age.and_then(|age| state.now.checked_sub(age).ok()).map(round_to_seconds),
+        ..Problem::new(ProblemSubject::Node, reason, message, &effect, remedy(state, node)).failing()
+    };
+    if let Some(error) = &node.error {
+        problem.add_symptom(Symptom {
+            reason: Reason::AgentUnreachable.into(),
+            nodes,
+            message: sanitize::line(error),
+        });
+    }
+    problem
+}
+
+/// Returns the streams and consumers that cannot work without the nodes that are down.
+fn unavailable_data<'a>(state: &ForestState<'a>) -> impl Iterator<Item = &'a StreamProblem> {
+    state.streams.into_iter().flat_map(|health| &health.problems).filter(|problem| problem.is_unavailable())
+}
+
+/// Says what applications notice of the nodes that are down.
+pub(super) fn describe_outage(state: &ForestState<'_>) -> String {
+    let unavailable: Vec<_> = unavailable_data(state).map(StreamProblem::describe).collect();
+    if state.nodes.iter().all(|node| state.is_down(node)) {
+        "clients cannot connect".to_owned()
+    } else if !state.has_quorum() {
+        "streams that need the missing nodes accept no messages, and none can be created or changed"
+            .to_owned()
+    } else if !unavailable.is_empty() {
+        sanitize::line(&unavailable.join("; ")).replace('`', "'")
+    } else if summarize_streams(state) == ALL_STREAMS_AVAILABLE {
+        "all streams work, but another failure could stop them".to_owned()
+    } else {
+        "streams that have too few replicas on the other nodes are unavailable".to_owned()
+    }
+}
+
+fn remedy(state: &ForestState<'_>, node: &NodeState<'_>) -> Remedy {
+    let liveness = state.liveness(node);
+    // Only a cloud's API can start a machine that does not respond.
+    let may_be_startable =
+        !state.is_reported_silent(node.name) || state.provider == Some(MachineProviderKind::Hetzner);
+    match &node.machine {
+        MachineState::Startable | MachineState::KeyLost => repair(state),
+        MachineState::Uninspected if may_be_startable => repair(state),
+        MachineState::WithoutStore => recreate(state, node),
+        MachineState::Unrepairable(error) => state.instruct(&sanitize::line(error)),
+        _ if liveness == NodeLiveness::Responding => state.read_logs(node.name),
+        _ if state.provider == Some(MachineProviderKind::Local) => {
+            repair(state).after("the node's processes hang; resume or kill them")
+        }
+        _ if !state.is_down(node) => state.instruct(&format!(
+            "check the network from {}; if the agent hangs, restart its machine",
+            state.observer
+        )),
+        _ if liveness == NodeLiveness::Down && state.has_quorum() => {
+            let action = RemedyAction::Replace {
+                node: node.name.to_owned(),
+                needs_machine: state.needs_machine(),
+                accept_data_loss: unavailable_data(state).next().is_some(),
+            };
+            state.run(action).only("power the machine on or restart it; only if it is permanently lost")
+        }
+        _ if liveness == NodeLiveness::Unconfirmed => state.instruct(
+            "power the machines on; if they are running, test the network with `morpheus config check`",
+        ),
+        _ => state.instruct("power the machine on or restart it, or restore its network"),
+    }
+}
+
+/// Returns the remedy for a node whose store is gone. Data is given up only when no other node can still have it.
+fn recreate(state: &ForestState<'_>, node: &NodeState<'_>) -> Remedy {
+    let is_data_safe = unavailable_data(state).next().is_none()
+        && state.streams.is_some_and(|health| reflects_outages(state, health));
+    if is_data_safe || state.is_in_transition(node.name) {
+        return repair(state);
+    }
+    match state.down_members().find(|other| other.machine != MachineState::WithoutStore) {
+        Some(other) => {
+            state.instruct(&format!("bring {} back first, because this node's store is gone", other.name))
+        }
+        None => state
+            .run(RemedyAction::Repair { accept_data_loss: true })
+            .only("the store is gone; to give up the data that no other node has"),
+    }
+}

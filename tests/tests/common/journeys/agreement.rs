@@ -92,7 +92,8 @@ impl Journey {
         self.expectation = expectation;
     }
 
-    /// Waits until the probe and `doctor` meet the expectation, and `doctor` names every object that fails the probe.
+    /// Waits until the probe meets the expectation. One run of `doctor` must then meet it too, and name every object that
+    /// keeps failing the probe.
     #[track_caller]
     pub(super) fn assert_agreement(&mut self) {
         if self.expectation == Expectation::TornDown {
@@ -101,27 +102,31 @@ impl Journey {
         }
         let clients = self.connect_probe();
         let expectation = self.expectation;
-        let observe = || {
-            let failures = self.run_probe(&clients);
-            if failures.is_empty() && self.expectation == Expectation::Healthy {
-                wait_until_doctor_passes(&self.forest);
-                return (failures, Vec::new());
-            }
-            (failures, doctor_findings(&self.forest))
+        let is_expected = |failures: &Vec<ProbeFailure>| match expectation {
+            Expectation::Healthy => failures.is_empty(),
+            Expectation::Broken(object) => failures.iter().any(|failure| failure.object == object),
+            Expectation::Degraded | Expectation::TornDown => true,
         };
-        let agree = |(failures, findings): &(Vec<ProbeFailure>, Vec<Value>)| {
-            let is_named =
-                |failure: &ProbeFailure| findings.iter().any(|finding| names(finding, &failure.object));
-            let is_expected = match expectation {
-                Expectation::Healthy => failures.is_empty(),
-                Expectation::Degraded => !findings.is_empty(),
-                Expectation::Broken(object) => failures.iter().any(|failure| failure.object == object),
-                Expectation::TornDown => unreachable!("there is no forest to observe"),
-            };
-            is_expected && failures.iter().all(is_named)
+        let failures =
+            wait_for_value("the probe's result is as expected", || self.run_probe(&clients), is_expected);
+
+        let findings = doctor_findings(&self.forest);
+
+        assert_eq!(
+            findings.is_empty(),
+            expectation == Expectation::Healthy,
+            "doctor has found {:#}",
+            json!(findings)
+        );
+        let are_named = |failures: &Vec<ProbeFailure>| {
+            failures.iter().all(|failure| findings.iter().any(|finding| names(finding, &failure.object)))
         };
-        wait_for_value("the probe's failures and doctor's findings are as expected", observe, agree);
-        if self.forest.has_accounts && self.expectation == Expectation::Healthy {
+        // An election can fail the probe for an object that has no problem.
+        if !are_named(&failures) {
+            let description = format!("the probe fails only for the objects in {:#}", json!(findings));
+            wait_for_value(&description, || self.run_probe(&clients), are_named);
+        }
+        if self.forest.has_accounts && expectation == Expectation::Healthy {
             self.orders.assert_applications_work(&self.forest);
         }
     }
@@ -140,17 +145,17 @@ impl Journey {
         failures
     }
 
-    /// Asserts that a healthy forest still passes once the agents have seen the probe's last work. An earlier `doctor`
-    /// may have read reports from before the step's steps.
+    /// Asserts that a healthy forest still passes once the agents have seen the probe's last work.
     pub(super) fn assert_no_late_alarm(&self) {
         if self.expectation == Expectation::Healthy {
             self.forest.wait_until_sequence_is_recorded(SINGLE_STREAM);
-            wait_until_doctor_passes(&self.forest);
+            self.forest.run("doctor grove").assert_exit_code(0);
         }
     }
 
-    /// Waits until `/health`, a metric and `doctor` report `reason` for `object`, which is a stream, a consumer as
-    /// `STREAM > CONSUMER`, or a node. Prints the seconds from `since` until each did.
+    /// Waits until `/health` and a metric report `reason` for `object`, which is a stream, a consumer as
+    /// `STREAM > CONSUMER`, or a node. Prints the seconds from `since` until each did. One run of `doctor` must then
+    /// report it too, as a problem or a symptom.
     #[track_caller]
     pub(super) fn assert_reported(&self, reason: &str, object: &str, since: Instant) {
         let forest = &self.forest;
@@ -172,12 +177,11 @@ impl Journey {
         wait_for_value(&format!("a metric reports {reason}"), samples, |all| all.iter().any(is_raised));
         print_delay("a metric");
 
-        let findings = || doctor_findings(forest);
-        let findings =
-            wait_for_value(&format!("doctor reports {reason}"), findings, |all| all.iter().any(is_match));
-        print_delay("doctor");
-        findings.iter().for_each(|finding| println!("{finding}"));
-        assert_matches_schema("doctor", &forest.run("doctor grove").json());
+        let doctor = forest.run("doctor grove").assert_exit_code(4).json();
+        let findings = doctor["findings"].as_array().unwrap();
+        let symptoms = findings.iter().flat_map(|finding| finding["symptoms"].as_array().unwrap());
+        assert!(findings.iter().chain(symptoms).any(is_match), "doctor should report {reason}: {doctor:#}");
+        assert_matches_schema("doctor", &doctor);
     }
 
     /// Fetches the login only if the nodes have changed, because clients keep theirs through every other operation.
@@ -217,10 +221,6 @@ pub(super) fn doctor_findings(forest: &JourneyForest) -> Vec<Value> {
 pub(super) fn remedy_line(finding: &Value) -> Option<String> {
     let arguments = finding["command"]["arguments"].as_array()?;
     Some(arguments.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(" "))
-}
-
-fn wait_until_doctor_passes(forest: &JourneyForest) {
-    wait_for_value("doctor passes, as the probe has", || doctor_findings(forest), Vec::is_empty);
 }
 
 /// Returns the stream problems in the `/health` of `node`, and the check of its server.

@@ -128,6 +128,9 @@ pub(super) fn frozen_leader_answers_late(journey: &mut Journey) {
         });
         journey.assert_reported("server_slow", &leader.id, Instant::now());
     });
+    // The agent judges a server by its recent responses, so a few quick ones do not end the report.
+    let check = || journey.forest.health(&leader)["checks"]["nats:server"][0].take();
+    wait_for_value("the server is no longer slow", check, |check| check["status"] == "pass");
     assert_eq!(engine_pid(), pid, "a slow server should not be restarted");
 }
 

@@ -9,21 +9,19 @@ use forest_core::signed_document::{ForestDocument, OperationOutcome, OperatorKey
 use forest_tests::application_probe::REPLICATED_STREAM;
 use forest_tests::cloud::cli_host::{stripped_agent_binary, wait_for_output};
 use forest_tests::command::RunningCommand;
-use forest_tests::wait::{WAIT_TIMEOUT, sleep_before_fault, wait_for_value};
+use forest_tests::wait::{WAIT_TIMEOUT, sleep_before_fault};
 use forest_tests::{nats, signed};
 use serde_json::{Value, json};
 
 use self::KillStage::{
     EngineStopped, Locked, NodeRegistered, ProcessStarted, Signed, SignedAgain, SignedOrDone,
 };
-use super::agreement::Journey;
+use super::agreement::{Journey, MAX_REMEDIES, remedy_line};
 use super::commands::{copy_with_another_digest, damage_a_replica, expendable_node};
 use super::faults::{add_messages, kill_restore_while_it_replicates};
 use super::forest::JourneyForest;
 use crate::common::server_options::varz_values;
 use crate::common::ssh::dir_entry_names;
-
-const MAX_SUGGESTIONS: usize = 3;
 
 /// Some stages are shorter than the usual interval between polls.
 const STAGE_POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -294,16 +292,7 @@ pub(super) fn follow_doctor(forest: &JourneyForest) {
         || document(forest).is_some_and(|document| document.unfinished_operations().next().is_some());
     let was_unfinished = is_unfinished();
     for count in 0.. {
-        // After the work is done, a warning may need a moment to clear.
-        let doctor = wait_for_value(
-            "doctor passes or suggests a change",
-            || forest.run("doctor grove"),
-            |doctor| {
-                is_unfinished()
-                    || matches!(doctor.code, Some(0 | 3))
-                    || first_suggestion(&doctor.json()).is_some()
-            },
-        );
+        let doctor = forest.run("doctor grove");
         if is_unfinished() {
             assert!(doctor.stdout.contains("operation_interrupted"), "{}", doctor.stdout);
             forest.run("status grove").assert_exit_code(4);
@@ -311,26 +300,17 @@ pub(super) fn follow_doctor(forest: &JourneyForest) {
             break;
         }
         let report = doctor.json();
-        let line =
-            first_suggestion(&report).unwrap_or_else(|| panic!("doctor suggests no change: {report:#}"));
+        let finding = &report["findings"][0];
+        let line = remedy_line(finding).unwrap_or_else(|| panic!("doctor suggests no command: {report:#}"));
         assert!(
-            count < MAX_SUGGESTIONS && !report["findings"].to_string().contains("--accept-data-loss"),
+            count < MAX_REMEDIES && !report["findings"].to_string().contains("--accept-data-loss"),
             "{report:#}"
         );
-        let error = forest.run(line).json()["error"].take();
+        let error = forest.run(&line).json()["error"].take();
         println!("{} morpheus {line}, as doctor suggested; error: {error}", jiff::Timestamp::now());
     }
     if was_unfinished {
         let record = document(forest).unwrap().operations.pop().unwrap();
         assert_eq!(record.outcome, Some(OperationOutcome::Finished), "{record:?}");
     }
-}
-
-/// Returns the arguments of the first command in the first finding, if that command changes the forest.
-fn first_suggestion(report: &Value) -> Option<&str> {
-    let line = report["findings"][0]["next"].as_str()?.split('`').nth(1)?.strip_prefix("morpheus ")?;
-    ["node repair", "node restart", "node start", "teardown"]
-        .iter()
-        .any(|command| line.starts_with(command))
-        .then_some(line)
 }

@@ -97,7 +97,7 @@ impl Round {
             }
             let fault = InjectedFault::inject(self.fault, self.victim, forest, &mut command);
             log(&format!("{fault:?} after {:.1?}", started_at.elapsed()));
-            log_result(&wait_for_output(command));
+            check_result(&wait_for_output(command));
             fault
         });
 
@@ -144,7 +144,7 @@ fn resize(journey: &mut Journey, count: usize) {
         journey.forest.run_ok(&format!("grow grove --nodes {} --timeout 5m", count - nodes.len()));
     }
     for node in nodes.iter().skip(count) {
-        journey.forest.run_ok(&format!("shrink grove {}", node.id));
+        journey.forest.run_ok(&format!("shrink grove {} --accept-address-change", node.id));
     }
     let needs_replicas =
         count >= 3 && journey.forest.stream_info(REPLICATED_STREAM)["config"]["num_replicas"] != 3;
@@ -160,9 +160,10 @@ fn log(text: &str) {
     println!("{} {text}", jiff::Timestamp::now());
 }
 
-fn log_result(output: &CapturedCommandOutput) {
+/// Logs the result of a command. It may fail because of the fault, but it must be valid and must not crash.
+fn check_result(output: &CapturedCommandOutput) {
     // A killed command prints nothing.
     let result: Value = serde_json::from_str(&output.stdout).unwrap_or_default();
     log(&format!("exit code {:?}, error {}", output.code, result["error"]));
-    assert!(!output.stderr.contains("panicked at"), "{}", output.stderr);
+    assert!(matches!(output.code, None | Some(0 | 1 | 3 | 4)), "{output:?}");
 }

@@ -8,7 +8,7 @@ use forest_tests::wait::wait_for_value;
 use serde_json::Value;
 
 use super::fault::{FaultKind, InjectedFault};
-use super::{log, log_result};
+use super::{check_result, log};
 use crate::journeys::agreement::{Journey, MAX_REMEDIES, doctor_findings, names, remedy_line};
 use crate::journeys::forest::JourneyForest;
 
@@ -79,7 +79,7 @@ fn follow_remedies(forest: &JourneyForest, fault: InjectedFault) -> Vec<Value> {
         let line = remedy_line(&finding).unwrap();
         log(&format!("morpheus {line}"));
         let output = forest.run(&line);
-        log_result(&output);
+        check_result(&output);
         if finding["command"]["destructive"] == true {
             let effects = output.json()["streams"]["effects"].as_array().cloned().unwrap_or_default();
             losses.extend(effects.into_iter().filter(|effect| effect["kind"] == "lost"));

@@ -38,9 +38,10 @@ pub(super) static STEPS: [SweepStep; 15] = [
     SweepStep::new(3, 2, |_, _, seed| format!("user add grove shop-{seed} --publish orders.>")),
     SweepStep::new(2, 8, |_, _, _| "grow grove --nodes 1".to_owned()).with_two_nodes(),
     SweepStep::new(3, 6, |_, _, _| "grow grove --nodes 1".to_owned()),
-    SweepStep::new(3, 12, |_, node, _| format!("shrink grove {node}")).with_two_nodes(),
-    SweepStep::new(4, 12, |_, node, _| format!("shrink grove {node}")),
-    SweepStep::new(3, 20, |_, node, _| format!("node replace grove {node}")),
+    SweepStep::new(3, 12, |_, node, _| format!("shrink grove {node} --accept-address-change"))
+        .with_two_nodes(),
+    SweepStep::new(4, 12, |_, node, _| format!("shrink grove {node} --accept-address-change")),
+    SweepStep::new(3, 20, |_, node, _| format!("node replace grove {node} --accept-address-change")),
     SweepStep::new(4, 5, |_, _, _| "stream rebalance grove".to_owned()),
     SweepStep::new(3, 20, |_, _, _| "node restart grove".to_owned()),
     SweepStep::new(3, 20, |forest, _, seed| upgrade_the_engine(forest, seed)),
@@ -62,7 +63,7 @@ fn upgrade_the_engine(forest: &JourneyForest, seed: u64) -> String {
 
 fn apply_an_option_that_needs_a_restart(forest: &JourneyForest, seed: u64) -> String {
     let mut spec = forest.run_ok("export grove");
-    spec["server"]["max_subs"] = (10_000 + seed % 10_000).into();
+    spec["server"]["max_subscriptions"] = (10_000 + seed % 10_000).into();
     fs::write(forest.home().join("changed.yaml"), spec.to_string()).unwrap();
     "apply -f changed.yaml".to_owned()
 }

@@ -122,12 +122,22 @@ impl RepairForestArgs {
         // What a power failure has done to the consumers shows only once the nodes run again.
         let gaps = if may_continue && !was_working { change.readable_gaps().await } else { Vec::new() };
         if may_continue && (has_unfinished || !gaps.is_empty()) {
-            cx.ui.print_info(&report.text);
-            change = Change::open(provider, &record.id, cx, options).await?;
-            change.repair().await?;
-            gaps.into_iter().for_each(|gap| change.target.close_gap(gap));
-            let first = std::mem::replace(&mut report, change.run().await?);
-            report.prepend_changes(first.plan.changes);
+            cx.ui.print_info(&std::mem::take(&mut report.text));
+            let second = async {
+                change = Change::open(provider, &record.id, cx, options).await?;
+                change.repair().await?;
+                gaps.into_iter().for_each(|gap| change.target.close_gap(gap));
+                change.run().await
+            };
+            // The output must name what the first plan has given up, whatever becomes of the second.
+            match second.await {
+                Ok(second) => {
+                    let first = std::mem::replace(&mut report, second);
+                    report.prepend_changes(first.plan.changes);
+                    first.plan.streams.iter().for_each(|effects| report.plan.add_stream_effects(effects));
+                }
+                Err(error) => report.fail(error),
+            }
         }
         if let Some(rest) = change
             .executor

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use forest_core::signed_document::{ForestDocument, OperationOutcome, OperatorKey};
-use forest_tests::application_probe::REPLICATED_STREAM;
+use forest_tests::application_probe::{REPLICATED_STREAM, SINGLE_STREAM};
 use forest_tests::cloud::cli_host::{stripped_agent_binary, wait_for_output};
 use forest_tests::command::RunningCommand;
 use forest_tests::wait::{WAIT_TIMEOUT, sleep_before_fault};
@@ -99,6 +99,23 @@ pub(super) fn killed_rolling_changes(journey: &mut Journey) {
     }
     assert_eq!(varz_values(journey.forest.local(), "/max_subscriptions"), [9000; 3]);
     assert_eq!(journey.forest.run_ok("upgrade grove --engine-binary engine-3")["result"], "unchanged");
+}
+
+/// The repair needs two plans, of which the first gives up the data.
+pub(super) fn store_is_lost_after_a_killed_restart(journey: &mut Journey) {
+    let forest = &mut journey.forest;
+    let node = forest.leader_of(SINGLE_STREAM);
+    kill_at(forest, "node restart grove", Signed);
+    forest.destroy(&node);
+
+    let repair = forest.run_ok("node repair grove --accept-data-loss --timeout 5m");
+
+    let mut effects = repair["streams"]["effects"].as_array().unwrap().iter();
+    assert!(
+        effects.any(|effect| effect["kind"] == "lost" && effect["stream"] == SINGLE_STREAM),
+        "{repair:#}"
+    );
+    journey.probe.accept_loss_in_single_stream();
 }
 
 pub(super) fn killed_changes_of_credentials(journey: &mut Journey) {

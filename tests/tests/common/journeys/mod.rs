@@ -176,6 +176,7 @@ journeys! {
     Slow killed_commands_on_servers on local {
         interrupted::killed_stops_teardowns_and_plants(3),
         interrupted::killed_rolling_changes(3),
+        interrupted::store_is_lost_after_a_killed_restart(3),
     }
 
     Slow killed_commands_on_the_built_in_share on built_in_share {

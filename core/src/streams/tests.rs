@@ -81,6 +81,17 @@ fn stream_whose_only_replica_is_on_a_dead_node_is_listed_as_offline_with_its_con
 }
 
 #[test]
+fn offline_consumer_is_reported_unless_its_client_replaces_it() {
+    let responses = responses(&[("n1", Some(orders(1, "n1", &[])))], &["n2"]);
+    let mut inventory = StreamInventory::build(&responses, &listed(&["mail"]));
+    assert_eq!(lasting_problems(&inventory), ["n2: 1 consumer is offline or leaderless: ORDERS > mail"]);
+
+    let watch = serde_json::from_value(json!({"name": "mail", "config": {"ack_policy": "none"}})).unwrap();
+    inventory.streams[0].consumers[0].settings = Some(ConsumerSettings::from_info(&watch, Some("ORDERS")));
+    assert_eq!(lasting_problems(&inventory), [""; 0]);
+}
+
+#[test]
 fn offline_stream_is_still_reported_after_the_meta_leader_is_lost() {
     let responses = responses(&[("n1", None)], &["n2"]);
     let mut tracker = StreamProblemTracker::default();

@@ -218,6 +218,12 @@ fn replica_problem(
     stream: &InventoryStream,
     consumer: &InventoryConsumer,
 ) -> Option<ProblemSighting> {
+    // A client replaces its transient consumer at once. A server and NimsForest do so only when they start.
+    if consumer.settings.is_some_and(|settings| {
+        settings.is_transient() && !settings.mqtt_retained_feed && !settings.nimsforest_observer
+    }) {
+        return None;
+    }
     if matches!(consumer.replication.availability, DataAvailability::Offline | DataAvailability::Leaderless) {
         let nodes = failed_nodes(inventory, &consumer.replication);
         return Some(consumer_sighting(Reason::ConsumerUnavailable, stream, consumer, nodes));

@@ -52,6 +52,7 @@ pub(super) async fn explain(
         && !error.message.contains(&problem.remedy.next)
     {
         let message = error.message.trim_end_matches(&format!("\nnext: morpheus doctor {forest}"));
+        let message = message.trim_end_matches(&format!("; run `morpheus doctor {forest}`"));
         error.message = format!("{message}\ncause: {}\nnext: {}", problem.describe(), problem.remedy.next);
         if let Some(json_message) = json_message {
             *json_message = error.message.clone().into();

@@ -250,7 +250,7 @@ fn encryption_summary(probes: &[NodeProbeResult]) -> Option<String> {
     let expires_at: Timestamp = earliest.not_after.parse().ok()?;
     let days = expires_at.duration_since(Timestamp::now()).as_hours() / 24;
     Some(format!(
-        "routes encrypted: CA {}, all certificates valid for at least {days} days",
+        "routes encrypted: CA {}, certificates valid for at least {days} days",
         sanitize::line(&earliest.ca_fingerprint)
     ))
 }
@@ -263,14 +263,4 @@ fn collect_notes(probes: &[NodeProbeResult]) -> BTreeSet<String> {
         sanitize::line(&format!("{}{}", note.output, remedy.unwrap_or_default()))
     };
     reports.flat_map(|report| &report.notes).map(describe).collect()
-}
-
-/// Returns the client URLs and a sample `nats` command, or an empty string if there is no URL.
-pub(super) fn format_client_hint(urls: &[String]) -> String {
-    match urls.first() {
-        None => String::new(),
-        Some(first) => {
-            format!("\n\nclients:  {}\ntry:      nats --server {first} pub hello world", urls.join(","))
-        }
-    }
 }

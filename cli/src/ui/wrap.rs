@@ -3,7 +3,7 @@
 use std::os::fd::AsFd;
 
 /// The labels of the lines that are prose. Any other line may be a table, a file or code, and is left as it is.
-const PROSE_LABELS: [&str; 13] = [
+const PROSE_LABELS: [&str; 12] = [
     "error",
     "warning",
     "note",
@@ -15,7 +15,6 @@ const PROSE_LABELS: [&str; 13] = [
     "next",
     "incomplete",
     "clients",
-    "routes encrypted",
     "price",
 ];
 /// The narrowest terminal to which text is wrapped. A serial console reports a width of 0.

@@ -107,7 +107,11 @@ pub fn diagnose(state: &ForestState<'_>) -> Diagnosis {
     problems.iter_mut().for_each(|problem| feasibility::adjust(state, problem));
     problems.sort_by_key(|problem| (urgency(state, problem), Reverse(problem.status)));
     let are_streams_known = match state.streams {
-        Some(health) => reflects_outages(state, health) && health.is_conclusive(),
+        Some(health) => {
+            // The inventory can be the first to miss a node that has just died, and the last to miss one that is back.
+            let down = state.nodes.iter().filter(|node| state.is_down(node)).count() as u64;
+            reflects_outages(state, health) && health.unread_nodes <= down && health.is_conclusive()
+        }
         None => state.reports().all(|report| report.jetstream.is_none()),
     };
     Diagnosis {
@@ -169,8 +173,9 @@ fn settling_time(state: &ForestState<'_>, problems: &[Problem], are_streams_know
         // The survivors name a leader and list their routes for some seconds after the others have died.
         false => state.reports().any(|report| report.leader.is_some()),
     };
-    let has_lasting_cause =
-        problems.iter().any(|problem| is_lasting(problem) && !problem.symptoms.is_empty());
+    // A partition keeps the streams unknown for as long as it lasts.
+    let has_lasting_cause = !problems.is_empty()
+        && problems.iter().all(|problem| is_lasting(problem) && !problem.symptoms.is_empty());
     let transient = || problems.iter().filter(|problem| problem.is_transient());
     if state.halt.is_some() || state.is_command_running {
         Duration::ZERO

@@ -233,7 +233,8 @@ impl StreamProblem {
                 manual(Reason::ConsumerReplicaDown.remedy())
             }
             // No server takes over a stream that was placed on a removed node, so none responds to its deletion either.
-            Reason::StreamOffline => manual(
+            // A node that was not read may still have the stream.
+            Reason::StreamOffline if self.nodes.is_empty() => manual(
                 "if it was lost with a removed node, run `nats stream rm STREAM`, which takes effect even if it \
                  times out, and create it again without a placement on that node",
             ),

@@ -466,3 +466,12 @@ fn status_and_doctor_explain_the_most_common_faults_in_80_columns() {
         assert_text_matches_golden_file(&format!("fault-{name}.txt"), &wrap(&text, 80));
     }
 }
+
+#[test]
+fn stream_on_a_node_that_only_the_inventory_misses_is_awaited_and_not_to_be_deleted() {
+    let probes = [1, 2, 3].map(healthy_probe);
+    let health = stream_health(1, vec![stream_problem(Reason::StreamOffline, "LOGS", &[2])]);
+    let diagnosis = diagnose(&ForestState { streams: Some(&health), ..state(&probes) });
+    assert!(!diagnosis.settling_time.is_zero());
+    assert!(!diagnosis.problems[0].remedy.next.contains(" rm "), "{diagnosis:#?}");
+}

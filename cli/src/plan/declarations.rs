@@ -205,7 +205,7 @@ impl Planner<'_> {
             );
             let restore =
                 Remedy::run(self.target.document.forest.as_str(), RemedyAction::Restore { backup, streams });
-            self.note(format!("{warning}; to get the messages back, first {}", restore.next));
+            self.warn(format!("{warning}; to get the messages back, first {}", restore.next));
         }
     }
 

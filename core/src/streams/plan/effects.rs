@@ -96,7 +96,13 @@ impl EffectPlanner<'_> {
             let messages =
                 stream.contents.map(|contents| format!("{}, ", format_count(contents.messages, "message")));
             let consumers = format_count(stream.consumers.len() as u64, "consumer");
-            let detail = format!("{cause} ({}{consumers})", messages.unwrap_or_default());
+            // Only the meta leader knows the consumers of an offline stream.
+            let is_unknown = messages.is_none() && self.inventory.listing_error.is_some();
+            let detail = if is_unknown {
+                cause
+            } else {
+                format!("{cause} ({}{consumers})", messages.unwrap_or_default())
+            };
             let effects = unmovable.into_iter().chain([(DataEffectKind::Lost, detail)]);
             return effects.map(|effect| to_effect(None, effect)).collect();
         }

@@ -52,7 +52,7 @@ impl Planner<'_> {
             let removal = describe_removal(observed.node(node).machine.as_ref());
             self.describe(ChangeAction::Remove, node.as_str(), format!("it is lost permanently; {removal}"));
             if observed.drift.as_ref().is_some_and(|drift| drift.stopped.contains(node)) {
-                self.warn(format!("{node} still has its store, and a repair without --lost would start it"));
+                self.note(format!("{node} still has its store, and a repair without --lost would start it"));
             }
         }
         self.note("the survivors keep all that they hold, also of the streams that are listed as lost");

@@ -21,6 +21,8 @@ pub(super) fn rescue_keeps_the_survivors_data(journey: &mut Journey) {
     assert_refused(forest, &rescue, "node_alive");
     let placement = json!({"tags": [format!("node:{}", lost[0].id)]});
     forest.connect().request("STREAM.CREATE.DOOMED", &json!({"name": "DOOMED", "placement": placement}));
+    // With its placement, the stream would stay offline after the rescue.
+    forest.connect().request("STREAM.UPDATE.DOOMED", &json!({"name": "DOOMED"}));
     lost.iter().for_each(|node| forest.destroy(node));
 
     let finding = wait_for_advice(forest, &format!("`morpheus {rescue}`"));
@@ -39,7 +41,6 @@ pub(super) fn rescue_keeps_the_survivors_data(journey: &mut Journey) {
     let emptied = rescued["emptied_streams"].as_array().unwrap();
     assert!(emptied.contains(&json!("DOOMED")), "{rescued:#}");
     assert!(!emptied.contains(&json!(SINGLE_STREAM)) && !emptied.contains(&json!(REPLICATED_STREAM)));
-    forest.delete_streams(&["DOOMED"]);
     assert_eq!(forest.nodes(), [survivor]);
     let doctor = forest.run("doctor grove").json();
     assert!(doctor["notes"].to_string().contains("quorum is lowered"), "{doctor:#}");

@@ -250,9 +250,13 @@ impl DeclaredStreams {
             self.nats.delete_stream(stream).await.err().map(|err| format!("stream {stream} ({})", err.cause))
         });
         let mut failures: Vec<_> = deletions.buffer_unordered(MAX_CONCURRENT_STREAMS).collect().await;
-        // An update may free the subjects of a new stream. A stream that finds no origin retries only after ten seconds.
+        // An update may free the subjects of a new stream. A stream that finds no origin retries only after ten seconds
+        // or more. Its origin may be a new stream of another account.
         let phase = |step: &StreamStep| {
-            (step.action == Some(DeclarationAction::Create), step.config.local_origins().next().is_some())
+            (
+                step.action == Some(DeclarationAction::Create),
+                step.config.mirror.is_some() || !step.config.sources.is_empty(),
+            )
         };
         for current in plan.steps.iter().map(phase).collect::<BTreeSet<_>>() {
             let steps = stream::iter(plan.steps.iter().filter(|step| phase(step) == current));

@@ -276,10 +276,16 @@ impl StreamProblemTracker {
         let (confirmed, unconfirmed): (Vec<_>, Vec<_>) =
             sightings.iter().partition(|seen| self.first_seen[&seen.key].is_confirmed);
         let problems = StreamHealthReport::REASONS.into_iter().filter_map(|(reason, status)| {
-            let group: Vec<_> = confirmed.iter().filter(|seen| seen.reason == reason).collect();
-            let names: BTreeSet<_> = group.iter().flat_map(|seen| &seen.names).collect();
+            let mut group: Vec<_> = confirmed.iter().filter(|seen| seen.reason == reason).collect();
+            // The remedy is for the first. Stalled streams must step down before a node restarts for the others.
+            group.sort_by_key(|seen| {
+                (reason == Reason::StreamSourceStalled && !seen.facts.replicated, &seen.names)
+            });
+            let mut listed = BTreeSet::new();
+            let names: Vec<_> =
+                group.iter().flat_map(|seen| &seen.names).filter(|name| listed.insert(*name)).collect();
             let nodes: BTreeSet<_> = group.iter().flat_map(|seen| &seen.nodes).collect();
-            let first = group.iter().min_by_key(|seen| &seen.names)?;
+            let first = group.first()?;
             Some(StreamProblem {
                 reason: reason.into(),
                 status,
@@ -352,7 +358,7 @@ impl StreamProblemTracker {
 
 impl StreamHealthInputs<'_> {
     /// Adds what the spec and the backups say about the objects called `names` to the `facts` of the first.
-    fn complete_facts(&self, mut facts: RemedyFacts, names: &BTreeSet<&String>) -> RemedyFacts {
+    fn complete_facts(&self, mut facts: RemedyFacts, names: &[&String]) -> RemedyFacts {
         facts.spec_key = facts.spec_key.or_else(|| self.spec_key(names.first()?));
         if let Some(newest) = names.iter().filter_map(|name| self.backups.get(*name)).max() {
             let held = names.iter().copied().filter(|name| self.backups.get(*name) == Some(newest));

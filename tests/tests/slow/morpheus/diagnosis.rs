@@ -212,7 +212,7 @@ fn break_and_cure_declarations(forest: &mut WatchedForest) {
     assert_eq!(publish(&uploader, "UPLOADS", 1, 100_000), 1);
     assert_eq!(publish(&client, "$KV.sessions.new", 1, 20), 1);
     client.publish_numbered("EVENTS", 1);
-    client.fetch_one("EVENTS", "audit");
+    assert_eq!(client.fetch_one("EVENTS", "audit").subject.as_str(), "EVENTS");
     let archivist = cli.connect_as("archivist");
     wait_until("the copy catches up", || (messages(&archivist, "COPY") == 50).then_some(()));
 }

@@ -95,10 +95,10 @@ fn stalled_sources_are_reported_and_resume() {
         "doctor names the stalled streams",
         || cli.run(&["doctor", "grove"]).1["findings"].to_string(),
         |findings| {
-            findings.contains("stream_source_stalled") && findings.contains("copy, jobs, mirror and 1 more")
+            findings.contains("stream_source_stalled") && findings.contains("tasks, copy, jobs and 1 more")
         },
     );
-    assert!(findings.contains("step-down") && findings.contains("morpheus node restart grove"), "{findings}");
+    assert!(findings.contains("step-down tasks"), "{findings}");
 
     let published = last_sequence(&client, "origin");
     let wait_for_jobs = |name: &str| {
@@ -110,6 +110,8 @@ fn stalled_sources_are_reported_and_resume() {
     };
     api(&client, "STREAM.LEADER.STEPDOWN.tasks", &json!({}));
     wait_for_jobs("tasks");
+    let findings = cli.run(&["doctor", "grove"]).1["findings"].to_string();
+    assert!(findings.contains("morpheus node restart grove"), "{findings}");
     cli.run_ok(&["node", "restart", "grove"]);
     wait_for_jobs("jobs");
     assert!(last_sequence(&client, "jobs") <= published, "finished jobs were repeated");

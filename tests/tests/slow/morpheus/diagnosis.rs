@@ -65,7 +65,6 @@ impl WatchedForest {
         let webhook = WebhookReceiver::start(TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap());
         let spec = format!("{SPEC}notify: {{ url: '{}' }}\n", webhook.url);
         cli.apply_expecting("applied", &spec, &[]);
-        cli.run_ok(&["doctor", "grove"]);
         Self { agent: cli.addresses("grove", 8223)[0], cli, _disk: disk, webhook, spec }
     }
 
@@ -150,6 +149,7 @@ fn edit(client: &BlockingJetStreamTestClient, stream: &str, field: &str, value: 
 #[ignore = "slow: make test-slow"]
 fn faults_of_data_are_reported_alike_everywhere_and_clear_after_their_remedies() {
     let mut forest = WatchedForest::plant();
+    forest.wait_until_cured();
     break_and_cure_declarations(&mut forest);
     break_and_cure_backups(&forest);
     freeze_and_thaw_a_node(&mut forest);

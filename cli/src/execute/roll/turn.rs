@@ -10,6 +10,7 @@ use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::rpc;
 use forest_core::server_config::ServerConfigState;
+use forest_core::wait::Poller;
 use tokio::time::Instant;
 
 use crate::error::CliError;
@@ -30,6 +31,9 @@ const FAILING_ENGINE_EXIT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Time for which a node must report that it refuses its configuration. An earlier report may be about the last one.
 const REFUSAL_CONFIRMATION_DELAY: Duration = Duration::from_secs(10);
+
+/// Time for which a restarted node must have failed to reach a peer before that counts as dead.
+const DEAD_PEER_DELAY: Duration = Duration::from_secs(10);
 
 const REFUSAL_REASONS: [Reason; 4] = [
     Reason::EngineConfigRefused,
@@ -122,6 +126,7 @@ impl<'a> NodeTurn<'a> {
             },
             // An engine that was already failing goes on doing so until the change has reached it.
             error = self.detect_failure(executor), if may_fail_silently => Err(error),
+            error = self.detect_dead_peer(executor), if !self.roll.is_rollback => Err(error),
         }
     }
 
@@ -165,10 +170,7 @@ impl<'a> NodeTurn<'a> {
     ) -> Result<R, OperationError> {
         let node = self.node();
         let ask = async |node: &NodeId| executor.forest.member_health(node).await;
-        let silence_error = |silent: &NodeId| {
-            let message = format!("{silent} has stopped responding; run `morpheus doctor FOREST`");
-            Err(CliError::new(Reason::AgentUnreachable, message).into())
-        };
+
         let mut members = executor.forest.probed_members();
         members.retain(|member| {
             member == node || self.before.as_ref().is_some_and(|before| has_route(before, member))
@@ -177,11 +179,11 @@ impl<'a> NodeTurn<'a> {
             let mut silent =
                 responses.latest.iter().filter(|(_, response)| response.is_silent()).map(|(id, _)| id);
             let Some((_, report)) = responses.answers().find(|(id, _)| *id == node) else {
-                return responses.end_if(silent.any(|id| id == node), silence_error(node));
+                return responses.end_if(silent.any(|id| id == node), Err(silence_error(node)));
             };
             match (judge(report), silent.find(|peer| !has_route(report, peer))) {
                 (Break(result), _) => Break(Ok(result)),
-                (Continue(_), Some(dead)) => Break(silence_error(dead)),
+                (Continue(_), Some(dead)) => Break(Err(silence_error(dead))),
                 (Continue(problem), None) => Continue(Err(self.unhealthy(&problem))),
             }
         });
@@ -294,6 +296,29 @@ impl<'a> NodeTurn<'a> {
         error
     }
 
+    /// Returns an error once the engine has restarted and a peer has died. Never returns otherwise. The agent would wait
+    /// for that peer until its timeout, and the change would get the blame.
+    async fn detect_dead_peer(&self, executor: &Executor<'_>) -> OperationError {
+        loop {
+            Poller::without_timeout(DEAD_PEER_DELAY).pause().await;
+            let Some((before, report)) = self.before.as_ref().zip(self.report(executor).await) else {
+                continue;
+            };
+            if !is_engine_running(&report) || report.engine.pid == before.engine.pid {
+                continue;
+            }
+            for member in executor.forest.probed_members().iter().filter(|member| has_route(before, member)) {
+                let is_lost = report.peers().iter().any(|peer| {
+                    peer.node_id == member.as_str()
+                        && peer.unreachable_seconds >= Some(DEAD_PEER_DELAY.as_secs())
+                });
+                if is_lost && executor.forest.member_health(member).await.is_err() {
+                    return silence_error(member);
+                }
+            }
+        }
+    }
+
     fn unhealthy(&self, cause: &str) -> OperationError {
         let node = self.node();
         let message = format!(
@@ -302,6 +327,11 @@ impl<'a> NodeTurn<'a> {
         );
         OperationError::Harmful(CliError::new(Reason::NotHealthy, message))
     }
+}
+
+fn silence_error(node: &NodeId) -> OperationError {
+    let message = format!("{node} has stopped responding; run `morpheus doctor FOREST`");
+    CliError::new(Reason::AgentUnreachable, message).into()
 }
 
 /// Returns whether the node that sent `report` has a route to `peer`.

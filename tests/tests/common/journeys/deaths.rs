@@ -14,6 +14,19 @@ use super::agreement::Journey;
 use super::forest::{JourneyForest, JourneyNode};
 use super::interrupted::{KillStage, watch_for};
 
+pub(super) fn restart_names_the_dead_peer(journey: &mut Journey) {
+    let forest = &mut journey.forest;
+    let nodes = forest.nodes();
+    let has_stopped = watch_for(forest, KillStage::EngineStopped);
+    let restart = RunningCommand::new(&mut forest.command(&format!("node restart grove {}", nodes[0].id)));
+    wait_until("the server has stopped", move || has_stopped().then_some(()));
+
+    let output = kill_during(forest, &nodes[2], restart);
+
+    assert_blames(&output, &nodes[2], "agent_unreachable");
+    forest.repair(&nodes[2..]);
+}
+
 pub(super) fn restore_names_the_dead_node(journey: &mut Journey) {
     let forest = &mut journey.forest;
     let node = forest.nodes().pop().unwrap();

@@ -190,6 +190,7 @@ journeys! {
     }
 
     Slow deaths_during_commands on local {
+        deaths::restart_names_the_dead_peer(3),
         deaths::restore_names_the_dead_node(3),
         deaths::rebalance_names_the_dead_node(3),
         deaths::grow_names_the_dead_member(4),

@@ -33,7 +33,7 @@ pub use quorum::LostQuorum;
 pub use remedy::{Remedy, RemedyAction, RemedyCommand};
 pub use state::{ForestState, MachineState, NodeObservation, NodeState};
 
-use crate::health::HealthStatus;
+use crate::health::{HealthCheckName, HealthReport, HealthStatus};
 use crate::reason::Reason;
 use crate::streams::{InventoryCompleteness, StreamHealthReport, StreamProblem, format_count};
 
@@ -181,11 +181,17 @@ fn settling_time(state: &ForestState<'_>, problems: &[Problem], are_streams_know
         Duration::ZERO
     } else if is_outcome_open && !has_lasting_cause || !transient().all(is_lasting) {
         RECENT_EVENT_SETTLING_TIME
-    } else if transient().next().is_some() {
+    } else if transient().next().is_some() || state.reports().any(may_be_outdated) {
         RECHECK_TIME
     } else {
         Duration::ZERO
     }
+}
+
+/// An agent notices only at its next check that the share is back, and a node that was frozen has only stale results.
+fn may_be_outdated(report: &HealthReport) -> bool {
+    report.checks[HealthCheckName::RegistryEntry].status != HealthStatus::Pass
+        || report.checks.iter().into_iter().any(|(_, check)| check.has_reason(Reason::Stale))
 }
 
 /// An inventory that missed fewer nodes than are down was gathered before the latest failure.

@@ -402,6 +402,16 @@ pub(super) fn stream_health(unread_nodes: usize, problems: Vec<StreamProblem>) -
 }
 
 #[test]
+fn report_that_may_predate_a_cure_is_observed_again() {
+    let health = stream_health(0, Vec::new());
+    for (check, reason) in [(RegistryEntry, Reason::RegistryUnreadable), (NatsServer, Reason::Stale)] {
+        let mut probes = [1, 2, 3].map(healthy_probe);
+        set_check(&mut probes[0], check, Warn, reason);
+        assert!(!diagnose(&ForestState { streams: Some(&health), ..state(&probes) }).settling_time.is_zero());
+    }
+}
+
+#[test]
 fn streams_are_not_called_available_at_any_stage_of_losing_one() {
     let mut probes = [1, 2, 3].map(healthy_probe);
     kill_node(&mut probes, 1);

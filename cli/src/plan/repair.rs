@@ -47,6 +47,9 @@ impl Target {
         }
         // A member's state can outlive its record, as it does in a recovery from scratch.
         resumed.joining = self.members_in(MemberState::Joining);
+        // A leaving node that has lost its store has nothing to hand over, and is not created again.
+        let emptied = observed.drift.iter().flat_map(|drift| &drift.without_store);
+        resumed.forced.extend(emptied.filter(|node| resumed.leaving.contains(node)).cloned());
         // A node that may be removed without its help must still start if its own removal needs its vote.
         let is_stopped = |node: &NodeId| observed.drift.iter().any(|drift| drift.stopped.contains(node));
         let mut staying_down = observed.voters();

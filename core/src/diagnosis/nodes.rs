@@ -131,8 +131,9 @@ fn remedy(state: &ForestState<'_>, node: &NodeState<'_>) -> Remedy {
 /// Returns the remedy for a node whose store is gone. Data is given up only when no other node can still have it.
 fn recreate(state: &ForestState<'_>, node: &NodeState<'_>) -> Remedy {
     let is_data_safe = unavailable_data(state).next().is_none()
-        && state.streams.is_some_and(|health| reflects_outages(state, health));
-    if is_data_safe || state.is_in_transition(node.name) {
+        && (state.is_in_transition(node.name)
+            || state.streams.is_some_and(|health| reflects_outages(state, health)));
+    if is_data_safe {
         return repair(state);
     }
     match state.down_members().find(|other| other.machine != MachineState::WithoutStore) {

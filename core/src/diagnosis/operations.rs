@@ -104,6 +104,14 @@ pub(super) fn separate_expected(
     let (mut expected, mut others): (Vec<_>, Vec<_>) =
         problems.into_iter().partition(|problem| is_caused_by_change(state, problem));
     if let Some(operation) = others.iter_mut().find(|problem| problem.subject == ProblemSubject::Operation) {
+        // The repair fails while a joining or leaving node hangs, or until the loss of its data is accepted.
+        let is_repair = |remedy: &Remedy| matches!(remedy.action(), Some(RemedyAction::Repair { .. }));
+        let conditional = expected.iter().map(|symptom| &symptom.remedy).find(|remedy| {
+            is_repair(remedy) && remedy.command.iter().any(|command| command.precondition.is_some())
+        });
+        if let Some(remedy) = conditional.filter(|_| is_repair(&operation.remedy)) {
+            operation.remedy = remedy.clone();
+        }
         expected.drain(..).for_each(|symptom| operation.explain(symptom));
     }
     (expected, others)

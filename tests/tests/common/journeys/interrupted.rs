@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use self::KillStage::{
     EngineStopped, Locked, NodeRegistered, ProcessStarted, Signed, SignedAgain, SignedOrDone,
 };
-use super::agreement::{Journey, MAX_REMEDIES, remedy_line};
+use super::agreement::{Journey, MAX_REMEDIES, doctor_findings, remedy_line};
 use super::commands::{copy_with_another_digest, damage_a_replica, expendable_node};
 use super::faults::{add_messages, kill_restore_while_it_replicates};
 use super::forest::JourneyForest;
@@ -116,6 +116,20 @@ pub(super) fn store_is_lost_after_a_killed_restart(journey: &mut Journey) {
         "{repair:#}"
     );
     journey.probe.accept_loss_in_single_stream();
+}
+
+pub(super) fn leaving_node_loses_its_store(journey: &mut Journey) {
+    let forest = &mut journey.forest;
+    let node = forest.leader_of(SINGLE_STREAM);
+    kill_at(forest, &format!("shrink grove {}", node.id), Signed);
+    forest.destroy(&node);
+
+    let remedy = remedy_line(&doctor_findings(forest)[0]).unwrap();
+    assert_eq!(remedy, "node repair grove --accept-data-loss");
+    forest.run_ok(&remedy);
+
+    assert!(!forest.nodes().contains(&node));
+    journey.probe.recreate_single_stream(&forest.connect());
 }
 
 pub(super) fn killed_changes_of_credentials(journey: &mut Journey) {

@@ -177,6 +177,7 @@ journeys! {
         interrupted::killed_stops_teardowns_and_plants(3),
         interrupted::killed_rolling_changes(3),
         interrupted::store_is_lost_after_a_killed_restart(3),
+        interrupted::leaving_node_loses_its_store(3),
     }
 
     Slow killed_commands_on_the_built_in_share on built_in_share {

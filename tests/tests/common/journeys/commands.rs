@@ -323,7 +323,7 @@ pub(super) fn change_the_operators(journey: &mut Journey) {
 }
 
 pub(super) fn add_and_remove_a_user(journey: &mut Journey) {
-    let _connected_clients = journey.connect_probe();
+    let _connected_client = super::accounts::connect_as(&journey.forest, "probe");
     let forest = &journey.forest;
     forest.run_ok("user add grove shop --publish orders.> --respond");
     let before = forest.run_ok("user show grove shop");

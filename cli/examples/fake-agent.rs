@@ -192,8 +192,10 @@ fn take_stale_report(config: &AgentConfigFile) -> bool {
 fn health_body(config: &AgentConfigFile, engine_pid: i32) -> Value {
     let node = config.string_at("node_id");
     let is_unhealthy = env_equals("FAKE_WARN", &node) || take_stale_report(config);
-    let passing_check = |unit: &str| json!([{"status": "pass", "time": "2026-11-22T20:16:55Z", "observedValue": 1, "observedUnit": unit}]);
-    let failing_check = json!([{"status": "warn", "time": "2026-11-22T20:16:55Z", "observedValue": null, "observedUnit": "nodes",
+    let now = forest_core::time::rfc3339(jiff::Timestamp::now());
+    let passing_check =
+        |unit: &str| json!([{"status": "pass", "time": now, "observedValue": 1, "observedUnit": unit}]);
+    let failing_check = json!([{"status": "warn", "time": now, "observedValue": null, "observedUnit": "nodes",
                       "reason": "jetstream_no_leader", "output": "the meta group has no leader"}]);
     json!({
         "status": if is_unhealthy { "warn" } else { "pass" }, "version": "1", "releaseId": "0", "serviceId": node,

@@ -41,7 +41,7 @@ pub struct GlobalArgs {
     /// Hide progress output
     #[arg(long, short, global = true)]
     pub quiet: bool,
-    /// Show more details, and log each request and how long it took
+    /// Show more details, and log each request
     #[arg(long, short, global = true)]
     pub verbose: bool,
     /// Never prompt; assume yes for confirmations

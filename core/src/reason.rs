@@ -741,7 +741,7 @@ reasons! {
     /// No process of a local forest is running.
     ForestStopped = "forest_stopped", "run `morpheus node start FOREST`";
     /// `morpheus doctor` has found no problem, but could not confirm that every stream and consumer works.
-    StateUnknown = "state_unknown", "see their state with `morpheus stream list FOREST --consumers`, and check again in a minute";
+    StateUnknown = "state_unknown", "see their state with `morpheus stream list FOREST`, and check again in a minute";
     /// A required binary was not found.
     BinaryMissing = "binary_missing", "install it, or specify its path";
     /// A binary is not the engine that the forest runs, such as a nats-server in place of NimsForest.

@@ -7,11 +7,11 @@ use jiff::Timestamp;
 /// Returns a paragraph for each of `problems`, with its age at `now`.
 pub(crate) fn render_problems(problems: &[Problem], now: Timestamp, with_symptoms: bool) -> Vec<String> {
     let render = |problem: &Problem| {
-        let age = problem.age_seconds(now).map(|seconds| format!(" (for {})", format_duration(seconds)));
-        let mut lines = vec![
-            format!("{}: {}{}", problem.status.as_str(), problem.describe(), age.unwrap_or_default()),
-            format!("  effect: {}", problem.effect),
-        ];
+        let mut lines = vec![format!("{}: {}", problem.status.as_str(), problem.describe())];
+        lines.extend(
+            problem.age_seconds(now).map(|seconds| format!("  began:  {} ago", format_duration(seconds))),
+        );
+        lines.push(format!("  effect: {}", problem.effect));
         let symptoms = problem.symptoms.iter().filter(|_| with_symptoms);
         lines.extend(symptoms.map(|symptom| format!("  symptom: {}", symptom.describe())));
         lines.push(format!("  next:   {}", problem.remedy.next));

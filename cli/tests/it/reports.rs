@@ -13,7 +13,7 @@ fn normalize(value: &mut Value) {
         Value::Object(items) => {
             for (key, value) in items {
                 match key.as_str() {
-                    "created_at" => *value = "TIME".into(),
+                    "created_at" | "time" => *value = "TIME".into(),
                     "instance" | "digest" => *value = "RANDOM".into(),
                     "pid" => *value = 0.into(),
                     _ => normalize(value),

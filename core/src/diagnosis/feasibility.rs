@@ -20,9 +20,14 @@ const DESTRUCTIVE_ADVICE: [&str; 9] = [
 
 pub(super) fn adjust(state: &ForestState<'_>, problem: &mut Problem) {
     let repair = repair(state);
-    if problem.remedy.action() == Some(&RemedyAction::Repair { accept_data_loss: false })
-        && problem.remedy.action() != repair.action()
-    {
+    let depends_on_operations = match problem.remedy.action() {
+        Some(RemedyAction::Repair { accept_data_loss: false }) => true,
+        Some(RemedyAction::Repair { .. } | RemedyAction::Rescue(_)) => {
+            repair.action() == Some(&RemedyAction::Cancel)
+        }
+        _ => false,
+    };
+    if depends_on_operations && problem.remedy.action() != repair.action() {
         problem.remedy = repair;
     }
     if let Some(instruction) = find_prior_step(state, problem) {

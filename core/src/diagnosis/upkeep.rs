@@ -140,10 +140,8 @@ fn find_engine_skew(state: &ForestState<'_>) -> Option<Problem> {
             Some(version(report)?.minor())
         });
     }
-    let next = format!(
-        "run `morpheus upgrade FOREST --engine-version {}`",
-        state.reports().filter_map(version).max()?
-    );
+    let newest_version = state.reports().filter_map(version).max()?;
+    let next = format!("run `morpheus upgrade FOREST --engine-version {newest_version}`");
     find_skew(state, "versions of nats-server", &next, |report| report.engine.version.clone())
 }
 

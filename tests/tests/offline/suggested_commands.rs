@@ -72,6 +72,7 @@ fn sample_argument(word: &str) -> String {
         "URL" => "https://example.com/binary".to_owned(),
         "HEX" => "0".repeat(64),
         "{flags}" => "--leave-behind=ORDERS".to_owned(),
+        "{newest_version}" => "2.15.1".to_owned(),
         "{count}" => "2".to_owned(),
         "{option}" => "--engine-binary".to_owned(),
         "FOREST" | "NODE" | "NAME" => "grove".to_owned(),

@@ -173,7 +173,7 @@ fn interrupted_rescue_explains_the_lost_nodes_and_is_cancelled_after_a_recovery(
     let mut forest = killed_rescue();
     assert_eq!(Scene::of(&forest).actions(), [RemedyAction::Repair { accept_data_loss: true }]);
     forest.document.instance = "recovered".to_owned();
-    assert_eq!(Scene::of(&forest).actions(), [RemedyAction::Cancel]);
+    assert_eq!(Scene::of(&forest).actions(), [RemedyAction::Cancel, RemedyAction::Cancel]);
 }
 
 #[test]

@@ -35,10 +35,10 @@ exports:
 accounts:
   small:
     limits: { max_file: 3MiB }
-    users: { uploader: {} }
+    users: { uploader: { unrestricted: true } }
     streams: { UPLOADS: {} }
   archive:
-    users: { archivist: {} }
+    users: { archivist: { unrestricted: true } }
     streams: { COPY: { mirror: { name: BULK, external: { api: main.API, deliver: deliver } } } }
     imports:
       - { service: { account: default, subject: '$JS.API.CONSUMER.>' }, to: 'main.API.CONSUMER.>' }
@@ -122,11 +122,11 @@ impl WatchedForest {
     }
 }
 
-/// Publishes up to `count` messages of `bytes` each, and returns how many were stored. `#` stands for their number.
+/// Publishes up to `count` messages of `bytes` each, and returns how many were stored.
 fn publish(client: &BlockingJetStreamTestClient, subject: &str, count: usize, bytes: usize) -> usize {
     client.run(async |jetstream| {
         for number in 0..count {
-            let sent = jetstream.publish(subject.replace('#', &number.to_string()), vec![b'x'; bytes].into());
+            let sent = jetstream.publish(subject.to_owned(), vec![b'x'; bytes].into());
             if sent.await.unwrap().await.is_err() {
                 return number;
             }
@@ -168,8 +168,14 @@ fn break_and_cure_declarations(forest: &mut WatchedForest) {
     edit(&client, "EVENTS", "num_replicas", json!(1));
     edit(&client, "LOGS", "compression", json!("none"));
     assert_eq!(publish(&client, "BULK", 50, 100_000), 50);
-    assert!(publish(&uploader, "UPLOADS", 40, 100_000) < 40);
-    assert!(publish(&client, "$KV.sessions.#", 100, 20) < 100);
+    assert!((10..40).contains(&publish(&uploader, "UPLOADS", 40, 100_000)));
+    // The bucket must be full before its first key expires, so nothing waits for an acknowledgement.
+    client.run(async |jetstream| {
+        for key in 100..200 {
+            jetstream.client().publish(format!("$KV.sessions.{key}"), vec![b'x'; 20].into()).await.unwrap();
+        }
+        jetstream.client().flush().await.unwrap();
+    });
     let filler = cli.state.path().join("filler");
     let disk = statvfs(cli.state.path()).unwrap();
     let bytes = (disk.f_bavail - disk.f_blocks / 100) * disk.f_frsize;

@@ -17,7 +17,9 @@ use self::KillStage::{
     EngineStopped, Locked, NodeRegistered, ProcessStarted, Signed, SignedAgain, SignedOrDone,
 };
 use super::agreement::{Journey, MAX_REMEDIES, doctor_findings, remedy_line};
-use super::commands::{copy_with_another_digest, damage_a_replica, expendable_node};
+use super::commands::{
+    copy_with_another_digest, damage_a_replica, expendable_node, wait_for_replicated_mqtt_feeds,
+};
 use super::faults::{add_messages, kill_restore_while_it_replicates};
 use super::forest::JourneyForest;
 use crate::common::server_options::varz_values;
@@ -121,6 +123,7 @@ pub(super) fn store_is_lost_after_a_killed_restart(journey: &mut Journey) {
 pub(super) fn leaving_node_loses_its_store(journey: &mut Journey) {
     let forest = &mut journey.forest;
     let node = forest.leader_of(SINGLE_STREAM);
+    wait_for_replicated_mqtt_feeds(forest);
     kill_at(forest, &format!("shrink grove {}", node.id), Signed);
     forest.destroy(&node);
 

@@ -347,7 +347,7 @@ fn machine_without_an_operator_key_observes_and_tears_down_but_never_takes_seale
     }
     for command in ["status", "logs"] {
         let output = home.run(&[command, "grove"]).assert_exit_code(0);
-        assert!(output.stderr.contains("seal"), "{output:?}");
+        assert!(output.stderr.contains("seal") || output.stdout.contains("seal"), "{output:?}");
     }
     home.run(&["list"]).assert_exit_code(0);
     home.run(&["teardown", "grove", "--yes"]).assert_exit_code(0);

@@ -35,6 +35,8 @@ use crate::host::state_file::{AgentStateFile, PersistedValue};
 use crate::node::{BackgroundStatus, NodeStatusSnapshot, ObservedNodeState};
 
 const ROUND_INTERVAL: Duration = Duration::from_secs(5);
+/// Maximum number of messages in a round. Chat services allow about one message per second.
+const MESSAGES_PER_ROUND: usize = 4;
 /// Number of rounds from one heartbeat to the next.
 const HEARTBEAT_ROUNDS: u32 = 12;
 /// Number of rounds from a failed request to the next attempt.
@@ -132,9 +134,12 @@ impl Notifier {
                 ledger.value.open(sightings.lasting());
             }
             if messages.begin_round() && is_sender {
-                let delivery = self.deliver(urls.webhook.as_ref(), &mut ledger.value, &sightings, &forest);
-                if let Some(result) = delivery.await {
-                    messages.record(result);
+                for _ in 0..MESSAGES_PER_ROUND {
+                    let delivery =
+                        self.deliver(urls.webhook.as_ref(), &mut ledger.value, &sightings, &forest);
+                    if !delivery.await.is_some_and(|result| messages.record(result)) {
+                        break;
+                    }
                 }
             }
             ledger.save();
@@ -147,7 +152,7 @@ impl Notifier {
         }
     }
 
-    /// Sends the next message that is due, if there is one. One for each round stays within the rate limits of chat services.
+    /// Sends the next message that is due, if there is one.
     async fn deliver(
         &self,
         url: Option<&Secret>,

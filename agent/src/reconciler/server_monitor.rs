@@ -28,6 +28,8 @@ use crate::servers::engine::nats_server::NatsServerEngine;
 const DISK_FULL_THRESHOLD: u64 = 32 << 20;
 /// Percentage of its file system above which a store is reported as low on space. That stops no server.
 const LOW_DISK_PERCENT: u128 = 90;
+/// Free bytes that are enough on a file system of any size, such as that of a laptop.
+const AMPLE_FREE_BYTES: u64 = 20_000_000_000;
 /// Free bytes below which even an idle node checks its disks every second.
 const AMPLE_SPACE_THRESHOLD: u64 = 2 << 30;
 
@@ -228,7 +230,9 @@ fn check_disks(settings: &AgentSettings, was_low: Option<LowDiskReport>) -> Disk
 
 /// Measures the usage like `df`, which leaves out the blocks that are reserved for root.
 fn low_disk(dir: &Path, previous: Option<LowDiskReport>) -> Option<LowDiskReport> {
-    let stat = rustix::fs::statvfs(dir).ok()?;
+    let stat = rustix::fs::statvfs(dir)
+        .ok()
+        .filter(|stat| stat.f_bavail.saturating_mul(stat.f_frsize) < AMPLE_FREE_BYTES)?;
     let used = stat.f_blocks.saturating_sub(stat.f_bfree);
     (u128::from(used) * 100 > u128::from(used.saturating_add(stat.f_bavail)) * LOW_DISK_PERCENT).then(|| {
         LowDiskReport {

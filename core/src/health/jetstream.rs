@@ -36,7 +36,7 @@ pub struct JetStreamUsageReport {
     pub started_alone: bool,
     /// The health of all streams of the forest. Two nodes monitor the streams, and it is `null` on the others.
     pub stream_health: Option<StreamHealthReport>,
-    /// The file system of the store if it is more than 90 % full, and otherwise `null`.
+    /// The file system of the store if it is more than 90 % full with less than 20 GB free, and otherwise `null`.
     pub low_disk: Option<LowDiskReport>,
 }
 

@@ -52,7 +52,7 @@ groups:
           summary: "streams without a leader in {{ $labels.forest_id }}: {{ $value }}"
           next: "morpheus doctor {{ $labels.forest_id }}"
       - alert: ForestMessagesNotFlowing
-        expr: max by (forest_id, reason) (forest_agent_stream_problems{reason=~"stream_closed|stream_unreadable|consumer_missing|consumer_ahead|mirror_ahead"} * on (instance, job) group_left (forest_id) forest_agent_node_info) > 0
+        expr: max by (forest_id, reason) (forest_agent_stream_problems{reason=~"stream_closed|stream_unreadable|consumer_missing|consumer_ahead|mirror_ahead|stream_missing|declared_consumer_missing|stream_full|account_full|origin_.*"} * on (instance, job) group_left (forest_id) forest_agent_node_info) > 0
         for: 1m
         labels: { severity: critical }
         annotations:

@@ -22,11 +22,13 @@ use crate::machines::context::OpenedForest;
 use crate::machines::discovery::{LocatedForest, NodeWithoutAddress, OrphanedResource};
 use crate::observe::share::{AuditedForest, ShareAudit, is_command_running};
 use crate::observe::state::{ObservedForest, is_listed_by_peers, is_working_member, reports_meta_leader};
-use crate::observe::streams::reported_stream_health;
+use crate::observe::streams::{fresh_stream_health, reported_stream_health};
 use crate::plan::{Operation, journal};
 use crate::record::node_number;
 use crate::transport::probe::NodeProbeResult;
 
+/// Time for which a quick report waits for a new inventory.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time limit for the inspection of the machines. It outlasts a login that times out.
 const INSPECTION_TIMEOUT: Duration = Duration::from_secs(45);
 /// That limit if the peers report the machines as silent. It lets a provider's API answer, but no login time out.
@@ -72,6 +74,20 @@ impl<'a> Examination<'a> {
         };
         examination.inspect_without_delay().await;
         Ok(examination)
+    }
+
+    /// Has the agents read the streams again if they report a problem, because it may just have been cured.
+    pub(super) async fn confirm_stream_problems(&mut self) {
+        let has_problem =
+            self.streams.iter().flat_map(|health| &health.problems).any(|problem| !problem.is_notice());
+        if has_problem
+            && self.faulty_nodes().is_empty()
+            && let Ok(fresh) =
+                timeout(CONFIRMATION_TIMEOUT, fresh_stream_health(self.forest.provider.http(), &self.probes))
+                    .await
+        {
+            self.streams = fresh;
+        }
     }
 
     /// Inspects the machines if the result is known at once.

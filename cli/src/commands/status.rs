@@ -89,7 +89,8 @@ impl StatusArgs {
         opened: OpenedForest,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        let examination = Examination::read(&opened).await?;
+        let mut examination = Examination::read(&opened).await?;
+        examination.confirm_stream_problems().await;
         let Examination { forest, probes, audit, .. } = &examination;
         let state = examination.state();
         let diagnosis = examination.diagnose();

@@ -51,7 +51,8 @@ impl ListStreamsArgs {
         opened: OpenedForest,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        let examination = Examination::read(&opened).await?;
+        let mut examination = Examination::read(&opened).await?;
+        examination.confirm_stream_problems().await;
         let inventory =
             stream_inventory(opened.provider.http(), opened.record.id.as_str(), &examination.probes).await?;
         let mut problems = examination.diagnose().problems;

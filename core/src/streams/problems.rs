@@ -231,6 +231,8 @@ pub struct StreamProblemTracker {
     first_seen: BTreeMap<ProblemKey, FirstSighting>,
     /// The streams that were offline in the previous inventory.
     offline_streams: Vec<String>,
+    /// The time of the first inventory. What it showed may have begun long before.
+    started_at: Option<Instant>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -254,6 +256,7 @@ impl StreamProblemTracker {
         inputs: &StreamHealthInputs<'_>,
         now: Instant,
     ) -> StreamHealthReport {
+        let started_at = *self.started_at.get_or_insert(now);
         let mut sightings = find_problems(inventory, inputs);
         // Only the meta leader lists an offline stream, so its absence from an unlisted inventory is no recovery.
         if inventory.completeness == InventoryCompleteness::Unknown {
@@ -308,9 +311,10 @@ impl StreamProblemTracker {
             problems: problems.collect(),
             unconfirmed: unconfirmed_reasons.into_iter().map(Into::into).collect(),
             // A slow application keeps its consumer at the limit for many inventories.
-            settling: unconfirmed
-                .iter()
-                .any(|seen| seen.reason != Reason::ConsumerStuck && self.first_seen[&seen.key].count > 1),
+            settling: unconfirmed.iter().any(|seen| {
+                let first = self.first_seen[&seen.key];
+                first.count > 1 && (seen.reason != Reason::ConsumerStuck || first.time == started_at)
+            }),
         }
     }
 

@@ -73,16 +73,18 @@ impl WatchedForest {
     }
 
     /// Waits until `reasons` are the problems in all three places, and returns the findings of `doctor` by reason.
-    /// It polls `status`, which unlike `doctor` does not make the agents look sooner.
+    /// It polls the metric, which unlike a command does not make the agents look sooner.
     fn expect_problems(&self, reasons: &[&str]) -> BTreeMap<String, Value> {
         let start = Instant::now();
         let mut seconds = BTreeMap::new();
         let is_everywhere = || {
-            let reported = self.findings("status");
+            let metrics = http::get(self.agent, "/metrics").unwrap().body;
+            let reported: String =
+                metrics.lines().filter(|line| line.starts_with("forest_agent_problems")).collect();
             let sent = self.webhook.summary().join(" ");
             for reason in reasons {
                 for (place, has_it) in
-                    [("status", reported.contains_key(*reason)), ("webhook", sent.contains(reason))]
+                    [("metric", reported.contains(reason)), ("webhook", sent.contains(reason))]
                 {
                     if has_it {
                         seconds.entry(format!("{reason} in {place}")).or_insert(start.elapsed().as_secs());
@@ -101,7 +103,7 @@ impl WatchedForest {
         for reason in reasons {
             let message = findings[*reason]["message"].as_str().unwrap();
             assert!(page.replace("&gt;", ">").contains(message), "{message} is not in {page}");
-            assert!(sent.contains(message), "{message} is not in {sent}");
+            assert!(sent.replace("&gt;", ">").contains(message), "{message} is not in {sent}");
         }
         findings
     }
@@ -205,7 +207,7 @@ fn break_and_cure_declarations(forest: &mut WatchedForest) {
     let plan = cli.apply_expecting("planned", &forest.spec, &["--dry-run"]);
     assert!(plan.to_string().contains("ORDERS will be created empty"), "{plan:#}");
     forest.run_remedy(&findings["stream_missing"]);
-    assert!(!forest.findings("doctor").contains_key("stream_missing"));
+    assert!(!forest.findings("status").contains_key("stream_missing"));
     forest.spec = forest
         .spec
         .replace("#flow ", "")

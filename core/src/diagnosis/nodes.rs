@@ -10,6 +10,7 @@ use super::{
 use crate::health::NimsforestRole;
 use crate::reason::Reason;
 use crate::sanitize;
+use crate::signed_document::MemberState;
 use crate::spec::MachineProviderKind;
 use crate::streams::StreamProblem;
 use crate::time::round_to_seconds;
@@ -113,19 +114,26 @@ fn remedy(state: &ForestState<'_>, node: &NodeState<'_>) -> Remedy {
             "check the network from {}; if the agent hangs, restart its machine",
             state.observer
         )),
-        _ if liveness == NodeLiveness::Down && state.has_quorum() => {
-            let action = RemedyAction::Replace {
-                node: node.name.to_owned(),
-                needs_machine: state.needs_machine(),
-                accept_data_loss: unavailable_data(state).next().is_some(),
-            };
-            state.run(action).only("power the machine on or restart it; only if it is permanently lost")
-        }
+        _ if liveness == NodeLiveness::Down && state.has_quorum() => give_up(state, node.name)
+            .only("power the machine on or restart it; only if it is permanently lost"),
         _ if liveness == NodeLiveness::Unconfirmed => state.instruct(
             "power the machines on; if they are running, test the network with `morpheus config check`",
         ),
         _ => state.instruct("power the machine on or restart it, or restore its network"),
     }
+}
+
+/// Returns the command that carries on without the machine of `name`.
+fn give_up(state: &ForestState<'_>, name: &str) -> Remedy {
+    let members = || state.document.iter().flat_map(|document| &document.membership.members);
+    let has_successor =
+        members().any(|member| member.replaces.as_ref().is_some_and(|old| old.as_str() == name));
+    let accept_data_loss = unavailable_data(state).next().is_some();
+    let node = name.to_owned();
+    state.run(match members().find(|member| member.id.as_str() == name).map(|member| member.state) {
+        Some(MemberState::Leaving) if !has_successor => RemedyAction::ForceRemoval { node, accept_data_loss },
+        _ => RemedyAction::Replace { node, needs_machine: state.needs_machine(), accept_data_loss },
+    })
 }
 
 /// Returns the remedy for a node whose store is gone. Data is given up only when no other node can still have it.

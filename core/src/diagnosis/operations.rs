@@ -107,7 +107,13 @@ pub(super) fn separate_expected(
         // The repair fails while a joining or leaving node hangs, or until the loss of its data is accepted.
         let is_repair = |remedy: &Remedy| matches!(remedy.action(), Some(RemedyAction::Repair { .. }));
         let conditional = expected.iter().map(|symptom| &symptom.remedy).find(|remedy| {
-            is_repair(remedy) && remedy.command.iter().any(|command| command.precondition.is_some())
+            match remedy.action() {
+                // A rescue has already given the node up, and needs only to be resumed.
+                Some(RemedyAction::ForceRemoval { .. }) => {
+                    unfinished(state).all(|record| !record.accepts_data_loss)
+                }
+                _ => is_repair(remedy) && remedy.command.iter().any(|command| command.precondition.is_some()),
+            }
         });
         if let Some(remedy) = conditional.filter(|_| is_repair(&operation.remedy)) {
             operation.remedy = remedy.clone();

@@ -36,6 +36,13 @@ pub enum RemedyAction {
     },
     /// Removes the given node.
     Shrink(String),
+    /// Removes a leaving node without its help.
+    ForceRemoval {
+        /// The node, which is down.
+        node: String,
+        /// Whether data may exist only on that node.
+        accept_data_loss: bool,
+    },
     /// Starts a local forest that is stopped.
     Start,
     /// Restarts the server of the given node, or of each node in turn.
@@ -87,6 +94,7 @@ impl RemedyAction {
             }
             Self::Shrink(node) => (&["shrink", forest, node], Vec::new()),
             Self::FinishTeardown => (&["teardown", forest], Vec::new()),
+            Self::ForceRemoval { node, .. } => (&["shrink", forest, node, "--force"], Vec::new()),
             Self::Start => (&["node", "start", forest], Vec::new()),
             Self::Restart(node) => (&["node", "restart", forest], Vec::from_iter(node.clone())),
             Self::Apply => (&["apply", "-f", SPEC_FILE], Vec::new()),
@@ -118,6 +126,7 @@ impl RemedyAction {
             Self::Rescue(_)
                 | Self::Repair { accept_data_loss: true }
                 | Self::Replace { accept_data_loss: true, .. }
+                | Self::ForceRemoval { accept_data_loss: true, .. }
         )
     }
 }

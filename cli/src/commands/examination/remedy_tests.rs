@@ -83,6 +83,11 @@ impl Scene {
             RemedyAction::Grow { nodes, .. } => {
                 plan_edit(uninspected, &|target: &mut Target, _: &ObservedForest| target.add_members(*nodes))
             }
+            RemedyAction::ForceRemoval { node, .. } => {
+                plan_edit(uninspected, &|target: &mut Target, observed: &ObservedForest| {
+                    target.remove_members(&[id(node)], true, observed)
+                })
+            }
             _ => return None,
         })
     }
@@ -206,4 +211,11 @@ fn last_survivor_is_not_to_be_restarted() {
     let mut scene = Scene::of(&ModelForest::of(3).with_power(2, Power::Dead).with_power(3, Power::Dead));
     set_check(&mut scene.probes[0], EngineProcess, HealthStatus::Warn, Reason::EngineRestartNeeded);
     assert_eq!(scene.actions(), [RemedyAction::Rescue(vec![node(2).to_string(), node(3).to_string()])]);
+}
+
+#[test]
+fn interrupted_shrink_of_a_dead_machine_is_to_be_forced() {
+    let forest = interrupted_command(ModelForest::of(4), "shrink").with_power(4, Power::Dead);
+    let forced = RemedyAction::ForceRemoval { node: node(4).to_string(), accept_data_loss: false };
+    assert_eq!(Scene::of(&forest).actions(), [forced]);
 }

@@ -45,13 +45,13 @@ fn wrong_clock_of_a_node_is_named_as_the_cause() {
     // The health checks of the restarted node take a moment to settle.
     let status = wait_for_value(
         "the third node names the clock too",
-        || run_morpheus(&machines, "status grove").assert_exit_code(4),
+        || run_morpheus(&machines, "status grove -v").assert_exit_code(4),
         |status| status.stdout.contains("100 days behind"),
     );
     assert_names_clock(&status, "100 days ahead");
     let doctor = run_morpheus(&machines, "doctor grove").assert_exit_code(4);
     assert_names_clock(&doctor, "100 days ahead");
-    assert!(doctor.stdout.contains("1. grove-node-3"), "{}", doctor.stdout);
+    assert!(doctor.stdout.contains("\nfail: grove-node-3: the clock"), "{}", doctor.stdout);
 
     fs::write(&clock, "+0").unwrap();
     let _ = retry_until_success(&machines, "status grove");
@@ -77,7 +77,7 @@ fn wrong_clock_of_the_operators_machine_is_named_as_the_cause() {
         fs::write(&clock, offset).unwrap();
         assert_names_clock(&with_fake_clock("doctor"), local);
         // Agents are identified by their keys, whatever the dates.
-        assert_eq!(with_fake_clock("status").code, Some(0));
+        assert!(with_fake_clock("status").stdout.contains("3 of 3 nodes up"));
     }
     wrong_clock_that_invalidates_the_certificate_of_the_share_is_named(&cli);
 }

@@ -51,7 +51,10 @@ fn assert_reported_once(nodes: &[usize], problem: &str, refusals: usize) {
     let heartbeats = webhook.state().heartbeats;
     // The outage outlasts the heartbeat's interval, and the grace periods of all its consequences.
     run_morpheus(&machines, "status grove --wait 60s").assert_exit_code(4);
-    assert_eq!(webhook.state().heartbeats, heartbeats);
+    match problem {
+        "quorum_lost" => assert_eq!(webhook.state().heartbeats, heartbeats),
+        _ => wait_for_heartbeat(&webhook),
+    }
 
     nodes.iter().for_each(|n| machines.network.reconnect(n + 1).unwrap());
     run_morpheus(&machines, "status grove --wait").assert_exit_code(0);

@@ -205,6 +205,7 @@ impl StatusView<'_> {
     /// Returns the lines with the URLs for local clients, and for the external users if there are any.
     fn client_lines(&self) -> impl Iterator<Item = String> {
         let local = match self.report.client_urls.as_slice() {
+            [] if self.state.nodes.iter().all(|node| self.state.is_down(node)) => None,
             [] => self.state.provider.map(|_| format!("clients:  morpheus connect {}", self.state.forest)),
             urls => Some(format!("clients:  {}", urls.join(","))),
         };

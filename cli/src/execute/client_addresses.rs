@@ -20,7 +20,7 @@ impl Executor<'_> {
     /// Adds a warning to `plan` that names the connected clients that it locks out.
     async fn warn_of_lockouts(&self, plan: &mut Plan) {
         let forest = &self.forest;
-        let change = ClientAccessChange {
+        let mut change = ClientAccessChange {
             before: self.document.clients(),
             after: plan.document.clients(),
             node_addresses: forest
@@ -30,6 +30,10 @@ impl Executor<'_> {
                 .flat_map(|node| forest.nodes.client_addresses(node))
                 .collect(),
         };
+        // A local forest has no firewall that would enforce the list.
+        if forest.provider.is_local() {
+            change.after.from.clone_from(&change.before.from);
+        }
         if !change.may_lock_out() {
             return;
         }

@@ -3,7 +3,7 @@
 use std::os::fd::AsFd;
 
 /// The labels of the lines that are prose. Any other line may be a table, a file or code, and is left as it is.
-const PROSE_LABELS: [&str; 12] = [
+const PROSE_LABELS: [&str; 14] = [
     "error",
     "warning",
     "note",
@@ -16,6 +16,8 @@ const PROSE_LABELS: [&str; 12] = [
     "incomplete",
     "clients",
     "price",
+    "sync",
+    "dry run",
 ];
 /// The narrowest terminal to which text is wrapped. A serial console reports a width of 0.
 const MIN_WIDTH: u16 = 30;

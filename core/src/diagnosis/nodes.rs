@@ -108,7 +108,8 @@ fn remedy(state: &ForestState<'_>, node: &NodeState<'_>) -> Remedy {
         MachineState::Unrepairable(error) => state.instruct(&sanitize::line(error)),
         _ if liveness == NodeLiveness::Responding => state.read_logs(node.name),
         _ if state.provider == Some(MachineProviderKind::Local) => {
-            repair(state).after("the node's processes hang; resume or kill them")
+            let list = format!("pgrep -af forests/{}/{}/", state.forest, node.name);
+            repair(state).after(&format!("resume or kill the hanging processes that `{list}` lists"))
         }
         _ if !state.is_down(node) => state.instruct(&format!(
             "check the network from {}; if the agent hangs, restart its machine",

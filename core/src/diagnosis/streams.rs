@@ -195,14 +195,11 @@ impl StreamProblem {
                 facts.spec_key.as_deref().unwrap_or("the limit")
             )),
             Reason::StoreFull | Reason::StoreNearlyFull if facts.spec_key.is_some() => apply_after(
-                "raise the store's limit in the jetstream section of the spec or lower the limits of these streams",
+                "in the spec, raise jetstream.max_file_store or max_memory_store, or lower the limits of these streams",
             ),
-            Reason::OriginMissing if facts.spec_key.is_some() => apply_after(match facts.fixed {
-                true => {
-                    "declare the origin, or correct its name and rename the mirror, because a mirror cannot change"
-                }
-                false => "declare the origin or correct its name in the spec",
-            }),
+            Reason::OriginMissing if facts.spec_key.is_some() && facts.fixed => apply_after("declare the origin").followed_by(
+"; if the origin's name is wrong, correct it, rename the mirror and add --prune, because a mirror cannot change"),
+Reason::OriginMissing if facts.spec_key.is_some() => apply_after("declare the origin or correct its name in the spec"),
             Reason::OriginFailing => match &facts.missing_import_from {
                 Some(exporter) => apply_after(&format!(
                     "export the service $JS.FC.> from account {exporter} and import it in account {}",

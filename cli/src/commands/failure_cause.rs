@@ -51,8 +51,14 @@ pub(super) async fn explain(
             timeout(DIAGNOSIS_TIMEOUT, Box::pin(find_cause(&forest, error.reason, cx))).await
         && !error.message.contains(&problem.remedy.next)
     {
-        let message = error.message.trim_end_matches(&format!("\nnext: morpheus doctor {forest}"));
-        let message = message.trim_end_matches(&format!("; run `morpheus doctor {forest}`"));
+        let general_advice = [
+            format!("\nnext: try again with `morpheus node repair {forest}`"),
+            format!("\nnext: morpheus doctor {forest}"),
+            format!("; run `morpheus doctor {forest}`"),
+        ];
+        let message = general_advice
+            .iter()
+            .fold(error.message.as_str(), |message, advice| message.trim_end_matches(advice));
         error.message = format!("{message}\ncause: {}\nnext: {}", problem.describe(), problem.remedy.next);
         if let Some(json_message) = json_message {
             *json_message = error.message.clone().into();

@@ -70,6 +70,8 @@ fn find_prior_step(state: &ForestState<'_>, problem: &Problem) -> Option<String>
         "run `sudo forest-agent check` on the nodes, and see docs/guides/runbook.md"
     } else if action.is_some() && state.is_command_running {
         Reason::Busy.remedy()
+    } else if action.is_some() && state.share_outage().is_some() {
+        "restore access to the share first"
     } else if can_start_node
         && problem.remedy.command.iter().any(|command| command.destructive && command.precondition.is_some())
     {

@@ -146,7 +146,7 @@ fn stream_problem(state: &ForestState<'_>, problem: &StreamProblem) -> Problem {
 /// The order of the problems. Each kind would stop the remedies of those after it.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Urgency {
-    DoubtfulView,
+    Share,
     Quorum,
     Node,
     FailedGate,
@@ -156,7 +156,8 @@ enum Urgency {
 
 fn urgency(state: &ForestState<'_>, problem: &Problem) -> Urgency {
     match problem.subject {
-        ProblemSubject::Share if state.is_view_doubtful => Urgency::DoubtfulView,
+        ProblemSubject::Share if state.is_view_doubtful => Urgency::Share,
+        _ if state.share_outage().is_some_and(|reason| problem.has_reason(reason)) => Urgency::Share,
         _ if problem.has_reason(Reason::QuorumLost) => Urgency::Quorum,
         ProblemSubject::Node => Urgency::Node,
         _ if problem.has_reason(Reason::GateFailed) => Urgency::FailedGate,

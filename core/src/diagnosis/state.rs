@@ -186,6 +186,19 @@ impl<'a> ForestState<'a> {
         up > 0 && up + witnesses > self.down_members().count() && self.lost_quorum.is_none()
     }
 
+    /// Returns the reason why the observer cannot read the share, without which no command can change the forest.
+    pub(super) fn share_outage(&self) -> Option<Reason> {
+        let outages = [
+            Reason::RegistryUnreadable,
+            Reason::RegistryHung,
+            Reason::RegistryUnreachable,
+            Reason::RegistryWrongPassword,
+        ];
+        outages
+            .into_iter()
+            .find(|reason| self.other_problems.iter().any(|problem| problem.has_reason(*reason)))
+    }
+
     /// Returns whether the operator must name the machine of a new node.
     pub(super) fn needs_machine(&self) -> bool {
         self.provider == Some(MachineProviderKind::Ssh)

@@ -219,3 +219,12 @@ fn interrupted_shrink_of_a_dead_machine_is_to_be_forced() {
     let forced = RemedyAction::ForceRemoval { node: node(4).to_string(), accept_data_loss: false };
     assert_eq!(Scene::of(&forest).actions(), [forced]);
 }
+
+#[test]
+fn unreadable_share_comes_before_the_repair_that_needs_it() {
+    let scene = Scene::of(&interrupted_command(ModelForest::of(3), "grow"));
+    let outage =
+        Problem::new(ProblemSubject::Share, Reason::RegistryUnreadable, "", "", Remedy::manual("grove", ""));
+    let problems = diagnose(&ForestState { other_problems: vec![outage.clone()], ..scene.state() }).problems;
+    assert_eq!((&problems[0], problems[1].remedy.action()), (&outage, None));
+}

@@ -13,8 +13,9 @@ use crate::common::ssh::dir_entry_names;
 use crate::journeys::agreement::names;
 use crate::journeys::forest::JourneyForest;
 
-/// The entries that make a directory a share. That of a local forest also holds the nodes, so it cannot go as a whole.
-const SHARE_ENTRIES: [&str; 3] = ["secrets", ".registry.last-good.json", "registry.json"];
+/// The directory without which a share is unusable. That of a local forest also holds the nodes, so it cannot go as a whole,
+/// and the agents would repair an obstacle in the place of the registry.
+const SECRETS_DIR: &str = "secrets";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FaultKind {
@@ -107,15 +108,11 @@ impl InjectedFault {
     }
 }
 
-/// Swaps the share's files for directories and its directory for a file, or back. Reads and writes then fail, as they
-/// do without a mount. Permissions would not stop root, and the agents would write deleted files again.
+/// Exchanges [`SECRETS_DIR`] with a file, which keeps the agents from creating it again. A second call brings it back.
 fn swap_share(forest: &JourneyForest) {
-    for name in SHARE_ENTRIES {
-        let entry = forest.share_dir().join(name);
-        let obstacle = forest.home().join(format!("swapped-{name}"));
-        if !obstacle.exists() {
-            if entry.is_dir() { fs::write(&obstacle, "") } else { fs::create_dir(&obstacle) }.unwrap();
-        }
-        renameat_with(CWD, &entry, CWD, &obstacle, RenameFlags::EXCHANGE).unwrap();
+    let obstacle = forest.home().join("swapped-secrets");
+    if !obstacle.exists() {
+        fs::write(&obstacle, "").unwrap();
     }
+    renameat_with(CWD, forest.share_dir().join(SECRETS_DIR), CWD, &obstacle, RenameFlags::EXCHANGE).unwrap();
 }

@@ -213,7 +213,7 @@ fn break_and_cure_declarations(forest: &mut WatchedForest) {
         .replace("#flow ", "")
         .replace("3MiB", "30MiB")
         .replace("max_bytes: 4000", "max_bytes: 1MiB");
-    cli.apply_expecting("applied", &forest.spec, &[]);
+    cli.apply_expecting("applied", &forest.spec, &["--prune"]);
     cli.run_ok(&["doctor", "grove"]);
 
     assert_eq!(messages(&client, "ORDERS"), 5);

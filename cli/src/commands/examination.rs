@@ -76,7 +76,7 @@ impl<'a> Examination<'a> {
         Ok(examination)
     }
 
-    /// Has the agents read the streams again if they report a problem, because it may just have been cured.
+    /// Asks the agents to read the streams again if they report a problem, because it may just have been cured.
     pub(super) async fn confirm_stream_problems(&mut self) {
         let has_problem =
             self.streams.iter().flat_map(|health| &health.problems).any(|problem| !problem.is_notice());
@@ -100,7 +100,7 @@ impl<'a> Examination<'a> {
         }
     }
 
-    /// Has the provider look at the nodes that do not work, so that their remedies can be exact.
+    /// Inspects the nodes that do not work, so that their remedies can be exact.
     pub(super) async fn inspect_machines(&mut self) {
         let Self { forest, is_command_running, .. } = &*self;
         let is_needed = !self.faulty_nodes().is_empty() || !forest.nodes.orphans.is_empty();

@@ -7,14 +7,14 @@ use crate::health::HealthStatus;
 use crate::reason::Reason;
 use crate::streams::StreamProblem;
 
-/// What a node reports about a peer that it has lost. If that peer works, this is the cause of the rest.
+/// The reasons that a node reports about a peer that it has lost. If that peer works, this is the cause of the rest.
 const LOST_LINKS: [Reason; 2] = [Reason::PeerUnreachable, Reason::PeerNoRoute];
 
-/// What cuts a working node off from its peers.
+/// The faults that cut a working node off from its peers.
 const ISOLATION_CAUSES: [Reason; 4] =
     [Reason::FirewallBlockedByOther, Reason::FirewallFailed, Reason::ClockSkew, Reason::PeerSourceMismatch];
 
-/// What else the working nodes report while others are down or cut off, besides replicas that do not run.
+/// The other reasons that working nodes report while others are down or cut off, besides replicas that do not run.
 const CONSEQUENCES_OF_AN_OUTAGE: [Reason; 13] = [
     Reason::MemberNotCurrent,
     Reason::JetstreamNoLeader,
@@ -31,7 +31,7 @@ const CONSEQUENCES_OF_AN_OUTAGE: [Reason; 13] = [
     Reason::NimsforestMessagesHeld,
 ];
 
-/// How far down a chain of causes a problem can be.
+/// The position of a problem in a chain of causes.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Depth {
     Root,

@@ -45,7 +45,7 @@ const RECHECK_TIME: Duration = Duration::from_secs(6);
 /// Age in seconds from which a problem is no longer a recent event.
 const LASTING_PROBLEM_SECONDS: u64 = 45;
 
-/// What is wrong with a forest.
+/// The problems of a forest, with a summary of its state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Diagnosis {
     /// `pass` without problems, `fail` if the forest has no quorum or no node reports, and otherwise `warn`.

@@ -39,7 +39,7 @@ impl<'a> NodeObservation<'a> {
     }
 }
 
-/// What the provider has found on the machine of a node. Only morpheus can inspect machines.
+/// The state of the machine of a node. Only morpheus can inspect machines.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MachineState {
     /// The machine was not inspected.
@@ -56,7 +56,7 @@ pub enum MachineState {
     NothingToStart,
 }
 
-/// What is known about one node.
+/// The observed state of one node.
 #[derive(Debug, Clone)]
 pub struct NodeState<'a> {
     /// The node id, as commands accept it.

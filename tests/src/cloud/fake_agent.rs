@@ -68,7 +68,7 @@ impl FakeAgentResponses {
 /// checks that do not pass.
 #[must_use]
 pub fn health_report(node: &str, ip: Ipv6Addr, step: &str, failing_checks: &[[&str; 4]]) -> Value {
-    let time = forest_core::time::rfc3339(jiff::Timestamp::now());
+    let time = forest_core::time::rfc3339(Timestamp::now());
     let mut report = json!({
         "status": "pass", "version": "1", "releaseId": "0.1.0", "serviceId": node,
         "role": "none", "cpu_history": [], "routes_encrypted": false, "founder": false, "witness": false, "notes": [],
@@ -128,7 +128,7 @@ impl FakeAgent {
     ) -> Self {
         let server = Arc::new(FakeAgentHttpServer {
             node: node.to_owned(),
-            report: (responses.build_health)(node, ip),
+            ip,
             responses: responses.clone(),
             share: share.to_owned(),
             tls: key.and_then(|key| tls_config(key, node)).filter(|_| responses.accepts_tls),
@@ -165,13 +165,18 @@ fn tls_config(key: &NodeKey, node: &str) -> Option<Arc<ServerConfig>> {
 /// The state from which both ports of a fake agent respond.
 struct FakeAgentHttpServer {
     node: String,
-    report: Value,
+    ip: Ipv6Addr,
     responses: FakeAgentResponses,
     share: PathBuf,
     tls: Option<Arc<ServerConfig>>,
 }
 
 impl FakeAgentHttpServer {
+    /// Builds the report for each request, because one with old times means a wrong clock.
+    fn report(&self) -> Value {
+        (self.responses.build_health)(&self.node, self.ip)
+    }
+
     fn accept_loop(&self, listener: &TcpListener, stop: &AtomicBool) {
         listener.set_nonblocking(true).expect("failed to make the listener non-blocking");
         while !stop.load(Ordering::SeqCst) {
@@ -201,7 +206,7 @@ impl FakeAgentHttpServer {
     }
 
     fn document_on_share(&self) -> Option<DocumentSummary> {
-        let forest = self.report["forest_id"].as_str()?.parse().ok()?;
+        let forest = self.report()["forest_id"].as_str()?.parse().ok()?;
         let file = std::fs::read(self.share.join(document_paths(&forest).file)).ok()?;
         Some(TrustedDocument::from_own_copy(serde_json::from_slice(&file).ok()?).ok()?.summary())
     }
@@ -214,11 +219,11 @@ impl FakeAgentHttpServer {
                 json!({"host": "127.0.0.1", "port": 4222, "cpu": cpu, "mem": 12_000_000, "connections": 3, "external_connections": null})
             }
             Some("/livez") => json!({
-                "status": "pass", "forest_id": self.report["forest_id"], "node_id": self.node, "instance": "i",
+                "status": "pass", "forest_id": self.report()["forest_id"], "node_id": self.node, "instance": "i",
                 "process": "p", "caller": caller, "time": Timestamp::now(),
             }),
             _ => {
-                let mut report = self.report.clone();
+                let mut report = self.report();
                 report["stored_document"] = json!(self.document_on_share());
                 report["load"]["cpu_percent"] = json!(cpu);
                 report["load"]["mem_mb"] = json!(11.4);

@@ -23,8 +23,8 @@ fn cluster_on_existing_machines_is_created_grown_shrunk_and_torn_down_over_ssh()
     // The advice to replace the node waits for its peers to confirm that it is down.
     wait_for_value(
         "the node is known to be down",
-        || run_morpheus(&machines, "status grove").assert_exit_code(4),
-        |status| status.stderr.contains("morpheus node replace grove grove-node-3"),
+        || run_morpheus(&machines, "doctor grove").assert_exit_code(4),
+        |doctor| doctor.stdout.contains("morpheus node replace grove grove-node-3 --machine USER@HOST"),
     );
     let replaced = run_plant(&machines, "node replace grove grove-node-3 --machine root@m4 --json --yes")
         .assert_exit_code(0)

@@ -81,7 +81,7 @@ impl WatchedForest {
             let metrics = http::get(self.agent, "/metrics").unwrap().body;
             let reported: String =
                 metrics.lines().filter(|line| line.starts_with("forest_agent_problems")).collect();
-            let sent = self.webhook.summary().join(" ");
+            let sent = json!(self.webhook.state().messages).to_string();
             for reason in reasons {
                 for (place, has_it) in
                     [("metric", reported.contains(reason)), ("webhook", sent.contains(reason))]

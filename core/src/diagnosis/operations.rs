@@ -71,6 +71,8 @@ pub(super) fn find(state: &ForestState<'_>) -> Vec<Problem> {
 
 /// Reports a member that is half added or half removed, although no operation is unfinished.
 fn member_problem(state: &ForestState<'_>, member: &Member) -> Option<Problem> {
+    // Only morpheus advances the states of members, and only where it manages the machines.
+    state.provider?;
     let name = member.id.as_str();
     let shrink = state
         .run(RemedyAction::Shrink(name.to_owned()))

@@ -45,6 +45,9 @@ pub struct Jsz {
     /// The same server's `/raftz`, if the caller has added it.
     #[serde(skip)]
     pub raftz: Raftz,
+    /// The tags in the same server's `/varz`, if the caller has added them.
+    #[serde(skip)]
+    pub tags: Vec<String>,
 }
 
 /// The `/raftz` response: one server's Raft groups, by account and by name.

@@ -304,6 +304,7 @@ impl StreamInventory {
             node_id: node.clone(),
             file: StoreUsage { used_bytes: jsz.storage, limit_bytes: jsz.config.max_storage },
             memory: StoreUsage { used_bytes: jsz.memory, limit_bytes: jsz.config.max_memory },
+            tags: jsz.tags.clone(),
         });
         Self {
             completeness: match listed {

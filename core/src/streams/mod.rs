@@ -10,6 +10,7 @@ pub mod declared;
 mod divergence;
 mod gate;
 mod history;
+mod placement_tags;
 mod plan;
 mod problems;
 pub mod replica_count;
@@ -34,6 +35,7 @@ pub use build::{AssignedStreams, StreamServerResponses};
 pub use compare::{DataRegression, DataRegressionKind, DataSafetyReport};
 pub use gate::{GateBaseline, GateCheck, GateVerdict};
 pub use history::{StreamHistory, StreamHistoryEvidence, StreamRollback};
+pub use placement_tags::tags_match;
 pub use plan::balance::{BalanceOptions, BalancePlan, LeaderTransfer, ReplicaMove};
 pub use plan::{DataAtRiskError, DataEffectKind, DataSafetyPlan, PlannedDataEffect, ServerOperation};
 pub use problems::{
@@ -147,6 +149,9 @@ pub struct NodeStoreUsage {
     pub file: StoreUsage,
     /// The store of memory streams.
     pub memory: StoreUsage,
+    /// The tags of the node's server, by which streams are placed.
+    #[serde(default)]
+    pub tags: Vec<String>,
 }
 
 /// The usage and the limit of a file or memory store.

@@ -8,7 +8,12 @@ pub(crate) fn forest(nodes: &str, streams: Vec<InventoryStream>) -> StreamInvent
     let mut inventory = StreamInventory { streams, ..StreamInventory::default() };
     for (node_id, state) in numbered(nodes) {
         match state {
-            '+' => inventory.stores.push(NodeStoreUsage { node_id, file: store, memory: store }),
+            '+' => inventory.stores.push(NodeStoreUsage {
+                tags: vec![format!("node:{node_id}")],
+                node_id,
+                file: store,
+                memory: store,
+            }),
             _ => inventory.unread_nodes.push(UnreadNode {
                 node_id,
                 error: "no route".to_owned(),

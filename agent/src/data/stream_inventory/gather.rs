@@ -454,6 +454,15 @@ impl ServerStreamReader<'_> {
             (Some(peer), None) => self.monitor.jsz_with_consumers(peer.monitor_addr()).await?,
             (Some(peer), Some(system)) => self.request_jsz(system, peer.id.as_str()).await?,
         };
+        // Reading `/varz` too early would hide NimsForest's random port permanently. Routes start after that port.
+        if EngineProperties::of(self.settings).has_placement_tags || !self.routed.is_empty() {
+            let varz = match (peer, &self.system) {
+                (None, _) => self.monitor.varz(self.settings.listen.monitor).await,
+                (Some(peer), None) => self.monitor.varz(peer.monitor_addr()).await,
+                (Some(peer), Some(system)) => self.request(system, peer.id.as_str(), "VARZ", json!({})).await,
+            };
+            jsz.tags = varz?.tags;
+        }
         if jsz.streams > 0 && quirks::keeps_stale_voters(jsz.api.level) {
             for account in jsz.account_details.iter().map(|account| account.name.as_str()) {
                 let raftz = match (peer, &self.system) {

@@ -66,6 +66,7 @@ pub(super) fn add_restart_effects(
             node_id: placement::NEW_NODE.to_owned(),
             file: placement::UNKNOWN_STORE,
             memory: placement::UNKNOWN_STORE,
+            tags: inventory.server_tags(placement::NEW_NODE),
         }),
         // Servers that are down are back by then if the operation restarts them too.
         ServerOperation::Restart { nodes: requested } => {

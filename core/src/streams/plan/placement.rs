@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::ServerOperation;
-use crate::streams::{InventoryStream, NODE_TAG_PREFIX, StoreUsage, StreamInventory};
+use crate::streams::{InventoryStream, StoreUsage, StreamInventory};
 
 /// Stands for the node that a replacement adds. No placement tag names it.
 pub(super) const NEW_NODE: &str = "(new)";
@@ -24,6 +24,7 @@ struct StoreDemand {
 /// A stream and the nodes that would have its replicas at some point of the operation.
 pub(super) struct SimulatedStream<'a> {
     pub(super) stream: &'a InventoryStream,
+    pub(super) placement_tags: &'a [String],
     in_memory: bool,
     demand: StoreDemand,
     pub(super) nodes: BTreeSet<&'a str>,
@@ -34,6 +35,7 @@ impl<'a> SimulatedStream<'a> {
         let settings = stream.settings.as_ref()?;
         Some(Self {
             stream,
+            placement_tags: &settings.placement_tags,
             in_memory: settings.storage == "memory",
             demand: StoreDemand {
                 reserved_bytes: settings.max_bytes.unwrap_or_default(),
@@ -45,16 +47,6 @@ impl<'a> SimulatedStream<'a> {
 
     pub(super) fn bytes(&self) -> u64 {
         self.demand.used_bytes
-    }
-
-    /// Returns whether the placement allows `node`, whose only tag is its name. A leading `!` excludes a tag.
-    pub(super) fn is_allowed_on(&self, node: &str) -> bool {
-        let node_tag = format!("{NODE_TAG_PREFIX}{node}");
-        let mut tags = self.stream.settings.iter().flat_map(|settings| &settings.placement_tags);
-        tags.all(|tag| match tag.strip_prefix('!') {
-            Some(excluded) => !excluded.eq_ignore_ascii_case(&node_tag),
-            None => tag.eq_ignore_ascii_case(&node_tag),
-        })
     }
 
     fn must_move_before_restart(&self) -> bool {
@@ -156,7 +148,8 @@ pub(super) fn find_unmovable<'a>(
             let is_free = |node: &&str| *node != source && !stream.nodes.contains(*node);
             let free: Vec<&str> =
                 members.iter().copied().filter(is_free).filter(|node| stores.is_running(node)).collect();
-            let allowed: Vec<&str> = free.iter().copied().filter(|node| stream.is_allowed_on(node)).collect();
+            let mut allowed = free.clone();
+            allowed.retain(|node| inventory.matches_placement(node, stream.placement_tags));
             let best = allowed.iter().filter_map(|node| Some((stores.room_for(stream, node)?, *node))).max();
             if let Some((_, target)) = best {
                 stores.adjust(stream, source, u64::saturating_sub);

@@ -106,6 +106,34 @@ fn stream_whose_placement_matches_no_remaining_node_is_refused_even_if_a_node_is
 }
 
 #[test]
+fn placement_is_matched_against_the_tags_that_the_servers_report() {
+    for (tag, tagged_nodes, operation, is_movable) in [
+        ("SSD", 3, remove(&[1]), true),
+        ("ssd", 2, remove(&[1]), false),
+        ("!ssd", 2, remove(&[1]), true),
+        ("!ssd", 3, remove(&[1]), false),
+        ("ssd", 3, replace("n1"), true),
+        // Nothing says that the new node gets a tag which only some nodes have.
+        ("ssd", 2, replace("n1"), false),
+    ] {
+        let placed = configured_stream("S", "++.", json!({"storage": "file", "placement": {"tags": [tag]}}));
+        let mut inventory = forest("+++", vec![placed]);
+        for store in &mut inventory.stores[..tagged_nodes] {
+            store.tags.push("ssd".to_owned());
+        }
+        let plan = DataSafetyPlan::new(&inventory, &operation);
+        assert_eq!(plan.require_movable().is_ok(), is_movable, "{tag} {tagged_nodes} {operation:?}");
+    }
+}
+
+#[test]
+fn new_node_gets_the_common_tags_but_not_the_name_of_the_only_node() {
+    let mut inventory = forest("+", Vec::new());
+    inventory.stores[0].tags.push("ssd".to_owned());
+    assert_eq!(inventory.server_tags("n2"), ["ssd", "node:n2"]);
+}
+
+#[test]
 fn reservations_count_against_the_room_for_all_moves_together() {
     let reserving = |name: &str, replicas: &str, storage: &str| {
         configured_stream(name, replicas, json!({"storage": storage, "max_bytes": 600_000}))

@@ -10,9 +10,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use forest_core::nats_monitor::{StreamConfig, StreamOrigin, StreamPlacement};
+use forest_core::streams::tags_match;
 use serde_json::json;
 
-use crate::api::node_tag;
 use crate::snapshot::StreamBackupRecord;
 use crate::snapshot::record::SourceProgress;
 
@@ -21,14 +21,12 @@ use crate::snapshot::record::SourceProgress;
 pub(crate) struct RestoreTarget {
     /// The name that a placement may demand.
     pub cluster_name: String,
-    /// The servers that can hold replicas.
-    pub node_names: Vec<String>,
+    /// The tags of each server that can hold replicas.
+    pub server_tags: Vec<Vec<String>>,
     /// Whether the servers treat a restored origin as a new stream.
     pub restarts_sourcing: bool,
     /// The `max_payload` of the servers, in bytes.
     pub max_payload_bytes: u64,
-    /// The server tags that every node has.
-    pub common_tags: Vec<String>,
 }
 
 /// A way in which the restore of a stream differs from a plain one, or a consequence that the operator must know.
@@ -192,11 +190,8 @@ pub(crate) fn order_origins_first(
 
 fn is_placement_satisfiable(placement: &StreamPlacement, target: &RestoreTarget) -> bool {
     let cluster = placement.cluster.as_str();
-    let mut tags = placement.tags.clone();
-    tags.retain(|tag| !target.common_tags.iter().any(|common| common.eq_ignore_ascii_case(tag)));
-    let has_all_tags = |node: &String| tags.iter().all(|tag| tag.eq_ignore_ascii_case(&node_tag(node)));
     (cluster.is_empty() || cluster == target.cluster_name)
-        && (tags.is_empty() || target.node_names.iter().any(has_all_tags))
+        && target.server_tags.iter().any(|tags| tags_match(&placement.tags, tags))
 }
 
 fn plan_source(

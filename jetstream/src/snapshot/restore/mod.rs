@@ -27,9 +27,7 @@ use forest_core::fault::Fault;
 use forest_core::nats_monitor::Varz;
 use forest_core::reason::Reason;
 use forest_core::streams::restore::{PlannedStreamRestore, RestorePlan, RestoreReport, StreamRestoreAction};
-use forest_core::streams::{
-    InventoryCompleteness, NODE_TAG_PREFIX, StreamContents, format_count, format_name_list,
-};
+use forest_core::streams::{InventoryCompleteness, StreamContents, format_count, format_name_list};
 use forest_core::version::NatsVersion;
 use forest_core::wait::Poller;
 use futures::StreamExt as _;
@@ -105,10 +103,9 @@ pub async fn prepare_restore(
         version.map_err(|_| refusal(format!("the server has the unknown version {}", server.version)))?;
     let target = RestoreTarget {
         cluster_name: server.cluster.unwrap_or_default(),
-        node_names: inventory.stores.iter().map(|store| store.node_id.clone()).collect(),
+        server_tags: inventory.stores.iter().map(|store| store.tags.clone()).collect(),
         restarts_sourcing: restarts_sourcing_after_restore(version),
         max_payload_bytes: server.max_payload as u64,
-        common_tags: varz.tags.into_iter().filter(|tag| !tag.starts_with(NODE_TAG_PREFIX)).collect(),
     };
     let limits = varz.jetstream.limits;
     let mut accounts = BTreeMap::new();

@@ -106,7 +106,7 @@ pub(crate) fn plan_backup_restore(
         let record = planner.records[adjusted.name.as_str()];
         let config = final_config(&record.config, &adjusted.adjustments);
         let mut step =
-            StreamRestoreStep::new(record, config, target.node_names.len(), target.max_payload_bytes);
+            StreamRestoreStep::new(record, config, target.server_tags.len(), target.max_payload_bytes);
         for reader in planner.records.values() {
             acknowledge_sourced_messages(&mut step.restored, reader);
         }

@@ -4,20 +4,22 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use forest_core::size::format_bytes;
-use forest_core::streams::{InventoryStream, NODE_TAG_PREFIX, StreamInventory, format_count};
+use forest_core::streams::{InventoryStream, StreamInventory, format_count};
 
 use crate::snapshot::StreamBackupRecord;
 
 /// The free bytes in the stores of each node. They are negative for a store that is over its limit.
-pub(super) struct StoreSpaceLedger {
+pub(super) struct StoreSpaceLedger<'a> {
+    inventory: &'a StreamInventory,
     file: BTreeMap<String, i128>,
     memory: BTreeMap<String, i128>,
 }
 
-impl StoreSpaceLedger {
-    pub(super) fn new(inventory: &StreamInventory) -> Self {
+impl<'a> StoreSpaceLedger<'a> {
+    pub(super) fn new(inventory: &'a StreamInventory) -> Self {
         let stores = inventory.stores.iter();
         let mut ledger = Self {
+            inventory,
             file: stores
                 .clone()
                 .map(|store| (store.node_id.clone(), store.file.limit_bytes.into()))
@@ -42,11 +44,10 @@ impl StoreSpaceLedger {
         let storage = &config.storage;
         let needed = restored.contents.bytes.max(config.max_bytes.try_into().unwrap_or_default());
         let replicas = config.num_replicas.max(1);
-        let mut tags = config.placement.iter().flat_map(|placement| &placement.tags);
-        let pinned_node = tags.find_map(|tag| tag.strip_prefix(NODE_TAG_PREFIX));
+        let tags = config.placement.clone().unwrap_or_default().tags;
+        let inventory = self.inventory;
         let stores = self.stores_mut(storage).iter_mut();
-        let eligible =
-            stores.filter(|(node, _)| pinned_node.is_none_or(|pinned| pinned.eq_ignore_ascii_case(node)));
+        let eligible = stores.filter(|(node, _)| inventory.matches_placement(node, &tags));
         let mut free: Vec<&mut i128> = eligible.map(|(_, free)| free).collect();
         free.sort_by_key(|free| Reverse(**free));
         let available =

@@ -130,7 +130,7 @@ impl<'a> ReplicaBalancer<'a> {
                 && !stream.nodes.contains(to)
                 && !self.left_alone.contains_key(&stream.stream.name)
                 && self.slow_nodes.iter().all(|slow| slow != to)
-                && stream.is_allowed_on(to)
+                && self.inventory.matches_placement(to, stream.placement_tags)
                 && self.stores.has_ample_room(stream, to)
         })
     }
@@ -139,7 +139,8 @@ impl<'a> ReplicaBalancer<'a> {
     fn obstacle(&self, stream: &SimulatedStream<'a>) -> Option<&'static str> {
         let mut free = self.inventory.node_ids().filter(|node| !stream.nodes.contains(node)).peekable();
         free.peek()?;
-        let mut allowed = free.filter(|node| stream.is_allowed_on(node)).peekable();
+        let mut allowed =
+            free.filter(|node| self.inventory.matches_placement(node, stream.placement_tags)).peekable();
         if allowed.peek().is_none() {
             return Some("its placement tags match no other node");
         }

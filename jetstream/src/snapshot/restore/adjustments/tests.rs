@@ -6,10 +6,9 @@ use crate::snapshot::record::SourcedMessage;
 fn target() -> RestoreTarget {
     RestoreTarget {
         cluster_name: "grove".to_owned(),
-        node_names: vec!["n1".to_owned()],
+        server_tags: vec![vec!["node:n1".to_owned()]],
         restarts_sourcing: true,
         max_payload_bytes: 1 << 20,
-        common_tags: Vec::new(),
     }
 }
 
@@ -89,6 +88,7 @@ fn placement_is_kept_only_if_a_node_matches_it() {
         (json!({}), true),
         (json!({"cluster": "grove", "tags": ["node:n1"]}), true),
         (json!({"cluster": "east"}), false),
+        (json!({"tags": ["!ssd"]}), true),
         (json!({"tags": ["node:n1", "ssd"]}), false),
     ] {
         assert_eq!(

@@ -36,6 +36,8 @@ fn forest(live: &[StreamBackupRecord]) -> RestoreDestination {
         "account_details": [{"name": "$G", "stream_detail": details.collect::<Vec<_>>()}],
     }))
     .unwrap();
+    let tags = vec!["node:n1".to_owned(), "ssd".to_owned()];
+    let jsz = Jsz { tags: tags.clone(), ..jsz };
     let responses = StreamServerResponses { servers: [("n1".to_owned(), jsz)].into(), ..Default::default() };
     let assigned =
         AssignedStreams::Listed(live.iter().map(|stream| (stream.name.clone(), Vec::new())).collect());
@@ -45,10 +47,9 @@ fn forest(live: &[StreamBackupRecord]) -> RestoreDestination {
         limits: JetStreamServerLimits::default(),
         target: RestoreTarget {
             cluster_name: "grove".to_owned(),
-            node_names: vec!["n1".to_owned()],
+            server_tags: vec![tags],
             restarts_sourcing: true,
             max_payload_bytes: 100,
-            common_tags: vec!["ssd".to_owned()],
         },
         version: NatsVersion::new(2, 15, 0),
         inventory: StreamInventory::build(&responses, &assigned),

@@ -740,7 +740,7 @@ reasons! {
     VersionSkew = "version_skew", "`morpheus doctor FOREST` shows the upgrade that aligns them";
     /// No process of a local forest is running.
     ForestStopped = "forest_stopped", "run `morpheus node start FOREST`";
-    /// `morpheus doctor` has found no problem, but could not confirm that every stream and consumer works.
+    /// `morpheus status` or `doctor` has found no problem, but could not confirm that every stream and consumer works.
     StateUnknown = "state_unknown", "see their state with `morpheus stream list FOREST`, and check again in a minute";
     /// A required binary was not found.
     BinaryMissing = "binary_missing", "install it, or specify its path";

@@ -4,17 +4,15 @@
 use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 
 use clap::Args;
-use forest_core::diagnosis::{Diagnosis, ForestState, Problem, ProblemSubject, Remedy};
+use forest_core::diagnosis::{Diagnosis, ForestState, Problem};
 use forest_core::health::BackupHealthReport;
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::redact::Redactor;
 use forest_core::streams::StreamProblem;
 use forest_core::time::rfc3339;
-use forest_core::wait::Poller;
 use futures::future::join_all;
 use jiff::{SignedDuration, Timestamp};
 use schemars::JsonSchema;
@@ -30,7 +28,6 @@ use crate::machines::discovery::LocatedForest;
 use crate::observe::backup::find_rejected_manifest;
 use crate::observe::logs::{read_redactor, stream_redacted_logs};
 use crate::observe::root_ca::rotation_note;
-use crate::observe::streams::fresh_stream_health;
 use crate::share::registry_client::RegistryClient;
 use crate::transport::logs::{LogLine, LogQuery};
 use crate::transport::probe::{NodeProbeAddress, NodeProbeError, NodeProbeHttpClient, NodeProbeResult};
@@ -69,8 +66,6 @@ pub(super) struct DoctorOutput<'a> {
     backup: Option<BackupHealthReport>,
 }
 
-/// Pause between two observations of a forest whose state is still changing.
-const SETTLING_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum age of the log lines in a support bundle.
 const MAX_BUNDLE_LOG_AGE: SignedDuration = SignedDuration::from_mins(15);
 /// Maximum number of log lines in a support bundle. The newest are kept.
@@ -89,17 +84,14 @@ impl DoctorArgs {
             Box::pin(super::change::move_unavailable_share(&opened, cx)).await?;
             acknowledge_losses(&opened.locate().await, cx.ui).await?;
         }
-        let mut examination = examine_until_settled(&opened, cx).await?;
+        let mut examination = Examination::read_until_settled(&opened, cx.ui).await?;
         examination.inspect_machines().await;
         let urls = check_client_urls(provider.http(), share, id, &examination.probes).await;
         examination.other_problems = urls.findings;
         examination.other_problems.extend(find_rejected_manifest(share, id));
         let Examination { forest, probes, streams, .. } = &examination;
         let state = examination.state();
-        let mut diagnosis = examination.diagnose();
-        if diagnosis.problems.is_empty() && !diagnosis.are_streams_known && !state.is_command_running {
-            diagnosis.problems.push(unknown_state(id));
-        }
+        let diagnosis = examination.diagnose().require_certainty(id.as_str());
         let rotation = Vec::from_iter(examination.document().and_then(rotation_note));
         let notes = [examination.notes(), urls.notes, rotation, collect_notes(probes)].concat();
         let mut text = render(&state, &diagnosis, &notes, cx.ui.is_verbose());
@@ -129,33 +121,6 @@ impl DoctorArgs {
     }
 }
 
-/// Observes the forest until a restart, a repair or a failure that has just happened has shown its outcome.
-async fn examine_until_settled<'a>(
-    opened: &'a OpenedForest,
-    cx: &CliCommandContext<'_>,
-) -> Result<Examination<'a>, CliError> {
-    let started_at = Instant::now();
-    let mut notice = Some("the forest's state is changing; waiting for the outcome");
-    loop {
-        let mut examination = Examination::read(opened).await?;
-        // Without a meta leader, a new inventory would only wait for its timeouts.
-        if examination.state().has_quorum() {
-            examination.streams = fresh_stream_health(opened.provider.http(), &examination.probes).await;
-        }
-        if started_at.elapsed() >= examination.diagnose().settling_time {
-            return Ok(examination);
-        }
-        notice.take().inspect(|notice| cx.ui.print_info(notice));
-        Poller::without_timeout(SETTLING_INTERVAL).pause().await;
-    }
-}
-
-fn unknown_state(forest: &ForestId) -> Problem {
-    let remedy = Remedy::manual(forest.as_str(), Reason::StateUnknown.remedy());
-    let message = "the nodes work, but not all streams and consumers are known to work";
-    Problem::new(ProblemSubject::Streams, Reason::StateUnknown, message, "it is not known yet", remedy)
-}
-
 /// Returns the text of `doctor`.
 pub(super) fn render(
     state: &ForestState<'_>,
@@ -164,6 +129,7 @@ pub(super) fn render(
     with_symptoms: bool,
 ) -> String {
     let verdict = match diagnosis.problems.len() {
+        0 if state.is_command_running => format!("a command is running; {}", diagnosis.headline()),
         0 => format!("no problems found on {}", pluralize(state.nodes.len(), "node")),
         1 => "1 problem".to_owned(),
         count => format!("{count} problems, the most urgent first"),

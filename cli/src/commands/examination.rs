@@ -1,16 +1,18 @@
 //! Observes a forest for [`diagnose`], on behalf of the commands that report its problems. It changes nothing.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use forest_core::diagnosis::{
     Diagnosis, ForestState, MachineState, NodeObservation, NodeState, Problem, ProblemSubject, Remedy,
     RemedyAction, describe_operation, diagnose,
 };
+use forest_core::health::HealthStatus;
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::signed_document::{ForestDocument, ForestLifecycleStatus};
 use forest_core::spec::MachineProviderKind;
 use forest_core::streams::StreamHealthReport;
+use forest_core::wait::Poller;
 use jiff::Timestamp;
 use tokio::time::timeout;
 
@@ -26,7 +28,10 @@ use crate::observe::streams::{fresh_stream_health, reported_stream_health};
 use crate::plan::{Operation, journal};
 use crate::record::node_number;
 use crate::transport::probe::NodeProbeResult;
+use crate::ui::Ui;
 
+/// Pause between two observations of a forest whose state is still changing.
+const SETTLING_INTERVAL: Duration = Duration::from_secs(1);
 /// Time for which a quick report waits for a new inventory.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time limit for the inspection of the machines. It outlasts a login that times out.
@@ -76,11 +81,29 @@ impl<'a> Examination<'a> {
         Ok(examination)
     }
 
-    /// Asks the agents to read the streams again if they report a problem, because it may just have been cured.
+    /// Observes the forest until a restart, a repair or a failure that has just happened has shown its outcome.
+    pub(super) async fn read_until_settled(opened: &'a OpenedForest, ui: &Ui) -> Result<Self, CliError> {
+        let started_at = Instant::now();
+        let mut notice = Some("the forest's state is changing; waiting for the outcome");
+        loop {
+            let mut examination = Self::read(opened).await?;
+            // Without a meta leader, a new inventory would only wait for its timeouts.
+            if examination.state().has_quorum() {
+                examination.streams = fresh_stream_health(opened.provider.http(), &examination.probes).await;
+            }
+            if started_at.elapsed() >= examination.diagnose().settling_time {
+                return Ok(examination);
+            }
+            notice.take().inspect(|notice| ui.print_info(notice));
+            Poller::without_timeout(SETTLING_INTERVAL).pause().await;
+        }
+    }
+
+    /// Asks the agents to read the streams again if they report a problem or a doubt, which may just have ended.
     pub(super) async fn confirm_stream_problems(&mut self) {
         let has_problem =
             self.streams.iter().flat_map(|health| &health.problems).any(|problem| !problem.is_notice());
-        if has_problem
+        if (has_problem || self.diagnose().is_inconclusive)
             && self.faulty_nodes().is_empty()
             && let Ok(fresh) =
                 timeout(CONFIRMATION_TIMEOUT, fresh_stream_health(self.forest.provider.http(), &self.probes))
@@ -229,7 +252,10 @@ impl<'a> Examination<'a> {
             .map(|record| describe_operation(record, true));
         let sealed = "unfinished operations are not shown, because only an operator's key unseals them";
         let sealed = self.document().is_some_and(ForestDocument::is_sealed).then(|| sealed.to_owned());
-        running.chain(sealed).chain(self.audit.notes.iter().cloned()).collect()
+        let outages =
+            self.diagnose().expected.into_iter().filter(|problem| problem.status == HealthStatus::Fail);
+        let outages = outages.map(|outage| format!("{}; meanwhile, {}", outage.describe(), outage.effect));
+        running.chain(outages).chain(sealed).chain(self.audit.notes.iter().cloned()).collect()
     }
 }
 

@@ -25,9 +25,9 @@ use crate::machines::shutdown::ForestShutdown;
 use crate::observe::streams::stream_inventory;
 use crate::sanitize;
 use crate::transport::probe::NodeProbeResult;
-use crate::ui::CliCommandResult;
 use crate::ui::problems::{join_paragraphs, render_notes, render_problems};
 use crate::ui::table::{or_dash, render_table};
+use crate::ui::{CliCommandResult, pluralize};
 
 /// Arguments of `morpheus status`.
 #[derive(Debug, Args)]
@@ -91,9 +91,12 @@ impl StatusArgs {
     ) -> Result<CliCommandResult, CliError> {
         let mut examination = Examination::read(&opened).await?;
         examination.confirm_stream_problems().await;
+        if examination.diagnose().is_inconclusive && !self.watch && self.wait.is_none() {
+            examination = Examination::read_until_settled(&opened, cx.ui).await?;
+        }
         let Examination { forest, probes, audit, .. } = &examination;
         let state = examination.state();
-        let diagnosis = examination.diagnose();
+        let diagnosis = examination.diagnose().require_certainty(state.forest);
         let name = state.forest;
         let shutdown = forest
             .nodes
@@ -158,12 +161,11 @@ impl StatusView<'_> {
     pub(super) fn render(&self, details: String, mut notes: Vec<String>, with_symptoms: bool) -> String {
         let Self { state, diagnosis, report, probes } = *self;
         let name = state.forest;
-        let overview = format!(
-            "{name}: {}\n{}\n{}",
-            diagnosis.status.as_str(),
-            diagnosis.headline(),
-            self.render_nodes()
-        );
+        let verdict = match diagnosis.problems.len() {
+            0 => diagnosis.status.as_str().to_owned(),
+            count => pluralize(count, "problem"),
+        };
+        let overview = format!("{name}: {verdict}\n{}\n{}", diagnosis.headline(), self.render_nodes());
         let share = report.share.host.as_ref().map(|host| format!("share: built in, kept by {host}"));
         let facts = [connection_summary(probes), sync::summary(probes), encryption_summary(probes), share];
         notes.extend(

@@ -60,8 +60,8 @@ pub struct Diagnosis {
     pub node_summary: String,
     /// A summary such as `all streams available`. It names no stream.
     pub stream_summary: String,
-    /// Whether the state of every stream and consumer is known.
-    pub are_streams_known: bool,
+    /// Whether no problem was found and no command is running, but some stream or consumer is in an unknown state.
+    pub is_inconclusive: bool,
     /// The time for which it is worth observing the forest again, because the result may change by itself.
     pub settling_time: Duration,
 }
@@ -71,6 +71,25 @@ impl Diagnosis {
     #[must_use]
     pub fn headline(&self) -> String {
         format!("{}; {}", self.node_summary, self.stream_summary)
+    }
+
+    /// Makes an inconclusive result a problem, for a command whose success must mean that `forest` works.
+    #[must_use]
+    pub fn require_certainty(mut self, forest: &str) -> Self {
+        if self.is_inconclusive {
+            let reason = Reason::StateUnknown;
+            let message = "the nodes work, but not all streams and consumers are known to work";
+            let remedy = Remedy::manual(forest, reason.remedy());
+            self.problems.push(Problem::new(
+                ProblemSubject::Streams,
+                reason,
+                message,
+                "not known yet",
+                remedy,
+            ));
+            self.status = self.status.max(HealthStatus::Warn);
+        }
+        self
     }
 
     /// Returns the most urgent problem whose cause is on `node`. The symptoms that the node reports do not count.
@@ -123,7 +142,7 @@ pub fn diagnose(state: &ForestState<'_>) -> Diagnosis {
         settling_time: settling_time(state, &problems, are_streams_known),
         node_summary: summarize_nodes(state),
         stream_summary: summarize_streams(state),
-        are_streams_known,
+        is_inconclusive: problems.is_empty() && !are_streams_known && !state.is_command_running,
         problems,
         expected,
         notices,

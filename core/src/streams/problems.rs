@@ -70,7 +70,8 @@ pub struct StreamHealthReport {
     /// The reason codes of what the latest inventory shows, but has not lasted long enough to be a problem.
     #[serde(default)]
     pub unconfirmed: Vec<ReceivedReasonCode>,
-    /// Whether some of that was in the previous inventory too, so that ordinary traffic does not explain it.
+    /// Whether some of that was in the previous inventory too, or in the agent's first, so that it may be more than
+    /// ordinary traffic.
     #[serde(default)]
     pub settling: bool,
 }
@@ -231,7 +232,7 @@ pub struct StreamProblemTracker {
     first_seen: BTreeMap<ProblemKey, FirstSighting>,
     /// The streams that were offline in the previous inventory.
     offline_streams: Vec<String>,
-    /// The time of the first inventory. What it showed may have begun long before.
+    /// The time of the first inventory that listed the streams. What it showed may have begun long before.
     started_at: Option<Instant>,
 }
 
@@ -256,7 +257,6 @@ impl StreamProblemTracker {
         inputs: &StreamHealthInputs<'_>,
         now: Instant,
     ) -> StreamHealthReport {
-        let started_at = *self.started_at.get_or_insert(now);
         let mut sightings = find_problems(inventory, inputs);
         // Only the meta leader lists an offline stream, so its absence from an unlisted inventory is no recovery.
         if inventory.completeness == InventoryCompleteness::Unknown {
@@ -265,6 +265,8 @@ impl StreamProblemTracker {
             sightings.extend(
                 offline.map(|name| ProblemSighting::new(Reason::StreamOffline, name.clone(), nodes.clone())),
             );
+        } else {
+            self.started_at.get_or_insert(now);
         }
         let offline = sightings.iter().filter(|seen| seen.reason == Reason::StreamOffline);
         self.offline_streams = offline.map(|seen| seen.key.subject.clone()).collect();
@@ -313,7 +315,7 @@ impl StreamProblemTracker {
             // A slow application keeps its consumer at the limit for many inventories.
             settling: unconfirmed.iter().any(|seen| {
                 let first = self.first_seen[&seen.key];
-                first.count > 1 && (seen.reason != Reason::ConsumerStuck || first.time == started_at)
+                Some(first.time) <= self.started_at || first.count > 1 && seen.reason != Reason::ConsumerStuck
             }),
         }
     }

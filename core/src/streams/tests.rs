@@ -274,6 +274,21 @@ fn consumer_at_max_ack_pending_is_stuck_only_if_it_makes_no_progress() {
 }
 
 #[test]
+fn consumer_that_is_at_its_limit_when_the_agent_starts_is_in_doubt_until_it_advances() {
+    let mut tracker = StreamProblemTracker::default();
+    let start = Instant::now();
+    let inputs = StreamHealthInputs::default();
+    let unlisted =
+        StreamInventory { completeness: InventoryCompleteness::Unknown, ..StreamInventory::default() };
+    tracker.observe(&unlisted, &inputs, start);
+    let are_conclusive = [(2, 1), (4, 1), (6, 2), (8, 2)].map(|(seconds, position)| {
+        let inventory = single_server(orders_with_blocked_consumer(position));
+        tracker.observe(&inventory, &inputs, start + Duration::from_secs(seconds)).is_conclusive()
+    });
+    assert_eq!(are_conclusive, [false, false, true, true]);
+}
+
+#[test]
 fn store_is_reported_with_its_largest_streams_above_85_percent_and_at_its_limit() {
     let problems_at = |used_bytes| {
         let mut inventory = single_server(orders(1, "n1", &[]));
@@ -559,7 +574,7 @@ fn running_command_delays_a_new_difference_from_the_spec_but_hides_no_reported_o
         });
     assert_eq!(reports.each_ref().map(|report| report.problems.len()), [0, 0, 0, 1, 1]);
     assert_eq!(reports.each_ref().map(|report| report.unconfirmed.len()), [1, 1, 1, 0, 0]);
-    assert_eq!(reports.each_ref().map(StreamHealthReport::is_conclusive), [true, false, false, true, true]);
+    assert_eq!(reports.each_ref().map(StreamHealthReport::is_conclusive), [false, false, false, true, true]);
 }
 
 #[test]

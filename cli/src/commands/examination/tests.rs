@@ -419,7 +419,7 @@ fn streams_are_not_called_available_at_any_stage_of_losing_one() {
         |health: &StreamHealthReport| diagnose(&ForestState { streams: Some(health), ..state(&probes) });
     let outdated = diagnose(&stream_health(0, Vec::new()));
     assert_eq!(outdated.headline(), "2 of 3 nodes up; stream availability unknown");
-    assert!(!outdated.are_streams_known && !outdated.settling_time.is_zero());
+    assert!(!outdated.settling_time.is_zero());
     let mut health = stream_health(1, Vec::new());
     assert!(diagnose(&health).settling_time.is_zero());
     health.streams_without_leader = 1;
@@ -484,4 +484,27 @@ fn stream_on_a_node_that_only_the_inventory_misses_is_awaited_and_not_to_be_dele
     let diagnosis = diagnose(&ForestState { streams: Some(&health), ..state(&probes) });
     assert!(!diagnosis.settling_time.is_zero());
     assert!(!diagnosis.problems[0].remedy.next.contains(" rm "), "{diagnosis:#?}");
+}
+
+#[test]
+fn forest_whose_streams_are_in_doubt_does_not_pass() {
+    let probes = [1, 2, 3].map(healthy_probe);
+    let known = stream_health(0, Vec::new());
+    let unlisted = StreamHealthReport { completeness: InventoryCompleteness::Unknown, ..known.clone() };
+    let settling = StreamHealthReport { settling: true, ..known.clone() };
+    let results = [known, unlisted, settling].map(|health| {
+        let diagnosis =
+            diagnose(&ForestState { streams: Some(&health), ..state(&probes) }).require_certainty("grove");
+        (diagnosis.status, diagnosis.problems.len())
+    });
+    assert_eq!(results, [(HealthStatus::Pass, 0), (Warn, 1), (Warn, 1)]);
+}
+
+#[test]
+fn doctor_says_that_a_stream_is_offline_during_a_command() {
+    let probes = [1, 2, 3].map(healthy_probe);
+    let health = StreamHealthReport { streams_offline: 1, ..stream_health(1, Vec::new()) };
+    let state = ForestState { streams: Some(&health), is_command_running: true, ..state(&probes) };
+    let text = doctor::render(&state, &diagnose(&state), &[], false);
+    assert_eq!(text, "grove: a command is running; 3 of 3 nodes up; 1 stream offline");
 }

@@ -8,6 +8,7 @@ use std::sync::mpsc::{self, TryRecvError};
 use std::time::{Duration, Instant};
 
 use async_nats::jetstream::consumer::pull;
+use forest_core::signed_document::OperatorKey;
 use forest_tests::application_probe::{REPLICATED_STREAM, RETAINED_STREAM, SINGLE_STREAM};
 use forest_tests::client::{publish_with_retry, retry};
 use forest_tests::command::RunningCommand;
@@ -74,6 +75,25 @@ pub(super) fn client_deletes_the_mqtt_consumers(journey: &mut Journey) {
     journey.forest.local().apply_expecting("applied", without_mqtt, &[]);
     journey.forest.apply("").assert_exit_code(0);
     journey.expect(Expectation::Healthy);
+}
+
+/// The agents forget for how long the consumer has been stuck, which must not look like a recovery.
+pub(super) fn consumer_stays_stuck_through_a_reload(journey: &mut Journey) {
+    let forest = &journey.forest;
+    let client = forest.connect();
+    client.request("STREAM.CREATE.JOBS", &json!({"name": "JOBS", "num_replicas": 3}));
+    let config = json!({"durable_name": "worker", "ack_policy": "explicit", "max_ack_pending": 1});
+    client.request("CONSUMER.CREATE.JOBS.worker", &json!({"stream_name": "JOBS", "config": config}));
+    client.publish_numbered("JOBS", 2);
+    let fetch = "$JS.API.CONSUMER.MSG.NEXT.JOBS.worker";
+    client.run(async |js| js.client().request(fetch, "1".into()).await.unwrap());
+    journey.assert_reported("consumer_stuck", "JOBS > worker", Instant::now());
+
+    forest.run_ok(&format!("auth operator add grove {}", OperatorKey::generate().unwrap().public_key()));
+
+    forest.run("status grove").assert_exit_code(4);
+    forest.run("doctor grove").assert_exit_code(4);
+    client.request("STREAM.DELETE.JOBS", &json!(null));
 }
 
 pub(super) fn old_disk_snapshot_rolls_a_stream_back(journey: &mut Journey) {

@@ -25,7 +25,7 @@ pub(super) fn rescue_keeps_the_survivors_data(journey: &mut Journey) {
     forest.connect().request("STREAM.UPDATE.DOOMED", &json!({"name": "DOOMED"}));
     lost.iter().for_each(|node| forest.destroy(node));
 
-    let finding = wait_for_advice(forest, &format!("`morpheus {rescue}`"));
+    let finding = assert_advice(forest, &format!("`morpheus {rescue}`"));
     assert!(finding["message"].as_str().unwrap().contains(&format!("do not restart {}", survivor.id)));
     assert_refused(forest, "node repair grove --accept-data-loss", "quorum_lost");
     assert_refused(
@@ -57,7 +57,7 @@ pub(super) fn rescue_moves_the_share(journey: &mut Journey) {
     let (survivor, lost) = choose_majority(forest);
     assert!(lost.contains(&forest.share_host().unwrap()));
     lost.iter().for_each(|node| forest.destroy(node));
-    wait_for_advice(forest, &format!("`morpheus {}`", rescue_command(&lost)));
+    assert_advice(forest, &format!("`morpheus {}`", rescue_command(&lost)));
     let refused = forest.run("node repair grove --accept-data-loss").json();
     assert!(
         matches!(refused["error"]["reason"].as_str(), Some("share_moving" | "quorum_lost")),
@@ -88,7 +88,7 @@ pub(super) fn killed_rescue_is_resumed(journey: &mut Journey) {
     drop(rescue);
 
     assert_eq!(forest.run("status grove").assert_exit_code(4).json()["operations"][0]["running"], false);
-    wait_for_advice(forest, "run `morpheus node repair grove --accept-data-loss`");
+    assert_advice(forest, "run `morpheus node repair grove --accept-data-loss`");
     assert_refused(forest, "node repair grove --cancel", "not_supported");
     let wait_for_metric = |value: u8| {
         let sample = format!("\nforest_agent_operation_interrupted {value}");
@@ -116,7 +116,7 @@ pub(super) fn restarted_survivor_needs_a_restore(journey: &mut Journey) {
     forest.run("node repair grove --accept-data-loss --timeout 5s").assert_exit_code(4);
 
     assert!(lost.iter().all(|node| !forest.state_dir(node).exists()));
-    let finding = wait_for_advice(forest, "has restarted");
+    let finding = assert_advice(forest, "has restarted");
     assert_refused(forest, &rescue_command(&lost), "quorum_lost");
     for command in
         finding["next"].as_str().unwrap().split('`').filter_map(|part| part.strip_prefix("morpheus "))
@@ -137,7 +137,7 @@ pub(super) fn rescue_finishes_a_revocation(journey: &mut Journey) {
     let (lost, survivors) = destroy_witness_host(forest, &nodes[..2], &record);
     let revoked = wait_for_output(revoke);
     assert_ne!(revoked.code, Some(0), "{revoked:?}");
-    wait_for_advice(forest, &format!("`morpheus {}`", rescue_command(&lost)));
+    assert_advice(forest, &format!("`morpheus {}`", rescue_command(&lost)));
 
     forest.run_ok(&rescue_command(&lost));
 
@@ -151,7 +151,7 @@ pub(super) fn rescue_removes_a_node_that_has_stopped_to_leave(journey: &mut Jour
         start_departure(forest, "shrink grove grove-node-3", |record| record["leaving"]["stage"] != "moving");
     let (lost, survivors) = destroy_witness_host(forest, &nodes[..2], &record);
     drop(shrink);
-    wait_for_advice(forest, &format!("`morpheus {}`", rescue_command(&lost)));
+    assert_advice(forest, &format!("`morpheus {}`", rescue_command(&lost)));
 
     // The machine of the node that has left is deleted by a plan of its own.
     forest.run(&rescue_command(&lost)).assert_exit_code(4);
@@ -167,7 +167,7 @@ pub(super) fn rescue_keeps_a_leaving_node_that_alone_survives(journey: &mut Jour
     let (shrink, _) = start_departure(forest, "shrink grove grove-node-3", |_| true);
     lost.iter().for_each(|node| forest.destroy(node));
     drop(shrink);
-    wait_for_advice(forest, &format!("`morpheus {}`", rescue_command(&lost)));
+    assert_advice(forest, &format!("`morpheus {}`", rescue_command(&lost)));
 
     forest.run_ok(&rescue_command(&lost));
 
@@ -217,13 +217,12 @@ fn rescue_command(lost: &[JourneyNode]) -> String {
     format!("node repair grove --lost {} --accept-data-loss", names.join(" --lost "))
 }
 
-/// Waits until the first suggestion of `doctor` contains `text`, and returns that finding.
+/// Asserts that the first suggestion of one run of `doctor` contains `text`, and returns that finding.
 #[track_caller]
-fn wait_for_advice(forest: &JourneyForest, text: &str) -> Value {
-    let first = || doctor_findings(forest).into_iter().next().unwrap_or_default();
-    wait_for_value(&format!("doctor says: {text}"), first, |finding| {
-        finding["next"].to_string().contains(text)
-    })
+fn assert_advice(forest: &JourneyForest, text: &str) -> Value {
+    let mut findings = json!(doctor_findings(forest));
+    assert!(findings[0]["next"].to_string().contains(text), "doctor should say {text}: {findings:#}");
+    findings[0].take()
 }
 
 #[track_caller]

@@ -59,7 +59,7 @@ fn doctor_command_reports_the_root_cause_and_redacts_secrets_in_the_support_bund
     let status =
         || String::from_utf8(cli.raw_command(&["status", "grove"]).output().unwrap().stdout).unwrap();
     wait_for_value("status leads with the cause", status, |text| {
-        text.starts_with("grove: warn\n2 of 3 nodes up; all streams available\n")
+        text.starts_with("grove: 1 problem\n2 of 3 nodes up; all streams available\n")
             && text.matches("node repair").count() == 1
     });
 
@@ -167,7 +167,7 @@ fn forest_without_nodes_is_not_healthy() {
         "{doctor:#}"
     );
     let status = cli.raw_command(&["status", "grove", "--config", &config]).output().unwrap();
-    assert!(status.stdout.starts_with(b"grove: fail\n0 of 0 nodes up"), "{status:?}");
+    assert!(status.stdout.starts_with(b"grove: 1 problem\n0 of 0 nodes up"), "{status:?}");
     let list = cli.raw_command(&["list", "--config", &config]).output().unwrap();
     assert!(String::from_utf8_lossy(&list.stdout).contains("no nodes"), "{list:?}");
 }

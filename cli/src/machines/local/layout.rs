@@ -101,6 +101,11 @@ impl LocalForestNodeDir {
         self.0.join("data")
     }
 
+    /// Returns the files by which the agent remembers that the node has joined with a store.
+    pub fn store_records(&self) -> [PathBuf; 2] {
+        ["cluster.json", "store.json"].map(|name| self.state().join(name))
+    }
+
     /// Returns the path of the node's identity file.
     pub fn node_info(&self) -> PathBuf {
         self.0.join("node-info.json")

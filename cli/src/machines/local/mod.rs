@@ -105,6 +105,14 @@ impl LocalForestProvider {
             || !process::find_children(&self.layout.node(forest, node)).is_empty()
     }
 
+    /// Returns whether `node` is dead, and its agent would wait for a store that has been deleted.
+    fn has_lost_store(&self, forest: &ForestId, node: &NodeId) -> bool {
+        let dir = self.layout.node(forest, node);
+        matches!(dir.data().try_exists(), Ok(false))
+            && dir.store_records().iter().any(|path| path.exists())
+            && !self.has_running_process(forest, node)
+    }
+
     /// Fails if nodes are running for a forest that is missing from the registry. Planting it again would overwrite
     /// their configuration and delete their secrets.
     fn check_no_unrecorded_nodes(&self, registry: &Registry, forest: &ForestId) -> Result<(), CliError> {
@@ -163,7 +171,14 @@ impl LocalForestProvider {
         }
         let mut keys = Vec::new();
         for node in stopped.iter().copied() {
-            keys.push((node.clone(), node::ensure_key(&self.layout.node(&record.id, node))?));
+            let dir = self.layout.node(&record.id, node);
+            // The plan has said that this node starts with an empty store.
+            if self.has_lost_store(&record.id, node) {
+                for path in dir.store_records().iter().filter(|path| path.exists()) {
+                    std::fs::remove_file(path).map_err(|err| CliError::local_io("delete", path, &err))?;
+                }
+            }
+            keys.push((node.clone(), node::ensure_key(&dir)?));
         }
         let document = self.registry_client.admit(&record.id, &keys)?;
         for node in &stopped {

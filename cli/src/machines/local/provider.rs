@@ -111,7 +111,7 @@ impl Machines for LocalForestProvider {
         for node in record.present_members() {
             let dir = self.layout.node(&record.id, node);
             let mut roles = record.binaries.iter().flat_map(NodeBinaries::with_roles);
-            if !dir.path().exists() {
+            if !dir.path().exists() || self.has_lost_store(&record.id, node) {
                 drift.without_store.push(node.clone());
             } else if !self.is_agent_running(&record.id, node)
                 || roles.any(|(role, _)| !dir.binary(role).exists())

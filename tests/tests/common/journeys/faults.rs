@@ -18,7 +18,8 @@ use futures::StreamExt as _;
 use rustix::process::Signal;
 use serde_json::json;
 
-use super::agreement::{Expectation, Journey};
+use super::agreement::{Expectation, Journey, doctor_findings, remedy_line};
+use super::commands::wait_for_replicated_mqtt_feeds;
 use super::forest::JourneyForest;
 use crate::common::backup::add_large_messages;
 use crate::common::cli_host::kill_matching;
@@ -94,6 +95,21 @@ pub(super) fn consumer_stays_stuck_through_a_reload(journey: &mut Journey) {
     forest.run("status grove").assert_exit_code(4);
     forest.run("doctor grove").assert_exit_code(4);
     client.request("STREAM.DELETE.JOBS", &json!(null));
+}
+
+pub(super) fn dead_node_loses_only_its_store(journey: &mut Journey) {
+    let forest = &mut journey.forest;
+    let node = forest.leader_of(SINGLE_STREAM);
+    wait_for_replicated_mqtt_feeds(forest);
+    forest.kill(&node);
+    fs::remove_dir_all(forest.data_dir(&node)).unwrap();
+
+    let remedy = remedy_line(&doctor_findings(forest)[0]).unwrap();
+
+    assert_eq!(remedy, "node repair grove --accept-data-loss");
+    assert_eq!(forest.run("node repair grove").json()["error"]["reason"], "data_at_risk");
+    forest.run_ok(&remedy);
+    journey.probe.accept_loss_in_single_stream();
 }
 
 pub(super) fn old_disk_snapshot_rolls_a_stream_back(journey: &mut Journey) {

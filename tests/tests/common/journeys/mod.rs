@@ -208,6 +208,7 @@ journeys! {
         faults::killed_restore_leaves_a_stream_closed(3),
         faults::client_deletes_the_mqtt_consumers(3),
         faults::consumer_stays_stuck_through_a_reload(3),
+        faults::dead_node_loses_only_its_store(3),
         faults::frozen_leader_answers_late(3),
         faults::old_disk_snapshot_rolls_a_stream_back(3),
         power_loss::repair_corrects_a_consumer(3),

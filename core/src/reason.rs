@@ -416,7 +416,7 @@ reasons! {
     /// automatically.
     NimsforestNoFailover = "nimsforest_no_failover",
         "start that node again; automatic failover needs three or more nodes, so add one with `morpheus grow FOREST \
-         --nodes 1`";
+         --nodes 1` (on your own machines, with --machine USER@HOST)";
     /// NimsForest streams have only one replica although the forest has three or more nodes. A node is
     /// unreachable or has just joined.
     NimsforestUnderReplicated = "nimsforest_under_replicated",
@@ -534,8 +534,8 @@ reasons! {
          in `morpheus logs FOREST`";
     /// A stream is assigned to fewer nodes than its configured or declared number of replicas.
     StreamUnderReplicated = "stream_under_replicated",
-        "if the forest is too small, run `morpheus grow FOREST --nodes 1`; for a declared stream, run \
-         `morpheus apply -f FILE`";
+        "if the forest is too small, run `morpheus grow FOREST --nodes 1` (on your own machines, with --machine USER@HOST); \
+         for a declared stream, run `morpheus apply -f FILE`";
     /// A replica of a stream lacks messages that another one has, or has other contents.
     StreamDiverged = "stream_diverged",
         "run `morpheus stream verify FOREST --repair` before you add, remove or replace a node";

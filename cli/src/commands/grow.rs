@@ -4,10 +4,11 @@ pub(super) mod report;
 
 use clap::Args;
 use forest_core::binary::EngineKind;
-use forest_core::diagnosis::{ForestState, diagnose};
+use forest_core::diagnosis::{ForestState, Remedy, RemedyAction, diagnose};
 use forest_core::health::HealthStatus;
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
+use forest_core::spec::MachineProviderKind;
 use forest_core::time;
 use jiff::Timestamp;
 
@@ -146,6 +147,9 @@ impl GrowForestArgs {
         if load.reachable_nodes < load.total_nodes {
             load.problems.remedy = diagnosis.problems.into_iter().next().map(|problem| problem.remedy.next);
         }
+        let needs_machine = provider.kind() == Some(MachineProviderKind::Ssh);
+        let grow = Remedy::run(id.as_str(), RemedyAction::Grow { nodes: 1, needs_machine });
+        load.problems.high_load_remedy = load.cpu_high.then_some(grow.next);
         Ok(load)
     }
 

@@ -118,7 +118,8 @@ impl StatusArgs {
         }
         let details = match cx.ui.is_wide() {
             true => {
-                wide::render_tables(probes, &stream_inventory(forest.provider.http(), name, probes).await)
+                let inventory = stream_inventory(forest.provider.http(), name, probes).await;
+                wide::render_tables(probes, &inventory, state.streams)
             }
             false => String::new(),
         };

@@ -4,7 +4,10 @@ use clap::Args;
 use forest_core::diagnosis::{Problem, ProblemSubject};
 use forest_core::health::HealthStatus;
 use forest_core::reason::Reason;
-use forest_core::streams::{InventoryCompleteness, InventoryConsumer, InventoryStream, StreamInventory};
+use forest_core::streams::{
+    DataAvailability, InventoryCompleteness, InventoryConsumer, InventoryStream, StreamHealthReport,
+    StreamInventory,
+};
 use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -59,10 +62,16 @@ impl ListStreamsArgs {
         problems.retain(|problem| {
             problem.subject == ProblemSubject::Streams || problem.status == HealthStatus::Fail
         });
-        Ok(self.build_output(&inventory, &problems, cx.ui))
+        Ok(self.build_output(&inventory, examination.streams.as_ref(), &problems, cx.ui))
     }
 
-    fn build_output(&self, inventory: &StreamInventory, findings: &[Problem], ui: &Ui) -> CliCommandResult {
+    fn build_output(
+        &self,
+        inventory: &StreamInventory,
+        health: Option<&StreamHealthReport>,
+        findings: &[Problem],
+        ui: &Ui,
+    ) -> CliCommandResult {
         let wide = ui.is_wide();
         let forest = &self.forest;
         let is_listed = inventory.completeness != InventoryCompleteness::Unknown;
@@ -71,18 +80,15 @@ impl ListStreamsArgs {
             let headers =
                 [&InventoryStream::TABLE_HEADERS[..], if wide { &WIDE_HEADERS } else { &[] }].concat();
             let rows = inventory.streams.iter().map(|stream| {
-                stream
-                    .table_row()
-                    .into_iter()
-                    .chain(wide.then(|| wide_cells(stream)).into_iter().flatten())
-                    .collect()
+                let details = wide.then(|| wide_cells(stream)).into_iter().flatten();
+                with_problem(stream.table_row(), health).into_iter().chain(details).collect()
             });
             sections.push(render_table(&headers, rows));
         } else if is_listed {
             sections.push(format!("{forest} has no streams"));
         }
         let consumers = inventory.streams.iter().flat_map(|stream| {
-            stream.consumers.iter().map(|consumer| consumer.table_row(&stream.name).to_vec())
+            stream.consumers.iter().map(|consumer| with_problem(consumer.table_row(&stream.name), health))
         });
         let consumers: Vec<_> = consumers.collect();
         if self.consumers && !consumers.is_empty() {
@@ -103,6 +109,16 @@ impl ListStreamsArgs {
         )
         .with_error(problem)
     }
+}
+
+/// Puts the reason code of an object's problem in its `row`, where the state would only say that its replicas work.
+fn with_problem(mut row: [String; 9], health: Option<&StreamHealthReport>) -> Vec<String> {
+    let [name, state, ..] = &mut row;
+    let problem = health.iter().flat_map(|health| &health.problems).find(|problem| problem.afflicts(name));
+    if let Some(problem) = problem.filter(|_| state == DataAvailability::Available.label()) {
+        *state = problem.reason.to_string();
+    }
+    row.into()
 }
 
 /// The headers of [`wide_cells`].
@@ -130,14 +146,17 @@ fn describe_gaps(inventory: &StreamInventory) -> Option<String> {
 }
 
 /// Renders the streams for `status -o wide`, the least available first, followed by what could not be read.
-pub(super) fn render_overview(inventory: &StreamInventory) -> Vec<String> {
+pub(super) fn render_overview(
+    inventory: &StreamInventory,
+    health: Option<&StreamHealthReport>,
+) -> Vec<String> {
     let rows = inventory.streams_by_urgency().into_iter().map(|stream| {
-        let mut row = stream.table_row();
+        let mut row = with_problem(stream.table_row(), health);
         // A stream name can be up to 255 characters long.
         if let Some((end, _)) = stream.name.char_indices().nth(MAX_SHORT_NAME_CHARS) {
             row[0] = format!("{}…", &stream.name[..end]);
         }
-        row.to_vec()
+        row
     });
     let table = (!inventory.streams.is_empty()).then(|| render_table(&InventoryStream::TABLE_HEADERS, rows));
     table.into_iter().chain(describe_gaps(inventory)).collect()

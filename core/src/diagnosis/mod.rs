@@ -152,7 +152,14 @@ pub fn diagnose(state: &ForestState<'_>) -> Diagnosis {
 fn stream_problem(state: &ForestState<'_>, problem: &StreamProblem) -> Problem {
     // Clients choose the names of streams, which must not be displayed as commands.
     let message = problem.describe().replace('`', "'");
-    let remedy = problem.remedy(state.forest, state.needs_machine());
+    let mut remedy = problem.remedy(state.forest, state.needs_machine());
+    let is_partial = match remedy.action() {
+        Some(RemedyAction::Restore { streams, .. }) => problem.count > streams.len() as u64,
+        _ => problem.count > 1 && remedy.command.iter().all(|command| command.precondition.is_some()),
+    };
+    if is_partial {
+        remedy = remedy.followed_by("; then check again, because each of them may need a step of its own");
+    }
     Problem {
         status: problem.status,
         nodes: problem.nodes.clone(),

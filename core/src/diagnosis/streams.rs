@@ -62,6 +62,13 @@ impl StreamProblem {
         }
     }
 
+    /// Returns whether the stream, or the consumer as `STREAM > CONSUMER`, is named as having this problem.
+    #[must_use]
+    pub fn afflicts(&self, object: &str) -> bool {
+        let is_of_space = matches!(self.noun_and_predicate().0, "store" | "account");
+        !self.is_notice() && !is_of_space && self.names.iter().any(|name| name == object)
+    }
+
     fn noun_and_predicate(&self) -> (&'static str, String) {
         let (is, has) = if self.count == 1 { ("is", "has") } else { ("are", "have") };
         match self.reason.known() {

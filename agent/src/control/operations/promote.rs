@@ -146,7 +146,9 @@ fn has_lagging_replica(stream: &StreamStatus, local_node: &str) -> bool {
 
 fn too_few_nodes_fault() -> Fault {
     let message = "NimsForest cannot move to another node in a forest with fewer than three nodes";
-    Fault::new(Reason::NotSupported, message).with_remedy("add nodes with `morpheus grow FOREST --nodes 1`")
+    Fault::new(Reason::NotSupported, message).with_remedy(
+        "add nodes with `morpheus grow FOREST --nodes 1` (on your own machines, with --machine USER@HOST)",
+    )
 }
 
 /// Builds the fault for a move of NimsForest to this node that timed out.

@@ -490,7 +490,7 @@ fn not_admitted_fault(settings: &AgentSettings, accepted: &AcceptedDocument) -> 
         )
         .with_remedy("reinstall this machine before it joins a forest again"),
         Some(_) => Fault::new(Reason::Removed, format!("{node} was removed from forest {forest}"))
-            .with_remedy(format!("run `morpheus grow {forest} --nodes 1` to add a new node in its place")),
+            .with_remedy(format!("run `morpheus grow {forest} --nodes 1` (on your own machines, with --machine USER@HOST) to replace it")),
         None => {
             Fault::new(Reason::NotAdmitted, format!("forest {forest} has not admitted the key of {node}"))
         }

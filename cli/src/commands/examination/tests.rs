@@ -508,3 +508,15 @@ fn doctor_says_that_a_stream_is_offline_during_a_command() {
     let text = doctor::render(&state, &diagnose(&state), &[], false);
     assert_eq!(text, "grove: a command is running; 3 of 3 nodes up; 1 stream offline");
 }
+
+#[test]
+fn remedy_that_cures_only_some_objects_of_a_problem_says_so() {
+    let probes = [1, 2, 3].map(healthy_probe);
+    let are_partial = [Reason::StreamFull, Reason::StreamMissing, Reason::StreamDiverged].map(|reason| {
+        let health =
+            stream_health(0, vec![StreamProblem { count: 2, ..stream_problem(reason, "LOGS", &[]) }]);
+        let diagnosis = diagnose(&ForestState { streams: Some(&health), ..state(&probes) });
+        diagnosis.problems[0].remedy.next.contains("check again")
+    });
+    assert_eq!(are_partial, [true, true, false]);
+}

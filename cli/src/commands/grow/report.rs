@@ -96,8 +96,7 @@ pub fn grow_report(forest: &str, probes: &[NodeProbeResult], threshold: f64) -> 
         problems: NodeProblemDescriptions {
             unhealthy_nodes: probes.iter().filter_map(describe_unhealthy_node).collect(),
             remedy: None,
-            high_load_remedy: (cpu > threshold)
-                .then(|| format!("add a node with `morpheus grow {forest} --nodes 1`")),
+            high_load_remedy: None,
         },
     }
     .with_reasons()

@@ -1,7 +1,7 @@
 //! `status -o wide`: details of each node, and the placement of each stream.
 
 use forest_core::health::{self, JetStreamUsageReport};
-use forest_core::streams::StreamInventory;
+use forest_core::streams::{StreamHealthReport, StreamInventory};
 
 use crate::commands::streams::render_overview;
 use crate::error::CliError;
@@ -12,6 +12,7 @@ use crate::ui::table::{or_dash, render_table};
 pub(super) fn render_tables(
     probes: &[NodeProbeResult],
     streams: &Result<StreamInventory, CliError>,
+    health: Option<&StreamHealthReport>,
 ) -> String {
     let reports =
         || probes.iter().filter_map(|probe| probe.health.as_ref().ok()).map(|health| &health.report);
@@ -31,7 +32,7 @@ pub(super) fn render_tables(
     let nodes = render_table(&headers, probes.iter().map(|probe| node_row(probe, leader)));
     let mut sections = vec![nodes];
     match streams {
-        Ok(inventory) => sections.extend(render_overview(inventory)),
+        Ok(inventory) => sections.extend(render_overview(inventory, health)),
         Err(err) => sections.push(format!("streams: {}", err.message)),
     }
     sections.join("\n\n")

@@ -200,6 +200,12 @@ fn break_and_cure_declarations(forest: &mut WatchedForest) {
     for (reason, advice) in expected {
         assert!(findings[reason]["next"].as_str().unwrap().contains(advice), "{reason}");
     }
+    let list =
+        String::from_utf8(cli.raw_command(&["stream", "list", "grove"]).output().unwrap().stdout).unwrap();
+    assert!(
+        list.lines().any(|row| row.starts_with("MISTYPED ") && row.contains(" origin_missing ")),
+        "{list}"
+    );
     assert_eq!(http::get(forest.agent, "/readyz").unwrap().code, 200);
     cli.assert_engines_not_restarted(&engines);
 

@@ -12,6 +12,7 @@ use crate::error::CliError;
 use crate::execute::Executor;
 use crate::machines::discovery::LocatedForest;
 use crate::plan::Operation;
+use crate::plan::task::Task;
 use crate::sanitize;
 use crate::transport::probe::NodeProbeResult;
 use crate::ui::Ui;
@@ -48,8 +49,8 @@ pub(crate) async fn acknowledge_losses(forest: &LocatedForest<'_>, ui: &Ui) -> R
 }
 
 impl Executor<'_> {
-    /// Returns the streams that the accepted plan lists as lost, if `operation` gives up stores. Those that have already
-    /// lost messages are left out, because the plan did not name that loss.
+    /// Returns the streams that the accepted plan lists as lost or to be rebuilt, if `operation` gives up data. Those that
+    /// have already lost messages are left out, because the plan did not name that loss.
     pub(super) async fn losses_accepted_for(&self, operation: &Operation) -> Vec<String> {
         let gives_up_stores = match operation {
             Operation::StartNodes(start) => !start.emptied.is_empty(),
@@ -58,7 +59,10 @@ impl Executor<'_> {
         let lost = self.announced.effects.iter().filter(|effect| {
             gives_up_stores && effect.kind == DataEffectKind::Lost && effect.consumer.is_none()
         });
-        let mut streams: Vec<String> = lost.map(|effect| effect.stream.clone()).collect();
+        let mut streams: Vec<String> = match operation {
+            Operation::Task(Task::RepairReplicas(all)) if self.options.safety.accept_data_loss => all.clone(),
+            _ => lost.map(|effect| effect.stream.clone()).collect(),
+        };
         if !streams.is_empty() {
             let probes = self.forest.provider.http().probe_all(&self.forest.nodes.targets).await;
             streams.retain(|stream| !reports_rollback_of(stream, &probes));

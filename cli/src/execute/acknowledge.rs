@@ -5,7 +5,7 @@ use std::time::Duration;
 use forest_core::health::GateState;
 use forest_core::reason::Reason;
 use forest_core::signed_document::AcknowledgedLoss;
-use forest_core::streams::DataEffectKind;
+use forest_core::streams::{DataEffectKind, StreamProblem};
 use jiff::Timestamp;
 
 use crate::error::CliError;
@@ -86,23 +86,19 @@ impl Executor<'_> {
 }
 
 fn reports_rollback_of(stream: &String, probes: &[NodeProbeResult]) -> bool {
-    let reports = probes
-        .iter()
-        .filter_map(|probe| probe.health.as_ref().ok()?.report.jetstream.as_ref()?.stream_health.as_ref());
-    let mut problems = reports.flat_map(|streams| &streams.problems);
-    problems.any(|problem| {
-        problem.reason.known() == Some(Reason::StreamRolledBack) && problem.names.contains(stream)
-    })
+    probes.iter().filter_map(reported_rollback).any(|problem| problem.names.contains(stream))
+}
+
+fn reported_rollback(probe: &NodeProbeResult) -> Option<&StreamProblem> {
+    let streams = probe.observation().report()?.jetstream.as_ref()?.stream_health.as_ref()?;
+    streams.problems.iter().find(|problem| problem.reason.known() == Some(Reason::StreamRolledBack))
 }
 
 /// Returns the distinct losses that the nodes report, each with its description.
 fn reported_losses(probes: &[NodeProbeResult]) -> Vec<(AcknowledgedLoss, String)> {
-    let mut losses = Vec::new();
+    let rollbacks = probes.iter().filter_map(reported_rollback);
+    let mut losses = Vec::from_iter(rollbacks.map(|lost| (AcknowledgedLoss::Messages, lost.describe())));
     for health in probes.iter().filter_map(|probe| probe.health.as_ref().ok()) {
-        let streams = health.report.jetstream.iter().filter_map(|usage| usage.stream_health.as_ref());
-        let mut problems = streams.flat_map(|streams| &streams.problems);
-        let rollback = problems.find(|problem| problem.reason.known() == Some(Reason::StreamRolledBack));
-        losses.extend(rollback.map(|problem| (AcknowledgedLoss::Messages, problem.describe())));
         if health.report.gate == Some(GateState::Failed) {
             let description = format!("a change has damaged replicas on {}", health.report.node_id);
             losses.push((AcknowledgedLoss::Replicas, description));

@@ -1,6 +1,6 @@
 //! Fetches the stream inventory and the stream problems from a forest's agents.
 
-use forest_core::health::{HealthReport, HealthStatus};
+use forest_core::health::HealthStatus;
 use forest_core::reason::Reason;
 use forest_core::rpc::ListStreams;
 use forest_core::streams::{InventoryCompleteness, StreamHealthReport, StreamInventory};
@@ -14,13 +14,10 @@ use crate::ui::Ui;
 /// Number of nodes that are asked for the inventory. A second one helps if the first is cut off from the quorum.
 const MAX_INVENTORY_ATTEMPTS: usize = 2;
 
-fn reports(probes: &[NodeProbeResult]) -> impl Iterator<Item = &HealthReport> {
-    probes.iter().filter_map(|probe| probe.health.as_ref().ok()).map(|health| &health.report)
-}
-
 /// Returns the stream health in the nodes' health reports.
 pub(crate) fn reported_stream_health(probes: &[NodeProbeResult]) -> Option<StreamHealthReport> {
-    StreamHealthReport::select(reports(probes)).map(|(_, health)| health.clone())
+    let reports = probes.iter().filter_map(|probe| probe.observation().report());
+    StreamHealthReport::select(reports).map(|(_, health)| health.clone())
 }
 
 /// Returns the stream health in an inventory that starts after this call. If no agent provides one, it returns the
@@ -32,7 +29,7 @@ pub(crate) async fn fresh_stream_health(
     let requests = probes.iter().filter(|probe| probe.health.is_ok()).map(|probe| async move {
         match http.stream_health(&probe.target).await? {
             // Only a second inventory tells the start of a problem from ordinary traffic.
-            Some(health) if health.is_conclusive() && !health.unconfirmed.is_empty() => {
+            Some(health) if !health.settling && !health.unconfirmed.is_empty() => {
                 http.stream_health(&probe.target).await
             }
             health => Ok(health),

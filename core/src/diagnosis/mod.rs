@@ -129,7 +129,7 @@ pub fn diagnose(state: &ForestState<'_>) -> Diagnosis {
         Some(health) => {
             // The inventory can be the first to miss a node that has just died, and the last to miss one that is back.
             let down = state.nodes.iter().filter(|node| state.is_down(node)).count() as u64;
-            reflects_outages(state, health) && health.unread_nodes <= down && health.is_conclusive()
+            reflects_outages(state, health) && health.unread_nodes <= down && !health.settling
         }
         None => state.reports().all(|report| report.jetstream.is_none()),
     };

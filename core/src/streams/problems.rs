@@ -174,12 +174,6 @@ impl StreamHealthReport {
         (Reason::StreamNotFaultTolerant, HealthStatus::Pass),
     ];
 
-    /// Returns whether nothing has been sighted that is likely to become a problem.
-    #[must_use]
-    pub fn is_conclusive(&self) -> bool {
-        !self.settling
-    }
-
     /// Returns a key by which the best informed of several nodes' reports is the greatest. A node that is cut off sees
     /// less of the forest, and one that has just started has not confirmed any problem yet. One whose own disk went back
     /// does not know of the rollback.
@@ -274,8 +268,8 @@ impl StreamProblemTracker {
             matches!(seen.reason, Reason::StreamOffline | Reason::StreamLeaderless | Reason::StreamUnreadable)
                 && (!inventory.unread_nodes.is_empty() || self.first_sighting(seen, inputs, now).time < now)
         });
-        let streams_without_leader = to_u64(leaderless.clone().count());
-        let streams_offline = to_u64(leaderless.filter(|seen| seen.reason == Reason::StreamOffline).count());
+        let streams_without_leader = leaderless.clone().count() as u64;
+        let streams_offline = leaderless.filter(|seen| seen.reason == Reason::StreamOffline).count() as u64;
         self.first_seen =
             sightings.iter().map(|seen| (seen.key.clone(), self.first_sighting(seen, inputs, now))).collect();
         let (confirmed, unconfirmed): (Vec<_>, Vec<_>) =
@@ -294,7 +288,7 @@ impl StreamProblemTracker {
             Some(StreamProblem {
                 reason: reason.into(),
                 status,
-                count: to_u64(group.len()),
+                count: group.len() as u64,
                 facts: inputs.complete_facts(first.facts.clone(), &names),
                 names: names.into_iter().take(MAX_NAMES).cloned().collect(),
                 nodes: nodes.into_iter().cloned().collect(),
@@ -307,13 +301,13 @@ impl StreamProblemTracker {
         StreamHealthReport {
             streams_without_leader,
             streams_offline,
-            unread_nodes: to_u64(inventory.unread_nodes.len()),
+            unread_nodes: inventory.unread_nodes.len() as u64,
             completeness: inventory.completeness,
-            replicas_behind: to_u64(replicas.filter(|replica| replica.state == ReplicaState::Behind).count()),
+            replicas_behind: replicas.filter(|replica| replica.state == ReplicaState::Behind).count() as u64,
             problems: problems.collect(),
             unconfirmed: unconfirmed_reasons.into_iter().map(Into::into).collect(),
             // A slow application keeps its consumer at the limit for many inventories.
-            settling: unconfirmed.iter().any(|seen| {
+            settling: unconfirmed.iter().filter(|seen| !seen.is_being_created(inputs.time)).any(|seen| {
                 let first = self.first_seen[&seen.key];
                 Some(first.time) <= self.started_at || first.count > 1 && seen.reason != Reason::ConsumerStuck
             }),
@@ -327,8 +321,10 @@ impl StreamProblemTracker {
         inputs: &StreamHealthInputs<'_>,
         now: Instant,
     ) -> FirstSighting {
+        // An object that no server ran had no creation time, but cannot have been created after it was sighted.
+        let is_same = |first: &FirstSighting, new| first.created.map_or(new <= first.since, |old| old == new);
         let mut first = match self.first_seen.get(&seen.key) {
-            Some(first) if first.created.zip(seen.created).is_none_or(|(old, new)| old == new) => *first,
+            Some(first) if seen.created.is_none_or(|new| is_same(first, new)) => *first,
             _ => FirstSighting {
                 time: now,
                 since: round_to_seconds(inputs.time),
@@ -405,8 +401,4 @@ fn grace_period(reason: Reason) -> Duration {
         Reason::ConsumerStuck => STUCK_CONSUMER_GRACE_PERIOD,
         _ => STREAM_GRACE_PERIOD,
     }
-}
-
-fn to_u64(count: usize) -> u64 {
-    u64::try_from(count).unwrap_or(u64::MAX)
 }

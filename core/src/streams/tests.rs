@@ -283,7 +283,7 @@ fn consumer_that_is_at_its_limit_when_the_agent_starts_is_in_doubt_until_it_adva
     tracker.observe(&unlisted, &inputs, start);
     let are_conclusive = [(2, 1), (4, 1), (6, 2), (8, 2)].map(|(seconds, position)| {
         let inventory = single_server(orders_with_blocked_consumer(position));
-        tracker.observe(&inventory, &inputs, start + Duration::from_secs(seconds)).is_conclusive()
+        !tracker.observe(&inventory, &inputs, start + Duration::from_secs(seconds)).settling
     });
     assert_eq!(are_conclusive, [false, false, true, true]);
 }
@@ -431,6 +431,24 @@ fn stream_that_is_recreated_between_inventories_never_has_a_lasting_problem() {
 }
 
 #[test]
+fn new_stream_gets_time_for_its_election_although_its_predecessor_was_sighted_while_it_was_deleted() {
+    let absent = StreamInventory::build(&responses(&[("n1", None)], &[]), &listed(&[]));
+    let mut stream = orders(1, "", &[]);
+    stream["created"] = json!("1970-01-01T00:00:19Z");
+    let electing = single_server(stream);
+    let mut tracker = StreamProblemTracker::default();
+    let start = Instant::now();
+    let reports =
+        [(0, &absent), (20, &electing), (21, &electing), (30, &electing)].map(|(seconds, inventory)| {
+            let elapsed = Duration::from_secs(seconds);
+            let inputs = StreamHealthInputs { time: Timestamp::UNIX_EPOCH + elapsed, ..<_>::default() };
+            let health = tracker.observe(inventory, &inputs, start + elapsed);
+            (health.problems.len(), health.settling)
+        });
+    assert_eq!(reports[1..], [(0, false), (0, false), (1, false)]);
+}
+
+#[test]
 fn a_few_slow_inventories_do_not_prove_that_a_stream_has_failed_to_load() {
     let absent = StreamInventory::build(&responses(&[("n1", None)], &[]), &listed(&[]));
     let mut tracker = StreamProblemTracker::default();
@@ -574,7 +592,7 @@ fn running_command_delays_a_new_difference_from_the_spec_but_hides_no_reported_o
         });
     assert_eq!(reports.each_ref().map(|report| report.problems.len()), [0, 0, 0, 1, 1]);
     assert_eq!(reports.each_ref().map(|report| report.unconfirmed.len()), [1, 1, 1, 0, 0]);
-    assert_eq!(reports.each_ref().map(StreamHealthReport::is_conclusive), [false, false, false, true, true]);
+    assert_eq!(reports.each_ref().map(|report| !report.settling), [false, false, false, true, true]);
 }
 
 #[test]

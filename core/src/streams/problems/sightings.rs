@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use jiff::Timestamp;
 
-use super::{RemedyFacts, StreamHealthInputs, limits, origins};
+use super::{RemedyFacts, STREAM_GRACE_PERIOD, StreamHealthInputs, StreamProblem, limits, origins};
 use crate::account::qualify;
 use crate::reason::Reason;
 use crate::streams::{
@@ -82,6 +82,12 @@ impl ProblemSighting {
                     | Reason::OriginFailing
                     | Reason::OriginSilent
             )
+    }
+
+    /// Returns whether the object is so new at `now` that its replicas may still be starting.
+    pub(super) fn is_being_created(&self, now: Timestamp) -> bool {
+        let is_new = |created| now.duration_since(created).unsigned_abs() < STREAM_GRACE_PERIOD;
+        StreamProblem::NOT_RUNNING_REASONS.contains(&self.reason) && self.created.is_some_and(is_new)
     }
 
     fn of_group(self, replication: &ReplicationState) -> Self {

@@ -168,9 +168,9 @@ impl StatusView<'_> {
         };
         let overview = format!("{name}: {verdict}\n{}\n{}", diagnosis.headline(), self.render_nodes());
         let share = report.share.host.as_ref().map(|host| format!("share: built in, kept by {host}"));
-        let facts = [connection_summary(probes), sync::summary(probes), encryption_summary(probes), share];
+        let facts = [connection_summary(state), sync::summary(probes), encryption_summary(state), share];
         notes.extend(
-            probes.iter().filter_map(|probe| format_recent_crash(probe, name)).chain(collect_notes(probes)),
+            probes.iter().filter_map(|probe| format_recent_crash(probe, name)).chain(collect_notes(state)),
         );
         let mut paragraphs = vec![overview, details];
         paragraphs.extend(render_problems(&diagnosis.problems, state.now, with_symptoms));
@@ -237,9 +237,8 @@ fn format_recent_crash(probe: &NodeProbeResult, forest: &str) -> Option<String> 
 }
 
 /// Returns a line with the number of clients that the agents report, or `None` if they report none.
-fn connection_summary(probes: &[NodeProbeResult]) -> Option<String> {
-    let loads =
-        || probes.iter().filter_map(|probe| probe.health.as_ref().ok()).map(|health| health.report.load);
+fn connection_summary(state: &ForestState<'_>) -> Option<String> {
+    let loads = || state.reports().map(|report| report.load);
     let total = loads().filter_map(|load| load.connections).fold(0, u64::saturating_add);
     let external = loads().filter_map(|load| load.external_connections).fold(0, u64::saturating_add);
     (total > 0).then(|| format!("client connections: {total} ({external} external)"))
@@ -247,10 +246,9 @@ fn connection_summary(probes: &[NodeProbeResult]) -> Option<String> {
 
 /// Returns a line with the CA and the shortest remaining certificate lifetime of the nodes that encrypt their routes.
 /// Returns `None` if no node does, or if one of them reports no certificate.
-fn encryption_summary(probes: &[NodeProbeResult]) -> Option<String> {
-    let reports = probes.iter().filter_map(|probe| probe.health.as_ref().ok()).map(|health| &health.report);
-    let certificates: Option<Vec<_>> =
-        reports.filter(|report| report.routes_encrypted).map(|report| report.certificate.as_ref()).collect();
+fn encryption_summary(state: &ForestState<'_>) -> Option<String> {
+    let encrypting = state.reports().filter(|report| report.routes_encrypted);
+    let certificates: Option<Vec<_>> = encrypting.map(|report| report.certificate.as_ref()).collect();
     let earliest = certificates?.into_iter().min_by_key(|certificate| certificate.not_after.clone())?;
     let expires_at: Timestamp = earliest.not_after.parse().ok()?;
     let days = expires_at.duration_since(Timestamp::now()).as_hours() / 24;
@@ -261,11 +259,10 @@ fn encryption_summary(probes: &[NodeProbeResult]) -> Option<String> {
 }
 
 /// Returns the informational notes of all nodes, without duplicates.
-fn collect_notes(probes: &[NodeProbeResult]) -> BTreeSet<String> {
-    let reports = probes.iter().filter_map(|probe| probe.health.as_ref().ok()).map(|health| &health.report);
+fn collect_notes(state: &ForestState<'_>) -> BTreeSet<String> {
     let describe = |note: &InformationalHealthNotice| {
         let remedy = note.reason.known().map(|reason| format!("; {}", reason.remedy()));
         sanitize::line(&format!("{}{}", note.output, remedy.unwrap_or_default()))
     };
-    reports.flat_map(|report| &report.notes).map(describe).collect()
+    state.reports().flat_map(|report| &report.notes).map(describe).collect()
 }

@@ -35,6 +35,7 @@ pub use state::{ForestState, MachineState, NodeObservation, NodeState};
 
 use crate::health::{HealthCheckName, HealthReport, HealthStatus};
 use crate::reason::Reason;
+use crate::sanitize;
 use crate::streams::{InventoryCompleteness, StreamHealthReport, StreamProblem, format_count};
 
 /// Time that the forest may need to show the outcome of a recent event. It covers an election, and the grace period of a
@@ -160,7 +161,12 @@ fn stream_problem(state: &ForestState<'_>, problem: &StreamProblem) -> Problem {
     if is_partial {
         remedy = remedy.followed_by("; then check again, because each of them may need a step of its own");
     }
+    // The message has room for only the first names.
+    let others = problem.names.iter().skip(streams::MAX_DESCRIBED_NAMES);
+    let others = others.map(|name| sanitize::line(&format!("{name} is affected too")).replace('`', "'"));
+    let to_symptom = |message| Symptom { reason: problem.reason.clone(), nodes: Vec::new(), message };
     Problem {
+        symptoms: others.map(to_symptom).collect(),
         status: problem.status,
         nodes: problem.nodes.clone(),
         suspects: problem.nodes.clone(),
@@ -239,9 +245,8 @@ const ALL_STREAMS_AVAILABLE: &str = "all streams available";
 
 /// The streams are called available only if an inventory that reflects the outages shows that.
 fn summarize_streams(state: &ForestState<'_>) -> String {
-    const UNKNOWN: &str = "stream availability unknown";
     let Some(health) = state.streams.filter(|health| reflects_outages(state, health)) else {
-        return UNKNOWN.to_owned();
+        return "stream availability unknown".to_owned();
     };
     if let Some(failure) = health.problems.iter().find(|problem| problem.status == HealthStatus::Fail) {
         let mut failure = failure.clone();

@@ -7,7 +7,7 @@ use crate::streams::{HUMUS, RIVER, RemedyFacts, StreamProblem, format_count};
 use crate::suggested_command::{adapt_to_account, fill_placeholder};
 
 /// Maximum number of names in a description.
-const MAX_DESCRIBED_NAMES: usize = 3;
+pub(super) const MAX_DESCRIBED_NAMES: usize = 3;
 
 impl StreamProblem {
     /// Returns the problem of the nodes whose stores are on a disk that is low on space. Each node measures its own.

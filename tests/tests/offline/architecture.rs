@@ -65,7 +65,7 @@ const CALLS_OUTSIDE_STORES: &[(&str, &[&str])] = &[
     ("service_user.rs", &["PASSWD_PATH"]),
     ("steps/secrets.rs", &["BootstrapConsent"]),
     ("steps/local_files.rs", &["fs::read(&self.path)", "fs::create_dir_all(parent)"]),
-    ("backup/temp_server.rs", &["File::create(&log)", "File::open(&self.log)"]),
+    ("backup/temp_server.rs", &["fs::Permissions"]),
 ];
 
 #[test]

@@ -1,7 +1,5 @@
 //! Gives snapshots and restores the servers that they need: the node's own, or a temporary one.
 
-use std::io;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,13 +11,14 @@ use forest_jetstream::monitor::MonitoringClient;
 use forest_jetstream::snapshot::restore::{self, PreparedRestore};
 use forest_jetstream::snapshot::{self, ProgressCallback, SnapshotSource, StreamBackupRecord};
 
-use super::temp_server::TempNatsServer;
+use super::temp_server::{TempNatsServer, TempServerOptions};
 use crate::agent_client::{AgentClusterObserver, local_address};
 use crate::config::AgentSettings;
 use crate::fault::Fault;
-use crate::host::engine_dir::EngineOwnedDir;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The only account of the server on which a backup is verified.
+const VERIFY_ACCOUNT: &str = "verify";
 
 /// Connects to the node's own server with a client that reaches the accounts in `logins` too, or fails with `reason`.
 pub async fn connect(
@@ -60,21 +59,10 @@ pub async fn verify_snapshots(
     source: &dyn SnapshotSource,
     progress: ProgressCallback<'_>,
 ) -> Result<Vec<SnapshotVerification>, Fault> {
-    let dir_fault = |err: io::Error| {
-        Fault::new(
-            Reason::DataDir,
-            format!("failed to create a directory in {}: {err}", scratch_dir.display()),
-        )
-    };
-    let private = std::fs::Permissions::from_mode(0o700);
-    let dir = tempfile::Builder::new()
-        .prefix("backup-verify-")
-        .permissions(private)
-        .tempdir_in(scratch_dir)
-        .map_err(dir_fault)?;
-    let server =
-        TempNatsServer::start(server_binary, EngineOwnedDir::open(dir.path()).map_err(dir_fault)?).await?;
-    let nats = server.connect().await?;
-    let results = snapshot::verify_snapshots(&nats, dir.path(), records, source, progress).await;
+    let mut options = TempServerOptions::default();
+    options.accounts.insert(VERIFY_ACCOUNT.to_owned(), "enabled".into());
+    let server = TempNatsServer::start(server_binary, scratch_dir, options).await?;
+    let nats = server.connect(VERIFY_ACCOUNT).await?;
+    let results = snapshot::verify_snapshots(&nats, server.store_dir(), records, source, progress).await;
     results.map_err(|err| server.fault_with_log_tail(&format!("the temporary server failed: {err}")))
 }

@@ -6,7 +6,7 @@ pub mod create;
 pub mod data;
 mod pipeline;
 pub mod source;
-mod temp_server;
+pub mod temp_server;
 
 use std::io;
 use std::path::Path;

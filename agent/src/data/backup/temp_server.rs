@@ -1,93 +1,125 @@
-//! A temporary standalone nats-server, into which a backup is restored to verify it. It listens only on loopback, on a
-//! port chosen by the kernel, and requires a random password.
+//! A temporary standalone nats-server, on which a backup is verified or a change to the streams is rehearsed. It listens only
+//! on loopback, on a port chosen by the kernel, and requires a random password. It has no routes and no leaf nodes, so a
+//! stream on it cannot reach a real one.
 
-use std::fs::File;
+use std::fs::Permissions;
 use std::io::{self, Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr};
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::process::CommandExt as _;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use forest_core::reason::Reason;
 use forest_core::secret::Secret;
+use forest_core::server_config::render_entry;
 use forest_core::wait::Poller;
 use forest_jetstream::client::NatsClient;
 use serde::Deserialize;
+use serde_json::{Map, Value, json};
+use tempfile::TempDir;
 
 use crate::fault::Fault;
-use crate::host::engine_dir::EngineOwnedDir;
-use crate::servers::engine::nats_config::quote;
+use crate::host::engine_dir::{EngineOwnedDir, FileOwner};
+use crate::servers::engine::nats_server::spawn_fault;
 
-const CONFIG_FILE_NAME: &str = "backup-verify.conf";
-/// The name of the only account, and of its user.
-const ACCOUNT: &str = "verify";
+const CONFIG_FILE_NAME: &str = "temporary.conf";
+const LOG_FILE_NAME: &str = "server.log";
 /// Number of bytes of the server's log that are read.
 const MAX_LOG_BYTES: u64 = 64 << 20;
-const START_TIMEOUT: Duration = Duration::from_secs(600);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// An effectively unlimited storage limit, so that the server accepts the reservation of any stream.
 const UNLIMITED_STORAGE_BYTES: u64 = 1 << 60;
 
-/// A running temporary server. Dropping it kills the server.
+/// All that a caller can configure.
+#[derive(Debug, Default)]
+pub struct TempServerOptions {
+    /// The `jetstream` option of each account, by name.
+    pub accounts: Map<String, Value>,
+    /// The server's `jetstream.limits`.
+    pub limits: Map<String, Value>,
+    /// The user that runs the server, or `None` for the caller's own.
+    pub user: Option<FileOwner>,
+}
+
+/// A running temporary server. Dropping it kills the server and removes its directory.
 #[derive(Debug)]
 pub struct TempNatsServer {
     child: Child,
-    log: PathBuf,
     /// The server's `store_dir`, which also holds its configuration and its ports file.
     dir: EngineOwnedDir,
     addr: SocketAddr,
     password: Secret,
+    temp_dir: TempDir,
 }
 
 impl TempNatsServer {
-    /// Starts `binary` in the empty directory `dir`, which only the caller's user can write, and waits until it listens.
+    /// Starts `binary` in a new private directory within `parent`, and waits until it listens.
     ///
     /// # Errors
-    /// Fails with `engine_missing` or `engine_not_executable` if the binary cannot be run, with `data_dir` if the
-    /// directory cannot be prepared, and with `state_dir` if the log cannot be created. Fails with `engine_store` and the
-    /// last log lines if the server does not start listening.
-    pub async fn start(binary: &Path, dir: EngineOwnedDir) -> Result<Self, Fault> {
+    /// Fails with `engine_missing` or `engine_not_executable` if the binary cannot be run, and with `data_dir` if the
+    /// directory cannot be prepared. Fails with `engine_store` and the last log lines if the server does not start listening.
+    pub async fn start(binary: &Path, parent: &Path, options: TempServerOptions) -> Result<Self, Fault> {
         let password = Secret::generate();
-        let config = render_config(&password, dir.untrusted_path());
-        dir.create_file(CONFIG_FILE_NAME).and_then(|mut file| file.write_all(config.as_bytes())).map_err(
-            |err| {
-                Fault::new(
-                    Reason::DataDir,
-                    format!("failed to prepare {}: {err}", dir.untrusted_path().display()),
-                )
-            },
-        )?;
-        let log = dir.untrusted_path().join("server.log");
-        let log_file = File::create(&log).map_err(|err| {
-            Fault::new(Reason::StateDir, format!("failed to create {}: {err}", log.display()))
+        let prepare = || -> io::Result<_> {
+            let temp_dir = tempfile::Builder::new()
+                .prefix("forest-server-")
+                .permissions(Permissions::from_mode(0o700))
+                .tempdir_in(parent)?;
+            let dir = EngineOwnedDir::open(temp_dir.path())?;
+            dir.create_file(CONFIG_FILE_NAME)?.write_all(render_config(&options, &password).as_bytes())?;
+            let log = dir.create_file(LOG_FILE_NAME)?;
+            options.user.iter().try_for_each(|user| dir.chown_tree(*user, 0))?;
+            Ok((temp_dir, dir, log))
+        };
+        let (temp_dir, dir, log) = prepare().map_err(|err| {
+            Fault::new(
+                Reason::DataDir,
+                format!("failed to prepare a directory in {}: {err}", parent.display()),
+            )
         })?;
         let mut command = Command::new(binary);
-        command.arg("-c").arg(dir.untrusted_path().join(CONFIG_FILE_NAME)).env_clear().current_dir("/");
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log_file);
+        command
+            .arg("-c")
+            .arg(temp_dir.path().join(CONFIG_FILE_NAME))
+            .env_clear()
+            .current_dir(temp_dir.path());
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
+        if let Some(user) = options.user {
+            command.gid(user.gid).uid(user.uid);
+        }
         let child = command.spawn().map_err(|err| spawn_fault(binary, &err))?;
         let addr = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-        let mut server = Self { child, log, dir, addr, password };
+        let mut server = Self { child, dir, addr, password, temp_dir };
         server.addr = server.wait_until_listening().await?;
         Ok(server)
     }
 
-    /// Connects to the server.
+    /// Returns the server's `store_dir`.
+    pub fn store_dir(&self) -> &Path {
+        self.temp_dir.path()
+    }
+
+    /// Connects to an `account` of the server.
     ///
     /// # Errors
     /// Fails with `engine_store` and the last log lines if the server does not accept the connection.
-    pub async fn connect(&self) -> Result<NatsClient, Fault> {
-        NatsClient::connect_with_password(self.addr, ACCOUNT, &self.password, CONNECT_TIMEOUT).await.map_err(
-            |err| {
-                self.fault_with_log_tail(&format!("the temporary server did not accept a connection: {err}"))
-            },
-        )
+    pub async fn connect(&self, account: &str) -> Result<NatsClient, Fault> {
+        let nats =
+            NatsClient::connect_with_password(self.addr, account, &self.password, CONNECT_TIMEOUT).await;
+        nats.map_err(|err| {
+            self.fault_with_log_tail(&format!("the temporary server did not accept a connection: {err}"))
+        })
     }
 
     fn read_log(&self) -> String {
         let mut bytes = Vec::new();
         // The lines that could be read are still useful.
-        let _ = File::open(&self.log).and_then(|log| log.take(MAX_LOG_BYTES).read_to_end(&mut bytes));
+        let _ =
+            self.dir.open_file(LOG_FILE_NAME).and_then(|log| log.take(MAX_LOG_BYTES).read_to_end(&mut bytes));
         String::from_utf8_lossy(&bytes).into_owned()
     }
 
@@ -107,10 +139,7 @@ impl TempNatsServer {
         let poller = Poller::new(START_TIMEOUT, POLL_INTERVAL);
         loop {
             if let Ok(Some(status)) = self.child.try_wait() {
-                return Err(self.fault_with_log_tail(&format!(
-                    "the temporary server exited with {}",
-                    describe_exit(status)
-                )));
+                return Err(self.fault_with_log_tail(&format!("the temporary server ended ({status})")));
             }
             let text = self.read_ports_file();
             let parsed: Option<NatsServerPortsFile> =
@@ -133,7 +162,7 @@ impl TempNatsServer {
         let text = self.read_log();
         let tail: Vec<&str> = text.lines().rev().take(3).collect();
         let tail: Vec<&str> = tail.into_iter().rev().collect();
-        let message = format!("{problem}; last lines of {}: {}", self.log.display(), tail.join(" / "));
+        let message = format!("{problem}; last lines of its log: {}", tail.join(" / "));
         Fault::new(Reason::EngineStore, message)
     }
 }
@@ -147,26 +176,20 @@ impl Drop for TempNatsServer {
     }
 }
 
-fn spawn_fault(binary: &Path, err: &io::Error) -> Fault {
-    let missing = err.kind() == io::ErrorKind::NotFound;
-    let reason = if missing { Reason::EngineMissing } else { Reason::EngineNotExecutable };
-    Fault::new(reason, format!("failed to run {}: {err}", binary.display()))
-}
-
-fn describe_exit(status: ExitStatus) -> String {
-    status.code().map_or_else(|| status.to_string(), |code| format!("code {code}"))
-}
-
-fn render_config(password: &Secret, store: &Path) -> String {
-    use std::os::unix::ffi::OsStrExt as _;
-    let password = quote(password.expose().as_bytes());
+/// The paths are relative to the server's working directory.
+fn render_config(options: &TempServerOptions, password: &Secret) -> String {
+    let accounts = options.accounts.iter().map(|(name, jetstream)| {
+        (name, json!({"jetstream": jetstream, "users": [{"user": name, "password": password.expose()}]}))
+    });
+    let jetstream = json!({
+        "store_dir": ".",
+        "max_memory_store": UNLIMITED_STORAGE_BYTES,
+        "max_file_store": UNLIMITED_STORAGE_BYTES,
+        "limits": options.limits,
+    });
     format!(
-        "# written by forest-agent\nserver_name: backup-verify\nmax_payload: 64MB\n\
-         listen: \"{listen}:-1\"\nports_file_dir: {store}\n\
-         accounts {{ {ACCOUNT}: {{ jetstream: enabled, users: [{{ user: {ACCOUNT}, password: {password} }}] }} }}\n\
-         jetstream {{ store_dir: {store}, \
-         max_memory_store: {UNLIMITED_STORAGE_BYTES}, max_file_store: {UNLIMITED_STORAGE_BYTES} }}\n",
-        listen = Ipv4Addr::LOCALHOST,
-        store = quote(store.as_os_str().as_bytes()),
+        "max_payload: 64MB\nlisten: \"127.0.0.1:-1\"\nports_file_dir: \".\"\n{}\n{}\n",
+        render_entry("accounts", &accounts.collect()),
+        render_entry("jetstream", &jetstream),
     )
 }

@@ -147,7 +147,8 @@ pub async fn check_config(command: &ChildCommand, path: &Path) -> Result<(), Fau
     rejected(format!("{} rejected the config {}: {stderr}", binary.display(), path.display()))
 }
 
-fn spawn_fault(binary: &Path, err: &io::Error) -> Fault {
+/// Describes the failure to start `binary`.
+pub fn spawn_fault(binary: &Path, err: &io::Error) -> Fault {
     let reason = match err.kind() {
         io::ErrorKind::NotFound => Reason::EngineMissing,
         _ => Reason::EngineNotExecutable,

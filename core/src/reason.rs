@@ -367,9 +367,9 @@ reasons! {
         "see the plan with --dry-run; remove the cause, or pass --accept-data-loss to accept the listed losses";
     /// A new limit is below what existing streams or consumers need.
     LimitTooLow = "limit_too_low", "raise the limit in the spec, or first change or delete what exceeds it";
-    /// A declared stream or consumer differs from the existing one in a way that cannot be changed.
+    /// A declared stream or consumer is invalid, finds no room, or differs from the existing one in a fixed field.
     DeclarationRefused = "declaration_refused",
-        "keep the current value, which `morpheus export FOREST --streams` shows, or declare another name";
+        "correct the spec, and apply it again; `morpheus export FOREST --streams` shows the current values";
     /// A declared stream or consumer could not be read, created, changed or reached.
     DeclarationFailed = "declaration_failed", "correct the spec or check `morpheus stream list FOREST`, then apply it again";
     /// `apply --check` found that the forest differs from the spec.

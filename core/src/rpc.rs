@@ -39,7 +39,7 @@ use crate::output::{
 use crate::server_config::CheckOptionsOutput;
 use crate::signed_document::{SignedDocumentVersion, SignedForestDocument};
 use crate::spec::ForestSpec;
-use crate::streams::declared::DeclarationPlan;
+use crate::streams::declared::{DeclarationPlan, DeclarationRefusal};
 use crate::streams::restore::{RestorePlan, RestoreReport, SnapshotVerification, TransferProgress};
 use crate::streams::sequence_gap::SequenceGap;
 use crate::streams::verification::VerificationReport;
@@ -136,8 +136,8 @@ agent_requests! {
     "rebalance/1": Rebalance -> BalancePlan,
     "verify_streams/1": VerifyStreams -> VerificationReport,
     "close_sequence_gap/1": CloseSequenceGap -> Option<SequenceGap>,
-    "plan_declarations/1": PlanDeclarations -> DeclarationPlan,
-    "apply_declarations/1": ApplyDeclarations -> (),
+    "plan_declarations/2": PlanDeclarations -> DeclarationPlan,
+    "apply_declarations/2": ApplyDeclarations -> Vec<DeclarationRefusal>,
     "await_declared_streams/1": AwaitDeclaredStreams -> (),
     "export_declarations/1": ExportDeclarations -> ForestSpec,
     "check_bucket/1": CheckBucket -> Option<StoragePermissions>,

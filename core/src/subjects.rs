@@ -28,6 +28,12 @@ pub fn subject_covers(outer: &str, inner: &str) -> bool {
     }
 }
 
+/// Returns whether each of the `inner` subjects is [covered](subject_covers) by one of the `outer` ones.
+#[must_use]
+pub fn all_covered(inner: &[&str], outer: &[&str]) -> bool {
+    inner.iter().all(|inner| outer.iter().any(|outer| subject_covers(outer, inner)))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

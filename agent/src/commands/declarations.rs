@@ -1,43 +1,47 @@
 //! The requests with which morpheus compares the declared streams with the servers, and changes them. They run on a node,
 //! because only the agent can log in to every account.
 
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::Arc;
-use std::time::Duration;
 
+use forest_core::nats_monitor::JetStreamServerLimits;
 use forest_core::reason::Reason;
 use forest_core::rpc::{ApplyDeclarations, ExportDeclarations, PlanDeclarations};
-use forest_core::spec::ForestSpec;
-use forest_core::streams::declared::DeclarationPlan;
-use forest_jetstream::declared::{self, DeclaredStreams};
-use forest_jetstream::monitor::MonitoringClient;
-use forest_jetstream::mover::{ReplicaMover, ReplicaMoverOptions};
+use forest_core::server_config::ResolvedServerOptions;
+use forest_core::spec::{ForestSpec, ServerOptions};
+use forest_core::streams::declared::{DeclarationPlan, DeclarationRefusal};
+use forest_jetstream::declared::{self, DeclaredStreams, RehearsalClients};
+use futures::TryFutureExt as _;
+use jiff::SignedDuration;
+use serde_json::{Map, Value};
 
+use super::output::print_warning;
 use super::{AgentCliCommandError, block_on, connect};
 use crate::agent_client::{AgentClusterObserver, local_address};
 use crate::config::AgentSettings;
+use crate::data::backup::temp_server::{TempNatsServer, TempServerOptions};
 use crate::fault::Fault;
+use crate::host::engine_dir::EngineOwnedDir;
 use crate::servers::engine::EngineProperties;
-
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) fn plan(
     settings: &AgentSettings,
     request: &PlanDeclarations,
 ) -> Result<DeclarationPlan, AgentCliCommandError> {
-    Ok(block_on(async { open(settings).await?.plan(request).await })??)
+    let spec = &request.spec;
+    Ok(block_on(async { open(settings, spec).await?.plan(request, start_rehearsal(settings, spec)).await })??)
 }
 
 pub(super) fn apply(
     settings: &AgentSettings,
     request: &ApplyDeclarations,
-) -> Result<(), AgentCliCommandError> {
-    Ok(block_on(async {
-        let streams = open(settings).await?;
-        let observer = Arc::new(AgentClusterObserver(local_address(settings.listen.health)));
-        let mut mover = ReplicaMover::new(streams.nats.clone(), observer, ReplicaMoverOptions::default());
-        streams.apply(request, &mut mover).await
-    })??)
+) -> Result<Vec<DeclarationRefusal>, AgentCliCommandError> {
+    let spec = &request.planned.spec;
+    // A new forest had no plan that could have said so.
+    let rehearsal = start_rehearsal(settings, spec)
+        .inspect_err(|fault| print_warning(&format!("the streams are changed without a rehearsal: {fault}")));
+    Ok(block_on(async { open(settings, spec).await?.apply(request, rehearsal).await })??)
 }
 
 pub(super) fn await_streams(settings: &AgentSettings, spec: &ForestSpec) -> Result<(), AgentCliCommandError> {
@@ -52,14 +56,56 @@ pub(super) fn export(
     request: &ExportDeclarations,
 ) -> Result<ForestSpec, AgentCliCommandError> {
     let excluded = EngineProperties::of(settings).self_managed_streams;
-    Ok(block_on(async { open(settings).await?.export(request, excluded).await })??)
+    Ok(block_on(async { open(settings, &request.spec).await?.export(request, excluded).await })??)
 }
 
-async fn open(settings: &AgentSettings) -> Result<DeclaredStreams, Fault> {
+async fn open(settings: &AgentSettings, spec: &ForestSpec) -> Result<DeclaredStreams, Fault> {
     let nats = connect(settings, Reason::DeclarationFailed).await?;
-    let monitor = MonitoringClient::new(REQUEST_TIMEOUT).map_err(failure)?;
-    let varz = monitor.varz(settings.listen.monitor).await.map_err(failure)?;
-    Ok(DeclaredStreams { nats, limits: varz.jetstream.limits })
+    let options = Value::from(server_limits(settings, spec));
+    let window = options["duplicate_window"].as_str().and_then(|text| text.parse::<SignedDuration>().ok());
+    let limits = JetStreamServerLimits {
+        max_ack_pending: options["max_ack_pending"].as_i64().unwrap_or_default(),
+        max_request_batch: options["max_request_batch"].as_i64().unwrap_or_default(),
+        max_duplicate_window: window.unwrap_or_default().as_nanos().try_into().unwrap_or_default(),
+    };
+    let observer = Arc::new(AgentClusterObserver(local_address(settings.listen.health)));
+    Ok(DeclaredStreams { nats, limits, observer })
+}
+
+/// Returns the `jetstream.limits` that this node's server has once `spec` is applied. Those in agent.yaml come first.
+fn server_limits(settings: &AgentSettings, spec: &ForestSpec) -> Map<String, Value> {
+    let limits = [&settings.engine.options, &spec.server]
+        .into_iter()
+        .find_map(|options| options.0.get("jetstream")?.get("limits"));
+    let limits = ServerOptions(limits.and_then(Value::as_object).cloned().unwrap_or_default());
+    let resolved = ResolvedServerOptions::new(&limits, &BTreeMap::new()).unwrap_or_default();
+    resolved.names().filter_map(|name| Some((name.to_lowercase(), resolved.get(name)?.clone()))).collect()
+}
+
+/// Starts an empty server with the accounts and the limits of `spec`, as the user that owns the engine's store.
+async fn start_rehearsal(
+    settings: &AgentSettings,
+    spec: &ForestSpec,
+) -> Result<(TempNatsServer, RehearsalClients), Fault> {
+    let data_dir = &settings.engine.data_dir;
+    let owner = EngineOwnedDir::open(data_dir).and_then(|dir| dir.owner());
+    let owner = owner.map_err(|err| failure(format!("failed to open {}: {err}", data_dir.display())))?;
+    let accounts = spec
+        .all_accounts()
+        .map(|(name, account)| (name.to_owned(), account.server_options()["jetstream"].take()));
+    let options = TempServerOptions {
+        accounts: accounts.collect(),
+        limits: server_limits(settings, spec),
+        user: rustix::process::geteuid().is_root().then_some(owner),
+    };
+    let binary =
+        settings.standby_binary().map_or_else(|| settings.engine.binary.clone(), |binary| binary.path);
+    let server = TempNatsServer::start(&binary, &std::env::temp_dir(), options).await?;
+    let mut clients = BTreeMap::new();
+    for (account, _) in spec.all_accounts() {
+        clients.insert(account.to_owned(), server.connect(account).await?);
+    }
+    Ok((server, RehearsalClients(clients)))
 }
 
 fn failure(err: impl Display) -> Fault {

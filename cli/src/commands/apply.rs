@@ -1,6 +1,7 @@
 //! `morpheus apply`: creates or changes a forest so that it matches a spec file.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use clap::Args;
 use forest_core::binary::EngineKind;
@@ -17,8 +18,8 @@ use crate::commands::change::{
     Change, ChangeReport, ChangeResult, ChangeSource, NewForestInputs, UpgradeInputs,
 };
 use crate::commands::plant::client_hint;
-use crate::config::load_spec;
 use crate::config::operator_key::backup_key_notice;
+use crate::config::{SpecSource, load_spec};
 use crate::error::CliError;
 use crate::execute::{ExecutionOptions, server_options};
 use crate::machines::context::{CliCommandContext, ForestAccess, OpenedForest};
@@ -79,7 +80,8 @@ pub(super) async fn run(
     args: &ApplySpecArgs,
     cx: &CliCommandContext<'_>,
 ) -> Result<CliCommandResult, CliError> {
-    let operation = ApplyOperation { args, spec: load_spec(&args.file)? };
+    let (spec, source) = load_spec(&args.file)?;
+    let operation = ApplyOperation { args, spec, source: Arc::new(source) };
     let ForestSpec { name, provider: requested, .. } = &operation.spec;
     dispatch::find_on_machines(&operation.spec, cx).await?;
     let existing = match dispatch::find_forest(name, cx) {
@@ -113,6 +115,7 @@ pub(super) async fn run(
 struct ApplyOperation<'a> {
     args: &'a ApplySpecArgs,
     spec: ForestSpec,
+    source: Arc<SpecSource>,
 }
 
 impl ApplyOperation<'_> {
@@ -124,7 +127,8 @@ impl ApplyOperation<'_> {
         let mut change = Change::open(&opened.provider, &opened.record.id, cx, self.options()).await?;
         let machines = cx.ssh.with_recorded_accounts(&self.spec.machines);
         change.executor.options.binaries.machines.clone_from(&machines);
-        Self { args: self.args, spec: ForestSpec { machines, ..self.spec.clone() } }.apply(change).await
+        let spec = ForestSpec { machines, ..self.spec.clone() };
+        Self { args: self.args, spec, source: Arc::clone(&self.source) }.apply(change).await
     }
 
     fn options(&self) -> ExecutionOptions {
@@ -141,6 +145,7 @@ impl ApplyOperation<'_> {
             safety: DataSafetyArgs { dry_run, accept_data_loss },
             timeout,
             binaries,
+            spec_source: Some(Arc::clone(&self.source)),
         }
     }
 

@@ -167,7 +167,7 @@ impl<'a> Change<'a> {
         {
             self.observed.streams = Some(self.executor.read_streams().boxed_local().await?);
         }
-        if let Some(request) = self.target.declaration_comparison() {
+        if let Some(request) = self.target.declaration_comparison(&self.observed) {
             let forest = &self.executor.forest;
             let compare = async {
                 let node = forest.select_working_node("compare the declared streams").await?;
@@ -181,6 +181,9 @@ impl<'a> Change<'a> {
             self.observed.declarations = Some(compared);
         }
         let mut plan = plan::plan(&self.target, &self.observed)?;
+        if let Some(Ok(compared)) = &self.observed.declarations {
+            self.executor.require_no_refusals(&compared.refusals, "nothing was changed")?;
+        }
         self.executor
             .preflight(&mut plan, &self.registry, self.observed.streams.as_ref())
             .boxed_local()

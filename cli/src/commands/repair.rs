@@ -71,6 +71,7 @@ impl RepairForestArgs {
             safety: self.safety,
             timeout: self.timeout,
             binaries: self.binaries.clone(),
+            spec_source: None,
         };
         let open = async || {
             let mut change = Change::open(provider, &record.id, cx, options.clone()).await?;

@@ -45,6 +45,7 @@ impl ReplaceNodeArgs {
             safety: self.safety,
             timeout: self.timeout,
             binaries: self.binaries.clone(),
+            spec_source: None,
         };
         let mut change = Change::open(&opened.provider, &opened.record.id, cx, options).await?;
         change.target.replace_member(&change.observed.resolve(&self.node)?, &change.observed)?;

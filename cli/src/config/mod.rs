@@ -29,7 +29,7 @@ pub(crate) use keys::{DEFAULT_IMAGE, DEFAULT_LOCATION};
 pub use machine::{CloudMachineConfig, load_api_token, load_machine_config};
 pub use registry::RegistryConfig;
 pub use show::{display_value, display_values};
-pub(crate) use spec_file::load_spec;
+pub(crate) use spec_file::{SpecSource, load_spec};
 pub use upload_guard::UploadGuard;
 
 use crate::host::environment::EnvironmentVariables;

@@ -1,22 +1,42 @@
 //! Reads the file of a forest spec.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use forest_core::spec::ForestSpec;
-use forest_core::yaml::{self, ConfigError};
+use forest_core::yaml::raw::YamlNode;
+use forest_core::yaml::{self, ConfigError, YamlLineAndColumn};
 
 use crate::error::CliError;
 
+/// The file from which a spec was read.
+#[derive(Debug)]
+pub(crate) struct SpecSource {
+    path: PathBuf,
+    document: YamlNode,
+}
+
+impl SpecSource {
+    /// Returns the position of the dotted `key`, or of the closest section above it that the file has.
+    pub(crate) fn position(&self, key: &str) -> (&Path, YamlLineAndColumn) {
+        let (mut node, mut position) = (&self.document, YamlLineAndColumn::START);
+        for part in key.split('.') {
+            let Some((found, value)) = node.entries().iter().find(|(key, _)| key.name == part) else { break };
+            (node, position) = (value, found.position);
+        }
+        (&self.path, position)
+    }
+}
+
 /// Reads and validates the spec at `path`, where `-` is standard input.
-pub(crate) fn load_spec(path: &Path) -> Result<ForestSpec, CliError> {
+pub(crate) fn load_spec(path: &Path) -> Result<(ForestSpec, SpecSource), CliError> {
     let source = if path == Path::new("-") { Path::new("/dev/stdin") } else { path };
     if !source.exists() || source.is_dir() {
         let remedy = "pass a spec with --file; `morpheus export FOREST` prints that of an existing forest";
         return Err(ConfigError::unreadable(path, "is not a file", remedy).into());
     }
-    let mut spec =
-        ForestSpec::parse(&yaml::load(source)?).map_err(|problem| ConfigError::invalid(path, problem))?;
+    let (mut spec, document) = ForestSpec::parse_with_positions(&yaml::load(source)?)
+        .map_err(|problem| ConfigError::invalid(path, problem))?;
     let absolute = std::path::absolute(path).map_err(|err| CliError::local_io("resolve", path, &err))?;
     spec.resolve_paths(absolute.parent().unwrap_or(&absolute));
-    Ok(spec)
+    Ok((spec, SpecSource { path: path.to_owned(), document }))
 }

@@ -40,6 +40,7 @@ pub(crate) mod task;
 pub mod teardown;
 
 use std::rc::Rc;
+use std::sync::Arc;
 
 use forest_core::data_guard::DataGuard;
 use forest_core::id::NodeId;
@@ -52,6 +53,7 @@ use serde::Serialize;
 use crate::args::{ClientSafetyArgs, DataSafetyArgs, NodeBinaryAndMachineArgs, TimeoutArg};
 use crate::binaries::server_download::NatsServerDownloader;
 use crate::clients::ingress::refresh_client_contexts;
+use crate::config::SpecSource;
 use crate::error::CliError;
 use crate::execute::binaries::NewBinaries;
 use crate::execute::task::TaskResults;
@@ -76,6 +78,8 @@ pub(crate) struct ExecutionOptions {
     pub(crate) timeout: TimeoutArg,
     /// The binaries and machines for nodes that are created.
     pub(crate) binaries: NodeBinaryAndMachineArgs,
+    /// The file that `apply` has read.
+    pub(crate) spec_source: Option<Arc<SpecSource>>,
 }
 
 impl ExecutionOptions {

@@ -10,7 +10,7 @@ use forest_core::rpc;
 use forest_core::signed_document::{ForestDocument, ForestLifecycleStatus};
 use forest_core::spec::MachineProviderKind;
 use forest_core::streams::BalancePlan;
-use forest_core::streams::declared::RemovedDeclaration;
+use forest_core::streams::declared::{DeclarationRefusal, RemovedDeclaration};
 use forest_core::streams::restore::RestoreReport;
 use forest_core::streams::verification::{StreamVerification, VerificationReport};
 use futures::future::try_join_all;
@@ -156,10 +156,10 @@ impl Executor<'_> {
         let node = forest.select_working_node("apply the declared streams").await?;
         let planned = comparison_request(&self.document, removed);
         progress.set_status(node.as_str(), "applying the declared streams");
-        forest
-            .call(&node, rpc::ApplyDeclarations { planned, accepted: self.announced.clone() }, progress)
-            .await?;
+        let request = rpc::ApplyDeclarations { planned, accepted: self.announced.clone() };
+        let refusals = forest.call(&node, request, progress).await?;
         progress.clear();
+        self.require_no_refusals(&refusals, "the forest is running, and no stream was changed")?;
         let reports = forest.nodes.targets.iter().zip(forest.health_reports().await);
         let responding =
             reports.filter(|(_, report)| report.as_ref().is_ok_and(|report| report.leader.is_some()));
@@ -168,6 +168,31 @@ impl Executor<'_> {
             forest.call(&target.node, request, &mut ProgressReporter::silent()).await
         });
         try_join_all(waits).await.map(drop)
+    }
+
+    /// Fails with all `refusals`, each at its position in the spec file, and with the `outcome` of the command.
+    pub(crate) fn require_no_refusals(
+        &self,
+        refusals: &[DeclarationRefusal],
+        outcome: &str,
+    ) -> Result<(), CliError> {
+        if refusals.is_empty() {
+            return Ok(());
+        }
+        let locate =
+            |refusal: &DeclarationRefusal| Some(self.options.spec_source.as_ref()?.position(&refusal.path()));
+        let mut refusals =
+            Vec::from_iter(refusals.iter().map(|refusal| (locate(refusal), refusal.to_string())));
+        refusals.sort();
+        let lines = refusals.iter().map(|(position, refusal)| {
+            let position =
+                position.map(|(path, at)| format!("{}:{}:{}: ", path.display(), at.line, at.column));
+            format!("  {}{}", position.unwrap_or_default(), sanitize::line(refusal))
+        });
+        let lines = Vec::from_iter(lines).join("\n");
+        let remedy = Reason::DeclarationRefused.remedy().replace("FOREST", self.document.forest.as_str());
+        let message = format!("the declarations cannot be applied:\n{lines}\n{outcome}; {remedy}");
+        Err(CliError::new(Reason::DeclarationRefused, message))
     }
 
     async fn repair_replicas(

@@ -527,7 +527,7 @@ async fn resolve_spec_file(name: &str, cx: &CliCommandContext<'_>) -> Result<Str
     if !matches!(name.rsplit_once('.'), Some((_, "yaml" | "yml"))) {
         return Ok(name.to_owned());
     }
-    let spec = config::load_spec(Path::new(name))?;
+    let (spec, _) = config::load_spec(Path::new(name))?;
     find_on_machines(&spec, cx).boxed_local().await?;
     Ok(spec.name.to_string())
 }

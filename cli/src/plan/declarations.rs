@@ -1,11 +1,11 @@
 //! Plans the changes to the declared streams, consumers and buckets. A node has compared them with the servers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use forest_core::binary::EngineKind;
 use forest_core::diagnosis::{Remedy, RemedyAction};
 use forest_core::reason::Reason;
-use forest_core::rpc::PlanDeclarations;
+use forest_core::rpc::{PendingChanges, PlanDeclarations};
 use forest_core::signed_document::{ForestDocument, MemberState};
 use forest_core::streams::declared::{
     DeclarationAction, DeclarationChange, DeclarationPlan, RemovedDeclaration, require_available,
@@ -28,6 +28,7 @@ pub(crate) fn comparison_request(
         spec: document.spec.clone().into(),
         removed: removed.to_vec(),
         nodes: remaining_nodes(document),
+        pending: PendingChanges::default(),
     }
 }
 
@@ -99,13 +100,20 @@ impl Target {
     }
 
     /// Returns the request whose result the planner needs in [`ObservedForest::declarations`], if any.
-    pub(crate) fn declaration_comparison(&self) -> Option<PlanDeclarations> {
+    pub(crate) fn declaration_comparison(&self, observed: &ObservedForest) -> Option<PlanDeclarations> {
         let removed = self.tasks.iter().find_map(|task| match task {
             Task::ApplyDeclarations(removed) => Some(removed),
             _ => None,
         })?;
         let has_subject = !removed.is_empty() || self.document.spec.declared_streams().next().is_some();
-        (has_subject && !self.is_planting()).then(|| comparison_request(&self.document, removed))
+        let [before, after] = [&observed.document.spec, &self.document.spec]
+            .map(|spec| (spec.jetstream, spec.server.0.get("server_tags")));
+        let pending = PendingChanges {
+            nodes: !self.joining.is_empty() || before != after,
+            engine: self.upgrade.is_some(),
+        };
+        (has_subject && !self.is_planting())
+            .then(|| PlanDeclarations { pending, ..comparison_request(&self.document, removed) })
     }
 }
 
@@ -113,8 +121,7 @@ impl Planner<'_> {
     /// Describes the changes to the declared objects, and returns whether the servers may need any.
     ///
     /// # Errors
-    /// Fails with `declaration_refused` if a difference cannot be changed. If the servers could not be read, it fails
-    /// unless the plan has other changes, which may be what they need.
+    /// If the servers could not be read, it fails unless the plan has other changes, which may be what they need.
     pub(super) fn describe_declarations(&mut self, removed: &[RemovedDeclaration]) -> Result<bool, CliError> {
         let compared = match &self.observed.declarations {
             Some(Ok(compared)) => Some(compared),
@@ -127,15 +134,19 @@ impl Planner<'_> {
         };
         let known_changes = self.plan.summary.changes.len();
         if let Some(compared) = compared {
-            self.describe_comparison(compared)?;
+            self.describe_comparison(compared);
         }
         self.describe_spec_changes(removed, compared);
+        self.warn_of_pitfalls();
         let is_resumed = self
             .inherited
             .iter()
             .any(|operation| matches!(operation, Operation::Task(Task::ApplyDeclarations(_))));
         let has_subject =
             !removed.is_empty() || self.target.document.spec.declared_streams().next().is_some();
+        if has_subject && self.target.is_planting() {
+            self.note("the streams are checked on the first node, before any of them is created");
+        }
         let unavailable =
             compared.map(|compared| require_available(&compared.unavailable)).and_then(Result::err);
         match &unavailable {
@@ -153,20 +164,9 @@ impl Planner<'_> {
         Ok(self.plan.summary.changes.len() > known_changes || is_resumed || is_unknown)
     }
 
-    fn describe_comparison(
-        &mut self,
-        DeclarationPlan { changes, refusals, effects, .. }: &DeclarationPlan,
-    ) -> Result<(), CliError> {
-        if !refusals.is_empty() {
-            let reason = Reason::DeclarationRefused;
-            let lines: Vec<_> =
-                refusals.iter().map(|refusal| format!("  {}", sanitize::line(refusal))).collect();
-            let remedy = reason.remedy().replace("FOREST", self.target.document.forest.as_str());
-            let message = format!(
-                "the declarations cannot be applied:\n{}\nnothing was changed; {remedy}",
-                lines.join("\n")
-            );
-            return Err(CliError::new(reason, message));
+    fn describe_comparison(&mut self, DeclarationPlan { changes, warnings, effects, .. }: &DeclarationPlan) {
+        for warning in warnings {
+            self.warn(sanitize::line(warning));
         }
         for DeclarationChange { action, key, field, detail } in changes {
             let action = match action {
@@ -189,7 +189,23 @@ impl Planner<'_> {
         if !effects.is_empty() {
             self.plan.summary.add_stream_effects(effects);
         }
-        Ok(())
+    }
+
+    /// Warns of the pitfalls that the stored spec does not have yet.
+    fn warn_of_pitfalls(&mut self) {
+        let [known, all] = [&self.observed.document.spec, &self.target.document.spec].map(|spec| {
+            let pitfalls = spec
+                .declared_streams()
+                .flat_map(|stream| stream.pitfalls(spec).map(move |pitfall| (pitfall, stream.key())));
+            pitfalls.collect::<BTreeSet<_>>()
+        });
+        let mut keys_by_pitfall = BTreeMap::<_, Vec<_>>::new();
+        for (pitfall, key) in all.difference(&known) {
+            keys_by_pitfall.entry(pitfall).or_default().push(key.clone());
+        }
+        for (pitfall, keys) in keys_by_pitfall {
+            self.warn(format!("{}: {pitfall}", format_name_list(&keys)));
+        }
     }
 
     /// Warns of the streams that are created empty although a backup has them.
@@ -220,8 +236,10 @@ impl Planner<'_> {
         };
         let stored: BTreeMap<_, _> =
             observed.document.spec.declared_streams().map(|old| (old.key(), old.spec)).collect();
+
         for declared in target.document.spec.declared_streams() {
             let key = declared.key();
+
             let is_unavailable =
                 compared.is_some_and(|compared| compared.unavailable.contains(&declared.stream_name()));
             let compared = compared.filter(|_| !is_unavailable);
@@ -243,6 +261,7 @@ impl Planner<'_> {
                 false => self.describe(action, key, detail),
             }
         }
+
         for removal in removed {
             let Some(key) = removal.key() else { continue };
             match compared.filter(|compared| compared.unavailable.is_empty()) {

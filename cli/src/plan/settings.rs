@@ -62,7 +62,12 @@ impl Planner<'_> {
         differences.retain(|SpecDifference { key, .. }| {
             !NODE_KEYS.contains(&key.as_str()) && !key.starts_with("operators")
         });
-        self.plan.summary.changes.extend(differences.iter().map(describe_difference));
+        for difference in &differences {
+            let mut change = describe_difference(difference);
+            let effect = difference.account_effect(before).filter(|_| !self.target.is_planting());
+            change.detail.extend(effect.map(|effect| format!(" ({})", effect.label())));
+            self.plan.summary.changes.push(change);
+        }
         self.describe_users();
         let mut changes_accounts =
             !self.target.is_planting() && before.account_options() != after.account_options();

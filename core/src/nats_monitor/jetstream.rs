@@ -477,7 +477,24 @@ impl StreamConfig {
 
     /// Returns the streams of the same account that this one mirrors or sources from.
     pub fn local_origins(&self) -> impl Iterator<Item = &str> {
-        self.sources.iter().chain(&self.mirror).filter_map(StreamOrigin::local_name)
+        self.origins().filter_map(StreamOrigin::local_name)
+    }
+
+    /// Returns the sources or the mirror.
+    pub fn origins(&self) -> impl Iterator<Item = &StreamOrigin> {
+        self.sources.iter().chain(&self.mirror)
+    }
+
+    /// Returns the maximum number of consumers, or `None` if the stream sets none.
+    #[must_use]
+    pub fn max_consumers(&self) -> Option<u64> {
+        self.other.get("max_consumers")?.as_u64().filter(|limit| *limit > 0)
+    }
+
+    /// Returns whether a message stays only while a consumer needs it.
+    #[must_use]
+    pub fn has_interest_retention(&self) -> bool {
+        self.retention.as_deref() == Some("interest")
     }
 
     /// Returns whether the stream removes a message at its first acknowledgement.
@@ -560,6 +577,14 @@ pub struct ConsumerInfo {
     pub num_redelivered: u64,
 }
 
+impl ConsumerInfo {
+    /// Returns the number of messages that are undelivered or await their acknowledgement.
+    #[must_use]
+    pub fn backlog(&self) -> u64 {
+        self.num_pending + self.num_ack_pending
+    }
+}
+
 /// The configuration of a consumer.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -613,6 +638,18 @@ impl ConsumerConfig {
     /// Returns the subject filters. Without any, the consumer receives every message.
     pub fn filters(&self) -> impl Iterator<Item = &str> {
         self.filter_subjects.iter().chain(&self.filter_subject).map(String::as_str)
+    }
+
+    /// Returns the filters, or `>` if there are none.
+    #[must_use]
+    pub fn selected_subjects(&self) -> Vec<&str> {
+        if self.filters().next().is_none() { vec![">"] } else { self.filters().collect() }
+    }
+
+    /// Returns whether the consumer is durable, and is not one through which the server copies its stream.
+    #[must_use]
+    pub fn is_declarable(&self) -> bool {
+        self.durable_name.is_some() && self.ack_policy.as_deref() != Some("flow_control")
     }
 }
 

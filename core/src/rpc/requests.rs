@@ -222,9 +222,21 @@ pub struct PlanDeclarations {
     pub removed: Vec<RemovedDeclaration>,
     /// The number of nodes that the forest has once the spec is applied.
     pub nodes: usize,
+    /// What the same command changes first, and what therefore cannot be checked yet.
+    pub pending: PendingChanges,
 }
 
-/// Makes the servers match the declarations, and reads them again to confirm it.
+/// The changes that precede those of the declarations.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub struct PendingChanges {
+    /// Whether nodes are added, or get other tags or store limits.
+    pub nodes: bool,
+    /// Whether the servers get another binary.
+    pub engine: bool,
+}
+
+/// Makes the servers match the declarations, and reads them again to confirm it. If the result has refusals, no stream
+/// was changed.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ApplyDeclarations {
     /// The request whose plan the operator has seen.

@@ -6,43 +6,52 @@ use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+use super::effects::{UpdateEffect, restricts, shares};
 use super::fields::FieldKind::{Choice, Flag, Limit, List, Section, Size, Subject, Text};
 use super::fields::{Field, FieldKind, FieldValues, section_schema, to_schema};
 use super::streams::{self, StreamKind, StreamSpec};
-use super::{ConsumerGrant, ForestSpec, UserSpec, is_default};
+use super::{ConsumerGrant, ForestSpec, SpecDifference, UserSpec, is_default};
 use crate::account::{DEFAULT_ACCOUNT, qualify};
 use crate::nats_names::NatsUserName;
 use crate::yaml::{ConfigField, ConfigProblem};
 
 const LIMIT_FIELDS: &[Field] = &[
-    Field::new("max_file", Size, "Maximum size of the account's file streams. Every replica counts."),
-    Field::new("max_mem", Size, "The same for its memory streams."),
-    Field::new("max_streams", Limit, "Maximum number of streams, including buckets."),
-    Field::new("max_consumers", Limit, "Maximum number of consumers of a stream."),
-    Field::new("max_ack_pending", Limit, "The highest `max_ack_pending` of a consumer."),
-    Field::new("max_bytes_required", Flag, "Whether every stream must have `max_bytes`."),
-    Field::new("disk_max_stream_bytes", Size, "The highest `max_bytes` of a file stream."),
-    Field::new("mem_max_stream_bytes", Size, "The highest `max_bytes` of a memory stream."),
+    Field::new(
+        "max_file",
+        restricts,
+        Size,
+        "Maximum size of the account's file streams. Every replica counts.",
+    ),
+    Field::new("max_mem", restricts, Size, "The same for its memory streams."),
+    Field::new("max_streams", restricts, Limit, "Maximum number of streams, including buckets."),
+    Field::new("max_consumers", restricts, Limit, "Maximum number of consumers of a stream."),
+    Field::new("max_ack_pending", restricts, Limit, "The highest `max_ack_pending` of a consumer."),
+    Field::new("max_bytes_required", restricts, Flag, "Whether every stream must have `max_bytes`."),
+    Field::new("disk_max_stream_bytes", restricts, Size, "The highest `max_bytes` of a file stream."),
+    Field::new("mem_max_stream_bytes", restricts, Size, "The highest `max_bytes` of a memory stream."),
 ];
 
 const EXPORT_FIELDS: &[Field] = &[
-    Field::new("stream", Subject, "Subjects whose messages other accounts may receive."),
-    Field::new("service", Subject, "Subjects to which other accounts may send requests."),
-    Field::new("accounts", List(&Text), "The only accounts that may import it. Default: all."),
-    Field::new("response_type", Choice(&["singleton", "stream", "chunked"]), "The responses of a service."),
+    Field::part("stream", Subject, "Subjects whose messages other accounts may receive."),
+    Field::part("service", Subject, "Subjects to which other accounts may send requests."),
+    Field::part("accounts", List(&Text), "The only accounts that may import it. Default: all."),
+    Field::part("response_type", Choice(&["singleton", "stream", "chunked"]), "The responses of a service."),
 ];
 
 const IMPORT_ORIGIN: FieldKind = Section(&[
-    Field::new("account", Text, "The exporting account. That of the top level is `default`.").required(),
-    Field::new("subject", Subject, "The exported subjects, or a part of them.").required(),
+    Field::part("account", Text, "The exporting account. That of the top level is `default`.").required(),
+    Field::part("subject", Subject, "The exported subjects, or a part of them.").required(),
 ]);
 
 const IMPORT_FIELDS: &[Field] = &[
-    Field::new("stream", IMPORT_ORIGIN, "Messages of another account."),
-    Field::new("service", IMPORT_ORIGIN, "A service of another account."),
-    Field::new("prefix", Subject, "A prefix for the subjects of an imported stream."),
-    Field::new("to", Text, "The subjects under which this account sees the import. Default: the same."),
+    Field::part("stream", IMPORT_ORIGIN, "Messages of another account."),
+    Field::part("service", IMPORT_ORIGIN, "A service of another account."),
+    Field::part("prefix", Subject, "A prefix for the subjects of an imported stream."),
+    Field::part("to", Text, "The subjects under which this account sees the import. Default: the same."),
 ];
+
+const EXPORTS: Field = Field::new("exports", shares, List(&Section(EXPORT_FIELDS)), "");
+const IMPORTS: Field = Field::new("imports", shares, List(&Section(IMPORT_FIELDS)), "");
 
 /// The two kinds of export and import. Each names exactly one as a key.
 pub(super) const SHARING_KINDS: [&str; 2] = ["stream", "service"];
@@ -192,6 +201,30 @@ impl AccountSpec {
         account.exports = section.check("exports", |field| parse_sharing(EXPORT_FIELDS, field))?;
         account.imports = section.check("imports", |field| parse_sharing(IMPORT_FIELDS, field))?;
         Ok(account)
+    }
+}
+
+impl SpecDifference {
+    /// Returns the effect of a difference in the limits, exports or imports of an account that the earlier `spec` has, or
+    /// `None` for any other key.
+    #[must_use]
+    pub fn account_effect(&self, spec: &ForestSpec) -> Option<UpdateEffect> {
+        let path = Vec::from_iter(self.key.split('.'));
+        let path = match &path[..] {
+            ["accounts", name, rest @ ..] if spec.account(name).is_some() => rest,
+            path => path,
+        };
+        let field = match path {
+            ["limits", name] => LIMIT_FIELDS.iter().find(|field| field.name == *name)?,
+            ["exports"] => &EXPORTS,
+            ["imports"] => &IMPORTS,
+            _ => return None,
+        };
+        let objects = [&self.before, &self.after].map(|value| {
+            FieldValues(value.iter().map(|value| (field.name.to_owned(), value.clone())).collect())
+                .to_api(&[*field])
+        });
+        Some(field.effect(&objects, ""))
     }
 }
 

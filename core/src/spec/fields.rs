@@ -14,6 +14,7 @@ use schemars::Schema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
+use super::effects::{FieldUpdate, UpdateEffect, UpdateRule};
 use crate::jetstream_config::parse_size;
 use crate::nats_names::NatsSubject;
 use crate::yaml::{ConfigField, ConfigProblem, PlainNumberJsonSerializer};
@@ -38,27 +39,14 @@ const RESERVED_METADATA_PREFIXES: [&str; 2] = ["_nats.", "forest."];
 pub struct Field {
     /// The key in the spec.
     pub name: &'static str,
-    /// The changes that an existing object allows.
-    pub mutability: Mutability,
+    /// The effect of an update, or `None` for a part of another field, which is compared as a whole.
+    rule: Option<UpdateRule>,
     /// The key in the server's JSON. It differs from `name` only for a bucket, which the server knows as a stream.
     api_name: &'static str,
     kind: FieldKind,
     is_required: bool,
     /// The description for operators. It ends with a sentence that starts with `Default:` if there is one to explain.
     doc: &'static str,
-}
-
-/// The changes that a field of an existing object allows.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Mutability {
-    /// Any change.
-    Free,
-    /// No change.
-    Fixed,
-    /// The flag can be turned on, but not off.
-    OnlyOn,
-    /// The value can change, but cannot be added or removed.
-    FixedPresence,
 }
 
 /// The type of a field's value.
@@ -84,16 +72,17 @@ pub(super) enum FieldKind {
 }
 
 impl Field {
-    pub(super) const fn new(name: &'static str, kind: FieldKind, doc: &'static str) -> Self {
-        Self { name, api_name: name, kind, mutability: Mutability::Free, is_required: false, doc }
+    pub(super) const fn new(
+        name: &'static str,
+        rule: UpdateRule,
+        kind: FieldKind,
+        doc: &'static str,
+    ) -> Self {
+        Self { rule: Some(rule), ..Self::part(name, kind, doc) }
     }
 
-    pub(super) const fn with_mutability(self, mutability: Mutability) -> Self {
-        Self { mutability, ..self }
-    }
-
-    pub(super) const fn fixed(self) -> Self {
-        self.with_mutability(Mutability::Fixed)
+    pub(super) const fn part(name: &'static str, kind: FieldKind, doc: &'static str) -> Self {
+        Self { name, api_name: name, kind, rule: None, is_required: false, doc }
     }
 
     pub(super) const fn required(self) -> Self {
@@ -102,6 +91,14 @@ impl Field {
 
     pub(super) const fn stored_as(self, api_name: &'static str) -> Self {
         Self { api_name, ..self }
+    }
+
+    /// Returns the effect that the field has in an update. `objects` are the results of [`FieldValues::to_api`] before and
+    /// after it, and `retention` is the policy that the stream has afterwards.
+    #[must_use]
+    pub fn effect(&self, objects: &[Value; 2], retention: &str) -> UpdateEffect {
+        let [old, new] = objects.each_ref().map(|object| &object[self.api_name]);
+        self.rule.map_or(UpdateEffect::Fixed, |rule| rule(FieldUpdate { old, new, objects, retention }))
     }
 
     /// Returns the field's value in `values` for people, or the word for its default if it is omitted.

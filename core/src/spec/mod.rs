@@ -16,6 +16,7 @@ mod accounts;
 mod backup;
 mod clients;
 mod diff;
+mod effects;
 mod engine;
 mod fields;
 mod hetzner;
@@ -23,6 +24,7 @@ mod interval;
 mod machines;
 mod monitoring;
 mod networks;
+mod pitfalls;
 mod server;
 mod streams;
 /// Error returned for a name or a keyword that a spec does not allow. It says what is expected.
@@ -53,15 +55,16 @@ pub use clients::{
     CertificateFilesSpec, ClientProtocol, ClientsSpec, ListenerSetting, MIN_UNPRIVILEGED_PORT,
 };
 pub use diff::{SpecDifference, SpecDifferenceKind};
+pub use effects::{LossRisk, UpdateEffect};
 pub use engine::EngineSpec;
-pub use fields::{Field, FieldValues, Mutability, format_value};
+pub use fields::{Field, FieldValues, format_value};
 pub use hetzner::HetznerSpec;
 pub use interval::Interval;
 pub use machines::{InvalidMachineSpec, MachineSpec};
 pub use monitoring::{MetricsSpec, NotifySpec, NotifyUrls, VerifySpec};
 pub use networks::ANY_NETWORK;
 pub use server::{OPTION_BLOCKS, REFUSED_SERVER_OPTIONS, RefusedServerOptions, ServerOptions};
-pub use streams::{BucketName, CONSUMER_FIELDS, StreamKind, StreamName, StreamSpec};
+pub use streams::{BucketName, CONSUMER_FIELDS, IMPLIED_FLAGS, StreamKind, StreamName, StreamSpec};
 pub use users::{
     BucketAccess, ConsumerGrant, SubjectPermissions, SubjectRules, SubscriptionSubject, UserProtocol,
     UserSpec,
@@ -227,6 +230,14 @@ impl ForestSpec {
     /// # Errors
     /// Returns [`ConfigProblem`] for the first unknown key, invalid value or contradiction between keys.
     pub fn parse(text: &str) -> Result<Self, ConfigProblem> {
+        Self::parse_with_positions(text).map(|(spec, _)| spec)
+    }
+
+    /// Like [`Self::parse`], but also returns the YAML document, which has the position of each key.
+    ///
+    /// # Errors
+    /// Fails like [`Self::parse`].
+    pub fn parse_with_positions(text: &str) -> Result<(Self, raw::YamlNode), ConfigProblem> {
         let document = raw::parse_with_limit(text, MAX_YAML_NODES)?;
         let schema = Self::key_schema();
         let root = schema.check(&document)?;
@@ -250,7 +261,7 @@ impl ForestSpec {
         monitoring::validate(&spec, &root)?;
         spec.provider = spec.provider.or(spec.implied_provider());
         validate::check_combinations(&spec, &root)?;
-        Ok(spec)
+        Ok((spec, document))
     }
 
     /// Returns the keys under `operators`.

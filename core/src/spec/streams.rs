@@ -12,10 +12,10 @@ use std::str::FromStr;
 use schemars::{Schema, SchemaGenerator};
 use serde::{Deserialize, Serialize};
 
+use super::effects as rule;
 use super::fields::FieldKind::{
     Choice, Duration, Flag, Integer, Limit, List, Metadata, Section, Size, Subject, Text, Time,
 };
-use super::fields::Mutability::{FixedPresence, OnlyOn};
 use super::fields::{Field, FieldKind, FieldValues, named_sections_schema, section_schema, to_schema};
 use super::named_sections;
 use crate::spec::InvalidSpecValue;
@@ -29,229 +29,364 @@ const MAX_NAME_LEN: usize = 250;
 /// The smallest number of replicas that survives the loss of a node.
 const DEFAULT_REPLICAS: usize = 3;
 
+/// The fields that make the server set a flag of a stream, each with that flag and its value.
+pub const IMPLIED_FLAGS: [(&str, &str, bool); 5] = [
+    ("subject_delete_marker_ttl", "allow_msg_ttl", true),
+    ("subject_delete_marker_ttl", "allow_rollup_hdrs", true),
+    ("subject_delete_marker_ttl", "deny_purge", false),
+    ("allow_msg_schedules", "allow_rollup_hdrs", true),
+    ("allow_msg_schedules", "deny_purge", false),
+];
+
 const POSITIVE: FieldKind = Integer(1, i64::MAX);
 
-const DESCRIPTION: Field = Field::new("description", Text, "A note for people.");
-const METADATA: Field = Field::new("metadata", Metadata, "Annotations for your own tools.");
+const DESCRIPTION: Field = Field::new("description", rule::harmless, Text, "A note for people.");
+const METADATA: Field = Field::new("metadata", rule::harmless, Metadata, "Annotations for your own tools.");
 const NUM_REPLICAS: Field = Field::new(
     "num_replicas",
+    rule::replicas,
     Integer(1, 5),
     "Number of replicas. Default: 3 in a forest of three or more nodes, and otherwise the current number, or 1.",
 );
 const STORAGE: Field =
-    Field::new("storage", Choice(&["file", "memory"]), "Where messages are kept. Fixed.").fixed();
-const MAX_BYTES: Field = Field::new("max_bytes", Size, "Maximum size, which each replica reserves.");
-const COMPRESSION: Field = Field::new("compression", Choice(&["none", "s2"]), "The compression on disk.");
+    Field::new("storage", rule::fixed, Choice(&["file", "memory"]), "Where messages are kept. Fixed.");
+const MAX_BYTES: Field =
+    Field::new("max_bytes", rule::trims, Size, "Maximum size, which each replica reserves.");
+const COMPRESSION: Field =
+    Field::new("compression", rule::compression, Choice(&["none", "s2"]), "The compression on disk.");
 const PLACEMENT: Field = Field::new(
     "placement",
-    Section(&[Field::new("tags", List(&Text), "The tags that a server needs to host a replica. Fixed.")]),
+    rule::fixed,
+    Section(&[Field::part("tags", List(&Text), "The tags that a server needs to host a replica. Fixed.")]),
     "The servers that may host a replica.",
-)
-.fixed();
+);
 const REPUBLISH: Field = Field::new(
     "republish",
+    rule::enables,
     Section(&[
-        Field::new("src", Subject, "The stored subjects that are published again.").required(),
-        Field::new("dest", Text, "The subject on which they are published.").required(),
-        Field::new("headers_only", Flag, "Whether the payload is left out."),
+        Field::part("src", Subject, "The stored subjects that are published again.").required(),
+        Field::part("dest", Text, "The subject on which they are published.").required(),
+        Field::part("headers_only", Flag, "Whether the payload is left out."),
     ]),
     "Publishes stored messages again.",
 );
 
 const SUBJECT_TRANSFORM: FieldKind = Section(&[
-    Field::new("src", Subject, "The subjects to select. Default: all."),
-    Field::new("dest", Text, "The subject under which they are stored. Default: their own."),
+    Field::part("src", Subject, "The subjects to select. Default: all."),
+    Field::part("dest", Text, "The subject under which they are stored. Default: their own."),
 ]);
 
 const ORIGIN: FieldKind = Section(&[
-    Field::new("name", Text, "The stream to copy.").required(),
-    Field::new("opt_start_seq", POSITIVE, "The first sequence number to copy. It applies only at the start."),
-    Field::new(
+    Field::part("name", Text, "The stream to copy.").required(),
+    Field::part(
+        "opt_start_seq",
+        POSITIVE,
+        "The first sequence number to copy. It applies only at the start.",
+    ),
+    Field::part(
         "opt_start_time",
         Time,
         "The time of the first message to copy. It applies only at the start.",
     ),
-    Field::new("filter_subject", Subject, "The only subjects to copy."),
-    Field::new("subject_transforms", List(&SUBJECT_TRANSFORM), "The subjects to copy, each with a new name."),
-    Field::new(
+    Field::part("filter_subject", Subject, "The only subjects to copy."),
+    Field::part(
+        "subject_transforms",
+        List(&SUBJECT_TRANSFORM),
+        "The subjects to copy, each with a new name.",
+    ),
+    Field::part(
         "external",
         Section(&[
-            Field::new("api", Subject, "The API prefix of an origin in another account or domain.")
+            Field::part("api", Subject, "The API prefix of an origin in another account or domain.")
                 .required(),
-            Field::new("deliver", Subject, "The prefix of the subjects on which that origin delivers."),
+            Field::part("deliver", Subject, "The prefix of the subjects on which that origin delivers."),
         ]),
         "An origin in another account or domain.",
     ),
-    Field::new(
+    Field::part(
         "consumer",
         Section(&[
-            Field::new("name", Text, "Your own consumer through which the origin is read.").required(),
-            Field::new("deliver_subject", Subject, "The subject to which it delivers.").required(),
+            Field::part("name", Text, "Your own consumer through which the origin is read.").required(),
+            Field::part("deliver_subject", Subject, "The subject to which it delivers.").required(),
         ]),
         "Your own consumer through which the origin is read.",
     ),
 ]);
 
+const MIRROR: Field = Field::new(
+    "mirror",
+    rule::mirror,
+    ORIGIN,
+    "The stream that this one mirrors. It can only be removed, which promotes the mirror.",
+);
+
 const STREAM_FIELDS: &[Field] = &[
     DESCRIPTION,
     Field::new(
         "subjects",
+        rule::subjects,
         List(&Subject),
         "The subjects to store. Default: the stream's name, unless it has an origin.",
     ),
     Field::new(
         "retention",
+        rule::retention,
         Choice(&["limits", "interest", "workqueue"]),
         "What keeps a message. It cannot change to or from `workqueue`.",
     ),
     STORAGE,
     NUM_REPLICAS,
-    Field::new("max_age", Duration, "Maximum age of a message."),
+    Field::new("max_age", rule::trims, Duration, "Maximum age of a message."),
     MAX_BYTES,
-    Field::new("max_msgs", Limit, "Maximum number of messages."),
-    Field::new("max_msgs_per_subject", Limit, "Maximum number of messages with the same subject."),
-    Field::new("max_msg_size", Size, "Maximum size of a message."),
-    Field::new("max_consumers", Limit, "Maximum number of consumers."),
+    Field::new("max_msgs", rule::trims, Limit, "Maximum number of messages."),
+    Field::new(
+        "max_msgs_per_subject",
+        rule::trims,
+        Limit,
+        "Maximum number of messages with the same subject.",
+    ),
+    Field::new("max_msg_size", rule::restricts, Size, "Maximum size of a message."),
+    Field::new("max_consumers", rule::restricts, Limit, "Maximum number of consumers."),
     Field::new(
         "discard",
+        rule::discard,
         Choice(&["old", "new"]),
         "Whether a full stream removes old messages or refuses new ones.",
     ),
     Field::new(
         "discard_new_per_subject",
+        rule::discard,
         Flag,
         "Whether `discard: new` also applies to `max_msgs_per_subject`.",
     ),
     Field::new(
         "duplicate_window",
+        rule::duplicate_window,
         Duration,
         "Time for which a `Nats-Msg-Id` is remembered. Default: `2m`, or `max_age` if that is shorter.",
     ),
     COMPRESSION,
-    Field::new("first_seq", POSITIVE, "The sequence number of the first message. Fixed.").fixed(),
-    Field::new("persist_mode", Choice(&["default", "async"]), "Whether writes are deferred. Fixed.").fixed(),
-    Field::new("no_ack", Flag, "Whether publishers get no acknowledgement."),
-    Field::new("allow_direct", Flag, "Whether every replica serves requests for a message."),
-    Field::new("allow_rollup_hdrs", Flag, "Whether a message may replace earlier ones."),
-    Field::new("allow_atomic", Flag, "Whether publishers may send atomic batches."),
-    Field::new("allow_batched", Flag, "Whether publishers may send fast batches. It needs nats-server 2.14."),
-    Field::new("allow_msg_counter", Flag, "Whether the stream holds counters. Fixed.").fixed(),
-    Field::new("allow_msg_ttl", Flag, "Whether a message may have its own TTL. It cannot be turned off.")
-        .with_mutability(OnlyOn),
-    Field::new("allow_msg_schedules", Flag, "Whether messages may be scheduled. It cannot be turned off.")
-        .with_mutability(OnlyOn),
-    Field::new("deny_delete", Flag, "Whether messages cannot be deleted. It cannot be turned off.")
-        .with_mutability(OnlyOn),
-    Field::new("deny_purge", Flag, "Whether the stream cannot be purged. It cannot be turned off.")
-        .with_mutability(OnlyOn),
+    Field::new("first_seq", rule::fixed, POSITIVE, "The sequence number of the first message. Fixed."),
+    Field::new(
+        "persist_mode",
+        rule::fixed,
+        Choice(&["default", "async"]),
+        "Whether writes are deferred. Fixed.",
+    ),
+    Field::new("no_ack", rule::changes_protocol, Flag, "Whether publishers get no acknowledgement."),
+    Field::new("allow_direct", rule::enables, Flag, "Whether every replica serves requests for a message."),
+    Field::new("allow_rollup_hdrs", rule::enables, Flag, "Whether a message may replace earlier ones."),
+    Field::new("allow_atomic", rule::enables, Flag, "Whether publishers may send atomic batches."),
+    Field::new(
+        "allow_batched",
+        rule::enables,
+        Flag,
+        "Whether publishers may send fast batches. It needs nats-server 2.14.",
+    ),
+    Field::new("allow_msg_counter", rule::fixed, Flag, "Whether the stream holds counters. Fixed."),
+    Field::new(
+        "allow_msg_ttl",
+        rule::message_ttl,
+        Flag,
+        "Whether a message may have its own TTL. It cannot be turned off.",
+    ),
+    Field::new(
+        "allow_msg_schedules",
+        rule::enables_permanently,
+        Flag,
+        "Whether messages may be scheduled. It cannot be turned off.",
+    ),
+    Field::new(
+        "deny_delete",
+        rule::restricts_permanently,
+        Flag,
+        "Whether messages cannot be deleted. It cannot be turned off.",
+    ),
+    Field::new(
+        "deny_purge",
+        rule::restricts_permanently,
+        Flag,
+        "Whether the stream cannot be purged. It cannot be turned off.",
+    ),
     Field::new(
         "subject_delete_marker_ttl",
+        rule::delete_markers,
         Duration,
         "Time for which a marker follows a subject's expired last message.",
     ),
     METADATA,
     PLACEMENT,
     REPUBLISH,
-    Field::new("subject_transform", SUBJECT_TRANSFORM, "Changes the subjects of new messages."),
+    Field::new(
+        "subject_transform",
+        rule::changes_protocol,
+        SUBJECT_TRANSFORM,
+        "Changes the subjects of new messages.",
+    ),
     Field::new(
         "consumer_limits",
+        rule::consumer_limits,
         Section(&[
-            Field::new(
+            Field::part(
                 "inactive_threshold",
                 Duration,
                 "The limit and the default for the stream's consumers.",
             ),
-            Field::new("max_ack_pending", Limit, "The limit and the default for the stream's consumers."),
+            Field::part("max_ack_pending", Limit, "The limit and the default for the stream's consumers."),
         ]),
         "The limits for the stream's consumers.",
     ),
-    Field::new("sources", List(&ORIGIN), "The streams from which this one copies messages."),
-    Field::new("mirror", ORIGIN, "The stream that this one mirrors.").fixed(),
+    Field::new("sources", rule::sources, List(&ORIGIN), "The streams from which this one copies messages."),
+    MIRROR,
 ];
 
 /// The fields of a declared consumer.
 pub const CONSUMER_FIELDS: &[Field] = &[
     DESCRIPTION,
-    Field::new("filter_subject", Subject, "The only subjects to deliver."),
-    Field::new("filter_subjects", List(&Subject), "Several such filters."),
+    Field::new("filter_subject", rule::filters, Subject, "The only subjects to deliver."),
+    Field::new("filter_subjects", rule::filters, List(&Subject), "Several such filters."),
     Field::new(
         "deliver_policy",
+        rule::fixed,
         Choice(&["all", "new", "last", "last_per_subject", "by_start_sequence", "by_start_time"]),
         "Where delivery starts. Fixed.",
-    )
-    .fixed(),
-    Field::new("opt_start_seq", POSITIVE, "The start for `by_start_sequence`. Fixed.").fixed(),
-    Field::new("opt_start_time", Time, "The start for `by_start_time`. Fixed.").fixed(),
-    Field::new("ack_policy", Choice(&["explicit", "all", "none"]), "How messages are acknowledged. Fixed.")
-        .fixed(),
+    ),
+    Field::new("opt_start_seq", rule::fixed, POSITIVE, "The start for `by_start_sequence`. Fixed."),
+    Field::new("opt_start_time", rule::fixed, Time, "The start for `by_start_time`. Fixed."),
+    Field::new(
+        "ack_policy",
+        rule::fixed,
+        Choice(&["explicit", "all", "none"]),
+        "How messages are acknowledged. Fixed.",
+    ),
     Field::new(
         "ack_wait",
+        rule::ack_wait,
         Duration,
         "Time until an unacknowledged message is delivered again. Default: `30s`.",
     ),
-    Field::new("backoff", List(&Duration), "The delays of successive redeliveries, instead of `ack_wait`."),
-    Field::new("max_deliver", Limit, "Maximum number of deliveries of a message."),
+    Field::new(
+        "backoff",
+        rule::sets_timer,
+        List(&Duration),
+        "The delays of successive redeliveries, instead of `ack_wait`.",
+    ),
+    Field::new("max_deliver", rule::max_deliver, Limit, "Maximum number of deliveries of a message."),
     Field::new(
         "max_ack_pending",
+        rule::restricts,
         Integer(-1, i64::MAX),
         "Maximum number of unacknowledged messages, or -1 for any. Default: 1000, or a lower limit that applies.",
     ),
-    Field::new("replay_policy", Choice(&["instant", "original"]), "The pace of old messages. Fixed.").fixed(),
-    Field::new("headers_only", Flag, "Whether the payload is left out."),
+    Field::new(
+        "replay_policy",
+        rule::fixed,
+        Choice(&["instant", "original"]),
+        "The pace of old messages. Fixed.",
+    ),
+    Field::new("headers_only", rule::headers_only, Flag, "Whether the payload is left out."),
     Field::new(
         "inactive_threshold",
+        rule::inactive_threshold,
         Duration,
         "Time without a client after which the server deletes the consumer.",
     ),
-    Field::new("num_replicas", Integer(1, 5), "Number of replicas. Default: that of the stream."),
-    Field::new("mem_storage", Flag, "Whether the position is kept in memory. Fixed.").fixed(),
-    Field::new("sample_freq", Text, "The percentage of acknowledgements that are reported as metrics."),
-    Field::new("max_waiting", POSITIVE, "Maximum number of open pull requests. Fixed. Default: 512.").fixed(),
-    Field::new("max_batch", Limit, "Maximum number of messages in a pull request."),
-    Field::new("max_bytes", Size, "Maximum size of a pull request."),
-    Field::new("max_expires", Duration, "Maximum wait of a pull request."),
-    Field::new("priority_groups", List(&Text), "The priority groups of a pull consumer."),
+    Field::new(
+        "num_replicas",
+        rule::replicas,
+        Integer(1, 5),
+        "Number of replicas. Default: that of the stream.",
+    ),
+    Field::new("mem_storage", rule::fixed, Flag, "Whether the position is kept in memory. Fixed."),
+    Field::new(
+        "sample_freq",
+        rule::sampling,
+        Text,
+        "The percentage of acknowledgements that are reported as metrics.",
+    ),
+    Field::new(
+        "max_waiting",
+        rule::fixed,
+        POSITIVE,
+        "Maximum number of open pull requests. Fixed. Default: 512.",
+    ),
+    Field::new("max_batch", rule::restricts, Limit, "Maximum number of messages in a pull request."),
+    Field::new("max_bytes", rule::restricts, Size, "Maximum size of a pull request."),
+    Field::new("max_expires", rule::restricts, Duration, "Maximum wait of a pull request."),
+    Field::new(
+        "priority_groups",
+        rule::changes_protocol,
+        List(&Text),
+        "The priority groups of a pull consumer.",
+    ),
     Field::new(
         "priority_policy",
+        rule::priority_policy,
         Choice(&["none", "overflow", "pinned_client", "prioritized"]),
         "How those groups share the messages.",
     ),
-    Field::new("priority_timeout", Duration, "Time after which an idle client is unpinned. Default: `2m`."),
-    Field::new("deliver_subject", Subject, "The subject of a push consumer. It cannot be added or removed.")
-        .with_mutability(FixedPresence),
-    Field::new("deliver_group", Text, "The queue group of a push consumer."),
-    Field::new("flow_control", Flag, "Whether a push consumer waits for slow clients. Fixed.").fixed(),
-    Field::new("idle_heartbeat", Duration, "Interval of an idle push consumer's heartbeats. Fixed.").fixed(),
-    Field::new("rate_limit_bps", Limit, "Maximum rate of a push consumer, in bits per second."),
+    Field::new(
+        "priority_timeout",
+        rule::sets_timer,
+        Duration,
+        "Time after which an idle client is unpinned. Default: `2m`.",
+    ),
+    Field::new(
+        "deliver_subject",
+        rule::deliver_subject,
+        Subject,
+        "The subject of a push consumer. It cannot be added or removed.",
+    ),
+    Field::new("deliver_group", rule::changes_protocol, Text, "The queue group of a push consumer."),
+    Field::new("flow_control", rule::fixed, Flag, "Whether a push consumer waits for slow clients. Fixed."),
+    Field::new(
+        "idle_heartbeat",
+        rule::fixed,
+        Duration,
+        "Interval of an idle push consumer's heartbeats. Fixed.",
+    ),
+    Field::new(
+        "rate_limit_bps",
+        rule::restricts,
+        Limit,
+        "Maximum rate of a push consumer, in bits per second.",
+    ),
     METADATA,
 ];
 
 const KV_FIELDS: &[Field] = &[
     DESCRIPTION,
-    Field::new("history", Integer(1, 64), "Number of values kept for each key. Default: 1.")
+    Field::new("history", rule::trims, Integer(1, 64), "Number of values kept for each key. Default: 1.")
         .stored_as("max_msgs_per_subject"),
-    Field::new("ttl", Duration, "Maximum age of a value.").stored_as("max_age"),
+    Field::new("ttl", rule::trims, Duration, "Maximum age of a value.").stored_as("max_age"),
     MAX_BYTES,
-    Field::new("max_value_size", Size, "Maximum size of a value.").stored_as("max_msg_size"),
-    Field::new("limit_marker_ttl", Duration, "Time for which watchers can see that a key has expired.")
-        .stored_as("subject_delete_marker_ttl"),
+    Field::new("max_value_size", rule::restricts, Size, "Maximum size of a value.").stored_as("max_msg_size"),
+    Field::new(
+        "limit_marker_ttl",
+        rule::delete_markers,
+        Duration,
+        "Time for which watchers can see that a key has expired.",
+    )
+    .stored_as("subject_delete_marker_ttl"),
     STORAGE,
     NUM_REPLICAS,
     COMPRESSION,
     METADATA,
     PLACEMENT,
     REPUBLISH,
+    MIRROR,
 ];
 
 const OBJECT_STORE_FIELDS: &[Field] = &[
     DESCRIPTION,
-    Field::new("ttl", Duration, "Maximum age of an object.").stored_as("max_age"),
+    Field::new("ttl", rule::trims, Duration, "Maximum age of an object.").stored_as("max_age"),
     MAX_BYTES,
     STORAGE,
     NUM_REPLICAS,
     COMPRESSION,
     METADATA,
     PLACEMENT,
+    MIRROR,
 ];
 
 /// The kinds of declaration that the server stores as a stream.
@@ -354,10 +489,26 @@ impl StreamSpec {
     fn parse(kind: StreamKind, table: &ConfigField<'_>) -> Result<Self, ConfigProblem> {
         let values = FieldValues::parse(kind.fields(), table)?;
         let config = values.to_api(kind.fields());
+        // The values omit a flag that is `false`, so only the file shows whether it is stated.
+        for (cause, flag, implied) in IMPLIED_FLAGS {
+            if let Some(field) = table.get(flag)
+                && !config[cause].is_null()
+                && config[flag].is_null() == implied
+            {
+                return Err(field.problem(
+                    format!("would be overridden, because {cause} sets it to {implied}"),
+                    "remove one of the two keys",
+                ));
+            }
+        }
+        // The standalone server of a rehearsal would keep it (findings/nats-server-drops-the-duplicate-window-of-a-mirror.sh).
         if let Some(field) = table.get("duplicate_window")
-            && config["max_age"].as_i64().is_some_and(|age| config["duplicate_window"].as_i64() > Some(age))
+            && config["duplicate_window"].is_number()
+            && config["mirror"].is_object()
         {
-            return Err(field.problem("is longer than max_age", "shorten it, or remove it"));
+            return Err(
+                field.problem("would be overridden, because a mirror in a cluster has none", "remove it")
+            );
         }
         if let Some(field) = table.get("num_replicas")
             && config["persist_mode"] == "async"
@@ -366,25 +517,10 @@ impl StreamSpec {
             return Err(field.problem("must be 1 with `persist_mode: async`", "remove one of the two keys"));
         }
         table.check_names::<ConsumerName>("consumers")?;
-        Ok(Self { values, consumers: named_sections(&table.at("consumers"), parse_consumer)? })
+        let consumers =
+            named_sections(&table.at("consumers"), |table| FieldValues::parse(CONSUMER_FIELDS, table))?;
+        Ok(Self { values, consumers })
     }
-}
-
-fn parse_consumer(table: &ConfigField<'_>) -> Result<FieldValues, ConfigProblem> {
-    for (key, other) in [("ack_wait", "backoff"), ("filter_subject", "filter_subjects")] {
-        if let Some(field) = table.get(key).filter(|_| table.get(other).is_some()) {
-            return Err(field.problem(format!("conflicts with {other}"), "keep only one of them"));
-        }
-    }
-    let values = FieldValues::parse(CONSUMER_FIELDS, table)?;
-    let max_deliver = values.get("max_deliver").and_then(serde_json::Value::as_u64);
-    if let Some(field) = table.get("backoff")
-        && max_deliver.is_some_and(|limit| values.texts("backoff").count() as u64 > limit)
-    {
-        return Err(field
-            .problem("has more delays than max_deliver allows", "shorten the list, or raise max_deliver"));
-    }
-    Ok(values)
 }
 
 pub(super) fn streams_schema(_: &mut SchemaGenerator) -> Schema {

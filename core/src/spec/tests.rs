@@ -71,12 +71,12 @@ fn spec_error_has_a_line_a_column_and_a_suggestion() {
             ":2:10: imports: has the stream b, which a does not export to default",
         ),
         (
-            "streams: { A: { consumers: { c: { max_deliver: 1, backoff: [1s, 2s] } } } }",
-            ":2:60: streams.A.consumers.c.backoff: has more",
+            "streams: { A: { deny_purge: true, allow_msg_schedules: true } }",
+            ":2:29: streams.A.deny_purge: would be overridden",
         ),
         (
-            "streams: { A: { retention: workqueue, consumers: { c: {}, d: {} } } }",
-            ":2:62: streams.A.consumers.d: overlaps with c",
+            "streams: { A: { allow_msg_ttl: false, subject_delete_marker_ttl: 1m } }",
+            ":2:32: streams.A.allow_msg_ttl: would be overridden",
         ),
         (
             "streams: { A: { persist_mode: async, num_replicas: 3 } }",
@@ -90,7 +90,6 @@ fn spec_error_has_a_line_a_column_and_a_suggestion() {
             "limits: { max_file: 1GiB }\nnodes: 3\nkv: { a: { max_bytes: 500MiB } }",
             ":2:21: limits.max_file: is below the 1.6 GB",
         ),
-        ("limits: { max_bytes_required: true }\nkv: { a: {} }", ":3:10: kv.a: has no max_bytes"),
         ("monitoring_from: [office]", ":2:19: monitoring_from: is not a network; use an address"),
         ("monitoring_from: [any, 10.0.0.1]", ":2:18: monitoring_from: `any` already includes"),
         ("provider: local\nmachines: [a]", ":3:11: machines: applies only to the provider ssh"),

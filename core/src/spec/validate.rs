@@ -18,7 +18,6 @@ pub(super) fn check_combinations(spec: &ForestSpec, root: &ConfigField<'_>) -> R
     check_operators(root)?;
     check_users(spec, root)?;
     check_streams(spec, root)?;
-    check_work_queues(spec, root)?;
     check_limits(spec, root)?;
     check_sharing(spec, root)?;
     check_engine(spec, root)
@@ -97,32 +96,6 @@ fn check_streams(spec: &ForestSpec, root: &ConfigField<'_>) -> Result<(), Config
     Ok(())
 }
 
-/// A work queue gives each message to one consumer, so the server refuses consumers whose filters overlap.
-fn check_work_queues(spec: &ForestSpec, root: &ConfigField<'_>) -> Result<(), ConfigProblem> {
-    let is_work_queue =
-        |values: &FieldValues| values.get("retention").is_some_and(|retention| retention == "workqueue");
-    for stream in spec.declared_streams().filter(|stream| is_work_queue(&stream.spec.values)) {
-        let mut taken: Vec<(&str, &str)> = Vec::new();
-        for (name, consumer) in &stream.spec.consumers {
-            let single = consumer.get("filter_subject").and_then(|subject| subject.as_str());
-            let filters: Vec<_> = consumer.texts("filter_subjects").chain(single).collect();
-            let filters = if filters.is_empty() { vec![">"] } else { filters };
-            if let Some((_, other)) =
-                taken.iter().find(|(theirs, _)| filters.iter().any(|own| subjects_overlap(own, theirs)))
-            {
-                let remedy = "give each consumer of a work queue its own filter_subject, or let the workers share one consumer";
-                return Err(root.problem_at(
-                    &stream.consumer_key(name),
-                    format!("overlaps with {other}"),
-                    remedy,
-                ));
-            }
-            taken.extend(filters.into_iter().map(|filter| (filter, name.as_str())));
-        }
-    }
-    Ok(())
-}
-
 /// Checks that the limits of each account have room for its own declarations.
 fn check_limits(spec: &ForestSpec, root: &ConfigField<'_>) -> Result<(), ConfigProblem> {
     let nodes = spec.node_count().map_or(1, usize::from);
@@ -133,44 +106,25 @@ fn check_limits(spec: &ForestSpec, root: &ConfigField<'_>) -> Result<(), ConfigP
         for stream in spec.declared_streams().filter(|stream| stream.account == name) {
             let config = stream.spec.values.to_api(stream.kind.fields());
             let bytes = config["max_bytes"].as_u64().unwrap_or_default();
-            if bytes == 0 && limits["max_bytes_required"] == true {
-                return Err(root.problem_at(
-                    &stream.key(),
-                    "has no max_bytes",
-                    "add it, because the account has max_bytes_required",
-                ));
-            }
+
             let replicas =
                 config["num_replicas"].as_u64().unwrap_or(stream.spec.default_replicas(nodes) as u64);
-            let (total, each) = if config["storage"] == "memory" {
-                ("max_mem", "mem_max_stream_bytes")
-            } else {
-                ("max_file", "disk_max_stream_bytes")
-            };
+            let total = if config["storage"] == "memory" { "max_mem" } else { "max_file" };
             for (key, amount) in
                 [("max_streams", 1), (total, bytes.saturating_mul(replicas.min(nodes as u64)))]
             {
                 let sum = needed.entry(key).or_default();
                 *sum = sum.saturating_add(amount);
             }
-            let consumers = stream.spec.consumers.values();
-            let ack_pending =
-                consumers.clone().filter_map(|consumer| consumer.get("max_ack_pending")?.as_u64()).max();
-            for (key, amount) in [
-                (each, bytes),
-                ("max_consumers", consumers.len() as u64),
-                ("max_ack_pending", ack_pending.unwrap_or(0)),
-            ] {
-                let highest = needed.entry(key).or_default();
-                *highest = amount.max(*highest);
-            }
+            let highest = needed.entry("max_consumers").or_default();
+            *highest = (stream.spec.consumers.len() as u64).max(*highest);
         }
         if let Some((key, amount)) =
             needed.into_iter().find(|(key, amount)| limits[key].as_u64().is_some_and(|limit| limit < *amount))
         {
             let amount = match key {
                 "max_file" | "max_mem" => format!("{} in all replicas", format_bytes(amount)),
-                "disk_max_stream_bytes" | "mem_max_stream_bytes" => format_bytes(amount),
+
                 _ => amount.to_string(),
             };
             let message = format!("is below the {amount} that the account declares");

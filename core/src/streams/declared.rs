@@ -78,12 +78,34 @@ impl RemovedDeclaration {
 pub struct DeclarationPlan {
     /// The changes. The list is empty if the servers match the declarations.
     pub changes: Vec<DeclarationChange>,
-    /// The differences that no change can remove, each as a sentence that starts with a key of the spec.
-    pub refusals: Vec<String>,
+    /// The declarations that cannot be applied.
+    pub refusals: Vec<DeclarationRefusal>,
+    /// Explains the changes that act later or interrupt clients, and names whatever could not be checked.
+    pub warnings: BTreeSet<String>,
     /// The qualified names of the streams that could not be compared, because they or a declared consumer do not respond.
     pub unavailable: BTreeSet<String>,
     /// The messages and consumer positions that the changes remove.
     pub effects: DataSafetyPlan,
+}
+
+/// The reason why a declaration cannot be applied.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[error("{} {problem}", self.path())]
+pub struct DeclarationRefusal {
+    /// The dotted key of the stream or consumer in the spec.
+    pub key: String,
+    /// The field at fault, if it is known.
+    pub field: Option<String>,
+    /// The rest of a sentence that starts with the [path](Self::path).
+    pub problem: String,
+}
+
+impl DeclarationRefusal {
+    /// Returns the dotted key of the field, or else that of the object.
+    #[must_use]
+    pub fn path(&self) -> String {
+        self.field.as_ref().map_or_else(|| self.key.clone(), |field| format!("{}.{field}", self.key))
+    }
 }
 
 /// Fails with `stream_leaderless` unless the set of `unavailable` streams is empty.

@@ -5,7 +5,9 @@
 //! to what it has created.
 
 use forest_core::nats_monitor::{ConsumerConfig, JetStreamServerLimits, StreamConfig, StreamOrigin};
-use forest_core::spec::{CONSUMER_FIELDS, DeclaredStream, Field, FieldValues, StreamKind, StreamSpec};
+use forest_core::spec::{
+    CONSUMER_FIELDS, DeclaredStream, Field, FieldValues, IMPLIED_FLAGS, StreamKind, StreamSpec,
+};
 use forest_core::streams::replica_count::ReplicaSetting;
 use serde_json::{Value, json};
 
@@ -37,13 +39,15 @@ impl Defaults {
         let DeclaredStream { kind, name, spec, .. } = declared;
         let mut json = existing.map_or_else(|| new_stream(kind, name), |existing| json!(existing));
         spec.values.write_to(kind.fields(), &mut json);
-        let has_markers = json["subject_delete_marker_ttl"].is_number();
-        if has_markers || json["allow_msg_schedules"] == true {
-            json["allow_rollup_hdrs"] = true.into();
-            json["deny_purge"] = false.into();
+        for (cause, flag, implied) in IMPLIED_FLAGS {
+            if !json[cause].is_null() && json[cause] != false {
+                json[flag] = implied.into();
+            }
         }
         let mut config: StreamConfig = serde_json::from_value(json).unwrap_or_default();
-        config.allow_msg_ttl |= has_markers;
+        if config.mirror.is_none() {
+            config.other.shift_remove("mirror_direct");
+        }
         let has_origin = config.mirror.is_some() || !config.sources.is_empty();
         if config.subjects.is_empty() && !has_origin {
             config.subjects = kind.default_subjects(name);
@@ -52,13 +56,13 @@ impl Defaults {
             config.max_msgs_per_subject = config.max_msgs_per_subject.max(1);
         }
         if config.duplicate_window == 0 {
-            config.duplicate_window = match has_origin {
+            let default = match has_origin {
                 // Whether a stream with sources gets a window depends on the server's version.
                 true => existing.map_or(0, |existing| existing.duplicate_window),
                 false => capped(DEFAULT_DUPLICATE_WINDOW, self.limits.max_duplicate_window),
             };
+            config.duplicate_window = capped(default, config.max_age);
         }
-        config.duplicate_window = capped(config.duplicate_window, config.max_age);
         for source in &mut config.sources {
             // The agents move the start of a source to keep it from copying messages twice.
             let mut present = existing.iter().flat_map(|existing| &existing.sources);
@@ -114,7 +118,13 @@ impl Defaults {
         }
         let mut config: ConsumerConfig = serde_json::from_value(json).unwrap_or_default();
         let desired = config.num_replicas;
-        let count = existing.map_or(desired.min(stream.num_replicas), |existing| existing.num_replicas);
+        // The server demands the stream's present count, unless the stream has limits retention.
+        let initial = if desired == 0 || stream.has_limits_retention() {
+            desired.min(stream.num_replicas)
+        } else {
+            stream.num_replicas
+        };
+        let count = existing.map_or(initial, |existing| existing.num_replicas);
         config.set_replica_setting(ReplicaSetting::new(count, desired));
         config
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use forest_core::nats_monitor::{ConsumerInfo, StreamInfo};
 use forest_core::reason::Reason;
-use forest_core::rpc::PlanDeclarations;
+use forest_core::rpc::{PendingChanges, PlanDeclarations};
 use forest_core::spec::ForestSpec;
 use forest_core::streams::declared::{DeclarationAction, DeclarationDrift};
 use forest_core::streams::{RESTORING_KEY, StreamInventory, StreamServerResponses};
@@ -52,6 +52,7 @@ pub fn find_drift(
     let request = PlanDeclarations {
         spec: spec.clone().into(),
         removed: Vec::new(),
+        pending: PendingChanges::default(),
         nodes: inventory.node_ids().count(),
     };
     let plan = plan(&request, &existing, unavailable, server.limits);
@@ -73,11 +74,7 @@ pub fn find_drift(
                 DeclarationAction::Create => Reason::DeclaredConsumerMissing,
                 _ => Reason::DeclarationDrift,
             };
-            found.push(plan.drift(
-                reason,
-                format!("{} > {name}", step.stream),
-                &format!("{}.consumers.{name}", step.key),
-            ));
+            found.push(plan.drift(reason, format!("{} > {name}", step.stream), &step.consumer_key(name)));
         }
     }
     found
@@ -92,11 +89,14 @@ impl DeclarationSteps {
     }
 
     fn drift(&self, reason: Reason, name: String, key: &str) -> DeclarationDrift {
-        let mut refusals = self.refusals.iter();
-        let refusal = refusals
-            .find(|refusal| refusal.strip_prefix(key).is_some_and(|rest| rest.starts_with([' ', '.'])));
+        let refusal = self.refusal_of(key);
         let fields =
             (reason == Reason::DeclarationDrift).then(|| Vec::from_iter(self.changed_fields(key)).join(", "));
-        DeclarationDrift { name, reason, detail: refusal.cloned().or(fields), is_refused: refusal.is_some() }
+        DeclarationDrift {
+            name,
+            reason,
+            detail: refusal.map(ToString::to_string).or(fields),
+            is_refused: refusal.is_some(),
+        }
     }
 }

@@ -1,23 +1,30 @@
 //! Takes streams and consumers to what a spec declares.
 //!
 //! ```text
-//!   read ──► plan ──► nothing left? done
-//!    ▲         │
-//!    └─────────┴── delete, update, create ──► the mover reaches the new replica counts
+//!   read ──► compare ──► check the room ──► rehearse ──► examine the risks ──► nothing left? done
+//!    ▲                                     (first round)          │
+//!    └── the mover reaches the new replica counts ◄── operations ◄┘
 //! ```
 //!
 //! Each round plans from a new reading, so a request that has failed or had to wait for another is repeated, and the last
 //! reading confirms the result. A stream or consumer that is neither declared nor removed is never changed.
 
+mod capacity;
 mod config;
 mod drift;
+mod losses;
+mod operation;
 mod plan;
+mod promotion;
 mod reachability;
+mod rehearsal;
 #[cfg(test)]
 mod tests;
 mod trimming;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
+use std::sync::Arc;
 use std::time::Duration;
 
 use forest_core::account::{account_of, qualify, split_qualified};
@@ -25,27 +32,33 @@ use forest_core::fault::Fault;
 use forest_core::nats_monitor::{ConsumerInfo, JetStreamServerLimits, StreamInfo};
 use forest_core::reason::Reason;
 use forest_core::rpc::{ApplyDeclarations, ExportDeclarations, PlanDeclarations};
-use forest_core::spec::{BucketName, ForestSpec, StreamKind, StreamName, StreamSpec};
+use forest_core::spec::{BucketName, ForestSpec, LossRisk, StreamKind, StreamName, StreamSpec, UpdateEffect};
 use forest_core::streams::declared::{
-    DeclarationAction, DeclarationPlan, RemovedDeclaration, require_available,
+    DeclarationPlan, DeclarationRefusal, RemovedDeclaration, require_available,
 };
-use forest_core::streams::{DataEffectKind, DataSafetyPlan, PlannedDataEffect, format_name_list};
+use forest_core::streams::{DataEffectKind, DataSafetyPlan, format_name_list};
 use forest_core::wait::Poller;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use serde_json::{Value, json};
 
 use crate::client::NatsClient;
 use crate::error::NatsServerRequestError;
-use crate::mover::{ReplicaCountGoal, ReplicaGoal, ReplicaMover};
+use crate::mover::{ReplicaCountGoal, ReplicaGoal, ReplicaMover, ReplicaMoverOptions};
+use crate::observer::ClusterObserver;
+use capacity::Capacity;
 pub(crate) use config::describe_config_differences;
 pub use drift::find_drift;
-use plan::{DeclarationSteps, ExistingStream, StreamStep, defaults_for};
+use losses::ChangedStream;
+use operation::{Operation, Operations, Phase, Request};
+use plan::{DeclarationSteps, ExistingStream, ExistingStreams, defaults_for};
 pub use reachability::await_streams;
+pub use rehearsal::RehearsalClients;
 
 /// Number of streams for which requests are in flight at once.
 const MAX_CONCURRENT_STREAMS: usize = 32;
+/// Number of risks that are examined at once. Each examination can hold 16 MB of messages.
+const MAX_CONCURRENT_EXAMINATIONS: usize = 8;
 /// Number of rounds that may change something.
-const MAX_ROUNDS: usize = 4;
+const MAX_ROUNDS: usize = 5;
 /// Maximum wait for the streams to be readable, which allows for a leader election.
 const READ_TIMEOUT: Duration = Duration::from_secs(15);
 /// Pause after a failure, in which a server can load a new account or elect a leader.
@@ -58,34 +71,57 @@ pub struct DeclaredStreams {
     pub nats: NatsClient,
     /// The limits of the servers, on which some defaults depend.
     pub limits: JetStreamServerLimits,
+    /// Reads the room and the tags of the nodes, and the replicas that the mover changes.
+    pub observer: Arc<dyn ClusterObserver>,
 }
 
 impl DeclaredStreams {
-    /// Compares the declarations of `request` with the servers. It changes nothing.
+    /// Compares the declarations of `request` with the servers, and checks the changes. It changes nothing.
+    ///
+    /// If there are changes, it awaits `rehearsal`, which yields a server that stops when it is dropped, and its clients.
     ///
     /// # Errors
     /// Fails with `declaration_failed` if the streams cannot be listed.
-    pub async fn plan(&self, request: &PlanDeclarations) -> Result<DeclarationPlan, Fault> {
-        let DeclarationSteps { changes, refusals, unavailable, effects, .. } =
-            self.plan_steps(request).await?;
-        Ok(DeclarationPlan { changes, refusals, unavailable, effects: DataSafetyPlan::with_effects(effects) })
+    pub async fn plan<S>(
+        &self,
+        request: &PlanDeclarations,
+        rehearsal: impl Future<Output = Result<(S, RehearsalClients), Fault>>,
+    ) -> Result<DeclarationPlan, Fault> {
+        let (DeclarationSteps { changes, refusals, warnings, unavailable, effects, .. }, _) =
+            self.plan_steps(request, Some(rehearsal)).await?;
+        Ok(DeclarationPlan {
+            changes,
+            refusals,
+            warnings,
+            unavailable,
+            effects: DataSafetyPlan::with_effects(effects),
+        })
     }
 
-    /// Makes the servers match the declarations. `mover` is used if a replica count changes.
+    /// Makes the servers match the declarations, unless the checks of [`Self::plan`] find refusals, which it returns.
     ///
     /// # Errors
-    /// Fails with `data_at_risk` before a loss that the request has not accepted, with `declaration_refused` if a
-    /// difference cannot be changed, with `stream_leaderless` after all other work if a stream does not respond, and
-    /// otherwise with `declaration_failed`. Repeating the request continues the work.
-    pub async fn apply(&self, request: &ApplyDeclarations, mover: &mut ReplicaMover) -> Result<(), Fault> {
+    /// Fails with `data_at_risk` before a loss that the request has not accepted, with `stream_leaderless` after all other
+    /// work if a stream does not respond, and otherwise with `declaration_failed`. Repeating the request continues the work.
+    pub async fn apply<S>(
+        &self,
+        request: &ApplyDeclarations,
+        rehearsal: impl Future<Output = Result<(S, RehearsalClients), Fault>>,
+    ) -> Result<Vec<DeclarationRefusal>, Fault> {
+        let mut rehearsal = Some(rehearsal);
+        let mut mover =
+            ReplicaMover::new(self.nats.clone(), Arc::clone(&self.observer), ReplicaMoverOptions::default());
         let mut failures = Vec::new();
         for round in 0..=MAX_ROUNDS {
-            let plan = self.plan_steps(&request.planned).await?;
+            let (plan, existing) = self.plan_steps(&request.planned, rehearsal.take()).await?;
             let effects = DataSafetyPlan::with_effects(plan.effects.clone());
-            if plan.changes.is_empty() {
-                return require_available(&plan.unavailable);
+            if !plan.refusals.is_empty() && round == 0 {
+                return Ok(plan.refusals);
             } else if !plan.refusals.is_empty() {
-                return Err(Fault::new(Reason::DeclarationRefused, plan.refusals.join("; ")));
+                failures.extend(plan.refusals.iter().map(ToString::to_string));
+                break;
+            } else if plan.changes.is_empty() {
+                return require_available(&plan.unavailable).map(|()| Vec::new());
             } else if !request.accepted.covers_losses_of(&effects) {
                 let message = format!(
                     "the change would now have effects that the plan did not show: {}",
@@ -102,7 +138,7 @@ impl DeclaredStreams {
                 }
                 break;
             }
-            failures = self.run(&plan).await;
+            failures = self.run(&plan, &existing).await;
             let resized = plan.steps.iter().filter(|step| step.changes_replicas);
             let goal = ReplicaGoal::with_count(ReplicaCountGoal::AtMost(request.planned.nodes));
             let goals: BTreeMap<_, _> = resized.map(|step| (step.stream.clone(), goal.clone())).collect();
@@ -141,10 +177,7 @@ impl DeclaredStreams {
             let (account, name) = split_qualified(&stream);
             let defaults = defaults_for(&spec, account, request.nodes, self.limits);
             let Some(account) = spec.account_mut(account).filter(|_| is_exported(&stream)) else { continue };
-            // The server manages the consumers through which other streams copy this one.
-            consumers.retain(|_, ConsumerInfo { config, .. }| {
-                config.durable_name.is_some() && config.ack_policy.as_deref() != Some("flow_control")
-            });
+            consumers.retain(|_, consumer| consumer.config.is_declarable());
             let (kind, name) =
                 classify(name, &info).filter(|_| consumers.is_empty()).unwrap_or((StreamKind::Stream, name));
             let declare = |(name, consumer): (String, ConsumerInfo)| {
@@ -157,7 +190,105 @@ impl DeclaredStreams {
         Ok(spec)
     }
 
-    async fn plan_steps(&self, request: &PlanDeclarations) -> Result<DeclarationSteps, Fault> {
+    async fn plan_steps<S>(
+        &self,
+        request: &PlanDeclarations,
+        rehearsal: Option<impl Future<Output = Result<(S, RehearsalClients), Fault>>>,
+    ) -> Result<(DeclarationSteps, ExistingStreams), Fault> {
+        let (existing, unavailable) = self.read_declared(request).await?;
+        let mut plan = plan::plan(request, &existing, unavailable, self.limits);
+        if plan.steps.is_empty() {
+            return Ok((plan, existing));
+        }
+        self.check_capacity(&mut plan, &Capacity { request, existing: &existing }).await;
+        if request.pending.engine {
+            plan.warnings.insert(
+                "whether nats-server accepts the streams is checked only after its upgrade".to_owned(),
+            );
+        } else if let Some(rehearsal) = rehearsal {
+            match rehearsal.await {
+                Ok((_server, clients)) => clients.rehearse(&mut plan, &existing).await,
+                Err(fault) => {
+                    _ = plan
+                        .warnings
+                        .insert(format!("it was not checked that nats-server accepts the streams: {fault}"))
+                }
+            }
+        }
+        if plan.refusals.is_empty() {
+            self.examine_risks(&mut plan, &existing).await?;
+        }
+        Ok((plan, existing))
+    }
+
+    async fn check_capacity(&self, plan: &mut DeclarationSteps, capacity: &Capacity<'_>) {
+        let mut inventory = None;
+        if plan.steps.iter().any(|step| capacity.depends_on_nodes(step)) {
+            let reading = match capacity.request.pending.nodes {
+                true => Err("are checked only after the nodes have changed".to_owned()),
+                false => self.observer.inventory().await.map_err(|err| format!("were not checked: {err}")),
+            };
+            inventory = reading
+                .map_err(|cause| {
+                    plan.warnings.insert(format!("the placement and the size of the streams {cause}"))
+                })
+                .ok();
+        }
+        capacity.check(plan, inventory.as_deref());
+        if plan.needs_room && !plan.deletions.is_empty() {
+            plan.warnings.insert(
+                "the removed streams are deleted first, because the others need their room".to_owned(),
+            );
+        }
+    }
+
+    /// Turns each risk of the steps into a loss unless it can be ruled out, and says so in the changes that cause it.
+    async fn examine_risks(
+        &self,
+        plan: &mut DeclarationSteps,
+        existing: &ExistingStreams,
+    ) -> Result<(), Fault> {
+        let risks = plan
+            .steps
+            .iter()
+            .enumerate()
+            .flat_map(|(index, step)| step.risks.keys().map(move |risk| (index, step, risk)));
+        let findings = stream::iter(risks).map(async |(index, step, key @ (risk, consumer))| {
+            let changed =
+                ChangedStream { nats: &self.nats, plan, existing, step, present: &existing[&step.stream] };
+            let loss = changed.examine(*risk, consumer.as_deref()).await;
+            Ok((
+                index,
+                key.clone(),
+                loss.map_err(|err| failure(format!("failed to examine {}: {err}", step.stream)))?,
+            ))
+        });
+        let findings: Result<Vec<_>, Fault> =
+            findings.buffered(MAX_CONCURRENT_EXAMINATIONS).try_collect().await;
+        for (index, key, loss) in findings? {
+            let step = &mut plan.steps[index];
+            let label = if loss.is_some() {
+                UpdateEffect::LosesMessages(key.0).label()
+            } else {
+                "loses no stored message"
+            };
+            for change in &step.risks[&key] {
+                let _ = write!(plan.changes[*change].detail, " ({label})");
+            }
+            let Some(detail) = loss else { continue };
+            // An operator who accepts this loss does not want to wait for the origin.
+            step.promoted_from.take_if(|_| key.0 == LossRisk::Promotion);
+            let stream = step.stream.clone();
+            plan.predict(DataEffectKind::Lost, &stream, key.1.as_deref(), detail);
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::read`], for the streams that `request` declares or removes.
+    async fn read_declared(
+        &self,
+        request: &PlanDeclarations,
+    ) -> Result<(ExistingStreams, BTreeSet<String>), Fault> {
         let mut wanted: BTreeMap<String, Vec<&str>> = BTreeMap::new();
         for declared in request.spec.declared_streams() {
             wanted
@@ -175,22 +306,7 @@ impl DeclaredStreams {
         }
         let is_wanted =
             |stream: &str| wanted.contains_key(stream) || removed_accounts.contains(account_of(stream));
-        let (existing, unavailable) =
-            self.read(is_wanted, |stream| wanted.get(stream).cloned().unwrap_or_default()).await?;
-        let mut plan = plan::plan(request, &existing, unavailable, self.limits);
-        for StreamStep { stream, config, action, .. } in &plan.steps {
-            let Some(present) = existing.get(stream).filter(|_| action.is_some()) else { continue };
-            let trimming = trimming::describe_trimming(&self.nats, stream, &present.info, config).await;
-            let trimming = trimming
-                .map_err(|err| failure(format!("failed to count the messages of {stream}: {err}")))?;
-            plan.effects.extend(trimming.map(|detail| PlannedDataEffect {
-                kind: DataEffectKind::Lost,
-                stream: stream.clone(),
-                consumer: None,
-                detail,
-            }));
-        }
-        Ok(plan)
+        self.read(is_wanted, |stream| wanted.get(stream).cloned().unwrap_or_default()).await
     }
 
     /// Reads the streams of all accounts by qualified name, and the consumers of those that `is_wanted` selects. A list
@@ -200,7 +316,7 @@ impl DeclaredStreams {
         &self,
         is_wanted: impl Fn(&str) -> bool,
         wanted_consumers: impl Fn(&str) -> Vec<&'a str>,
-    ) -> Result<(BTreeMap<String, ExistingStream>, BTreeSet<String>), Fault> {
+    ) -> Result<(ExistingStreams, BTreeSet<String>), Fault> {
         let read_consumers = async |stream: &str| {
             let (nats, name) = self.nats.resolve(stream).await?;
             let listed: Vec<ConsumerInfo> = nats.fetch_all_pages(&format!("CONSUMER.LIST.{name}")).await?;
@@ -244,74 +360,60 @@ impl DeclaredStreams {
         }
     }
 
-    /// Sends the requests of one round, and describes those that have failed.
-    async fn run(&self, plan: &DeclarationSteps) -> Vec<String> {
-        let deletions = stream::iter(&plan.deletions).map(async |stream| {
-            self.nats.delete_stream(stream).await.err().map(|err| format!("stream {stream} ({})", err.cause))
-        });
-        let mut failures: Vec<_> = deletions.buffer_unordered(MAX_CONCURRENT_STREAMS).collect().await;
-        // An update may free the subjects of a new stream. A stream that finds no origin retries only after ten seconds
-        // or more. Its origin may be a new stream of another account.
-        let phase = |step: &StreamStep| {
-            (
-                step.action == Some(DeclarationAction::Create),
-                step.config.mirror.is_some() || !step.config.sources.is_empty(),
-            )
-        };
-        for current in plan.steps.iter().map(phase).collect::<BTreeSet<_>>() {
-            let steps = stream::iter(plan.steps.iter().filter(|step| phase(step) == current));
-            let results = steps.map(|step| self.run_step(step)).buffer_unordered(MAX_CONCURRENT_STREAMS);
-            failures.extend(results.map(|result| Some(result.err()?.message)).collect::<Vec<_>>().await);
+    /// Runs the operations of one round, and describes those that have failed. Whatever may depend on one of them is skipped.
+    async fn run(&self, plan: &DeclarationSteps, existing: &ExistingStreams) -> Vec<String> {
+        let mut failures = BTreeMap::new();
+        let mut current_depth = 0;
+        for (&(depth, phase), batch) in &Operations::new(plan, existing).0 {
+            // A stream is deleted in a round of its own, whose reading confirms the rest and counts its messages again.
+            if phase == Phase::DeleteStreams && !plan.steps.is_empty()
+                || depth > current_depth && !failures.is_empty()
+            {
+                break;
+            } else if phase == Phase::ReleaseSubjects && !failures.is_empty() {
+                continue;
+            }
+            current_depth = depth;
+            let pending =
+                stream::iter(batch.iter().filter(|operation| !failures.contains_key(&operation.stream)));
+            let results = pending.map(async |operation| {
+                let cause = self.run_operation(operation, plan).await.err()?.cause;
+                Some((operation.stream.clone(), format!("{} ({cause})", operation.key)))
+            });
+            let results: Vec<_> = results.buffer_unordered(MAX_CONCURRENT_STREAMS).collect().await;
+            failures.extend(results.into_iter().flatten());
         }
-        failures.into_iter().flatten().collect()
+        failures.into_values().collect()
     }
 
-    async fn run_step(&self, step: &StreamStep) -> Result<(), Fault> {
-        let describe = |key: &str, err: NatsServerRequestError| failure(format!("{key} ({})", err.cause));
-        let (nats, name) = self.nats.resolve(&step.stream).await.map_err(|err| describe(&step.key, err))?;
-        let change_stream = async {
-            let result = match step.action {
-                Some(DeclarationAction::Create) => nats
-                    .jetstream_request(&format!("STREAM.CREATE.{name}"), &json!(step.config))
-                    .await
-                    .map(drop),
-                Some(_) => nats.replace_stream_config(name, step.config.clone()).await,
-                None => Ok(()),
-            };
-            result.map_err(|err| describe(&step.key, err))
-        };
-        let change_consumers = async {
-            // The filters of a work queue's consumers must not overlap, so a successor waits for its predecessor.
-            let (deleted, kept): (Vec<_>, Vec<_>) =
-                step.consumers.iter().partition(|(_, (action, _))| *action == DeclarationAction::Delete);
-            for (consumer, (action, config)) in deleted.into_iter().chain(kept) {
-                let result = match action {
-                    DeclarationAction::Create => {
-                        let request = json!({"stream_name": name, "config": config, "action": "create"});
-                        nats.jetstream_request(&format!("CONSUMER.CREATE.{name}.{consumer}"), &request)
-                            .await
-                            .map(drop)
-                    }
-                    DeclarationAction::Update => {
-                        nats.replace_consumer_config(name, consumer, config.clone()).await
-                    }
-                    DeclarationAction::Delete => nats
-                        .jetstream_request(&format!("CONSUMER.DELETE.{name}.{consumer}"), &Value::Null)
-                        .await
-                        .map(drop),
-                };
-                result.map_err(|err| describe(&format!("{}.consumers.{consumer}", step.key), err))?;
+    async fn run_operation(
+        &self,
+        Operation { stream, request, .. }: &Operation,
+        plan: &DeclarationSteps,
+    ) -> Result<(), NatsServerRequestError> {
+        match request {
+            Request::UpdateStream(config) => {
+                if let Some(step) = plan.step(stream).filter(|_| config.mirror.is_none())
+                    && let Some(origin) = &step.promoted_from
+                    && let Some(doubt) = promotion::await_equality(&self.nats, step, origin, None).await?
+                {
+                    return Err(NatsServerRequestError::new("the promotion", doubt));
+                }
+                self.nats.replace_stream_config(stream, config.clone()).await
             }
-            Ok(())
-        };
-        if step.needs_consumers_first {
-            change_consumers.await?;
-            return change_stream.await;
-        }
-        // An update can be refused because of a consumer that is about to change, and then succeeds in the next round.
-        match change_stream.await {
-            Err(failure) if step.action == Some(DeclarationAction::Create) => Err(failure),
-            result => result.and(change_consumers.await),
+            Request::UpdateConsumer(name, config) => {
+                self.nats.replace_consumer_config(stream, name, config.clone()).await
+            }
+            Request::DeleteStream => self.nats.delete_stream(stream).await,
+            Request::CreateStream(_) | Request::CreateConsumer(..) | Request::DeleteConsumer(_) => {
+                let (subject, body) = request.encode(stream);
+                self.nats
+                    .in_account(account_of(stream))
+                    .await?
+                    .jetstream_request(&subject, &body)
+                    .await
+                    .map(drop)
+            }
         }
     }
 }

@@ -2,20 +2,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use forest_core::account::account_of;
+use forest_core::account::{account_of, qualify, split_qualified};
 use forest_core::nats_monitor::{
-    ConsumerConfig, ConsumerInfo, JetStreamServerLimits, StreamConfig, StreamInfo,
+    ConsumerConfig, ConsumerInfo, JetStreamServerLimits, StreamConfig, StreamInfo, StreamOrigin,
 };
 use forest_core::rpc::PlanDeclarations;
 use forest_core::spec::{
-    CONSUMER_FIELDS, DeclaredStream, Field, FieldValues, ForestSpec, Mutability, StreamKind, format_value,
+    CONSUMER_FIELDS, DeclaredStream, Field, FieldValues, ForestSpec, LossRisk, UpdateEffect, format_value,
 };
-use forest_core::streams::declared::{DeclarationAction, DeclarationChange, RemovedDeclaration};
+use forest_core::streams::declared::{
+    DeclarationAction, DeclarationChange, DeclarationRefusal, RemovedDeclaration,
+};
 use forest_core::streams::{DataEffectKind, PlannedDataEffect, RESTORING_KEY, format_count};
-use forest_core::subjects::subjects_overlap;
-use serde_json::Value;
+use forest_core::subjects::all_covered;
 
 use super::config::{Defaults, REPLICAS_FIELD, capped, consumer_values, stream_values, without_start};
+use super::operation::find_holder;
 
 /// A stream as its leader reports it.
 #[derive(Debug, Clone, Default)]
@@ -25,8 +27,11 @@ pub(super) struct ExistingStream {
     pub(super) consumers: BTreeMap<String, ConsumerInfo>,
 }
 
-/// The requests for one declared stream and its consumers.
-#[derive(Debug, Clone)]
+/// The streams of a forest, by qualified name.
+pub(super) type ExistingStreams = BTreeMap<String, ExistingStream>;
+
+/// The differences of one declared stream and its consumers.
+#[derive(Debug, Clone, Default)]
 pub(super) struct StreamStep {
     /// The qualified name of the stream.
     pub(super) stream: String,
@@ -37,23 +42,63 @@ pub(super) struct StreamStep {
     pub(super) action: Option<DeclarationAction>,
     /// The consumers to create, update or delete, by name.
     pub(super) consumers: BTreeMap<String, (DeclarationAction, ConsumerConfig)>,
-    /// Whether the consumers must come first. A stream that gets interest retention drops what no consumer needs.
-    pub(super) needs_consumers_first: bool,
+    /// Those of the updated consumers that are deleted and created again. A work queue would otherwise take the jobs before
+    /// the position of a consumer with a wider filter for finished, and delete them.
+    pub(super) recreated: BTreeSet<String>,
+    /// Whether the server has room for new consumers only after the others have changed.
+    pub(super) creates_consumers_last: bool,
+    /// The origin of a mirror that is promoted.
+    pub(super) promoted_from: Option<StreamOrigin>,
     /// Whether the mover has a new replica count to reach.
     pub(super) changes_replicas: bool,
+    /// The risks to examine, by kind and consumer, each with the indexes of the changes that cause it.
+    pub(super) risks: BTreeMap<(LossRisk, Option<String>), Vec<usize>>,
+}
+
+impl StreamStep {
+    pub(super) fn consumer_key(&self, consumer: &str) -> String {
+        format!("{}.consumers.{consumer}", self.key)
+    }
+
+    pub(super) fn refusal(&self, field: Option<&str>, problem: String) -> DeclarationRefusal {
+        DeclarationRefusal { key: self.key.clone(), field: field.map(str::to_owned), problem }
+    }
+
+    /// Returns the qualified name of an `origin` of this stream, or `None` if it is in another account or domain.
+    pub(super) fn local_name(&self, origin: &StreamOrigin) -> Option<String> {
+        origin.local_name().map(|name| qualify(account_of(&self.stream), name))
+    }
+
+    /// Returns the configuration that an existing `consumer` has afterwards, or `None` if it is deleted.
+    pub(super) fn config_after<'a>(&'a self, consumer: &'a ConsumerInfo) -> Option<&'a ConsumerConfig> {
+        match self.consumers.get(&consumer.name) {
+            Some((action, config)) => (*action != DeclarationAction::Delete).then_some(config),
+            None => Some(&consumer.config),
+        }
+    }
+
+    /// Returns the number of consumers after the new ones have been created, and before any is deleted.
+    pub(super) fn peak_consumers(&self, present: Option<&ExistingStream>) -> u64 {
+        let created = self.consumers.values().filter(|(action, _)| *action == DeclarationAction::Create);
+        (present.map_or(0, |present| present.consumers.len()) + created.count()) as u64
+    }
 }
 
 /// Everything that takes the servers to the declarations.
 #[derive(Debug, Default)]
 pub(super) struct DeclarationSteps {
-    /// The qualified names of the streams to delete.
-    pub(super) deletions: BTreeSet<String>,
+    /// The keys of the streams to delete, by qualified name.
+    pub(super) deletions: BTreeMap<String, String>,
+    /// Whether streams must be deleted or shrink first, because the others need their room.
+    pub(super) needs_room: bool,
+    /// The steps, in the order of their streams' names.
     pub(super) steps: Vec<StreamStep>,
     pub(super) changes: Vec<DeclarationChange>,
-    pub(super) refusals: Vec<String>,
+    pub(super) refusals: Vec<DeclarationRefusal>,
+    pub(super) warnings: BTreeSet<String>,
     /// The qualified names of the streams that are left out, because they do not respond.
     pub(super) unavailable: BTreeSet<String>,
-    /// The losses, except for those from lower limits, which only the server can count.
+    /// The losses, except for the risks of the steps, which need requests to the servers.
     pub(super) effects: Vec<PlannedDataEffect>,
 }
 
@@ -73,7 +118,7 @@ pub(super) fn defaults_for(
 /// The `unavailable` streams exist too, but could not be read.
 pub(super) fn plan(
     request: &PlanDeclarations,
-    existing: &BTreeMap<String, ExistingStream>,
+    existing: &ExistingStreams,
     unavailable: BTreeSet<String>,
     limits: JetStreamServerLimits,
 ) -> DeclarationSteps {
@@ -98,29 +143,54 @@ pub(super) fn plan(
         let mut step = plan.compare_stream(*stream, existing.get(name), defaults);
         plan.compare_consumers(&mut step, *stream, existing.get(name), defaults);
         plan.delete_consumers(&mut step, &request.removed, existing.get(name));
-        if step.action.is_some() {
-            // The spec's own rules keep the declared streams apart.
-            plan.check_overlap(&step, existing.iter().filter(|(other, _)| !declared.contains_key(*other)));
+        if step.action.is_none() && step.consumers.is_empty() {
+            continue;
         }
-        if step.needs_consumers_first {
-            plan.check_copies(&step, existing);
-        }
-        if let Some(existing) = existing.get(name) {
-            plan.predict_interest_loss(&step, existing);
-        }
-        if step.action.is_some() || !step.consumers.is_empty() {
-            plan.steps.push(step);
-        }
+        let limit = request
+            .spec
+            .account(stream.account)
+            .and_then(|account| account.api_limits()["max_consumers"].as_u64());
+        // The filters of a work queue's consumers must not overlap.
+        step.creates_consumers_last = step.config.is_work_queue()
+            || limit.is_some_and(|limit| step.peak_consumers(existing.get(name)) > limit);
+        // The spec's own rules keep the declared streams apart.
+        plan.check_overlap(&step, existing, |other| !declared.contains_key(other));
+        plan.check_consumers(&step, *stream, existing.get(name), request.nodes);
+        plan.check_copies(&step, existing);
+        plan.steps.push(step);
     }
+    plan.predict_drained_queues(existing);
     DeclarationSteps { unavailable, ..plan }
 }
 
 impl DeclarationSteps {
+    pub(super) fn step(&self, stream: &str) -> Option<&StreamStep> {
+        self.steps.get(self.steps.binary_search_by_key(&stream, |step| &step.stream).ok()?)
+    }
+
+    pub(super) fn refusal_of(&self, key: &str) -> Option<&DeclarationRefusal> {
+        self.refusals.iter().find(|refusal| refusal.key == key)
+    }
+
+    pub(super) fn refuse(&mut self, key: &str, field: Option<&str>, problem: impl Into<String>) {
+        self.refusals.push(DeclarationRefusal {
+            key: key.to_owned(),
+            field: field.map(str::to_owned),
+            problem: problem.into(),
+        });
+    }
+
     fn describe(&mut self, action: DeclarationAction, key: &str, detail: String) {
         self.changes.push(DeclarationChange { action, key: key.to_owned(), field: None, detail });
     }
 
-    fn predict(&mut self, kind: DataEffectKind, stream: &str, consumer: Option<&str>, detail: String) {
+    pub(super) fn predict(
+        &mut self,
+        kind: DataEffectKind,
+        stream: &str,
+        consumer: Option<&str>,
+        detail: String,
+    ) {
         let consumer = consumer.map(str::to_owned);
         self.effects.push(PlannedDataEffect { kind, stream: stream.to_owned(), consumer, detail });
     }
@@ -128,24 +198,22 @@ impl DeclarationSteps {
     /// Refuses interest retention for a stream that another is copying. If the hidden consumer of such a copy existed
     /// during that change, a replica of 2.15.1 dropped the unacknowledged messages at its next start in seven of seven
     /// runs. The consumer outlives its copy by some seconds.
-    fn check_copies(&mut self, step: &StreamStep, existing: &BTreeMap<String, ExistingStream>) {
-        for (name, ExistingStream { info, .. }) in existing {
-            let is_beside = account_of(name) == account_of(&step.stream);
-            let mut origins = info.config.sources.iter().chain(&info.config.mirror);
-            if origins
-                .any(|origin| origin.name == step.config.name && (is_beside || origin.external.is_some()))
-            {
-                self.refusals.push(format!(
-                    "{}.retention cannot change until a minute after {name} has stopped copying the stream, because a \
-                     restart could then remove its messages",
-                    step.key
-                ));
-            }
+    fn check_copies(&mut self, step: &StreamStep, existing: &ExistingStreams) {
+        let had_limits =
+            existing.get(&step.stream).is_some_and(|present| present.info.config.has_limits_retention());
+        if had_limits
+            && step.config.has_interest_retention()
+            && let Some(name) = find_copy(&step.stream, existing)
+        {
+            let problem = format!(
+                "cannot change until a minute after {name} has stopped copying the stream, because a restart could then remove its messages"
+            );
+            self.refuse(&step.key, Some("retention"), problem);
         }
     }
 
     fn delete_stream(&mut self, key: &str, name: &str, stream: &ExistingStream) {
-        if !self.deletions.insert(name.to_owned()) {
+        if self.deletions.insert(name.to_owned(), key.to_owned()).is_some() {
             return;
         }
         let messages = stream.info.state.messages;
@@ -171,10 +239,7 @@ impl DeclarationSteps {
             stream: declared.stream_name(),
             key: declared.key(),
             config: defaults.stream_config(declared, present),
-            action: None,
-            consumers: BTreeMap::new(),
-            needs_consumers_first: false,
-            changes_replicas: false,
+            ..StreamStep::default()
         };
         let Some(present) = present else {
             let replicas = step.config.replica_setting();
@@ -185,7 +250,7 @@ impl DeclarationSteps {
             return StreamStep { action: Some(DeclarationAction::Create), ..step };
         };
         if present.metadata.get(RESTORING_KEY).is_some() {
-            self.refusals.push(format!("{} is being restored; finish the restore first", step.key));
+            self.refuse(&step.key, None, "is being restored; finish the restore first");
             return step;
         }
         let [mut before, after] = [present, &step.config].map(|config| stream_values(declared.kind, config));
@@ -194,15 +259,8 @@ impl DeclarationSteps {
         if replicas.count > replicas.desired_for_stream() {
             before.0.insert(REPLICAS_FIELD.to_owned(), replicas.count.into());
         }
-        let changed = self.compare_fields(&step.key, declared.kind.fields(), &before, &after);
-        if changed.is_empty() {
+        if !self.compare_fields(&mut step, None, declared.kind.fields(), [&before, &after]) {
             return step;
-        }
-        if present.other.get("sealed") == Some(&Value::Bool(true)) {
-            self.refusals.push(format!("{} is sealed", step.key));
-        }
-        if declared.kind == StreamKind::Stream && present.is_work_queue() != step.config.is_work_queue() {
-            self.refusals.push(format!("{}.retention cannot change to or from workqueue", step.key));
         }
         for source in &step.config.sources {
             let namesakes: Vec<_> =
@@ -218,8 +276,10 @@ impl DeclarationSteps {
             }
         }
         step.action = Some(DeclarationAction::Update);
-        step.needs_consumers_first = changed.contains(&"retention") && !step.config.has_limits_retention();
-        step.changes_replicas = changed.contains(&"num_replicas");
+        step.promoted_from = present.mirror.clone().filter(|_| step.config.mirror.is_none());
+        if step.promoted_from.is_some() {
+            self.warnings.insert("a promoted mirror cannot become a mirror again".to_owned());
+        }
         step
     }
 
@@ -232,8 +292,8 @@ impl DeclarationSteps {
     ) {
         for (name, values) in &declared.spec.consumers {
             let key = declared.consumer_key(name);
-            let present =
-                existing.and_then(|existing| existing.consumers.get(name)).map(|present| &present.config);
+            let state = existing.and_then(|existing| existing.consumers.get(name));
+            let present = state.map(|state| &state.config);
             let config = defaults.consumer_config(name, values, &step.config, present);
             let Some(present) = present else {
                 self.describe(DeclarationAction::Create, &key, format_values(values));
@@ -241,18 +301,25 @@ impl DeclarationSteps {
                 continue;
             };
             let [before, after] = [present, &config].map(|config| consumer_values(config, &step.config));
-            let changed = self.compare_fields(&key, CONSUMER_FIELDS, &before, &after);
-            step.changes_replicas |= changed.contains(&"num_replicas");
-            let old = present.inactive_threshold;
-            let new = config.inactive_threshold;
-            if new > 0 && (old == 0 || new < old) {
-                let detail = "the server deletes it once it has no client for its inactive_threshold, with its position and \
-                              any messages that only it needs";
-                self.predict(DataEffectKind::Lost, &step.stream, Some(name), detail.to_owned());
+            if !self.compare_fields(step, Some(name), CONSUMER_FIELDS, [&before, &after]) {
+                continue;
             }
-            if !changed.is_empty() {
-                step.consumers.insert(name.clone(), (DeclarationAction::Update, config));
+            // A rehearsal has no subscribers.
+            if state.is_some_and(|state| state.push_bound)
+                && before.get("deliver_subject") != after.get("deliver_subject")
+            {
+                self.refuse(
+                    &key,
+                    Some("deliver_subject"),
+                    "cannot change while a client is subscribed to it",
+                );
             }
+            if step.config.is_work_queue()
+                && !all_covered(&config.selected_subjects(), &present.selected_subjects())
+            {
+                step.recreated.insert(name.clone());
+            }
+            step.consumers.insert(name.clone(), (DeclarationAction::Update, config));
         }
     }
 
@@ -266,14 +333,21 @@ impl DeclarationSteps {
             if let RemovedDeclaration::Consumer { key, stream, consumer: name } = removal
                 && *stream == step.stream
                 && !step.consumers.contains_key(name)
-                && let Some(consumer) = existing.and_then(|existing| existing.consumers.get(name))
+                && let Some(existing) = existing
+                && let Some(consumer) = existing.consumers.get(name)
             {
                 let detail = format!(
                     "it has made {}",
                     format_count(consumer.delivered.consumer_seq, "delivery attempt")
                 );
                 self.describe(DeclarationAction::Delete, key, detail);
-                if consumer.delivered.consumer_seq > 0 {
+                if step.config.has_interest_retention() {
+                    step.risks.entry((LossRisk::Interest, None)).or_default();
+                }
+                // A position says nothing if the stream has removed all that the consumer has finished.
+                let has_only_backlog = step.config.is_work_queue()
+                    || step.config.has_interest_retention() && existing.consumers.len() == 1;
+                if consumer.delivered.consumer_seq > 0 && !has_only_backlog {
                     let detail =
                         format!("its position at sequence {} is deleted", consumer.ack_floor.stream_seq);
                     self.predict(DataEffectKind::Lost, stream, Some(name), detail);
@@ -283,101 +357,165 @@ impl DeclarationSteps {
         }
     }
 
-    /// Describes or refuses each field that differs between `before` and `after`, and returns their names.
+    /// Describes each field of the stream, or of its `consumer`, that differs between the two `values`, with its effect. Returns
+    /// whether any differs.
     fn compare_fields(
         &mut self,
-        key: &str,
+        step: &mut StreamStep,
+        consumer: Option<&str>,
         fields: &[Field],
-        before: &FieldValues,
-        after: &FieldValues,
-    ) -> Vec<&'static str> {
-        let mut changed = Vec::new();
-        for field in fields {
-            let [old, new] = [before, after].map(|values| values.get(field.name));
-            if old == new {
-                continue;
+        values: [&FieldValues; 2],
+    ) -> bool {
+        if values[0] == values[1] {
+            return false;
+        }
+        let key = consumer.map_or_else(|| step.key.clone(), |name| step.consumer_key(name));
+        let objects = values.map(|values| values.to_api(fields));
+        for field in fields.iter().filter(|field| values[0].get(field.name) != values[1].get(field.name)) {
+            let [from, to] = values.map(|values| field.format(values));
+            let effect = field.effect(&objects, step.config.retention.as_deref().unwrap_or("limits"));
+            let mut detail = format!("{from} → {to} ({})", effect.label());
+            match effect {
+                UpdateEffect::Harmless => {}
+                UpdateEffect::Fixed => self.refuse(
+                    &key,
+                    Some(field.name),
+                    format!("is fixed, and cannot change from {from} to {to}"),
+                ),
+                UpdateEffect::ActsLater(text) | UpdateEffect::InterruptsClients(text) => {
+                    self.warnings.insert(format!("the change of {} {}: {text}", field.name, effect.label()));
+                }
+                UpdateEffect::LosesMessages(risk) => {
+                    // The interest in a message depends on all consumers together.
+                    let consumer = consumer.filter(|_| risk != LossRisk::Interest).map(str::to_owned);
+                    step.risks.entry((risk, consumer)).or_default().push(self.changes.len());
+                    detail = format!("{from} → {to}");
+                }
             }
-            let [from, to] = [before, after].map(|values| field.format(values));
-            let is_refused = match field.mutability {
-                Mutability::Free => false,
-                Mutability::Fixed => true,
-                Mutability::OnlyOn => new.is_none(),
-                Mutability::FixedPresence => old.is_none() || new.is_none(),
-            };
-            if is_refused {
-                self.refusals.push(format!("{key}.{} cannot change from {from} to {to}", field.name));
-            }
+            step.changes_replicas |= field.name == REPLICAS_FIELD;
+            let field = Some(field.name.to_owned());
             self.changes.push(DeclarationChange {
                 action: DeclarationAction::Update,
-                key: key.to_owned(),
-                field: Some(field.name.to_owned()),
-                detail: format!("{from} → {to}"),
+                key: key.clone(),
+                field,
+                detail,
             });
-            changed.push(field.name);
         }
-        changed
+        true
     }
 
-    fn check_overlap<'a>(
+    fn check_overlap(
         &mut self,
         step: &StreamStep,
-        undeclared: impl Iterator<Item = (&'a String, &'a ExistingStream)>,
+        existing: &ExistingStreams,
+        is_undeclared: impl Fn(&str) -> bool,
     ) {
-        for (name, other) in undeclared.filter(|(name, _)| account_of(name) == account_of(&step.stream)) {
-            let overlaps =
-                |own: &&String| other.info.config.subjects.iter().any(|theirs| subjects_overlap(own, theirs));
-            if let Some(subject) =
-                step.config.subjects.iter().find(overlaps).filter(|_| !self.deletions.contains(name))
+        for subject in &step.config.subjects {
+            let others = existing
+                .iter()
+                .filter(|(name, _)| is_undeclared(name) && !self.deletions.contains_key(*name));
+            if let Some(name) =
+                find_holder(&step.stream, subject, others.map(|(name, other)| (name, &other.info.config)))
             {
-                self.refusals.push(format!(
-                    "{} has the subject {subject}, which the undeclared stream {name} stores",
-                    step.key
-                ));
+                self.refuse(
+                    &step.key,
+                    None,
+                    format!("has the subject {subject}, which the undeclared stream {name} stores"),
+                );
             }
         }
     }
 
-    /// Predicts what a stream with interest retention drops because it gets that retention, or because a consumer is
-    /// deleted or gets another filter. A message stays if a consumer without a filter has yet to receive it.
-    fn predict_interest_loss(&mut self, step: &StreamStep, existing: &ExistingStream) {
-        let loses_interest = step.consumers.iter().any(|(name, (action, config))| {
-            let has_same_filters = |present: &ConsumerInfo| present.config.filters().eq(config.filters());
-            *action == DeclarationAction::Delete
-                || existing.consumers.get(name).is_some_and(|present| !has_same_filters(present))
-        });
-        if step.config.retention.as_deref() != Some("interest")
-            || !loses_interest && !step.needs_consumers_first
-        {
-            return;
+    /// Checks the replica counts, which a rehearsal leaves out, and the number of consumers, which an update ignores but a
+    /// restore does not.
+    fn check_consumers(
+        &mut self,
+        step: &StreamStep,
+        declared: DeclaredStream<'_>,
+        present: Option<&ExistingStream>,
+        nodes: usize,
+    ) {
+        let kept = present
+            .iter()
+            .flat_map(|present| present.consumers.values())
+            .filter_map(|consumer| Some((&consumer.name, step.config_after(consumer)?)));
+        let created = step.consumers.iter().filter(|(_, (action, _))| *action == DeclarationAction::Create);
+        let consumers = Vec::from_iter(
+            kept.chain(created.map(|(name, (_, config))| (name, config)))
+                .filter(|(_, config)| config.is_declarable()),
+        );
+        if step.config.max_consumers().is_some_and(|limit| limit < consumers.len() as u64) {
+            self.refuse(
+                &step.key,
+                Some("max_consumers"),
+                format!("is below its {} durable consumers", consumers.len()),
+            );
         }
-        let messages = existing.info.state.messages;
-        let mut needed = Vec::new();
-        for (name, consumer) in &existing.consumers {
-            let keeps_all = |(action, config): &(DeclarationAction, ConsumerConfig)| {
-                *action == DeclarationAction::Update && config.filters().next().is_none()
-            };
-            if consumer.config.filters().next().is_none() && step.consumers.get(name).is_none_or(keeps_all) {
-                needed.push(consumer.num_pending + consumer.num_ack_pending);
+        let replicas = step.config.replica_setting().desired_for_stream().min(nodes);
+        if replicas > 1 && step.config.subjects == [">"] {
+            self.refuse(&step.key, Some(REPLICAS_FIELD), "must be 1 with the subject >");
+        }
+        let changes_retention =
+            present.is_some_and(|present| present.info.config.retention != step.config.retention);
+        // When a stream is scaled, the mover adjusts the consumers of applications.
+        for (name, config) in consumers
+            .into_iter()
+            .filter(|(name, _)| changes_retention || declared.spec.consumers.contains_key(*name))
+        {
+            let own = config.replica_setting().desired_for_consumer(step.config.num_replicas).min(nodes);
+            if own > replicas || own > 0 && own < replicas && !step.config.has_limits_retention() {
+                self.refuse(
+                    &step.consumer_key(name),
+                    Some(REPLICAS_FIELD),
+                    format!("must be {replicas} like that of its stream, or be removed"),
+                );
             }
         }
-        let reads_everything = |(action, config): &(DeclarationAction, ConsumerConfig)| {
-            *action == DeclarationAction::Create
-                && config.filters().next().is_none()
-                && config.deliver_policy.as_deref() == Some("all")
-        };
-        // A consumer is deleted before the new ones are created.
-        needed.extend(
-            (step.needs_consumers_first && step.consumers.values().any(reads_everything)).then_some(messages),
-        );
-        let dropped = messages.saturating_sub(needed.into_iter().max().unwrap_or(0));
-        if dropped > 0 {
-            let detail = format!(
-                "interest retention removes up to {dropped} of {}",
-                format_count(messages, "message")
-            );
-            self.predict(DataEffectKind::Lost, &step.stream, None, detail);
+    }
+
+    /// Predicts the jobs that a copy takes from a work queue, because no worker covers them while it reads.
+    fn predict_drained_queues(&mut self, existing: &ExistingStreams) {
+        for (name, queue) in existing.iter().filter(|(_, stream)| stream.info.config.is_work_queue()) {
+            let step = self.step(name);
+            let changes_workers = step.is_some_and(|step| !step.consumers.is_empty());
+            let old_copy = changes_workers.then(|| find_copy(name, existing)).flatten();
+            let is_new_copy = |copy: &&StreamStep| {
+                let present = existing.get(&copy.stream).map(|present| &present.info.config);
+                copies(&copy.stream, &copy.config, name)
+                    && present.is_none_or(|present| !present.origins().eq(copy.config.origins()))
+            };
+            let Some(copy) = old_copy.or(self.steps.iter().find(is_new_copy).map(|copy| &copy.stream)) else {
+                continue;
+            };
+            let is_intact = |worker: &&ConsumerInfo| {
+                let after = step.map_or(Some(&worker.config), |step| step.config_after(worker));
+                after
+                    .is_some_and(|after| after.is_declarable() && after.filters().eq(worker.config.filters()))
+            };
+            let covered = queue.consumers.values().filter(is_intact).map(ConsumerInfo::backlog).sum();
+            let drained = queue.info.state.messages.saturating_sub(covered);
+            if drained > 0 {
+                let detail = format!(
+                    "its copy {copy} takes up to {} that no worker covers",
+                    format_count(drained, "job")
+                );
+                self.predict(DataEffectKind::Lost, name, None, detail);
+            }
         }
     }
+}
+
+/// Returns whether the stream `copy` with `config` may be reading `origin`. An external origin can be in any account.
+fn copies(copy: &str, config: &StreamConfig, origin: &str) -> bool {
+    let (account, name) = split_qualified(origin);
+    copy != origin
+        && config
+            .origins()
+            .any(|own| own.name == name && (account == account_of(copy) || own.external.is_some()))
+}
+
+fn find_copy<'a>(origin: &str, existing: &'a ExistingStreams) -> Option<&'a String> {
+    existing.iter().find(|(name, stream)| copies(name, &stream.info.config, origin)).map(|(name, _)| name)
 }
 
 fn format_values(values: &FieldValues) -> String {

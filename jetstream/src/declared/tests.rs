@@ -1,12 +1,15 @@
 use forest_core::nats_monitor::StreamInfo;
+use forest_core::rpc::PendingChanges;
 use forest_core::streams::declared::DeclarationChange;
 use forest_core::streams::{AssignedStreams, StreamInventory, StreamServerResponses};
+use serde_json::json;
 
+use super::plan::StreamStep;
 use super::*;
 
 fn request(keys: &str, nodes: usize) -> PlanDeclarations {
     let spec = ForestSpec::parse(&format!("name: grove\n{keys}")).unwrap().into();
-    PlanDeclarations { spec, removed: Vec::new(), nodes }
+    PlanDeclarations { spec, removed: Vec::new(), nodes, pending: PendingChanges::default() }
 }
 
 /// Returns the streams that a forest of `nodes` nodes has after it has created the declarations in `keys`.
@@ -48,7 +51,10 @@ fn plan_names_each_changed_field_and_ignores_other_spellings() {
     };
     assert_eq!(
         Vec::from_iter(plan.changes.into_iter().map(describe)),
-        ["streams.A.max_bytes: 1GiB → 2GiB", "streams.A.consumers.c.max_deliver: 3 → unlimited"]
+        [
+            "streams.A.max_bytes: 1GiB → 2GiB (harmless)",
+            "streams.A.consumers.c.max_deliver: 3 → unlimited (acts later)"
+        ]
     );
 }
 
@@ -57,6 +63,11 @@ fn change_that_the_server_cannot_make_safely_is_refused() {
     for (before, after, key) in [
         ("", "storage: memory", "storage"),
         ("", "first_seq: 10", "first_seq"),
+        ("", "num_replicas: 1, consumers: { c: { num_replicas: 3 } }", "consumers.c.num_replicas"),
+        ("", "retention: interest, consumers: { c: { num_replicas: 1 } }", "consumers.c.num_replicas"),
+        ("", "subjects: ['>'], no_ack: true", "num_replicas"),
+        ("consumers: { c: {}, d: {} }", "max_consumers: 1", "max_consumers"),
+        ("", "mirror: { name: B }", "mirror"),
         ("deny_delete: true", "", "deny_delete"),
         ("retention: workqueue", "", "retention"),
         ("consumers: { c: {} }", "consumers: { c: { ack_policy: none } }", "consumers.c.ack_policy"),
@@ -68,10 +79,7 @@ fn change_that_the_server_cannot_make_safely_is_refused() {
     ] {
         let [before, after] = [before, after].map(|keys| format!("streams: {{ A: {{ {keys} }} }}"));
         let refusals = compare(&before, &after).refusals;
-        assert!(
-            refusals.iter().any(|refusal| refusal.starts_with(&format!("streams.A.{key} "))),
-            "{refusals:?}"
-        );
+        assert!(refusals.iter().any(|refusal| refusal.path() == format!("streams.A.{key}")), "{refusals:?}");
     }
 }
 
@@ -79,7 +87,7 @@ fn change_that_the_server_cannot_make_safely_is_refused() {
 fn undeclared_stream_keeps_its_subjects_but_only_within_its_account() {
     let existing = "streams: { OWN: { subjects: ['orders.*'] } }";
     let declared = "streams: { ORDERS: { subjects: ['orders.>'] } }";
-    assert!(compare(existing, declared).refusals.concat().contains("OWN"));
+    assert!(compare(existing, declared).refusals[0].problem.contains("OWN"));
     let plan = compare(existing, &format!("accounts: {{ staging: {{ {declared} }} }}"));
     assert!(plan.refusals.is_empty() && plan.deletions.is_empty(), "{plan:?}");
 }
@@ -101,19 +109,14 @@ fn scale_down_that_the_mover_has_not_made_is_still_a_change() {
     let request = request("streams: { A: { num_replicas: 1 } }", 3);
     for _attempt in 0..2 {
         let mut plan = plan::plan(&request, &existing, BTreeSet::new(), JetStreamServerLimits::default());
-        assert_eq!(Vec::from_iter(plan.changes.iter().map(|change| &change.detail)), ["3 → 1"]);
+        assert_eq!(
+            Vec::from_iter(plan.changes.iter().map(|change| &change.detail)),
+            ["3 → 1 (interrupts clients)"]
+        );
         let step = plan.steps.remove(0);
         assert!(step.changes_replicas);
         existing.get_mut("A").unwrap().info.config = step.config;
     }
-}
-
-#[test]
-fn new_inactive_threshold_counts_as_the_loss_of_its_consumer() {
-    let [before, after] = ["", "inactive_threshold: 1s"]
-        .map(|keys| format!("streams: {{ A: {{ consumers: {{ c: {{ {keys} }} }} }} }}"));
-    assert_eq!(compare(&before, &after).effects[0].kind, DataEffectKind::Lost);
-    assert_eq!(compare(&after, &before).effects, []);
 }
 
 #[test]

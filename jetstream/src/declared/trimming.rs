@@ -48,18 +48,7 @@ pub(super) async fn describe_trimming(
         });
     }
     if let Some(limit) = lowered(|config| config.max_msgs_per_subject) {
-        let mut pager = SubjectPager::default();
-        let mut last_subject = String::new();
-        let mut excess = 0;
-        while let Some(page) = pager.next_page(&nats, name).await? {
-            // The pages overlap.
-            for (subject, count) in page {
-                if subject > last_subject {
-                    excess += count.saturating_sub(limit);
-                    last_subject = subject;
-                }
-            }
-        }
+        let excess = sum_over_subjects(&nats, name, |_, count| count.saturating_sub(limit)).await?;
         removals.push(("the messages per subject", "", excess));
     }
     let total = format_count(state.messages, "message");
@@ -71,4 +60,26 @@ pub(super) async fn describe_trimming(
         })
         .collect();
     Ok((!descriptions.is_empty()).then(|| descriptions.join(", and ")))
+}
+
+/// Adds up what `select` returns for each subject of `stream` and its number of messages.
+pub(super) async fn sum_over_subjects(
+    nats: &NatsClient,
+    stream: &str,
+    select: impl Fn(&str, u64) -> u64,
+) -> Result<u64, NatsServerRequestError> {
+    let (nats, name) = nats.resolve(stream).await?;
+    let mut pager = SubjectPager::default();
+    let mut last_subject = String::new();
+    let mut sum = 0;
+    while let Some(page) = pager.next_page(&nats, name).await? {
+        // The pages overlap.
+        for (subject, count) in page {
+            if subject > last_subject {
+                sum += select(&subject, count);
+                last_subject = subject;
+            }
+        }
+    }
+    Ok(sum)
 }

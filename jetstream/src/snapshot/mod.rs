@@ -21,6 +21,7 @@ mod verify;
 use std::io::{self, Read, Write};
 
 pub(crate) use capture::keys::SubjectPager;
+pub(crate) use capture::messages::MessageFetcher;
 pub use capture::{
     BackupCandidate, CaptureOutcome, capture_stream, list_backup_candidates, stream_fingerprint,
 };

@@ -22,12 +22,12 @@ const MAX_BATCH_MESSAGES: usize = 64;
 
 /// A message in a response to `STREAM.MSG.GET`.
 #[derive(Debug, Deserialize)]
-pub(super) struct FetchedMessage {
-    pub(super) seq: u64,
+pub(crate) struct FetchedMessage {
+    pub(crate) seq: u64,
     time: Timestamp,
     subject: String,
     #[serde(default, deserialize_with = "decode_base64")]
-    hdrs: Vec<u8>,
+    pub(crate) hdrs: Vec<u8>,
     #[serde(default, deserialize_with = "decode_base64")]
     data: Vec<u8>,
 }
@@ -49,7 +49,7 @@ fn decode_base64<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, 
 }
 
 /// Requests the messages of one stream.
-pub(super) struct MessageFetcher<'a> {
+pub(crate) struct MessageFetcher<'a> {
     nats: &'a NatsClient,
     subject: String,
     /// Number of requests that may be in flight at once.
@@ -57,14 +57,14 @@ pub(super) struct MessageFetcher<'a> {
 }
 
 impl<'a> MessageFetcher<'a> {
-    pub(super) fn new(nats: &'a NatsClient, stream: &str) -> Self {
+    pub(crate) fn new(nats: &'a NatsClient, stream: &str) -> Self {
         let max_payload = nats.client().server_info().max_payload.max(1);
         let batch_size = (MAX_BATCH_BYTES / max_payload).clamp(1, MAX_BATCH_MESSAGES);
         Self { nats, subject: format!("STREAM.MSG.GET.{stream}"), batch_size }
     }
 
     /// Returns the first messages in `range` in ascending order, and removes the part that it has covered from `range`.
-    pub(super) async fn next_batch(
+    pub(crate) async fn next_batch(
         &self,
         range: &mut RangeInclusive<u64>,
     ) -> Result<Vec<FetchedMessage>, NatsServerRequestError> {

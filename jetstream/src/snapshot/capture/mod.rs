@@ -12,7 +12,7 @@
 mod consumers;
 mod copy;
 pub(super) mod keys;
-mod messages;
+pub(super) mod messages;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,0 +1,181 @@
+//! Examines the contents of a stream for each [`LossRisk`] of its update. A risk counts as a loss unless they rule it out.
+
+use forest_core::nats_monitor::{ConsumerConfig, ConsumerInfo};
+use forest_core::spec::LossRisk;
+use forest_core::streams::declared::DeclarationAction;
+use forest_core::streams::{format_count, format_name_list};
+use forest_core::subjects::all_covered;
+
+use super::plan::{DeclarationSteps, ExistingStream, ExistingStreams, StreamStep};
+use super::promotion::await_equality;
+use super::trimming::{describe_trimming, sum_over_subjects};
+use crate::client::NatsClient;
+use crate::error::NatsServerRequestError;
+use crate::snapshot::MessageFetcher;
+
+/// The largest stream whose messages a plan reads, which takes a few seconds.
+const MAX_READ_MESSAGES: u64 = 50_000;
+const MAX_READ_BYTES: u64 = 256 << 20;
+
+/// A description of a loss, or `None` if it was ruled out.
+type Finding = Result<Option<String>, NatsServerRequestError>;
+
+/// An existing stream and the step of `plan` that changes it.
+pub(super) struct ChangedStream<'a> {
+    pub(super) nats: &'a NatsClient,
+    pub(super) plan: &'a DeclarationSteps,
+    pub(super) existing: &'a ExistingStreams,
+    pub(super) step: &'a StreamStep,
+    pub(super) present: &'a ExistingStream,
+}
+
+impl ChangedStream<'_> {
+    /// Examines a risk of the stream, or of its `consumer`.
+    pub(super) async fn examine(&self, risk: LossRisk, consumer: Option<&str>) -> Finding {
+        let Self { nats, step, present, .. } = *self;
+        let config = &present.info.config;
+        Ok(match risk {
+            LossRisk::Trimming => describe_trimming(nats, &step.stream, &present.info, &step.config).await?,
+            LossRisk::Displacement => self.examine_displacement(),
+            LossRisk::Interest => self.examine_interest().await?,
+            LossRisk::StoredTtl if config.allow_msg_ttl => None,
+            LossRisk::StoredTtl => self.find_header("Nats-TTL:").await?.map(|found| {
+                format!("copied messages with a TTL expire, at once if it has passed, and {found}")
+            }),
+            LossRisk::PermanentMessages if step.config.max_age == 0 => None,
+            LossRisk::PermanentMessages => self.find_header("Nats-TTL: never").await?.map(|found| {
+                format!("a restart removes the messages with `Nats-TTL: never` that are older than max_age, and {found}")
+            }),
+            LossRisk::IdleConsumer => self.examine_idle_consumers(consumer),
+            LossRisk::Deliveries => consumer.and_then(|name| {
+                let state = &present.consumers[name];
+                let is_single = step.consumers[name].1.other["max_deliver"] == 1;
+                let count = if is_single { state.num_ack_pending } else { state.num_redelivered };
+                (count > 0).then(|| format!("it gives up on up to {}", format_count(count, "unacknowledged message")))
+            }),
+            LossRisk::Payloads => Some("an acknowledgement removes a message whose payload was not delivered".to_owned()),
+            LossRisk::Promotion => self.examine_promotion().await?,
+        })
+    }
+
+    fn examine_displacement(&self) -> Option<String> {
+        let (config, info) = (&self.step.config, &self.present.info);
+        // The next message is assumed to be of average size.
+        let mut bytes = info.state.bytes + info.state.bytes.checked_div(info.state.messages)?;
+        let mut messages = info.state.messages + 1;
+        let added =
+            Vec::from_iter(config.sources.iter().filter(|source| !info.config.sources.contains(source)));
+        for source in &added {
+            let origin = self.step.local_name(source).and_then(|name| self.existing.get(&name));
+            messages = messages.saturating_add(origin.map_or(u64::MAX, |origin| origin.info.state.messages));
+            bytes = bytes.saturating_add(origin.map_or(u64::MAX, |origin| origin.info.state.bytes));
+        }
+        let exceeds = |amount: u64, limit: i64| limit > 0 && amount > limit.unsigned_abs();
+        let is_full = exceeds(messages, config.max_msgs) || exceeds(bytes, config.max_bytes);
+        let protects_subjects = [&info.config, config]
+            .map(|config| config.other.get("discard_new_per_subject").is_some_and(|flag| flag == true));
+        let replaces_subjects = config.max_msgs_per_subject > 0
+            && !protects_subjects[1]
+            && (protects_subjects[0] || !added.is_empty());
+        (is_full && config.other["discard"] == "old" || replaces_subjects).then(|| {
+            "it can reach a limit at once, and new or copied messages then replace the oldest".to_owned()
+        })
+    }
+
+    /// Counts the messages that lose a consumer, and that no other consumer is known to need.
+    async fn examine_interest(&self) -> Finding {
+        let Self { step, present, .. } = *self;
+        let state = present.info.state;
+        let matches =
+            |config: &ConsumerConfig, subject: &str| all_covered(&[subject], &config.selected_subjects());
+        let keeps = |consumer: &ConsumerInfo, subjects: &[&str]| {
+            step.config_after(consumer)
+                .is_some_and(|config| all_covered(subjects, &config.selected_subjects()))
+        };
+        let consumers = || present.consumers.values();
+        let at_risk = |subject: &str, count: u64| {
+            let (staying, leaving): (Vec<_>, Vec<_>) = consumers()
+                .filter(|consumer| matches(&consumer.config, subject))
+                .partition(|consumer| keeps(consumer, &[subject]));
+            let is_unread = staying.iter().any(|consumer| {
+                consumer.config.is_declarable() && consumer.delivered.stream_seq < state.first_seq
+            });
+            let has_successor = step.consumers.values().any(|(action, config)| {
+                *action == DeclarationAction::Create
+                    && config.deliver_policy.as_deref() == Some("all")
+                    && matches(config, subject)
+            });
+            let is_unaffected = present.info.config.has_interest_retention()
+                && !staying.is_empty()
+                && leaving.iter().all(|consumer| consumer.backlog() + consumer.num_redelivered == 0);
+            if is_unread || is_unaffected || has_successor && !step.creates_consumers_last {
+                0
+            } else {
+                count
+            }
+        };
+        let intact = consumers().filter(|consumer| {
+            consumer.config.is_declarable() && keeps(consumer, &consumer.config.selected_subjects())
+        });
+        let unneeded = state.messages.saturating_sub(intact.map(ConsumerInfo::backlog).max().unwrap_or(0));
+        let dropped = sum_over_subjects(self.nats, &step.stream, at_risk).await?.min(unneeded);
+        Ok((dropped > 0).then(|| {
+            format!(
+                "interest retention removes up to {dropped} of {}",
+                format_count(state.messages, "message")
+            )
+        }))
+    }
+
+    fn examine_idle_consumers(&self, consumer: Option<&str>) -> Option<String> {
+        let loss =
+            "without a client for the inactive_threshold is deleted, with the messages that only it needs";
+        if consumer.is_some() {
+            return Some(format!("a consumer {loss}"));
+        }
+        // A declared consumer gets the threshold at once, and has a risk of its own.
+        let inherits = |consumer: &&ConsumerInfo| {
+            self.step.config_after(consumer).is_some_and(|config| config.inactive_threshold == 0)
+        };
+        let names = Vec::from_iter(
+            self.present.consumers.values().filter(inherits).map(|consumer| consumer.name.clone()),
+        );
+        (!names.is_empty()).then(|| {
+            format!(
+                "after the next restore or restart, the limit also applies to {}, and a consumer {loss}",
+                format_name_list(&names)
+            )
+        })
+    }
+
+    async fn examine_promotion(&self) -> Finding {
+        let Some(origin) = &self.step.promoted_from else { return Ok(None) };
+        let planned_subjects =
+            self.step.local_name(origin).and_then(|name| match self.plan.deletions.contains_key(&name) {
+                true => Some(&[][..]),
+                false => Some(&self.plan.step(&name)?.config.subjects),
+            });
+        let doubt = await_equality(self.nats, self.step, origin, planned_subjects).await?;
+        Ok(doubt.map(|doubt| format!("the mirror may lack messages, because {doubt}")))
+    }
+
+    /// Looks for a stored message with a header line that starts with `prefix`. The configuration cannot rule one out,
+    /// because it does not show what a stream has copied in the past.
+    async fn find_header(&self, prefix: &str) -> Finding {
+        let state = self.present.info.state;
+        if state.messages > MAX_READ_MESSAGES || state.bytes > MAX_READ_BYTES {
+            return Ok(Some("the stream is too large to check whether it has any".to_owned()));
+        }
+        let (nats, name) = self.nats.resolve(&self.step.stream).await?;
+        let fetcher = MessageFetcher::new(&nats, name);
+        let mut range = state.first_seq.max(1)..=state.last_seq;
+        while !range.is_empty() {
+            for message in fetcher.next_batch(&mut range).await? {
+                if String::from_utf8_lossy(&message.hdrs).lines().any(|line| line.starts_with(prefix)) {
+                    return Ok(Some(format!("message {} is the first of them", message.seq)));
+                }
+            }
+        }
+        Ok(None)
+    }
+}

@@ -14,6 +14,7 @@ pub(crate) mod registrars;
 pub(crate) mod s3;
 pub(crate) mod schema;
 pub(crate) mod server_options;
+pub(crate) mod spec_pairs;
 pub(crate) mod ssh;
 pub(crate) mod standalone_server;
 pub(crate) mod status_page;

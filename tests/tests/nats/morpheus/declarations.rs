@@ -2,9 +2,12 @@
 
 use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::command::run_with_timeout;
+use forest_tests::nats;
+use forest_tests::node::node_builder;
 use serde_json::{Value, json};
 
 use crate::common::cli_host::{LocalForestCliFixture, planned_subjects};
+use crate::common::spec_pairs::check_pairs;
 
 fn spec(orders: &str) -> String {
     format!(
@@ -13,9 +16,48 @@ fn spec(orders: &str) -> String {
     )
 }
 
+/// Declarations that only a server or its node can judge, each with a part of the refusal.
+const INVALID: [(&str, &str); 9] = [
+    ("retention: workqueue, consumers: { c: { deliver_policy: new } }", "deliver all"),
+    ("retention: workqueue, consumers: { c: {}, d: {} }", "workqueue"),
+    ("consumers: { c: { deliver_subject: push, flow_control: true } }", "heartbeat"),
+    (
+        "consumers: { c: { ack_wait: 1m, backoff: [1s] } }",
+        "ack_wait would be overridden by nats-server with 1s",
+    ),
+    ("allow_msg_counter: true, allow_msg_ttl: true", "TTL"),
+    ("allow_msg_schedules: true, discard: new", "discard new"),
+    ("max_age: 1m, duplicate_window: 1h", "max age"),
+    ("placement: { tags: [ssd] }", "matches 0 nodes"),
+    ("subjects: ['orders.>'], max_bytes: 900TiB", "of file storage on grove-node-1"),
+];
+
+/// Asserts that a spec which replaces all streams with the [`INVALID`] ones is refused at each of their lines.
+#[track_caller]
+fn assert_invalid_streams_are_refused(cli: &LocalForestCliFixture, flags: &[&str]) {
+    let streams = INVALID.iter().enumerate().map(|(index, (keys, _))| format!("  S{index}: {{ {keys} }}"));
+    let error = cli.apply_error(
+        &format!("name: grove\nstreams:\n  VALID: {{}}\n{}", Vec::from_iter(streams).join("\n")),
+        flags,
+    );
+    let lines = Vec::from_iter(error["message"].as_str().unwrap().split("spec.yaml:").skip(1));
+    assert_eq!(lines.len(), INVALID.len(), "{error:#}");
+    for (index, (line, (_, cause))) in lines.iter().zip(INVALID).enumerate() {
+        assert!(line.starts_with(&format!("{}:", index + 4)) && line.contains(cause), "{line}");
+    }
+}
+
+#[test]
+fn generated_changes_are_refused_or_converge_without_an_unnamed_loss() {
+    let node = node_builder("grove-node-1", &nats::server()).start();
+    node.wait_until_healthy();
+    check_pairs(&node, 0..8);
+}
+
 #[test]
 fn declared_streams_follow_the_spec_and_others_are_left_alone_until_they_are_adopted() {
     let cli = LocalForestCliFixture::new();
+    assert_invalid_streams_are_refused(&cli, &[]);
     cli.apply_expecting("applied", &spec("max_age: 1d"), &[]);
     let client = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));
     let info = |stream: &str| client.request(&format!("STREAM.INFO.{stream}"), &json!({}));
@@ -27,12 +69,21 @@ fn declared_streams_follow_the_spec_and_others_are_left_alone_until_they_are_ado
     );
     assert_eq!(cli.apply_expecting("unchanged", &spec("max_age: 24h"), &["--check"])["error"], Value::Null);
 
+    let plan = cli.apply_expecting(
+        "planned",
+        &spec("retention: interest, allow_msg_schedules: true"),
+        &["--dry-run"],
+    );
+    assert!(plan["warnings"].to_string().contains("streams.ORDERS: in an interest stream"), "{plan:#}");
+
     let trimming = spec("max_age: 1d, max_msgs: 4");
     assert_eq!(cli.apply_expecting("planned", &trimming, &["--check"])["error"]["reason"], "spec_drift");
     let refusal = cli.apply_expecting("refused", &trimming, &[]);
     assert_eq!(planned_subjects(&refusal, "change"), ["streams.ORDERS.max_msgs"]);
     assert!(refusal["streams"].to_string().contains("removes 6 of 10 messages"), "{refusal:#}");
     assert_eq!(cli.apply_error(&spec("storage: memory"), &[])["reason"], "declaration_refused");
+    assert_invalid_streams_are_refused(&cli, &["--dry-run"]);
+    assert_invalid_streams_are_refused(&cli, &["--prune", "--accept-data-loss"]);
     assert_eq!(info("ORDERS")["state"]["messages"], 10);
     cli.apply_expecting("applied", &trimming, &["--accept-data-loss"]);
     assert_eq!(info("ORDERS")["state"]["messages"], 4);

@@ -6,6 +6,7 @@ mod apply;
 mod backup_data;
 mod binary_cache;
 mod data_safety;
+mod declarations;
 mod diagnosis;
 mod evacuation;
 mod every_object;

@@ -15,6 +15,7 @@ use crate::build::{BenchmarkCliSandbox, builds_to_compare};
 use crate::{PAIRS, print_latency_row};
 
 const STREAMS: usize = 500;
+const DRY_RUN_STREAMS: usize = 300;
 const CONSUMERS: [&str; 2] = ["billing", "shipping"];
 
 pub(crate) fn run() -> anyhow::Result<()> {
@@ -22,10 +23,10 @@ pub(crate) fn run() -> anyhow::Result<()> {
     // The creation is measured once, because it takes minutes.
     print_latency_row("a client creates them one by one", &mut [create_one_by_one(&plant()?)]);
     let cli = plant()?;
-    print_latency_row("morpheus apply creates them", &mut [time_apply(&cli, STREAMS, "applied")?]);
+    print_latency_row("morpheus apply creates them", &mut [time_apply(&cli, &spec(STREAMS, 3), "applied")?]);
     let [mut unchanged, mut listed] = [const { Vec::new() }; 2];
     for _ in 0..PAIRS {
-        unchanged.push(time_apply(&cli, STREAMS, "unchanged")?);
+        unchanged.push(time_apply(&cli, &spec(STREAMS, 3), "unchanged")?);
         let started_at = Instant::now();
         cli.run_morpheus(&["stream", "list", "bench"])?;
         listed.push(started_at.elapsed());
@@ -35,22 +36,57 @@ pub(crate) fn run() -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Measures a dry run that changes one of 300 streams, in turns with each build. A larger `max_bytes` is the most expensive
+/// change, because it also reads the room on the nodes.
+pub(crate) fn run_dry() -> anyhow::Result<()> {
+    println!("== a dry run that changes one of {DRY_RUN_STREAMS} declared streams");
+    let mut forests = Vec::new();
+    for build in builds_to_compare() {
+        let cli = build.new_cli_env()?;
+        time_apply(&cli, &spec(DRY_RUN_STREAMS, 1), "applied")?;
+        forests.push((build.name, cli, Vec::new()));
+    }
+    for (field, value) in [("max_age", "1d"), ("max_bytes", "1MiB")] {
+        let mut changed = spec(DRY_RUN_STREAMS, 1);
+        changed["streams"]["S0"][field] = value.into();
+        for _ in 0..PAIRS {
+            for (_, cli, times) in &mut forests {
+                times.push(time_apply(cli, &changed, "planned")?);
+            }
+        }
+        for (name, _, times) in &mut forests {
+            print_latency_row(&format!("{name}: {field}"), &mut std::mem::take(times));
+        }
+    }
+    Ok(())
+}
+
 fn plant() -> anyhow::Result<BenchmarkCliSandbox> {
     let cli = builds_to_compare()[0].new_cli_env()?;
-    time_apply(&cli, 0, "applied")?;
+    time_apply(&cli, &spec(0, 3), "applied")?;
     Ok(cli)
 }
 
-/// Applies a spec with `count` streams, and returns the time until the command has the `expected` result.
-fn time_apply(cli: &BenchmarkCliSandbox, count: usize, expected: &str) -> anyhow::Result<Duration> {
+/// Returns a spec with `count` streams.
+fn spec(count: usize, replicas: usize) -> Value {
     let consumers: Map<_, _> = CONSUMERS.into_iter().map(|name| (name.to_owned(), json!({}))).collect();
-    let declare = |n| (format!("S{n}"), json!({"subjects": [format!("s{n}.>")], "consumers": consumers}));
+    let declare = |n| {
+        (
+            format!("S{n}"),
+            json!({"subjects": [format!("s{n}.>")], "num_replicas": replicas, "consumers": consumers}),
+        )
+    };
     let streams: Map<String, Value> = (0..count).map(declare).collect();
-    let spec = json!({"name": "bench", "nodes": 3, "engine": {"binary": nats::server()}, "streams": streams});
+    json!({"name": "bench", "nodes": 3, "engine": {"binary": nats::server()}, "streams": streams})
+}
+
+/// Applies `spec`, and returns the time until the command has the `expected` result. For `planned`, it is a dry run.
+fn time_apply(cli: &BenchmarkCliSandbox, spec: &Value, expected: &str) -> anyhow::Result<Duration> {
     let file = tempfile::NamedTempFile::new()?;
     fs::write(file.path(), format!("{spec:#}"))?;
     let started_at = Instant::now();
-    let output = cli.run_morpheus(&["apply", "-f", &file.path().to_string_lossy()])?;
+    let flags: &[&str] = if expected == "planned" { &["--dry-run"] } else { &[] };
+    let output = cli.run_morpheus(&[&["apply", "-f", &file.path().to_string_lossy()], flags].concat())?;
     ensure!(output["result"] == expected, "the result is not `{expected}`: {output:#}");
     Ok(started_at.elapsed())
 }

@@ -37,6 +37,7 @@ fn run(names: &[String]) -> anyhow::Result<()> {
     let benchmarks: [(&str, BenchmarkFn); _] = [
         ("scale", scale::run),
         ("declarations", declarations::run),
+        ("dry-run", declarations::run_dry),
         ("lifecycle", lifecycle::run),
         ("backup", backup::run_large),
         ("backup-many", backup::run_many),

@@ -86,8 +86,7 @@ pub(super) fn consumer_stays_stuck_through_a_reload(journey: &mut Journey) {
     let config = json!({"durable_name": "worker", "ack_policy": "explicit", "max_ack_pending": 1});
     client.request("CONSUMER.CREATE.JOBS.worker", &json!({"stream_name": "JOBS", "config": config}));
     client.publish_numbered("JOBS", 2);
-    let fetch = "$JS.API.CONSUMER.MSG.NEXT.JOBS.worker";
-    client.run(async |js| js.client().request(fetch, "1".into()).await.unwrap());
+    let _unacknowledged = client.fetch_one("JOBS", "worker");
     journey.assert_reported("consumer_stuck", "JOBS > worker", Instant::now());
 
     forest.run_ok(&format!("auth operator add grove {}", OperatorKey::generate().unwrap().public_key()));

@@ -8,8 +8,6 @@ use std::time::{Duration, Instant};
 use forest_core::address::NodeAddress;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
-use futures::FutureExt;
-use futures::future::BoxFuture;
 
 use crate::config::{AgentSettings, NodeAddressSetting};
 use crate::fault::Fault;
@@ -137,19 +135,18 @@ impl ReconcileStep for NodeAddressSelectionStep {
         observed.share.registry.clone()
     }
 
-    fn check(&self, registry: Self::Inputs) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
+    async fn check(self, registry: Self::Inputs) -> ReconcileStepCheckOutcome {
         let registry = registry.as_ref().map(|last_read| &last_read.registry);
-        let outcome = match self.resolve(registry) {
+        match self.resolve(registry) {
             Ok((addresses, explanation)) => ReconcileStepCheckOutcome::new(
                 Ok(ReconcileStepSyncStatus::InSync(explanation)),
                 vec![ObservedStateUpdate::Address(addresses)],
             ),
             Err(fault) => Err(fault).into(),
-        };
-        std::future::ready(outcome).boxed()
+        }
     }
 
-    fn apply(&self, _: Self::Inputs) -> BoxFuture<'static, Result<String, Fault>> {
-        std::future::ready(Ok(String::new())).boxed()
+    async fn apply(self, _: Self::Inputs) -> Result<String, Fault> {
+        Ok(String::new())
     }
 }

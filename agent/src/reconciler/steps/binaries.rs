@@ -7,8 +7,6 @@ use std::time::Duration;
 
 use forest_core::reason::Reason;
 use forest_core::registry::safe_open::open_configured;
-use futures::FutureExt;
-use futures::future::BoxFuture;
 
 use super::blocking::run_blocking;
 
@@ -105,34 +103,24 @@ impl ReconcileStep for BinaryDownloadStep {
         observed.share.dir.is_some()
     }
 
-    fn check(&self, is_share_available: bool) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
-        let step = self.clone();
-        async move {
-            let comparison = run_blocking(move || Ok(step.compare(is_share_available))).await;
-            let (result, identity) = comparison.unwrap_or_else(|fault| (Err(fault), None));
-            ReconcileStepCheckOutcome::new(
-                result,
-                identity.map(ObservedStateUpdate::Binary).into_iter().collect(),
-            )
-        }
-        .boxed()
+    async fn check(self, is_share_available: bool) -> ReconcileStepCheckOutcome {
+        let comparison = run_blocking(move || Ok(self.compare(is_share_available))).await;
+        let (result, identity) = comparison.unwrap_or_else(|fault| (Err(fault), None));
+        ReconcileStepCheckOutcome::new(
+            result,
+            identity.map(ObservedStateUpdate::Binary).into_iter().collect(),
+        )
     }
 
-    fn apply(&self, _: bool) -> BoxFuture<'static, Result<String, Fault>> {
+    async fn apply(self, _: bool) -> Result<String, Fault> {
         let step = self.clone();
-        async move {
-            let blocking_step = step.clone();
-            let (is_installed, download) =
-                run_blocking(move || Ok((blocking_step.is_installed(), blocking_step.download))).await?;
-            match (is_installed, download) {
-                (false, Some(download)) => {
-                    download_binary(&step.copy_worker, download, step.binary.clone()).await?;
-                    Ok(format!("downloaded {}", step.binary.display()))
-                }
-                _ => Ok("no binary needs to be downloaded".to_owned()),
+        match (run_blocking(move || Ok(step.is_installed())).await?, self.download) {
+            (false, Some(download)) => {
+                download_binary(&self.copy_worker, download, self.binary.clone()).await?;
+                Ok(format!("downloaded {}", self.binary.display()))
             }
+            _ => Ok("no binary needs to be downloaded".to_owned()),
         }
-        .boxed()
     }
 }
 

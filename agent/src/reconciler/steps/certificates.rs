@@ -10,8 +10,7 @@ use std::time::{Duration, Instant};
 use forest_core::reason::Reason;
 use forest_core::registry::MAX_SOURCE_ADDRESSES;
 use forest_core::server_config::ConfiguredServer;
-use futures::FutureExt;
-use futures::future::{BoxFuture, join_all};
+use futures::future::join_all;
 use jiff::Timestamp;
 
 use super::blocking::run_blocking;
@@ -164,23 +163,17 @@ impl ReconcileStep for CertificatesReconcileStep {
         }
     }
 
-    fn check(&self, observed: Self::Inputs) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
-        let step = self.clone();
-        run_blocking(move || step.compare(&observed))
-            .map(|outcome| outcome.unwrap_or_else(|fault| Err(fault).into()))
-            .boxed()
+    async fn check(self, observed: Self::Inputs) -> ReconcileStepCheckOutcome {
+        run_blocking(move || self.compare(&observed)).await.unwrap_or_else(|fault| Err(fault).into())
     }
 
-    fn apply(&self, observed: Self::Inputs) -> BoxFuture<'static, Result<String, Fault>> {
+    async fn apply(self, observed: Self::Inputs) -> Result<String, Fault> {
         let reload = |(server, pid): (_, Option<u32>)| {
             Some(ServerReloader::new(&self.settings, server, pid?).load_tls_files())
         };
         let reloads = join_all(observed.pids.into_iter().filter_map(reload));
-        async move {
-            reloads.await.into_iter().collect::<Result<(), _>>()?;
-            Ok("updated the servers' certificate and pins".to_owned())
-        }
-        .boxed()
+        reloads.await.into_iter().collect::<Result<(), _>>()?;
+        Ok("updated the servers' certificate and pins".to_owned())
     }
 }
 

@@ -22,8 +22,6 @@ use forest_core::node_key::{NodeKey, NodePublicKey};
 use forest_core::reason::Reason;
 use forest_core::registry::{DocumentReadError, Registry, SharedDocument as _};
 use forest_core::signed_document::{self, DocumentRejection, SignedForestDocument};
-use futures::FutureExt as _;
-use futures::future::BoxFuture;
 
 use self::open_forest::OpenForestChange;
 use self::share_file::OfferedDocument;
@@ -267,45 +265,6 @@ impl SignedDocumentStore {
         self.registrar.update_file(dir, paths, cached, change).await
     }
 
-    async fn run_check(self, share: ObservedShare) -> ReconcileStepCheckOutcome {
-        let settings = Arc::clone(&self.registrar.settings);
-        let in_memory = share.document.clone();
-        // The local copy is read first. Otherwise it could be newer than the share's, which would look like a replay.
-        let read_local = move || {
-            let key = node_key::read(&settings, in_memory.as_ref().map(|known| &known.key))?;
-            Ok(key.map(|key| (local_copy::newest(&settings, &key, in_memory), key)))
-        };
-        let (known, key) = match run_blocking(read_local).await {
-            Ok(Some(local)) => local,
-            Ok(None) => return Ok(pending("the node has no key yet")).into(),
-            Err(fault) => return Err(fault).into(),
-        };
-        if let (Some(known), Some(previous)) = (&known, &share.document)
-            && !known.is_open()
-            && known.content().version() != previous.content().version()
-        {
-            // A delivered document may revoke a node, so it does not wait for the share. The next check reads that.
-            let status = ReconcileStepSyncStatus::InSync("a new signed document was delivered".to_owned());
-            return self.publish(&share, Some(known.clone()), Ok(status));
-        }
-        let Some(dir) = &share.dir else {
-            let fault = Fault::new(Reason::SecretsMissing, "the share directory is not available yet");
-            return self.publish(&share, known, Err(fault));
-        };
-        let comparison = match self.registrar.read_signed(dir).await {
-            Ok(offered) => self.compare(key, known, offered),
-            Err(fault) => return self.publish(&share, known, Err(fault)),
-        };
-        let settings = &self.registrar.settings;
-        let mut accepted = comparison.accepted.clone();
-        if let Some(accepted) = &mut accepted {
-            accepted.ignored_change = comparison.ignored_change(settings);
-            let is_unfinished = accepted.content().unfinished_operations().next().is_some();
-            accepted.has_interrupted_operation = is_unfinished && !self.registrar.is_forest_locked(dir).await;
-        }
-        self.publish(&share, accepted, comparison.status(settings, &share))
-    }
-
     /// Puts `accepted` into effect and stores it, whatever the `result` of the check is.
     fn publish(
         &self,
@@ -336,43 +295,6 @@ impl SignedDocumentStore {
                 stored.inspect_err(|fault| tracing::warn!("failed to store the signed document: {fault}"));
             Ok(stored.into_iter().map(ObservedStateUpdate::Document).collect())
         })
-    }
-
-    /// Fails if a new hand-made node would reject the share's document. The check does not read it without a key.
-    async fn run_preflight(self, share: ObservedShare) -> Result<(), Fault> {
-        let settings = &self.registrar.settings;
-        let is_new = share.document.is_none() && settings.operator.keys.is_empty();
-        let Some(dir) = share.dir.filter(|_| is_new) else { return Ok(()) };
-        let comparison = self.compare(node_key::generate()?, None, self.registrar.read_signed(&dir).await?);
-        comparison.ignored_change(settings).map_or(Ok(()), Err)
-    }
-
-    async fn run_apply(self, share: ObservedShare) -> Result<String, Fault> {
-        let settings = Arc::clone(&self.registrar.settings);
-        let existing_key = run_blocking(move || match node_key::read(&settings, None)? {
-            None => node_key::load_or_create(&settings).map(|_| None),
-            key => Ok(key),
-        });
-        let (Some(key), Some(dir)) = (existing_key.await?, &share.dir) else {
-            return Ok("the node has a key".to_owned());
-        };
-        let settings = Arc::clone(&self.registrar.settings);
-        let in_memory = share.document.clone();
-        let (known, key) =
-            run_blocking(move || Ok((local_copy::newest(&settings, &key, in_memory), key))).await?;
-        let comparison = self.compare(key, known, self.registrar.read_signed(dir).await?);
-        if comparison.may_sign {
-            let departed = comparison.departed_members(&self.registrar.settings, &share);
-            if comparison.needs_signing() || !departed.is_empty() {
-                self.change_open_forest(dir, &comparison, departed).await?;
-            }
-        } else if let Some(accepted) = comparison.accepted
-            && comparison.rejection.is_some()
-            && self.restore(dir, accepted).await?
-        {
-            return Ok("restored the signed document, which was missing or outdated on the share".to_owned());
-        }
-        Ok("the signed document on the share is up to date".to_owned())
     }
 }
 
@@ -504,16 +426,80 @@ impl ReconcileStep for SignedDocumentStore {
         observed.share.clone()
     }
 
-    fn check(&self, share: ObservedShare) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
-        self.clone().run_check(share).boxed()
+    async fn check(self, share: ObservedShare) -> ReconcileStepCheckOutcome {
+        let settings = Arc::clone(&self.registrar.settings);
+        let in_memory = share.document.clone();
+        // The local copy is read first. Otherwise it could be newer than the share's, which would look like a replay.
+        let read_local = move || {
+            let key = node_key::read(&settings, in_memory.as_ref().map(|known| &known.key))?;
+            Ok(key.map(|key| (local_copy::newest(&settings, &key, in_memory), key)))
+        };
+        let (known, key) = match run_blocking(read_local).await {
+            Ok(Some(local)) => local,
+            Ok(None) => return Ok(pending("the node has no key yet")).into(),
+            Err(fault) => return Err(fault).into(),
+        };
+        if let (Some(known), Some(previous)) = (&known, &share.document)
+            && !known.is_open()
+            && known.content().version() != previous.content().version()
+        {
+            // A delivered document may revoke a node, so it does not wait for the share. The next check reads that.
+            let status = ReconcileStepSyncStatus::InSync("a new signed document was delivered".to_owned());
+            return self.publish(&share, Some(known.clone()), Ok(status));
+        }
+        let Some(dir) = &share.dir else {
+            let fault = Fault::new(Reason::SecretsMissing, "the share directory is not available yet");
+            return self.publish(&share, known, Err(fault));
+        };
+        let comparison = match self.registrar.read_signed(dir).await {
+            Ok(offered) => self.compare(key, known, offered),
+            Err(fault) => return self.publish(&share, known, Err(fault)),
+        };
+        let settings = &self.registrar.settings;
+        let mut accepted = comparison.accepted.clone();
+        if let Some(accepted) = &mut accepted {
+            accepted.ignored_change = comparison.ignored_change(settings);
+            let is_unfinished = accepted.content().unfinished_operations().next().is_some();
+            accepted.has_interrupted_operation = is_unfinished && !self.registrar.is_forest_locked(dir).await;
+        }
+        self.publish(&share, accepted, comparison.status(settings, &share))
     }
 
-    fn apply(&self, share: ObservedShare) -> BoxFuture<'static, Result<String, Fault>> {
-        self.clone().run_apply(share).boxed()
+    async fn apply(self, share: ObservedShare) -> Result<String, Fault> {
+        let settings = Arc::clone(&self.registrar.settings);
+        let existing_key = run_blocking(move || match node_key::read(&settings, None)? {
+            None => node_key::load_or_create(&settings).map(|_| None),
+            key => Ok(key),
+        });
+        let (Some(key), Some(dir)) = (existing_key.await?, &share.dir) else {
+            return Ok("the node has a key".to_owned());
+        };
+        let settings = Arc::clone(&self.registrar.settings);
+        let in_memory = share.document.clone();
+        let (known, key) =
+            run_blocking(move || Ok((local_copy::newest(&settings, &key, in_memory), key))).await?;
+        let comparison = self.compare(key, known, self.registrar.read_signed(dir).await?);
+        if comparison.may_sign {
+            let departed = comparison.departed_members(&self.registrar.settings, &share);
+            if comparison.needs_signing() || !departed.is_empty() {
+                self.change_open_forest(dir, &comparison, departed).await?;
+            }
+        } else if let Some(accepted) = comparison.accepted
+            && comparison.rejection.is_some()
+            && self.restore(dir, accepted).await?
+        {
+            return Ok("restored the signed document, which was missing or outdated on the share".to_owned());
+        }
+        Ok("the signed document on the share is up to date".to_owned())
     }
 
-    fn preflight(&self, share: ObservedShare, _: bool) -> BoxFuture<'static, Result<(), Fault>> {
-        self.clone().run_preflight(share).boxed()
+    /// Fails if a new hand-made node would reject the share's document. The check does not read it without a key.
+    async fn preflight(self, share: ObservedShare, _: bool) -> Result<(), Fault> {
+        let settings = &self.registrar.settings;
+        let is_new = share.document.is_none() && settings.operator.keys.is_empty();
+        let Some(dir) = share.dir.filter(|_| is_new) else { return Ok(()) };
+        let comparison = self.compare(node_key::generate()?, None, self.registrar.read_signed(&dir).await?);
+        comparison.ignored_change(settings).map_or(Ok(()), Err)
     }
 }
 

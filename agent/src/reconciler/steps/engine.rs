@@ -5,9 +5,6 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use futures::FutureExt;
-use futures::future::BoxFuture;
-
 use super::blocking::run_blocking;
 use super::secrets::SecretsStore;
 use super::server_binary::AuxiliaryServerBinary;
@@ -121,7 +118,29 @@ impl EngineReconcileStep {
         Ok((desired, decision, updates))
     }
 
-    async fn run_check(self, observed: ObservedClusterMember) -> ReconcileStepCheckOutcome {
+    /// Persists a fact about the engine, such as its version, for later runs of the agent.
+    fn persist(&self, update: EngineFactToPersist) -> Result<(), Fault> {
+        let settings = &*self.settings;
+        match update {
+            EngineFactToPersist::JoinPhase(bootstrap_id, phase) => {
+                JoinMarkerFile::new(settings).write_phase(&bootstrap_id, phase)
+            }
+            EngineFactToPersist::LaunchDigest(pid, digest) => digest.record(pid),
+            EngineFactToPersist::RestartCompleted => RestartRequestFile::new(settings).remove(),
+            EngineFactToPersist::Version(version) => self.downgrade_guard.record_running(version),
+            EngineFactToPersist::EmbeddedVersion(version) => self.embedded_version.record_reported(version),
+        }
+    }
+}
+
+impl ReconcileStep for EngineReconcileStep {
+    type Inputs = ObservedClusterMember;
+
+    fn select_inputs(observed: &ObservedNodeState) -> Self::Inputs {
+        observed.cluster_member()
+    }
+
+    async fn check(self, observed: ObservedClusterMember) -> ReconcileStepCheckOutcome {
         let id_conflict = self.secrets_store.id_conflict(&observed).await;
         let step = self.clone();
         let snapshot = observed.clone();
@@ -165,33 +184,7 @@ impl EngineReconcileStep {
         })
     }
 
-    /// Persists a fact about the engine, such as its version, for later runs of the agent.
-    fn persist(&self, update: EngineFactToPersist) -> Result<(), Fault> {
-        let settings = &*self.settings;
-        match update {
-            EngineFactToPersist::JoinPhase(bootstrap_id, phase) => {
-                JoinMarkerFile::new(settings).write_phase(&bootstrap_id, phase)
-            }
-            EngineFactToPersist::LaunchDigest(pid, digest) => digest.record(pid),
-            EngineFactToPersist::RestartCompleted => RestartRequestFile::new(settings).remove(),
-            EngineFactToPersist::Version(version) => self.downgrade_guard.record_running(version),
-            EngineFactToPersist::EmbeddedVersion(version) => self.embedded_version.record_reported(version),
-        }
-    }
-}
-
-impl ReconcileStep for EngineReconcileStep {
-    type Inputs = ObservedClusterMember;
-
-    fn select_inputs(observed: &ObservedNodeState) -> Self::Inputs {
-        observed.cluster_member()
-    }
-
-    fn check(&self, observed: ObservedClusterMember) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
-        self.clone().run_check(observed).boxed()
-    }
-
-    fn apply(&self, observed: ObservedClusterMember) -> BoxFuture<'static, Result<String, Fault>> {
-        self.clone().run_apply(observed).boxed()
+    async fn apply(self, observed: ObservedClusterMember) -> Result<String, Fault> {
+        self.run_apply(observed).await
     }
 }

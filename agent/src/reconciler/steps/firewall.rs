@@ -9,8 +9,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use forest_core::address::NodeAddress;
 use forest_core::reason::Reason;
-use futures::FutureExt;
-use futures::future::BoxFuture;
 
 use crate::config::AgentSettings;
 use crate::fault::Fault;
@@ -99,30 +97,6 @@ impl FirewallReconcileStep {
         .await
     }
 
-    async fn run_check(self, network: ObservedNetwork, share: ObservedShare) -> ReconcileStepCheckOutcome {
-        match self.desired_state(&network, &share) {
-            DesiredFirewall::Rules(policy) => {
-                self.rules_absent.store(false, Ordering::Relaxed);
-                let own_ip = network.address().map(NodeAddress::ip);
-                match self.add_host_state(*policy, &network, &share).await {
-                    Ok(policy) => self.check_rules(&policy, own_ip, &share).await,
-                    Err(fault) => failed_check(fault),
-                }
-            }
-            DesiredFirewall::NoRules(cause) => {
-                let mut result = self.check_no_rules(cause).await;
-                let needs_rules = share.removed_at.is_none() && listed_local_users(&share).is_some();
-                if needs_rules && matches!(result, Ok(ReconcileStepSyncStatus::InSync(_))) {
-                    let message = "clients.local_users has no effect, because firewall.manage is false";
-                    result = Err(Fault::new(Reason::LocalUsersUnenforced, message));
-                }
-                let mut updates = updates_without_rules(None);
-                updates.push(ObservedStateUpdate::FirewallApplied(share.document_version()));
-                ReconcileStepCheckOutcome::new(result, updates)
-            }
-        }
-    }
-
     async fn check_rules(
         &self,
         policy: &FirewallPolicy,
@@ -195,18 +169,6 @@ impl FirewallReconcileStep {
             }
         }
         result
-    }
-
-    async fn run_apply(self, network: ObservedNetwork, share: ObservedShare) -> Result<String, Fault> {
-        match self.desired_state(&network, &share) {
-            DesiredFirewall::Rules(policy) => {
-                self.apply_rules(&self.add_host_state(*policy, &network, &share).await?).await
-            }
-            DesiredFirewall::NoRules(_) => {
-                self.sync.remove_rules().await?;
-                Ok(format!("removed the firewall rules installed as {}", self.sync.tag()))
-            }
-        }
     }
 }
 
@@ -287,12 +249,40 @@ impl ReconcileStep for FirewallReconcileStep {
         (network, observed.share.clone())
     }
 
-    fn check(&self, (network, share): Self::Inputs) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
-        self.clone().run_check(network, share).boxed()
+    async fn check(self, (network, share): Self::Inputs) -> ReconcileStepCheckOutcome {
+        match self.desired_state(&network, &share) {
+            DesiredFirewall::Rules(policy) => {
+                self.rules_absent.store(false, Ordering::Relaxed);
+                let own_ip = network.address().map(NodeAddress::ip);
+                match self.add_host_state(*policy, &network, &share).await {
+                    Ok(policy) => self.check_rules(&policy, own_ip, &share).await,
+                    Err(fault) => failed_check(fault),
+                }
+            }
+            DesiredFirewall::NoRules(cause) => {
+                let mut result = self.check_no_rules(cause).await;
+                let needs_rules = share.removed_at.is_none() && listed_local_users(&share).is_some();
+                if needs_rules && matches!(result, Ok(ReconcileStepSyncStatus::InSync(_))) {
+                    let message = "clients.local_users has no effect, because firewall.manage is false";
+                    result = Err(Fault::new(Reason::LocalUsersUnenforced, message));
+                }
+                let mut updates = updates_without_rules(None);
+                updates.push(ObservedStateUpdate::FirewallApplied(share.document_version()));
+                ReconcileStepCheckOutcome::new(result, updates)
+            }
+        }
     }
 
-    fn apply(&self, (network, share): Self::Inputs) -> BoxFuture<'static, Result<String, Fault>> {
-        self.clone().run_apply(network, share).boxed()
+    async fn apply(self, (network, share): Self::Inputs) -> Result<String, Fault> {
+        match self.desired_state(&network, &share) {
+            DesiredFirewall::Rules(policy) => {
+                self.apply_rules(&self.add_host_state(*policy, &network, &share).await?).await
+            }
+            DesiredFirewall::NoRules(_) => {
+                self.sync.remove_rules().await?;
+                Ok(format!("removed the firewall rules installed as {}", self.sync.tag()))
+            }
+        }
     }
 }
 

@@ -15,8 +15,6 @@ use forest_core::reason::Reason;
 use forest_core::server_config::{ConfiguredServer, ServerConfigState};
 use forest_core::signed_document::ExternalClientSettings;
 use forest_core::time::rfc3339;
-use futures::FutureExt;
-use futures::future::BoxFuture;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use tokio::io::{self, AsyncWriteExt as _};
@@ -261,64 +259,6 @@ impl IngressServerReconcileStep {
         !loaded.changes_to(spec.config.text()).is_empty()
     }
 
-    async fn run_check(self, observed: IngressStepInputs) -> ReconcileStepCheckOutcome {
-        let step = self.clone();
-        let snapshot = observed.clone();
-        let comparison = run_blocking(move || step.compare(&snapshot)).await;
-        let blocked_listener = match &comparison {
-            Ok((DesiredIngressServer::Run(_, clients), _)) => {
-                listeners::omitted(&observed.share, clients).pop()
-            }
-            _ => None,
-        };
-        let (result, report) = match comparison {
-            Ok((DesiredIngressServer::Run(_, clients), ReconcileDecision::InSync(detail))) => {
-                let probe_result = self.probe_client_port(observed.ingress, &clients).await;
-                let port = self.settings.ingress_listen().client.port();
-                let certificate = clients.certificate.as_ref();
-                let report = probe_result.is_ok().then(|| IngressServerReport {
-                    port,
-                    users_digest: clients.digest(),
-                    supplied_certificate_not_after: certificate
-                        .map(|certificate| rfc3339(certificate.not_after)),
-                    supplied_certificate_renewal: certificate
-                        .map(|certificate| rfc3339(certificate.renewal_time())),
-                });
-                let result = probe_result.map(|()| ReconcileStepSyncStatus::InSync(detail));
-                (result, report)
-            }
-            Ok((DesiredIngressServer::Run(_, clients), ReconcileDecision::Waiting(fault))) => {
-                if self.try_take_turn(&observed.share, &clients).await {
-                    (
-                        Ok(ReconcileStepSyncStatus::Drifted(ingress_fault(
-                            "the ingress server is restarting",
-                        ))),
-                        None,
-                    )
-                } else {
-                    (ReconcileDecision::<IngressServerAction>::Waiting(fault).into(), None)
-                }
-            }
-            Ok((_, decision)) => (decision.into(), None),
-            Err(fault) => (Err(fault), None),
-        };
-        let config_progress = observed
-            .share
-            .server_config_progress(ServerConfigState::Applied)
-            .filter(|_| matches!(result, Ok(ReconcileStepSyncStatus::InSync(_))));
-        // This comes last, because a blocked port must not hold up a rollout.
-        let result = match (result, blocked_listener) {
-            (Ok(ReconcileStepSyncStatus::InSync(_)), Some(listener)) => {
-                Err(listeners::blocked_port_fault(listener))
-            }
-            (result, _) => result,
-        };
-        ReconcileStepCheckOutcome::new(
-            result,
-            vec![ObservedStateUpdate::Ingress(report), ObservedStateUpdate::IngressConfig(config_progress)],
-        )
-    }
-
     /// Checks that the ingress server accepts client connections.
     async fn probe_client_port(
         &self,
@@ -350,32 +290,6 @@ impl IngressServerReconcileStep {
             .unwrap_or_default();
         let message = format!("the ingress server is not accepting clients at {address}{last_error}");
         Err(ingress_fault(&message).with_remedy(format!("check the log {}", log.display())))
-    }
-
-    async fn run_apply(self, observed: IngressStepInputs) -> Result<String, Fault> {
-        let IngressStepInputs { addresses, share, engine, .. } = &observed;
-        if let Some(fault) = self.secrets_store.registrar.id_conflict(addresses.as_ref(), share, engine).await
-        {
-            self.control.request_stop(&fault.message);
-            return Err(fault);
-        }
-        let step = self.clone();
-        let snapshot = observed.clone();
-        let (desired, decision) = run_blocking(move || step.compare(&snapshot)).await?;
-        match (desired, decision) {
-            (_, ReconcileDecision::InSync(detail)) => Ok(detail),
-            (_, ReconcileDecision::Waiting(fault)) => Err(fault),
-            (DesiredIngressServer::Unknown, ReconcileDecision::Pending(..)) => {
-                Ok("the ingress server needs no change".to_owned())
-            }
-            (DesiredIngressServer::Stopped(cause), ReconcileDecision::Pending(..)) => {
-                self.control.request_stop(cause);
-                Ok(format!("stopping the ingress server: {cause}"))
-            }
-            (DesiredIngressServer::Run(spec, clients), ReconcileDecision::Pending(..)) => {
-                self.configure_and_run(*spec, &clients, &observed).await
-            }
-        }
     }
 
     async fn configure_and_run(
@@ -522,12 +436,88 @@ impl ReconcileStep for IngressServerReconcileStep {
         }
     }
 
-    fn check(&self, observed: IngressStepInputs) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
-        self.clone().run_check(observed).boxed()
+    async fn check(self, observed: IngressStepInputs) -> ReconcileStepCheckOutcome {
+        let step = self.clone();
+        let snapshot = observed.clone();
+        let comparison = run_blocking(move || step.compare(&snapshot)).await;
+        let blocked_listener = match &comparison {
+            Ok((DesiredIngressServer::Run(_, clients), _)) => {
+                listeners::omitted(&observed.share, clients).pop()
+            }
+            _ => None,
+        };
+        let (result, report) = match comparison {
+            Ok((DesiredIngressServer::Run(_, clients), ReconcileDecision::InSync(detail))) => {
+                let probe_result = self.probe_client_port(observed.ingress, &clients).await;
+                let port = self.settings.ingress_listen().client.port();
+                let certificate = clients.certificate.as_ref();
+                let report = probe_result.is_ok().then(|| IngressServerReport {
+                    port,
+                    users_digest: clients.digest(),
+                    supplied_certificate_not_after: certificate
+                        .map(|certificate| rfc3339(certificate.not_after)),
+                    supplied_certificate_renewal: certificate
+                        .map(|certificate| rfc3339(certificate.renewal_time())),
+                });
+                let result = probe_result.map(|()| ReconcileStepSyncStatus::InSync(detail));
+                (result, report)
+            }
+            Ok((DesiredIngressServer::Run(_, clients), ReconcileDecision::Waiting(fault))) => {
+                if self.try_take_turn(&observed.share, &clients).await {
+                    (
+                        Ok(ReconcileStepSyncStatus::Drifted(ingress_fault(
+                            "the ingress server is restarting",
+                        ))),
+                        None,
+                    )
+                } else {
+                    (ReconcileDecision::<IngressServerAction>::Waiting(fault).into(), None)
+                }
+            }
+            Ok((_, decision)) => (decision.into(), None),
+            Err(fault) => (Err(fault), None),
+        };
+        let config_progress = observed
+            .share
+            .server_config_progress(ServerConfigState::Applied)
+            .filter(|_| matches!(result, Ok(ReconcileStepSyncStatus::InSync(_))));
+        // This comes last, because a blocked port must not hold up a rollout.
+        let result = match (result, blocked_listener) {
+            (Ok(ReconcileStepSyncStatus::InSync(_)), Some(listener)) => {
+                Err(listeners::blocked_port_fault(listener))
+            }
+            (result, _) => result,
+        };
+        ReconcileStepCheckOutcome::new(
+            result,
+            vec![ObservedStateUpdate::Ingress(report), ObservedStateUpdate::IngressConfig(config_progress)],
+        )
     }
 
-    fn apply(&self, observed: IngressStepInputs) -> BoxFuture<'static, Result<String, Fault>> {
-        self.clone().run_apply(observed).boxed()
+    async fn apply(self, observed: IngressStepInputs) -> Result<String, Fault> {
+        let IngressStepInputs { addresses, share, engine, .. } = &observed;
+        if let Some(fault) = self.secrets_store.registrar.id_conflict(addresses.as_ref(), share, engine).await
+        {
+            self.control.request_stop(&fault.message);
+            return Err(fault);
+        }
+        let step = self.clone();
+        let snapshot = observed.clone();
+        let (desired, decision) = run_blocking(move || step.compare(&snapshot)).await?;
+        match (desired, decision) {
+            (_, ReconcileDecision::InSync(detail)) => Ok(detail),
+            (_, ReconcileDecision::Waiting(fault)) => Err(fault),
+            (DesiredIngressServer::Unknown, ReconcileDecision::Pending(..)) => {
+                Ok("the ingress server needs no change".to_owned())
+            }
+            (DesiredIngressServer::Stopped(cause), ReconcileDecision::Pending(..)) => {
+                self.control.request_stop(cause);
+                Ok(format!("stopping the ingress server: {cause}"))
+            }
+            (DesiredIngressServer::Run(spec, clients), ReconcileDecision::Pending(..)) => {
+                self.configure_and_run(*spec, &clients, &observed).await
+            }
+        }
     }
 }
 

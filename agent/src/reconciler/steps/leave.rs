@@ -12,8 +12,6 @@ use forest_core::streams::format_name_list;
 use forest_jetstream::client::CachedNatsClient;
 use forest_jetstream::error::NatsServerRequestError;
 use forest_jetstream::peer_remove::PeerRemover;
-use futures::FutureExt;
-use futures::future::BoxFuture;
 use jiff::Timestamp;
 use tokio::sync::Mutex;
 
@@ -192,78 +190,6 @@ impl NodeLeaveReconcileStep {
             NodeLeaveAction::ClearLeave(_) => Ok(ReconcileStepSyncStatus::Drifted(leaving_fault(format!(
                 "{node} has left the cluster and is cleaning up"
             )))),
-        }
-    }
-
-    async fn run_apply(self, observed: ObservedClusterMember) -> Result<String, Fault> {
-        let step = self.clone();
-        let snapshot = observed.clone();
-        let work = run_blocking(move || Ok(step.pending_work(&snapshot))).await?;
-        let (action, request, record) = match work {
-            PendingNodeLeaveWork::Nothing(cause) => return Ok(cause.to_owned()),
-            PendingNodeLeaveWork::FinishAfterEngineStops => {
-                return Ok("waiting for the engine to stop".to_owned());
-            }
-            PendingNodeLeaveWork::Finish(request) => {
-                return run_blocking(move || self.finish_leave(*request)).await;
-            }
-            PendingNodeLeaveWork::FollowPlan(planned) => (planned.action, planned.request, planned.record),
-        };
-        let node = self.settings.node.clone();
-        match action {
-            NodeLeaveAction::Nothing => Ok("no node departure needs any action".to_owned()),
-            NodeLeaveAction::Wait(wait) => Err(leaving_fault(describe_wait(&wait))),
-            NodeLeaveAction::Refuse(refusal) => {
-                self.refuse(&observed.share, request, &record, &refusal).await
-            }
-            NodeLeaveAction::Begin => {
-                self.evacuator.lock().await.reset();
-                self.update_secrets(&observed.share, move |secrets| {
-                    secrets.begin_leave(&node, Timestamp::now())
-                })
-                .await?;
-                Ok("recorded that this node is leaving".to_owned())
-            }
-            NodeLeaveAction::Evacuate => self.evacuate(&observed, request, &record).await,
-            NodeLeaveAction::RecordStopped => {
-                self.registrar.removal_delay.wait().await;
-                self.update_secrets(&observed.share, move |secrets| {
-                    secrets.advance_leave(&node, NodeLeaveStage::Stopped)
-                })
-                .await?;
-                Ok("recorded that this node's engine has stopped".to_owned())
-            }
-            NodeLeaveAction::PeerRemove(name) => {
-                let SystemAccountEndpoint { address, key, .. } =
-                    observed.system_account_endpoint(&self.settings).ok_or_else(|| {
-                        Fault::new(Reason::SecretsMissing, "no local server accepts system account requests")
-                    })?;
-                let to_fault = |err: NatsServerRequestError| Fault::new(Reason::Leaving, err.to_string());
-                let client = self
-                    .client
-                    .lock()
-                    .await
-                    .get_or_connect(address, Some(&key), META_REQUEST_TIMEOUT)
-                    .await
-                    .map_err(to_fault)?;
-                let leader = observed.cluster.view.meta_group.as_ref().map_or("", |group| &group.leader);
-                self.remover.remove(&client, &name, leader, META_REQUEST_TIMEOUT).await.map_err(to_fault)?;
-                Ok(format!("peer-removed {name} from the meta group"))
-            }
-            NodeLeaveAction::WriteTombstone(departed) => {
-                let id = parse_node_id(&departed)?;
-                let remove_entry = move |registry: &_, accepted: &AcceptedDocument| {
-                    let key = StatementKey::Node(&accepted.key);
-                    registry::remove_node(registry, accepted.content(), key, &id, Timestamp::now())
-                };
-                self.registrar.apply_change(share_dir(&observed.share)?, remove_entry).await?;
-                Ok(format!("removed {departed} from the registry"))
-            }
-            NodeLeaveAction::ClearLeave(departed) => {
-                let id = parse_node_id(&departed)?;
-                self.update_secrets(&observed.share, move |secrets| secrets.finish_leave(&id, &node)).await?;
-                Ok(format!("{departed} has left the forest"))
-            }
         }
     }
 
@@ -458,12 +384,79 @@ impl ReconcileStep for NodeLeaveReconcileStep {
         observed.cluster_member()
     }
 
-    fn check(&self, observed: ObservedClusterMember) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
-        let step = self.clone();
-        run_blocking(move || step.compare(&observed)).map(ReconcileStepCheckOutcome::from).boxed()
+    async fn check(self, observed: ObservedClusterMember) -> ReconcileStepCheckOutcome {
+        run_blocking(move || self.compare(&observed)).await.into()
     }
 
-    fn apply(&self, observed: ObservedClusterMember) -> BoxFuture<'static, Result<String, Fault>> {
-        self.clone().run_apply(observed).boxed()
+    async fn apply(self, observed: ObservedClusterMember) -> Result<String, Fault> {
+        let step = self.clone();
+        let snapshot = observed.clone();
+        let work = run_blocking(move || Ok(step.pending_work(&snapshot))).await?;
+        let (action, request, record) = match work {
+            PendingNodeLeaveWork::Nothing(cause) => return Ok(cause.to_owned()),
+            PendingNodeLeaveWork::FinishAfterEngineStops => {
+                return Ok("waiting for the engine to stop".to_owned());
+            }
+            PendingNodeLeaveWork::Finish(request) => {
+                return run_blocking(move || self.finish_leave(*request)).await;
+            }
+            PendingNodeLeaveWork::FollowPlan(planned) => (planned.action, planned.request, planned.record),
+        };
+        let node = self.settings.node.clone();
+        match action {
+            NodeLeaveAction::Nothing => Ok("no node departure needs any action".to_owned()),
+            NodeLeaveAction::Wait(wait) => Err(leaving_fault(describe_wait(&wait))),
+            NodeLeaveAction::Refuse(refusal) => {
+                self.refuse(&observed.share, request, &record, &refusal).await
+            }
+            NodeLeaveAction::Begin => {
+                self.evacuator.lock().await.reset();
+                self.update_secrets(&observed.share, move |secrets| {
+                    secrets.begin_leave(&node, Timestamp::now())
+                })
+                .await?;
+                Ok("recorded that this node is leaving".to_owned())
+            }
+            NodeLeaveAction::Evacuate => self.evacuate(&observed, request, &record).await,
+            NodeLeaveAction::RecordStopped => {
+                self.registrar.removal_delay.wait().await;
+                self.update_secrets(&observed.share, move |secrets| {
+                    secrets.advance_leave(&node, NodeLeaveStage::Stopped)
+                })
+                .await?;
+                Ok("recorded that this node's engine has stopped".to_owned())
+            }
+            NodeLeaveAction::PeerRemove(name) => {
+                let SystemAccountEndpoint { address, key, .. } =
+                    observed.system_account_endpoint(&self.settings).ok_or_else(|| {
+                        Fault::new(Reason::SecretsMissing, "no local server accepts system account requests")
+                    })?;
+                let to_fault = |err: NatsServerRequestError| Fault::new(Reason::Leaving, err.to_string());
+                let client = self
+                    .client
+                    .lock()
+                    .await
+                    .get_or_connect(address, Some(&key), META_REQUEST_TIMEOUT)
+                    .await
+                    .map_err(to_fault)?;
+                let leader = observed.cluster.view.meta_group.as_ref().map_or("", |group| &group.leader);
+                self.remover.remove(&client, &name, leader, META_REQUEST_TIMEOUT).await.map_err(to_fault)?;
+                Ok(format!("peer-removed {name} from the meta group"))
+            }
+            NodeLeaveAction::WriteTombstone(departed) => {
+                let id = parse_node_id(&departed)?;
+                let remove_entry = move |registry: &_, accepted: &AcceptedDocument| {
+                    let key = StatementKey::Node(&accepted.key);
+                    registry::remove_node(registry, accepted.content(), key, &id, Timestamp::now())
+                };
+                self.registrar.apply_change(share_dir(&observed.share)?, remove_entry).await?;
+                Ok(format!("removed {departed} from the registry"))
+            }
+            NodeLeaveAction::ClearLeave(departed) => {
+                let id = parse_node_id(&departed)?;
+                self.update_secrets(&observed.share, move |secrets| secrets.finish_leave(&id, &node)).await?;
+                Ok(format!("{departed} has left the forest"))
+            }
+        }
     }
 }

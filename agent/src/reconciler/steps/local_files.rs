@@ -6,8 +6,6 @@ use std::path::{Path, PathBuf};
 use forest_core::id::{ForestId, NodeId};
 use forest_core::node_info::{self, NodeInfoFileError};
 use forest_core::reason::Reason;
-use futures::FutureExt;
-use futures::future::BoxFuture;
 
 use super::blocking::{ensure_dir_creatable, run_blocking};
 use crate::config::AgentSettings;
@@ -84,20 +82,18 @@ impl ReconcileStep for NodeInfoFileReconcileStep {
 
     fn select_inputs(_: &ObservedNodeState) {}
 
-    fn check(&self, (): ()) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
-        let step = self.clone();
-        run_blocking(move || step.compare()).map(ReconcileStepCheckOutcome::from).boxed()
+    async fn check(self, (): ()) -> ReconcileStepCheckOutcome {
+        run_blocking(move || self.compare()).await.into()
     }
 
-    fn apply(&self, (): ()) -> BoxFuture<'static, Result<String, Fault>> {
-        let step = self.clone();
-        run_blocking(move || step.write()).boxed()
+    async fn apply(self, (): ()) -> Result<String, Fault> {
+        run_blocking(move || self.write()).await
     }
 
-    fn preflight(&self, (): (), is_drifted: bool) -> BoxFuture<'static, Result<(), Fault>> {
+    async fn preflight(self, (): (), is_drifted: bool) -> Result<(), Fault> {
         let parent = self.path.parent().filter(|_| is_drifted).map(Path::to_owned);
         run_blocking(move || parent.map_or(Ok(()), |dir| ensure_dir_creatable(&dir, Reason::NodeInfoWrite)))
-            .boxed()
+            .await
     }
 }
 
@@ -164,14 +160,12 @@ impl ReconcileStep for DataDirReconcileStep {
         observed.engine.pid().is_some()
     }
 
-    fn check(&self, is_engine_running: bool) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
-        let step = self.clone();
-        run_blocking(move || step.compare(is_engine_running)).map(ReconcileStepCheckOutcome::from).boxed()
+    async fn check(self, is_engine_running: bool) -> ReconcileStepCheckOutcome {
+        run_blocking(move || self.compare(is_engine_running)).await.into()
     }
 
-    fn apply(&self, is_engine_running: bool) -> BoxFuture<'static, Result<String, Fault>> {
-        let path = self.path.clone();
-        let store = self.store.clone();
+    async fn apply(self, is_engine_running: bool) -> Result<String, Fault> {
+        let Self { path, store } = self;
         let create = move || {
             // The store may have changed since the check.
             store.check()?;
@@ -183,12 +177,12 @@ impl ReconcileStep for DataDirReconcileStep {
             store.restore_identity_files()?;
             Ok(format!("wrote the identity marker of the store in {}", path.display()))
         };
-        run_blocking(create).boxed()
+        run_blocking(create).await
     }
 
-    fn preflight(&self, _: bool, is_drifted: bool) -> BoxFuture<'static, Result<(), Fault>> {
-        let path = Some(self.path.clone()).filter(|_| is_drifted);
-        run_blocking(move || path.map_or(Ok(()), |dir| ensure_dir_creatable(&dir, Reason::DataDir))).boxed()
+    async fn preflight(self, _: bool, is_drifted: bool) -> Result<(), Fault> {
+        let path = is_drifted.then_some(self.path);
+        run_blocking(move || path.map_or(Ok(()), |dir| ensure_dir_creatable(&dir, Reason::DataDir))).await
     }
 }
 

@@ -63,7 +63,7 @@ pub use local_files::{DataDirReconcileStep, NodeInfoFileReconcileStep};
 pub use registry::cache::RegistryCache;
 pub use registry::queue_lock::lock_path as queue_lock_path;
 pub use registry::{NodeRegistrar, RegistryEntryReconcileStep, read_fault};
-pub use secrets::{SecretsReconcileStep, SecretsStore};
+pub use secrets::SecretsStore;
 pub use server_binary::AuxiliaryServerBinary;
 pub use step::{
     ErasedReconcileStep, ReconcileDecision, ReconcileStep, ReconcileStepCheckOutcome,
@@ -171,10 +171,10 @@ fn build_steps(
         (ReconcileStepName::DataDir, Arc::new(DataDirReconcileStep::new(settings))),
         (ReconcileStepName::Binaries, Arc::new(binaries)),
         (ReconcileStepName::Document, Arc::new(SignedDocumentStore::new(registrar.clone()))),
-        (ReconcileStepName::Secrets, Arc::new(SecretsReconcileStep::new(secrets_store))),
+        (ReconcileStepName::Secrets, Arc::new(secrets_store)),
         (
             ReconcileStepName::Registry,
-            Arc::new(RegistryEntryReconcileStep::new(registrar.clone(), registry_cache)),
+            Arc::new(RegistryEntryReconcileStep { registrar: registrar.clone(), cache: registry_cache }),
         ),
         (ReconcileStepName::Firewall, Arc::new(firewall)),
         (

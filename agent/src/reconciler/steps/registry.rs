@@ -19,8 +19,6 @@ use forest_core::registry::{
     RegistryNodeEntry, RegistryTimeouts, RegistryUpdateQueue, SharedDocument as _, SharedDocumentPaths,
     SystemClock, VerifiedRegistry, register,
 };
-use futures::FutureExt;
-use futures::future::BoxFuture;
 use jiff::Timestamp;
 use serde_json::Value;
 
@@ -380,17 +378,11 @@ fn probe_limit_fault() -> Fault {
     Fault::new(Reason::EntryDrifted, message)
 }
 
+/// The reconcile step that keeps this node's registry entry up to date.
+#[derive(Clone)]
 pub struct RegistryEntryReconcileStep {
-    registrar: NodeRegistrar,
-    cache: RegistryCache,
-}
-
-impl RegistryEntryReconcileStep {
-    /// Creates the reconcile step that keeps this node's registry entry up to date. The last good registry is cached in
-    /// `cache`.
-    pub fn new(registrar: NodeRegistrar, cache: RegistryCache) -> Self {
-        Self { registrar, cache }
-    }
+    pub registrar: NodeRegistrar,
+    pub cache: RegistryCache,
 }
 
 impl ReconcileStep for RegistryEntryReconcileStep {
@@ -400,135 +392,127 @@ impl ReconcileStep for RegistryEntryReconcileStep {
         (observed.share.clone(), observed.network.addresses.clone())
     }
 
-    fn check(&self, (share, addresses): Self::Inputs) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
-        check_registry(self.registrar.clone(), self.cache.clone(), share, addresses).boxed()
-    }
-
-    fn apply(&self, (share, addresses): Self::Inputs) -> BoxFuture<'static, Result<String, Fault>> {
-        let registrar = self.registrar.clone();
-        let cached = self.cache.registry_with_own_entry();
-        async move {
-            let (Some(dir), Some(addresses)) = (&share.dir, addresses) else {
-                return Err(Fault::new(
-                    Reason::EntryMissing,
-                    "the share directory or the node's address is no longer available",
-                ));
-            };
-            if share.secrets.is_none() {
-                return registrar.repair(dir).await;
-            }
-            let registered = match registrar.register(dir, &addresses, cached).await {
-                Err(fault) if fault.reason == Reason::IdConflict => {
-                    registrar.report_clone(dir, &addresses).await?;
-                    return Err(fault);
-                }
-                registered => registered?,
-            };
-            let repair_note = registered.repair.map(|repair| format!("; {repair}")).unwrap_or_default();
-            Ok(format!(
-                "updated this node's entry in {} (action: {}){repair_note}",
-                registrar.settings.registry.display(),
-                registered.action.as_str()
+    async fn check(self, (share, addresses): Self::Inputs) -> ReconcileStepCheckOutcome {
+        let Self { registrar, cache } = self;
+        let (Some(dir), Some(addresses)) = (&share.dir, addresses) else {
+            return Err(Fault::new(
+                Reason::EntryMissing,
+                "the share directory or the node's address is not available yet",
             ))
-        }
-        .boxed()
+            .into();
+        };
+        let verifier = match &share.document {
+            Some(document) => {
+                registrar.follow(document);
+                registrar.verifier(dir).await
+            }
+            None => Err(no_document_fault()),
+        };
+        let (snapshot, corrupt_copies) = match registrar.read(dir).await {
+            Ok(read_result) => read_result,
+            Err(fault) => return Err(fault).into(),
+        };
+        let mut updates = vec![ObservedStateUpdate::QuarantinedFiles(corrupt_copies)];
+        let snapshot = match snapshot {
+            Ok(snapshot) => snapshot,
+            // The cluster record is written before a new registry is created.
+            Err(DocumentReadError::Missing(_))
+                if share.secrets.is_none() && registrar.settings.share.is_none() =>
+            {
+                let message = "waiting for the cluster record before creating the registry";
+                return ReconcileStepCheckOutcome::new(
+                    Err(Fault::new(Reason::SecretsMissing, message)),
+                    updates,
+                );
+            }
+            Err(err) => {
+                let result = match check_from_read_error(&registrar, &err) {
+                    // The secrets come first, and an apply would only report that they are missing.
+                    Ok(ReconcileStepSyncStatus::Drifted(fault)) if share.secrets.is_none() => Err(fault),
+                    result => result,
+                };
+                return ReconcileStepCheckOutcome::new(result, updates);
+            }
+        };
+        // This restores what is not signed, such as the records of the forests.
+        let repaired = cache.registry_with_own_entry().and_then(|cached| snapshot.doc.repaired_from(&cached));
+        let has_lost_keys = repaired.is_some();
+        let verify = move || {
+            let mut verifier = verifier?;
+            let mut view = verifier.verify_registry(&repaired.unwrap_or(snapshot.doc));
+            view.has_lost_data |= has_lost_keys;
+            view.registry = verifier.remember_registry(&view.registry);
+            Ok((view, verifier))
+        };
+        let (view, verifier) = match registrar.run_verification(&registrar.files().file, verify).await {
+            Ok(Ok(verified)) => verified,
+            Ok(Err(fault)) | Err(fault) => return ReconcileStepCheckOutcome::new(Err(fault), updates),
+        };
+        let settings = &registrar.settings;
+        let registry = &view.registry;
+        cache.update(registry.clone());
+        let tombstone = registry.tombstone(&settings.forest, &settings.node);
+        // A former member without a signed tombstone is back as soon as it is admitted again.
+        let tombstone = tombstone.filter(|_| registry.has_signed_tombstone(&settings.forest, &settings.node));
+        let removed_at = cache.removal_time(tombstone.clone()).await;
+        // The plain entries of an open forest stay in the file, so they are reported for exactly as long as they exist.
+        let tampering = tampering_fault(settings, &view);
+        let removed_forgery = tampering.clone().filter(|_| view.needs_repair());
+        updates.extend([
+            ObservedStateUpdate::Registry(Arc::new(RegistrySnapshot::new(
+                settings,
+                registry.clone(),
+                Some(Instant::now()),
+            ))),
+            ObservedStateUpdate::Removed(removed_at.clone()),
+            ObservedStateUpdate::Tampering(registrar.track_tampering(removed_forgery)),
+        ]);
+        let identity = verifier.document.key.public_key().identity();
+        let result = match removed_at {
+            Some(since) => Err(removal_marker::removed_fault(settings, &since)),
+            None if share.admitted().is_none() => Err(no_document_fault()),
+            None if view.needs_repair() && share.secrets.is_some() => {
+                Ok(ReconcileStepSyncStatus::Drifted(repair_fault(settings, &view)))
+            }
+            None => check_entry(&registrar, registry, &addresses, identity, share.secrets.is_some()).await,
+        };
+        let result = result.and_then(|status| match (status, tampering) {
+            (ReconcileStepSyncStatus::InSync(_), Some(fault)) => Err(fault.with_remedy(PLAIN_ENTRY_REMEDY)),
+            (status @ ReconcileStepSyncStatus::InSync(_), None) => Ok(status),
+            (status, _) => verifier.require_writable().map(|()| status),
+        });
+        ReconcileStepCheckOutcome::new(result, updates).with_persist(move || {
+            cache.persist(view.registry.render().as_bytes(), tombstone.as_deref());
+            Ok(Vec::new())
+        })
     }
-}
 
-async fn check_registry(
-    registrar: NodeRegistrar,
-    cache: RegistryCache,
-    share: ObservedShare,
-    addresses: Option<NodeAddresses>,
-) -> ReconcileStepCheckOutcome {
-    let (Some(dir), Some(addresses)) = (&share.dir, addresses) else {
-        return Err(Fault::new(
-            Reason::EntryMissing,
-            "the share directory or the node's address is not available yet",
+    async fn apply(self, (share, addresses): Self::Inputs) -> Result<String, Fault> {
+        let registrar = self.registrar;
+        let cached = self.cache.registry_with_own_entry();
+        let (Some(dir), Some(addresses)) = (&share.dir, addresses) else {
+            return Err(Fault::new(
+                Reason::EntryMissing,
+                "the share directory or the node's address is no longer available",
+            ));
+        };
+        if share.secrets.is_none() {
+            return registrar.repair(dir).await;
+        }
+        let registered = match registrar.register(dir, &addresses, cached).await {
+            Err(fault) if fault.reason == Reason::IdConflict => {
+                registrar.report_clone(dir, &addresses).await?;
+                return Err(fault);
+            }
+            registered => registered?,
+        };
+        let repair_note = registered.repair.map(|repair| format!("; {repair}")).unwrap_or_default();
+        Ok(format!(
+            "updated this node's entry in {} (action: {}){repair_note}",
+            registrar.settings.registry.display(),
+            registered.action.as_str()
         ))
-        .into();
-    };
-    let verifier = match &share.document {
-        Some(document) => {
-            registrar.follow(document);
-            registrar.verifier(dir).await
-        }
-        None => Err(no_document_fault()),
-    };
-    let (snapshot, corrupt_copies) = match registrar.read(dir).await {
-        Ok(read_result) => read_result,
-        Err(fault) => return Err(fault).into(),
-    };
-    let mut updates = vec![ObservedStateUpdate::QuarantinedFiles(corrupt_copies)];
-    let snapshot = match snapshot {
-        Ok(snapshot) => snapshot,
-        // The cluster record is written before a new registry is created.
-        Err(DocumentReadError::Missing(_))
-            if share.secrets.is_none() && registrar.settings.share.is_none() =>
-        {
-            let message = "waiting for the cluster record before creating the registry";
-            return ReconcileStepCheckOutcome::new(Err(Fault::new(Reason::SecretsMissing, message)), updates);
-        }
-        Err(err) => {
-            let result = match check_from_read_error(&registrar, &err) {
-                // The secrets come first, and an apply would only report that they are missing.
-                Ok(ReconcileStepSyncStatus::Drifted(fault)) if share.secrets.is_none() => Err(fault),
-                result => result,
-            };
-            return ReconcileStepCheckOutcome::new(result, updates);
-        }
-    };
-    // This restores what is not signed, such as the records of the forests.
-    let repaired = cache.registry_with_own_entry().and_then(|cached| snapshot.doc.repaired_from(&cached));
-    let has_lost_keys = repaired.is_some();
-    let verify = move || {
-        let mut verifier = verifier?;
-        let mut view = verifier.verify_registry(&repaired.unwrap_or(snapshot.doc));
-        view.has_lost_data |= has_lost_keys;
-        view.registry = verifier.remember_registry(&view.registry);
-        Ok((view, verifier))
-    };
-    let (view, verifier) = match registrar.run_verification(&registrar.files().file, verify).await {
-        Ok(Ok(verified)) => verified,
-        Ok(Err(fault)) | Err(fault) => return ReconcileStepCheckOutcome::new(Err(fault), updates),
-    };
-    let settings = &registrar.settings;
-    let registry = &view.registry;
-    cache.update(registry.clone());
-    let tombstone = registry.tombstone(&settings.forest, &settings.node);
-    // A former member without a signed tombstone is back as soon as it is admitted again.
-    let tombstone = tombstone.filter(|_| registry.has_signed_tombstone(&settings.forest, &settings.node));
-    let removed_at = cache.removal_time(tombstone.clone()).await;
-    // The plain entries of an open forest stay in the file, so they are reported for exactly as long as they exist.
-    let tampering = tampering_fault(settings, &view);
-    let removed_forgery = tampering.clone().filter(|_| view.needs_repair());
-    updates.extend([
-        ObservedStateUpdate::Registry(Arc::new(RegistrySnapshot::new(
-            settings,
-            registry.clone(),
-            Some(Instant::now()),
-        ))),
-        ObservedStateUpdate::Removed(removed_at.clone()),
-        ObservedStateUpdate::Tampering(registrar.track_tampering(removed_forgery)),
-    ]);
-    let identity = verifier.document.key.public_key().identity();
-    let result = match removed_at {
-        Some(since) => Err(removal_marker::removed_fault(settings, &since)),
-        None if share.admitted().is_none() => Err(no_document_fault()),
-        None if view.needs_repair() && share.secrets.is_some() => {
-            Ok(ReconcileStepSyncStatus::Drifted(repair_fault(settings, &view)))
-        }
-        None => check_entry(&registrar, registry, &addresses, identity, share.secrets.is_some()).await,
-    };
-    let result = result.and_then(|status| match (status, tampering) {
-        (ReconcileStepSyncStatus::InSync(_), Some(fault)) => Err(fault.with_remedy(PLAIN_ENTRY_REMEDY)),
-        (status @ ReconcileStepSyncStatus::InSync(_), None) => Ok(status),
-        (status, _) => verifier.require_writable().map(|()| status),
-    });
-    ReconcileStepCheckOutcome::new(result, updates).with_persist(move || {
-        cache.persist(view.registry.render().as_bytes(), tombstone.as_deref());
-        Ok(Vec::new())
-    })
+    }
 }
 
 /// Remedy for an entry that another tool has written in an open forest.

@@ -12,8 +12,6 @@ use forest_core::registry::{
 };
 use forest_core::secret::Secret;
 use forest_core::signed_document::{ForestDocument, ForestLifecycleStatus, MemberState, StatementKey};
-use futures::FutureExt;
-use futures::future::BoxFuture;
 use jiff::Timestamp;
 
 use super::registry::NodeRegistrar;
@@ -285,37 +283,21 @@ fn share_dir(share: &ObservedShare) -> Result<&OpenedShare, Fault> {
         .ok_or_else(|| Fault::new(Reason::SecretsMissing, "the share directory is not available"))
 }
 
-pub struct SecretsReconcileStep(SecretsStore);
-
-impl SecretsReconcileStep {
-    pub fn new(store: SecretsStore) -> Self {
-        Self(store)
-    }
-}
-
-impl ReconcileStep for SecretsReconcileStep {
+impl ReconcileStep for SecretsStore {
     type Inputs = ObservedShare;
 
     fn select_inputs(observed: &ObservedNodeState) -> Self::Inputs {
         observed.share.clone()
     }
 
-    fn check(&self, share: ObservedShare) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
-        self.0
-            .clone()
-            .run_check(share)
-            .map(|outcome| outcome.unwrap_or_else(|fault| Err(fault).into()))
-            .boxed()
+    async fn check(self, share: ObservedShare) -> ReconcileStepCheckOutcome {
+        self.run_check(share).await.unwrap_or_else(|fault| Err(fault).into())
     }
 
-    fn apply(&self, share: ObservedShare) -> BoxFuture<'static, Result<String, Fault>> {
-        let store = self.0.clone();
-        async move {
-            Ok(match store.ensure_bootstrapped(share_dir(&share)?).await? {
-                true => "wrote the cluster record".to_owned(),
-                false => "the cluster record is up to date".to_owned(),
-            })
-        }
-        .boxed()
+    async fn apply(self, share: ObservedShare) -> Result<String, Fault> {
+        Ok(match self.ensure_bootstrapped(share_dir(&share)?).await? {
+            true => "wrote the cluster record".to_owned(),
+            false => "the cluster record is up to date".to_owned(),
+        })
     }
 }

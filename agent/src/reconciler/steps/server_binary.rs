@@ -52,7 +52,7 @@ impl AuxiliaryServerBinary {
         let (Some(_), Some(downloader)) = (pending, &self.downloader) else {
             return Ok(());
         };
-        let summary = downloader.apply(share.dir.is_some()).await.map_err(adapt_fault)?;
+        let summary = downloader.clone().apply(share.dir.is_some()).await.map_err(adapt_fault)?;
         tracing::info!("{summary} (nats-server binary for the witness, ingress or standby server)");
         Ok(())
     }

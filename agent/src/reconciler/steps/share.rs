@@ -7,8 +7,6 @@ use std::time::{Duration, Instant};
 
 use forest_core::reason::Reason;
 use forest_core::registry::RegistryBackendErrorKind;
-use futures::FutureExt;
-use futures::future::BoxFuture;
 use rustix::io::Errno;
 
 use super::blocking::{ensure_dir_creatable, hung_fault, run_blocking};
@@ -27,6 +25,7 @@ use crate::reconciler::steps::{
 const LOCAL_DIR_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The reconcile step that makes the registry's directory available, on a mounted share or on the local disk.
+#[derive(Clone)]
 pub enum RegistryDirReconcileStep {
     /// The registry's directory is on a share that the agent mounts.
     Mounted {
@@ -126,61 +125,42 @@ impl ReconcileStep for RegistryDirReconcileStep {
         observed.share.dir.clone()
     }
 
-    fn preflight(&self, dir: Self::Inputs, is_drifted: bool) -> BoxFuture<'static, Result<(), Fault>> {
+    async fn preflight(self, dir: Self::Inputs, is_drifted: bool) -> Result<(), Fault> {
         match (self, is_drifted, dir) {
-            (Self::Mounted { share, .. }, true, _) => {
-                let share = Arc::clone(share);
-                async move { share.preflight().await }.boxed()
+            (Self::Mounted { share, .. }, true, _) => share.preflight().await,
+            (_, false, Some(dir)) => {
+                run_blocking(move || match &*dir {
+                    OpenedShare::Directory(dir) => ensure_dir_creatable(dir.path(), Reason::RegistryReadOnly),
+                    OpenedShare::BuiltIn => Ok(()),
+                })
+                .await
             }
-            (_, false, Some(dir)) => run_blocking(move || match &*dir {
-                OpenedShare::Directory(dir) => ensure_dir_creatable(dir.path(), Reason::RegistryReadOnly),
-                OpenedShare::BuiltIn => Ok(()),
-            })
-            .boxed(),
-            _ => std::future::ready(Ok(())).boxed(),
+            _ => Ok(()),
         }
     }
 
-    fn check(&self, _: Self::Inputs) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
+    async fn check(self, _: Self::Inputs) -> ReconcileStepCheckOutcome {
         match self {
-            Self::Mounted { share, relative_dir, .. } => {
-                check_mounted(Arc::clone(share), relative_dir.clone()).boxed()
-            }
-            Self::BuiltIn { share, io_worker } => {
-                check_built_in(share.clone(), Arc::clone(io_worker)).boxed()
-            }
-            Self::Local { path, io_worker } => check_local(path.clone(), Arc::clone(io_worker)).boxed(),
+            Self::Mounted { share, relative_dir, .. } => check_mounted(share, relative_dir).await,
+            Self::BuiltIn { share, io_worker } => check_built_in(share, io_worker).await,
+            Self::Local { path, io_worker } => check_local(path, io_worker).await,
         }
     }
 
-    fn apply(&self, _: Self::Inputs) -> BoxFuture<'static, Result<String, Fault>> {
+    async fn apply(self, _: Self::Inputs) -> Result<String, Fault> {
         match self {
-            Self::Mounted { share, helper_socket, .. } => {
-                let share = Arc::clone(share);
-                let helper_socket = helper_socket.clone();
-                async move {
-                    match helper_socket {
-                        Some(socket) => mount_helper::request_mount(&socket).await,
-                        None => share.apply().await.map(|status| status.describe()),
-                    }
-                }
-                .boxed()
-            }
+            Self::Mounted { helper_socket: Some(socket), .. } => mount_helper::request_mount(&socket).await,
+            Self::Mounted { share, .. } => share.apply().await.map(|status| status.describe()),
             // Its check reports no drift, because only an operator moves the share.
-            Self::BuiltIn { .. } => std::future::ready(Ok(String::new())).boxed(),
+            Self::BuiltIn { .. } => Ok(String::new()),
             Self::Local { path, io_worker } => {
-                let path = path.clone();
-                let io_worker = Arc::clone(io_worker);
-                async move {
-                    let operation = format!("creating {}", path.display());
-                    let display_path = path.display().to_string();
-                    let result = io_worker
-                        .run(&operation, LOCAL_DIR_TIMEOUT, move || ShareDir::open_local(&path).map(drop))
-                        .await;
-                    result.map_err(|err| hung_fault(&err))?.map_err(|err| unreadable_fault(&err))?;
-                    Ok(format!("created directory {display_path}"))
-                }
-                .boxed()
+                let operation = format!("creating {}", path.display());
+                let display_path = path.display().to_string();
+                let result = io_worker
+                    .run(&operation, LOCAL_DIR_TIMEOUT, move || ShareDir::open_local(&path).map(drop))
+                    .await;
+                result.map_err(|err| hung_fault(&err))?.map_err(|err| unreadable_fault(&err))?;
+                Ok(format!("created directory {display_path}"))
             }
         }
     }

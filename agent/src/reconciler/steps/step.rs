@@ -114,7 +114,7 @@ impl ReconcileStepCheckOutcome {
 
 /// A reconcile step. Both check and apply are idempotent, and a check writes nothing. [`ReconcileStepName`] lists the steps,
 /// their order and their dependencies.
-pub trait ReconcileStep: Send + Sync {
+pub trait ReconcileStep: Clone + Send + Sync + 'static {
     /// The part of the observed state that the step reads. It has no access to the rest.
     type Inputs;
 
@@ -122,15 +122,15 @@ pub trait ReconcileStep: Send + Sync {
     fn select_inputs(observed: &ObservedNodeState) -> Self::Inputs;
 
     /// Compares the actual state with the desired state.
-    fn check(&self, inputs: Self::Inputs) -> BoxFuture<'static, ReconcileStepCheckOutcome>;
+    fn check(self, inputs: Self::Inputs) -> impl Future<Output = ReconcileStepCheckOutcome> + Send;
 
     /// Moves the actual state towards the desired state, and returns a description of what was done.
-    fn apply(&self, inputs: Self::Inputs) -> BoxFuture<'static, Result<String, Fault>>;
+    fn apply(self, inputs: Self::Inputs) -> impl Future<Output = Result<String, Fault>> + Send;
 
     /// Preflight check: reports problems that the agent would run into, without side effects. `is_drifted` says whether
     /// the step has drifted.
-    fn preflight(&self, _: Self::Inputs, _is_drifted: bool) -> BoxFuture<'static, Result<(), Fault>> {
-        std::future::ready(Ok(())).boxed()
+    fn preflight(self, _: Self::Inputs, _is_drifted: bool) -> impl Future<Output = Result<(), Fault>> + Send {
+        std::future::ready(Ok(()))
     }
 }
 
@@ -150,11 +150,11 @@ pub trait ErasedReconcileStep: Send + Sync {
 
 impl<S: ReconcileStep> ErasedReconcileStep for S {
     fn check_with(&self, observed: &ObservedNodeState) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
-        self.check(S::select_inputs(observed))
+        self.clone().check(S::select_inputs(observed)).boxed()
     }
 
     fn apply_with(&self, observed: &ObservedNodeState) -> BoxFuture<'static, Result<String, Fault>> {
-        self.apply(S::select_inputs(observed))
+        self.clone().apply(S::select_inputs(observed)).boxed()
     }
 
     fn preflight_with(
@@ -162,6 +162,6 @@ impl<S: ReconcileStep> ErasedReconcileStep for S {
         observed: &ObservedNodeState,
         is_drifted: bool,
     ) -> BoxFuture<'static, Result<(), Fault>> {
-        self.preflight(S::select_inputs(observed), is_drifted)
+        self.clone().preflight(S::select_inputs(observed), is_drifted).boxed()
     }
 }

@@ -10,8 +10,6 @@ use forest_core::reason::Reason;
 use forest_core::server_config::ConfiguredServer;
 use forest_jetstream::client::CachedNatsClient;
 use forest_jetstream::peer_remove::PeerRemover;
-use futures::FutureExt;
-use futures::future::BoxFuture;
 use tokio::sync::Mutex as AsyncMutex;
 
 use super::blocking::run_blocking;
@@ -208,82 +206,6 @@ impl QuorumWitnessReconcileStep {
         observed.witness.pid.filter(|pid| is_engine_replaced && restart.witness == Some(*pid))
     }
 
-    async fn run_apply(self, observed: ObservedClusterMember) -> Result<String, Fault> {
-        if observed.share.removed_at.is_none()
-            && let Some(fault) = self.secrets_store.id_conflict(&observed).await
-        {
-            self.request_stop(&fault.message);
-            return Err(fault);
-        }
-        let step = self.clone();
-        let snapshot = observed.clone();
-        let comparison = run_blocking(move || step.compare(&snapshot)).await?;
-        let action = match comparison.decision {
-            ReconcileDecision::Pending(_, action) => action,
-            ReconcileDecision::InSync(detail) => return Ok(detail),
-            ReconcileDecision::Waiting(fault) => return Err(fault),
-        };
-        let node = self.settings.node.clone();
-        match (action, comparison.membership) {
-            (QuorumWitnessAction::Stop(cause), _) => Ok(self.request_stop(&cause)),
-            (QuorumWitnessAction::DeleteStores, _) => {
-                let settings = Arc::clone(&self.settings);
-                run_blocking(move || witness::delete_stores(&settings)).await?;
-                Ok("deleted the stores of this node's previous witnesses".to_owned())
-            }
-            (QuorumWitnessAction::Reload(assignment, pid), Some(membership)) => {
-                let spec = self.launch_spec(&membership, &observed, &assignment)?;
-                ServerReloader::new(&self.settings, ConfiguredServer::Witness, pid)
-                    .load_staged_config(spec)
-                    .await?;
-                Ok(format!("reloaded the configuration of the witness (pid {pid})"))
-            }
-            (QuorumWitnessAction::Restart(pid), _) => {
-                self.control.send(ChildProcessControlRequest::Replace { pid });
-                Ok(format!("restarting the witness (pid {pid})"))
-            }
-            (QuorumWitnessAction::MoveReplicas(name), _) => {
-                self.move_replicas_off_witness(&observed, &name).await
-            }
-            (QuorumWitnessAction::AssignToSelf, _) => {
-                self.update_secrets(&observed.share, move |secrets| secrets.assign_witness(&node)).await?;
-                Ok("assigned the witness to this node".to_owned())
-            }
-            (QuorumWitnessAction::BootstrapWithWitness(bootstrap_peer), _) => {
-                self.update_secrets(&observed.share, move |secrets| {
-                    secrets.fall_back_to_witness(&node, bootstrap_peer.as_deref())
-                })
-                .await?;
-                Ok("stopped waiting for a bootstrap peer; bootstrapping with a witness instead".to_owned())
-            }
-            (QuorumWitnessAction::Retire(name), _) => {
-                let summary = format!("marked witness {name} as retiring");
-                self.update_secrets(&observed.share, move |secrets| secrets.retire_witness(&name)).await?;
-                Ok(summary)
-            }
-            (QuorumWitnessAction::Unassign(name), _) => {
-                let summary = format!("removed the assignment of witness {name}");
-                self.update_secrets(&observed.share, move |secrets| {
-                    secrets.unassign_witness(&name).or_else(|| secrets.clear_leaving_witness(&name))
-                })
-                .await?;
-                Ok(summary)
-            }
-            (QuorumWitnessAction::Run(assignment), Some(membership)) => {
-                self.configure_and_run(&membership, &observed, &assignment).await
-            }
-            (QuorumWitnessAction::SendMetaRequest(request, name), Some(membership)) => {
-                self.send_meta_request(&membership, &observed, request, &name).await
-            }
-            (
-                QuorumWitnessAction::Run(_)
-                | QuorumWitnessAction::Reload(..)
-                | QuorumWitnessAction::SendMetaRequest(..),
-                None,
-            ) => Ok("the witness needs no change".to_owned()),
-        }
-    }
-
     fn request_stop(&self, reason: &str) -> String {
         self.control.request_stop(reason);
         format!("stopping the witness: {reason}")
@@ -369,21 +291,88 @@ impl ReconcileStep for QuorumWitnessReconcileStep {
         observed.cluster_member()
     }
 
-    fn check(&self, observed: ObservedClusterMember) -> BoxFuture<'static, ReconcileStepCheckOutcome> {
-        let step = self.clone();
-        async move {
-            if let Some(fault) = step.secrets_store.id_conflict(&observed).await {
-                // A cloned machine must not run the witness either.
-                let is_stopped = !observed.witness.active || step.control.is_stop_requested();
-                return if is_stopped { Err(fault) } else { Ok(ReconcileStepSyncStatus::Drifted(fault)) }
-                    .into();
-            }
-            run_blocking(move || Result::from(step.compare(&observed)?.decision)).await.into()
+    async fn check(self, observed: ObservedClusterMember) -> ReconcileStepCheckOutcome {
+        if let Some(fault) = self.secrets_store.id_conflict(&observed).await {
+            // A cloned machine must not run the witness either.
+            let is_stopped = !observed.witness.active || self.control.is_stop_requested();
+            return if is_stopped { Err(fault) } else { Ok(ReconcileStepSyncStatus::Drifted(fault)) }.into();
         }
-        .boxed()
+        run_blocking(move || Result::from(self.compare(&observed)?.decision)).await.into()
     }
 
-    fn apply(&self, observed: ObservedClusterMember) -> BoxFuture<'static, Result<String, Fault>> {
-        self.clone().run_apply(observed).boxed()
+    async fn apply(self, observed: ObservedClusterMember) -> Result<String, Fault> {
+        if observed.share.removed_at.is_none()
+            && let Some(fault) = self.secrets_store.id_conflict(&observed).await
+        {
+            self.request_stop(&fault.message);
+            return Err(fault);
+        }
+        let step = self.clone();
+        let snapshot = observed.clone();
+        let comparison = run_blocking(move || step.compare(&snapshot)).await?;
+        let action = match comparison.decision {
+            ReconcileDecision::Pending(_, action) => action,
+            ReconcileDecision::InSync(detail) => return Ok(detail),
+            ReconcileDecision::Waiting(fault) => return Err(fault),
+        };
+        let node = self.settings.node.clone();
+        match (action, comparison.membership) {
+            (QuorumWitnessAction::Stop(cause), _) => Ok(self.request_stop(&cause)),
+            (QuorumWitnessAction::DeleteStores, _) => {
+                let settings = Arc::clone(&self.settings);
+                run_blocking(move || witness::delete_stores(&settings)).await?;
+                Ok("deleted the stores of this node's previous witnesses".to_owned())
+            }
+            (QuorumWitnessAction::Reload(assignment, pid), Some(membership)) => {
+                let spec = self.launch_spec(&membership, &observed, &assignment)?;
+                ServerReloader::new(&self.settings, ConfiguredServer::Witness, pid)
+                    .load_staged_config(spec)
+                    .await?;
+                Ok(format!("reloaded the configuration of the witness (pid {pid})"))
+            }
+            (QuorumWitnessAction::Restart(pid), _) => {
+                self.control.send(ChildProcessControlRequest::Replace { pid });
+                Ok(format!("restarting the witness (pid {pid})"))
+            }
+            (QuorumWitnessAction::MoveReplicas(name), _) => {
+                self.move_replicas_off_witness(&observed, &name).await
+            }
+            (QuorumWitnessAction::AssignToSelf, _) => {
+                self.update_secrets(&observed.share, move |secrets| secrets.assign_witness(&node)).await?;
+                Ok("assigned the witness to this node".to_owned())
+            }
+            (QuorumWitnessAction::BootstrapWithWitness(bootstrap_peer), _) => {
+                self.update_secrets(&observed.share, move |secrets| {
+                    secrets.fall_back_to_witness(&node, bootstrap_peer.as_deref())
+                })
+                .await?;
+                Ok("stopped waiting for a bootstrap peer; bootstrapping with a witness instead".to_owned())
+            }
+            (QuorumWitnessAction::Retire(name), _) => {
+                let summary = format!("marked witness {name} as retiring");
+                self.update_secrets(&observed.share, move |secrets| secrets.retire_witness(&name)).await?;
+                Ok(summary)
+            }
+            (QuorumWitnessAction::Unassign(name), _) => {
+                let summary = format!("removed the assignment of witness {name}");
+                self.update_secrets(&observed.share, move |secrets| {
+                    secrets.unassign_witness(&name).or_else(|| secrets.clear_leaving_witness(&name))
+                })
+                .await?;
+                Ok(summary)
+            }
+            (QuorumWitnessAction::Run(assignment), Some(membership)) => {
+                self.configure_and_run(&membership, &observed, &assignment).await
+            }
+            (QuorumWitnessAction::SendMetaRequest(request, name), Some(membership)) => {
+                self.send_meta_request(&membership, &observed, request, &name).await
+            }
+            (
+                QuorumWitnessAction::Run(_)
+                | QuorumWitnessAction::Reload(..)
+                | QuorumWitnessAction::SendMetaRequest(..),
+                None,
+            ) => Ok("the witness needs no change".to_owned()),
+        }
     }
 }

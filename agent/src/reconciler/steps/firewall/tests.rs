@@ -1,5 +1,7 @@
 use std::sync::{Mutex, PoisonError};
 
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
 use serde_json::{Value, json};
 
 use super::*;

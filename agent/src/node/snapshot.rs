@@ -290,6 +290,16 @@ impl HealthCheckResult {
         }
     }
 
+    /// Returns the result of a health check that warns of `fault`.
+    pub fn warn(fault: &Fault, observed_value: HealthCheckMeasurement, at: Instant) -> Self {
+        Self::from_fault(HealthStatus::Warn, fault, observed_value, at)
+    }
+
+    /// Returns the result of a health check that fails because of `fault`.
+    pub fn fail(fault: &Fault, observed_value: HealthCheckMeasurement, at: Instant) -> Self {
+        Self::from_fault(HealthStatus::Fail, fault, observed_value, at)
+    }
+
     /// Returns the output without the advice at its end.
     pub fn cause(&self) -> &str {
         let advice = self.remedy_override.as_deref().or(self.reason.map(Reason::remedy)).unwrap_or_default();

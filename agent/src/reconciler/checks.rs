@@ -105,13 +105,7 @@ fn check_engine_process(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
         }
         None => {
             let fault = Fault::new(Reason::EngineStarting, "the engine has not started yet");
-            HealthCheckResult::from_fault(
-                HealthStatus::Fail,
-                &fault,
-                HealthCheckMeasurement::Absent,
-                inputs.now,
-            )
-            .in_progress()
+            HealthCheckResult::fail(&fault, HealthCheckMeasurement::Absent, inputs.now).in_progress()
         }
     }
 }
@@ -218,10 +212,8 @@ fn step_fault(inputs: &HealthCheckInputs<'_>, step: ReconcileStepName) -> Option
 
 /// Returns whether `fault` belongs to a pending reconcile step, which the agent is about to fix.
 fn is_pending_fault(inputs: &HealthCheckInputs<'_>, fault: &Fault) -> bool {
-    let records = ReconcileStepName::ALL.into_iter().filter_map(|step| inputs.machine.record(step));
-    records
-        .into_iter()
-        .any(|record| matches!(&record.state, ReconcileStepState::Pending(pending) if pending == fault))
+    let mut records = ReconcileStepName::ALL.into_iter().filter_map(|step| inputs.machine.record(step));
+    records.any(|record| matches!(&record.state, ReconcileStepState::Pending(pending) if pending == fault))
 }
 
 /// Returns the fault of a reconcile step that the agent cannot fix right now. Pending steps are excluded.
@@ -240,8 +232,7 @@ fn check_nats_server(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
         Some(cause) if base_result.status == HealthStatus::Pass => {
             let message = format!("cannot listen for clients on {cause}");
             let fault = Fault::new(Reason::EnginePortTaken, message);
-            HealthCheckResult::from_fault(
-                HealthStatus::Warn,
+            HealthCheckResult::warn(
                 &fault,
                 base_result.observed_value,
                 base_result.checked_at.unwrap_or(inputs.now),
@@ -263,12 +254,7 @@ fn slow_server_warning(
         inputs.probe.filter(|probe| probe.is_server_slow && base_result.status == HealthStatus::Pass)?;
     let message = "the server keeps taking over a second to respond, which delays its clients and the streams that it leads";
     let fault = Fault::new(Reason::ServerSlow, message).mark_public();
-    Some(HealthCheckResult::from_fault(
-        HealthStatus::Warn,
-        &fault,
-        base_result.observed_value,
-        probe.finished_at,
-    ))
+    Some(HealthCheckResult::warn(&fault, base_result.observed_value, probe.finished_at))
 }
 
 /// Returns a warning if the server is healthy but may have an outdated certificate or outdated pins.
@@ -280,12 +266,7 @@ fn certificates_warning(
     if base_result.status != HealthStatus::Pass || inputs.machine.record(step)?.is_converging() {
         return None;
     }
-    Some(HealthCheckResult::from_fault(
-        HealthStatus::Warn,
-        &step_fault(inputs, step)?,
-        base_result.observed_value,
-        inputs.now,
-    ))
+    Some(HealthCheckResult::warn(&step_fault(inputs, step)?, base_result.observed_value, inputs.now))
 }
 
 /// Returns a warning if the server is healthy but external clients cannot connect.
@@ -301,8 +282,7 @@ fn ingress_warning(
     }
     let fault = step_fault(inputs, ReconcileStepName::Ingress)
         .filter(|_| base_result.status == HealthStatus::Pass)?;
-    let result = HealthCheckResult::from_fault(
-        HealthStatus::Warn,
+    let result = HealthCheckResult::warn(
         &fault,
         base_result.observed_value,
         base_result.checked_at.unwrap_or(inputs.now),
@@ -314,13 +294,7 @@ fn ingress_warning(
 fn check_nats_jetstream(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
     if inputs.engine.pid().is_some() && inputs.probe.is_some_and(|probe| probe.engine.is_none()) {
         let fault = Fault::new(Reason::EngineStarting, "the engine has started but has not been probed yet");
-        return HealthCheckResult::from_fault(
-            HealthStatus::Warn,
-            &fault,
-            HealthCheckMeasurement::Absent,
-            inputs.now,
-        )
-        .in_progress();
+        return HealthCheckResult::warn(&fault, HealthCheckMeasurement::Absent, inputs.now).in_progress();
     }
     let base_result = check_from_probe(inputs, check_jetstream).cap_at_warn_unless_starting();
     let fault = match base_result.reason {
@@ -353,12 +327,8 @@ fn check_nats_jetstream(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
             } else {
                 Vec::new()
             };
-            let result = HealthCheckResult::from_fault(
-                HealthStatus::Warn,
-                &fault,
-                observed_value,
-                base_result.checked_at.unwrap_or(inputs.now),
-            );
+            let result =
+                HealthCheckResult::warn(&fault, observed_value, base_result.checked_at.unwrap_or(inputs.now));
             HealthCheckResult { not_current, ..result }
         }
         None => HealthCheckResult { observed_value, ..base_result },
@@ -482,12 +452,7 @@ fn check_from_probe(
         }
         None if inputs.engine.pid().is_none() => {
             let fault = Fault::new(Reason::NatsUnreachable, "the engine is not running");
-            HealthCheckResult::from_fault(
-                HealthStatus::Fail,
-                &fault,
-                HealthCheckMeasurement::Absent,
-                inputs.now,
-            )
+            HealthCheckResult::fail(&fault, HealthCheckMeasurement::Absent, inputs.now)
         }
         None => HealthCheckResult::starting(),
     }
@@ -518,12 +483,7 @@ fn check_peers(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
     let ignored = describe_ignored_entries(&inputs.observed.share);
     let ignored_note = ignored.as_ref().map_or(String::new(), |ignored| format!("; {ignored}"));
     let warn = |reason, message| {
-        HealthCheckResult::from_fault(
-            HealthStatus::Warn,
-            &Fault::new(reason, message).mark_public(),
-            observed_value,
-            probe.finished_at,
-        )
+        HealthCheckResult::warn(&Fault::new(reason, message).mark_public(), observed_value, probe.finished_at)
     };
     let describe_skew = |peer: &crate::node::PeerReachabilityResult| {
         Some(format!("no route to {}, whose clock is {} this node's", peer.node, peer.clock_skew?))
@@ -533,13 +493,13 @@ fn check_peers(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
         probe.view.foreign_routes.fault(probe.finished_at.saturating_duration_since(since))
     });
     let result = if let Some(fault) = foreign_route_fault {
-        HealthCheckResult::from_fault(HealthStatus::Warn, &fault, observed_value, probe.finished_at)
+        HealthCheckResult::warn(&fault, observed_value, probe.finished_at)
     } else if !skewed.is_empty() {
         warn(Reason::ClockSkew, skewed.join("; "))
     } else if !unreachable.is_empty() {
         warn(Reason::PeerUnreachable, format!("unreachable peers: {unreachable}{ignored_note}"))
     } else if let Some(fault) = source_mismatch_fault(peers) {
-        HealthCheckResult::from_fault(HealthStatus::Warn, &fault, observed_value, probe.finished_at)
+        HealthCheckResult::warn(&fault, observed_value, probe.finished_at)
     } else if !unrouted.is_empty() {
         warn(Reason::PeerNoRoute, format!("no route to {unrouted}{ignored_note}"))
     } else if let Some(ignored) = ignored {
@@ -588,13 +548,13 @@ fn check_registry(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
     };
     let at = record.checked_at.unwrap_or(inputs.now);
     if let Some(fault) = admission_fault(inputs) {
-        return HealthCheckResult::from_fault(HealthStatus::Warn, &fault, observed_value, at);
+        return HealthCheckResult::warn(&fault, observed_value, at);
     }
     // It is reported first, because whoever made the change could also cause the other faults in order to hide it.
     let ignored_document =
         inputs.observed.share.secrets.as_ref().and_then(|read| read.ignored_change.as_ref());
     if let Some(fault) = ignored_document.or(inputs.observed.share.tampering.as_ref()) {
-        return HealthCheckResult::from_fault(HealthStatus::Warn, fault, observed_value, at);
+        return HealthCheckResult::warn(fault, observed_value, at);
     }
     match &record.state {
         ReconcileStepState::Unknown => HealthCheckResult::starting(),
@@ -608,30 +568,22 @@ fn check_registry(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
             let message = format!(
                 "the registry was corrupt and has been repaired; the corrupt file was saved as {last}{others}"
             );
-            HealthCheckResult::from_fault(
-                HealthStatus::Warn,
-                &Fault::new(Reason::RegistryQuarantined, message),
-                observed_value,
-                at,
-            )
+            HealthCheckResult::warn(&Fault::new(Reason::RegistryQuarantined, message), observed_value, at)
         }
         ReconcileStepState::InSync(detail) => match failed_step_fault(inputs, ReconcileStepName::Document)
             .or_else(|| step_fault(inputs, ReconcileStepName::Secrets))
         {
-            Some(fault) => HealthCheckResult::from_fault(HealthStatus::Warn, &fault, observed_value, at),
+            Some(fault) => HealthCheckResult::warn(&fault, observed_value, at),
             None => HealthCheckResult::pass(observed_value, detail.clone(), at),
         },
         ReconcileStepState::Pending(fault) => {
-            HealthCheckResult::from_fault(HealthStatus::Warn, fault, observed_value, at).in_progress()
+            HealthCheckResult::warn(fault, observed_value, at).in_progress()
         }
-        ReconcileStepState::Drifted(fault) => HealthCheckResult::from_fault(
-            HealthStatus::Warn,
-            &underlying_fault(inputs, fault),
-            observed_value,
-            at,
-        ),
+        ReconcileStepState::Drifted(fault) => {
+            HealthCheckResult::warn(&underlying_fault(inputs, fault), observed_value, at)
+        }
         ReconcileStepState::Blocked(blocker) => match blocking_step_fault(inputs, *blocker) {
-            Some(fault) => HealthCheckResult::from_fault(HealthStatus::Warn, &fault, observed_value, at),
+            Some(fault) => HealthCheckResult::warn(&fault, observed_value, at),
             None => HealthCheckResult::starting(),
         },
     }
@@ -654,13 +606,9 @@ fn underlying_fault(inputs: &HealthCheckInputs<'_>, fault: &Fault) -> Fault {
 /// Returns the fault of the reconcile step `blocker`, which blocks another step. Returns `None` if it has not been
 /// checked yet.
 fn blocking_step_fault(inputs: &HealthCheckInputs<'_>, blocker: ReconcileStepName) -> Option<Fault> {
-    match &inputs.machine.record(blocker)?.state {
-        ReconcileStepState::Drifted(fault) | ReconcileStepState::Pending(fault) => {
-            let message = format!("blocked by step {}: {}", blocker.as_str(), fault.message);
-            Some(Fault { message, public_override: None, ..fault.clone() })
-        }
-        _ => None,
-    }
+    let fault = step_fault(inputs, blocker)?;
+    let message = format!("blocked by step {}: {}", blocker.as_str(), fault.message);
+    Some(Fault { message, public_override: None, ..fault })
 }
 
 fn check_share(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
@@ -680,11 +628,10 @@ fn check_share(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
         ReconcileStepState::Unknown | ReconcileStepState::Blocked(_) => HealthCheckResult::starting(),
         ReconcileStepState::InSync(detail) => HealthCheckResult::pass(latency, detail.clone(), at),
         ReconcileStepState::Pending(fault) => {
-            HealthCheckResult::from_fault(HealthStatus::Warn, fault, HealthCheckMeasurement::Absent, at)
-                .in_progress()
+            HealthCheckResult::warn(fault, HealthCheckMeasurement::Absent, at).in_progress()
         }
         ReconcileStepState::Drifted(fault) => {
-            HealthCheckResult::from_fault(HealthStatus::Warn, fault, HealthCheckMeasurement::Absent, at)
+            HealthCheckResult::warn(fault, HealthCheckMeasurement::Absent, at)
         }
     }
 }
@@ -702,12 +649,8 @@ fn check_firewall(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
     match &record.state {
         ReconcileStepState::Unknown | ReconcileStepState::Blocked(_) => HealthCheckResult::starting(),
         ReconcileStepState::InSync(detail) => HealthCheckResult::pass(rules, detail.clone(), at),
-        ReconcileStepState::Pending(fault) => {
-            HealthCheckResult::from_fault(HealthStatus::Warn, fault, rules, at).in_progress()
-        }
-        ReconcileStepState::Drifted(fault) => {
-            HealthCheckResult::from_fault(HealthStatus::Warn, fault, rules, at)
-        }
+        ReconcileStepState::Pending(fault) => HealthCheckResult::warn(fault, rules, at).in_progress(),
+        ReconcileStepState::Drifted(fault) => HealthCheckResult::warn(fault, rules, at),
     }
 }
 

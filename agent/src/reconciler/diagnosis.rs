@@ -9,7 +9,7 @@ use crate::fault::Fault;
 use crate::reconciler::crash_cause::LastEngineCrashCause;
 use crate::servers::engine::Engine;
 use crate::servers::engine::diagnose::{
-    EngineExitEvidence, SpawnFailureKind, diagnose as diagnose_evidence, find_address_in_use,
+    EngineExitEvidence, diagnose as diagnose_evidence, find_address_in_use,
 };
 use crate::servers::engine::ports;
 use crate::servers::supervisor::{ChildProcessPhase, ChildProcessStatus, SpawnError, SpawnErrorKind};
@@ -99,12 +99,12 @@ fn diagnose(program: &dyn Engine, status: &ChildProcessStatus) -> Option<Fault> 
     let port_owner =
         find_address_in_use(&status.log_tail).and_then(|address| ports::find_owner(address.ip, address.port));
     let spawn_failure = status.spawn_error.as_ref().map(|err| {
-        let kind = match err.kind {
-            SpawnErrorKind::Missing => SpawnFailureKind::Missing,
-            SpawnErrorKind::NotExecutable => SpawnFailureKind::NotExecutable,
-            _ => SpawnFailureKind::Other,
+        let reason = match err.kind {
+            SpawnErrorKind::Missing => Reason::EngineMissing,
+            SpawnErrorKind::NotExecutable => Reason::EngineNotExecutable,
+            _ => Reason::EngineExited,
         };
-        (kind, err.message.as_str())
+        (reason, err.message.as_str())
     });
     let exit = status.last_exit.as_ref();
     let fault = diagnose_evidence(&EngineExitEvidence {

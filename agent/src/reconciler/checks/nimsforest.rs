@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use forest_core::health::{HealthStatus, ReconcileStepName};
+use forest_core::health::ReconcileStepName;
 use forest_core::reason::Reason;
 
 use super::{HealthCheckInputs, failed_step_fault};
@@ -33,24 +33,17 @@ pub(super) fn check_not_ready(inputs: &HealthCheckInputs<'_>) -> Option<HealthCh
         let runtime_failed =
             observed.nimsforest.runs.startup().is_some_and(|startup| startup.runtime_failure.is_some());
         let fault = observed.nimsforest.runs.not_ready_fault(now).filter(|_| !runtime_failed)?;
-        return Some(
-            HealthCheckResult::from_fault(HealthStatus::Fail, &fault, observed_value, now).in_progress(),
-        );
+        return Some(HealthCheckResult::fail(&fault, observed_value, now).in_progress());
     }
     if is_suspended(inputs, pid) {
         let fault =
             Fault::new(Reason::NimsforestSuspended, "NimsForest is stopped while its streams are changed");
-        return Some(HealthCheckResult::from_fault(
-            HealthStatus::Warn,
-            &fault.mark_public(),
-            observed_value,
-            now,
-        ));
+        return Some(HealthCheckResult::warn(&fault.mark_public(), observed_value, now));
     }
     let engine_fault = failed_step_fault(inputs, ReconcileStepName::Engine)
         .filter(|fault| fault.reason != Reason::NimsforestPreparingStore);
     if let Some(fault) = engine_fault.or_else(|| repeated_failure_fault(&inputs.observed.nimsforest)) {
-        return Some(HealthCheckResult::from_fault(HealthStatus::Fail, &fault, observed_value, now));
+        return Some(HealthCheckResult::fail(&fault, observed_value, now));
     }
     let last_exit_note = observed
         .nimsforest
@@ -62,7 +55,7 @@ pub(super) fn check_not_ready(inputs: &HealthCheckInputs<'_>) -> Option<HealthCh
         format!("a standby nats-server (pid {pid}) is preparing the store for NimsForest{last_exit_note}");
     let fault =
         Fault::new(Reason::NimsforestPreparingStore, message).with_public_message("NimsForest is starting");
-    Some(HealthCheckResult::from_fault(HealthStatus::Fail, &fault, observed_value, now).in_progress())
+    Some(HealthCheckResult::fail(&fault, observed_value, now).in_progress())
 }
 
 /// Returns whether an operation may change NimsForest's streams: the standby server `pid` serves this node's replicas,
@@ -88,8 +81,7 @@ pub(super) fn check_monitor_port(
         );
         let fault =
             Fault::new(Reason::NatsUnreachable, message).with_remedy("remove listen.monitor from agent.yaml");
-        HealthCheckResult::from_fault(
-            HealthStatus::Fail,
+        HealthCheckResult::fail(
             &fault,
             base_result.observed_value,
             base_result.checked_at.unwrap_or(inputs.now),

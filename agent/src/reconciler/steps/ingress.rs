@@ -14,6 +14,7 @@ use forest_core::http::pinned_tls_config;
 use forest_core::reason::Reason;
 use forest_core::server_config::{ConfiguredServer, ServerConfigState};
 use forest_core::signed_document::ExternalClientSettings;
+use forest_core::streams::format_count;
 use forest_core::time::rfc3339;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
@@ -308,8 +309,7 @@ impl IngressServerReconcileStep {
             && !self.has_unreloadable_options(&spec)
         {
             // Wait for the pid, because it would be unclear which configuration a starting process has loaded.
-            return Err(Fault::new(
-                Reason::IngressUnavailable,
+            return Err(ingress_fault(
                 "waiting for the ingress server to start before updating its configuration",
             ));
         }
@@ -338,7 +338,7 @@ impl IngressServerReconcileStep {
         }
         self.state().pooling = spec.config.pooling();
         self.state().loaded_clients = Some(clients.clone());
-        Ok(format!("configured the ingress server for {}", format_user_count(clients.users.len())))
+        Ok(format!("configured the ingress server for {}", format_count(clients.users.len() as u64, "user")))
     }
 }
 
@@ -395,19 +395,17 @@ fn decide_run(
     is_configured: bool,
     count: usize,
 ) -> ReconcileDecision<IngressServerAction> {
-    let fault = |message| Fault::new(Reason::IngressUnavailable, message);
     match child.pid {
         _ if !is_configured || child.stopped => ReconcileDecision::Pending(
-            fault("the ingress server has not loaded the current users and configuration yet"),
+            ingress_fault("the ingress server has not loaded the current users and configuration yet"),
             IngressServerAction::Run,
         ),
         // The caller checks next whether the server responds.
-        _ => ReconcileDecision::InSync(format!("the ingress server accepts {}", format_user_count(count))),
+        _ => ReconcileDecision::InSync(format!(
+            "the ingress server accepts {}",
+            format_count(count as u64, "user")
+        )),
     }
-}
-
-fn format_user_count(count: usize) -> String {
-    if count == 1 { "1 user".to_owned() } else { format!("{count} users") }
 }
 
 /// The part of the observed state that the ingress step reads.
@@ -471,7 +469,7 @@ impl ReconcileStep for IngressServerReconcileStep {
                         None,
                     )
                 } else {
-                    (ReconcileDecision::<IngressServerAction>::Waiting(fault).into(), None)
+                    (Err(fault), None)
                 }
             }
             Ok((_, decision)) => (decision.into(), None),

@@ -162,6 +162,7 @@ impl NodeLeaveReconcileStep {
         };
         let node =
             record.leaving.as_ref().map_or(self.settings.node.as_str(), |leaving| leaving.node.as_str());
+        let pending = |message: &str| Ok(ReconcileStepSyncStatus::Drifted(leaving_fault(message)));
         match action {
             NodeLeaveAction::Nothing => Ok(ReconcileStepSyncStatus::InSync(match &record.leaving {
                 Some(leaving) => format!("{} is leaving the forest", leaving.node),
@@ -172,24 +173,18 @@ impl NodeLeaveReconcileStep {
                 let (reason, message) = describe_refusal(&refusal, self.settings.node.as_str());
                 Ok(ReconcileStepSyncStatus::Drifted(Fault::new(reason, message)))
             }
-            NodeLeaveAction::Begin => {
-                Ok(ReconcileStepSyncStatus::Drifted(leaving_fault("this node was asked to leave the forest")))
+            NodeLeaveAction::Begin => pending("this node was asked to leave the forest"),
+            NodeLeaveAction::Evacuate => pending("evacuating this node's streams to other nodes"),
+            NodeLeaveAction::RecordStopped => pending("the engine of the leaving node has stopped"),
+            NodeLeaveAction::PeerRemove(name) => {
+                pending(&format!("peer-remove of {name} from the meta group is pending"))
             }
-            NodeLeaveAction::Evacuate => Ok(ReconcileStepSyncStatus::Drifted(leaving_fault(
-                "evacuating this node's streams to other nodes",
-            ))),
-            NodeLeaveAction::RecordStopped => Ok(ReconcileStepSyncStatus::Drifted(leaving_fault(
-                "the engine of the leaving node has stopped",
-            ))),
-            NodeLeaveAction::PeerRemove(name) => Ok(ReconcileStepSyncStatus::Drifted(leaving_fault(
-                format!("peer-remove of {name} from the meta group is pending"),
-            ))),
-            NodeLeaveAction::WriteTombstone(_) => Ok(ReconcileStepSyncStatus::Drifted(leaving_fault(
-                format!("replacing the registry entry of {node} with a tombstone"),
-            ))),
-            NodeLeaveAction::ClearLeave(_) => Ok(ReconcileStepSyncStatus::Drifted(leaving_fault(format!(
-                "{node} has left the cluster and is cleaning up"
-            )))),
+            NodeLeaveAction::WriteTombstone(_) => {
+                pending(&format!("replacing the registry entry of {node} with a tombstone"))
+            }
+            NodeLeaveAction::ClearLeave(_) => {
+                pending(&format!("{node} has left the cluster and is cleaning up"))
+            }
         }
     }
 
@@ -199,6 +194,12 @@ impl NodeLeaveReconcileStep {
         change: impl Fn(&ClusterRecordDocument) -> Option<ClusterRecordDocument> + Send + 'static,
     ) -> Result<(), Fault> {
         self.secrets_store.update(share_dir(share)?, move |secrets| Ok(change(secrets))).await.map(drop)
+    }
+
+    /// Records that this node's departure has reached `stage`.
+    async fn advance_to(&self, stage: NodeLeaveStage, share: &ObservedShare) -> Result<(), Fault> {
+        let node = self.settings.node.clone();
+        self.update_secrets(share, move |secrets| secrets.advance_leave(&node, stage)).await
     }
 
     async fn refuse(
@@ -227,8 +228,7 @@ impl NodeLeaveReconcileStep {
             let node = self.settings.node.clone();
             self.update_secrets(share, move |secrets| secrets.cancel_leave(&node)).await?;
         }
-        let file = self.request_file.clone();
-        run_blocking(move || file.save(&request)).await?;
+        self.save_request(request).await?;
         Ok(format!("refused to leave the forest: {message}"))
     }
 
@@ -258,10 +258,7 @@ impl NodeLeaveReconcileStep {
                 (request.lost, request.evacuated) = (lost, true);
                 let message = format!("forced leave: {message}");
                 self.save_request(request).await?;
-                self.update_secrets(&observed.share, move |secrets| {
-                    secrets.advance_leave(&node, NodeLeaveStage::Stopping)
-                })
-                .await?;
+                self.advance_to(NodeLeaveStage::Stopping, &observed.share).await?;
                 Ok(message)
             }
             StreamEvacuationProgress::Complete
@@ -278,10 +275,7 @@ impl NodeLeaveReconcileStep {
             StreamEvacuationProgress::Complete => {
                 request.evacuated = true;
                 self.save_request(request).await?;
-                self.update_secrets(&observed.share, move |secrets| {
-                    secrets.advance_leave(&node, NodeLeaveStage::Stopping)
-                })
-                .await?;
+                self.advance_to(NodeLeaveStage::Stopping, &observed.share).await?;
                 Ok("evacuation of this node is complete".to_owned())
             }
         }
@@ -420,10 +414,7 @@ impl ReconcileStep for NodeLeaveReconcileStep {
             NodeLeaveAction::Evacuate => self.evacuate(&observed, request, &record).await,
             NodeLeaveAction::RecordStopped => {
                 self.registrar.removal_delay.wait().await;
-                self.update_secrets(&observed.share, move |secrets| {
-                    secrets.advance_leave(&node, NodeLeaveStage::Stopped)
-                })
-                .await?;
+                self.advance_to(NodeLeaveStage::Stopped, &observed.share).await?;
                 Ok("recorded that this node's engine has stopped".to_owned())
             }
             NodeLeaveAction::PeerRemove(name) => {

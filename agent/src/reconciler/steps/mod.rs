@@ -163,7 +163,7 @@ fn build_steps(
     let node = settings.node.clone();
     let steps: OrderedSteps = vec![
         (ReconcileStepName::Address, Arc::new(address)),
-        (ReconcileStepName::Share, Arc::new(registrar.dir_step().with_mount_helper(share_socket))),
+        (ReconcileStepName::Share, Arc::new(registrar.dir_step(share_socket))),
         (
             ReconcileStepName::NodeInfo,
             Arc::new(NodeInfoFileReconcileStep::new(settings.node_info.clone(), forest, node)),

@@ -11,7 +11,6 @@ use rustix::io::Errno;
 
 use super::blocking::{ensure_dir_creatable, hung_fault, run_blocking};
 use super::registry::READ_TIMEOUT;
-use crate::config::AgentSettings;
 use crate::fault::{Fault, SUDO_REMEDY, format_chain};
 use crate::host::share::dir::ShareDirError;
 use crate::host::share::io_worker::IoWorker;
@@ -45,37 +44,6 @@ pub enum RegistryDirReconcileStep {
     },
 }
 
-impl RegistryDirReconcileStep {
-    /// Creates the reconcile step that provides the registry's directory. A local directory is accessed through
-    /// `io_worker`.
-    pub fn new(settings: &AgentSettings, io_worker: Arc<IoWorker>) -> Self {
-        let dir = settings.registry.parent().unwrap_or(Path::new("/"));
-        match &settings.share {
-            Some(share) => {
-                let relative_dir = dir.strip_prefix(&share.mountpoint).unwrap_or(Path::new("")).to_owned();
-                Self::Mounted {
-                    share: Arc::new(ShareMountStep::new(share.clone())),
-                    relative_dir,
-                    helper_socket: None,
-                }
-            }
-            None => Self::Local { path: dir.to_owned(), io_worker },
-        }
-    }
-}
-
-impl RegistryDirReconcileStep {
-    /// Makes the agent request mounts of the share from the privileged mount helper at `socket`.
-    pub fn with_mount_helper(self, socket: Option<&Path>) -> Self {
-        match self {
-            Self::Mounted { share, relative_dir, .. } => {
-                Self::Mounted { share, relative_dir, helper_socket: socket.map(Path::to_owned) }
-            }
-            other => other,
-        }
-    }
-}
-
 impl NodeRegistrar {
     /// Opens the registry's directory outside a reconcile pass, and changes nothing. Returns `None` if no share is
     /// configured and the directory does not exist yet.
@@ -83,7 +51,7 @@ impl NodeRegistrar {
     /// # Errors
     /// Fails if the share is not mounted or the directory cannot be opened.
     pub async fn find_dir(&self) -> Result<Option<Arc<OpenedShare>>, Fault> {
-        let outcome = self.dir_step().check(None).await;
+        let outcome = self.dir_step(None).check(None).await;
         match outcome.result? {
             ReconcileStepSyncStatus::Drifted(fault) if self.settings.share.is_some() => Err(fault),
             ReconcileStepSyncStatus::Drifted(_) => Ok(None),
@@ -101,20 +69,27 @@ impl NodeRegistrar {
         if let Some(dir) = self.find_dir().await? {
             return Ok(dir);
         }
-        self.dir_step().apply(None).await?;
+        self.dir_step(None).apply(None).await?;
         let dir = self.find_dir().await?;
         dir.ok_or_else(|| Fault::new(Reason::RegistryMissing, "the registry directory no longer exists"))
     }
 
-    /// Returns the reconcile step that provides the registry's directory.
-    pub(super) fn dir_step(&self) -> RegistryDirReconcileStep {
+    /// Returns the step that makes the registry's directory available. With `helper_socket`, the mount helper mounts
+    /// the share instead of this process.
+    pub(super) fn dir_step(&self, helper_socket: Option<&Path>) -> RegistryDirReconcileStep {
+        let io_worker = Arc::clone(&self.read_worker);
         if self.settings.has_built_in_share {
-            return RegistryDirReconcileStep::BuiltIn {
-                share: self.built_in_share.clone(),
-                io_worker: Arc::clone(&self.read_worker),
-            };
+            return RegistryDirReconcileStep::BuiltIn { share: self.built_in_share.clone(), io_worker };
         }
-        RegistryDirReconcileStep::new(&self.settings, Arc::clone(&self.read_worker))
+        let dir = self.settings.registry.parent().unwrap_or(Path::new("/"));
+        match &self.settings.share {
+            Some(share) => RegistryDirReconcileStep::Mounted {
+                share: Arc::new(ShareMountStep::new(share.clone())),
+                relative_dir: dir.strip_prefix(&share.mountpoint).unwrap_or(Path::new("")).to_owned(),
+                helper_socket: helper_socket.map(Path::to_owned),
+            },
+            None => RegistryDirReconcileStep::Local { path: dir.to_owned(), io_worker },
+        }
     }
 }
 
@@ -173,7 +148,7 @@ async fn check_mounted(share: Arc<ShareMountStep>, relative_dir: PathBuf) -> Rec
             // Report drift only if mounting can fix it. Mounting does not help a share that hangs or denies access.
             let can_remount = matches!(fault.reason, Reason::ShareNotMounted | Reason::ShareDead);
             let result = if can_remount { Ok(ReconcileStepSyncStatus::Drifted(fault)) } else { Err(fault) };
-            return ReconcileStepCheckOutcome::new(result, vec![ObservedStateUpdate::ShareDirUnavailable]);
+            return unavailable(result);
         }
     };
     match share.open(&relative_dir).await {
@@ -191,9 +166,7 @@ async fn check_mounted(share: Arc<ShareMountStep>, relative_dir: PathBuf) -> Rec
                 )],
             )
         }
-        Err(fault) => {
-            ReconcileStepCheckOutcome::new(Err(fault), vec![ObservedStateUpdate::ShareDirUnavailable])
-        }
+        Err(fault) => unavailable(Err(fault)),
     }
 }
 
@@ -239,20 +212,16 @@ async fn check_local(path: PathBuf, io_worker: Arc<IoWorker>) -> ReconcileStepCh
             let fault =
                 Fault::new(Reason::RegistryMissing, format!("directory {display_path} does not exist yet"));
             let fault = fault.with_remedy("wait for the agent to create the directory");
-            ReconcileStepCheckOutcome::new(
-                Ok(ReconcileStepSyncStatus::Drifted(fault)),
-                vec![ObservedStateUpdate::ShareDirUnavailable],
-            )
+            unavailable(Ok(ReconcileStepSyncStatus::Drifted(fault)))
         }
-        Ok(Err(err)) => ReconcileStepCheckOutcome::new(
-            Err(unreadable_fault(&err)),
-            vec![ObservedStateUpdate::ShareDirUnavailable],
-        ),
-        Err(err) => ReconcileStepCheckOutcome::new(
-            Err(hung_fault(&err)),
-            vec![ObservedStateUpdate::ShareDirUnavailable],
-        ),
+        Ok(Err(err)) => unavailable(Err(unreadable_fault(&err))),
+        Err(err) => unavailable(Err(hung_fault(&err))),
     }
+}
+
+/// Returns the outcome of a check that could not open the directory.
+fn unavailable(result: Result<ReconcileStepSyncStatus, Fault>) -> ReconcileStepCheckOutcome {
+    ReconcileStepCheckOutcome::new(result, vec![ObservedStateUpdate::ShareDirUnavailable])
 }
 
 fn unreadable_fault(err: &ShareDirError) -> Fault {

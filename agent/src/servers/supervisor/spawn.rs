@@ -41,13 +41,7 @@ pub enum SpawnErrorKind {
     WrongFormat,
     /// The interpreter or dynamic loader that the binary names does not exist.
     InterpreterMissing,
-    /// Execution is denied for another reason, such as a `noexec` mount or a security module.
-    Permission,
-    /// The binary cannot be executed because it is open for writing.
-    Busy,
     WorkingDirectory,
-    /// The child process's log file cannot be opened.
-    Log,
     /// The pre-start hook or the setup of the service user refused the start.
     Rejected(Reason),
     /// Any other failure to spawn a process, such as running out of memory or processes.
@@ -182,7 +176,7 @@ impl SpawnerThread {
     ) -> Result<SpawnedProcess, SpawnError> {
         let command = &request.command;
         let log = log::open_or_create(&request.log_path).map_err(|err| SpawnError {
-            kind: SpawnErrorKind::Log,
+            kind: SpawnErrorKind::Other,
             message: format!("cannot open log file {}: {err}", request.log_path.display()),
         })?;
         let stderr_log = log.try_clone().map_err(|err| to_spawn_error(command, &err))?;
@@ -301,9 +295,7 @@ fn classify_spawn_error(command: &ChildCommand, err: &io::Error) -> SpawnErrorKi
         (Some(Errno::NOENT | Errno::NOTDIR), _) => SpawnErrorKind::Missing,
         (Some(Errno::ACCESS), Ok(metadata)) if !metadata.is_file() => SpawnErrorKind::NotAFile,
         (Some(Errno::ACCESS), Ok(_)) if mode & 0o111 == 0 => SpawnErrorKind::NotExecutable,
-        (Some(Errno::ACCESS | Errno::PERM), _) => SpawnErrorKind::Permission,
         (Some(Errno::NOEXEC), _) => SpawnErrorKind::WrongFormat,
-        (Some(Errno::TXTBSY), _) => SpawnErrorKind::Busy,
         _ => SpawnErrorKind::Other,
     }
 }

@@ -18,16 +18,6 @@ const MAX_QUOTE_CHARS: usize = 300;
 /// Part of the first line that a server logs.
 const START_LOG_PATTERN: &str = "[INF] Starting nats-server";
 
-/// Why a child process could not be started at all.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SpawnFailureKind {
-    Missing,
-    /// The engine binary cannot be executed.
-    NotExecutable,
-    /// The spawn failed for any other cause, such as the process limit or a missing working directory.
-    Other,
-}
-
 #[derive(Debug, Clone, Copy)]
 pub struct EngineExitEvidence<'a> {
     /// The program that ran, which may be the configured engine's standby server.
@@ -37,19 +27,14 @@ pub struct EngineExitEvidence<'a> {
     /// Last lines of the engine's log, oldest first.
     pub log_tail: &'a [String],
     /// Cause of a failed spawn, with the supervisor's message.
-    pub spawn_failure: Option<(SpawnFailureKind, &'a str)>,
+    pub spawn_failure: Option<(Reason, &'a str)>,
     /// Owner of the port returned by [`find_address_in_use`], if it was looked up.
     pub port_owner: Option<&'a PortOwner>,
 }
 
 /// Returns the fault that explains why the engine is not running, given its exit status and log in `evidence`.
 pub fn diagnose(evidence: &EngineExitEvidence<'_>) -> Fault {
-    if let Some((kind, message)) = evidence.spawn_failure {
-        let reason = match kind {
-            SpawnFailureKind::Missing => Reason::EngineMissing,
-            SpawnFailureKind::NotExecutable => Reason::EngineNotExecutable,
-            SpawnFailureKind::Other => Reason::EngineExited,
-        };
+    if let Some((reason, message)) = evidence.spawn_failure {
         return Fault::new(reason, message);
     }
     let run = last_run_lines(evidence.program, evidence.log_tail);

@@ -232,7 +232,7 @@ fn server_exit_diagnosis_reports_sigkill_and_failure_to_spawn() {
         program: &NatsServerEngine,
         exit: None,
         log_tail: &[],
-        spawn_failure: Some((SpawnFailureKind::Missing, "/opt/nats-server does not exist")),
+        spawn_failure: Some((Reason::EngineMissing, "/opt/nats-server does not exist")),
         port_owner: None,
     };
     assert_eq!(diagnose(&evidence), Fault::new(Reason::EngineMissing, "/opt/nats-server does not exist"));

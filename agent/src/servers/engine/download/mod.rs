@@ -68,13 +68,9 @@ pub async fn fetch_http(
         download_fault(&download.url, format!("the task that saves the download failed: {err}"))
     })?;
     // A failed writer closes the channel, so its error is the root cause.
-    match (send_result, write_outcome) {
-        (_, DownloadWriteOutcome::Failed(fault)) | (Err(fault), _) => Err(fault),
-        (Ok(()), DownloadWriteOutcome::Installed) => Ok(()),
-        (Ok(()), DownloadWriteOutcome::Truncated) => {
-            Err(download_fault(&download.url, "the download ended early"))
-        }
-    }
+    let is_installed = write_outcome?;
+    send_result?;
+    if is_installed { Ok(()) } else { Err(download_fault(&download.url, "the download ended early")) }
 }
 
 /// Copies `source`, opened from the file URL of `download`, to `target` with mode 0755, and verifies its digest. This
@@ -147,30 +143,21 @@ async fn send_chunks(
     }
 }
 
-enum DownloadWriteOutcome {
-    Installed,
-    /// The download was cut short: the chunk channel closed without the end-of-file message.
-    Truncated,
-    Failed(Fault),
-}
-
+/// Returns whether the file was installed, which it is not if the channel closes before the last chunk.
 fn write_chunks(
     mut chunk_rx: mpsc::Receiver<ChunkMessage>,
     download: &BinaryDownloadUrlAndDigest,
     target: &Path,
     max_bytes: u64,
-) -> DownloadWriteOutcome {
-    let mut write = || -> Result<DownloadWriteOutcome, Fault> {
-        let mut sink = DownloadSink::create(download, target, max_bytes)?;
-        while let Some(chunk) = chunk_rx.blocking_recv() {
-            match chunk {
-                Some(bytes) => sink.write_chunk(&bytes)?,
-                None => return sink.finish().map(|()| DownloadWriteOutcome::Installed),
-            }
+) -> Result<bool, Fault> {
+    let mut sink = DownloadSink::create(download, target, max_bytes)?;
+    while let Some(chunk) = chunk_rx.blocking_recv() {
+        match chunk {
+            Some(bytes) => sink.write_chunk(&bytes)?,
+            None => return sink.finish().map(|()| true),
         }
-        Ok(DownloadWriteOutcome::Truncated)
-    };
-    write().unwrap_or_else(DownloadWriteOutcome::Failed)
+    }
+    Ok(false)
 }
 
 /// Destination of a download. It enforces the size limit, hashes the data and writes it.

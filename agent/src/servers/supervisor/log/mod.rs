@@ -90,11 +90,7 @@ impl LogTailerHandle {
     /// Restores the log's normal poll interval, because a child process is about to write.
     pub(super) fn expect_output(&self) {
         // The response is not needed.
-        let _ = self.commands.send(LogTailerThreadCommand::Request(
-            self.id,
-            LogSyncOrCloseRequest::Sync,
-            oneshot::channel().0,
-        ));
+        self.notify(LogSyncOrCloseRequest::Sync);
     }
 
     /// Waits until all output of a child process that has exited is in the published log state, including an
@@ -115,15 +111,16 @@ impl LogTailerHandle {
             let _ = done_rx.await;
         }
     }
+
+    /// Sends `request` without waiting for it to be handled.
+    fn notify(&self, request: LogSyncOrCloseRequest) {
+        let _ = self.commands.send(LogTailerThreadCommand::Request(self.id, request, oneshot::channel().0));
+    }
 }
 
 impl Drop for LogTailerHandle {
     fn drop(&mut self) {
         // This does nothing if the log is already closed.
-        let _ = self.commands.send(LogTailerThreadCommand::Request(
-            self.id,
-            LogSyncOrCloseRequest::Close,
-            oneshot::channel().0,
-        ));
+        self.notify(LogSyncOrCloseRequest::Close);
     }
 }

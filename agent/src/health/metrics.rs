@@ -12,10 +12,10 @@ use forest_core::health::{
 };
 use forest_core::streams::{InventoryCompleteness, StreamHealthReport};
 use jiff::Timestamp;
-use prometheus_client::encoding::{EncodeLabelSet, text::encode};
+use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
-use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Registry, Unit};
 
@@ -29,58 +29,6 @@ pub const PROMETHEUS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=ut
 
 /// Prefix of every metric name.
 const PREFIX: &str = "forest_agent";
-
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct NodeMetricLabels {
-    forest_id: String,
-    node_id: String,
-    version: String,
-    engine_kind: String,
-    engine_version: String,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct NimsforestRoleMetricLabels {
-    role: &'static str,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct HealthCheckMetricLabels {
-    check: &'static str,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct HealthReasonMetricLabels {
-    check: &'static str,
-    reason: String,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct StreamProblemMetricLabels {
-    reason: &'static str,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct ProblemMetricLabels {
-    reason: String,
-    status: &'static str,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct PeerMetricLabels {
-    peer: String,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct ReconcileStepMetricLabels {
-    step: &'static str,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct ReconcileOutcomeMetricLabels {
-    step: &'static str,
-    outcome: &'static str,
-}
 
 /// Renders all metrics, from `report`, the `snapshot` of which it was made, and the forest's `problems`.
 pub fn render_metrics(
@@ -99,7 +47,7 @@ pub fn render_metrics(
     register_host_metrics(&mut registry, report);
     register_problem_metrics(&mut registry, problems);
     let help = "1 if a command that changes the forest is unfinished and no longer runs, otherwise 0";
-    let is_interrupted = f64::from(u8::from(snapshot.cluster.has_interrupted_operation));
+    let is_interrupted = f64::from(snapshot.cluster.has_interrupted_operation);
     register_gauge(&mut registry, "operation_interrupted", help, Some(is_interrupted));
     let mut text = String::new();
     encode(&mut text, &registry)?;
@@ -130,21 +78,19 @@ pub fn to_prometheus_text(text: &str) -> String {
 }
 
 fn register_agent_metrics(registry: &mut Registry, report: &HealthReport) {
-    let identity = NodeMetricLabels {
-        forest_id: report.forest_id.to_string(),
-        node_id: report.node_id.to_string(),
-        version: report.release_id.clone().unwrap_or_default(),
-        engine_kind: report.engine.kind.clone(),
-        engine_version: report.engine.version.clone().unwrap_or_default(),
-    };
+    let identity = [
+        ("forest_id", report.forest_id.to_string()),
+        ("node_id", report.node_id.to_string()),
+        ("version", report.release_id.clone().unwrap_or_default()),
+        ("engine_kind", report.engine.kind.clone()),
+        ("engine_version", report.engine.version.clone().unwrap_or_default()),
+    ];
     registry.register("node", "Forest, node id, agent version and engine of this node", Info::new(identity));
     let uptime = Some(count_to_f64(report.uptime_seconds));
     register_seconds_gauge(registry, "uptime", "Time since the agent started", uptime);
-    let roles = Family::<NimsforestRoleMetricLabels, Gauge>::default();
+    let roles = Family::<_, Gauge>::default();
     for role in [NimsforestRole::Active, NimsforestRole::Standby, NimsforestRole::None] {
-        roles
-            .get_or_create(&NimsforestRoleMetricLabels { role: role.as_str() })
-            .set(i64::from(role == report.role));
+        roles.get_or_create(&[("role", role.as_str())]).set(i64::from(role == report.role));
     }
     registry.register("role", "1 for this node's current NimsForest role, 0 for the other roles", roles);
     let status = Some(status_value(report.status));
@@ -152,11 +98,9 @@ fn register_agent_metrics(registry: &mut Registry, report: &HealthReport) {
 }
 
 fn register_problem_metrics(registry: &mut Registry, problems: &[Problem]) {
-    let counts = Family::<ProblemMetricLabels, Gauge>::default();
+    let counts = Family::<_, Gauge>::default();
     for Problem { reason, status, .. } in problems {
-        counts
-            .get_or_create(&ProblemMetricLabels { reason: reason.to_string(), status: status.as_str() })
-            .inc();
+        counts.get_or_create(&[("reason", reason.to_string()), ("status", status.as_str().to_owned())]).inc();
     }
     registry.register("problems", "Problems of the whole forest, without their symptoms", counts);
 }
@@ -168,19 +112,19 @@ fn register_backup_metrics(registry: &mut Registry, report: &HealthReport) {
     let interval = Some(count_to_f64(backup.interval_seconds));
     register_seconds_gauge(registry, "backup_interval", "Time between two scheduled backups", interval);
     let help = "1 if there has been no good backup for more than two intervals, otherwise 0";
-    register_gauge(registry, "backup_overdue", help, Some(f64::from(u8::from(backup.overdue))));
+    register_gauge(registry, "backup_overdue", help, Some(f64::from(backup.overdue)));
     let help = "1 if the last good backup has disappeared and that has not been acknowledged, otherwise 0";
-    register_gauge(registry, "backup_lost", help, Some(f64::from(u8::from(backup.lost.is_some()))));
+    register_gauge(registry, "backup_lost", help, Some(f64::from(backup.lost.is_some())));
 }
 
 fn register_check_metrics(registry: &mut Registry, report: &HealthReport) {
-    let statuses = Family::<HealthCheckMetricLabels, Gauge>::default();
-    let reasons = Family::<HealthReasonMetricLabels, Gauge>::default();
+    let statuses = Family::<_, Gauge>::default();
+    let reasons = Family::<_, Gauge>::default();
     for (name, result) in report.checks.iter() {
         let check = name.as_str();
-        statuses.get_or_create(&HealthCheckMetricLabels { check }).set(i64::from(result.status as u8));
+        statuses.get_or_create(&[("check", check)]).set(i64::from(result.status as u8));
         if let Some(reason) = &result.reason {
-            reasons.get_or_create(&HealthReasonMetricLabels { check, reason: reason.to_string() }).set(1);
+            reasons.get_or_create(&[("check", check.to_owned()), ("reason", reason.to_string())]).set(1);
         }
     }
     registry.register("check_status", "Status of each /health check: 0 pass, 1 warn, 2 fail", statuses);
@@ -193,7 +137,7 @@ fn register_check_metrics(registry: &mut Registry, report: &HealthReport) {
 
 fn register_engine_metrics(registry: &mut Registry, report: &HealthReport, up: bool) {
     let engine = &report.engine;
-    let up = Some(f64::from(u8::from(up)));
+    let up = Some(f64::from(up));
     register_gauge(registry, "engine_up", "1 if the engine process is running, otherwise 0", up);
     register_gauge(registry, "engine_pid", "Process id of the running engine", engine.pid.map(f64::from));
     let restarts: Counter = Counter::default();
@@ -236,8 +180,7 @@ fn register_jetstream_metrics(registry: &mut Registry, report: &HealthReport) {
         help,
         observed_value(report, HealthCheckName::NatsJetstream),
     );
-    let is_leader =
-        report.leader.as_ref().map(|leader| f64::from(u8::from(leader == report.node_id.as_str())));
+    let is_leader = report.leader.as_ref().map(|leader| f64::from(leader == report.node_id.as_str()));
     register_gauge(
         registry,
         "jetstream_meta_leader",
@@ -274,11 +217,11 @@ fn register_jetstream_metrics(registry: &mut Registry, report: &HealthReport) {
 
 /// Registers the metrics about all streams of the forest. They have no stream names, because any caller may read them.
 fn register_stream_metrics(registry: &mut Registry, health: &StreamHealthReport) {
-    let counts = Family::<StreamProblemMetricLabels, FloatGauge>::default();
+    let counts = Family::<_, FloatGauge>::default();
     for (reason, _) in StreamHealthReport::REASONS {
         let problem = health.problems.iter().find(|problem| problem.reason.known() == Some(reason));
         let count = problem.map_or(0, |problem| problem.count);
-        counts.get_or_create(&StreamProblemMetricLabels { reason: reason.code() }).set(count_to_f64(count));
+        counts.get_or_create(&[("reason", reason.code())]).set(count_to_f64(count));
     }
     let help = "Streams, consumers or stores of the whole forest that have a lasting problem, by reason code";
     registry.register("stream_problems", help, counts);
@@ -286,7 +229,7 @@ fn register_stream_metrics(registry: &mut Registry, health: &StreamHealthReport)
     register_gauge(registry, "stream_replicas_behind", help, Some(count_to_f64(health.replicas_behind)));
     let is_complete = health.completeness == InventoryCompleteness::Complete;
     let help = "1 if the meta leader and every server reported their streams, otherwise 0";
-    register_gauge(registry, "stream_inventory_complete", help, Some(f64::from(u8::from(is_complete))));
+    register_gauge(registry, "stream_inventory_complete", help, Some(f64::from(is_complete)));
 }
 
 fn register_peer_metrics(registry: &mut Registry, report: &HealthReport) {
@@ -301,11 +244,11 @@ fn register_peer_metrics(registry: &mut Registry, report: &HealthReport) {
     );
     let reachable = observed_value(report, HealthCheckName::PeersReachable);
     register_gauge(registry, "peers_reachable", "Peers whose cluster port accepts connections", reachable);
-    let ports = Family::<PeerMetricLabels, Gauge>::default();
-    let routes = Family::<PeerMetricLabels, Gauge>::default();
-    let latencies = Family::<PeerMetricLabels, FloatGauge>::default();
+    let ports = Family::<_, Gauge>::default();
+    let routes = Family::<_, Gauge>::default();
+    let latencies = Family::<_, FloatGauge>::default();
     for PeerConnectivityReport { node_id, tcp, route, rtt_ms, .. } in peers.unwrap_or_default() {
-        let peer = PeerMetricLabels { peer: node_id.clone() };
+        let peer = [("peer", node_id.clone())];
         ports.get_or_create(&peer).set(i64::from(*tcp));
         routes.get_or_create(&peer).set(i64::from(*route));
         if let Some(rtt) = rtt_ms {
@@ -319,16 +262,12 @@ fn register_peer_metrics(registry: &mut Registry, report: &HealthReport) {
 }
 
 fn register_step_metrics(registry: &mut Registry, step_stats: &ReconcileStatsByStep) {
-    let applies = Family::<ReconcileOutcomeMetricLabels, Counter>::default();
-    let durations = Family::<ReconcileStepMetricLabels, Counter<f64, AtomicU64>>::default();
+    let applies = Family::<_, Counter>::default();
+    let durations = Family::<_, Counter<f64, AtomicU64>>::default();
     for (step, stats) in step_stats.iter() {
-        applies
-            .get_or_create(&ReconcileOutcomeMetricLabels { step, outcome: "done" })
-            .inc_by(stats.succeeded);
-        applies.get_or_create(&ReconcileOutcomeMetricLabels { step, outcome: "failed" }).inc_by(stats.failed);
-        durations
-            .get_or_create(&ReconcileStepMetricLabels { step })
-            .inc_by(stats.total_duration.as_secs_f64());
+        applies.get_or_create(&[("step", step), ("outcome", "done")]).inc_by(stats.succeeded);
+        applies.get_or_create(&[("step", step), ("outcome", "failed")]).inc_by(stats.failed);
+        durations.get_or_create(&[("step", step)]).inc_by(stats.total_duration.as_secs_f64());
     }
     let help = "Times that the reconciler applied a step, by step and outcome";
     registry.register("step_applies", help, applies);
@@ -346,7 +285,7 @@ fn register_host_metrics(registry: &mut Registry, report: &HealthReport) {
     );
     let latency = observed_value(report, HealthCheckName::ShareMounted).map(|ms| ms / 1e3);
     register_seconds_gauge(registry, "share_latency", "Duration of the last probe of the share", latency);
-    let needs_reboot = report.boot.as_ref().map(|boot| f64::from(u8::from(boot.reboot_required)));
+    let needs_reboot = report.boot.as_ref().map(|boot| f64::from(boot.reboot_required));
     register_gauge(
         registry,
         "reboot_required",
@@ -382,21 +321,15 @@ fn count_to_f64(value: u64) -> f64 {
 
 type FloatGauge = Gauge<f64, AtomicU64>;
 
-fn gauge_with_value(value: f64) -> FloatGauge {
-    let gauge = Gauge::default();
-    gauge.set(value);
-    gauge
-}
-
 fn register_gauge(registry: &mut Registry, name: &str, help: &str, value: Option<f64>) {
     if let Some(value) = value {
-        registry.register(name, help, gauge_with_value(value));
+        registry.register(name, help, ConstGauge::new(value));
     }
 }
 
 fn register_seconds_gauge(registry: &mut Registry, name: &str, help: &str, value: Option<f64>) {
     if let Some(value) = value {
-        registry.register_with_unit(name, help, Unit::Seconds, gauge_with_value(value));
+        registry.register_with_unit(name, help, Unit::Seconds, ConstGauge::new(value));
     }
 }
 

@@ -4,8 +4,7 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use comfy_table::presets::NOTHING;
-use comfy_table::{Cell, Color, Table};
+use comfy_table::{Cell, Color};
 use forest_core::health::{
     HealthCheckName, HealthReport, HealthStatus, ReconcileStepName, ReportedHealthCheckResult,
 };
@@ -14,7 +13,7 @@ use forest_core::reason::Reason;
 use forest_core::sanitize;
 use forest_core::server_config::ConfiguredServer;
 
-use super::output::{print_json, print_sanitized, should_use_colour};
+use super::output::{print_json, print_sanitized, should_use_colour, styled_table};
 use super::{CommandResult, ProcessEnv, block_on, daemon_report, preflight};
 use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
@@ -218,12 +217,7 @@ fn would_change(name: ReconcileStepName, detail: &str) -> DryRunStepPrediction {
 }
 
 fn would_fail(name: ReconcileStepName, detail: &str) -> DryRunStepPrediction {
-    DryRunStepPrediction {
-        name: name.into(),
-        status: DryRunStepOutcome::WouldFail,
-        detail: detail.to_owned(),
-        reason: None,
-    }
+    DryRunStepPrediction { status: DryRunStepOutcome::WouldFail, ..would_change(name, detail) }
 }
 
 /// Checks the engine step. Uses the running agent's report if there is one, and otherwise tests whether the engine
@@ -319,13 +313,7 @@ async fn validate_server_config(settings: &AgentSettings, binary: &Path) -> Resu
 }
 
 fn render(lines: &[DryRunStepPrediction], colour: bool) -> String {
-    let mut table = Table::new();
-    table.load_preset(NOTHING);
-    if colour {
-        table.enforce_styling();
-    } else {
-        table.force_no_tty();
-    }
+    let mut table = styled_table(colour);
     for line in lines {
         let (label, status_colour) = match line.status {
             DryRunStepOutcome::Ok => ("ok", Color::Green),

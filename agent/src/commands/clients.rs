@@ -6,8 +6,6 @@ use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use comfy_table::Table;
-use comfy_table::presets::NOTHING;
 use forest_core::id::NodeId;
 use forest_core::output::{ClientListOutput, ConnectedClient};
 use forest_core::reason::Reason;
@@ -20,7 +18,7 @@ use serde::Deserialize;
 use serde_json::json;
 use tokio::time::{Instant, timeout_at};
 
-use super::output::{print, print_json};
+use super::output::{print_output, render_table};
 use super::{AgentCliCommandError, CommandResult, block_on};
 use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
@@ -84,11 +82,7 @@ pub(super) fn perform(settings: &AgentSettings) -> Result<ClientListOutput, Agen
 
 pub(super) fn run(settings: &AgentSettings, common: &CommonArgs) -> CommandResult {
     let list = perform(settings)?;
-    if common.json {
-        print_json(&list);
-    } else {
-        print(&render(&list));
-    }
+    print_output(common, &list, || render(&list));
     Ok(ExitCode::SUCCESS)
 }
 
@@ -178,25 +172,20 @@ fn merge_responses(responses: Vec<AccountConnzResponse>) -> ClientListOutput {
 }
 
 fn render(list: &ClientListOutput) -> String {
-    let mut table = Table::new();
-    table.load_preset(NOTHING).set_header(["NAME", "NODE", "ADDRESS", "PROTOCOL", "PUBLISHED", "RECEIVED"]);
-    for client in &list.clients {
-        let published = client.published_messages.to_string();
-        let received = client.received_messages.to_string();
-        let cells = [
-            client.name.as_str(),
-            client.node_id.as_str(),
-            &client.ip,
-            &client.protocol,
-            &published,
-            &received,
-        ];
-        // Clients choose their names, so control characters must not reach the terminal.
-        table.add_row(cells.map(|cell| cell.replace(char::is_control, "?")));
-    }
+    let rows = list.clients.iter().map(|client| {
+        [
+            client.name.clone(),
+            client.node_id.to_string(),
+            client.ip.clone(),
+            client.protocol.clone(),
+            client.published_messages.to_string(),
+            client.received_messages.to_string(),
+        ]
+    });
+    let table = render_table(["name", "node", "address", "protocol", "published", "received"], rows);
     match list.total - list.clients.len() {
-        0 => table.trim_fmt(),
-        omitted => format!("{}\n\nand {omitted} more", table.trim_fmt()),
+        0 => table,
+        omitted => format!("{table}\n\nand {omitted} more"),
     }
 }
 

@@ -28,7 +28,7 @@ use forest_jetstream::mover::{
 use jiff::Timestamp;
 
 use super::data_guard::NodeDataGuard;
-use super::output::{print, print_json};
+use super::output::print_output;
 use super::{AgentCliCommandError, CommandResult, ProcessEnv, block_on, daemon_report, register};
 use crate::agent_client::{self, AgentClusterObserver};
 use crate::cli::{CommonArgs, DataSafetyArgs};
@@ -69,11 +69,8 @@ pub(super) fn run(
         ControlFlow::Continue(output) => output,
         ControlFlow::Break(guard) => return Ok(guard.print_dry_run(common.json)),
     };
-    if common.json {
-        print_json(&output.into_output(settings, node));
-    } else {
-        print(&output.to_text(settings, node));
-    }
+    let text = output.to_text(settings, node);
+    print_output(common, &output.into_output(settings, node), || text);
     Ok(ExitCode::SUCCESS)
 }
 

@@ -155,11 +155,13 @@ pub(super) fn systemctl(args: &[&str]) -> anyhow::Result<()> {
 
 /// Runs a systemd tool to completion and returns its stdout.
 fn run_tool(binary: &str, args: &[&str]) -> anyhow::Result<String> {
-    let command_line = format!("{binary} {}", args.join(" "));
-    let output = Command::new(binary)
-        .args(args)
-        .output()
-        .with_context(|| format!("failed to run `{command_line}`"))?;
+    run_command(&mut Command::new(binary), args)
+}
+
+/// Runs `command` with `args` and returns its standard output. An error quotes the command line and standard error.
+fn run_command(command: &mut Command, args: &[&str]) -> anyhow::Result<String> {
+    let command_line = format!("{} {}", command.get_program().display(), args.join(" "));
+    let output = command.args(args).output().with_context(|| format!("failed to run `{command_line}`"))?;
     if !output.status.success() {
         bail!(
             "`{command_line}` failed ({}): {}",

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use forest_core::reason::Reason;
 use serde_json::json;
 
-use super::output::{print, print_json};
+use super::output::print_output;
 use super::{AgentCliCommandError, CommandResult, block_on};
 use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
@@ -25,10 +25,8 @@ pub(super) fn perform(settings: &AgentSettings) -> Result<Vec<String>, AgentCliC
 
 pub(super) fn run(settings: &AgentSettings, common: &CommonArgs) -> CommandResult {
     let delivered_to = perform(settings)?;
-    if common.json {
-        print_json(&json!({"delivered_to": delivered_to}));
-    } else {
-        print(&format!("delivered a test to {}", delivered_to.join(" and ")));
-    }
+    print_output(common, &json!({"delivered_to": delivered_to}), || {
+        format!("delivered a test to {}", delivered_to.join(" and "))
+    });
     Ok(ExitCode::SUCCESS)
 }

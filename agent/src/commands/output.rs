@@ -6,12 +6,15 @@ use std::process::ExitCode;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use comfy_table::Table;
+use comfy_table::presets::NOTHING;
 use forest_core::rpc::RpcMessage;
 use forest_core::sanitize;
 use serde::Serialize;
 
 use super::ProcessEnv;
 use super::suggestions::AgentSuggestionContext;
+use crate::cli::CommonArgs;
 use crate::data::backup::caller::RpcCaller;
 
 /// Set if writing a command's result to stdout has failed.
@@ -68,6 +71,35 @@ pub(super) fn print_json(value: &impl Serialize) {
         Ok(text) => print_verbatim(&sanitize::json(&text)),
         Err(err) => record_write_result(Err(err.into())),
     }
+}
+
+/// Prints the result of a command: `value` with `--json`, and otherwise the text that `render` returns.
+pub(super) fn print_output(common: &CommonArgs, value: &impl Serialize, render: impl FnOnce() -> String) {
+    if common.json { print_json(value) } else { print(&render()) }
+}
+
+/// Returns an empty table without borders, whose cells are styled only if `colour` is set.
+pub(super) fn styled_table(colour: bool) -> Table {
+    let mut table = Table::new();
+    table.load_preset(NOTHING);
+    if colour {
+        table.enforce_styling();
+    } else {
+        table.force_no_tty();
+    }
+    table
+}
+
+/// Renders a table with upper-case headers.
+///
+/// Clients choose the names in the cells, so control characters are replaced before they reach the terminal.
+pub(super) fn render_table<const N: usize>(
+    headers: [&str; N],
+    rows: impl Iterator<Item = [String; N]>,
+) -> String {
+    let mut table = Table::new();
+    table.load_preset(NOTHING).set_header(headers.map(str::to_uppercase));
+    table.add_rows(rows.map(|row| row.map(|cell| cell.replace(char::is_control, "?")))).trim_fmt()
 }
 
 /// Turns all later diagnostics and warnings into messages of the rpc protocol.

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use forest_core::rpc::Rebalance;
 
-use super::output::{print, print_json};
+use super::output::print_output;
 use super::{CommandResult, forward};
 use crate::cli::{CommonArgs, RebalanceArgs};
 use crate::config::AgentSettings;
@@ -17,10 +17,6 @@ pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, args: &Rebalanc
         timeout: args.wait,
     };
     let plan = forward(settings, request)?;
-    if common.json {
-        print_json(&plan);
-    } else {
-        print(&plan.render(if args.dry_run { "would move" } else { "moved" }));
-    }
+    print_output(common, &plan, || plan.render(if args.dry_run { "would move" } else { "moved" }));
     Ok(ExitCode::SUCCESS)
 }

@@ -4,13 +4,11 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use forest_core::output::RegisterOutput;
-use forest_core::registry::{
-    ComputedNodeRegistration, DocumentReadError, Registry, RegistryEntryAction, SharedDocument, diff,
-};
+use forest_core::registry::{DocumentReadError, Registry, RegistryEntryAction, SharedDocument, diff};
 use jiff::Timestamp;
 use serde_json::Value;
 
-use super::output::{print, print_json};
+use super::output::print_output;
 use super::{AgentCliCommandError, CommandResult, EXIT_CONFIG, ProcessEnv, block_on};
 use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
@@ -31,11 +29,8 @@ pub(super) fn run(
         true => block_on(preview(settings, &registrar))??,
         false => block_on(register(settings, &registrar))??,
     };
-    if common.json {
-        print_json(&output.into_output(settings));
-    } else {
-        print(&output.to_text(settings));
-    }
+    let text = output.to_text(settings);
+    print_output(common, &output.into_output(settings), || text);
     Ok(ExitCode::SUCCESS)
 }
 
@@ -141,29 +136,20 @@ async fn preview(
         let after = change.registry.insert(view.to_file(signed));
         change.entry = after.entry_json(&settings.forest, &settings.node).cloned().unwrap_or_default();
     }
-    Ok(preview_output(settings, &bytes, change, address_explanation))
-}
-
-fn preview_output(
-    settings: &AgentSettings,
-    bytes: &[u8],
-    change: ComputedNodeRegistration,
-    address_explanation: String,
-) -> RegisterNodeOutput {
     let after = change.registry.as_ref().map(SharedDocument::render);
     let diff = after.map(|after| {
         let path = settings.registry.display().to_string();
-        diff::unified(&path, &String::from_utf8_lossy(bytes), &after)
+        diff::unified(&path, &String::from_utf8_lossy(&bytes), &after)
     });
     let note = bytes.is_empty().then(|| "the registry does not exist yet and would be created".to_owned());
-    RegisterNodeOutput {
+    Ok(RegisterNodeOutput {
         action: change.action,
         entry: change.entry,
         diff: diff.unwrap_or_default(),
         address_explanation,
         note,
         dry_run: true,
-    }
+    })
 }
 
 fn registry_or_empty(

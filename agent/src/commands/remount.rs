@@ -18,7 +18,7 @@ use forest_core::secret::Secret;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::output::{print, print_diagnostic, print_json};
+use super::output::{print_diagnostic, print_output};
 use super::{AgentCliCommandError, CommandResult, block_on, call_daemon, upgrade};
 use crate::cli::CommonArgs;
 use crate::config::{AgentSettings, ShareSettings};
@@ -36,11 +36,9 @@ const REGISTRY_READ_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(super) fn run(settings: &AgentSettings, common: &CommonArgs) -> CommandResult {
     let output = perform(settings, &common.config, &read_account()?)?;
-    if common.json {
-        print_json(&output);
-    } else {
-        print(&format!("{} now mounts {} as user {}", settings.node, output.source, output.username));
-    }
+    print_output(common, &output, || {
+        format!("{} now mounts {} as user {}", settings.node, output.source, output.username)
+    });
     Ok(ExitCode::SUCCESS)
 }
 

@@ -3,8 +3,7 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use comfy_table::presets::NOTHING;
-use comfy_table::{Attribute, Cell, Color, Table};
+use comfy_table::{Attribute, Cell, Color};
 use forest_core::health::{
     AgentStep, CertificateReport, HealthReport, HealthStatus, NimsforestRole, ReportedHealthCheckResult,
 };
@@ -12,7 +11,7 @@ use forest_core::sanitize;
 use forest_core::time::format_duration;
 use serde_json::Value;
 
-use super::output::{print_json, print_sanitized, should_use_colour};
+use super::output::{print_json, print_sanitized, should_use_colour, styled_table};
 use super::{CommandResult, ProcessEnv, block_on, call_daemon};
 use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
@@ -37,13 +36,8 @@ pub(super) fn run(
 /// Formats the health report as a headline and a table of checks, followed by the engine's log tail if the node is not
 /// healthy. The only control sequences in the result are the table's colours.
 fn render(report: &HealthReport, colour: bool) -> String {
-    let mut table = Table::new();
-    table.load_preset(NOTHING).set_width(terminal_width());
-    if colour {
-        table.enforce_styling();
-    } else {
-        table.force_no_tty();
-    }
+    let mut table = styled_table(colour);
+    table.set_width(terminal_width());
     for (name, check) in report.checks.iter() {
         let status = Cell::new(status_label(check.status))
             .fg(status_colour(check.status))

@@ -3,15 +3,13 @@
 
 use std::process::ExitCode;
 
-use comfy_table::Table;
-use comfy_table::presets::NOTHING;
 use forest_core::reason::Reason;
 use forest_core::streams::{
     AssignedStreams, InventoryCompleteness, InventoryStream, StreamHistory, StreamInventory,
     StreamServerResponses,
 };
 
-use super::output::{print, print_json};
+use super::output::{print_output, render_table};
 use super::{AgentCliCommandError, CommandResult, block_on};
 use crate::agent_client;
 use crate::cli::CommonArgs;
@@ -47,21 +45,12 @@ fn add_remembered_streams(settings: &AgentSettings, inventory: &mut StreamInvent
 
 pub(super) fn run(settings: &AgentSettings, common: &CommonArgs) -> CommandResult {
     let inventory = perform(settings)?;
-    if common.json {
-        print_json(&inventory);
-    } else {
-        print(&render(&inventory));
-    }
+    print_output(common, &inventory, || render(&inventory));
     Ok(ExitCode::SUCCESS)
 }
 
 fn render(inventory: &StreamInventory) -> String {
-    let mut table = Table::new();
-    table.load_preset(NOTHING).set_header(InventoryStream::TABLE_HEADERS.map(str::to_uppercase));
-    for stream in inventory.streams_by_urgency() {
-        // Clients choose the names, so control characters must not reach the terminal.
-        table.add_row(stream.table_row().map(|cell| cell.replace(char::is_control, "?")));
-    }
+    let rows = inventory.streams_by_urgency().into_iter().map(InventoryStream::table_row);
     let gaps = inventory.describe_gaps().map(|gaps| format!("\n\nincomplete: {gaps}"));
-    format!("{}{}", table.trim_fmt(), gaps.unwrap_or_default())
+    format!("{}{}", render_table(InventoryStream::TABLE_HEADERS, rows), gaps.unwrap_or_default())
 }

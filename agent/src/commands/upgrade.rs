@@ -194,7 +194,7 @@ impl NodeBinariesUpgradeCommand<'_> {
         let binary = &self.settings.engine.binary;
         let display_url = redact_url(&engine.url);
         let is_installed = has_digest(binary, engine).await?;
-        let path = if is_installed { binary.clone() } else { with_suffix(binary, "candidate") };
+        let path = if is_installed { binary.clone() } else { binary.with_added_extension("candidate") };
         if !is_installed {
             print_diagnostic(&format!("fetching {display_url}"));
             download_to(engine, &path).await?;
@@ -258,7 +258,7 @@ impl NodeBinariesUpgradeCommand<'_> {
         download: &BinaryDownloadUrlAndDigest,
     ) -> Result<Option<ReplacedBinaryAndBackupPaths>, AgentCliCommandError> {
         let target = self.executable_path()?;
-        let backup = with_suffix(&target, "before");
+        let backup = target.with_added_extension("before");
         if has_digest(&target, download).await? {
             // An interrupted upgrade may have installed it.
             let was_interrupted = self.daemon_executable()? != target && backup.exists();
@@ -301,7 +301,7 @@ impl NodeBinariesUpgradeCommand<'_> {
             return Err(Fault::new(Reason::AgentStart, message).with_remedy(remedy).into());
         }
         print_diagnostic(&format!("fetching {}", redact_url(&download.url)));
-        let staged = with_suffix(target, "new");
+        let staged = target.with_added_extension("new");
         download_to(download, &staged).await?;
         verify_agent_binary(&staged).await?;
         if let Err(fault) = format::check_with(&staged, &self.settings.state_dir).await {
@@ -394,13 +394,6 @@ fn daemon_pid(settings: &AgentSettings) -> Result<u32, AgentCliCommandError> {
 struct ReplacedBinaryAndBackupPaths {
     target: PathBuf,
     backup: PathBuf,
-}
-
-fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
-    let mut name = path.as_os_str().to_owned();
-    name.push(".");
-    name.push(suffix);
-    name.into()
 }
 
 /// Returns whether `path` is a binary with the SHA-256 of `download`.

@@ -4,8 +4,6 @@
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use comfy_table::Table;
-use comfy_table::presets::NOTHING;
 use forest_core::reason::Reason;
 use forest_core::rpc::VerifyStreams;
 use forest_core::streams::selects_nimsforest_stream;
@@ -13,7 +11,7 @@ use forest_core::streams::verification::{StreamVerification, VerificationReport}
 use forest_jetstream::verify::{VerificationOptions, verify_streams};
 use tokio_util::sync::CancellationToken;
 
-use super::output::{print, print_diagnostic, print_json};
+use super::output::{print_diagnostic, print_output, render_table};
 use super::{AgentCliCommandError, CommandResult, block_on, cancel_when_input_ends, connect};
 use crate::agent_client::{AgentClusterObserver, fetch_identity, local_address};
 use crate::cli::{CommonArgs, VerifyArgs};
@@ -83,24 +81,11 @@ pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, args: &VerifyAr
         accept_data_loss: args.accept_data_loss,
     };
     let report = perform(settings, &request, args.scheduled)?;
-    if common.json {
-        print_json(&report);
-    } else {
-        print(&render(&report));
-    }
+    let rows = report.streams.iter().map(StreamVerification::table_row);
+    print_output(common, &report, || render_table(StreamVerification::TABLE_HEADERS, rows));
     let Some((_, message)) = report.problem() else {
         return Ok(ExitCode::SUCCESS);
     };
     print_diagnostic(&message);
     Ok(ExitCode::FAILURE)
-}
-
-fn render(report: &VerificationReport) -> String {
-    let mut table = Table::new();
-    table.load_preset(NOTHING).set_header(StreamVerification::TABLE_HEADERS.map(str::to_uppercase));
-    for stream in &report.streams {
-        // Clients choose the names, so control characters must not reach the terminal.
-        table.add_row(stream.table_row().map(|cell| cell.replace(char::is_control, "?")));
-    }
-    table.trim_fmt()
 }

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::Context;
 use forest_core::wait::Poller;
 
 use crate::commands::output::print_diagnostic;
@@ -51,16 +51,8 @@ fn find_program(name: &str) -> Option<PathBuf> {
 }
 
 fn run(program: &Path, args: &[&str]) -> anyhow::Result<()> {
-    let command_line = format!("{} {}", program.display(), args.join(" "));
     let mut command = Command::new(program);
-    command.args(args).stdin(Stdio::null());
+    command.stdin(Stdio::null());
     command.env("PATH", SYSTEMD_SEARCH_PATH).env("DEBIAN_FRONTEND", "noninteractive");
-    let output = command.output().with_context(|| format!("failed to run `{command_line}`"))?;
-    ensure!(
-        output.status.success(),
-        "`{command_line}` failed ({}): {}",
-        output.status,
-        String::from_utf8_lossy(&output.stderr).trim()
-    );
-    Ok(())
+    super::run_command(&mut command, args).map(drop)
 }

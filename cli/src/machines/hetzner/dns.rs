@@ -10,7 +10,6 @@ use forest_core::reason::Reason;
 use forest_core::signed_document::MemberState;
 
 use super::api::dns::{DnsChange, DnsRecord, DnsRecordSet, DnsZone};
-use super::api::types::HetznerAction;
 use super::api::{HetznerApiError, HetznerClient};
 use super::context::HetznerProvider;
 use crate::error::CliError;
@@ -139,9 +138,7 @@ async fn send_changes(
     changes: &[DnsChange],
 ) -> Result<(), HetznerApiError> {
     for change in changes {
-        let finished =
-            api.wait_for_actions([api.change_records(zone, change).await?], ACTION_TIMEOUT).await?;
-        finished.values().find_map(HetznerAction::failure).map_or(Ok(()), Err)?;
+        api.wait_for_success([api.change_records(zone, change).await?], ACTION_TIMEOUT).await?;
     }
     Ok(())
 }

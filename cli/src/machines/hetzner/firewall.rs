@@ -13,7 +13,7 @@ use forest_core::signed_document::ExternalClientSettings;
 use forest_core::spec::{ANY_NETWORK, ClientProtocol};
 use ipnet::IpNet;
 
-use super::api::types::{CloudServer, FirewallRule, HetznerAction};
+use super::api::types::{CloudServer, FirewallRule};
 use super::context::HetznerProvider;
 use super::inventory::CloudInventory;
 use crate::error::CliError;
@@ -128,10 +128,7 @@ impl HetznerProvider {
                 inventory.firewalls.iter().find(|firewall| !are_rules_equivalent(&firewall.rules, &rules));
             let Some(firewall) = outdated else { return Ok(()) };
             let actions = api.set_rules(firewall.id, &rules).await?;
-            let finished = api.wait_for_actions(actions, UPDATE_TIMEOUT).await?;
-            if let Some(failure) = finished.values().find_map(HetznerAction::failure) {
-                return Err(failure.into());
-            }
+            api.wait_for_success(actions, UPDATE_TIMEOUT).await?;
         }
         let message = format!(
             "Hetzner Cloud: another command keeps changing the firewall {}; {}",

@@ -4,6 +4,7 @@
 use forest_core::id::{ForestId, NodeId};
 
 use super::api::types::ResourceLabels;
+use crate::machines::hetzner::api::endpoints::label_selector;
 
 /// Label on every Hetzner resource that morpheus manages.
 pub const MANAGED_BY_LABEL: (&str, &str) = ("managed-by", "morpheus");
@@ -37,18 +38,12 @@ impl ForestCloudLabels {
 
     /// Returns a label selector for the Hetzner resources of every forest with this name, including other instances.
     pub fn forest_selector(&self) -> String {
-        crate::machines::hetzner::api::endpoints::label_selector(&[
-            MANAGED_BY_LABEL,
-            ("forest", self.forest.as_str()),
-        ])
+        label_selector(&[MANAGED_BY_LABEL, ("forest", self.forest.as_str())])
     }
 
     /// Returns the Hetzner label selector for the current and future servers that the firewall applies to.
     pub fn firewall_selector(&self) -> String {
-        crate::machines::hetzner::api::endpoints::label_selector(&[
-            ("forest", self.forest.as_str()),
-            ("instance", &self.instance_id),
-        ])
+        label_selector(&[("forest", self.forest.as_str()), ("instance", &self.instance_id)])
     }
 
     pub fn firewall_name(&self) -> String {

@@ -58,32 +58,19 @@ impl CloudInitUserDataGenerator for CloudInitDataBuilder<'_> {
             let host_key_label = Some(label);
             let key = &self.keys[node];
             let node_key_label = Some((NODE_KEY_LABEL.to_owned(), key.public_key().fingerprint()));
-            let Some(accounts) = self.accounts else {
-                let user_data = self.inputs.render(
-                    node,
-                    &self.provider.share,
-                    &self.provider.location,
-                    private_key,
-                    key.to_secret(),
-                )?;
-                return Ok(NodeUserDataAndSubaccount {
-                    user_data,
-                    account: None,
-                    host_key_label,
-                    node_key_label,
-                });
+            let mut account = None;
+            if let Some(accounts) = self.accounts {
+                let password = PendingSubaccountPasswords::new(&self.provider.env, &self.forest_labels)?
+                    .load_or_generate(node, SubaccountDelivery::UserData)?;
+                account = Some(accounts.ensure_node_account(&self.forest_labels, node, &password).await?);
+            }
+            let (share, location) = match &account {
+                Some(account) => (&account.share, &account.location),
+                None => (&self.provider.share, &self.provider.location),
             };
-            let password = PendingSubaccountPasswords::new(&self.provider.env, &self.forest_labels)?
-                .load_or_generate(node, SubaccountDelivery::UserData)?;
-            let account = accounts.ensure_node_account(&self.forest_labels, node, &password).await?;
-            let user_data =
-                self.inputs.render(node, &account.share, &account.location, private_key, key.to_secret())?;
-            Ok(NodeUserDataAndSubaccount {
-                user_data,
-                account: Some(account.id),
-                host_key_label,
-                node_key_label,
-            })
+            let user_data = self.inputs.render(node, share, location, private_key, key.to_secret())?;
+            let account = account.map(|account| account.id);
+            Ok(NodeUserDataAndSubaccount { user_data, account, host_key_label, node_key_label })
         };
         future.boxed_local()
     }

@@ -12,7 +12,7 @@ use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 
 use super::accounts::ACCOUNT_LABEL;
-use super::api::types::{CloudServer, CloudServerStatus, HetznerAction};
+use super::api::types::{CloudServer, CloudServerStatus};
 use super::context::HetznerProvider;
 use super::create::CloudInitUserDataGenerator;
 use super::host_key::is_host_key_label;
@@ -123,10 +123,7 @@ impl HetznerProvider {
             // If the rebuild does not happen, the next repair asks the machine for its key or rebuilds it.
             user_data_source.admit(&[&node])?;
             let action = api.rebuild_server(server.id, image, &inputs.user_data).await?;
-            let finished = api.wait_for_actions([action], REBUILD_TIMEOUT).await?;
-            if let Some(failure) = finished.values().find_map(HetznerAction::failure) {
-                return Err(failure.into());
-            }
+            api.wait_for_success([action], REBUILD_TIMEOUT).await?;
             labels.retain(|name, _| !is_host_key_label(name));
             labels.extend(inputs.host_key_label);
             api.set_labels(server.id, &labels).await?;

@@ -6,7 +6,7 @@ use forest_core::registry::Registry;
 use forest_core::spec::MachineProviderKind;
 
 use super::accounts::ACCOUNT_LABEL;
-use super::api::types::{CloudServer, CloudServerStatus, HetznerAction};
+use super::api::types::{CloudServer, CloudServerStatus};
 use super::context::HetznerProvider;
 use super::destroy::SERVER_DELETE_TIMEOUT;
 use super::instance::select_instance;
@@ -48,8 +48,7 @@ impl HetznerProvider {
     async fn power_off(&self, server: &CloudServer) -> Result<(), CliError> {
         let api = self.api()?;
         let action = api.power_off(server.id).await?;
-        let finished = api.wait_for_actions(vec![action], SERVER_DELETE_TIMEOUT).await?;
-        finished.values().find_map(HetznerAction::failure).map_or(Ok(()), |err| Err(err.into()))
+        Ok(api.wait_for_success(vec![action], SERVER_DELETE_TIMEOUT).await?)
     }
 
     /// Deletes the node's subaccount, and powers its server off, which also ends its open sessions and routes.
@@ -59,8 +58,7 @@ impl HetznerProvider {
         node: &NodeId,
     ) -> Result<Option<String>, CliError> {
         let labels = record.forest_labels();
-        let mut servers = self.api()?.servers(&labels.forest_selector()).await?;
-        servers.retain(|server| labels.matches(&server.labels));
+        let servers = self.list_servers(record).await?;
         let server = servers.iter().find(|server| server.name == node.as_str());
         let account_result =
             self.delete_node_accounts(&labels, &servers, |other| other == node.as_str()).await;

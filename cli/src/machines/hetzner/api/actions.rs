@@ -68,4 +68,14 @@ impl HetznerClient {
             }
         }
     }
+
+    /// Waits for `actions` to finish, and fails if one of them has failed.
+    pub(crate) async fn wait_for_success(
+        &self,
+        actions: impl IntoIterator<Item = HetznerAction>,
+        timeout: Duration,
+    ) -> Result<(), HetznerApiError> {
+        let finished = self.wait_for_actions(actions, timeout).await?;
+        finished.values().find_map(HetznerAction::failure).map_or(Ok(()), Err)
+    }
 }

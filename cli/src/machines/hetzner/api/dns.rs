@@ -3,8 +3,7 @@
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::storage::or_default;
-use super::types::HetznerAction;
+use super::types::{HetznerAction, or_default};
 use super::{HetznerApiError, HetznerClient};
 
 /// A registered domain.

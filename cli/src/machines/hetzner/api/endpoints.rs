@@ -340,8 +340,8 @@ impl HetznerClient {
 }
 
 #[derive(Deserialize)]
-struct HetznerActionResponse {
-    action: HetznerAction,
+pub(super) struct HetznerActionResponse {
+    pub(super) action: HetznerAction,
 }
 
 fn label_selector_target(selector: &str) -> Value {

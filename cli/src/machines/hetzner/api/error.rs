@@ -281,15 +281,6 @@ fn sanitize_line(text: &str) -> String {
     line.trim().to_owned()
 }
 
-impl fmt::Display for HetznerErrorCode {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Other(code) => f.write_str(code),
-            known => write!(f, "{known:?}"),
-        }
-    }
-}
-
 /// Method and URL of a Hetzner API request, for error and log messages.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HttpMethodAndUrl {

@@ -5,15 +5,16 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use forest_core::secret::Secret;
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::credentials::HetznerApiCredentials;
-use super::endpoints::HetznerClient;
+use super::endpoints::{HetznerActionResponse, HetznerClient};
 use super::error::HetznerApiError;
 use super::timing::HetznerApiTiming;
 use super::types::{
     DeprecationNotice, HetznerAction, HetznerLocationPrice, NamedHetznerResource, ResourceLabels,
+    ResourceProtection, or_default,
 };
 use crate::error::CliError;
 
@@ -37,7 +38,7 @@ pub struct StorageBox {
     #[serde(default, deserialize_with = "or_default")]
     pub access_settings: StorageBoxAccessSettings,
     #[serde(default, deserialize_with = "or_default")]
-    pub protection: StorageBoxDeleteProtection,
+    pub protection: ResourceProtection,
     #[serde(default, deserialize_with = "or_default")]
     pub storage_box_type: NamedHetznerResource,
     #[serde(default, deserialize_with = "or_default")]
@@ -72,14 +73,6 @@ impl StorageBoxAccessSettings {
     }
 }
 
-/// Protection settings of a Storage Box.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
-#[serde(default)]
-pub struct StorageBoxDeleteProtection {
-    /// Whether deletion protection is enabled on the Storage Box.
-    pub delete: bool,
-}
-
 /// A Hetzner Storage Box product, with its capacity and prices.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct StorageBoxType {
@@ -93,12 +86,6 @@ pub struct StorageBoxType {
     pub deprecation: Option<DeprecationNotice>,
 }
 
-pub(super) fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
-    deserializer: D,
-) -> Result<T, D::Error> {
-    Option::<T>::deserialize(deserializer).map(Option::unwrap_or_default)
-}
-
 /// Parameters for creating a Storage Box.
 #[derive(Debug, Clone)]
 pub struct CreateStorageBoxRequest {
@@ -107,11 +94,6 @@ pub struct CreateStorageBoxRequest {
     pub location: String,
     pub password: Secret,
     pub labels: ResourceLabels,
-}
-
-#[derive(Deserialize)]
-pub(super) struct StorageBoxActionResponse {
-    pub(super) action: HetznerAction,
 }
 
 /// Client for the Storage Box API.
@@ -157,10 +139,7 @@ impl StorageBoxClient {
             "labels": params.labels,
             "access_settings": StorageBoxAccessSettings::REQUIRED,
         });
-        self.0
-            .post_once::<StorageBoxActionResponse>("/storage_boxes", body)
-            .await
-            .map(|response| response.action)
+        Ok(self.0.post_once::<HetznerActionResponse>("/storage_boxes", body).await?.action)
     }
 
     /// Enables the Storage Box access settings that forests require, and leaves the others unchanged.

@@ -6,10 +6,11 @@ use reqwest::Method;
 use serde::Deserialize;
 use serde_json::json;
 
+use super::endpoints::HetznerActionResponse;
 use super::error::HetznerApiError;
-use super::storage::{StorageBoxAccessSettings, StorageBoxActionResponse, StorageBoxClient, or_default};
+use super::storage::{StorageBoxAccessSettings, StorageBoxClient};
 use super::transport::HetznerApiRequest;
-use super::types::{HetznerAction, ResourceLabels};
+use super::types::{HetznerAction, ResourceLabels, or_default};
 
 /// A Storage Box subaccount: a separate login that is confined to one directory.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
@@ -116,7 +117,7 @@ impl StorageBoxClient {
         subaccount: u64,
     ) -> Result<Option<HetznerAction>, HetznerApiError> {
         let path = format!("/storage_boxes/{storage_box}/subaccounts/{subaccount}");
-        Ok(self.0.delete::<StorageBoxActionResponse>(path).await?.map(|response| response.action))
+        Ok(self.0.delete::<HetznerActionResponse>(path).await?.map(|response| response.action))
     }
 
     /// Builds the error for an invalid API response about a Storage Box's subaccounts.

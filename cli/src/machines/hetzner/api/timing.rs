@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use backon::{BackoffBuilder, ConstantBuilder, ExponentialBackoff, ExponentialBuilder};
+use backon::{ConstantBuilder, ExponentialBuilder};
 
 /// Timeouts and retry delays of the Hetzner API client. Tests use shorter ones.
 #[derive(Debug, Clone, Copy)]
@@ -46,11 +46,11 @@ impl HetznerApiTiming {
     }
 
     /// Returns a backoff of five retries, with jitter so that clients do not retry in step.
-    pub(super) fn backoff(&self) -> ExponentialBackoff {
+    pub(super) fn backoff(&self) -> ExponentialBuilder {
         let builder = ExponentialBuilder::new()
             .with_min_delay(self.min_retry_delay)
             .with_max_delay(self.max_retry_delay);
-        builder.with_max_times(5).with_jitter().build()
+        builder.with_max_times(5).with_jitter()
     }
 
     /// Returns the retry policy for a locked Hetzner resource. An action usually holds its lock for seconds, and rarely

@@ -3,7 +3,7 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use backon::{ExponentialBackoff, Retryable as _};
+use backon::Retryable as _;
 use forest_core::error::root_cause_message;
 use forest_core::http::{self, BodyReadError, ProxyPolicy, TrustRoots};
 use reqwest::{Client, Method};
@@ -71,16 +71,7 @@ impl HetznerHttpTransport {
         &self,
         api_request: &HetznerApiRequest<'_>,
     ) -> Result<Value, HetznerApiError> {
-        let with_backoff = || {
-            (|| self.send_once(api_request))
-                .retry(HetznerRetryPolicy(self.timing))
-                .when(HetznerApiError::is_transient)
-                .into_future()
-        };
-        with_backoff
-            .retry(self.timing.locked_retry_policy())
-            .when(|err| err.has_code(&HetznerErrorCode::Locked))
-            .await
+        self.send(api_request, HetznerApiError::is_transient).await
     }
 
     /// Sends a request that is not safe to repeat. It is retried only if it certainly had no effect.
@@ -88,13 +79,17 @@ impl HetznerHttpTransport {
         &self,
         api_request: &HetznerApiRequest<'_>,
     ) -> Result<Value, HetznerApiError> {
-        let is_retryable = HetznerApiError::is_transient_without_effect;
-        let with_backoff = || {
-            (|| self.send_once(api_request))
-                .retry(HetznerRetryPolicy(self.timing))
-                .when(is_retryable)
-                .into_future()
-        };
+        self.send(api_request, HetznerApiError::is_transient_without_effect).await
+    }
+
+    /// Sends a request, and repeats it after an error that `is_retryable` accepts, or while its resource is locked.
+    async fn send(
+        &self,
+        api_request: &HetznerApiRequest<'_>,
+        is_retryable: fn(&HetznerApiError) -> bool,
+    ) -> Result<Value, HetznerApiError> {
+        let with_backoff =
+            || (|| self.send_once(api_request)).retry(self.timing.backoff()).when(is_retryable);
         with_backoff
             .retry(self.timing.locked_retry_policy())
             .when(|err| err.has_code(&HetznerErrorCode::Locked))
@@ -149,18 +144,6 @@ impl HetznerHttpTransport {
             api_request.method.as_str(),
             format!("{}{}", self.credentials.endpoint, api_request.path),
         )
-    }
-}
-
-/// Builder that gives each series of retries a fresh backoff.
-#[derive(Debug, Clone, Copy)]
-struct HetznerRetryPolicy(HetznerApiTiming);
-
-impl backon::BackoffBuilder for HetznerRetryPolicy {
-    type Backoff = ExponentialBackoff;
-
-    fn build(self) -> Self::Backoff {
-        self.0.backoff()
     }
 }
 

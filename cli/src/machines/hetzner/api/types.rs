@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
 
 use forest_core::secret::Secret;
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use super::error::HetznerErrorDetails;
 
@@ -13,7 +13,7 @@ use super::error::HetznerErrorDetails;
 pub type ResourceLabels = BTreeMap<String, String>;
 
 /// Deserializes null as the default value, like a missing field.
-fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
+pub(super) fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
     deserializer: D,
 ) -> Result<T, D::Error> {
     Option::<T>::deserialize(deserializer).map(Option::unwrap_or_default)
@@ -35,14 +35,14 @@ pub struct CloudServer {
     #[serde(default, deserialize_with = "or_default")]
     pub labels: ResourceLabels,
     #[serde(default, deserialize_with = "or_default")]
-    pub protection: ServerProtection,
+    pub protection: ResourceProtection,
 }
 
-/// The operations that the API refuses for a server.
+/// The protection settings of a server or a Storage Box.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
-pub struct ServerProtection {
-    /// Whether the server can be neither deleted nor rebuilt.
+pub struct ResourceProtection {
+    /// Whether the resource cannot be deleted. A protected server cannot be rebuilt either.
     pub delete: bool,
 }
 
@@ -325,7 +325,7 @@ pub struct CreateServerRequest {
     /// IDs of the SSH keys that may log in to the new server.
     pub ssh_keys: Vec<u64>,
     /// User data for cloud-init.
-    #[serde(serialize_with = "serialize_secret")]
+    #[serde(serialize_with = "forest_core::secret::exposed::serialize")]
     pub user_data: Secret,
     pub labels: ResourceLabels,
     /// Firewalls to apply to the server.
@@ -336,10 +336,6 @@ pub struct CreateServerRequest {
     pub public_net: NewServerIpFamilies,
     /// Whether to power the server on as soon as it is created.
     pub start_after_create: bool,
-}
-
-fn serialize_secret<S: Serializer>(secret: &Secret, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.serialize_str(secret.expose())
 }
 
 /// Reference to a firewall by its ID.

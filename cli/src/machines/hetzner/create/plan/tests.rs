@@ -7,7 +7,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::machines::hetzner::api::types::{
-    CloudFirewallTarget, HetznerPlacementGroup, NamedHetznerResource, ResourceLabels, ServerProtection,
+    CloudFirewallTarget, HetznerPlacementGroup, NamedHetznerResource, ResourceLabels, ResourceProtection,
     ServerPublicAddresses,
 };
 use crate::machines::hetzner::destroy::plan::{self, CloudTeardownStep};
@@ -45,7 +45,7 @@ fn api_error(code: HetznerErrorCode) -> HetznerApiError {
 
 fn server(id: u64, name: &str, labels: ResourceLabels) -> CloudServer {
     CloudServer {
-        protection: ServerProtection::default(),
+        protection: ResourceProtection::default(),
         id,
         name: name.to_owned(),
         status: CloudServerStatus::Running,

@@ -54,21 +54,19 @@ impl From<InvalidMachineSpec> for CliError {
 
 impl From<UnsupportedNatsVersion> for CliError {
     fn from(error: UnsupportedNatsVersion) -> Self {
-        let reason = Reason::EngineUnsupported;
-        Self::new(reason, format!("{error}; {}", reason.remedy()))
+        Self::with_remedy(Reason::EngineUnsupported, error)
     }
 }
 
 impl From<WrongEngineKindError> for CliError {
     fn from(error: WrongEngineKindError) -> Self {
-        let reason = Reason::BinaryKind;
-        Self::new(reason, format!("{error}; {}", reason.remedy()))
+        Self::with_remedy(Reason::BinaryKind, error)
     }
 }
 
 impl From<BackupError> for CliError {
     fn from(error: BackupError) -> Self {
-        Self::new(error.reason, format!("{}; {}", sanitize::line(&error.message), error.reason.remedy()))
+        Self::with_remedy(error.reason, sanitize::line(&error.message))
     }
 }
 
@@ -89,6 +87,11 @@ impl CliError {
 
     pub fn new(reason: Reason, message: impl Into<String>) -> Self {
         Self { reason, message: message.into() }
+    }
+
+    /// Creates an error whose message ends with the usual remedy for `reason`.
+    pub fn with_remedy(reason: Reason, problem: impl std::fmt::Display) -> Self {
+        Self::new(reason, format!("{problem}; {}", reason.remedy()))
     }
 
     /// Creates the error for an invalid command line.

@@ -21,11 +21,8 @@ pub(crate) async fn download_verified(
 ) -> Result<Vec<u8>, CliError> {
     let display_url = redact_url(&source.url);
     let download_error = |cause: &str| {
-        let message = format!(
-            "failed to download {name} from {display_url}: {cause}; {}",
-            Reason::DownloadFailed.remedy()
-        );
-        CliError::new(Reason::DownloadFailed, message)
+        let message = format!("failed to download {name} from {display_url}: {cause}");
+        CliError::with_remedy(Reason::DownloadFailed, message)
     };
     let bytes = match source.url.scheme() {
         "file" => {

@@ -370,12 +370,10 @@ fn validate_binary(
         .map_err(|err| CliError::new(Reason::BinaryArchitecture, format!("{name}: {origin}: {err}")))?;
     if requirements.architecture != platform.architecture {
         let message = format!(
-            "{name}: {origin} is built for {}, but the nodes are {} machines; {}",
-            requirements.architecture,
-            platform.architecture,
-            Reason::BinaryArchitecture.remedy()
+            "{name}: {origin} is built for {}, but the nodes are {} machines",
+            requirements.architecture, platform.architecture
         );
-        return Err(CliError::new(Reason::BinaryArchitecture, message));
+        return Err(CliError::with_remedy(Reason::BinaryArchitecture, message));
     }
     match role {
         NodeBinaryKind::Agent => {}
@@ -384,12 +382,9 @@ fn validate_binary(
     }
     match (requirements.glibc, elf::image_glibc_version(&platform.image)) {
         (Some(required), Some(available)) if required > available => {
-            let message = format!(
-                "{name}: {origin} needs glibc {required}, but {} has {available}; {}",
-                platform.image,
-                Reason::BinaryGlibc.remedy()
-            );
-            Err(CliError::new(Reason::BinaryGlibc, message))
+            let message =
+                format!("{name}: {origin} needs glibc {required}, but {} has {available}", platform.image);
+            Err(CliError::with_remedy(Reason::BinaryGlibc, message))
         }
         _ => Ok(()),
     }

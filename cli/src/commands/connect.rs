@@ -229,9 +229,8 @@ async fn run_tunnel(
     ui: &Ui,
 ) -> Result<(), CliError> {
     let tunnel_error = |cause: &str| {
-        let message =
-            format!("SSH tunnel to {} failed: {cause}; {}", target.node, Reason::SshFailed.remedy());
-        CliError::new(Reason::SshFailed, message)
+        let message = format!("SSH tunnel to {} failed: {cause}", target.node);
+        CliError::with_remedy(Reason::SshFailed, message)
     };
     command.stdout(Stdio::null()).stderr(Stdio::piped());
     let mut child = command.spawn().map_err(|err| tunnel_error(&err.to_string()))?;

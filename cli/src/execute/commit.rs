@@ -69,11 +69,9 @@ impl CommitFailure {
 
 impl From<CommitFailure> for CliError {
     fn from(CommitFailure { causes, .. }: CommitFailure) -> Self {
-        let message = format!(
-            "no majority of the members has stored the change ({causes}); it may still take effect; {}",
-            Reason::ChangeUncommitted.remedy()
-        );
-        Self::new(Reason::ChangeUncommitted, message)
+        let message =
+            format!("no majority of the members has stored the change ({causes}); it may still take effect");
+        Self::with_remedy(Reason::ChangeUncommitted, message)
     }
 }
 

@@ -102,10 +102,8 @@ impl Executor<'_> {
         let Some(baseline) = self.baseline.take() else { return Ok(()) };
         let report =
             baseline.with_plan(self.announced.clone()).compare(async || self.read_streams().await).await;
-        let reason = Reason::DataRegression;
         let regressions = self.results.data_safety.insert(report).describe_regressions();
-        regressions
-            .map_or(Ok(()), |message| Err(CliError::new(reason, format!("{message}; {}", reason.remedy()))))
+        regressions.map_or(Ok(()), |message| Err(CliError::with_remedy(Reason::DataRegression, message)))
     }
 
     /// Reads the stream inventory through any node.

@@ -127,9 +127,8 @@ impl Executor<'_> {
         next.share = Some(location.clone());
         let signed = self.share().sign_unpublished(&next)?;
         let unfinished = |cause: CliError| {
-            let message =
-                format!("the move of the share is unfinished: {cause}; {}", Reason::ShareMoving.remedy());
-            CliError::new(Reason::ShareMoving, message)
+            let message = format!("the move of the share is unfinished: {cause}");
+            CliError::with_remedy(Reason::ShareMoving, message)
         };
         if let Some(host) = &location.host {
             let request = MoveShare { document: signed.file().clone(), copies: copies.clone() };

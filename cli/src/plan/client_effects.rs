@@ -42,8 +42,7 @@ impl ClientEffects {
     /// Fails with `last_client_address` if the plan needs a consent that the operator has not given.
     pub(crate) fn approve(&self, is_accepted: bool) -> Result<(), CliError> {
         let Some(problem) = self.describe_stranded().filter(|_| !is_accepted) else { return Ok(()) };
-        let reason = Reason::LastClientAddress;
-        Err(CliError::new(reason, format!("{problem}; nothing was changed; {}", reason.remedy())))
+        Err(CliError::with_remedy(Reason::LastClientAddress, format!("{problem}; nothing was changed")))
     }
 
     fn describe_stranded(&self) -> Option<String> {

@@ -147,12 +147,9 @@ fn refuse(conflicts: &[String]) -> Result<(), CliError> {
         return Ok(());
     }
     let lines: Vec<_> = conflicts.iter().map(|conflict| format!("  {}", sanitize::line(conflict))).collect();
-    let message = format!(
-        "the new limits would stop streams or consumers:\n{}\nnothing was changed; {}",
-        lines.join("\n"),
-        Reason::LimitTooLow.remedy()
-    );
-    Err(CliError::new(Reason::LimitTooLow, message))
+    let message =
+        format!("the new limits would stop streams or consumers:\n{}\nnothing was changed", lines.join("\n"));
+    Err(CliError::with_remedy(Reason::LimitTooLow, message))
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -348,16 +348,12 @@ fn run_update<D: SharedDocument>(
 
 /// Converts an error of the registry's storage backend, which already names its path or URL, to a command error.
 pub fn backend_error(err: &RegistryBackendError) -> CliError {
-    let reason = err.reason();
     let message = format_error_chain(err);
+    let reason = err.reason();
     match reason {
-        Reason::RegistryServerUnsupported | Reason::ShareFormat => {
-            CliError::new(reason, format!("{message}; {}", reason.remedy()))
-        }
+        Reason::RegistryServerUnsupported | Reason::ShareFormat => CliError::with_remedy(reason, message),
         // The file that happened to be needed says nothing about the cause.
-        Reason::ShareHostUnreachable | Reason::ShareMoving => {
-            CliError::new(reason, format!("{}; {}", err.source, reason.remedy()))
-        }
+        Reason::ShareHostUnreachable | Reason::ShareMoving => CliError::with_remedy(reason, &err.source),
         _ => CliError::new(reason, message),
     }
 }

@@ -63,8 +63,8 @@ pub(crate) async fn stream_journals(
     if failures.is_empty() {
         return Ok(());
     }
-    let message = format!("{}; {}", failures.join("; "), Reason::SshFailed.remedy());
-    Err(CliError::new(Reason::SshFailed, message))
+    let message = failures.join("; ");
+    Err(CliError::with_remedy(Reason::SshFailed, message))
 }
 
 /// Returns the `journalctl` command line. The agent's journal also contains the output of its child processes.

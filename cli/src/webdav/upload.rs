@@ -172,10 +172,7 @@ impl WebDavArtifactStore {
         }
         let cause = if err.source().is_none() { "no response".to_owned() } else { root_cause.to_string() };
         let cause = if err.is_timeout() { "timed out".to_owned() } else { cause };
-        CliError::new(
-            Reason::UploadFailed,
-            format!("request to {} failed: {cause}; {}", self.url(path), Reason::UploadFailed.remedy()),
-        )
+        CliError::with_remedy(Reason::UploadFailed, format!("request to {} failed: {cause}", self.url(path)))
     }
 
     fn status_error(&self, method: &str, path: &str, status: StatusCode) -> CliError {
@@ -185,7 +182,7 @@ impl WebDavArtifactStore {
             _ => Reason::UploadFailed,
         };
         let url = self.url(path);
-        CliError::new(reason, format!("{method} {url} failed with HTTP {status}; {}", reason.remedy()))
+        CliError::with_remedy(reason, format!("{method} {url} failed with HTTP {status}"))
     }
 }
 

@@ -101,11 +101,8 @@ async fn check_network(checks: &mut SetupCheckCollector<'_>) {
             );
         }
         (false, false) => {
-            let message = format!(
-                "this machine has no IPv6 connectivity, and the nodes are IPv6-only; {}",
-                Reason::NoIpv6.remedy()
-            );
-            checks.record("network", "ipv6", Err(CliError::new(Reason::NoIpv6, message)));
+            let message = "this machine has no IPv6 connectivity, and the nodes are IPv6-only";
+            checks.record("network", "ipv6", Err(CliError::with_remedy(Reason::NoIpv6, message)));
         }
     }
     // This check needs no share, and no configuration if the token is in the environment.
@@ -129,8 +126,8 @@ async fn check_ssh(checks: &mut SetupCheckCollector<'_>) {
         .unwrap_or_default();
     let key = ssh_key::find_public_key(&machine, checks.env).and_then(|key| {
         let missing = || {
-            let message = format!("no SSH public key found; {}", Reason::SshNoKey.remedy());
-            CliError::new(Reason::SshNoKey, message)
+            let message = "no SSH public key found";
+            CliError::with_remedy(Reason::SshNoKey, message)
         };
         key.ok_or_else(missing)
     });
@@ -228,13 +225,8 @@ fn describe_machine_config(machine: &CloudMachineConfig) -> String {
 /// Runs Hetzner API requests under the short timeout of `morpheus config check`.
 async fn with_check_timeout<T>(future: impl Future<Output = Result<T, CliError>>) -> Result<T, CliError> {
     tokio::time::timeout(API_CHECK_TIMEOUT, future).await.unwrap_or_else(|_| {
-        let reason = Reason::HetznerUnreachable;
-        let message = format!(
-            "Hetzner Cloud: no response within {} s; {}",
-            API_CHECK_TIMEOUT.as_secs(),
-            reason.remedy()
-        );
-        Err(CliError::new(reason, message))
+        let message = format!("Hetzner Cloud: no response within {} s", API_CHECK_TIMEOUT.as_secs());
+        Err(CliError::with_remedy(Reason::HetznerUnreachable, message))
     })
 }
 

@@ -393,6 +393,6 @@ fn removed_concurrently_error(
         }
         _ => format!("another command tore down forest {forest}"),
     };
-    let message = format!("{event} while servers were being created; {}", reason.remedy());
-    CliError::new(reason, message)
+    let message = format!("{event} while servers were being created");
+    CliError::with_remedy(reason, message)
 }

@@ -137,10 +137,6 @@ pub async fn delete_unused_ssh_keys(api: &HetznerClient) -> Result<(), HetznerAp
 
 pub(super) fn timeout_error(forest_labels: &ForestCloudLabels, timeout: Duration) -> CliError {
     let seconds = pluralize(usize::try_from(timeout.as_secs()).unwrap_or(usize::MAX), "second");
-    let message = format!(
-        "Hetzner operations for forest {} timed out after {seconds}; {}",
-        forest_labels.forest,
-        Reason::HetznerSlow.remedy()
-    );
-    CliError::new(Reason::HetznerSlow, message)
+    let message = format!("Hetzner operations for forest {} timed out after {seconds}", forest_labels.forest);
+    CliError::with_remedy(Reason::HetznerSlow, message)
 }

@@ -124,10 +124,9 @@ impl DesiredRecords {
                 cause = err.to_string();
             }
         }
-        let reason = Reason::DnsRecords;
-        Err(CliError::new(
-            reason,
-            format!("failed to update the DNS zone {}: {cause}; {}", zone.name, reason.remedy()),
+        Err(CliError::with_remedy(
+            Reason::DnsRecords,
+            format!("failed to update the DNS zone {}: {cause}", zone.name),
         ))
     }
 }

@@ -131,11 +131,10 @@ impl HetznerProvider {
             api.wait_for_success(actions, UPDATE_TIMEOUT).await?;
         }
         let message = format!(
-            "Hetzner Cloud: another command keeps changing the firewall {}; {}",
-            forest_labels.firewall_name(),
-            Reason::HetznerLocked.remedy()
+            "Hetzner Cloud: another command keeps changing the firewall {}",
+            forest_labels.firewall_name()
         );
-        Err(CliError::new(Reason::HetznerLocked, message))
+        Err(CliError::with_remedy(Reason::HetznerLocked, message))
     }
 }
 

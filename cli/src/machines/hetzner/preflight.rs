@@ -90,16 +90,12 @@ impl HetznerProvider {
         let forest_labels = registry.forest(&record.id).map(|_| record.forest_labels());
         let mut offers = self.find_offers(&catalogue, forest_labels.as_ref(), &args.hetzner).await?;
         if !has_ipv6() && !self.machine.ipv4 {
-            let message = format!(
-                "this machine has no IPv6 connectivity, and the nodes are IPv6-only; {}",
-                Reason::NoIpv6.remedy()
-            );
-            return Err(CliError::new(Reason::NoIpv6, message));
+            let message = "this machine has no IPv6 connectivity, and the nodes are IPv6-only";
+            return Err(CliError::with_remedy(Reason::NoIpv6, message));
         }
         let Some(key) = ssh_key::find_public_key(&self.machine, &self.env)? else {
-            let message =
-                format!("no SSH public key found for the new servers; {}", Reason::SshNoKey.remedy());
-            return Err(CliError::new(Reason::SshNoKey, message));
+            let message = "no SSH public key found for the new servers";
+            return Err(CliError::with_remedy(Reason::SshNoKey, message));
         };
         let key = self.avoid_key_name_collision(key).await?;
         if let Some(binaries) = &record.binaries {
@@ -226,13 +222,9 @@ impl HetznerProvider {
             .iter()
             .find(|server| nodes.iter().any(|node| node.as_str() == server.name) && !is_owned(server));
         conflict.map_or(Ok(()), |server| {
-            let reason = Reason::HetznerNameTaken;
-            let message = format!(
-                "Hetzner Cloud: the project already has an unrelated server named {}; {}",
-                server.name,
-                reason.remedy()
-            );
-            Err(CliError::new(reason, message))
+            let message =
+                format!("Hetzner Cloud: the project already has an unrelated server named {}", server.name);
+            Err(CliError::with_remedy(Reason::HetznerNameTaken, message))
         })
     }
 }

@@ -95,9 +95,8 @@ pub fn require_unlocked(storage_box: &StorageBox) -> Result<(), CliError> {
     if storage_box.status != "locked" {
         return Ok(());
     }
-    let reason = Reason::StorageboxLocked;
     let name = sanitize::line(&storage_box.name);
-    Err(CliError::new(reason, format!("Hetzner has locked the Storage Box {name}; {}", reason.remedy())))
+    Err(CliError::with_remedy(Reason::StorageboxLocked, format!("Hetzner has locked the Storage Box {name}")))
 }
 
 fn order_cheapest(
@@ -243,9 +242,8 @@ pub fn require_access(disabled: &[&str]) -> Result<(), CliError> {
     if disabled.is_empty() {
         return Ok(());
     }
-    let reason = Reason::StorageboxAccessDisabled;
-    let message = format!("disabled on the Storage Box: {}; {}", disabled.join(", "), reason.remedy());
-    Err(CliError::new(reason, message))
+    let message = format!("disabled on the Storage Box: {}", disabled.join(", "));
+    Err(CliError::with_remedy(Reason::StorageboxAccessDisabled, message))
 }
 
 async fn wait_for_success(api: &StorageBoxClient, action: HetznerAction) -> Result<(), CliError> {

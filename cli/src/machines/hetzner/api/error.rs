@@ -229,11 +229,7 @@ impl HetznerApiError {
 
 impl From<HetznerApiError> for CliError {
     fn from(err: HetznerApiError) -> Self {
-        let reason = err.reason();
-        Self::new(
-            reason,
-            format!("Hetzner Cloud: {}; {}", crate::sanitize::line(&err.to_string()), reason.remedy()),
-        )
+        Self::with_remedy(err.reason(), format!("Hetzner Cloud: {}", crate::sanitize::line(&err.to_string())))
     }
 }
 

@@ -123,7 +123,7 @@ impl From<ServerCreationBlocker> for CliError {
             }
             ServerCreationBlocker::SoldOut => Reason::HetznerUnavailable,
         };
-        Self::new(reason, format!("Hetzner Cloud: {blocked}; {}", reason.remedy()))
+        Self::with_remedy(reason, format!("Hetzner Cloud: {blocked}"))
     }
 }
 

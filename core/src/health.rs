@@ -43,7 +43,10 @@ pub use step::{AgentStep, ReconcileStepName};
 pub const CONTENT_TYPE: &str = "application/health+json";
 
 /// A node's NimsForest role. NimsForest runs on one node of a forest at a time.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema, strum::IntoStaticStr,
+)]
+#[strum(serialize_all = "snake_case")]
 #[serde(rename_all = "lowercase")]
 pub enum NimsforestRole {
     /// NimsForest is running or starting on this node.
@@ -60,11 +63,7 @@ impl NimsforestRole {
     /// Returns the NimsForest role's name used in JSON.
     #[must_use]
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Active => "active",
-            Self::Standby => "standby",
-            Self::None => "none",
-        }
+        self.into()
     }
 }
 

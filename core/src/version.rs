@@ -33,7 +33,8 @@ pub struct UnsupportedNatsVersion {
 }
 
 /// A `major.minor.patch` version. Parsing ignores any pre-release or build suffix.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, displaydoc::Display)]
+#[displaydoc("{major}.{minor}.{patch}")]
 pub struct NatsVersion {
     major: u32,
     minor: u32,
@@ -62,12 +63,6 @@ impl FromStr for NatsVersion {
 }
 
 serde_as_text! { NatsVersion }
-
-impl fmt::Display for NatsVersion {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}.{}", self.major, self.minor, self.patch)
-    }
-}
 
 /// The compatibility of a nats-server with a JetStream store that another version wrote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -212,7 +212,7 @@ fn step_fault(inputs: &HealthCheckInputs<'_>, step: ReconcileStepName) -> Option
 
 /// Returns whether `fault` belongs to a pending reconcile step, which the agent is about to fix.
 fn is_pending_fault(inputs: &HealthCheckInputs<'_>, fault: &Fault) -> bool {
-    let mut records = ReconcileStepName::ALL.into_iter().filter_map(|step| inputs.machine.record(step));
+    let mut records = ReconcileStepName::ALL.iter().filter_map(|&step| inputs.machine.record(step));
     records.any(|record| matches!(&record.state, ReconcileStepState::Pending(pending) if pending == fault))
 }
 

@@ -348,7 +348,7 @@ mod tests {
     }
 
     fn machine() -> ReconcileStateMachine {
-        ReconcileStateMachine::new(&ReconcileStepName::ALL, Duration::from_secs(5))
+        ReconcileStateMachine::new(ReconcileStepName::ALL, Duration::from_secs(5))
     }
 
     /// Runs a pass in which `check` supplies the check results. Returns the reconcile steps to apply.

@@ -49,14 +49,9 @@ impl fmt::Display for CpuArchitecture {
 }
 
 /// A version of the GNU C library.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, displaydoc::Display)]
+#[displaydoc("{0}.{1}")]
 pub(crate) struct GlibcVersion(pub u32, pub u32);
-
-impl fmt::Display for GlibcVersion {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}", self.0, self.1)
-    }
-}
 
 /// Platform requirements of an executable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,7 +1,5 @@
 //! The results of a command for single nodes, as its JSON output reports them.
 
-use std::fmt;
-
 use forest_core::id::NodeId;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -14,7 +12,8 @@ pub struct PerNodeCommandResult {
 }
 
 /// The result of a command for one node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema, strum::Display)]
+#[strum(serialize_all = "snake_case")]
 #[serde(rename_all = "lowercase")]
 pub enum NodeResultStatus {
     /// The operation succeeded.
@@ -33,10 +32,4 @@ pub enum NodeResultStatus {
     Removed,
     /// The operation failed.
     Failed,
-}
-
-impl fmt::Display for NodeResultStatus {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.serialize(f)
-    }
 }

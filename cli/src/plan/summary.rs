@@ -10,7 +10,8 @@ use crate::ui::table::render_table;
 use crate::ui::{pluralize, warnings};
 
 /// The kind of a planned change.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum ChangeAction {
     /// The forest is created, or its creation is finished.
@@ -51,24 +52,7 @@ pub(crate) enum ChangeAction {
 
 impl ChangeAction {
     fn as_str(self) -> &'static str {
-        match self {
-            Self::Plant => "plant",
-            Self::Add => "add",
-            Self::Change => "change",
-            Self::Remove => "remove",
-            Self::Replace => "replace",
-            Self::Reload => "reload",
-            Self::Restart => "restart",
-            Self::Start => "start",
-            Self::Stop => "stop",
-            Self::Promote => "promote",
-            Self::Move => "move",
-            Self::Rebuild => "rebuild",
-            Self::Rotate => "rotate",
-            Self::Restore => "restore",
-            Self::Resume => "resume",
-            Self::Cancel => "cancel",
-        }
+        self.into()
     }
 }
 

@@ -2,14 +2,14 @@
 //! This module does no I/O.
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::net::Ipv4Addr;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
 /// A loopback network `127.x.y`. Networks under `127.0` are left to other software.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, displaydoc::Display)]
+#[displaydoc("127.{0}.{1}")]
 #[serde(try_from = "String", into = "String")]
 pub struct LoopbackNetwork(u8, u8);
 
@@ -45,12 +45,6 @@ impl LoopbackNetwork {
                 Some(Self(high.checked_add(1)?, low))
             })
             .find(|network| !taken.contains(network))
-    }
-}
-
-impl fmt::Display for LoopbackNetwork {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "127.{}.{}", self.0, self.1)
     }
 }
 

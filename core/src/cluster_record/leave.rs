@@ -14,7 +14,8 @@ use crate::registry::CorruptDocumentError;
 use crate::time::rfc3339;
 
 /// The stage of a leaving node. Stages only advance, but a leave can be cancelled during [`NodeLeaveStage::Moving`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::Display, strum::EnumString)]
+#[strum(serialize_all = "snake_case")]
 pub enum NodeLeaveStage {
     /// The leaving node still serves while its data is evacuated.
     Moving,
@@ -23,18 +24,6 @@ pub enum NodeLeaveStage {
     /// The leaving node's engine has stopped or the node is dead. Another node peer-removes it and removes it from the
     /// registry.
     Stopped,
-}
-
-impl NodeLeaveStage {
-    const ALL: [Self; 3] = [Self::Moving, Self::Stopping, Self::Stopped];
-
-    fn as_str(self) -> &'static str {
-        match self {
-            Self::Moving => "moving",
-            Self::Stopping => "stopping",
-            Self::Stopped => "stopped",
-        }
-    }
 }
 
 /// The cluster record's entry for a node that is leaving the forest permanently.
@@ -54,12 +43,11 @@ pub struct LeavingNode {
 impl LeavingNode {
     pub(super) fn to_json(&self) -> Value {
         let Self { node, since, stage, witness } = self;
-        json!({"node": node, "since": since, "stage": stage.as_str(), "witness": witness_to_json(witness.as_ref())})
+        json!({"node": node, "since": since, "stage": stage.to_string(), "witness": witness_to_json(witness.as_ref())})
     }
 
     pub(super) fn from_json(value: &Value) -> Result<Self, CorruptDocumentError> {
-        let stage = value.get("stage").and_then(Value::as_str);
-        let stage = NodeLeaveStage::ALL.into_iter().find(|candidate| Some(candidate.as_str()) == stage);
+        let stage = value.get("stage").and_then(|stage| stage.as_str()?.parse().ok());
         Ok(Self {
             node: parse_url_safe(value.get("node"), "leaving.node")?,
             since: value.get("since").and_then(Value::as_str).unwrap_or_default().to_owned(),

@@ -29,7 +29,10 @@ impl fmt::Display for AgentStep {
 }
 
 /// The reconcile steps of `forest-agent run`, in execution order. Each is described by the state that it brings about.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, strum::IntoStaticStr, strum::VariantArray,
+)]
+#[strum(serialize_all = "snake_case")]
 #[serde(rename_all = "snake_case")]
 pub enum ReconcileStepName {
     /// The node's address is known.
@@ -64,42 +67,12 @@ pub enum ReconcileStepName {
 
 impl ReconcileStepName {
     /// All reconcile steps, in execution order.
-    pub const ALL: [Self; 14] = [
-        Self::Address,
-        Self::Share,
-        Self::NodeInfo,
-        Self::DataDir,
-        Self::Binaries,
-        Self::Document,
-        Self::Secrets,
-        Self::Registry,
-        Self::Firewall,
-        Self::Certificates,
-        Self::Leave,
-        Self::Witness,
-        Self::Engine,
-        Self::Ingress,
-    ];
+    pub const ALL: &[Self] = <Self as strum::VariantArray>::VARIANTS;
 
     /// Returns the reconcile step's name, as used in `/health`, `/events` and `check`.
     #[must_use]
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Address => "address",
-            Self::Share => "share",
-            Self::NodeInfo => "node_info",
-            Self::DataDir => "data_dir",
-            Self::Binaries => "binaries",
-            Self::Document => "document",
-            Self::Secrets => "secrets",
-            Self::Registry => "registry",
-            Self::Firewall => "firewall",
-            Self::Certificates => "certificates",
-            Self::Leave => "leave",
-            Self::Witness => "witness",
-            Self::Engine => "engine",
-            Self::Ingress => "ingress",
-        }
+        self.into()
     }
 }
 
@@ -109,9 +82,9 @@ mod tests {
 
     #[test]
     fn agent_step_is_a_plain_name_in_json_and_text_even_if_it_is_unknown() {
-        let steps = ReconcileStepName::ALL.map(|step| (step.as_str(), AgentStep::Reconciling(step)));
+        let steps = ReconcileStepName::ALL.iter().map(|&step| (step.as_str(), AgentStep::Reconciling(step)));
         let others = [("ready", AgentStep::Ready), ("moon", AgentStep::Unknown("moon".to_owned()))];
-        for (name, step) in steps.into_iter().chain(others) {
+        for (name, step) in steps.chain(others) {
             assert_eq!(serde_json::from_value::<AgentStep>(name.into()).unwrap(), step);
             assert_eq!(serde_json::to_value(&step).unwrap(), name);
             assert_eq!(step.to_string(), name);

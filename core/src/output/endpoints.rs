@@ -159,7 +159,8 @@ impl fmt::Display for EventSubject {
 }
 
 /// The severity of an event.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, strum::Display)]
+#[strum(serialize_all = "snake_case")]
 #[serde(rename_all = "lowercase")]
 pub enum EventStatus {
     /// The subject has become healthy.
@@ -180,12 +181,6 @@ impl From<HealthStatus> for EventStatus {
             HealthStatus::Warn => Self::Warn,
             HealthStatus::Fail => Self::Fail,
         }
-    }
-}
-
-impl fmt::Display for EventStatus {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.serialize(f)
     }
 }
 

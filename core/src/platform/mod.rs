@@ -9,7 +9,6 @@ pub mod fs;
 mod pidfd;
 pub mod proc;
 
-use std::fmt;
 use std::sync::OnceLock;
 use std::time::Duration;
 
@@ -23,11 +22,12 @@ const LINUX_OPEN_FILE_LIMIT: u64 = 1024;
 static SIMULATED_SYSTEM: OnceLock<OperatingSystem> = OnceLock::new();
 
 /// An operating system on which morpheus runs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display)]
 pub enum OperatingSystem {
     /// Any Linux distribution. Only this system runs forest-agent and the other binaries of a node.
     Linux,
     /// macOS.
+    #[strum(serialize = "macOS")]
     MacOs,
     /// Android, in the Termux app. It has a Linux kernel, but hides most of `/proc` from an app, and kills an app that
     /// makes a system call outside its seccomp filter.
@@ -61,16 +61,6 @@ impl OperatingSystem {
             // An Android app cannot write to /tmp.
             Self::Android => "/data/data/com.termux/files/usr/tmp",
         }
-    }
-}
-
-impl fmt::Display for OperatingSystem {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(match self {
-            Self::Linux => "Linux",
-            Self::MacOs => "macOS",
-            Self::Android => "Android",
-        })
     }
 }
 

@@ -6,7 +6,6 @@
 //! before they are moved into place.
 
 use std::error::Error;
-use std::fmt;
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -191,41 +190,31 @@ pub trait RegistryBackend: DirectoryStorage {
 }
 
 /// A registry storage operation, as named in errors.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display)]
+#[strum(serialize_all = "snake_case")]
 #[expect(missing_docs, reason = "each variant names the backend method")]
 pub enum RegistryBackendOp {
+    #[strum(serialize = "safely update")]
     VerifyExclusion,
     Open,
     Read,
+    #[strum(serialize = "write")]
     WriteNew,
+    #[strum(serialize = "create directory")]
     Mkdir,
+    #[strum(serialize = "move")]
     MoveNew,
+    #[strum(serialize = "remove directory")]
     Rmdir,
     Remove,
     List,
+    #[strum(serialize = "stat")]
     Modified,
+    #[strum(serialize = "write")]
     Stage,
+    #[strum(serialize = "replace")]
     Publish,
     Sync,
-}
-
-impl fmt::Display for RegistryBackendOp {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::VerifyExclusion => "safely update",
-            Self::Open => "open",
-            Self::Read => "read",
-            Self::WriteNew | Self::Stage => "write",
-            Self::Mkdir => "create directory",
-            Self::MoveNew => "move",
-            Self::Rmdir => "remove directory",
-            Self::Remove => "remove",
-            Self::List => "list",
-            Self::Modified => "stat",
-            Self::Publish => "replace",
-            Self::Sync => "sync",
-        })
-    }
 }
 
 /// The category of a failed registry storage operation.

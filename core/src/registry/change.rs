@@ -10,7 +10,8 @@ use crate::id::{ForestId, NodeId};
 use crate::time::rfc3339;
 
 /// The effect of a registration on the registry.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 #[serde(rename_all = "lowercase")]
 pub enum RegistryEntryAction {
     /// The node's entry is added to the registry.
@@ -27,12 +28,7 @@ impl RegistryEntryAction {
     /// Returns the registration action's name for messages.
     #[must_use]
     pub fn as_str(&self) -> &'static str {
-        match self {
-            Self::Add => "add",
-            Self::Update => "update",
-            Self::Replace => "replace",
-            Self::None => "none",
-        }
+        self.into()
     }
 }
 

@@ -2,7 +2,6 @@
 //! detect that the holder has exited. The only files read are in /proc. On a system without it, every holder counts
 //! as alive until its lease expires.
 
-use std::fmt;
 use std::fs;
 use std::sync::LazyLock;
 
@@ -17,7 +16,8 @@ static PROCESS_IMAGE_ID: LazyLock<String> = LazyLock::new(|| format!("{:016x}", 
 
 /// Identifies one process in one boot of one machine. A value that could not be determined is empty or 0, and is
 /// treated as unknown.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, displaydoc::Display)]
+#[displaydoc("{label} on {host} (pid {pid})")]
 #[serde(default)]
 pub struct ProcessIdentity {
     /// The name that the process gives itself, such as `forest-agent grove-node-1`.
@@ -77,12 +77,6 @@ impl ProcessIdentity {
         // The owner may be this same process before an exec.
         let is_same_process = (self.pid, self.pid_start) == (current.pid, current.pid_start);
         is_same_process && !self.image.is_empty() && self.image != current.image
-    }
-}
-
-impl fmt::Display for ProcessIdentity {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} on {} (pid {})", self.label, self.host, self.pid)
     }
 }
 

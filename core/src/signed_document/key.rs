@@ -1,6 +1,5 @@
 //! Operator keys. They are nkeys of the operator type, so `nk -gen operator` also creates one.
 
-use std::fmt;
 use std::str::FromStr;
 
 use nkeys::{KeyPair, KeyPairType};
@@ -22,7 +21,8 @@ pub enum InvalidOperatorKey {
 }
 
 /// The public key of an operator, with which nodes verify signed documents.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, displaydoc::Display)]
+#[displaydoc("{0}")]
 #[serde(try_from = "String")]
 pub struct OperatorPublicKey(String);
 
@@ -50,12 +50,6 @@ impl TryFrom<String> for OperatorPublicKey {
 
     fn try_from(text: String) -> Result<Self, InvalidOperatorKey> {
         text.parse()
-    }
-}
-
-impl fmt::Display for OperatorPublicKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
     }
 }
 

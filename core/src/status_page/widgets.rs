@@ -13,7 +13,8 @@ pub const MISSING_VALUE: &str = "–";
 const RECENT_AGE_SECONDS: u64 = 5;
 
 /// The colour and the icon of a state. Each icon has its own shape, so that no state is conveyed by colour alone.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum StatusTone {
     /// Neither good nor bad.
     Info,
@@ -50,12 +51,7 @@ impl StatusTone {
     /// Returns the CSS class that selects the tone's colours.
     #[must_use]
     pub fn class(self) -> &'static str {
-        match self {
-            Self::Info => "info",
-            Self::Pass => "pass",
-            Self::Warn => "warn",
-            Self::Fail => "fail",
-        }
+        self.into()
     }
 
     /// Renders the icon for a place where the adjacent text names the state. Screen readers skip it.

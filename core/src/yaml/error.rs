@@ -33,9 +33,11 @@ pub struct ConfigError {
     kind: ConfigErrorKind,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, displaydoc::Display)]
 enum ConfigErrorKind {
+    #[displaydoc(": {message}; {remedy}")]
     Unreadable { message: String, remedy: &'static str },
+    #[displaydoc("{0}")]
     Invalid(ConfigProblem),
 }
 
@@ -106,15 +108,6 @@ impl ConfigProblem {
         remedy: impl Into<String>,
     ) -> Self {
         Self { position, key: String::new(), message: message.into(), remedy: remedy.into() }
-    }
-}
-
-impl fmt::Display for ConfigErrorKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Unreadable { message, remedy } => write!(f, ": {message}; {remedy}"),
-            Self::Invalid(problem) => problem.fmt(f),
-        }
     }
 }
 

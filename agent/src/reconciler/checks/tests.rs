@@ -31,7 +31,7 @@ impl HealthCheckFixture {
         let now = Instant::now();
         Self {
             settings: AgentSettings::parse(text, Path::new("agent.yaml")).unwrap(),
-            machine: ReconcileStateMachine::new(&ReconcileStepName::ALL, Duration::from_secs(5)),
+            machine: ReconcileStateMachine::new(ReconcileStepName::ALL, Duration::from_secs(5)),
             observed: ObservedNodeState::default(),
             engine: ChildProcessStatus::default(),
             witness: ChildProcessStatus::default(),

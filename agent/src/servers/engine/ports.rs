@@ -3,7 +3,6 @@
 //! This module reads only `/proc`. Identifying another user's process requires permission to inspect it.
 
 use std::collections::HashSet;
-use std::fmt;
 use std::fs::File;
 use std::io::{BufRead as _, BufReader};
 use std::net::{IpAddr, SocketAddr};
@@ -13,25 +12,18 @@ use procfs::net::{TcpNetEntries, TcpNetEntry};
 use procfs::process::{FDInfo, FDTarget, Process, all_processes};
 
 /// The process that listens on a port.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, displaydoc::Display)]
 pub enum PortOwner {
     /// The port is held by a process whose pid and name are known.
+    #[displaydoc("pid {pid} ({name})")]
     Process {
         pid: u32,
         /// The kernel's name for the process, at most 15 bytes before escaping.
         name: String,
     },
     /// The port is held by a process that the agent has no permission to identify.
+    #[displaydoc("a process of another user")]
     Unidentified,
-}
-
-impl fmt::Display for PortOwner {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Process { pid, name } => write!(f, "pid {pid} ({name})"),
-            Self::Unidentified => f.write_str("a process of another user"),
-        }
-    }
 }
 
 /// Returns the process that listens on `port` at an address that conflicts with `ip`, if any. Without an `ip`, every

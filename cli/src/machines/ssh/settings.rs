@@ -2,7 +2,6 @@
 //! override those which would break a command.
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -22,17 +21,12 @@ const NEWER_OPTIONS: [(&str, &str); 3] =
     [("sessiontype", "default"), ("stdinnull", "no"), ("forkafterauthentication", "no")];
 
 /// The host, port and user that an SSH configuration gives to an alias.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, displaydoc::Display)]
+#[displaydoc("{user}@{host_name} port {port}")]
 pub(super) struct SshAliasTarget {
     host_name: String,
     port: u16,
     user: String,
-}
-
-impl fmt::Display for SshAliasTarget {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}@{} port {}", self.user, self.host_name, self.port)
-    }
 }
 
 impl SshAliasTarget {

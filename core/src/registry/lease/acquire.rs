@@ -20,12 +20,6 @@ pub(crate) enum RegistryLeaseAcquireError {
     Backend(RegistryBackendError),
 }
 
-impl From<RegistryBackendError> for RegistryLeaseAcquireError {
-    fn from(err: RegistryBackendError) -> Self {
-        Self::Backend(err)
-    }
-}
-
 /// Waits for the registry lease and acquires it, breaking a stale one first. Calls `should_stop` on each poll that
 /// finds the lease held, and returns `None` once that is true.
 pub(crate) fn acquire<'a>(
@@ -43,7 +37,9 @@ pub(crate) fn acquire<'a>(
                     waiter.observed.map(|observed| observed.holder().into()),
                 ));
             }
-            Err(err) if cx.is_past_deadline() || !err.is_retryable() => break Err(err.into()),
+            Err(err) if cx.is_past_deadline() || !err.is_retryable() => {
+                break Err(RegistryLeaseAcquireError::Backend(err));
+            }
             // After a transient error the state of the lease is unknown, so poll again.
             Ok(None) | Err(_) => backoff.wait(cx.clock),
         }

@@ -5,7 +5,7 @@
 //! `js_ack_fc_v2` inserts the domain and a hash of the account.
 
 use std::borrow::Cow;
-use std::fmt::{self, Display};
+use std::fmt::Display;
 use std::str::FromStr;
 
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
@@ -95,7 +95,8 @@ impl SubjectRules {
 }
 
 /// A subject in a permission to subscribe, followed by a space and a queue group if only that group is meant.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, displaydoc::Display)]
+#[displaydoc("{0}")]
 pub struct SubscriptionSubject(String);
 
 impl FromStr for SubscriptionSubject {
@@ -108,14 +109,9 @@ impl FromStr for SubscriptionSubject {
     }
 }
 
-impl Display for SubscriptionSubject {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
 /// The right to read from one pull consumer. It is written as `STREAM/CONSUMER`.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, displaydoc::Display)]
+#[displaydoc("{stream}/{consumer}")]
 pub struct ConsumerGrant {
     /// The name of the stream in the user's account.
     pub stream: String,
@@ -135,16 +131,11 @@ impl FromStr for ConsumerGrant {
     }
 }
 
-impl Display for ConsumerGrant {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.stream, self.consumer)
-    }
-}
-
 serde_as_text! { ConsumerGrant }
 
 /// What a user may do with a key-value bucket or an object store.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, strum::Display)]
+#[strum(serialize_all = "snake_case")]
 #[serde(rename_all = "lowercase")]
 pub enum BucketAccess {
     /// Get, list and watch.
@@ -162,12 +153,6 @@ impl FromStr for BucketAccess {
             "write" => Ok(Self::Write),
             _ => Err(InvalidSpecValue("expected read or write")),
         }
-    }
-}
-
-impl Display for BucketAccess {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if *self == Self::Read { "read" } else { "write" })
     }
 }
 

@@ -39,9 +39,10 @@ pub(super) enum DesiredChildState {
 }
 
 /// Lifecycle phase of the child process. Times are measured from the start of the supervisor.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum SupervisorPhase {
     /// No desired state has been set, and no running child process was found.
+    #[default]
     Idle,
     Starting,
     Running {
@@ -61,7 +62,7 @@ pub(super) enum SupervisorPhase {
 }
 
 /// Complete state of the child process supervisor's state machine.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct SupervisorState {
     /// Desired state. It is `None` until one is set, and an adopted child process is left alone until then.
     pub(super) desired: Option<DesiredChildState>,
@@ -84,25 +85,6 @@ pub(super) struct SupervisorState {
     exits: VecDeque<Duration>,
     healthy_since: Option<Duration>,
     has_started: bool,
-}
-
-impl Default for SupervisorState {
-    fn default() -> Self {
-        Self {
-            desired: None,
-            phase: SupervisorPhase::Idle,
-            restarts: 0,
-            attempt: 0,
-            crash_loop: false,
-            ignores_sigterm: false,
-            replaced: false,
-            exit_expected: false,
-            is_command_change: false,
-            exits: VecDeque::new(),
-            healthy_since: None,
-            has_started: false,
-        }
-    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

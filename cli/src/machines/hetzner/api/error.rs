@@ -1,6 +1,5 @@
 //! API errors, and their mapping to reason codes and remedies.
 
-use std::fmt;
 use std::time::Duration;
 
 use forest_core::reason::Reason;
@@ -14,21 +13,27 @@ use crate::error::CliError;
 const UNSUPPORTED_LOCATION_MESSAGE: &str = "unsupported location for server type";
 
 /// An error code returned by the Hetzner API.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, strum::EnumString)]
+#[strum(serialize_all = "snake_case")]
 pub enum HetznerErrorCode {
     /// The Hetzner API token is invalid.
     Unauthorized,
     /// The Hetzner API token lacks permission for the request.
+    #[strum(serialize = "forbidden", serialize = "token_readonly")]
     Forbidden,
     /// The Hetzner project has exceeded its API rate limit.
+    #[strum(serialize = "rate_limit_exceeded", serialize = "limit_reached")]
     RateLimit,
     /// The Hetzner project has reached a resource limit.
+    #[strum(serialize = "resource_limit_exceeded")]
     ResourceLimit,
     /// The Hetzner server type is currently unavailable in the requested location.
+    #[strum(serialize = "resource_unavailable", serialize = "placement_error")]
     Unavailable,
     /// The Hetzner service or location is under maintenance.
     Maintenance,
     /// A new Hetzner resource's name or another unique field is already in use.
+    #[strum(serialize = "uniqueness_error")]
     Uniqueness,
     /// Another asynchronous action is running on the Hetzner resource.
     Locked,
@@ -41,32 +46,18 @@ pub enum HetznerErrorCode {
     /// The requested Hetzner resource does not exist.
     NotFound,
     /// The Hetzner resource cannot be deleted because it is still in use.
+    #[strum(serialize = "resource_in_use")]
     InUse,
     /// The Hetzner resource is protected against the requested operation.
     Protected,
     /// A Hetzner API error code that has no variant of its own.
+    #[strum(disabled)]
     Other(String),
 }
 
 impl HetznerErrorCode {
     pub(super) fn from_api_code(code: &str) -> Self {
-        match code {
-            "unauthorized" => Self::Unauthorized,
-            "forbidden" | "token_readonly" => Self::Forbidden,
-            "rate_limit_exceeded" | "limit_reached" => Self::RateLimit,
-            "resource_limit_exceeded" => Self::ResourceLimit,
-            "resource_unavailable" | "placement_error" => Self::Unavailable,
-            "maintenance" => Self::Maintenance,
-            "uniqueness_error" => Self::Uniqueness,
-            "locked" => Self::Locked,
-            "conflict" => Self::Conflict,
-            "timeout" => Self::Timeout,
-            "bad_gateway" => Self::BadGateway,
-            "not_found" => Self::NotFound,
-            "resource_in_use" => Self::InUse,
-            "protected" => Self::Protected,
-            other => Self::Other(sanitize_line(other)),
-        }
+        code.parse().unwrap_or_else(|_| Self::Other(sanitize_line(code)))
     }
 
     /// Derives a Hetzner API error code from the HTTP status, for responses without an API error body.
@@ -278,7 +269,8 @@ fn sanitize_line(text: &str) -> String {
 }
 
 /// Method and URL of a Hetzner API request, for error and log messages.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, displaydoc::Display)]
+#[displaydoc("{method} {url}")]
 pub struct HttpMethodAndUrl {
     method: String,
     pub(super) url: String,
@@ -287,12 +279,6 @@ pub struct HttpMethodAndUrl {
 impl HttpMethodAndUrl {
     pub(super) fn new(method: impl Into<String>, url: impl Into<String>) -> Self {
         Self { method: method.into(), url: url.into() }
-    }
-}
-
-impl fmt::Display for HttpMethodAndUrl {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}", self.method, self.url)
     }
 }
 

@@ -7,11 +7,10 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
-use serde::{Deserialize, Serialize};
+use crate::serde_text::serde_as_text;
 
 /// An IP address in canonical form: RFC 5952 for IPv6, and plain IPv4 for an IPv4-mapped address.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeAddress(IpAddr);
 
 /// Error returned for a string that is not a valid node address.
@@ -146,18 +145,7 @@ fn syntax_hint(text: &str) -> &'static str {
     }
 }
 
-impl TryFrom<String> for NodeAddress {
-    type Error = ParseNodeAddressError;
-    fn try_from(text: String) -> Result<Self, ParseNodeAddressError> {
-        text.parse()
-    }
-}
-
-impl From<NodeAddress> for String {
-    fn from(address: NodeAddress) -> Self {
-        address.to_string()
-    }
-}
+serde_as_text! { NodeAddress }
 
 impl fmt::Display for NodeAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -58,7 +58,6 @@ pub struct SuppliedCertificate {
     /// The issuing CA as PEM, or `None` if operating systems trust it.
     pub ca: Option<String>,
     /// Time from which the certificate is valid.
-    #[serde(default)]
     pub not_before: Option<Timestamp>,
     /// Time at which the certificate expires.
     pub not_after: Timestamp,

@@ -16,13 +16,13 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bech32::{Bech32m, Hrp};
 use nkeys::KeyPairType;
 use rcgen::{KeyPair, PublicKeyData as _};
-use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
 
 use crate::account::SYSTEM_ACCOUNT;
 use crate::seal::{self, UnsealingKey};
 use crate::secret::Secret;
+use crate::serde_text::serde_as_text;
 
 /// The name of the file in the agent's `state_dir` that holds [`NodeKey::to_secret`], with mode 0600.
 pub const NODE_KEY_FILE: &str = "node.key";
@@ -48,8 +48,7 @@ pub enum InvalidNodeKey {
 
 /// The public halves of a node's keys. It is written as one word with checksums: the identity key as a server nkey, a
 /// dot, and the other two in Bech32m.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
+#[derive(Clone, PartialEq, Eq)]
 pub struct NodePublicKey {
     identity: String,
     identity_bytes: [u8; 32],
@@ -139,19 +138,7 @@ impl FromStr for NodePublicKey {
     }
 }
 
-impl TryFrom<String> for NodePublicKey {
-    type Error = InvalidNodeKey;
-
-    fn try_from(text: String) -> Result<Self, InvalidNodeKey> {
-        text.parse()
-    }
-}
-
-impl From<NodePublicKey> for String {
-    fn from(key: NodePublicKey) -> Self {
-        key.to_string()
-    }
-}
+serde_as_text! { NodePublicKey }
 
 /// The private keys of a node. Clones share one copy, and `Debug` shows only the public key.
 #[derive(Clone)]

@@ -174,7 +174,9 @@ impl ClusterRecordDocument {
             None => reject(ClusterRecordProblem::Forged),
             Some(StatementAuthor::Member(_) | StatementAuthor::Operator) => {
                 // The signature breaks a tie, so that all readers choose the same of two versions.
-                let rank = |file: &Self| (file.version(document), file.signature().map(String::from));
+                let rank = |file: &Self| {
+                    (file.version(document), file.signature().as_ref().map(ToString::to_string))
+                };
                 let status = document.membership.status;
                 let is_outdated = match known {
                     Some(known) => rank(self) < rank(known),

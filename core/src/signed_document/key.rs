@@ -3,11 +3,11 @@
 use std::str::FromStr;
 
 use nkeys::{KeyPair, KeyPairType};
-use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 use crate::seal::{self, UnsealingKey};
 use crate::secret::Secret;
+use crate::serde_text::serde_as_text;
 
 /// Error returned for text that is not an operator key. It never contains the text, which may be a seed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -21,9 +21,8 @@ pub enum InvalidOperatorKey {
 }
 
 /// The public key of an operator, with which nodes verify signed documents.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, displaydoc::Display)]
+#[derive(Debug, Clone, PartialEq, Eq, displaydoc::Display)]
 #[displaydoc("{0}")]
-#[serde(try_from = "String")]
 pub struct OperatorPublicKey(String);
 
 impl OperatorPublicKey {
@@ -45,13 +44,7 @@ impl FromStr for OperatorPublicKey {
     }
 }
 
-impl TryFrom<String> for OperatorPublicKey {
-    type Error = InvalidOperatorKey;
-
-    fn try_from(text: String) -> Result<Self, InvalidOperatorKey> {
-        text.parse()
-    }
-}
+serde_as_text! { OperatorPublicKey }
 
 /// The private key of an operator. It never leaves the operator's machine, and `Debug` shows only the public key.
 #[derive(Debug, Clone, PartialEq, Eq)]

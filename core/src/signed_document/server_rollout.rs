@@ -18,7 +18,6 @@ pub struct ServerConfigRollout {
     /// The nodes that an unfinished rollout has given another configuration than the spec's.
     nodes: BTreeMap<NodeId, ServerConfig>,
     /// The configuration that is being rolled out. No node follows it before it is assigned to that node.
-    #[serde(default)]
     pub target: Option<ServerConfig>,
 }
 

@@ -6,12 +6,13 @@
 use std::fmt;
 use std::str::FromStr;
 
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::{ForestDocument, OperatorKey, canonical_json};
 use crate::id::NodeId;
 use crate::node_key::NodeKey;
+use crate::serde_text::serde_as_text;
 
 /// Precedes the signed bytes, so that the signature is valid for no other purpose.
 const SIGNATURE_CONTEXT: &str = "forest statement 1\n";
@@ -53,8 +54,7 @@ pub enum StatementAuthor {
 }
 
 /// The unverified signature of a statement, written as `PUBLIC_NKEY.COUNTER.HEX_SIGNATURE`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StatementSignature {
     signer: String,
     /// Orders the statements about one subject.
@@ -164,16 +164,4 @@ impl FromStr for StatementSignature {
     }
 }
 
-impl TryFrom<String> for StatementSignature {
-    type Error = InvalidSignature;
-
-    fn try_from(text: String) -> Result<Self, InvalidSignature> {
-        text.parse()
-    }
-}
-
-impl From<StatementSignature> for String {
-    fn from(signature: StatementSignature) -> Self {
-        signature.to_string()
-    }
-}
+serde_as_text! { StatementSignature }

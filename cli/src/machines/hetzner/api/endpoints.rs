@@ -32,7 +32,6 @@ pub struct HetznerClient {
 pub struct CreateServerResponse {
     pub server: CloudServer,
     action: HetznerAction,
-    #[serde(default)]
     next_actions: Option<Vec<HetznerAction>>,
 }
 

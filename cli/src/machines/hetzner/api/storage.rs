@@ -28,10 +28,8 @@ pub struct StorageBox {
     #[serde(default, deserialize_with = "or_default")]
     pub status: String,
     /// Name of the Storage Box's main account. `None` while the box is being created.
-    #[serde(default)]
     pub username: Option<String>,
     /// Host name of the Storage Box. `None` while the box is being created.
-    #[serde(default)]
     pub server: Option<String>,
     #[serde(default, deserialize_with = "or_default")]
     pub labels: ResourceLabels,
@@ -82,7 +80,6 @@ pub struct StorageBoxType {
     pub size: u64,
     #[serde(default, deserialize_with = "or_default")]
     pub prices: Vec<HetznerLocationPrice>,
-    #[serde(default)]
     pub deprecation: Option<DeprecationNotice>,
 }
 

@@ -17,11 +17,9 @@ use super::types::{HetznerAction, ResourceLabels, or_default};
 pub struct StorageBoxSubaccount {
     pub id: u64,
     /// The Storage Box subaccount's user name, such as `u1337-sub2`. `None` while the account is being created.
-    #[serde(default)]
     pub username: Option<String>,
     /// The Storage Box subaccount's host name, such as `u1337-sub2.your-storagebox.de`. `None` while the account is
     /// being created.
-    #[serde(default)]
     pub server: Option<String>,
     /// The directory that the subaccount can access, relative to the root of the Storage Box.
     #[serde(default, deserialize_with = "or_default")]
@@ -30,7 +28,6 @@ pub struct StorageBoxSubaccount {
     pub labels: ResourceLabels,
     #[serde(default, deserialize_with = "or_default")]
     pub access_settings: StorageBoxAccessSettings,
-    #[serde(default)]
     pub created: Option<Timestamp>,
 }
 

@@ -68,10 +68,8 @@ pub enum CloudServerStatus {
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 pub struct ServerPublicAddresses {
     /// The public IPv4 address, if the Hetzner server has one.
-    #[serde(default)]
     pub ipv4: Option<HetznerServerPublicIp>,
     /// The Hetzner server's public IPv6 network. The server uses its first address.
-    #[serde(default)]
     pub ipv6: Option<HetznerServerPublicIp>,
 }
 
@@ -128,7 +126,6 @@ pub struct HetznerAction {
     #[serde(default)]
     pub status: HetznerActionStatus,
     /// The error, if the asynchronous Hetzner action failed.
-    #[serde(default)]
     pub(super) error: Option<HetznerErrorDetails>,
 }
 
@@ -164,7 +161,6 @@ pub struct HetznerServerType {
     #[serde(default, deserialize_with = "or_default")]
     pub locations: Vec<ServerTypeAvailability>,
     /// Deprecation notice, if the Hetzner server type is being retired.
-    #[serde(default)]
     pub deprecation: Option<DeprecationNotice>,
 }
 
@@ -197,10 +193,8 @@ pub struct ServerTypeAvailability {
     pub name: String,
     /// Whether Hetzner reports the server type as available in the location. It is only a hint: it has been observed to
     /// be wrong in both directions.
-    #[serde(default)]
     pub available: Option<bool>,
     /// Deprecation notice, if the Hetzner server type is being retired in this location.
-    #[serde(default)]
     pub deprecation: Option<DeprecationNotice>,
 }
 
@@ -226,16 +220,13 @@ pub struct DatacenterLocation {
 pub struct OsImage {
     pub id: u64,
     /// Name of the Hetzner OS image. Snapshots have none.
-    #[serde(default)]
     pub name: Option<String>,
     /// CPU architecture of the OS image: `x86` or `arm`.
     #[serde(default, deserialize_with = "or_default")]
     pub architecture: String,
     /// RFC 3339 time of deprecation, if the OS image is deprecated.
-    #[serde(default)]
     pub deprecated: Option<String>,
     /// Deprecation notice, which replaces `deprecated` in newer responses.
-    #[serde(default)]
     pub deprecation: Option<DeprecationNotice>,
 }
 
@@ -282,7 +273,6 @@ pub struct FirewallRule {
     #[serde(default)]
     pub source_ips: Vec<String>,
     /// Human-readable description of a firewall rule.
-    #[serde(default)]
     pub description: Option<String>,
 }
 
@@ -290,7 +280,6 @@ pub struct FirewallRule {
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct CloudFirewallTarget {
     /// The label selector for the servers that a firewall applies to, if the target's type is `label_selector`.
-    #[serde(default)]
     pub label_selector: Option<LabelSelector>,
 }
 

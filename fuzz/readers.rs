@@ -8,9 +8,8 @@ use std::path::Path;
 use forest_core::cluster_record::ClusterRecordDocument;
 use forest_core::id::{ForestId, NodeId};
 use forest_core::registry::{Registry, RegistryLeaseHolder, SharedDocument};
-use morpheus::testing::config::CliConfig;
-use morpheus::testing::environment::EnvironmentVariables;
 use morpheus::testing::webdav::propfind;
+use morpheus::testing::{CliConfig, EnvironmentVariables};
 use url::Url;
 
 /// A fuzz target. It parses the bytes and panics if an invariant is violated.

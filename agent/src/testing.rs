@@ -5,6 +5,44 @@ pub fn command_line() -> clap::Command {
     <crate::cli::AgentCli as clap::CommandFactory>::command()
 }
 
+pub use crate::fault::Fault;
+pub use crate::reconciler::steps::queue_lock_path;
+
+pub mod engine {
+    pub use crate::reconciler::probe::engine::{EngineHealthProber, EngineProbeAddresses};
+    pub use crate::servers::engine::Engine;
+    pub use crate::servers::engine::config_files::CONFIG_FILE_NAME;
+    pub use crate::servers::engine::diagnose::{EngineExitEvidence, diagnose, find_address_in_use};
+    pub use crate::servers::engine::lame_duck::shut_down;
+    pub use crate::servers::engine::nats_config::{
+        NatsServerConfigInputs, NatsServerRole, StoreOptionsSource,
+    };
+    pub use crate::servers::engine::nats_server::{NatsServerEngine, check_config, command};
+    pub use crate::servers::engine::ports::{PortOwner, find_owner};
+    pub use crate::servers::engine::store::options::JetStreamStoreOptions;
+}
+pub mod nimsforest {
+    pub use crate::nimsforest::lease::stream::{LEASE_STREAM, LeaderLeaseStreamClient};
+    pub use crate::nimsforest::lease::{LeaderLease, LeaderLeaseState, LeaderLeaseTracker};
+    pub use crate::nimsforest::stream_status::StreamStatus;
+    pub use crate::nimsforest::streams::{
+        HELD, HUMUS, NIMSFOREST_STREAMS, NimsforestStreamAndConsumerState, RIVER, SOIL, create_streams,
+        fetch_state, fetch_stream, has_current_replica_on,
+    };
+    pub use crate::servers::engine::nimsforest::{
+        NimsforestEngine, NimsforestPaths, command, own_ipv6, render_registry_view,
+    };
+}
+pub mod node {
+    pub use crate::node::EngineProbeResult;
+    pub use crate::node::nats_checks::{check_jetstream, check_server};
+}
+pub mod share {
+    pub use crate::host::share::dir::ShareDir;
+    pub use crate::host::share::mounter::{KernelMounter, MountSyscalls};
+    pub use crate::host::share::resolve::HostResolver;
+    pub use crate::host::share::{ShareMountStep, ShareProbeResult, ShareTimeouts};
+}
 pub mod supervisor {
     pub use crate::servers::supervisor::{
         ChildCommand, ChildProcessControlRequest, ChildProcessPhase, ChildProcessStatus,
@@ -12,78 +50,9 @@ pub mod supervisor {
         SupervisorLimits,
     };
 }
-pub mod engine {
-    pub use crate::servers::engine::Engine;
-    pub mod diagnose {
-        pub use crate::servers::engine::diagnose::{EngineExitEvidence, diagnose, find_address_in_use};
-    }
-    pub mod lame_duck {
-        pub use crate::servers::engine::lame_duck::shut_down;
-    }
-    pub mod nats_config {
-        pub use crate::servers::engine::nats_config::{
-            NatsServerConfigInputs, NatsServerRole, StoreOptionsSource,
-        };
-        pub use crate::servers::engine::store::options::JetStreamStoreOptions;
-    }
-    pub mod nats_server {
-        pub use crate::servers::engine::config_files::CONFIG_FILE_NAME;
-        pub use crate::servers::engine::nats_server::{NatsServerEngine, check_config, command};
-    }
-    pub mod nimsforest {
-        pub use crate::servers::engine::nimsforest::{
-            NimsforestEngine, NimsforestPaths, command, own_ipv6, render_registry_view,
-        };
-    }
-    pub mod ports {
-        pub use crate::servers::engine::ports::{PortOwner, find_owner};
-    }
-    pub mod probe {
-        pub use crate::reconciler::probe::engine::{EngineHealthProber, EngineProbeAddresses};
-    }
-}
-pub mod fault {
-    pub use crate::fault::Fault;
-}
 
-pub mod nimsforest {
-    pub use crate::nimsforest::stream_status::StreamStatus;
-    pub mod lease {
-        pub use crate::nimsforest::lease::{LeaderLease, LeaderLeaseState, LeaderLeaseTracker};
-        pub mod stream {
-            pub use crate::nimsforest::lease::stream::{LEASE_STREAM, LeaderLeaseStreamClient};
-        }
-    }
-    pub mod streams {
-        pub use crate::nimsforest::streams::{
-            HELD, HUMUS, NIMSFOREST_STREAMS, NimsforestStreamAndConsumerState, RIVER, SOIL, create_streams,
-            fetch_state, fetch_stream, has_current_replica_on,
-        };
-    }
-}
-pub mod node {
-    pub use crate::node::EngineProbeResult;
-    pub mod nats_checks {
-        pub use crate::node::nats_checks::{check_jetstream, check_server};
-    }
-}
 pub mod config {
     pub use crate::config::{
         AgentSettings, ConfigError, FirewallAllowedSources, NodeAddressSetting, ShareSettings,
     };
-}
-pub mod share {
-    pub use crate::host::share::{ShareMountStep, ShareProbeResult, ShareTimeouts};
-    pub mod dir {
-        pub use crate::host::share::dir::ShareDir;
-    }
-    pub mod mounter {
-        pub use crate::host::share::mounter::{KernelMounter, MountSyscalls};
-    }
-    pub mod resolve {
-        pub use crate::host::share::resolve::HostResolver;
-    }
-}
-pub mod steps {
-    pub use crate::reconciler::steps::queue_lock_path;
 }

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use forest_agent::testing::config::AgentSettings;
-use forest_agent::testing::steps::queue_lock_path;
+use forest_agent::testing::queue_lock_path;
 use forest_core::registry::{
     Clock as _, DocumentUpdateOptions, FsRegistryBackend, ProcessIdentity, Registry, RegistryTimeouts,
     RegistryUpdateQueue, SystemClock, add_tombstone, update,

@@ -49,9 +49,8 @@ fn start(settings: &FakeNimsforestConfig) -> anyhow::Result<(Child, NimsforestEv
     let text = std::fs::read_to_string(&settings.node_info).ok();
     let info = registry::parse_node_info(text.as_deref(), &settings.node_info.to_string_lossy())?;
     print_line(&format!("  forest_id: {}\n  node_id: {}", info.forest, info.node));
-    let own_ip = settings
-        .address
-        .or_else(|| forest_agent::testing::engine::nimsforest::own_ipv6().ok().map(IpAddr::V6));
+    let own_ip =
+        settings.address.or_else(|| forest_agent::testing::nimsforest::own_ipv6().ok().map(IpAddr::V6));
     let own_ip = own_ip.context("❌ No IPv6 address found. NimsForest requires IPv6.")?;
     print_line(&format!("  local_ip: {own_ip}"));
     let text = std::fs::read_to_string(&settings.registry).unwrap_or_default();

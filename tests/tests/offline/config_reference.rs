@@ -3,8 +3,7 @@
 use forest_core::agent_yaml::AgentYaml;
 use forest_core::spec::ForestSpec;
 use forest_core::yaml::{ConfigFile, ConfigKey, ConfigKeySchema};
-use morpheus::testing::config::ConfigYaml;
-use morpheus::testing::find_schema;
+use morpheus::testing::{ConfigYaml, find_schema};
 use serde_json::{Value, json};
 
 use crate::repository::{assert_generated, files, read};

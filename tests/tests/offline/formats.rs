@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forest_agent::testing::config::AgentSettings;
-use forest_agent::testing::nimsforest::lease::LeaderLease;
+use forest_agent::testing::nimsforest::LeaderLease;
 use forest_core::backup::{
     BackupDirectory, BackupId, BackupIdentity, BackupRepository, BackupTrust, SnapshotFileKind,
     decrypt_reader,
@@ -29,9 +29,7 @@ use forest_core::spec::{ForestSpec, MachineProviderKind};
 use forest_core::streams::StreamInventory;
 use forest_core::testing::{assert_json_includes, parse_losslessly, read_sample, sample_path};
 use forest_jetstream::snapshot::StreamBackupRecord;
-use morpheus::testing::config::CliConfig;
-use morpheus::testing::environment::EnvironmentVariables;
-use morpheus::testing::find_schema;
+use morpheus::testing::{CliConfig, EnvironmentVariables, find_schema};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};

@@ -4,13 +4,11 @@ use std::time::{Duration, Instant};
 
 use forest_core::reason::Reason;
 use forest_tests::fake_hetzner::{ApiFaultInjectionRule, FakeHetzner, InjectedApiFault, TOKEN};
-use morpheus::testing::error::CliError;
-use morpheus::testing::provider::hetzner::api::types::{
+use morpheus::testing::CliError;
+use morpheus::testing::hetzner::{
     CloudFirewallRef, CloudServerStatus, CreateServerRequest, FirewallRule, HetznerAction,
-    NewServerIpFamilies, ResourceLabels,
-};
-use morpheus::testing::provider::hetzner::api::{
     HetznerApiCredentials, HetznerApiError, HetznerApiTiming, HetznerClient, HetznerErrorCode,
+    NewServerIpFamilies, ResourceLabels,
 };
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);

@@ -8,12 +8,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use forest_agent::testing::Fault;
 use forest_agent::testing::config::ShareSettings;
-use forest_agent::testing::fault::Fault;
-use forest_agent::testing::share::dir::ShareDir;
-use forest_agent::testing::share::mounter::{KernelMounter, MountSyscalls};
-use forest_agent::testing::share::resolve::HostResolver;
-use forest_agent::testing::share::{ShareMountStep, ShareProbeResult, ShareTimeouts};
+use forest_agent::testing::share::{
+    HostResolver, KernelMounter, MountSyscalls, ShareDir, ShareMountStep, ShareProbeResult, ShareTimeouts,
+};
 use forest_core::reason::Reason;
 use forest_tests::hangfs::HangingFuseFilesystem;
 use forest_tests::ports;

@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 
 use async_nats::jetstream::{self, Context};
-use forest_agent::testing::engine::nimsforest::NimsforestEngine;
+use forest_agent::testing::nimsforest::NimsforestEngine;
 use forest_agent::testing::supervisor::ChildCommand;
 use forest_core::wait::Poller;
 use forest_tests::nats;

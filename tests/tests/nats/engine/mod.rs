@@ -9,10 +9,10 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use forest_agent::testing::engine::Engine;
-use forest_agent::testing::engine::diagnose::{EngineExitEvidence, diagnose};
-use forest_agent::testing::engine::probe::{EngineHealthProber, EngineProbeAddresses};
-use forest_agent::testing::fault::Fault;
+use forest_agent::testing::Fault;
+use forest_agent::testing::engine::{
+    Engine, EngineExitEvidence, EngineHealthProber, EngineProbeAddresses, diagnose,
+};
 use forest_agent::testing::node::EngineProbeResult;
 use forest_core::wait::Poller;
 use forest_tests::child_guard::{ChildGuard, EXIT_TIMEOUT};

@@ -4,14 +4,11 @@ use std::ffi::OsStr;
 use std::net::TcpListener;
 use std::os::unix::ffi::OsStrExt;
 
-use forest_agent::testing::engine::diagnose::find_address_in_use;
-use forest_agent::testing::engine::lame_duck::shut_down;
-use forest_agent::testing::engine::nats_config::{
-    JetStreamStoreOptions, NatsServerConfigInputs, NatsServerRole, StoreOptionsSource,
+use forest_agent::testing::engine::{
+    CONFIG_FILE_NAME, JetStreamStoreOptions, NatsServerConfigInputs, NatsServerEngine, NatsServerRole,
+    PortOwner, StoreOptionsSource, check_config, command, find_address_in_use, find_owner, shut_down,
 };
-use forest_agent::testing::engine::nats_server::{CONFIG_FILE_NAME, NatsServerEngine, check_config, command};
-use forest_agent::testing::engine::ports::{PortOwner, find_owner};
-use forest_agent::testing::node::nats_checks::{check_jetstream, check_server};
+use forest_agent::testing::node::{check_jetstream, check_server};
 use forest_agent::testing::supervisor::ChildCommand;
 use forest_core::health::HealthStatus;
 use forest_core::reason::Reason;

@@ -2,8 +2,8 @@
 
 use std::time::Instant;
 
-use forest_agent::testing::engine::nimsforest::{NimsforestEngine, NimsforestPaths, command};
-use forest_agent::testing::node::nats_checks::{check_jetstream, check_server};
+use forest_agent::testing::nimsforest::{NimsforestEngine, NimsforestPaths, command};
+use forest_agent::testing::node::{check_jetstream, check_server};
 use forest_agent::testing::supervisor::ChildCommand;
 use forest_core::health::HealthStatus;
 use forest_core::reason::Reason;

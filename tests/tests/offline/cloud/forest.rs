@@ -7,13 +7,11 @@ use forest_core::id::ForestId;
 use forest_core::registry::Registry;
 use forest_core::signed_document::{Member, MemberState, Membership, OperatorKey};
 use forest_core::spec::MachineProviderKind;
-use morpheus::testing::config::RegistryConfig;
-use morpheus::testing::environment::EnvironmentVariables;
-use morpheus::testing::forest::record::{ForestRecord, publish_status};
-use morpheus::testing::forest::teardown::teardown as teardown_forest;
-use morpheus::testing::provider::hetzner::destroy::destroy_forest;
-use morpheus::testing::provider::hetzner::servers::{CloudServerProvisioner, CloudServerTemplate};
-use morpheus::testing::registry_client::RegistryClient;
+use morpheus::testing::hetzner::{CloudServerProvisioner, CloudServerTemplate, destroy_forest};
+use morpheus::testing::{
+    EnvironmentVariables, ForestRecord, RegistryClient, RegistryConfig, publish_status,
+    teardown as teardown_forest,
+};
 use tempfile::TempDir;
 
 use super::*;

@@ -12,17 +12,12 @@ use forest_core::reason::Reason;
 use forest_core::secret::Secret;
 use forest_core::wait::Poller;
 use forest_tests::fake_hetzner::{ApiFaultInjectionRule, FakeHetzner, InjectedApiFault, TOKEN};
-use morpheus::testing::config::CloudMachineConfig;
-use morpheus::testing::error::CliError;
-use morpheus::testing::provider::hetzner::api::{HetznerApiCredentials, HetznerApiTiming, HetznerClient};
-use morpheus::testing::provider::hetzner::create::CloudServerCreation;
-use morpheus::testing::provider::hetzner::create::plan::{DesiredCloudResources, SshPublicKey};
-use morpheus::testing::provider::hetzner::destroy::{delete_unused_ssh_keys, destroy_resources};
-use morpheus::testing::provider::hetzner::firewall::CloudFirewallPolicy;
-use morpheus::testing::provider::hetzner::labels::ForestCloudLabels;
-use morpheus::testing::provider::hetzner::offers::{HetznerServerCatalogue, HetznerServerOffer, rank_offers};
-use morpheus::testing::provider::hetzner::record::NewNodesConcurrentRemovalStatus;
-use morpheus::testing::ui::progress::ProgressReporter;
+use morpheus::testing::hetzner::{
+    CloudFirewallPolicy, CloudServerCreation, DesiredCloudResources, ForestCloudLabels,
+    HetznerApiCredentials, HetznerApiTiming, HetznerClient, HetznerServerCatalogue, HetznerServerOffer,
+    NewNodesConcurrentRemovalStatus, SshPublicKey, delete_unused_ssh_keys, destroy_resources, rank_offers,
+};
+use morpheus::testing::{CliError, CloudMachineConfig, ProgressReporter};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -3,8 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
-use forest_agent::testing::nimsforest::lease::stream::LEASE_STREAM;
-use forest_agent::testing::nimsforest::streams::{HELD, HUMUS, RIVER, SOIL};
+use forest_agent::testing::nimsforest::{HELD, HUMUS, LEASE_STREAM, RIVER, SOIL};
 use forest_tests::nimsforest::{NimsforestFixture, NimsforestLoadPublisher, PaymentPublisherOptions};
 use forest_tests::process;
 use forest_tests::wait::{wait_for_value, wait_until};

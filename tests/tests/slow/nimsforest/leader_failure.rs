@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Instant;
 
-use forest_agent::testing::nimsforest::lease::stream::LEASE_STREAM;
+use forest_agent::testing::nimsforest::LEASE_STREAM;
 use forest_tests::client::publish_with_retry;
 use forest_tests::nimsforest::NimsforestFixture;
 use forest_tests::process;

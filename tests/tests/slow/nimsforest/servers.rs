@@ -6,11 +6,9 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
-use forest_agent::testing::nimsforest::StreamStatus;
-use forest_agent::testing::nimsforest::lease::stream::{LEASE_STREAM, LeaderLeaseStreamClient};
-use forest_agent::testing::nimsforest::lease::{LeaderLease, LeaderLeaseState, LeaderLeaseTracker};
-use forest_agent::testing::nimsforest::streams::{
-    self, NIMSFOREST_STREAMS, NimsforestStreamAndConsumerState, RIVER,
+use forest_agent::testing::nimsforest::{
+    self, LEASE_STREAM, LeaderLease, LeaderLeaseState, LeaderLeaseStreamClient, LeaderLeaseTracker,
+    NIMSFOREST_STREAMS, NimsforestStreamAndConsumerState, RIVER, StreamStatus,
 };
 use forest_agent::testing::supervisor::ChildCommand;
 use forest_core::registry::{Clock, SystemClock};
@@ -56,7 +54,7 @@ impl TestCluster {
         });
         let cluster = Self { servers: servers.collect(), ips, dir };
         let api = cluster.client(1).await;
-        until("the streams are created", async || streams::create_streams(&api, 3).await.ok()).await;
+        until("the streams are created", async || nimsforest::create_streams(&api, 3).await.ok()).await;
         cluster
     }
 
@@ -114,7 +112,7 @@ async fn wait_for_streams(
     condition: impl Fn(&NimsforestStreamAndConsumerState) -> bool,
 ) -> NimsforestStreamAndConsumerState {
     until(description, async || {
-        let observed = streams::fetch_state(api, &NIMSFOREST_STREAMS).await.ok()?;
+        let observed = nimsforest::fetch_state(api, &NIMSFOREST_STREAMS).await.ok()?;
         (condition(&observed) && observed.streams.len() == NIMSFOREST_STREAMS.len()).then_some(observed)
     })
     .await
@@ -152,9 +150,10 @@ async fn api_errors_of_the_oldest_and_the_newest_server_are_classified() {
         let cluster = TestCluster::start_with(&binary).await;
         let api = cluster.client(1).await;
         let sys = cluster.system_client().await;
-        let leader =
-            until("the stream has a leader", async || streams::fetch_stream(&api, RIVER).await.ok()??.leader)
-                .await;
+        let leader = until("the stream has a leader", async || {
+            nimsforest::fetch_stream(&api, RIVER).await.ok()??.leader
+        })
+        .await;
         let step_down = "STREAM.LEADER.STEPDOWN.RIVER";
         let prefer = |server: &str| json!({"placement": {"preferred": server}});
         for (client, subject, body, expected) in [
@@ -245,7 +244,7 @@ async fn leader_election_lease_in_jetstream_has_one_winner_and_survives_stream_l
     let mut holder = holder.unwrap();
     let api = cluster.client(1).await;
     let leader = until("the lease stream has a leader", async || {
-        streams::fetch_stream(&api, LEASE_STREAM).await.ok()??.leader
+        nimsforest::fetch_stream(&api, LEASE_STREAM).await.ok()??.leader
     })
     .await;
     let n: usize = leader[1..].parse().unwrap();
@@ -296,14 +295,14 @@ async fn restarted_nats_server_has_dropped_replicas_removed_in_its_absence_once_
     cluster.servers[2].wait_for_exit().await;
     // Wait until n3 is reported as behind. An earlier scale-down could keep the dead server's replica as the only
     // one.
-    let is_offline = |stream: &StreamStatus| !streams::has_current_replica_on(stream, "n3");
+    let is_offline = |stream: &StreamStatus| !nimsforest::has_current_replica_on(stream, "n3");
     wait_for_streams(&api, "n3 is no longer a current replica", |observed| {
         observed.streams.iter().all(is_offline)
     })
     .await;
     until("n1 leads RIVER", async || {
         let _ = api.transfer_leadership(RIVER, None, "n1").await;
-        let observed = streams::fetch_stream(&api, RIVER).await.ok()??;
+        let observed = nimsforest::fetch_stream(&api, RIVER).await.ok()??;
         (observed.leader.as_deref() == Some("n1")).then_some(())
     })
     .await;

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use forest_agent::testing::engine::nimsforest::{NimsforestPaths, command, own_ipv6, render_registry_view};
+use forest_agent::testing::nimsforest::{NimsforestPaths, command, own_ipv6, render_registry_view};
 use forest_tests::child_guard::ChildGuard;
 use forest_tests::wait::wait_for_value;
 use forest_tests::{fake_nimsforest, nats};

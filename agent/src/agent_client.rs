@@ -2,7 +2,7 @@
 //! their registry entries.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +16,7 @@ use forest_core::registry::RegisteredNode;
 use forest_core::signed_document::ForestDocument;
 use forest_core::streams::StreamInventory;
 use forest_jetstream::error::NatsServerRequestError;
+use forest_jetstream::monitor::dial_address;
 use forest_jetstream::observer::ClusterObserver;
 use futures::future::BoxFuture;
 
@@ -115,19 +116,11 @@ impl ClusterObserver for AgentClusterObserver {
 /// Returns the address at which this host reaches a server that listens on `listen`.
 #[must_use]
 pub fn local_address(listen: SocketAddr) -> SocketAddr {
-    let ip = match listen.ip() {
-        IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
-        // An agent on `[::]` accepts both families. The IPv4 loopback always exists, but the IPv6 one may not.
-        IpAddr::V6(ip) if ip.is_unspecified() => {
-            if can_bind(Ipv6Addr::LOCALHOST) {
-                Ipv6Addr::LOCALHOST.into()
-            } else {
-                Ipv4Addr::LOCALHOST.into()
-            }
-        }
-        ip => ip,
-    };
-    SocketAddr::new(ip, listen.port())
+    // An agent on `[::]` accepts both families. The IPv4 loopback always exists, but the IPv6 one may not.
+    if listen.ip() == Ipv6Addr::UNSPECIFIED && !can_bind(Ipv6Addr::LOCALHOST) {
+        return (Ipv4Addr::LOCALHOST, listen.port()).into();
+    }
+    dial_address(listen)
 }
 
 fn can_bind(ip: Ipv6Addr) -> bool {

@@ -113,7 +113,6 @@ pub async fn fetch_stream(
         nats,
         &format!("STREAM.INFO.{name}"),
         &Value::Null,
-        QUERY_TIMEOUT,
         NatsApiErrorKind::StreamNotFound,
     )
     .await?;
@@ -132,8 +131,7 @@ pub async fn fetch_observer_names(nats: &NatsClient) -> Result<Vec<String>, Nats
     let mut names: Vec<String> = Vec::new();
     loop {
         let body = json!({"offset": names.len()});
-        let response =
-            request_optional(nats, &subject, &body, QUERY_TIMEOUT, NatsApiErrorKind::StreamNotFound).await?;
+        let response = request_optional(nats, &subject, &body, NatsApiErrorKind::StreamNotFound).await?;
         let Some(response) = response else { break };
         if nats.parse_response::<JetStreamListPage<_>>(&subject, response)?.append_to(&mut names) {
             break;
@@ -149,9 +147,7 @@ pub(super) async fn fetch_observers(nats: &NatsClient) -> Result<Vec<ConsumerInf
     for name in fetch_observer_names(nats).await? {
         let subject = format!("CONSUMER.INFO.{RIVER}.{name}");
         let not_found = NatsApiErrorKind::ConsumerNotFound;
-        if let Some(response) =
-            request_optional(nats, &subject, &Value::Null, QUERY_TIMEOUT, not_found).await?
-        {
+        if let Some(response) = request_optional(nats, &subject, &Value::Null, not_found).await? {
             observers.push(nats.parse_response(&subject, response)?);
         }
     }
@@ -163,19 +159,12 @@ pub(super) async fn fetch_decomposer(
 ) -> Result<Option<NimsforestDecomposerConsumerState>, NatsServerRequestError> {
     let subject = format!("CONSUMER.INFO.{HUMUS}.{DECOMPOSER}");
     // An error is expected if the stream does not exist, and means that there is no consumer.
-    let response = match request_optional(
-        nats,
-        &subject,
-        &Value::Null,
-        QUERY_TIMEOUT,
-        NatsApiErrorKind::ConsumerNotFound,
-    )
-    .await
-    {
-        Err(err) if fetch_stream(nats, HUMUS).await?.is_some() => return Err(err),
-        Err(_) => None,
-        Ok(response) => response,
-    };
+    let response =
+        match request_optional(nats, &subject, &Value::Null, NatsApiErrorKind::ConsumerNotFound).await {
+            Err(err) if fetch_stream(nats, HUMUS).await?.is_some() => return Err(err),
+            Err(_) => None,
+            Ok(response) => response,
+        };
     let Some(response) = response else { return Ok(None) };
     let consumer: ConsumerInfo = nats.parse_response(&subject, response)?;
     let leader = consumer.cluster.map(|group| group.leader).filter(|leader| !leader.is_empty());
@@ -205,13 +194,7 @@ pub async fn delete_observers(nats: &NatsClient) -> Result<Vec<String>, NatsServ
                 let delete = |name: &String| format!("CONSUMER.DELETE.{RIVER}.{name}");
                 let subjects: Vec<_> = remaining.iter().map(delete).collect();
                 let deletions = subjects.iter().map(|subject| {
-                    request_optional(
-                        nats,
-                        subject,
-                        &Value::Null,
-                        QUERY_TIMEOUT,
-                        NatsApiErrorKind::ConsumerNotFound,
-                    )
+                    request_optional(nats, subject, &Value::Null, NatsApiErrorKind::ConsumerNotFound)
                 });
                 // No response arrives for a consumer whose leader is down.
                 let _ = timeout(DELETE_RESPONSE_TIMEOUT, futures::future::join_all(deletions)).await;
@@ -285,14 +268,22 @@ async fn request_optional(
     nats: &NatsClient,
     subject: &str,
     body: &Value,
-    request_timeout: Duration,
     not_found: NatsApiErrorKind,
 ) -> Result<Option<Value>, NatsServerRequestError> {
-    let body = if body.is_null() { String::new() } else { body.to_string() };
-    match nats.request(&format!("$JS.API.{subject}"), body.into(), request_timeout).await {
+    match request(nats, subject, body).await {
         Err(err) if err.is(not_found) => Ok(None),
         result => result.map(Some),
     }
+}
+
+/// Sends a JetStream API request. A null `body` is sent as an empty payload.
+pub(super) async fn request(
+    nats: &NatsClient,
+    subject: &str,
+    body: &Value,
+) -> Result<Value, NatsServerRequestError> {
+    let body = if body.is_null() { String::new() } else { body.to_string() };
+    nats.request(&format!("$JS.API.{subject}"), body.into(), QUERY_TIMEOUT).await
 }
 
 /// Returns the configuration of `HELD`.

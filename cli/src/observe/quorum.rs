@@ -23,9 +23,7 @@ impl ObservedForest {
     pub(crate) fn lost_quorum(&self) -> Option<LostQuorum> {
         let drift = self.drift.as_ref()?;
         let is_reached = |node: &NodeId| {
-            let mut peers = self
-                .reports()
-                .flat_map(|report| report.checks[HealthCheckName::PeersReachable].peers.iter().flatten());
+            let mut peers = self.reports().flat_map(HealthReport::peers);
             peers.any(|peer| peer.node_id == node.as_str() && (peer.tcp || peer.route))
         };
         let (survivors, missing): (Vec<_>, Vec<_>) =

@@ -77,8 +77,7 @@ impl NodeReadinessCriteria {
     fn has_unneeded_witness(&self, report: &HealthReport) -> bool {
         let meta_group_size = report.checks[HealthCheckName::NatsJetstream].observed_value.as_u64();
         // There may be more peers than were planted, because other machines can register themselves.
-        let known_peers = report.checks[HealthCheckName::PeersReachable].peers.as_ref();
-        let peers = known_peers.map_or(0, Vec::len).max(self.peers);
+        let peers = report.peers().len().max(self.peers);
         peers >= 2 && meta_group_size == u64::try_from(peers).ok().map(|peers| peers + 2)
     }
 
@@ -86,7 +85,7 @@ impl NodeReadinessCriteria {
     fn warns_only_about_unreachable_peers(&self, report: &HealthReport) -> bool {
         let is_unreachable =
             |node: &str| self.unreachable_peers.iter().any(|unreachable| unreachable.as_str() == node);
-        let peers = report.checks[HealthCheckName::PeersReachable].peers.as_deref().unwrap_or_default();
+        let peers = report.peers();
         let is_acceptable =
             |peer: &PeerConnectivityReport| (peer.tcp && peer.route) || is_unreachable(&peer.node_id);
         let mut failing =

@@ -6,7 +6,6 @@
 
 use forest_core::cluster_record::ClusterRecordProblem;
 use forest_core::diagnosis::{Problem, ProblemSubject, Remedy, RemedyAction};
-use forest_core::health::HealthReport;
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use forest_core::registry::{Registry, SystemClock, overdue_lease_holder};
@@ -24,7 +23,7 @@ use crate::observe::state::{is_listed_by_peers, node_names};
 use crate::record::{ForestRecord, deployment};
 use crate::share::operation_lock::describe_lock_holder;
 use crate::share::registry_client::RegistryClient;
-use crate::transport::probe::{NodeProbeError, NodeProbeResult};
+use crate::transport::probe::{NodeProbeError, NodeProbeResult, reports};
 
 /// The state of a forest's files on the share.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, JsonSchema)]
@@ -151,7 +150,7 @@ impl ShareAudit {
             self.add(id, Reason::ShareTampered, &message, Reason::ShareTampered.remedy());
         }
         let is_hidden = |node: &&NodeId| {
-            (!has_entry(registry, &forest.record, node) || registry.tombstone(id, node).is_some())
+            (registry.entry(&forest.record.id, node).is_none() || registry.tombstone(id, node).is_some())
                 && is_listed_by_peers(node, reports(probes))
         };
         let hidden = node_names(document.admitted_nodes().filter(is_hidden));
@@ -198,7 +197,7 @@ impl LocatedForest<'_> {
     /// Returns those of `nodes` that have an entry in `registry`, or whose peers remember one that was deleted.
     pub(crate) async fn registered_among(&self, nodes: &[NodeId], registry: &Registry) -> Vec<NodeId> {
         let (mut registered, mut others): (Vec<_>, Vec<_>) =
-            nodes.iter().cloned().partition(|node| has_entry(registry, &self.record, node));
+            nodes.iter().cloned().partition(|node| registry.entry(&self.record.id, node).is_some());
         others.retain(|node| registry.tombstone(&self.record.id, node).is_none());
         if !others.is_empty() {
             let probes = self.provider.http().probe_all(&self.nodes.targets).await;
@@ -266,12 +265,4 @@ fn describe_locks(forest: &LocatedForest<'_>) -> Vec<String> {
         Some(format!("changes must wait, because {lock} is held by {}", holder?))
     };
     holders.into_iter().filter_map(describe).collect()
-}
-
-fn has_entry(registry: &Registry, record: &ForestRecord, node: &NodeId) -> bool {
-    registry.entries(&record.id).iter().any(|entry| entry.id == node.as_str())
-}
-
-fn reports(probes: &[NodeProbeResult]) -> impl Iterator<Item = &HealthReport> {
-    probes.iter().flat_map(|probe| &probe.health).map(|health| &health.report)
 }

@@ -19,7 +19,7 @@ use crate::error::CliError;
 use crate::machines::discovery::LocatedForest;
 use crate::observe::majority::DocumentReading;
 use crate::record::node_number;
-use crate::transport::probe::NodeProbeResult;
+use crate::transport::probe::{NodeProbeResult, reports};
 use crate::ui::Ui;
 
 /// Maximum wait for a node's copy of the document.
@@ -80,8 +80,7 @@ impl LocatedForest<'_> {
         silent: SilentAgents<'_>,
     ) -> Result<DocumentReading, CliError> {
         let share = self.provider.registry_client();
-        let reports = probes.iter().flat_map(|probe| &probe.health).map(|health| &health.report);
-        let mut stored: BTreeMap<_, _> = reports
+        let mut stored: BTreeMap<_, _> = reports(probes)
             .filter_map(|report| Some((report.node_id.clone(), report.stored_document.clone()?)))
             .collect();
         // The share is read after the nodes, so that a concurrent change does not make them seem to be ahead of it.

@@ -22,7 +22,7 @@ use crate::machines::{MachineDrift, NodeMachine};
 use crate::observe::majority::DocumentReading;
 use crate::observe::signed_document::SilentAgents;
 use crate::record::removed_nodes;
-use crate::transport::probe::NodeProbeResult;
+use crate::transport::probe::{NodeProbeResult, reports};
 
 /// A forest at one moment.
 #[derive(Debug, Clone)]
@@ -102,7 +102,6 @@ impl ObservedForest {
         let id = &forest.record.id;
         let share = forest.provider.registry_client();
         let document = share.unseal(share.read_last_verified(id)?).content().clone();
-        let reports = || probes.iter().flat_map(|probe| &probe.health).map(|health| &health.report);
         let entries = registry.entries(id);
         let mut departing = removed_nodes(registry, id);
         let cluster = share.read_cluster_record(id).ok().map(|verified| verified.record);
@@ -115,7 +114,7 @@ impl ObservedForest {
             is_registered: entries.iter().any(|entry| entry.id == node.as_str()),
             is_departing: departing.contains(node),
             hosts_witness: witness.is_some_and(|witness| witness.node == node.as_str()),
-            report: reports().find(|report| report.node_id == *node).cloned(),
+            report: reports(probes).find(|report| report.node_id == *node).cloned(),
         };
         let names = forest.record.members.iter().chain(forest.nodes.machines.keys()).chain(&departing);
         let names = names.chain(document.admitted_nodes());

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Child;
 use std::time::Duration;
 
-use forest_core::health::{HealthCheckName, HealthReport, HealthStatus};
+use forest_core::health::{HealthReport, HealthStatus};
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use tokio::time::Instant;
@@ -174,9 +174,7 @@ impl StartupTracker {
     ) -> Result<(), CliError> {
         let others =
             responses.latest.iter().filter(|(id, _)| self.nodes.iter().all(|node| node.target.node != **id));
-        let peers = reports
-            .iter()
-            .flat_map(|report| report.checks[HealthCheckName::PeersReachable].peers.iter().flatten());
+        let peers = reports.iter().flat_map(|report| report.peers());
         // Without a peer's word, the fault may be in this machine's network.
         let is_missed = |id: &NodeId| peers.clone().any(|peer| peer.node_id == id.as_str() && !peer.route);
         let (down, running): (Vec<_>, Vec<_>) =

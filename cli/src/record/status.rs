@@ -131,11 +131,7 @@ pub fn known_nodes(registry: &Registry, record: &ForestRecord) -> Vec<(NodeId, S
     let entries = registry.entries(&record.id);
     let address = |node: &NodeId| match record.address(node) {
         Some(ip) => ip.to_string(),
-        None => entries
-            .iter()
-            .find(|entry| entry.id == node.as_str())
-            .map(|entry| entry.ip.clone())
-            .unwrap_or_default(),
+        None => registry.entry(&record.id, node).map(|entry| entry.ip).unwrap_or_default(),
     };
     let registered = entries.iter().filter_map(|entry| entry.id.parse().ok());
     let mut nodes = record.members.clone();

@@ -207,18 +207,14 @@ impl OperationLock {
 
     /// Describes this command as the holder of a lock, or returns `None` if it has no need to lock `forest`.
     fn new_holder(&self, share: &RegistryClient, forest: &ForestId) -> Option<LockHolder> {
-        let (LockPolicy::AtStart(command)
-        | LockPolicy::OnDemand(command)
-        | LockPolicy::Emergency(command)
-        | LockPolicy::TakeOver(command)) = self.policy
-        else {
+        if self.is_never_needed() {
             return None;
-        };
+        }
         let renewal = self.renewal.lock().unwrap_or_else(PoisonError::into_inner);
         renewal
             .as_ref()
             .is_none_or(|held| held.forest != *forest || held.generation != share_generation(share, forest))
-            .then(|| LockHolder::current(command, &self.user))
+            .then(|| LockHolder::current(self.command(), &self.user))
     }
 
     /// Renews `file` on a thread of its own, because the command's thread may block, for example at a prompt.

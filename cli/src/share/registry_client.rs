@@ -15,6 +15,7 @@ use std::time::Duration;
 use forest_core::backup::{BackupDirectory, BackupRepository, BackupStorage};
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
+use forest_core::registry::backend::ignore_not_found;
 use forest_core::registry::remote::{RemoteBackend, ShareChannel, ShareFailure};
 use forest_core::registry::{
     Clock as _, DocumentReadError, DocumentUpdateError, DocumentUpdateOptions, DocumentUpdateOutcome,
@@ -272,12 +273,7 @@ impl RegistryClient {
             suffixes.any(|suffix| suffix.is_empty() || suffix.starts_with(".corrupt-"))
         };
         for path in paths.filter(belongs_to_forest) {
-            match self.backend.remove(&path) {
-                Err(err) if err.kind != RegistryBackendErrorKind::NotFound => {
-                    return Err(backend_error(&err));
-                }
-                _ => {}
-            }
+            ignore_not_found(self.backend.remove(&path)).map_err(|err| backend_error(&err))?;
         }
         // The plant of another forest may be about to write to the directory, so it goes only with the last forest.
         if self.read_unverified().is_ok_and(|registry| registry.forest_names() == [forest.as_str()]) {
@@ -314,14 +310,8 @@ pub fn run_trial_update(backend: &dyn RegistryBackend) -> Result<(), CliError> {
         })
     });
     for path in [&options.files.file, &options.files.last_good] {
-        match backend.remove(path) {
-            Err(err) if err.kind != RegistryBackendErrorKind::NotFound => {
-                tracing::warn!(
-                    err = format_error_chain(&err),
-                    "failed to delete a scratch file from the share"
-                );
-            }
-            _ => {}
+        if let Err(err) = ignore_not_found(backend.remove(path)) {
+            tracing::warn!(err = format_error_chain(&err), "failed to delete a scratch file from the share");
         }
     }
     result

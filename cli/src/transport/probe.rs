@@ -226,6 +226,11 @@ pub fn client_urls(probes: &[NodeProbeResult]) -> Vec<String> {
         .collect()
 }
 
+/// Returns the health reports of the nodes that have responded.
+pub(crate) fn reports(probes: &[NodeProbeResult]) -> impl Iterator<Item = &HealthReport> {
+    probes.iter().flat_map(|probe| &probe.health).map(|health| &health.report)
+}
+
 /// Describes a node that responds but is unhealthy, including the cause.
 pub(crate) fn describe_unhealthy_node(probe: &NodeProbeResult) -> Option<String> {
     let report = &probe.health.as_ref().ok()?.report;

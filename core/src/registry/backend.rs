@@ -300,9 +300,7 @@ impl RegistryBackendError {
             _ => Reason::RegistryWrite,
         }
     }
-}
 
-impl RegistryBackendError {
     /// Returns whether the storage failure is transient and happened before the file was replaced, so that the registry
     /// update can start over.
     pub(super) fn is_retryable(&self) -> bool {
@@ -312,7 +310,10 @@ impl RegistryBackendError {
 }
 
 /// Converts a not-found error to `Ok(None)`.
-pub(super) fn ignore_not_found<T>(
+///
+/// # Errors
+/// Returns every other error.
+pub fn ignore_not_found<T>(
     result: Result<T, RegistryBackendError>,
 ) -> Result<Option<T>, RegistryBackendError> {
     match result {

@@ -43,21 +43,6 @@ pub struct ComputedNodeRegistration {
     pub entry: Value,
 }
 
-/// Builds the result of a node's registration. `updated_at` changes only if something else has changed.
-pub(super) fn build_change(
-    before: &Registry,
-    mut after: Registry,
-    now: Timestamp,
-    action: RegistryEntryAction,
-    entry: Value,
-) -> ComputedNodeRegistration {
-    if after == *before {
-        return ComputedNodeRegistration { registry: None, action: RegistryEntryAction::None, entry };
-    }
-    after.touch(now);
-    ComputedNodeRegistration { registry: Some(after), action, entry }
-}
-
 /// Returns the registry without the node's entry, or `None` if the node has no entry.
 #[must_use]
 pub fn remove_entry(

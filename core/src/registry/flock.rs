@@ -34,6 +34,11 @@ fn try_lock(file: &File) -> io::Result<bool> {
     }
 }
 
+/// Opens a lock file on this machine, and creates it if it is missing.
+fn open_lock_file(path: &Path) -> io::Result<File> {
+    OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(path)
+}
+
 /// Writes the holder's name into a locked file. The name is only diagnostic, so a failure is ignored.
 fn write_holder(file: &mut File, label: &str) {
     let result = file.set_len(0).and_then(|()| file.rewind()).and_then(|()| file.write_all(label.as_bytes()));
@@ -109,13 +114,7 @@ impl RegistryUpdateQueue {
             if let Some(dir) = self.local.parent() {
                 DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
             }
-            OpenOptions::new()
-                .read(true)
-                .write(true)
-                .create(true)
-                .truncate(false)
-                .mode(0o600)
-                .open(&self.local)
+            open_lock_file(&self.local)
         };
         let wait = FileLockPollParams {
             deadline,
@@ -238,9 +237,7 @@ impl SingleInstanceLock {
     pub fn acquire(path: &Path) -> Result<Self, SingleInstanceLockError> {
         let deadline = SystemClock.boottime() + CHILD_EXEC_TIMEOUT;
         loop {
-            let open_result =
-                OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(path);
-            match Self::lock(open_result.map_err(|source| io_error(path, source))?, path) {
+            match Self::lock(open_lock_file(path).map_err(|source| io_error(path, source))?, path) {
                 Err(SingleInstanceLockError::Held { pid: Some(pid), .. })
                     if has_exited(pid) && SystemClock.boottime() < deadline =>
                 {

@@ -44,7 +44,7 @@ pub fn remove_forest(registry: &Registry, forest: &ForestId, now: Timestamp) -> 
     touch_if_changed(registry, next, now)
 }
 
-fn touch_if_changed(before: &Registry, mut after: Registry, now: Timestamp) -> Option<Registry> {
+pub(super) fn touch_if_changed(before: &Registry, mut after: Registry, now: Timestamp) -> Option<Registry> {
     if after == *before {
         return None;
     }

@@ -208,9 +208,7 @@ impl FsRegistryBackend {
         }
         Ok(())
     }
-}
 
-impl FsRegistryBackend {
     /// Returns whether creating a directory failed because of its name. Samba reports "not found" for vetoed names.
     fn is_name_vetoed(&self, path: &str, errno: Errno) -> bool {
         errno == Errno::NOENT && path.starts_with('.') && !path.contains('/') && self.list("").is_ok()

@@ -6,7 +6,7 @@
 //! optimization: the submitter verifies the result, and takes the lease itself if its change is missing. If a process
 //! dies and leaves an intent, the next holder applies it once. It still cannot undo the removal of a node.
 
-use super::backend::{RegistryBackend, RegistryBackendErrorKind};
+use super::backend::{RegistryBackend, RegistryBackendErrorKind, ignore_not_found};
 use super::document::{SharedDocument, SharedDocumentPaths, check_size};
 use super::fs::temp_file_suffix;
 use super::lease::{HeldRegistryWriteLease, RegistryUpdateContext, new_nonce};
@@ -57,8 +57,7 @@ impl QueuedRegistryChangeState {
     /// holder removes it.
     pub(super) fn withdraw(&mut self, backend: &dyn RegistryBackend) {
         if let Self::Submitted(name) = std::mem::replace(self, Self::Finished)
-            && let Err(err) = backend.remove(&name)
-            && err.kind != RegistryBackendErrorKind::NotFound
+            && let Err(err) = ignore_not_found(backend.remove(&name))
         {
             tracing::debug!(%err, "failed to withdraw a queued registry change");
         }
@@ -117,9 +116,7 @@ impl<D: SharedDocument> ProcessedRegistryChangeBatch<D> {
     /// Removes the files of the queued registry changes (intents) that were processed. Call this after the commit.
     pub(super) fn remove_files(&self, backend: &dyn RegistryBackend) {
         for name in &self.intent_files {
-            if let Err(err) = backend.remove(name)
-                && err.kind != RegistryBackendErrorKind::NotFound
-            {
+            if let Err(err) = ignore_not_found(backend.remove(name)) {
                 tracing::debug!(%err, "failed to remove the file of a queued registry change after applying it");
             }
         }

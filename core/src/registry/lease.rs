@@ -146,16 +146,7 @@ pub(super) struct HeldRegistryWriteLease<'a> {
     acquired_at: Duration,
 }
 
-impl<'a> HeldRegistryWriteLease<'a> {
-    pub(super) fn new(
-        cx: RegistryUpdateContext<'a>,
-        nonce: String,
-        record: Vec<u8>,
-        acquired_at: Duration,
-    ) -> Self {
-        Self { cx, nonce, record, acquired_at }
-    }
-
+impl HeldRegistryWriteLease<'_> {
     /// Returns the path of the staging file for the shared document's last good copy.
     pub(super) fn staged_copy_path(&self) -> String {
         format!("{LEASE_DIR}/{}.good", self.nonce)

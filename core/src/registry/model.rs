@@ -119,11 +119,6 @@ impl RegistryNodeEntry {
 }
 
 impl Registry {
-    /// Wraps the registry's root JSON object that has already been validated.
-    pub(super) fn from_validated(root: Map<String, Value>) -> Self {
-        Self(root)
-    }
-
     /// Returns the registry's node entries of a forest in file order. Empty for an unknown forest.
     #[must_use]
     pub fn entries(&self, forest: &ForestId) -> Vec<RegistryNodeEntry> {

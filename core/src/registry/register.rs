@@ -11,8 +11,9 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use super::change::{ComputedNodeRegistration, RegistryEntryAction, build_change};
+use super::change::{ComputedNodeRegistration, RegistryEntryAction};
 use super::document::SharedDocument as _;
+use super::forests::touch_if_changed;
 use super::model::{
     CLONE_ADDRESS_KEY, CLUSTER_PORT, ENGINE_ACCEPTED_KEY, ENGINE_VERSION_KEY, HEALTH_PORT, MONITOR_PORT,
     Registry, RegistryNodeEntry, ensure_object,
@@ -224,13 +225,12 @@ pub fn register(
     let mut index = 0..;
     list.retain(|_| !index.next().is_some_and(is_replaced));
 
-    Ok(build_change(
-        registry,
-        next,
-        registration.now,
-        classify_change(own_index.is_some(), replaces_others),
-        entry,
-    ))
+    let changed = touch_if_changed(registry, next, registration.now);
+    let action = match changed {
+        Some(_) => classify_change(own_index.is_some(), replaces_others),
+        None => RegistryEntryAction::None,
+    };
+    Ok(ComputedNodeRegistration { registry: changed, action, entry })
 }
 
 fn classify_change(has_entry: bool, replaces_others: bool) -> RegistryEntryAction {

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use forest_core::health::{HealthCheckName, HealthReport};
+use forest_core::health::HealthReport;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::wait::Poller;
@@ -53,9 +53,7 @@ impl ControlOperation {
 
     /// Records that the store is lost, provided that a peer is reachable from which the node can rejoin.
     async fn accept_store_loss(&mut self) -> Result<(), Fault> {
-        let has_reachable_peer = |report: &HealthReport| {
-            report.checks[HealthCheckName::PeersReachable].peers.iter().flatten().any(|peer| peer.tcp)
-        };
+        let has_reachable_peer = |report: &HealthReport| report.peers().iter().any(|peer| peer.tcp);
         let report = self.wait_for_report(Instant::now() + PEER_WAIT_TIMEOUT, has_reachable_peer).await;
         if !has_reachable_peer(&report) {
             let message = format!(

@@ -29,6 +29,7 @@ use serde_json::{Value, json};
 
 use self::transfer::MessageTransfer;
 use super::streams;
+use crate::nimsforest::streams::request;
 
 /// Timeout of one request. No response arrives during a leader change, so retrying is faster than waiting.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -90,10 +91,4 @@ async fn ensure_stream(
     }
     // With the placement, the stream could not be scaled up.
     release_placement(nats, name).await
-}
-
-/// Sends a JetStream API request. A null `body` is sent as an empty payload.
-async fn request(nats: &NatsClient, subject: &str, body: &Value) -> Result<Value, NatsServerRequestError> {
-    let body = if body.is_null() { String::new() } else { body.to_string() };
-    nats.request(&format!("$JS.API.{subject}"), body.into(), REQUEST_TIMEOUT).await
 }

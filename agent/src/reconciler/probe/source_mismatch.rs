@@ -12,8 +12,7 @@ use crate::node::ObservedShare;
 
 /// Returns this node's registry entry, which is also what the peers know about it.
 pub(super) fn own_entry(settings: &AgentSettings, share: &ObservedShare) -> Option<RegistryNodeEntry> {
-    let entries = share.registry.as_ref()?.registry.entries(&settings.forest);
-    entries.into_iter().find(|entry| entry.id == settings.node.as_str())
+    share.registry.as_ref()?.registry.entry(&settings.forest, &settings.node)
 }
 
 /// Returns this node's source address as observed by the agent at `agent`, if `own_entry` does not list it. Returns

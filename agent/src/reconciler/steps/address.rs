@@ -114,8 +114,7 @@ fn peer_ips(settings: &AgentSettings, registry: &Registry) -> Vec<IpAddr> {
 
 /// Returns the address in this node's registry entry, unless another instance wrote that entry.
 fn registered_address(settings: &AgentSettings, registry: &Registry) -> Option<NodeAddress> {
-    let entries = registry.entries(&settings.forest);
-    let own_entry = entries.iter().find(|entry| entry.id == settings.node.as_str())?;
+    let own_entry = registry.entry(&settings.forest, &settings.node)?;
     let instance = super::instance_digest(&settings.state_dir);
     own_entry
         .instance()

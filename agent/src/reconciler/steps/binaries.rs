@@ -63,9 +63,7 @@ impl BinaryDownloadStep {
     pub fn assume_share_mounted(self) -> Self {
         Self { share: None, ..self }
     }
-}
 
-impl BinaryDownloadStep {
     fn is_installed(&self) -> bool {
         let sha256 = self.download.as_ref().map(|download| download.sha256);
         let mut inspector = self.inspector.lock().unwrap_or_else(PoisonError::into_inner);

@@ -336,7 +336,7 @@ fn silence_error(node: &NodeId) -> OperationError {
 
 /// Returns whether the node that sent `report` has a route to `peer`.
 fn has_route(report: &HealthReport, peer: &NodeId) -> bool {
-    let mut peers = report.checks[HealthCheckName::PeersReachable].peers.iter().flatten();
+    let mut peers = report.peers().iter();
     peers.any(|other| other.node_id == peer.as_str() && other.route)
 }
 

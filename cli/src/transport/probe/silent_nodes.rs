@@ -5,7 +5,6 @@
 
 use std::time::{Duration, Instant};
 
-use forest_core::health::HealthCheckName;
 use forest_core::output::AgentEventLogEntry;
 use forest_core::wait::Poller;
 use futures::FutureExt as _;
@@ -136,9 +135,7 @@ impl NodeProbeHttpClient {
 /// half of the forest, because a node that is cut off reports all others as silent.
 fn is_rest_reported_silent(probes: &[NodeProbeResult]) -> bool {
     let reports = probes.iter().filter_map(|probe| probe.health.as_ref().ok());
-    let peers = reports
-        .clone()
-        .flat_map(|health| health.report.checks[HealthCheckName::PeersReachable].peers.iter().flatten());
+    let peers = reports.clone().flat_map(|health| health.report.peers());
     let is_reported_silent = |probe: &NodeProbeResult| {
         let mut entries = peers.clone().filter(|peer| peer.node_id == probe.target.node.as_str()).peekable();
         entries.peek().is_some() && entries.all(|peer| peer.silent)
@@ -149,6 +146,7 @@ fn is_rest_reported_silent(probes: &[NodeProbeResult]) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use forest_core::health::HealthCheckName;
     use serde_json::json;
 
     use super::*;

@@ -67,7 +67,7 @@ impl StagedLeaseLockDirectory {
 
     fn into_lease(self, cx: RegistryUpdateContext<'_>) -> HeldRegistryWriteLease<'_> {
         let Self { nonce, record, requested_at, .. } = self;
-        HeldRegistryWriteLease::new(cx, nonce, record, requested_at)
+        HeldRegistryWriteLease { cx, nonce, record, acquired_at: requested_at }
     }
 }
 

@@ -16,7 +16,7 @@ impl SharedDocument for Registry {
             return Err(type_mismatch("the file", "an object", &value));
         };
         validate(&root)?;
-        Ok(Self::from_validated(root))
+        Ok(Self(root))
     }
 
     fn render(&self) -> String {
@@ -28,7 +28,7 @@ impl SharedDocument for Registry {
         else {
             unreachable!("the literal is an object")
         };
-        Self::from_validated(root)
+        Self(root)
     }
 
     fn with_next_revision(mut self, previous: &Self) -> Self {

@@ -85,10 +85,7 @@ impl RegistryCache {
     /// Returns the cached registry if it has an entry for this node. The shared registry must then be a later version
     /// of it.
     pub fn registry_with_own_entry(&self) -> Option<Arc<Registry>> {
-        let has_own_entry = |registry: &Arc<Registry>| {
-            registry.entries(&self.forest).iter().any(|entry| entry.id == self.node.as_str())
-        };
-        self.registry().filter(has_own_entry)
+        self.registry().filter(|registry| registry.entry(&self.forest, &self.node).is_some())
     }
 
     /// Returns when this node was removed from the forest, according to the local removal marker file or the cached

@@ -49,8 +49,7 @@ impl NodeRegistrar {
     ) -> Option<Fault> {
         let registry = &share.registry.as_ref()?.registry;
         let addresses = addresses?;
-        let entries = registry.entries(&self.settings.forest);
-        let own_entry = entries.iter().find(|entry| entry.id == self.settings.node.as_str())?;
+        let own_entry = registry.entry(&self.settings.forest, &self.settings.node)?;
         let has_other_address = own_entry.address().is_some_and(|address| address != addresses.address);
         if !has_other_address || (engine.pid().is_some() && self.was_in_sync.load(Ordering::Relaxed)) {
             return None;

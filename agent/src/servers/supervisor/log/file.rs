@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::RetainedRunLog;
 use crate::host::atomic_file::{self, FileError};
+use crate::host::engine_dir::if_exists;
 
 /// An open log file and its read offset.
 #[derive(Debug)]
@@ -152,10 +153,7 @@ impl LogFileReadCursor {
     /// Renames the log's rotation copy to `<path>.1` and renumbers the older files, keeping `files` files in total.
     pub(super) fn shift_rotated_files(&mut self, files: u32) -> io::Result<()> {
         for n in (1..files).rev() {
-            match std::fs::rename(self.rotated_path(n - 1), self.rotated_path(n)) {
-                Err(err) if err.kind() != io::ErrorKind::NotFound => return Err(err),
-                _ => {}
-            }
+            if_exists(std::fs::rename(self.rotated_path(n - 1), self.rotated_path(n)))?;
         }
         Ok(())
     }

@@ -122,47 +122,12 @@ pub fn probe_fault(mount: &MountinfoEntry, errno: Errno) -> Fault {
     Fault::new(reason, message)
 }
 
-/// Returns the `errno(3)` name of an error that a share can return, or the number of any other error.
+/// Returns the `errno(3)` name of an error, or its number if it has no name.
 pub fn name(errno: Errno) -> String {
-    let name = match errno {
-        Errno::ACCESS => "EACCES",
-        Errno::AGAIN => "EAGAIN",
-        Errno::BUSY => "EBUSY",
-        Errno::CONNABORTED => "ECONNABORTED",
-        Errno::CONNREFUSED => "ECONNREFUSED",
-        Errno::CONNRESET => "ECONNRESET",
-        Errno::HOSTDOWN => "EHOSTDOWN",
-        Errno::HOSTUNREACH => "EHOSTUNREACH",
-        Errno::INTR => "EINTR",
-        Errno::INVAL => "EINVAL",
-        Errno::IO => "EIO",
-        Errno::KEYEXPIRED => "EKEYEXPIRED",
-        Errno::KEYREJECTED => "EKEYREJECTED",
-        Errno::KEYREVOKED => "EKEYREVOKED",
-        Errno::LOOP => "ELOOP",
-        Errno::MFILE => "EMFILE",
-        Errno::NETDOWN => "ENETDOWN",
-        Errno::NETUNREACH => "ENETUNREACH",
-        Errno::NFILE => "ENFILE",
-        Errno::NODEV => "ENODEV",
-        Errno::NOENT => "ENOENT",
-        Errno::NOKEY => "ENOKEY",
-        Errno::NOMEM => "ENOMEM",
-        Errno::NOSYS => "ENOSYS",
-        Errno::NOTCONN => "ENOTCONN",
-        Errno::NOTDIR => "ENOTDIR",
-        Errno::NXIO => "ENXIO",
-        Errno::OPNOTSUPP => "EOPNOTSUPP",
-        Errno::PERM => "EPERM",
-        Errno::REMOTE => "EREMOTE",
-        Errno::ROFS => "EROFS",
-        Errno::SHUTDOWN => "ESHUTDOWN",
-        Errno::STALE => "ESTALE",
-        Errno::TIMEDOUT => "ETIMEDOUT",
-        Errno::XDEV => "EXDEV",
-        other => return format!("errno {}", other.raw_os_error()),
-    };
-    name.to_owned()
+    match nix::errno::Errno::from_raw(errno.raw_os_error()) {
+        nix::errno::Errno::UnknownErrno => format!("errno {}", errno.raw_os_error()),
+        known => format!("{known:?}"),
+    }
 }
 
 #[cfg(test)]
@@ -198,7 +163,7 @@ mod tests {
             (Errno::INVAL, "share_mount_failed", "[seal, closetimeo=0]"),
             (Errno::AGAIN, "share_connection_limit", "sub-account"),
             (Errno::OPNOTSUPP, "share_no_encryption", "`seal`"),
-            (Errno::BADMSG, "share_mount_failed", "errno 74"),
+            (Errno::from_raw_os_error(524), "share_mount_failed", "errno 524"),
         ] {
             let fault = mount_fault(&share(), "192.0.2.1:445".parse().unwrap(), errno);
             assert_eq!(fault.reason.code(), reason, "{fault}");

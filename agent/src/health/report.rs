@@ -226,50 +226,12 @@ fn build_checks(
             peers: result.peers.as_ref().map(|peers| peer_reports(peers, snapshot, now)),
             not_current: result.not_current.clone(),
         };
-        if name == HealthCheckName::PeersReachable
-            && check.status == HealthStatus::Pass
-            && let Some(remaining) = days_until_expiry(snapshot, wall_clock)
+        if check.status == HealthStatus::Pass
+            && let Some((reason, message)) = find_warning(name, snapshot, trust, wall_clock)
         {
             check.status = HealthStatus::Warn;
-            check.reason = Some(Reason::CertificateExpiring.into());
-            check.output = format!(
-                "this node's TLS certificate expires in {remaining} days; {}",
-                Reason::CertificateExpiring.remedy()
-            );
-        }
-        if name == HealthCheckName::PeersReachable
-            && check.status == HealthStatus::Pass
-            && let Some(not_after) = expiring_supplied_certificate(snapshot, wall_clock)
-        {
-            check.status = HealthStatus::Warn;
-            check.reason = Some(Reason::SuppliedCertificateExpiring.into());
-            check.output = format!(
-                "the certificate for external clients is not valid after {not_after}; {}",
-                Reason::SuppliedCertificateExpiring.remedy()
-            );
-        }
-        if name == HealthCheckName::NatsJetstream
-            && check.status == HealthStatus::Pass
-            && let Some(store) = full_store(snapshot)
-        {
-            check.status = HealthStatus::Warn;
-            check.reason = Some(Reason::StoreFull.into());
-            check.output = format!(
-                "the {store} store has reached its limit, so the server refuses new messages; {}",
-                Reason::StoreFull.remedy()
-            );
-        }
-        if name == HealthCheckName::NatsJetstream
-            && check.status == HealthStatus::Pass
-            && let Some(failure) = snapshot.gate.borrow().as_ref().and_then(|record| record.failure.as_ref())
-        {
-            let message = match trust {
-                HttpCallerTrustLevel::Trusted => &failure.message,
-                HttpCallerTrustLevel::Untrusted => "a change has damaged replicas on this node",
-            };
-            check.status = HealthStatus::Warn;
-            check.reason = Some(Reason::GateFailed.into());
-            check.output = format!("{message}; {}", Reason::GateFailed.remedy());
+            check.reason = Some(reason.into());
+            check.output = format!("{message}; {}", reason.remedy());
         }
         if let Some(age) = age.filter(|age| *age > max_age) {
             check.status =
@@ -283,6 +245,39 @@ fn build_checks(
         check.output = fill_placeholder(&check.output, "FOREST", snapshot.agent.forest.as_str());
         check
     })
+}
+
+/// Returns the reason and the message with which the check `name` warns even if its probe has passed.
+fn find_warning(
+    name: HealthCheckName,
+    snapshot: &NodeStatusSnapshot,
+    trust: HttpCallerTrustLevel,
+    wall_clock: Timestamp,
+) -> Option<(Reason, String)> {
+    match name {
+        HealthCheckName::PeersReachable if let Some(days) = days_until_expiry(snapshot, wall_clock) => {
+            Some((Reason::CertificateExpiring, format!("this node's TLS certificate expires in {days} days")))
+        }
+        HealthCheckName::PeersReachable => {
+            let not_after = expiring_supplied_certificate(snapshot, wall_clock)?;
+            let message = format!("the certificate for external clients is not valid after {not_after}");
+            Some((Reason::SuppliedCertificateExpiring, message))
+        }
+        HealthCheckName::NatsJetstream if let Some(store) = full_store(snapshot) => {
+            let message =
+                format!("the {store} store has reached its limit, so the server refuses new messages");
+            Some((Reason::StoreFull, message))
+        }
+        HealthCheckName::NatsJetstream => {
+            let failure = snapshot.gate.borrow().as_ref()?.failure.clone()?;
+            let message = match trust {
+                HttpCallerTrustLevel::Trusted => failure.message,
+                HttpCallerTrustLevel::Untrusted => "a change has damaged replicas on this node".to_owned(),
+            };
+            Some((Reason::GateFailed, message))
+        }
+        _ => None,
+    }
 }
 
 /// Returns the name of a store of this node that has reached its limit.

@@ -58,8 +58,7 @@ pub async fn observe_cluster(
     sys: Option<SystemAccountEndpoint>,
     peers: &[RegisteredNode],
 ) -> ProbedClusterState {
-    let local_engine = engine
-        .filter(|(probe, _)| probe.varz.as_ref().is_ok_and(|varz| varz.server_name == probe.node.as_str()));
+    let local_engine = engine.filter(|(probe, _)| probe.own_varz().is_some());
     let varz = local_engine.and_then(|(probe, _)| probe.varz.as_ref().ok());
     let cluster = varz.map(|varz| varz.cluster.name.clone());
     let config_loaded_at = varz.and_then(|varz| varz.config_load_time.parse().ok());

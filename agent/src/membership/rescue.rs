@@ -40,6 +40,11 @@ pub(super) async fn system_client(settings: &AgentSettings) -> Result<NatsClient
         .map_err(|err| unreachable_fault(&err))
 }
 
+/// Returns the meta group as its leader reports it, or `None` if it has no leader.
+pub(super) async fn fetch_meta_group(nats: &NatsClient) -> Result<Option<MetaGroup>, Fault> {
+    system::fetch_meta_group(nats, REQUEST_TIMEOUT).await.map_err(|err| unreachable_fault(&err))
+}
+
 /// Returns the meta leader according to the local server, or `None` if none is elected within the timeout. None of
 /// `dead_nodes` is returned, even if it is still reported as the leader.
 ///
@@ -52,10 +57,7 @@ pub async fn wait_for_meta_leader(
     poll_for_leader(async || {
         let leader = if EngineProperties::of(settings).has_system_user {
             let nats = system_client(settings).await?;
-            system::fetch_meta_group(&nats, REQUEST_TIMEOUT)
-                .await
-                .map_err(|err| unreachable_fault(&err))?
-                .map(|group| group.leader)
+            fetch_meta_group(&nats).await?.map(|group| group.leader)
         } else {
             leader_from_jsz(settings).await?
         };
@@ -78,8 +80,7 @@ pub async fn wait_for_lasting_meta_leader(
     }
     let query = async |needs_majority: bool| {
         let nats = system_client(settings).await?;
-        let group =
-            system::fetch_meta_group(&nats, REQUEST_TIMEOUT).await.map_err(|err| unreachable_fault(&err))?;
+        let group = fetch_meta_group(&nats).await?;
         let group = group.filter(|group| !needs_majority || has_majority_without(group, dead_nodes));
         Ok(group.map(|group| group.leader).filter(|leader| !dead_nodes.contains(leader)))
     };
@@ -159,11 +160,7 @@ pub async fn restore_quorum(settings: &AgentSettings, quorum_needed: u64) -> Res
     let remedy = "bring one of the other nodes back; a server that has had no route since it started \
                   does not hold an election";
     let poller = Poller::new(RESCUE_ELECTION_TIMEOUT, POLL_INTERVAL);
-    while system::fetch_meta_group(&nats, REQUEST_TIMEOUT)
-        .await
-        .map_err(|err| unreachable_fault(&err))?
-        .is_none()
-    {
+    while fetch_meta_group(&nats).await?.is_none() {
         let cause = format!("no meta leader elected within {} s", RESCUE_ELECTION_TIMEOUT.as_secs());
         poller.pause_or(to_fault(cause).with_remedy(remedy)).await?;
     }

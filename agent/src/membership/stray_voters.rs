@@ -13,7 +13,7 @@ use forest_core::wait::Poller;
 use forest_jetstream::peer_remove::PeerRemover;
 use forest_jetstream::system;
 
-use super::rescue::{system_client, unreachable_fault};
+use super::rescue::{fetch_meta_group, system_client};
 use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::servers::engine::EngineProperties;
@@ -37,8 +37,7 @@ pub async fn find(
         return Ok(Vec::new());
     }
     let nats = system_client(settings).await?;
-    let group =
-        system::fetch_meta_group(&nats, REQUEST_TIMEOUT).await.map_err(|err| unreachable_fault(&err))?;
+    let group = fetch_meta_group(&nats).await?;
     let witnesses = record.witness.iter().chain(record.leaving.iter().flat_map(|leaving| &leaving.witness));
     let known = nodes.iter().chain(witnesses.map(|witness| &witness.name));
     let known_ids = known.map(|name| system::peer_id(name)).collect();
@@ -61,8 +60,7 @@ pub async fn remove(settings: &AgentSettings, voters: &[String]) -> Result<(), F
         let nats = system_client(settings).await?;
         let id = system::voter_peer_id(voter);
         loop {
-            let group = system::fetch_meta_group(&nats, REQUEST_TIMEOUT).await;
-            let cause = match group.map_err(|err| unreachable_fault(&err))? {
+            let cause = match fetch_meta_group(&nats).await? {
                 None => "the meta group has no leader".to_owned(),
                 Some(group)
                     if group.members.iter().all(|member| system::voter_peer_id(&member.name) != id) =>

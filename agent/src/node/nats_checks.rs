@@ -147,10 +147,15 @@ impl EngineProbeResult {
         self.api.is_err() || self.routez.is_err()
     }
 
+    /// Returns the response to `/varz`, unless it came from another server than this node's.
+    pub fn own_varz(&self) -> Option<&Varz> {
+        self.varz.as_ref().ok().filter(|varz| varz.server_name == self.node.as_str())
+    }
+
     /// Returns the JetStream section of `/health`. Returns `None` if the probe failed, JetStream is disabled, or the
     /// server is not this node's.
     pub fn jetstream_usage(&self, stream_health: Option<StreamHealthReport>) -> Option<JetStreamUsageReport> {
-        self.varz.as_ref().ok().filter(|varz| varz.server_name == self.node.as_str())?;
+        self.own_varz()?;
         let jsz = self.jsz.as_ref().ok().filter(|jsz| !jsz.disabled)?;
         Some(JetStreamUsageReport {
             storage_bytes: jsz.storage,

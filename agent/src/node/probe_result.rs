@@ -71,40 +71,29 @@ impl NodeHealthProbeResult {
 
     /// Returns the version from `/varz`, if the expected server responded.
     pub fn version(&self) -> Option<String> {
-        let varz = self.engine.as_ref()?.varz.as_ref().ok()?;
-        (varz.server_name == self.engine.as_ref()?.node.as_str()).then(|| varz.version.clone())
+        Some(self.engine.as_ref()?.own_varz()?.version.clone())
     }
 
     /// Returns the engine's CPU and memory usage and the node's clients. They are empty unless the expected server
     /// responded.
     pub fn load(&self) -> EngineLoad {
-        let engine = self.engine.as_ref();
-        let response = engine.and_then(|engine| engine.varz.as_ref().ok().map(|varz| (engine, varz)));
-        match response.filter(|(engine, varz)| varz.server_name == engine.node.as_str()) {
-            Some((_, varz)) => EngineLoad {
-                cpu_percent: Some(varz.cpu),
-                // One decimal place is enough for a report.
-                mem_mb: Some((varz.memory_mib() * 10.0).round() / 10.0),
-                connections: self
-                    .clients
-                    .local
-                    .zip(self.clients.external)
-                    .map(|(local, external)| local.saturating_add(external)),
-                external_connections: self.clients.external,
-                client_messages_per_second: self
-                    .clients
-                    .messages_per_second
-                    .map(|rate| (rate * 10.0).round() / 10.0),
-            },
-            None => EngineLoad::default(),
+        let Some(varz) = self.engine.as_ref().and_then(EngineProbeResult::own_varz) else {
+            return EngineLoad::default();
+        };
+        let ClientCounts { local, external, messages_per_second } = self.clients;
+        EngineLoad {
+            cpu_percent: Some(varz.cpu),
+            // One decimal place is enough for a report.
+            mem_mb: Some((varz.memory_mib() * 10.0).round() / 10.0),
+            connections: local.zip(external).map(|(local, external)| local.saturating_add(external)),
+            external_connections: external,
+            client_messages_per_second: messages_per_second.map(|rate| (rate * 10.0).round() / 10.0),
         }
     }
 
     /// Returns the client port that the expected server reports.
     pub fn client_port(&self) -> Option<u16> {
-        let engine = self.engine.as_ref()?;
-        let varz = engine.varz.as_ref().ok().filter(|varz| varz.server_name == engine.node.as_str())?;
-        (varz.port != 0).then_some(varz.port)
+        Some(self.engine.as_ref()?.own_varz()?.port).filter(|port| *port != 0)
     }
 
     pub fn is_jetstream_healthy(&self) -> bool {

@@ -277,16 +277,10 @@ impl HealthCheckResult {
         Self {
             status,
             reason: Some(fault.reason),
-            output: format!("{}; {}", fault.message, fault.remedy()),
             remedy_override: fault.remedy_override.clone(),
-            since: None,
             // Use the generic remedy, because a specific one may also contain a path.
             public_output: format!("{}; {}", fault.public_message(), fault.reason.remedy()),
-            in_progress: false,
-            observed_value,
-            checked_at: Some(at),
-            peers: None,
-            not_current: Vec::new(),
+            ..Self::pass(observed_value, format!("{}; {}", fault.message, fault.remedy()), at)
         }
     }
 

@@ -134,8 +134,7 @@ async fn serve_client(
     engine: SocketAddr,
     timeouts: ProxyConnectionTimeouts,
 ) -> io::Result<()> {
-    let connected = tokio::time::timeout(timeouts.connect, TcpStream::connect(engine)).await;
-    let mut engine = connected.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
+    let mut engine = tokio::time::timeout(timeouts.connect, TcpStream::connect(engine)).await??;
     client.set_nodelay(true)?;
     engine.set_nodelay(true)?;
     rustix::net::sockopt::set_socket_keepalive(&client, true)?;

@@ -62,8 +62,7 @@ async fn copy_one_way(
         }
         let mut remaining = buffer.as_slice();
         while !remaining.is_empty() {
-            let written = timeout(write_timeout, to.write(remaining)).await;
-            let written = written.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
+            let written = timeout(write_timeout, to.write(remaining)).await??;
             remaining = remaining.get(written..).unwrap_or_default();
         }
     }

@@ -9,7 +9,7 @@ use forest_core::reason::Reason;
 use super::conflicts;
 use super::policy::FirewallPolicy;
 use super::table::{self, NftTable, TABLE_FAMILY};
-use super::tools::{FirewallSystemOperations, FirewallToolError};
+use super::tools::FirewallSystemOperations;
 use super::ufw;
 use crate::fault::Fault;
 
@@ -224,7 +224,8 @@ impl NftablesAndUfwRuleManager {
     }
 
     async fn read_table(&self) -> Result<Option<NftTable>, Fault> {
-        match self.run_nft(&["-j", "-s", "list", "table", TABLE_FAMILY, &self.tag], String::new()).await {
+        let args = ["-j", "-s", "list", "table", TABLE_FAMILY, &self.tag];
+        match self.tools.run("nft", &args, String::new()).await {
             Ok(listing) => NftTable::parse(&self.tag, &listing).map_err(|err| parse_fault(&err)),
             Err(err) if err.is_not_found() => Ok(None),
             Err(err) => Err(err.into()),
@@ -232,11 +233,7 @@ impl NftablesAndUfwRuleManager {
     }
 
     async fn nft(&self, args: &[&str], input: String) -> Result<String, Fault> {
-        Ok(self.run_nft(args, input).await?)
-    }
-
-    async fn run_nft(&self, args: &[&str], input: String) -> Result<String, FirewallToolError> {
-        self.tools.run("nft", args, input).await
+        Ok(self.tools.run("nft", args, input).await?)
     }
 
     /// Returns whether ufw is active, and its current rules.

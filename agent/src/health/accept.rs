@@ -21,7 +21,7 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::task::{AbortHandle, Id, JoinError, JoinSet};
 use tokio::time::timeout;
 
-use super::conn_limit::{ConnLimiter, ConnLimits, ConnectionAdmitDecision};
+use super::conn_limit::{ConnLimiter, ConnLimits};
 use super::timeout::{ConnTimeouts, TimeoutStream};
 use super::tls::{TLS_HANDSHAKE_BYTE, TlsAcceptorCache};
 
@@ -125,14 +125,11 @@ impl HealthConnectionTasks {
         while let Some(finished) = self.tasks.try_join_next_with_id() {
             self.remove_finished(finished);
         }
-        match self.limiter.decide(peer.ip()) {
-            ConnectionAdmitDecision::Admit => {}
-            ConnectionAdmitDecision::Evict(evicted) => {
-                if let Some(handle) = self.handles.get(&evicted) {
-                    handle.abort();
-                }
-                self.limiter.remove(evicted);
+        if let Some(evicted) = self.limiter.select_eviction(peer.ip()) {
+            if let Some(handle) = self.handles.get(&evicted) {
+                handle.abort();
             }
+            self.limiter.remove(evicted);
         }
         // Wait until the evicted connection has released its descriptor.
         while self.tasks.len() >= self.limits.connections.max_total {

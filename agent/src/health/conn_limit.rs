@@ -25,25 +25,17 @@ pub(super) struct ConnLimiter<K> {
     networks: HashMap<IpAddr, usize>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ConnectionAdmitDecision<K> {
-    /// The new connection is admitted, because no connection limit is reached.
-    Admit,
-    /// The given connection must be closed to make room for the new one.
-    Evict(K),
-}
-
 impl<K: Copy + PartialEq> ConnLimiter<K> {
     pub(super) fn new(limits: ConnLimits) -> Self {
         Self { limits, connections: Vec::with_capacity(limits.max_total), networks: HashMap::new() }
     }
 
-    /// Decides how to admit a new connection from `ip`.
-    pub(super) fn decide(&self, ip: IpAddr) -> ConnectionAdmitDecision<K> {
+    /// Returns the connection that must be closed to make room for a new one from `ip`, if a limit is reached.
+    pub(super) fn select_eviction(&self, ip: IpAddr) -> Option<K> {
         let ip = ip.to_canonical();
         let address_count = self.connections.iter().filter(|(_, other)| *other == ip).count();
         if address_count < self.limits.max_per_address && self.connections.len() < self.limits.max_total {
-            return ConnectionAdmitDecision::Admit;
+            return None;
         }
         let network_count = self.networks.get(&customer_network(ip)).copied().unwrap_or_default();
         let busiest_count = self.networks.values().copied().max().unwrap_or_default();
@@ -54,7 +46,7 @@ impl<K: Copy + PartialEq> ConnLimiter<K> {
             false => self.networks[&customer_network(other)] == busiest_count,
         };
         let oldest = self.connections.iter().find(|(_, other)| is_evictable(*other));
-        oldest.map_or(ConnectionAdmitDecision::Admit, |(key, _)| ConnectionAdmitDecision::Evict(*key))
+        oldest.map(|(key, _)| *key)
     }
 
     /// Records a new connection.
@@ -101,20 +93,20 @@ mod tests {
     fn client_ip_at_its_connection_limit_evicts_its_own_oldest_connection() {
         let full = limiter_with(9, 2, &["10.0.0.1", "::ffff:10.0.0.1", "10.0.0.2"]);
         assert_eq!(
-            full.decide("10.0.0.1".parse().unwrap()),
-            ConnectionAdmitDecision::Evict(0),
+            full.select_eviction("10.0.0.1".parse().unwrap()),
+            Some(0),
             "should evict its oldest connection"
         );
-        assert_eq!(full.decide("10.0.0.2".parse().unwrap()), ConnectionAdmitDecision::Admit);
+        assert_eq!(full.select_eviction("10.0.0.2".parse().unwrap()), None);
     }
 
     #[test]
     fn health_port_at_its_connection_limit_evicts_from_the_subnet_with_most_connections() {
         let full = limiter_with(5, 4, &["10.0.0.1", "2001:db8::1", "2001:db8::2", "10.0.0.1", "2001:db8::3"]);
-        assert_eq!(full.decide("10.0.0.2".parse().unwrap()), ConnectionAdmitDecision::Evict(1));
+        assert_eq!(full.select_eviction("10.0.0.2".parse().unwrap()), Some(1));
         let equal = limiter_with(2, 4, &["10.0.0.1", "10.0.0.2"]);
-        assert_eq!(equal.decide("10.0.0.3".parse().unwrap()), ConnectionAdmitDecision::Evict(0));
-        assert_eq!(equal.decide("10.0.0.2".parse().unwrap()), ConnectionAdmitDecision::Evict(1));
+        assert_eq!(equal.select_eviction("10.0.0.3".parse().unwrap()), Some(0));
+        assert_eq!(equal.select_eviction("10.0.0.2".parse().unwrap()), Some(1));
     }
 
     proptest! {
@@ -124,9 +116,8 @@ mod tests {
             for (n, last_octet) in flood.into_iter().enumerate() {
                 let key = n + 1;
                 let ip = IpAddr::from([10, 0, 0, last_octet]);
-                match limiter.decide(ip) {
-                    ConnectionAdmitDecision::Admit => {}
-                    ConnectionAdmitDecision::Evict(other) => limiter.remove(other),
+                if let Some(other) = limiter.select_eviction(ip) {
+                    limiter.remove(other);
                 }
                 limiter.insert(key, ip);
                 prop_assert!(limiter.connections.len() <= 16);

@@ -22,16 +22,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Timeout for a newly started server to catch up with the meta leader and become the leader.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The outcome of checking the meta leader's version after an upgrade.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum LeaderTransferOutcome {
-    /// No transfer of meta leadership was needed.
-    NotNeeded,
-    /// Meta leadership moved away from the named server, which runs an older version.
-    TransferredFrom(String),
-}
-
 /// Transfers meta leadership to this node's server if the current leader runs an older version.
+/// Returns the name of that leader, or `None` if no transfer was needed.
 ///
 /// # Errors
 /// Fails if an older server is still the leader after the timeout, or if a request fails. The next upgraded node tries
@@ -39,9 +31,9 @@ pub enum LeaderTransferOutcome {
 pub async fn transfer_from_older_leader(
     settings: &AgentSettings,
     key: &NodeKey,
-) -> Result<LeaderTransferOutcome, NatsServerRequestError> {
+) -> Result<Option<String>, NatsServerRequestError> {
     if !EngineProperties::of(settings).has_system_user {
-        return Ok(LeaderTransferOutcome::NotNeeded);
+        return Ok(None);
     }
     let nats = NatsClient::connect_as(settings.listen.client, Some(key), REQUEST_TIMEOUT).await?;
     let local_node = settings.node.as_str();
@@ -53,8 +45,7 @@ pub async fn transfer_from_older_leader(
         if let Some(group) = system::fetch_meta_group(&nats, META_GROUP_QUERY_TIMEOUT).await? {
             let leader_version = server_version(&nats, &group.leader).await?;
             if group.leader == local_node || leader_version >= local_version {
-                return Ok(older_leader
-                    .map_or(LeaderTransferOutcome::NotNeeded, LeaderTransferOutcome::TransferredFrom));
+                return Ok(older_leader);
             }
             if group.has_current_member(local_node) {
                 system::transfer_meta_leader_to_tag(&nats, &node_tag(local_node), REQUEST_TIMEOUT).await?;

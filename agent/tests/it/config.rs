@@ -285,7 +285,8 @@ fn unreadable_config_file_is_named_in_the_error() {
     let dir = tempfile::tempdir().expect("a directory");
     let load_error = |path: &Path| {
         let err = AgentSettings::load(path).expect_err("not valid");
-        assert!(err.path() == path && err.reason() == Reason::ConfigUnreadable && err.position().is_none());
+        assert!(err.to_string().starts_with(&path.display().to_string()));
+        assert!(err.reason() == Reason::ConfigUnreadable && err.position().is_none());
         err.to_string().replace(dir.path().to_str().expect("UTF-8 path"), "DIR")
     };
     insta::assert_snapshot!(load_error(&dir.path().join("agent.yaml")), @"DIR/agent.yaml: cannot be read: No such file or directory (os error 2); create it, or pass another file with --config");

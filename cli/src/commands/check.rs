@@ -4,9 +4,6 @@
 use clap::Args;
 
 use crate::machines::checks::SetupCheckArea;
-use crate::machines::context::CliCommandContext;
-use crate::machines::dispatch;
-use crate::ui::CliCommandResult;
 
 /// Arguments of `morpheus config check`.
 #[derive(Debug, Args)]
@@ -19,11 +16,4 @@ pub struct CheckSetupArgs {
     /// Enable the settings of the Hetzner Storage Box that forests require
     #[arg(long)]
     pub fix: bool,
-}
-
-pub(super) async fn run(
-    &CheckSetupArgs { part, fix }: &CheckSetupArgs,
-    cx: &CliCommandContext<'_>,
-) -> CliCommandResult {
-    dispatch::check_setup(part, fix, cx).await
 }

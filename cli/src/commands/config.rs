@@ -97,7 +97,7 @@ pub(super) fn run(
     config_path: Option<&Path>,
     env: &EnvironmentVariables,
 ) -> Result<CliCommandResult, CliError> {
-    let path = active_config_path(config_path, env)?;
+    let path = locate_config(config_path, env).require_path()?;
     match args {
         ConfigFileCommand::Path => {
             Ok(CliCommandResult::new(&ConfigPathOutput::new(&path), path.display().to_string()))
@@ -106,10 +106,6 @@ pub(super) fn run(
         ConfigFileCommand::Set { key, value } => set(&path, key, value.as_deref(), env),
         ConfigFileCommand::List => list(&path, env),
     }
-}
-
-fn active_config_path(config_path: Option<&Path>, env: &EnvironmentVariables) -> Result<PathBuf, CliError> {
-    locate_config(config_path, env).require_path()
 }
 
 fn get(path: &Path, key: &str) -> Result<CliCommandResult, CliError> {

@@ -10,6 +10,7 @@ use super::{
 use crate::error::CliError;
 use crate::machines::context::CliCommandContext;
 use crate::machines::context::ForestAccess::{Manage, Observe};
+use crate::machines::dispatch;
 use crate::ui::CliCommandResult;
 
 /// The subcommands of `morpheus stream`.
@@ -119,7 +120,7 @@ impl ConfigCommand {
     pub(super) async fn run(self, cx: &CliCommandContext<'_>) -> Result<CliCommandResult, CliError> {
         match self {
             Self::Init(args) => init::run(&args, cx).boxed_local().await,
-            Self::Check(args) => Ok(check::run(&args, cx).await),
+            Self::Check(args) => Ok(dispatch::check_setup(args.part, args.fix, cx).await),
             Self::File(command) => config::run(&command, cx.config_path, cx.env),
             Self::Use(args) => use_forest::run(&args, cx),
             Self::Schema(args) => schema::run(&args),

@@ -75,27 +75,12 @@ impl ConfigError {
         }
     }
 
-    /// Returns the path of the configuration file.
-    #[must_use]
-    pub fn path(&self) -> &Path {
-        &self.path
-    }
-
     /// Returns the position of the problem in the configuration file, or `None` if the file could not be read.
     #[must_use]
     pub fn position(&self) -> Option<YamlLineAndColumn> {
         match &self.kind {
             ConfigErrorKind::Unreadable { .. } => None,
             ConfigErrorKind::Invalid(problem) => Some(problem.position),
-        }
-    }
-
-    /// Returns the full dotted configuration key that caused the error, if there is one.
-    #[must_use]
-    pub fn key(&self) -> Option<&str> {
-        match &self.kind {
-            ConfigErrorKind::Invalid(problem) if !problem.key.is_empty() => Some(&problem.key),
-            _ => None,
         }
     }
 }

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::{ControlOperation, STATUS_REMEDY};
 use crate::control::protocol::ControlRequest;
 use crate::fault::Fault;
-use crate::membership::leader_transfer::{self, LeaderTransferOutcome};
+use crate::membership::leader_transfer;
 use crate::membership::removal_marker::{RemovalMarker, removed_fault};
 use crate::servers::engine::EngineProperties;
 use crate::servers::engine::restart_request::{EngineRestartRequest, RestartRequestFile};
@@ -187,8 +187,8 @@ impl ControlOperation {
     async fn move_leadership_to_newest(&mut self) -> Result<(), Fault> {
         let Some(key) = self.daemon.observed.borrow().share.node_key().cloned() else { return Ok(()) };
         match leader_transfer::transfer_from_older_leader(&self.daemon.settings, &key).await {
-            Ok(LeaderTransferOutcome::NotNeeded) => {}
-            Ok(LeaderTransferOutcome::TransferredFrom(old_leader)) => {
+            Ok(None) => {}
+            Ok(Some(old_leader)) => {
                 self.note(format!(
                     "moved meta leadership off {old_leader}, which runs an older server version"
                 ));

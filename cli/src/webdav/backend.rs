@@ -126,21 +126,6 @@ impl WebDavBackend {
         }
     }
 
-    /// Retries a 403 up to three times. Some servers check first and act afterwards, and respond with 403 if another
-    /// client got in between: Apache for a directory that was just created, and dufs for one that was just deleted. A
-    /// retry returns the real status.
-    fn retry_forbidden(
-        response: &mut HttpResponse,
-        send_request: impl Fn() -> Result<HttpResponse, RegistryBackendError>,
-    ) -> Result<(), RegistryBackendError> {
-        for _ in 0..3 {
-            if response.status == 403 {
-                *response = send_request()?;
-            }
-        }
-        Ok(())
-    }
-
     /// Sends a WebDAV request and turns an unsuccessful status into an error.
     fn send_checked(
         &self,
@@ -153,10 +138,19 @@ impl WebDavBackend {
         let path = url.to_string();
         let send_request = || self.send(op, method, url.clone(), headers.to_vec(), body);
         let mut response = send_request()?;
-        if matches!(method, "GET" | "HEAD" | "MKCOL" | "DELETE") {
-            Self::retry_forbidden(&mut response, send_request)?;
+        if matches!(method, "GET" | "HEAD" | "MKCOL" | "DELETE" | "PROPFIND") {
+            // Some servers check first and act afterwards, and respond with 403 if another client got in between:
+            // Apache for a directory that was just created, and dufs for one that was just deleted. A retry returns
+            // the real status.
+            for _ in 0..3 {
+                if response.status == 403 {
+                    response = send_request()?;
+                }
+            }
         }
-        if is_success(response.status) {
+        let has_succeeded =
+            if method == "PROPFIND" { response.status == 207 } else { is_success(response.status) };
+        if has_succeeded {
             return Ok(response);
         }
         let source = WebDavStatusError::new(method, &response).into();
@@ -276,15 +270,7 @@ impl WebDavBackend {
     ) -> Result<Vec<u8>, RegistryBackendError> {
         let headers =
             vec![("Depth", depth.to_owned()), ("Content-Type", "application/xml; charset=utf-8".to_owned())];
-        let send_request =
-            || self.send(op, "PROPFIND", url.clone(), headers.clone(), propfind::PROPFIND_BODY.as_bytes());
-        let mut response = send_request()?;
-        Self::retry_forbidden(&mut response, send_request)?;
-        if response.status == 207 {
-            return Ok(response.body);
-        }
-        let source = WebDavStatusError::new("PROPFIND", &response).into();
-        Err(RegistryBackendError { op, path: url.to_string(), kind: error_kind(op, response.status), source })
+        Ok(self.send_checked(op, "PROPFIND", url, &headers, propfind::PROPFIND_BODY.as_bytes())?.body)
     }
 
     fn listing_error(
@@ -299,6 +285,17 @@ impl WebDavBackend {
             _ => RegistryBackendErrorKind::Other,
         };
         RegistryBackendError { op, path: url.to_string(), kind, source: err.into() }
+    }
+
+    /// Returns the error for a problem at `path` that no HTTP status describes.
+    fn error(
+        &self,
+        op: RegistryBackendOp,
+        path: &str,
+        kind: RegistryBackendErrorKind,
+        problem: &str,
+    ) -> RegistryBackendError {
+        RegistryBackendError { op, path: self.display_path(path), kind, source: problem.into() }
     }
 
     /// Returns whether the WebDAV server honours `If-Match`. The result is `false` until the first registry update has
@@ -364,14 +361,13 @@ impl WebDavBackend {
         if current.is_same_version(&base) {
             return Ok(condition.filter(|_| may_check_conditions));
         }
-        let path = self.display_path(publish.target);
-        let source = "the file has changed since it was read".into();
-        Err(RegistryBackendError {
-            op: RegistryBackendOp::Publish,
-            path,
-            kind: RegistryBackendErrorKind::Changed,
-            source,
-        })
+        let problem = "the file has changed since it was read";
+        Err(self.error(
+            RegistryBackendOp::Publish,
+            publish.target,
+            RegistryBackendErrorKind::Changed,
+            problem,
+        ))
     }
 
     /// Removes a WebDAV directory recursively if `should_remove` accepts its listing. The listing is checked before the
@@ -385,13 +381,8 @@ impl WebDavBackend {
             self.list(path).map_err(|err| RegistryBackendError { op: RegistryBackendOp::Rmdir, ..err })
         };
         let not_empty_error = || {
-            let source = "the directory contains another client's files".into();
-            Err(RegistryBackendError {
-                op: RegistryBackendOp::Rmdir,
-                path: self.display_path(path),
-                kind: RegistryBackendErrorKind::NotEmpty,
-                source,
-            })
+            let problem = "the directory contains another client's files";
+            Err(self.error(RegistryBackendOp::Rmdir, path, RegistryBackendErrorKind::NotEmpty, problem))
         };
         if !should_remove(&list(path)?) {
             return not_empty_error();
@@ -519,15 +510,8 @@ impl RegistryBackend for WebDavBackend {
         // The server may have moved the directory inside the existing one. If so, move it back.
         let nested_path = format!("{to}/{}", from.rsplit('/').next().unwrap_or(from));
         let _ = self.rename_dir(RegistryBackendOp::MoveNew, &nested_path, from);
-        let path = self.display_path(to);
-        let source =
-            "the target directory belongs to another client, although the server reported success".into();
-        Err(RegistryBackendError {
-            op: RegistryBackendOp::MoveNew,
-            path,
-            kind: RegistryBackendErrorKind::Exists,
-            source,
-        })
+        let problem = "the target directory belongs to another client, although the server reported success";
+        Err(self.error(RegistryBackendOp::MoveNew, to, RegistryBackendErrorKind::Exists, problem))
     }
 
     fn remove_dir_atomically(&self, dir: &str, name: &str) -> Option<Result<(), RegistryBackendError>> {

@@ -2,7 +2,6 @@
 //! tests wrap it to inject faults.
 
 use std::error::Error;
-use std::fmt;
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -108,17 +107,11 @@ impl HttpTransportError {
     }
 }
 
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 pub struct WebDavCredentials {
     pub username: String,
     /// The WebDAV password. It is sent only over TLS or to a loopback address.
     pub password: Secret,
-}
-
-impl fmt::Debug for WebDavCredentials {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("WebDavCredentials").field("username", &self.username).finish_non_exhaustive()
-    }
 }
 
 /// The production WebDAV transport: HTTP/1.1 with basic authentication, without redirects or retries.

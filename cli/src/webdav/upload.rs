@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use backon::{ExponentialBuilder, Retryable as _};
+use forest_core::error::root_cause_message;
 use forest_core::reason::Reason;
 use futures::stream;
 use reqwest::header::CONTENT_LENGTH;
@@ -166,11 +167,7 @@ impl WebDavArtifactStore {
     }
 
     fn transport_error(&self, path: &str, err: &reqwest::Error) -> CliError {
-        let mut root_cause: &dyn std::error::Error = err;
-        while let Some(next) = root_cause.source() {
-            root_cause = next;
-        }
-        let cause = if err.source().is_none() { "no response".to_owned() } else { root_cause.to_string() };
+        let cause = if err.source().is_none() { "no response".to_owned() } else { root_cause_message(err) };
         let cause = if err.is_timeout() { "timed out".to_owned() } else { cause };
         CliError::with_remedy(Reason::UploadFailed, format!("request to {} failed: {cause}", self.url(path)))
     }

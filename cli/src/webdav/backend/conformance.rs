@@ -105,10 +105,10 @@ fn check_read_after_write(backend: &WebDavBackend, path: &str) -> Result<(), Reg
 }
 
 pub(super) fn nonconformance_error(backend: &WebDavBackend, problem: &'static str) -> RegistryBackendError {
-    RegistryBackendError {
-        op: RegistryBackendOp::VerifyExclusion,
-        path: backend.display_path(""),
-        kind: RegistryBackendErrorKind::UnsupportedStorage,
-        source: problem.into(),
-    }
+    backend.error(
+        RegistryBackendOp::VerifyExclusion,
+        "",
+        RegistryBackendErrorKind::UnsupportedStorage,
+        problem,
+    )
 }

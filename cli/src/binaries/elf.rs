@@ -1,7 +1,5 @@
 //! Determines the CPU architecture and glibc version that an ELF executable requires. The module is pure.
 
-use std::fmt;
-
 use object::Endianness;
 use object::elf::{EM_AARCH64, EM_X86_64, ET_DYN, ET_EXEC, FileHeader64};
 use object::read::elf::{FileHeader as _, ProgramHeader as _, SectionHeader as _};
@@ -10,11 +8,13 @@ use object::read::elf::{FileHeader as _, ProgramHeader as _, SectionHeader as _}
 const ANDROID_INTERPRETER: &[u8] = b"/system/bin/linker64";
 
 /// CPU architecture of a server.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display, strum::IntoStaticStr)]
 pub(crate) enum CpuArchitecture {
     /// The x86-64 architecture, which the Hetzner API calls `x86`.
+    #[strum(serialize = "x86_64")]
     X86,
     /// The 64-bit ARM architecture, which the Hetzner API calls `arm`.
+    #[strum(serialize = "aarch64")]
     Arm,
 }
 
@@ -35,16 +35,7 @@ impl CpuArchitecture {
 
     /// Returns the CPU architecture's name as used in target triples.
     pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::X86 => "x86_64",
-            Self::Arm => "aarch64",
-        }
-    }
-}
-
-impl fmt::Display for CpuArchitecture {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
+        self.into()
     }
 }
 

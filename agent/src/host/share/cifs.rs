@@ -5,7 +5,6 @@
 //! displayed and is wiped when the request is dropped.
 
 use std::ffi::CStr;
-use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
@@ -22,7 +21,7 @@ const SMB_PORT: u16 = 445;
 const MAX_MOUNT_DATA_BYTES: usize = 4096;
 
 /// The arguments of one `mount(2)` call for the `cifs` file system.
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 pub struct CifsMountArgs {
     /// The mount source, as `//host/share/directory`.
     pub source: String,
@@ -31,16 +30,6 @@ pub struct CifsMountArgs {
     pub flags: MountFlags,
     /// The NUL-terminated CIFS mount option string.
     data: Secret,
-}
-
-impl fmt::Debug for CifsMountArgs {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("CifsMountArgs")
-            .field("source", &self.source)
-            .field("target", &self.target)
-            .field("flags", &self.flags)
-            .finish_non_exhaustive()
-    }
 }
 
 impl CifsMountArgs {

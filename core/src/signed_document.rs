@@ -127,6 +127,7 @@ pub struct ForestDocument {
     pub spec: ForestSpec,
     /// The accounts that the spec once had. The servers keep them without users, because a server that loses an account
     /// fails its health check while that has streams, and cannot get it back by a reload (measured with 2.15.1).
+    /// A new account is listed here too, until every server has loaded it and it enters the spec.
     pub retired_accounts: BTreeSet<String>,
     /// The members with their keys, and the status of the forest.
     pub membership: Membership,

@@ -50,7 +50,8 @@ impl Executor<'_> {
         let restarts: Duration = members.iter().map(|_| RESTART_TIMEOUT_PER_NODE).sum();
         let needs_all_nodes =
             revoked.is_some() || changes_local_users && document.spec.clients.local_users.is_some();
-        let absence = if needs_all_nodes { Absence::Unexpected } else { Absence::Tolerated };
+        let absence =
+            if needs_all_nodes || changes_accounts { Absence::Unexpected } else { Absence::Tolerated };
         let wait = MemberWait { members, timeout: USER_RELOAD_TIMEOUT + restarts };
         let gaps = wait.until_each(absence, "applying the change", progress, check).await;
         for node in members.iter().filter(|node| !gaps.contains_key(node)) {

@@ -2,7 +2,7 @@
 
 use forest_core::reason::Reason;
 use forest_core::signed_document::{
-    ForestDocument, ForestLifecycleStatus, OperationOutcome, OperationRecord,
+    ForestDocument, ForestLifecycleStatus, MemberState, OperationOutcome, OperationRecord,
 };
 use forest_core::spec::MachineProviderKind;
 use jiff::Timestamp;
@@ -51,6 +51,8 @@ impl Executor<'_> {
             // The confirmation may have taken minutes, and an earlier command may have left its document uncommitted.
             self.share().update_signed(id, |_| Ok(()))?;
             self.commit(self.share().read_last_verified(id)?).await.map_err(CommitFailure::before_signing)?;
+            self.introduce_accounts(plan).await?;
+            target.counter = self.document.counter;
             self.create_user_keys(&mut target)?;
             if !self.has_same_members(&target) {
                 members::write_spec(&mut target, &self.forest.nodes.machines);
@@ -70,16 +72,7 @@ impl Executor<'_> {
             }
             journal::begin(&mut target, record, &plan.operations);
         }
-        let signed = self.share().update_signed(id, |document| {
-            if document.version() != self.document.version() {
-                let message = format!(
-                    "another command changed forest {id} while this one was planning; nothing was changed; run this command again"
-                );
-                return Err(CliError::new(Reason::Busy, message));
-            }
-            document.clone_from(&target);
-            Ok(())
-        })?;
+        let signed = self.replace_document(&target)?;
         for name in
             self.document.user_credentials.keys().filter(|name| !signed.user_credentials.contains_key(*name))
         {
@@ -96,6 +89,49 @@ impl Executor<'_> {
         // To a reader, a committed document can look like a rival of the same counter, so a change is never the last
         // document of its command.
         self.sign(|_| ()).await
+    }
+
+    /// Gives the servers the plan's new accounts, without anything that could subscribe in them. A server permanently
+    /// ignores a subscription that a peer announces in an account that it has not loaded yet (2.12.8 and 2.15.1;
+    /// findings/nats-server-forgets-interest-in-an-account-that-it-loads-later.sh).
+    ///
+    /// This needs no operation record, because an interruption leaves only accounts that no client can use.
+    async fn introduce_accounts(&mut self, plan: &Plan) -> Result<(), CliError> {
+        let mut added = Vec::from_iter(plan.document.spec.accounts.keys().cloned());
+        added.retain(|name| !self.document.spec.accounts.contains_key(name));
+        // The servers of a new forest start with all accounts.
+        if added.is_empty() || plan.document.membership.status == ForestLifecycleStatus::Provisioning {
+            return Ok(());
+        }
+        let mut next = self.document.clone();
+        next.retired_accounts.extend(added);
+        self.document = self.replace_document(&next)?;
+        self.commit(self.share().read_last_verified(&next.forest)?)
+            .await
+            .map_err(CommitFailure::before_signing)?;
+        self.apply_settings(None, false, false, true, &mut self.cx.ui.progress()).await?;
+        // That wait gives up on a silent agent, whose server may still run without the accounts.
+        for node in self.forest.probed_members() {
+            if plan.document.membership.state_of(&node) == Some(MemberState::Active) {
+                self.forest.member_health(&node).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Signs `next`, unless another command has signed a document since this one read or signed its own.
+    fn replace_document(&self, next: &ForestDocument) -> Result<ForestDocument, CliError> {
+        let id = &next.forest;
+        self.share().update_signed(id, |document| {
+            if document.version() != self.document.version() {
+                let message = format!(
+                    "another command changed forest {id} while this one was planning; nothing was changed; run this command again"
+                );
+                return Err(CliError::new(Reason::Busy, message));
+            }
+            document.clone_from(next);
+            Ok(())
+        })
     }
 
     /// Signs `edit` and the record of `task`, for a command that responds to an attack. Unlike [`Self::sign_target`], it

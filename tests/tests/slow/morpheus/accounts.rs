@@ -1,12 +1,14 @@
 //! The changes to accounts, limits and streams that a server accepts, but that do damage at once or at its next start.
 //! The forest is therefore restarted after such a change.
 
+use std::collections::BTreeSet;
+
 use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::command::RunningCommand;
 use forest_tests::process::signal;
 use forest_tests::signed;
 use forest_tests::wait::{wait_for_value, wait_until};
-use futures::StreamExt as _;
+use futures::{FutureExt as _, StreamExt as _};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -54,8 +56,96 @@ fn assert_orders_flow(client: &BlockingJetStreamTestClient, count: u64) {
 #[ignore = "slow: make test-slow"]
 fn imports_between_accounts_work_at_once_and_after_a_restart() {
     let cli = LocalForestCliFixture::new();
+    imports_of_a_new_account_work_through_every_node(&cli);
     account_is_added_only_to_all_servers_and_its_service_import_works_at_once(&cli);
     stream_sources_several_megabytes_from_another_account(&cli);
+}
+
+/// Returns a client of `user` for each node.
+fn connect_to_each_node(cli: &LocalForestCliFixture, user: &str) -> Vec<BlockingJetStreamTestClient> {
+    let shown = cli.run_ok(&["user", "show", "grove", user]);
+    let connect = |url: &str| {
+        let mut login = shown.clone();
+        login["servers"] = url.into();
+        BlockingJetStreamTestClient::connect_as(&serde_json::from_value(login).unwrap())
+    };
+    shown["servers"].as_str().unwrap().split(',').map(connect).collect()
+}
+
+/// Makes `client` respond to `subject`.
+fn serve(client: &BlockingJetStreamTestClient, subject: &'static str) {
+    client.run(async |jetstream| {
+        let client = jetstream.client();
+        let mut requests = client.subscribe(subject).await.unwrap();
+        tokio::spawn(async move {
+            while let Some(request) = requests.next().await {
+                client.publish(request.reply.unwrap(), "noon".into()).await.unwrap();
+            }
+        });
+    });
+}
+
+#[track_caller]
+fn wait_for_response(client: &BlockingJetStreamTestClient, subject: &'static str) {
+    let ask = || client.run(async |jetstream| jetstream.client().request(subject, "".into()).await.is_ok());
+    wait_for_value(&format!("the service {subject} responds"), ask, |responds| *responds);
+}
+
+/// Every node has subscribers before the change, so it does not matter which server reloads first.
+fn imports_of_a_new_account_work_through_every_node(cli: &LocalForestCliFixture) {
+    let log =
+        "streams: { EVENTS: { subjects: ['ev.>'] } }, exports: [{ service: old }, { stream: 'news.*' }]";
+    cli.apply_expecting("applied", &spec(&[("log", log)]), &[]);
+    let readers = connect_to_each_node(cli, "log");
+    // Dropping a subscriber needs a runtime.
+    let runtime = readers[0].run(async |_| tokio::runtime::Handle::current());
+    let _context = runtime.enter();
+    let mut subscribers = Vec::new();
+    for (node, reader) in readers.iter().enumerate() {
+        subscribers.extend(reader.run(async |jetstream| {
+            let client = jetstream.client();
+            [
+                client.subscribe("pre.a.*").await.unwrap(),
+                client.queue_subscribe("renamed.*", format!("group{node}")).await.unwrap(),
+            ]
+        }));
+    }
+    serve(&readers[0], "old");
+    let engines = cli.engine_pids();
+    let log = format!(
+        "{log}, imports: [{{ stream: {{ account: team, subject: 'ev.t.>' }} }}, \
+         {{ stream: {{ account: team, subject: 'a.*' }}, prefix: pre }}, \
+         {{ stream: {{ account: team, subject: 'b.*' }}, to: 'renamed.$1' }}, \
+         {{ service: {{ account: team, subject: new }} }}]"
+    );
+    let team = "exports: [{ stream: 'ev.t.>' }, { stream: 'a.*' }, { stream: 'b.*' }, { service: new }], \
+        imports: [{ service: { account: log, subject: old } }, { stream: { account: log, subject: 'news.*' } }]";
+
+    cli.apply_expecting("applied", &spec(&[("log", &log), ("team", team)]), &[]);
+
+    let writers = connect_to_each_node(cli, "team");
+    subscribers.push(writers[0].run(async |jetstream| jetstream.client().subscribe("news.*").await.unwrap()));
+    serve(&writers[0], "new");
+    for (node, (reader, writer)) in readers.iter().zip(&writers).enumerate() {
+        wait_for_response(reader, "new");
+        wait_for_response(writer, "old");
+        for (client, prefix) in [(writer, "ev.t"), (writer, "a"), (writer, "b"), (reader, "news")] {
+            client.run(async |jetstream| {
+                jetstream.client().publish(format!("{prefix}.{node}"), "".into()).await.unwrap()
+            });
+        }
+    }
+    for mut subscriber in subscribers {
+        let mut subjects = BTreeSet::new();
+        let receive = || {
+            subjects.extend(subscriber.next().now_or_never().flatten().map(|message| message.subject));
+            subjects.clone()
+        };
+        wait_for_value("a message arrives through each node", receive, |subjects| subjects.len() == 3);
+    }
+    let count = || stream_info(&readers[0], "EVENTS")["state"]["messages"].take();
+    wait_for_value("the stream has a message from each node", count, |count| *count == 3);
+    cli.assert_engines_not_restarted(&engines);
 }
 
 fn account_is_added_only_to_all_servers_and_its_service_import_works_at_once(cli: &LocalForestCliFixture) {
@@ -63,7 +153,7 @@ fn account_is_added_only_to_all_servers_and_its_service_import_works_at_once(cli
     let keys = format!("imports: [{{ service: {{ account: clock, subject: time }} }}], {ORDERS}");
     // The ingress servers cannot reload a new account if they accept leaf nodes.
     let [first, both] = [spec(&[clock]), spec(&[clock, ("shop", &keys)])].map(|spec| spec + LEAF_NODES);
-    cli.apply_expecting("applied", &first, &[]);
+    apply_and_prune(cli, &first);
     kill_matching(cli, "/grove-node-3/");
     assert_eq!(cli.apply_error(&both, &[])["reason"], "agent_unreachable");
     cli.run_ok(&["node", "repair", "grove"]);
@@ -85,17 +175,8 @@ fn account_is_added_only_to_all_servers_and_its_service_import_works_at_once(cli
     ]);
     let service = cli.connect_as("responder");
     let shop = cli.connect_as("shop");
-    service.run(async |jetstream| {
-        let client = jetstream.client();
-        let mut requests = client.subscribe("time").await.unwrap();
-        tokio::spawn(async move {
-            while let Some(request) = requests.next().await {
-                client.publish(request.reply.unwrap(), "noon".into()).await.unwrap();
-            }
-        });
-    });
-    let ask = || shop.run(async |jetstream| jetstream.client().request("time", "".into()).await.is_ok());
-    wait_for_value("the service responds without another reload", ask, |responds| *responds);
+    serve(&service, "time");
+    wait_for_response(&shop, "time");
     assert_orders_flow(&shop, 0);
     restart(cli);
     assert_orders_flow(&shop, 1);

@@ -3,9 +3,13 @@
 Usage: python3 presets.py SNIPPET TIMEOUT_SECONDS STEP...
 
 SNIPPET is the code that `morpheus user show` prints. A request that the server denies times out in this client.
+If the variable URL is set, the client connects there instead, with INBOX, and over WebSocket with KEY_FILE and CA_FILE.
+DOMAIN selects a JetStream domain.
 """
 
 import asyncio
+import os
+import ssl
 import sys
 
 import nats
@@ -19,6 +23,10 @@ async def consume(jetstream):
     subscription = await jetstream.pull_subscribe_bind("billing", "ORDERS")
     [message] = await subscription.fetch(1, timeout=timeout)
     await message.ack_sync(timeout=timeout)
+
+
+async def unpin(jetstream):
+    await jetstream.unpin_consumer("ORDERS", "pinned", "jobs")
 
 
 async def write_kv(jetstream):
@@ -56,13 +64,24 @@ async def delete_stream(jetstream):
     await jetstream.delete_stream("ORDERS")
 
 
+async def connect_to(url):
+    options = {"inbox_prefix": os.environ["INBOX"]}
+    if url.startswith("wss:"):
+        options.update(nkeys_seed=os.environ["KEY_FILE"], tls=ssl.create_default_context(cafile=os.environ["CA_FILE"]))
+    return await nats.connect(url, **options)
+
+
 async def main(steps):
-    client = await connect()  # noqa: F821 (the snippet defines it)
+    url = os.getenv("URL")
+    client = await (connect_to(url) if url else connect())  # noqa: F821 (the snippet defines it)
     for step in steps:
         try:
-            await globals()[step](client.jetstream(timeout=timeout))
+            await globals()[step](client.jetstream(timeout=timeout, domain=os.getenv("DOMAIN")))
             print(step, "ok", flush=True)
         except (nats.errors.TimeoutError, asyncio.TimeoutError):
+            print(step, "refused", flush=True)
+        except (nats.errors.NoRespondersError, nats.js.errors.ServiceUnavailableError, nats.js.errors.NoStreamResponseError):
+            # A leaf node does not pass a denied request on.
             print(step, "refused", flush=True)
     await client.close()
 

@@ -22,6 +22,7 @@ use tempfile::TempDir;
 
 use crate::fault::Fault;
 use crate::host::engine_dir::{EngineOwnedDir, FileOwner};
+use crate::servers::engine::nats_config::UNLIMITED_CONSUMERS;
 use crate::servers::engine::nats_server::spawn_fault;
 
 const CONFIG_FILE_NAME: &str = "temporary.conf";
@@ -181,15 +182,12 @@ fn render_config(options: &TempServerOptions, password: &Secret) -> String {
     let accounts = options.accounts.iter().map(|(name, jetstream)| {
         (name, json!({"jetstream": jetstream, "users": [{"user": name, "password": password.expose()}]}))
     });
-    let jetstream = json!({
-        "store_dir": ".",
-        "max_memory_store": UNLIMITED_STORAGE_BYTES,
-        "max_file_store": UNLIMITED_STORAGE_BYTES,
-        "limits": options.limits,
-    });
+    let limits = options.limits.iter().map(|(key, value)| render_entry(&key.to_lowercase(), value));
     format!(
-        "max_payload: 64MB\nlisten: \"127.0.0.1:-1\"\nports_file_dir: \".\"\n{}\n{}\n",
+        "max_payload: 64MB\nlisten: \"127.0.0.1:-1\"\nports_file_dir: \".\"\n{}\n\
+         jetstream {{ store_dir: \".\", max_memory_store: {UNLIMITED_STORAGE_BYTES}, \
+         max_file_store: {UNLIMITED_STORAGE_BYTES}, limits {{ {UNLIMITED_CONSUMERS}\n{}\n}} }}\n",
         render_entry("accounts", &accounts.collect()),
-        render_entry("jetstream", &jetstream),
+        Vec::from_iter(limits).join("\n"),
     )
 }

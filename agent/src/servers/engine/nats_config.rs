@@ -40,6 +40,13 @@ pub use self::permissions::IngressSubjectRules;
 /// Name of the file with the engine's sync policy and store limits, next to its configuration file.
 pub const STORE_OPTIONS_FILE_NAME: &str = StateFileKind::StoreOptions.name();
 
+/// The entries of `jetstream.limits` that lift the limit of 1,000 consumers per stream, which nats-server 2.15 introduced.
+///
+/// An older server rejects the key unless it is used as a variable, so it is assigned to an option that is reset at once.
+/// The same file thus suits a running server and the binary that replaces it, in an upgrade as in a downgrade.
+pub const UNLIMITED_CONSUMERS: &str =
+    "default_max_consumers: -1, max_ha_assets: $default_max_consumers, max_ha_assets: 0";
+
 /// Inputs from which a server's configuration is rendered.
 #[derive(Debug, Clone, Copy)]
 pub struct NatsServerConfigInputs<'a> {
@@ -191,6 +198,7 @@ impl NatsServerConfigInputs<'_> {
                         block.line(&format!("include {}", quote(STORE_OPTIONS_FILE_NAME.as_bytes())));
                     }
                 }
+                block.block("limits", operator::add_jetstream_limits);
                 // NimsForest has no server tags, so `unique_tag` would make stream placement fail in its cluster.
                 if self.cluster.is_some_and(|cluster| cluster.tls.is_some()) {
                     block.value("unique_tag", &quote(NODE_TAG_PREFIX.as_bytes()));

@@ -1,7 +1,9 @@
 //! The grants of a user, and the subjects that they stand for.
 //!
-//! The subjects of `consume`, `kv` and `objects` are those that nats-py 2.17 and nats.js 3.4 publish to, measured with
-//! nats-server 2.12.8 and 2.15.1. Acknowledgements and flow control have two formats, because the server's feature flag
+//! The subjects of `consume`, `kv` and `objects` are those that nats-py 2.17 and nats.js 2.29 and 3.4 publish to,
+//! measured with nats-server 2.12.8 and 2.15.1.
+//!
+//! Acknowledgements and flow control have two formats, because the server's feature flag
 //! `js_ack_fc_v2` inserts the domain and a hash of the account.
 
 use std::borrow::Cow;
@@ -206,6 +208,9 @@ fn consumer_subjects(ConsumerGrant { stream, consumer }: &ConsumerGrant) -> Vec<
         format!("$JS.API.STREAM.INFO.{stream}"),
         format!("$JS.API.CONSUMER.INFO.{stream}.{consumer}"),
         format!("$JS.API.CONSUMER.MSG.NEXT.{stream}.{consumer}"),
+        format!("$JS.API.CONSUMER.UNPIN.{stream}.{consumer}"),
+        // nats.js unpins through its manager, which starts with this request.
+        "$JS.API.INFO".to_owned(),
         // The number of tokens keeps each format from matching the acknowledgements of another consumer in the other.
         format!("$JS.ACK.{stream}.{consumer}.*.*.*.*.*"),
         format!("$JS.ACK.*.*.{stream}.{consumer}.*.*.*.*.>"),
@@ -242,6 +247,8 @@ fn kv_subjects(bucket: &str, access: BucketAccess) -> Vec<String> {
 fn object_store_subjects(store: &str, access: BucketAccess) -> Vec<String> {
     let stream = StreamKind::ObjectStore.stream_name(store);
     let mut subjects = read_subjects(&stream);
+    // nats.js 2.29 looks the stream up by its subject before it reads an object.
+    subjects.push("$JS.API.STREAM.NAMES".to_owned());
     if access == BucketAccess::Write {
         // A client purges the chunks of an object that it replaces or deletes.
         subjects.extend([format!("$O.{store}.>"), format!("$JS.API.STREAM.PURGE.{stream}")]);

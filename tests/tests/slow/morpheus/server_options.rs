@@ -13,6 +13,7 @@ use forest_tests::process::signal;
 use forest_tests::secret_scan::files_containing;
 use forest_tests::wait::wait_until;
 use rustix::process::Signal;
+use serde_json::json;
 
 use crate::common::cli_host::LocalForestCliFixture;
 use crate::common::server_options::{
@@ -65,6 +66,39 @@ fn reload_restart_and_rollback_lose_no_acknowledged_message() {
     let count = publisher.acknowledged_count();
     wait_until("the publisher continues", || (publisher.acknowledged_count() > count).then_some(()));
     assert_none_lost(&client, &publisher.stop().acknowledged);
+    stream_that_is_placed_by_a_server_tag_moves_with_its_nodes(&cli);
+}
+
+fn stream_that_is_placed_by_a_server_tag_moves_with_its_nodes(cli: &LocalForestCliFixture) {
+    let client = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));
+    client.request(
+        "STREAM.CREATE.FAST",
+        &json!({"name": "FAST", "num_replicas": 3, "placement": {"tags": ["ssd"]}}),
+    );
+    client.publish_numbered("FAST", 5);
+    cli.run_ok(&["node", "replace", "grove", "grove-node-3"]);
+    assert_eq!(client.request("STREAM.INFO.FAST", &json!({}))["state"]["messages"], 5);
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn stream_takes_over_a_thousand_consumers_unless_the_operator_limits_them() {
+    let cli = LocalForestCliFixture::new();
+    let with_limit =
+        |limit| format!("jetstream: {{ sync: 2m }}\nserver: {{ jetstream: {{ limits: {{ {limit} }} }} }}");
+    apply_ok(&cli, &with_limit("default_max_consumers: 7"));
+    assert_eq!(varz_values(&cli, "/jetstream/limits/default_max_consumers"), [7]);
+    apply_ok(&cli, &with_limit("max_ha_assets: 50"));
+    assert_eq!(varz_values(&cli, "/jetstream/limits/max_ha_assets"), [50]);
+
+    let client = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));
+    client.request("STREAM.CREATE.WIDE", &json!({"name": "WIDE"}));
+    for number in 0..=1000 {
+        let request = json!({"stream_name": "WIDE", "config": {"durable_name": format!("c{number}")}});
+        client.request(&format!("CONSUMER.CREATE.WIDE.c{number}"), &request);
+    }
+    cli.run_ok(&["backup", "create", "grove"]);
+    cli.run_ok(&["backup", "verify", "grove"]);
 }
 
 #[test]

@@ -1,36 +1,43 @@
-//! Permissions by intent, with the snippets of `morpheus user show` in nats-py and the Node.js client.
+//! Permissions by intent, with the snippets of `morpheus user show` in nats-py and the Node.js clients, on every path to
+//! the JetStream API.
 
 use std::fs;
 use std::process::Command;
 
+use async_nats::Request;
+use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::command::run_with_timeout;
-use forest_tests::wait::WAIT_TIMEOUT;
+use forest_tests::wait::{WAIT_TIMEOUT, wait_for_value};
 use serde_json::{Value, json};
 
-use super::programs::test_file;
+use super::programs::{PrintedLogin, RunningClient, test_file};
 use crate::common::cli_host::LocalForestCliFixture;
 
 const SPEC: &str = "name: grove
 nodes: 1
+clients: { websocket: true, leafnodes: true }
 accounts:
   shop:
-    streams: { ORDERS: { subjects: ['orders.>'], consumers: { billing: {}, shipping: {} } } }
+    streams:
+      ORDERS:
+        subjects: ['orders.>']
+        consumers: { billing: {}, shipping: {}, pinned: { priority_policy: pinned_client, priority_groups: [jobs] } }
     kv: { config: {}, other: {} }
     objects: { uploads: {}, other: {} }
     users:
       admin: { unrestricted: true }
-      worker: { consume: [ORDERS/billing] }
+      worker: { consume: [ORDERS/billing, ORDERS/pinned] }
       kv-writer: { kv: { config: write } }
       kv-reader: { kv: { config: read } }
       uploader: { objects: { uploads: write } }
       downloader: { objects: { uploads: read } }
       neighbor: { consume: [ORDERS/shipping], kv: { other: write }, objects: { other: write } }
 ";
-const ALL_STEPS: [&str; 6] =
-    ["consume", "write_kv", "read_kv", "write_objects", "read_objects", "delete_stream"];
+const ALL_STEPS: [&str; 7] =
+    ["consume", "unpin", "write_kv", "read_kv", "write_objects", "read_objects", "delete_stream"];
 /// The steps that each user may take. A writer comes before its reader.
 const GRANTED_STEPS: [(&str, &[&str]); 6] = [
-    ("worker", &["consume"]),
+    ("worker", &["consume", "unpin"]),
     ("kv-writer", &["write_kv", "read_kv"]),
     ("kv-reader", &["read_kv"]),
     ("uploader", &["write_objects", "read_objects"]),
@@ -56,9 +63,61 @@ fn node_js(snippets: &Value) -> Command {
     command
 }
 
+fn node_js_2(snippets: &Value) -> Command {
+    node_js(
+        &json!({"javascript": snippets["javascript"].as_str().unwrap().replace("@nats-io/transport-node", "nats")}),
+    )
+}
+
+/// A way in which a client reaches the forest's JetStream.
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum ClientPath {
+    Tls,
+    WebSocket,
+    Leaf,
+    /// Through a leaf node that has its own JetStream, and the forest's domain.
+    LeafDomain,
+}
+
+impl ClientPath {
+    /// Returns the variables that make a client take this path, and the leaf node on it.
+    fn open(
+        self,
+        cli: &LocalForestCliFixture,
+        login: &PrintedLogin,
+    ) -> (Vec<(&'static str, String)>, Option<RunningClient>) {
+        let keys = [("INBOX", "inbox_prefix"), ("KEY_FILE", "key_file"), ("CA_FILE", "ca_file")];
+        let mut variables = keys.map(|(name, key)| (name, login.text(key).to_owned())).to_vec();
+        let (leaf, subject) = match self {
+            Self::Tls => return (variables, None),
+            Self::WebSocket => {
+                variables.push(("URL", login.text("websocket_servers").to_owned()));
+                return (variables, None);
+            }
+            Self::Leaf => (login.start_leaf(|config| config), "$JS.API.INFO"),
+            Self::LeafDomain => {
+                variables.push(("DOMAIN", "grove".to_owned()));
+                let store = format!(
+                    "jetstream {{ domain: edge, store_dir: {} }} #",
+                    json!(cli.state.path().join("edge"))
+                );
+                (login.start_leaf(|config| config.replace("default_js_domain", &store)), "$JS.grove.API.INFO")
+            }
+        };
+        let client = BlockingJetStreamTestClient::connect(&[leaf.leaf_address()]);
+        let ask = || {
+            let request = Request::new().inbox(format!("{}.ready", login.text("inbox_prefix")));
+            client.run(async |jetstream| jetstream.client().send_request(subject, request).await)
+        };
+        wait_for_value("the leaf node reaches the forest's JetStream", ask, Result::is_ok).unwrap();
+        variables.push(("URL", format!("nats://{}", leaf.leaf_address())));
+        (variables, Some(leaf))
+    }
+}
+
 /// Runs `steps` once, and asserts that each has the `outcome`.
 #[track_caller]
-fn assert_outcome(mut client: Command, steps: &[&str], outcome: &str) {
+fn assert_outcome(client: &mut Command, steps: &[&str], outcome: &str) {
     // nats-py reports a refusal as a timeout.
     let timeout = if outcome == "ok" { WAIT_TIMEOUT.as_secs() } else { 1 };
     let output = run_with_timeout(client.arg(timeout.to_string()).args(steps));
@@ -70,26 +129,40 @@ fn assert_outcome(mut client: Command, steps: &[&str], outcome: &str) {
 #[test]
 #[ignore = "slow: make test-slow"]
 fn each_preset_works_at_the_first_attempt_and_grants_nothing_else() {
+    use ClientPath::{Leaf, LeafDomain, Tls, WebSocket};
     let cli = LocalForestCliFixture::new();
+    let all_paths = [Tls, WebSocket, Leaf, LeafDomain].as_slice();
     // The number of tokens in the subject of an acknowledgement tells its two formats apart.
     let rounds = [
-        (python as ClientCommand, "", 9),
-        (node_js, "server: { feature_flags: { js_ack_fc_v2: true } }", 11),
+        (python as ClientCommand, all_paths, "", 9),
+        // This package has no WebSocket transport.
+        (node_js_2, &[Tls, Leaf, LeafDomain], "", 9),
+        (node_js, all_paths, "server: { feature_flags: { js_ack_fc_v2: true } }", 11),
     ];
-    for (round, (client, server_options, ack_tokens)) in rounds.into_iter().enumerate() {
-        cli.apply_expecting("applied", &format!("{SPEC}{server_options}"), &[]);
+    let mut orders = 0;
+    for (round, (client, paths, server_options, ack_tokens)) in rounds.into_iter().enumerate() {
+        let applied = run_with_timeout(&mut cli.apply_command(&format!("{SPEC}{server_options}"), &[]));
+        assert!(applied.status.success(), "{applied:?}");
         let admin = cli.connect_as("admin");
-        admin.publish_numbered("orders.new", 1);
+        admin.publish_numbered("orders.new", paths.len());
+        orders += paths.len();
         for (user, granted) in GRANTED_STEPS {
-            println!("client {round} runs as {user}");
+            let login = PrintedLogin::of(&cli, user);
             let snippets = cli.run_ok(&["user", "show", "grove", user])["snippets"].take();
             let others: Vec<_> = ALL_STEPS.into_iter().filter(|step| !granted.contains(step)).collect();
-            assert_outcome(client(&snippets), granted, "ok");
-            assert_outcome(client(&snippets), &others, "refused");
+            for &path in paths {
+                println!("client {round} runs as {user} over {path:?}");
+                let (variables, _leaf) = path.open(&cli, &login);
+                assert_outcome(client(&snippets).envs(variables.clone()), granted, "ok");
+                // Most refusals take a timeout, so only one client tries them on every path.
+                if path == Tls || round == 0 {
+                    assert_outcome(client(&snippets).envs(variables), &others, "refused");
+                }
+            }
         }
         assert_eq!(
             admin.request("CONSUMER.INFO.ORDERS.billing", &json!({}))["ack_floor"]["stream_seq"],
-            round + 1
+            orders
         );
         assert_eq!(
             admin.fetch_one("ORDERS", "shipping").reply.as_ref().unwrap().split('.').count(),

@@ -63,15 +63,16 @@ pub(super) fn render_external(
     forest: &str,
 ) {
     let accepts_leaf_nodes = clients.accepts(ClientProtocol::LeafNodes);
-    let domains = node.jetstream_domain().into_iter().chain(accepts_leaf_nodes.then_some(forest));
-    let common_mappings: Map<_, _> = domains.flat_map(domain_mappings).collect();
+    let domains =
+        Vec::from_iter(node.jetstream_domain().into_iter().chain(accepts_leaf_nodes.then_some(forest)));
+    let common_mappings: Map<_, _> = domains.iter().copied().flat_map(domain_mappings).collect();
     let mut default_mappings = std::mem::take(&mut text.default_mappings);
     default_mappings.extend(common_mappings.clone());
     default_mappings
         .extend(rules.mapping.map(|(source, destination)| (source.to_owned(), destination.into())));
     let render_users = |block: &mut NatsConfigTextBuilder, account: &str| {
         let users = clients.users.iter().filter(|user| logins::server_account(user) == account);
-        block.list("users", users.flat_map(|user| logins::render(clients, user, rules)));
+        block.list("users", users.flat_map(|user| logins::render(clients, user, rules, &domains)));
     };
 
     render_list(text, node);

@@ -21,11 +21,12 @@ pub(super) fn server_account(user: &ExternalNatsUser) -> &str {
     if user.spec.system { SYSTEM_ACCOUNT } else { &user.account }
 }
 
-/// Renders one entry for each key and password of `user`.
+/// Renders one entry for each key and password of `user`, for a forest that has the JetStream `domains`.
 pub(super) fn render(
     clients: &ExternalClientSettings,
     user: &ExternalNatsUser,
     rules: IngressSubjectRules,
+    domains: &[&str],
 ) -> Vec<String> {
     let is_allowed = |protocol: UserProtocol| match protocol {
         UserProtocol::Mqtt => clients.admits(user, ClientProtocol::Mqtt),
@@ -37,7 +38,7 @@ pub(super) fn render(
         let types: Vec<_> = types.flat_map(|(_, types)| *types).collect();
         let permissions = match user.spec.system {
             true => system_users::render_permissions(user),
-            false => render_permissions(user, rules, admits(UserProtocol::Mqtt)),
+            false => render_permissions(user, rules, domains, admits(UserProtocol::Mqtt)),
         };
         // The server takes an empty list to allow every type.
         (!types.is_empty())

@@ -6,7 +6,7 @@ use forest_core::spec::ClientProtocol;
 use forest_jetstream::api::node_tag;
 use serde_json::Value;
 
-use super::{NatsConfigTextBuilder, NatsServerConfigInputs, NatsServerRole, protocols};
+use super::{NatsConfigTextBuilder, NatsServerConfigInputs, NatsServerRole, UNLIMITED_CONSUMERS, protocols};
 use crate::servers::engine::server_options::NodeServerOptions;
 
 /// Writes the operator's top-level options for the server of `inputs`, and makes `text` add the others to their blocks.
@@ -65,6 +65,15 @@ pub(super) fn add_options(
     text.operator_options = options;
     if has_remotes {
         text.block("leafnodes", |_| {});
+    }
+}
+
+/// Writes the agent's JetStream limits and then the operator's, which win. A second block would replace the first.
+pub(super) fn add_jetstream_limits(block: &mut NatsConfigTextBuilder) {
+    block.line(UNLIMITED_CONSUMERS);
+    if let Some(Value::Object(limits)) = block.operator_options.remove("jetstream.limits") {
+        // The server would choose at random between keys that differ only in case.
+        block.entries(&limits.into_iter().map(|(key, value)| (key.to_lowercase(), value)).collect());
     }
 }
 

@@ -2,7 +2,9 @@
 
 use forest_core::signed_document::ExternalNatsUser;
 use forest_core::spec::SubjectPermissions;
+use forest_core::subjects::subjects_overlap;
 
+use super::protocols::domain_mappings;
 use super::quote;
 
 /// The rules that the forest's engine adds for all external users.
@@ -43,6 +45,7 @@ impl IngressSubjectRules {
 pub(super) fn render_permissions(
     user: &ExternalNatsUser,
     rules: IngressSubjectRules,
+    domains: &[&str],
     serves_mqtt: bool,
 ) -> String {
     let denied = rules.denied_subjects();
@@ -55,17 +58,32 @@ pub(super) fn render_permissions(
         Some(SubjectPermissions { publish, subscribe }) => {
             // The server checks a client's subject after the mapping, and a leaf node's before it
             // (findings/nats-server-checks-permissions-after-a-mapping.sh).
-            let publish_denied: Vec<_> = rules.with_mapped(&publish.deny).chain(denied.clone()).collect();
+            let all_forms = |filters| rules.with_mapped(filters).chain(in_domains(filters, domains));
+            let publish_denied: Vec<_> = all_forms(&publish.deny).chain(denied.clone()).collect();
             // The MQTT filter `a/#` also matches the topic `a`, and the server denies it unless both are allowed.
             let wildcards = user.spec.subscribe.allow.iter().filter(|_| serves_mqtt);
             let parents = wildcards.filter_map(|subject| subject.strip_suffix(".>")).map(str::to_owned);
             (
-                allow_except(rules.with_mapped(&publish.allow), &publish_denied),
+                allow_except(all_forms(&publish.allow), &publish_denied),
                 allow_except(subscribe.allow.into_iter().chain(parents), &[subscribe.deny, denied].concat()),
             )
         }
     };
     format!(", permissions: {{publish: {publish}, subscribe: {subscribe}}}")
+}
+
+/// Returns exactly the subjects of the JetStream `domains` that are mapped to a subject which matches one of `filters`.
+fn in_domains(filters: &[String], domains: &[&str]) -> Vec<String> {
+    let mut subjects = Vec::new();
+    for (source, destination) in domains.iter().copied().flat_map(domain_mappings) {
+        let destination = destination.as_str().unwrap_or_default();
+        let tokens = destination.split('.').count();
+        for filter in filters.iter().filter(|filter| subjects_overlap(filter, destination)) {
+            // This is the part of the filter from the destination's wildcard on, or the `>` of a shorter filter.
+            subjects.extend(filter.splitn(tokens, '.').last().map(|rest| source.replace('>', rest)));
+        }
+    }
+    subjects
 }
 
 /// Renders a permission that allows `subjects` and nothing else.
@@ -93,6 +111,18 @@ fn render_list(subjects: &[String]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn permission_covers_the_same_requests_in_a_domain_and_no_others() {
+        let translate = |filter: &str| in_domains(&[filter.to_owned()], &["d"]).join(" ");
+        assert_eq!(translate("$JS.*.STREAM.DELETE.*"), "$JS.d.API.STREAM.DELETE.*");
+        assert_eq!(translate("$KV.config.>"), "$JS.d.API.$KV.config.>");
+        assert_eq!(
+            translate("$JS.>"),
+            "$JS.d.API.INFO $JS.d.API.STREAM.> $JS.d.API.CONSUMER.> $JS.d.API.DIRECT.>"
+        );
+        assert_eq!(translate("orders.>"), "");
+    }
 
     #[test]
     fn publish_permission_follows_exactly_its_own_subjects_through_the_mapping() {

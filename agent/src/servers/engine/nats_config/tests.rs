@@ -57,6 +57,9 @@ fn rendered_nats_server_config_matches_the_snapshot() {
     jetstream {
       store_dir: "/var/lib/nimsforest/jetstream"
       include "store-options.conf"
+      limits {
+        default_max_consumers: -1, max_ha_assets: $default_max_consumers, max_ha_assets: 0
+      }
       unique_tag: "node:"
     }
     accounts {
@@ -105,7 +108,7 @@ fn responding_nats_user_gets_publish_permission_on_inboxes_instead_of_allow_resp
     let user =
         external_user("clock", "{ publish: [ticks], subscribe: [time], respond: [_INBOX, _INBOX_shop] }");
     assert_eq!(
-        render_permissions(&user, IngressSubjectRules::default(), false),
+        render_permissions(&user, IngressSubjectRules::default(), &[], false),
         r#", permissions: {publish: {allow: ["ticks", "_INBOX.>", "_INBOX_shop.>", "_R_.>"]}, subscribe: {allow: ["time", "_INBOX_clock.>"]}}"#
     );
 }
@@ -113,7 +116,7 @@ fn responding_nats_user_gets_publish_permission_on_inboxes_instead_of_allow_resp
 #[test]
 fn nats_user_with_empty_permission_lists_may_only_subscribe_to_its_own_inbox() {
     assert_eq!(
-        render_permissions(&external_user("idle", "{}"), IngressSubjectRules::default(), false),
+        render_permissions(&external_user("idle", "{}"), IngressSubjectRules::default(), &[], false),
         r#", permissions: {publish: {deny: [">"]}, subscribe: {allow: ["_INBOX_idle.>"]}}"#
     );
 }

@@ -17,6 +17,7 @@ use crate::observe::state::ObservedForest;
 use crate::plan::summary::ChangeAction;
 use crate::plan::task::Task;
 use crate::plan::{Operation, Planner, Target, journal};
+use crate::record::deployment::{self, SignedBinaries};
 use crate::sanitize;
 
 /// Returns the request that compares the declarations of `document` with the servers.
@@ -108,9 +109,18 @@ impl Target {
         let has_subject = !removed.is_empty() || self.document.spec.declared_streams().next().is_some();
         let [before, after] = [&observed.document.spec, &self.document.spec]
             .map(|spec| (spec.jetstream, spec.server.0.get("server_tags")));
+        let is_new = |node| observed.document.membership.state_of(node) != Some(MemberState::Active);
+        let [old_engine, new_engine] = [&observed.document, &self.document].map(|document| {
+            let binaries: SignedBinaries = deployment::section(document).unwrap_or_default();
+            // NimsForest is rehearsed on its standby server.
+            (
+                binaries.map(|binaries| binaries.witness.unwrap_or(binaries.engine).sha256),
+                document.spec.engine.version,
+            )
+        });
         let pending = PendingChanges {
-            nodes: !self.joining.is_empty() || before != after,
-            engine: self.upgrade.is_some(),
+            nodes: self.joining.iter().any(is_new) || before != after,
+            engine: old_engine != new_engine,
         };
         (has_subject && !self.is_planting())
             .then(|| PlanDeclarations { pending, ..comparison_request(&self.document, removed) })

@@ -211,7 +211,7 @@ impl DeclaredStreams {
                 Err(fault) => {
                     _ = plan
                         .warnings
-                        .insert(format!("it was not checked that nats-server accepts the streams: {fault}"))
+                        .insert(format!("it was not checked that nats-server accepts the streams: {fault}"));
                 }
             }
         }

@@ -41,7 +41,7 @@ impl RehearsalClients {
                     Err(NatsRequestErrorCause::Api(error))
                         if error.kind() == NatsApiErrorKind::StreamNotFound => {}
                     Err(NatsRequestErrorCause::Api(error)) => {
-                        plan.refuse(key, None, format!("is refused by nats-server: {error}"))
+                        plan.refuse(key, None, format!("is refused by nats-server: {error}"));
                     }
                     Err(cause) => _ = unchecked.insert(stream, cause),
                 }

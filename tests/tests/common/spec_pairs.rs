@@ -96,7 +96,7 @@ fn edit(streams: &mut Value, rng: &mut StdRng) {
             }
         }
         6 | 7 => {
-            set_one(&mut streams[name], &json!({"retention": ["interest", "interest", "workqueue"]}), rng)
+            set_one(&mut streams[name], &json!({"retention": ["interest", "interest", "workqueue"]}), rng);
         }
         8 => streams[name]["consumers"][consumer] = Value::Null,
         9 | 10 => streams[name]["consumers"][consumer] = streams[name]["consumers"][sibling].take(),

@@ -36,10 +36,12 @@ const INVALID: [(&str, &str); 9] = [
 #[track_caller]
 fn assert_invalid_streams_are_refused(cli: &LocalForestCliFixture, flags: &[&str]) {
     let streams = INVALID.iter().enumerate().map(|(index, (keys, _))| format!("  S{index}: {{ {keys} }}"));
-    let error = cli.apply_error(
-        &format!("name: grove\nstreams:\n  VALID: {{}}\n{}", Vec::from_iter(streams).join("\n")),
-        flags,
+    let streams = Vec::from_iter(streams).join("\n");
+    let spec = format!(
+        "name: grove\nstreams:\n  VALID: {{}}\n{streams}\nengine: {{ binary: {} }}",
+        nats::server().display()
     );
+    let error = cli.apply_error(&spec, flags);
     let lines = Vec::from_iter(error["message"].as_str().unwrap().split("spec.yaml:").skip(1));
     assert_eq!(lines.len(), INVALID.len(), "{error:#}");
     for (index, (line, (_, cause))) in lines.iter().zip(INVALID).enumerate() {

@@ -75,7 +75,11 @@ impl Executor<'_> {
         let forest = &self.forest;
         let machines = &forest.provider.machines;
         match task {
-            Task::ApplyDeclarations(removed) => self.apply_declarations(removed, progress).await?,
+            Task::ApplyDeclarations(removed) => {
+                // What is deleted on purpose must not count against a restart of the same command.
+                self.compare_streams().await?;
+                self.apply_declarations(removed, progress).await?;
+            }
             Task::Promote(node) => {
                 let request = rpc::Promote { wait: self.restart_timeout() };
                 self.results.tasks.switchover = Some(forest.call(node, request, progress).await?);

@@ -117,5 +117,9 @@ fn declared_streams_follow_the_spec_and_others_are_left_alone_until_they_are_ado
         client.request("STREAM.NAMES", &json!({}))["streams"],
         json!(["KV_config", "OBJ_uploads", "ORDERS"])
     );
+
+    // This option needs a restart, which is not to blame for the deleted object store.
+    let restarted = trimming.replace("uploads: {}", "") + "\nserver: { max_pending: 80MB }";
+    cli.apply_expecting("applied", &restarted, &["--prune"]);
     client.publish_numbered("orders.new", 1);
 }

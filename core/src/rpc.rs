@@ -13,7 +13,7 @@
 //! ```
 //!
 //! Each message is one line of JSON. morpheus keeps its end open until the last one. If the input ends earlier, the agent
-//! cancels a rebalance, a backup or a restore, and completes any other request.
+//! cancels a rebalance, a backup, a restore or a change of streams, and completes any other request.
 //!
 //! Each request has its own version, which is part of its name. Both sides ignore unknown fields, so a request gets a
 //! new version if a field changes its meaning or must not be ignored. The agent refuses a name that it does not know.

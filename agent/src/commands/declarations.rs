@@ -15,6 +15,7 @@ use forest_jetstream::declared::{self, DeclaredStreams, RehearsalClients};
 use futures::TryFutureExt as _;
 use jiff::SignedDuration;
 use serde_json::{Map, Value};
+use tokio_util::sync::CancellationToken;
 
 use super::output::print_warning;
 use super::{AgentCliCommandError, block_on, connect};
@@ -36,12 +37,15 @@ pub(super) fn plan(
 pub(super) fn apply(
     settings: &AgentSettings,
     request: &ApplyDeclarations,
+    cancel: &CancellationToken,
 ) -> Result<Vec<DeclarationRefusal>, AgentCliCommandError> {
     let spec = &request.planned.spec;
     // A new forest had no plan that could have said so.
     let rehearsal = start_rehearsal(settings, spec)
         .inspect_err(|fault| print_warning(&format!("the streams are changed without a rehearsal: {fault}")));
-    Ok(block_on(async { open(settings, spec).await?.apply(request, rehearsal).await })??)
+    Ok(block_on(async {
+        open(settings, spec).await?.apply(request, rehearsal, &|| cancel.is_cancelled()).await
+    })??)
 }
 
 pub(super) fn await_streams(settings: &AgentSettings, spec: &ForestSpec) -> Result<(), AgentCliCommandError> {

@@ -116,7 +116,9 @@ fn serve(config: &Path, environment: &ProcessEnv) -> Result<(), AgentCliCommandE
         Request::VerifyStreams(request) => reply(request, verify::perform(&*settings()?, request, false)),
         Request::CloseSequenceGap(request) => reply(request, close_sequence_gap(&*settings()?, request)),
         Request::PlanDeclarations(request) => reply(request, declarations::plan(&unchecked()?, request)),
-        Request::ApplyDeclarations(request) => reply(request, declarations::apply(&*settings()?, request)),
+        Request::ApplyDeclarations(request) => {
+            reply(request, declarations::apply(&*settings()?, request, &caller.cancel))
+        }
         Request::AwaitDeclaredStreams(request) => {
             reply(request, declarations::await_streams(&unchecked()?, &request.0))
         }

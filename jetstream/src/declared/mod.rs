@@ -98,7 +98,8 @@ impl DeclaredStreams {
         })
     }
 
-    /// Makes the servers match the declarations, unless the checks of [`Self::plan`] find refusals, which it returns.
+    /// Makes the servers match the declarations, unless the checks of [`Self::plan`] find refusals, which it returns. Once
+    /// `is_cancelled`, it stops as soon as that leaves no subject without its stream and no work queue without its workers.
     ///
     /// # Errors
     /// Fails with `data_at_risk` before a loss that the request has not accepted, with `stream_leaderless` after all other
@@ -107,6 +108,7 @@ impl DeclaredStreams {
         &self,
         request: &ApplyDeclarations,
         rehearsal: impl Future<Output = Result<(S, RehearsalClients), Fault>>,
+        is_cancelled: &dyn Fn() -> bool,
     ) -> Result<Vec<DeclarationRefusal>, Fault> {
         let mut rehearsal = Some(rehearsal);
         let mut mover =
@@ -138,7 +140,10 @@ impl DeclaredStreams {
                 }
                 break;
             }
-            failures = self.run(&plan, &existing).await;
+            failures = self.run(&plan, &existing, is_cancelled).await;
+            if is_cancelled() {
+                return Err(Fault::new(Reason::Interrupted, "the change of the streams was cancelled"));
+            }
             let resized = plan.steps.iter().filter(|step| step.changes_replicas);
             let goal = ReplicaGoal::with_count(ReplicaCountGoal::AtMost(request.planned.nodes));
             let goals: BTreeMap<_, _> = resized.map(|step| (step.stream.clone(), goal.clone())).collect();
@@ -361,7 +366,13 @@ impl DeclaredStreams {
     }
 
     /// Runs the operations of one round, and describes those that have failed. Whatever may depend on one of them is skipped.
-    async fn run(&self, plan: &DeclarationSteps, existing: &ExistingStreams) -> Vec<String> {
+    async fn run(
+        &self,
+        plan: &DeclarationSteps,
+        existing: &ExistingStreams,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Vec<String> {
+        let mut must_finish = false;
         let mut failures = BTreeMap::new();
         let mut current_depth = 0;
         for (&(depth, phase), batch) in &Operations::new(plan, existing).0 {
@@ -374,8 +385,10 @@ impl DeclaredStreams {
                 continue;
             }
             current_depth = depth;
-            let pending =
-                stream::iter(batch.iter().filter(|operation| !failures.contains_key(&operation.stream)));
+            must_finish |= !is_cancelled()
+                && matches!(phase, Phase::MakeRoom | Phase::MakeRoomForConsumers | Phase::ReleaseSubjects);
+            let wanted = batch.iter().take_while(|_| must_finish || !is_cancelled());
+            let pending = stream::iter(wanted.filter(|operation| !failures.contains_key(&operation.stream)));
             let results = pending.map(async |operation| {
                 let cause = self.run_operation(operation, plan).await.err()?.cause;
                 Some((operation.stream.clone(), format!("{} ({cause})", operation.key)))

@@ -332,8 +332,10 @@ impl Server<'_> {
     #[track_caller]
     fn call(&self, request: &Value) -> Value {
         let mut command = self.node.command_with_binary(&agent_binary(), &["rpc"]);
-        let agent = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        writeln!(agent.stdin.as_ref().unwrap(), "{request}").unwrap();
+        let mut agent = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        // The end of the input would cancel the request.
+        let mut input = agent.stdin.take().unwrap();
+        writeln!(input, "{request}").unwrap();
         let mut reply: Value =
             agent.wait_with_output().unwrap().stdout.lines().last().unwrap().unwrap().parse().unwrap();
         assert!(reply["error"].is_null(), "{reply}");

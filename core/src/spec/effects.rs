@@ -26,8 +26,8 @@ pub enum UpdateEffect {
 /// A way in which an update can lose messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LossRisk {
-    /// A limit falls below what the stream holds.
-    Trimming,
+    /// The limit with this key in the server's JSON falls below what the stream holds.
+    Trimming(&'static str),
     /// New messages take the place of stored ones.
     Displacement,
     /// An interest stream has messages that no consumer needs any longer.
@@ -67,6 +67,7 @@ impl UpdateEffect {
 /// The update of one field. Its values are in the server's JSON, and are null if they are not set.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct FieldUpdate<'a> {
+    pub(super) key: &'static str,
     pub(super) old: &'a Value,
     pub(super) new: &'a Value,
     /// The whole object, before and after the update.
@@ -103,7 +104,7 @@ pub(super) fn fixed(_: FieldUpdate<'_>) -> UpdateEffect {
 }
 
 pub(super) fn trims(update: FieldUpdate<'_>) -> UpdateEffect {
-    LosesMessages(LossRisk::Trimming).when(update.tightens())
+    LosesMessages(LossRisk::Trimming(update.key)).when(update.tightens())
 }
 
 pub(super) fn restricts(update: FieldUpdate<'_>) -> UpdateEffect {
@@ -210,7 +211,7 @@ pub(super) fn filters(update: FieldUpdate<'_>) -> UpdateEffect {
     let narrows = !all_covered(&old, &new);
     let widens = !all_covered(&new, &old);
     match update.retention {
-        "workqueue" if widens => InterruptsClients(
+        "workqueue" if widens || narrows => InterruptsClients(
             "the consumer is recreated to get the waiting jobs, so its workers must pull again, and unfinished jobs are redelivered",
         ),
         "interest" if narrows => LosesMessages(LossRisk::Interest),

@@ -98,7 +98,9 @@ impl Field {
     #[must_use]
     pub fn effect(&self, objects: &[Value; 2], retention: &str) -> UpdateEffect {
         let [old, new] = objects.each_ref().map(|object| &object[self.api_name]);
-        self.rule.map_or(UpdateEffect::Fixed, |rule| rule(FieldUpdate { old, new, objects, retention }))
+        self.rule.map_or(UpdateEffect::Fixed, |rule| {
+            rule(FieldUpdate { key: self.api_name, old, new, objects, retention })
+        })
     }
 
     /// Returns the field's value in `values` for people, or the word for its default if it is omitted.

@@ -64,7 +64,9 @@ pub use machines::{InvalidMachineSpec, MachineSpec};
 pub use monitoring::{MetricsSpec, NotifySpec, NotifyUrls, VerifySpec};
 pub use networks::ANY_NETWORK;
 pub use server::{OPTION_BLOCKS, REFUSED_SERVER_OPTIONS, RefusedServerOptions, ServerOptions};
-pub use streams::{BucketName, CONSUMER_FIELDS, IMPLIED_FLAGS, StreamKind, StreamName, StreamSpec};
+pub use streams::{
+    BucketName, CONSUMER_FIELDS, IMPLIED_FLAGS, SUBJECTS_FIELD, StreamKind, StreamName, StreamSpec,
+};
 pub use users::{
     BucketAccess, ConsumerGrant, SubjectPermissions, SubjectRules, SubscriptionSubject, UserProtocol,
     UserSpec,

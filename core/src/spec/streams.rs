@@ -113,6 +113,13 @@ const ORIGIN: FieldKind = Section(&[
     ),
 ]);
 
+/// The subjects of a stream.
+pub const SUBJECTS_FIELD: Field = Field::new(
+    "subjects",
+    rule::subjects,
+    List(&Subject),
+    "The subjects to store. Default: the stream's name, unless it has an origin.",
+);
 const MIRROR: Field = Field::new(
     "mirror",
     rule::mirror,
@@ -122,12 +129,7 @@ const MIRROR: Field = Field::new(
 
 const STREAM_FIELDS: &[Field] = &[
     DESCRIPTION,
-    Field::new(
-        "subjects",
-        rule::subjects,
-        List(&Subject),
-        "The subjects to store. Default: the stream's name, unless it has an origin.",
-    ),
+    SUBJECTS_FIELD,
     Field::new(
         "retention",
         rule::retention,

@@ -49,19 +49,21 @@ impl Defaults {
             config.other.shift_remove("mirror_direct");
         }
         let has_origin = config.mirror.is_some() || !config.sources.is_empty();
-        if config.subjects.is_empty() && !has_origin {
+        if spec.values.get("subjects").is_none() && !has_origin {
             config.subjects = kind.default_subjects(name);
         }
         if kind == StreamKind::KeyValue {
             config.max_msgs_per_subject = config.max_msgs_per_subject.max(1);
         }
         if config.duplicate_window == 0 {
-            let default = match has_origin {
+            config.duplicate_window = match has_origin {
                 // Whether a stream with sources gets a window depends on the server's version.
                 true => existing.map_or(0, |existing| existing.duplicate_window),
                 false => capped(DEFAULT_DUPLICATE_WINDOW, self.limits.max_duplicate_window),
             };
-            config.duplicate_window = capped(default, config.max_age);
+        }
+        if spec.values.get("duplicate_window").is_none() {
+            config.duplicate_window = capped(config.duplicate_window, config.max_age);
         }
         for source in &mut config.sources {
             // The agents move the start of a source to keep it from copying messages twice.

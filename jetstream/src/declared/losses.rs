@@ -35,7 +35,7 @@ impl ChangedStream<'_> {
         let Self { nats, step, present, .. } = *self;
         let config = &present.info.config;
         Ok(match risk {
-            LossRisk::Trimming => describe_trimming(nats, &step.stream, &present.info, &step.config).await?,
+            LossRisk::Trimming(key) => describe_trimming(nats, &step.stream, present.info.state, &step.config, key).await?,
             LossRisk::Displacement => self.examine_displacement(),
             LossRisk::Interest => self.examine_interest().await?,
             LossRisk::StoredTtl if config.allow_msg_ttl => None,
@@ -67,6 +67,12 @@ impl ChangedStream<'_> {
             Vec::from_iter(config.sources.iter().filter(|source| !info.config.sources.contains(source)));
         for source in &added {
             let origin = self.step.local_name(source).and_then(|name| self.existing.get(&name));
+            if config.allow_rollup_hdrs && origin.is_none_or(|origin| origin.info.config.allow_rollup_hdrs) {
+                return Some(format!(
+                    "a rollup or a delete marker that it copies from {} erases its own messages",
+                    source.name
+                ));
+            }
             messages = messages.saturating_add(origin.map_or(u64::MAX, |origin| origin.info.state.messages));
             bytes = bytes.saturating_add(origin.map_or(u64::MAX, |origin| origin.info.state.bytes));
         }
@@ -103,6 +109,7 @@ impl ChangedStream<'_> {
             let has_successor = step.consumers.values().any(|(action, config)| {
                 *action == DeclarationAction::Create
                     && config.deliver_policy.as_deref() == Some("all")
+                    && config.inactive_threshold == 0
                     && matches(config, subject)
             });
             let is_unaffected = present.info.config.has_interest_retention()
@@ -150,11 +157,17 @@ impl ChangedStream<'_> {
 
     async fn examine_promotion(&self) -> Finding {
         let Some(origin) = &self.step.promoted_from else { return Ok(None) };
-        let planned_subjects =
-            self.step.local_name(origin).and_then(|name| match self.plan.deletions.contains_key(&name) {
-                true => Some(&[][..]),
-                false => Some(&self.plan.step(&name)?.config.subjects),
-            });
+        let name = self.step.local_name(origin).unwrap_or_default();
+        let planned_subjects = match self.plan.deletions.contains_key(&name) {
+            true if self.plan.needs_room => {
+                return Ok(Some(
+                    "its origin would be deleted first, so promote it before you add other streams"
+                        .to_owned(),
+                ));
+            }
+            true => Some(&[][..]),
+            false => self.plan.step(&name).map(|origin| &origin.config.subjects[..]),
+        };
         let doubt = await_equality(self.nats, self.step, origin, planned_subjects).await?;
         Ok(doubt.map(|doubt| format!("the mirror may lack messages, because {doubt}")))
     }

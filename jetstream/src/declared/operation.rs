@@ -17,6 +17,7 @@ use super::plan::{DeclarationSteps, ExistingStream, ExistingStreams, StreamStep}
 
 /// Starts the subject of a stream that must have one, but is not to receive messages.
 const UNUSED_SUBJECT_PREFIX: &str = "_UNUSED";
+const MAX_UNUSED_TOKENS: usize = 16;
 /// Number of copies in a chain that are put in order. Streams may also copy each other in a circle.
 const MAX_DEPTH: usize = 4;
 
@@ -88,6 +89,17 @@ impl Operations {
         let mut operations = Self::default();
         let wanted = || plan.steps.iter().map(|step| (&step.stream, &step.config));
         let held = || existing.iter().map(|(name, stream)| (name, &stream.info.config));
+        let with_subjects = |stream: &str, config: &StreamConfig, mut subjects: Vec<String>| {
+            if subjects.is_empty() {
+                // Another stream may have a subject such as `*`.
+                let mut unused = (0..MAX_UNUSED_TOKENS)
+                    .map(|tokens| format!("{UNUSED_SUBJECT_PREFIX}_{}{}", config.name, "._".repeat(tokens)));
+                subjects.extend(
+                    unused.find(|subject| find_holder(stream, subject, held().chain(wanted())).is_none()),
+                );
+            }
+            StreamConfig { subjects, ..config.clone() }
+        };
         for (stream, key) in &plan.deletions {
             let order =
                 if plan.needs_room { (0, Phase::MakeRoom) } else { (usize::MAX, Phase::DeleteStreams) };
@@ -98,21 +110,37 @@ impl Operations {
                 step.promoted_from.as_ref().and_then(|origin| step.local_name(origin)).as_ref()
                     == Some(stream)
             });
-            let fenced = is_succeeded.then(|| with_subjects(present, Vec::new()));
-            if !plan.needs_room
-                && let Some(released) = fenced.or_else(|| release_subjects(stream, present, &[], &wanted()))
-            {
-                operations.add((0, Phase::ReleaseSubjects), stream, key, Request::UpdateStream(released));
+            let is_released =
+                |subject: &str| is_succeeded || find_holder(stream, subject, wanted()).is_some();
+            if let Some(subjects) = release_subjects(present, &[], is_released).filter(|_| !plan.needs_room) {
+                let request = Request::UpdateStream(with_subjects(stream, present, subjects));
+                operations.add((0, Phase::ReleaseSubjects), stream, key, request);
             }
         }
         for step @ StreamStep { stream, key, config, .. } in &plan.steps {
             let depth = depth_of(plan, step, MAX_DEPTH);
             let mut add = |order, request| operations.add(order, stream, key, request);
             let needs_update = if let Some(present) = existing.get(stream) {
-                let loosened = loosen(step, present, plan.needs_room);
+                let mut loosened = loosen(step, present, plan.needs_room);
+                // A consumer cannot deliver to a subject that its stream still has.
+                let is_delivered_to = |subject: &str| {
+                    step.action.is_some()
+                        && step
+                            .consumers
+                            .values()
+                            .filter_map(|(_, consumer)| consumer.other.get("deliver_subject")?.as_str())
+                            .any(|target| subject_covers(subject, target))
+                };
+                if let Some(subjects) = release_subjects(&loosened, &config.subjects, is_delivered_to) {
+                    loosened = with_subjects(stream, &loosened, subjects);
+                }
                 let is_loosened = loosened != present.info.config;
-                if let Some(released) = release_subjects(stream, &loosened, &config.subjects, &wanted()) {
-                    add((0, Phase::ReleaseSubjects), Request::UpdateStream(released));
+                let is_wanted = |subject: &str| find_holder(stream, subject, wanted()).is_some();
+                if let Some(subjects) = release_subjects(&loosened, &config.subjects, is_wanted) {
+                    add(
+                        (0, Phase::ReleaseSubjects),
+                        Request::UpdateStream(with_subjects(stream, &loosened, subjects)),
+                    );
                 }
                 if is_loosened {
                     add((0, Phase::MakeRoom), Request::UpdateStream(loosened));
@@ -125,7 +153,7 @@ impl Operations {
                     && config.mirror.is_none()
                     || config.subjects.iter().any(|subject| find_holder(stream, subject, held()).is_some());
                 let first = match must_wait {
-                    true => StreamConfig { sources: Vec::new(), ..with_subjects(config, Vec::new()) },
+                    true => StreamConfig { sources: Vec::new(), ..with_subjects(stream, config, Vec::new()) },
                     false => config.clone(),
                 };
                 add((depth, Phase::CreateStreams), Request::CreateStream(first));
@@ -211,28 +239,16 @@ fn loosen(step: &StreamStep, present: &ExistingStream, needs_room: bool) -> Stre
     config
 }
 
-/// Returns `config` without the subjects that other streams have in `wanted`, or `None` if they want none. Those parts of
-/// such a subject stay that are among the stream's own `kept` subjects.
-fn release_subjects<'a>(
-    stream: &str,
+/// Returns the subjects of `config` without the released ones, or `None` if none is released. Those parts of such a subject
+/// stay that are among the stream's own `kept` subjects.
+fn release_subjects(
     config: &StreamConfig,
     kept: &[String],
-    wanted: &(impl Iterator<Item = (&'a String, &'a StreamConfig)> + Clone),
-) -> Option<StreamConfig> {
-    let (released, mut subjects): (Vec<_>, Vec<_>) = config
-        .subjects
-        .iter()
-        .cloned()
-        .partition(|subject| find_holder(stream, subject, wanted.clone()).is_some());
+    is_released: impl Fn(&str) -> bool,
+) -> Option<Vec<String>> {
+    let (released, mut subjects): (Vec<_>, Vec<_>) =
+        config.subjects.iter().cloned().partition(|subject| is_released(subject));
     subjects
         .extend(kept.iter().filter(|part| released.iter().any(|whole| subject_covers(whole, part))).cloned());
-    (!released.is_empty()).then(|| with_subjects(config, subjects))
-}
-
-fn with_subjects(config: &StreamConfig, mut subjects: Vec<String>) -> StreamConfig {
-    if subjects.is_empty() {
-        // A single token overlaps with fewer wildcards than several do.
-        subjects.push(format!("{UNUSED_SUBJECT_PREFIX}_{}", config.name));
-    }
-    StreamConfig { subjects, ..config.clone() }
+    (!released.is_empty()).then_some(subjects)
 }

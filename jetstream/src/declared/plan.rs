@@ -8,7 +8,8 @@ use forest_core::nats_monitor::{
 };
 use forest_core::rpc::PlanDeclarations;
 use forest_core::spec::{
-    CONSUMER_FIELDS, DeclaredStream, Field, FieldValues, ForestSpec, LossRisk, UpdateEffect, format_value,
+    CONSUMER_FIELDS, DeclaredStream, Field, FieldValues, ForestSpec, LossRisk, SUBJECTS_FIELD, StreamKind,
+    UpdateEffect, format_value,
 };
 use forest_core::streams::declared::{
     DeclarationAction, DeclarationChange, DeclarationRefusal, RemovedDeclaration,
@@ -43,7 +44,8 @@ pub(super) struct StreamStep {
     /// The consumers to create, update or delete, by name.
     pub(super) consumers: BTreeMap<String, (DeclarationAction, ConsumerConfig)>,
     /// Those of the updated consumers that are deleted and created again. A work queue would otherwise take the jobs before
-    /// the position of a consumer with a wider filter for finished, and delete them.
+    /// the position of a consumer with a wider filter for finished, and delete them. One with a narrower filter would keep
+    /// the jobs in progress that now belong to another.
     pub(super) recreated: BTreeSet<String>,
     /// Whether the server has room for new consumers only after the others have changed.
     pub(super) creates_consumers_last: bool,
@@ -153,6 +155,15 @@ pub(super) fn plan(
         // The filters of a work queue's consumers must not overlap.
         step.creates_consumers_last = step.config.is_work_queue()
             || limit.is_some_and(|limit| step.peak_consumers(existing.get(name)) > limit);
+        let count = |action| step.consumers.values().filter(|(own, _)| *own == action).count() as u64;
+        let remaining = step.peak_consumers(existing.get(name)) - count(DeclarationAction::Delete);
+        if count(DeclarationAction::Create) > 0 && limit.is_some_and(|limit| remaining > limit) {
+            plan.refuse(
+                &step.key,
+                None,
+                format!("would have {remaining} consumers, which exceeds the account's max_consumers"),
+            );
+        }
         // The spec's own rules keep the declared streams apart.
         plan.check_overlap(&step, existing, |other| !declared.contains_key(other));
         plan.check_consumers(&step, *stream, existing.get(name), request.nodes);
@@ -160,6 +171,7 @@ pub(super) fn plan(
         plan.steps.push(step);
     }
     plan.predict_drained_queues(existing);
+    plan.predict_uncopied_messages(existing);
     DeclarationSteps { unavailable, ..plan }
 }
 
@@ -253,13 +265,22 @@ impl DeclarationSteps {
             self.refuse(&step.key, None, "is being restored; finish the restore first");
             return step;
         }
-        let [mut before, after] = [present, &step.config].map(|config| stream_values(declared.kind, config));
+        let [mut before, mut after] =
+            [present, &step.config].map(|config| stream_values(declared.kind, config));
         // The journal has the lower count as soon as a scale-down is requested, even if the mover then refuses it.
         let replicas = step.config.replica_setting();
         if replicas.count > replicas.desired_for_stream() {
             before.0.insert(REPLICAS_FIELD.to_owned(), replicas.count.into());
         }
-        if !self.compare_fields(&mut step, None, declared.kind.fields(), [&before, &after]) {
+        let mut fields = declared.kind.fields().to_vec();
+        // A bucket cannot declare its subjects, but stops working if a client changes them.
+        if declared.kind != StreamKind::Stream {
+            fields.push(SUBJECTS_FIELD);
+            for (values, config) in [(&mut before, present), (&mut after, &step.config)] {
+                values.0.insert(SUBJECTS_FIELD.name.to_owned(), config.subjects.clone().into());
+            }
+        }
+        if !self.compare_fields(&mut step, None, &fields, [&before, &after]) {
             return step;
         }
         for source in &step.config.sources {
@@ -314,9 +335,8 @@ impl DeclarationSteps {
                     "cannot change while a client is subscribed to it",
                 );
             }
-            if step.config.is_work_queue()
-                && !all_covered(&config.selected_subjects(), &present.selected_subjects())
-            {
+            let [old, new] = [present, &config].map(ConsumerConfig::selected_subjects);
+            if step.config.is_work_queue() && !(all_covered(&old, &new) && all_covered(&new, &old)) {
                 step.recreated.insert(name.clone());
             }
             step.consumers.insert(name.clone(), (DeclarationAction::Update, config));
@@ -469,6 +489,43 @@ impl DeclarationSteps {
                     Some(REPLICAS_FIELD),
                     format!("must be {replicas} like that of its stream, or be removed"),
                 );
+            }
+        }
+    }
+
+    /// Predicts the messages that an interest stream drops, because it has kept them only for a copy that stops reading.
+    fn predict_uncopied_messages(&mut self, existing: &ExistingStreams) {
+        for (name, origin) in
+            existing.iter().filter(|(_, stream)| stream.info.config.has_interest_retention())
+        {
+            let changed = self
+                .steps
+                .iter()
+                .filter(|step| step.promoted_from.is_none())
+                .map(|step| (&step.stream, Some(&step.config)));
+            let stopping =
+                changed.chain(self.deletions.keys().map(|copy| (copy, None))).find(|(copy, after)| {
+                    existing.get(*copy).is_some_and(|ExistingStream { info, .. }| {
+                        let mut read =
+                            info.config.origins().filter(|read| read.name == origin.info.config.name);
+                        copies(copy, &info.config, name)
+                            && after.is_none_or(|after| {
+                                read.any(|read| {
+                                    after.origins().all(|kept| without_start(kept) != without_start(read))
+                                })
+                            })
+                    })
+                });
+            let readers = origin.consumers.values().filter(|consumer| consumer.config.is_declarable());
+            let dropped = origin
+                .info
+                .state
+                .messages
+                .saturating_sub(readers.map(ConsumerInfo::backlog).max().unwrap_or(0));
+            if let Some((copy, _)) = stopping.filter(|_| dropped > 0) {
+                let detail =
+                    format!("it drops up to {} that {copy} has not copied", format_count(dropped, "message"));
+                self.predict(DataEffectKind::Lost, name, None, detail);
             }
         }
     }

@@ -66,12 +66,14 @@ pub(super) async fn await_equality(
         }
         let first_seen_end = *first_seen_end.get_or_insert(state.last_seq);
         let required = if planned_subjects.is_some() { first_seen_end } else { state.last_seq };
-        if (required..=state.last_seq).contains(&mirror.last_seq) {
+        let has_caught_up = (required..=state.last_seq).contains(&mirror.last_seq);
+        // The mirror's own retention or filter may have left messages out.
+        if has_caught_up && mirror.messages + (state.last_seq - mirror.last_seq) >= state.messages {
             return Ok(None);
         } else if !poller.pause().await {
             return Ok(Some(format!(
-                "it ends at sequence {}, and its origin at {}",
-                mirror.last_seq, state.last_seq
+                "it has {} up to sequence {}, and its origin {} up to {}",
+                mirror.messages, mirror.last_seq, state.messages, state.last_seq
             )));
         }
     }

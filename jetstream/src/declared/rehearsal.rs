@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use forest_core::account::{account_of, qualify};
-use forest_core::nats_monitor::StreamConfig;
+use forest_core::nats_monitor::{ConsumerConfig, StreamConfig};
 use forest_core::spec::{CONSUMER_FIELDS, FieldValues, StreamKind};
 use forest_core::streams::declared::DeclarationRefusal;
 use forest_core::streams::format_name_list;
@@ -57,13 +57,21 @@ impl RehearsalClients {
         }
     }
 
-    /// Creates a stream and its durable consumers as they are today.
+    /// Creates a stream and its consumers as they are today.
     async fn recreate(&self, name: &str, stream: &ExistingStream) -> Result<(), NatsRequestErrorCause> {
         // A stream cannot be created sealed, and its consumers may be older than its limits for them.
         let mut open = StreamConfig { consumer_limits: None, ..stream.info.config.clone() };
         open.other.retain(|key, _| key != "sealed" && key != "max_consumers");
         self.send(name, &Request::CreateStream(open)).await?;
-        for consumer in stream.consumers.values().filter(|consumer| consumer.config.is_declarable()) {
+        // An ephemeral consumer matters only as a worker, with whose filter no other may overlap.
+        let is_worker = |config: &ConsumerConfig| {
+            stream.info.config.is_work_queue() && config.ack_policy.as_deref() == Some("explicit")
+        };
+        for consumer in stream
+            .consumers
+            .values()
+            .filter(|consumer| consumer.config.is_declarable() || is_worker(&consumer.config))
+        {
             self.send(name, &Request::CreateConsumer(consumer.name.clone(), consumer.config.clone())).await?;
         }
         self.send(name, &Request::UpdateStream(stream.info.config.clone())).await.map(drop)

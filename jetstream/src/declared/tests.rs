@@ -145,3 +145,30 @@ fn inventory_shows_the_differences_that_apply_would_remove() {
         assert_eq!(found, expected.as_slice(), "{to}");
     }
 }
+
+#[test]
+fn bucket_gets_the_subjects_and_the_duplicate_window_that_it_cannot_declare() {
+    assert_eq!(
+        compare("kv: { a: {} }", "kv: { a: { ttl: 1s } }").steps[0].config.duplicate_window,
+        1_000_000_000
+    );
+    let fenced = "streams: { KV_a: { subjects: [other], max_msgs_per_subject: 1 } }";
+    assert_eq!(compare(fenced, "kv: { a: {} }").steps[0].config.subjects, ["$KV.a.>"]);
+}
+
+#[test]
+fn origin_loses_the_messages_that_only_its_copy_reads() {
+    let source = "sources: [{ name: A }]";
+    for (retention, before, after) in [("interest", source, ""), ("workqueue", "", source)] {
+        let [before, after] = [before, after]
+            .map(|keys| format!("streams: {{ A: {{ retention: {retention} }}, B: {{ {keys} }} }}"));
+        let mut existing = created(&before, 1);
+        existing.get_mut("A").unwrap().info.state.messages = 5;
+        let plan =
+            plan::plan(&request(&after, 1), &existing, BTreeSet::new(), JetStreamServerLimits::default());
+        assert_eq!(
+            Vec::from_iter(plan.effects.iter().map(|effect| (effect.kind, &*effect.stream))),
+            [(DataEffectKind::Lost, "A")]
+        );
+    }
+}

@@ -43,6 +43,16 @@ pub(crate) fn check_pairs(node: &Node, seeds: Range<u64>) {
     assert!(outcomes.contains_key("applied"), "{outcomes:?}");
 }
 
+/// Checks the change between two `streams` sections, and returns its outcome.
+pub(crate) fn check_pair(node: &Node, [before, after]: [&str; 2]) -> &'static str {
+    let server = Server { node, client: BlockingJetStreamTestClient::connect(&[node.client_address()]) };
+    let [before, after] = [before, after]
+        .map(|keys| ForestSpec::parse(&format!("name: grove\nstreams: {{ {keys} }}")).unwrap());
+    server.recreate(&before).unwrap();
+    server.fill(&before, &mut StdRng::seed_from_u64(0));
+    server.check(&before, &after)
+}
+
 fn parse(streams: &Value) -> Option<ForestSpec> {
     ForestSpec::parse(&json!({"name": "grove", "streams": streams}).to_string()).ok()
 }

@@ -7,7 +7,7 @@ use forest_tests::node::node_builder;
 use serde_json::{Value, json};
 
 use crate::common::cli_host::{LocalForestCliFixture, planned_subjects};
-use crate::common::spec_pairs::check_pairs;
+use crate::common::spec_pairs::{check_pair, check_pairs};
 
 fn spec(orders: &str) -> String {
     format!(
@@ -54,6 +54,33 @@ fn generated_changes_are_refused_or_converge_without_an_unnamed_loss() {
     let node = node_builder("grove-node-1", &nats::server()).start();
     node.wait_until_healthy();
     check_pairs(&node, 0..8);
+    for pair in [
+        [
+            "A: {subjects: ['*']}",
+            "A: {subjects: ['*']}, B: {subjects: [p.a], retention: interest, consumers: {c: {}}}",
+        ],
+        ["A: {subjects: [p.a, p.b]}", "A: {subjects: [p.a], consumers: {c: {deliver_subject: p.b}}}"],
+        ["A: {subjects: [p.a]}, B: {subjects: [p.b]}", "A: {subjects: [p.b]}, B: {subjects: [p.a]}"],
+        ["A: {subjects: [p.a]}, B: {mirror: {name: A}}", "A: {}, B: {subjects: [p.a]}"],
+        [
+            "A: {subjects: [p.a], retention: interest, max_consumers: 1, consumers: {c: {}}}",
+            "A: {subjects: [p.a], retention: interest, max_consumers: 1, consumers: {d: {}}}",
+        ],
+    ] {
+        assert_eq!(check_pair(&node, pair), "applied", "{pair:?}");
+    }
+    for pair in [
+        [
+            "A: {subjects: [p.a], retention: interest, consumers: {c: {}}}",
+            "A: {subjects: [p.a], retention: interest, consumers: {d: {inactive_threshold: 1h}}}",
+        ],
+        [
+            "A: {allow_rollup_hdrs: true}, B: {subjects: [p.a], allow_rollup_hdrs: true}",
+            "A: {allow_rollup_hdrs: true}, B: {subjects: [p.a], allow_rollup_hdrs: true, sources: [{name: A}]}",
+        ],
+    ] {
+        assert_eq!(check_pair(&node, pair), "applied with a named loss", "{pair:?}");
+    }
 }
 
 #[test]

@@ -164,7 +164,8 @@ pub(super) fn discard(update: FieldUpdate<'_>) -> UpdateEffect {
 pub(super) fn duplicate_window(update: FieldUpdate<'_>) -> UpdateEffect {
     match update.new.as_u64() < update.old.as_u64() {
         true => InterruptsClients("a message that is sent again after that time is stored twice"),
-        false => ActsLater("message IDs that are already forgotten return at the server's next start"),
+        false => ActsLater("message IDs that are already forgotten return at the server's next start")
+            .when(!update.old.is_null()),
     }
 }
 

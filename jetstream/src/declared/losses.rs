@@ -149,7 +149,7 @@ impl ChangedStream<'_> {
         );
         (!names.is_empty()).then(|| {
             format!(
-                "after the next restore or restart, the limit also applies to {}, and a consumer {loss}",
+                "after the next restore or restart, the consumers of applications ({}) inherit the limit, and one {loss}",
                 format_name_list(&names)
             )
         })

@@ -400,7 +400,9 @@ impl DeclarationSteps {
                 UpdateEffect::Fixed => self.refuse(
                     &key,
                     Some(field.name),
-                    format!("is fixed, and cannot change from {from} to {to}"),
+                    format!(
+                        "is fixed, and cannot change from {from} to {to}; keep it, or declare another name"
+                    ),
                 ),
                 UpdateEffect::ActsLater(text) | UpdateEffect::InterruptsClients(text) => {
                     self.warnings.insert(format!("the change of {} {}: {text}", field.name, effect.label()));

@@ -72,7 +72,7 @@ fn fill_key_tables(page: &str, file: &str, keys: &ConfigKeySchema) -> String {
             .extend(names.trim_end_matches("-->").split_whitespace().map(|name| (format!("{name}."), table)));
     }
     // Some sections repeat the keys of another, which the page says instead.
-    let repeated = ["accounts.NAME.", "streams.NAME.mirror."];
+    let repeated = ["accounts.NAME.", "streams.NAME.mirror.", "kv.NAME.mirror.", "objects.NAME.mirror."];
     for key in keys.value_keys().filter(|key| !repeated.iter().any(|prefix| key.name.starts_with(prefix))) {
         let parents = sections.iter().filter(|(prefix, _)| format!("{}.", key.name).starts_with(prefix));
         let (_, table) =

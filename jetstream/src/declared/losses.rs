@@ -46,7 +46,7 @@ impl ChangedStream<'_> {
             LossRisk::PermanentMessages => self.find_header("Nats-TTL: never").await?.map(|found| {
                 format!("a restart removes the messages with `Nats-TTL: never` that are older than max_age, and {found}")
             }),
-            LossRisk::IdleConsumer => self.examine_idle_consumers(consumer),
+            LossRisk::IdleConsumer => self.examine_idle_consumers(consumer).await?,
             LossRisk::Deliveries => consumer.and_then(|name| {
                 let state = &present.consumers[name];
                 let is_single = step.consumers[name].1.other["max_deliver"] == 1;
@@ -134,25 +134,24 @@ impl ChangedStream<'_> {
         }))
     }
 
-    fn examine_idle_consumers(&self, consumer: Option<&str>) -> Option<String> {
+    async fn examine_idle_consumers(&self, consumer: Option<&str>) -> Finding {
         let loss =
             "without a client for the inactive_threshold is deleted, with the messages that only it needs";
         if consumer.is_some() {
-            return Some(format!("a consumer {loss}"));
+            return Ok(Some(format!("a consumer {loss}")));
         }
         // A declared consumer gets the threshold at once, and has a risk of its own.
-        let inherits = |consumer: &&ConsumerInfo| {
+        let inherits = |consumer: &ConsumerInfo| {
             self.step.config_after(consumer).is_some_and(|config| config.inactive_threshold == 0)
         };
-        let names = Vec::from_iter(
-            self.present.consumers.values().filter(inherits).map(|consumer| consumer.name.clone()),
-        );
-        (!names.is_empty()).then(|| {
-            format!(
-                "after the next restore or restart, the consumers of applications ({}) inherit the limit, and one {loss}",
-                format_name_list(&names)
-            )
-        })
+        // The reading lacks a consumer whose server is silent.
+        let (nats, stream) = self.nats.resolve(&self.step.stream).await?;
+        let mut names: Vec<String> = nats.fetch_all_pages(&format!("CONSUMER.NAMES.{stream}")).await?;
+        names.retain(|name| self.present.consumers.get(name).is_none_or(inherits));
+        let list = format_name_list(&names);
+        Ok((!names.is_empty()).then(|| {
+            format!("the consumers of applications ({list}) inherit the limit at a restore, and one {loss}")
+        }))
     }
 
     async fn examine_promotion(&self) -> Finding {

@@ -160,7 +160,10 @@ impl Operations {
                 must_wait
             };
             if needs_update {
-                add((depth, Phase::UpdateStreams), Request::UpdateStream(config.clone()));
+                add(
+                    (depth, Phase::UpdateStreams),
+                    Request::UpdateStream(before_scaling(step, existing.get(stream))),
+                );
             }
             operations.add_consumers(step, depth);
         }
@@ -235,6 +238,21 @@ fn loosen(step: &StreamStep, present: &ExistingStream, needs_room: bool) -> Stre
     }
     if config.max_consumers().is_some_and(|limit| step.peak_consumers(Some(present)) > limit) {
         config.other.shift_remove("max_consumers");
+    }
+    config
+}
+
+/// Returns the declared configuration, without what must wait until the mover has changed the replicas.
+fn before_scaling(step: &StreamStep, present: Option<&ExistingStream>) -> StreamConfig {
+    let mut config = step.config.clone();
+    if step.suspends_interest {
+        config.retention = Some("limits".to_owned());
+    }
+    // The account may have room for a higher `max_bytes` only with fewer replicas.
+    if let Some(present) = present
+        && config.num_replicas > config.replica_setting().desired_for_stream()
+    {
+        config.max_bytes = config.max_bytes.min(present.info.config.max_bytes);
     }
     config
 }

@@ -282,6 +282,31 @@ fn update_of_each_field_has_the_effect_that_the_plan_states_even_after_a_restart
     }
 }
 
+#[test]
+#[ignore = "slow: make test-slow"]
+fn replica_counts_change_under_traffic_and_at_the_limit_of_an_account() {
+    let cli = LocalForestCliFixture::new();
+    let spec = |replicas: usize, sized: &str| {
+        format!(
+            "name: grove\nnodes: 3\naccounts: {{small: {{limits: {{max_file: 10MiB}}, streams: {{SIZED: {{{sized}}}}}}}}}\n\
+             streams: {{EVENTS: {{num_replicas: {replicas}, retention: interest, consumers: {{c: {{}}}}}}}}"
+        )
+    };
+    cli.apply_expecting("applied", &spec(1, "max_bytes: 3MiB"), &[]);
+    let addresses = cli.addresses("grove", 4222);
+    let client = BlockingJetStreamTestClient::connect(&addresses);
+    let publisher = BackgroundPublisher::start(addresses, "EVENTS");
+
+    cli.apply_expecting("applied", &spec(3, "max_bytes: 9MiB, num_replicas: 1"), &[]);
+
+    let stored = publisher.stop().acknowledged.len() as u64;
+    finish_one(&client, "EVENTS", "c");
+    cli.run_ok(&["node", "restart", "grove"]);
+    cli.run_ok(&["stream", "verify", "grove"]);
+    assert_eq!(messages(&client, "EVENTS"), stored - 1);
+    finish_one(&client, "EVENTS", "c");
+}
+
 /// `FOREST_FIRST_SEED` selects other pairs.
 #[test]
 #[ignore = "slow: make test-slow"]

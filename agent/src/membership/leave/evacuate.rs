@@ -14,7 +14,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use forest_core::reason::Reason;
-use forest_core::streams::{InventoryCompleteness, InventoryStream, StreamInventory, format_name_list};
+use forest_core::streams::{
+    InventoryCompleteness, InventoryStream, NODE_TAG_PREFIX, StreamInventory, format_name_list,
+};
 use forest_core::wait::Poller;
 use forest_jetstream::client::{CachedNatsClient, NatsClient};
 use forest_jetstream::error::NatsServerRequestError;
@@ -245,7 +247,7 @@ impl StreamEvacuator {
         let local = system::fetch_server_info(&system, settings.node.as_str(), REQUEST_TIMEOUT)
             .await
             .map_err(unreachable)?;
-        if !local.tags.is_empty() {
+        if local.tags.iter().any(|tag| tag.starts_with(NODE_TAG_PREFIX)) {
             return Err(leave_fault("waiting for the engine to drop its placement tag"));
         }
         observed

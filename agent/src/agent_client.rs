@@ -25,7 +25,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum response size in bytes. Any server could be listening at the address in a registry entry.
 pub(crate) const MAX_RESPONSE_BYTES: usize = 1 << 20;
 /// Timeout of a request for the stream inventory, which the agent gathers from all servers first.
-const STREAMS_TIMEOUT: Duration = Duration::from_secs(6);
+const STREAMS_TIMEOUT: Duration = Duration::from_secs(12);
 /// Maximum size of the stream inventory in bytes. It is requested only from the local agent and its peers.
 const MAX_STREAMS_BYTES: usize = 64 << 20;
 

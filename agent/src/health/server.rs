@@ -368,8 +368,7 @@ async fn get_streams(State(state): State<HealthHandlerState>, caller: HttpCaller
     if caller.trust(&state.snapshots.borrow()) == HttpCallerTrustLevel::Untrusted {
         return streams_hidden();
     }
-    let inventory = state.streams.gather_current().await;
-    Json(&*inventory).into_response()
+    deferred_json(async move { serde_json::to_vec(&*state.streams.gather_current().await) })
 }
 
 /// `GET /streams/health`: the problems in a new inventory, or `null` from a node that does not monitor the streams.
@@ -377,7 +376,13 @@ async fn get_stream_health(State(state): State<HealthHandlerState>, caller: Http
     if caller.trust(&state.snapshots.borrow()) == HttpCallerTrustLevel::Untrusted {
         return streams_hidden();
     }
-    Json(state.streams.current_health().await).into_response()
+    deferred_json(async move { serde_json::to_vec(&state.streams.current_health().await) })
+}
+
+/// Sends the head of the response at once. The connection allows it five seconds, but a new inventory waits for the running
+/// one, and each can take four.
+fn deferred_json(body: impl Future<Output = serde_json::Result<Vec<u8>>> + Send + 'static) -> Response {
+    ([(header::CONTENT_TYPE, "application/json")], Body::from_stream(stream::once(body))).into_response()
 }
 
 fn streams_hidden() -> Response {

@@ -11,6 +11,7 @@ use forest_core::streams::declared::{
     DeclarationAction, DeclarationChange, DeclarationPlan, RemovedDeclaration, require_available,
 };
 use forest_core::streams::{NIMSFOREST_STREAMS, format_name_list};
+use forest_core::version::NatsVersion;
 
 use crate::error::CliError;
 use crate::observe::state::ObservedForest;
@@ -113,14 +114,22 @@ impl Target {
         let [old_engine, new_engine] = [&observed.document, &self.document].map(|document| {
             let binaries: SignedBinaries = deployment::section(document).unwrap_or_default();
             // NimsForest is rehearsed on its standby server.
-            (
-                binaries.map(|binaries| binaries.witness.unwrap_or(binaries.engine).sha256),
-                document.spec.engine.version,
-            )
+            binaries.map(|binaries| binaries.witness.unwrap_or(binaries.engine).sha256)
         });
+        // A dry run downloads no release, so it knows only the version.
+        let mut running = observed
+            .members()
+            .into_iter()
+            .filter_map(|node| observed.node(&node).report.as_ref()?.engine.version.as_ref()?.parse().ok());
+        let has_new_version = self
+            .document
+            .spec
+            .engine
+            .version
+            .is_some_and(|wanted| running.any(|version: NatsVersion| version != wanted));
         let pending = PendingChanges {
             nodes: self.joining.iter().any(is_new) || before != after,
-            engine: old_engine != new_engine,
+            engine: old_engine != new_engine || has_new_version,
         };
         (has_subject && !self.is_planting())
             .then(|| PlanDeclarations { pending, ..comparison_request(&self.document, removed) })

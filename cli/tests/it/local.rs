@@ -212,7 +212,9 @@ fn repair_reports_only_warnings_that_last_and_gives_no_advice_on_the_load() {
     assert!(!recovered.contains("has a warning") && !recovered.contains("load"), "{recovered}");
     let lasting = repair("1000", "1s");
     assert!(lasting.contains("grove-node-1 has a warning"), "{lasting}");
-    assert!(home.run(&["grow", "grove"]).stdout.contains("the load is high; add a node"));
+    assert!(
+        home.run(&["grow", "grove"]).stdout.contains("the load is high; run `morpheus grow grove --nodes 1`")
+    );
 }
 
 #[test]

@@ -115,6 +115,8 @@ fn only_the_mover_changes_replica_counts_and_placement() {
             production_files_with(request).into_iter().partition(is_allowed);
         // This file only recognizes requests in a user's permissions.
         others.retain(|file| file != "core/src/spec/users/permissions.rs");
+        // This one encodes updates only for the temporary server of a rehearsal.
+        others.retain(|file| file != "jetstream/src/declared/operation.rs" || request != "STREAM.UPDATE");
         assert!(!allowed.is_empty(), "the search no longer finds {request}");
         assert_eq!(others, [""; 0], "instead of {request}, give the mover a goal or call `update_stream`");
     }

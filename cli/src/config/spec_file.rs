@@ -18,10 +18,12 @@ pub(crate) struct SpecSource {
 impl SpecSource {
     /// Returns the position of the dotted `key`, or of the closest section above it that the file has.
     pub(crate) fn position(&self, key: &str) -> (&Path, YamlLineAndColumn) {
-        let (mut node, mut position) = (&self.document, YamlLineAndColumn::START);
+        let mut node = &self.document;
+        let mut position = YamlLineAndColumn::START;
         for part in key.split('.') {
             let Some((found, value)) = node.entries().iter().find(|(key, _)| key.name == part) else { break };
-            (node, position) = (value, found.position);
+            node = value;
+            position = found.position;
         }
         (&self.path, position)
     }

@@ -59,7 +59,8 @@ impl ChangedStream<'_> {
     }
 
     fn examine_displacement(&self) -> Option<String> {
-        let (config, info) = (&self.step.config, &self.present.info);
+        let config = &self.step.config;
+        let info = &self.present.info;
         // The next message is assumed to be of average size.
         let mut bytes = info.state.bytes + info.state.bytes.checked_div(info.state.messages)?;
         let mut messages = info.state.messages + 1;

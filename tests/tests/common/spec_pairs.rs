@@ -147,7 +147,8 @@ struct Server<'a> {
 impl Server<'_> {
     /// Checks the property for the change from `before` to `after`, and returns the outcome.
     fn check(&self, before: &ForestSpec, after: &ForestSpec) -> &'static str {
-        let (configs, messages) = (self.configs(), self.messages());
+        let configs = self.configs();
+        let messages = self.messages();
         let removed = RemovedDeclaration::between(before, after, Vec::new());
         let planned = json!({"spec": after, "removed": removed, "nodes": 1, "pending": {"nodes": false, "engine": false}});
         let plan = self.call(&json!({"plan_declarations/2": planned}));

@@ -131,7 +131,7 @@ fn imports_of_a_new_account_work_through_every_node(cli: &LocalForestCliFixture)
         wait_for_response(writer, "old");
         for (client, prefix) in [(writer, "ev.t"), (writer, "a"), (writer, "b"), (reader, "news")] {
             client.run(async |jetstream| {
-                jetstream.client().publish(format!("{prefix}.{node}"), "".into()).await.unwrap()
+                jetstream.client().publish(format!("{prefix}.{node}"), "".into()).await.unwrap();
             });
         }
     }

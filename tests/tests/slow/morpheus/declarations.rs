@@ -200,7 +200,7 @@ fn fill(client: &BlockingJetStreamTestClient) {
         create_application_consumer(client, &stream);
         for number in 0..5 {
             client.run(async |jetstream| {
-                publish_with_retry(&jetstream, &subject, &format!("{number:099}")).await
+                publish_with_retry(&jetstream, &subject, &format!("{number:099}")).await;
             });
         }
     }
@@ -368,7 +368,8 @@ fn stream_and_bucket_move_from_a_bare_server_into_a_forest_under_traffic() {
         std::time::Duration::from_mins(2),
     );
     let progress = Arc::new((AtomicUsize::new(0), AtomicBool::new(false)));
-    let (shared, servers) = (Arc::clone(&progress), [old_address, addresses[0]]);
+    let shared = Arc::clone(&progress);
+    let servers = [old_address, addresses[0]];
     let writer = std::thread::spawn(move || write_keys(servers, &shared.0, &shared.1));
     let (written, stop) = &*progress;
     let await_traffic = || {

@@ -413,6 +413,7 @@ pub(super) fn stream_settings(name: &str, stream: &StreamDetail) -> StreamSettin
         sources: config.sources.iter().map(|origin| qualify_beside(name, &origin.name)).collect(),
         required_api_level: config.metadata.required_api_level(),
         restoring: config.metadata.get(RESTORING_KEY).is_some(),
+        interest_suspended: config.is_interest_suspended(),
     }
 }
 

@@ -243,6 +243,9 @@ pub struct StreamSettings {
     /// Whether a restore that is running or was interrupted keeps the stream closed to publishers.
     #[serde(default)]
     pub restoring: bool,
+    /// Whether this interest stream has limits retention for a moment, because it is about to get a new replica.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub interest_suspended: bool,
 }
 
 /// The messages in one replica of a stream.
@@ -501,6 +504,12 @@ impl InventoryStream {
     /// Returns the names of the streams that this one mirrors or sources from.
     pub fn origins(&self) -> impl Iterator<Item = &String> {
         self.settings.iter().flat_map(|settings| settings.sources.iter().chain(&settings.mirror))
+    }
+
+    /// Returns whether the stream keeps a message only while a consumer needs it.
+    #[must_use]
+    pub fn has_interest_retention(&self) -> bool {
+        self.settings.as_ref().is_some_and(|settings| settings.retention == "interest")
     }
 
     /// Returns whether the stream sources messages from other streams.

@@ -153,21 +153,6 @@ impl DeclaredStreams {
                     .await
                     .map_err(|err| failure(format!("failed to scale {err}")))?;
             }
-            // The next plan could not tell the messages that were finished meanwhile from a loss.
-            for step in plan.steps.iter().filter(|step| step.suspends_interest) {
-                // A stream that only now gets interest retention needs all of its consumers first.
-                if failures.is_empty() || existing[&step.stream].info.config.has_interest_retention() {
-                    let resumed = self
-                        .nats
-                        .update_stream(&step.stream, |config| {
-                            config.retention.clone_from(&step.config.retention);
-                        })
-                        .await;
-                    resumed.map_err(|err| {
-                        failure(format!("failed to restore the retention of {}: {err}", step.key))
-                    })?;
-                }
-            }
             if !failures.is_empty() {
                 Poller::without_timeout(RETRY_INTERVAL).pause().await;
             }

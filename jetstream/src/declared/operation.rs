@@ -245,9 +245,6 @@ fn loosen(step: &StreamStep, present: &ExistingStream, needs_room: bool) -> Stre
 /// Returns the declared configuration, without what must wait until the mover has changed the replicas.
 fn before_scaling(step: &StreamStep, present: Option<&ExistingStream>) -> StreamConfig {
     let mut config = step.config.clone();
-    if step.suspends_interest {
-        config.retention = Some("limits".to_owned());
-    }
     // The account may have room for a higher `max_bytes` only with fewer replicas.
     if let Some(present) = present
         && config.num_replicas > config.replica_setting().desired_for_stream()

@@ -53,9 +53,6 @@ pub(super) struct StreamStep {
     pub(super) promoted_from: Option<StreamOrigin>,
     /// Whether the mover has a new replica count to reach.
     pub(super) changes_replicas: bool,
-    /// Whether an interest stream has limits retention while it grows. A new replica gets its consumers last, and would skip
-    /// the messages that arrive until then (2.15.1).
-    pub(super) suspends_interest: bool,
     /// The risks to examine, by kind and consumer, each with the indexes of the changes that cause it.
     pub(super) risks: BTreeMap<(LossRisk, Option<String>), Vec<usize>>,
 }
@@ -175,7 +172,6 @@ pub(super) fn plan(
     }
     plan.predict_drained_queues(existing);
     plan.predict_uncopied_messages(existing);
-    plan.protect_growth(existing, request.nodes);
     DeclarationSteps { unavailable, ..plan }
 }
 
@@ -495,38 +491,6 @@ impl DeclarationSteps {
                     Some(REPLICAS_FIELD),
                     format!("must be {replicas} like that of its stream, or be removed"),
                 );
-            }
-        }
-    }
-
-    /// Suspends the interest retention of the streams that gain replicas, or predicts a loss where that is not safe either.
-    fn protect_growth(&mut self, existing: &ExistingStreams, nodes: usize) {
-        for (name, present) in existing {
-            let grows = |step: &&StreamStep| {
-                step.changes_replicas
-                    && step.config.num_replicas
-                        < step.config.replica_setting().desired_for_stream().min(nodes)
-            };
-            let Some(step) =
-                self.step(name).filter(grows).filter(|step| step.config.has_interest_retention())
-            else {
-                continue;
-            };
-            // With limits retention, any other consumer would stay behind. See also `check_copies`.
-            let follows = |config: &ConsumerConfig| {
-                config.is_declarable()
-                    && (config.num_replicas == 0 || config.replica_setting().journal.is_some())
-            };
-            let is_copied = find_copy(name, existing).is_some()
-                || self.steps.iter().any(|copy| copies(&copy.stream, &copy.config, name));
-            if is_copied
-                || !present.consumers.values().filter_map(|consumer| step.config_after(consumer)).all(follows)
-            {
-                let detail =
-                    "its new replicas skip what is published while it grows, so pause its publishers first";
-                self.predict(DataEffectKind::Lost, name, None, detail.to_owned());
-            } else if let Some(step) = self.steps.iter_mut().find(|step| step.stream == *name) {
-                step.suspends_interest = true;
             }
         }
     }

@@ -210,6 +210,16 @@ impl ReplicaMover {
         if self.moves.values().any(StreamMoveTracker::awaits_source_pin) {
             requests.retain(|(_, request)| !matches!(request, MoveRequest::EvacuateServer(_)));
         }
+        // A mirror or a source reconnects when it changes, which must not happen while its origin has limits retention.
+        let suspending =
+            requests.iter().filter(|(_, request)| matches!(request, MoveRequest::WithoutInterest(_)));
+        let suspended: Vec<_> = suspending.map(|(name, _)| name.clone()).collect();
+        for origin in &suspended {
+            if requests.iter().any(|(name, _)| name == origin) {
+                requests
+                    .retain(|(name, _)| plan::copies_of(inventory, origin).all(|copy| copy.name != *name));
+            }
+        }
         let mut preparation = Ok(());
         if requests.iter().any(|(_, request)| request.changes_replicas()) {
             preparation = self.choose_meta_leader().await;

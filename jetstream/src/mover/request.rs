@@ -5,8 +5,10 @@ use std::fmt;
 use std::time::Duration;
 
 use forest_core::account::GLOBAL_ACCOUNT;
+use forest_core::nats_monitor::StreamConfig;
 use forest_core::streams::replica_count::ReplicaSetting;
 use forest_core::streams::{InventoryStream, format_count, format_name_list};
+use forest_core::wait::Poller;
 use futures::{StreamExt as _, stream};
 use serde_json::json;
 use tokio::sync::OnceCell;
@@ -44,6 +46,15 @@ pub(super) enum MoveRequest {
     EvacuateServer(String),
     /// Drops the replica on this server at once. The meta leader builds a new one on a free server.
     PeerRemove(String),
+    /// Sends this request, which adds a replica, while an interest stream has limits retention. It needs 2.15.
+    ///
+    /// A new replica gets its consumers last, and with interest retention it skips every message until then. However, the
+    /// servers defer a change to interest retention until the consumers have arrived, so it is requested again at once
+    /// (`findings/nats-server-skips-interest-messages-on-a-new-replica.sh`). Waiting would be unsafe, because a mirror that
+    /// connects to a limits stream leaves a consumer that later empties a replica.
+    WithoutInterest(Box<Self>),
+    /// Restores the retention after such a request was interrupted.
+    ResumeInterest,
 }
 
 /// A change of one consumer.
@@ -56,7 +67,7 @@ pub(super) enum ConsumerRequest {
 impl MoveRequest {
     pub(super) fn changes_replicas(&self) -> bool {
         match self {
-            Self::PinSources | Self::TransferLeader(_) => false,
+            Self::PinSources | Self::TransferLeader(_) | Self::ResumeInterest => false,
             Self::Consumers(requests) => {
                 requests.values().any(|request| matches!(request, ConsumerRequest::Scale(_)))
             }
@@ -68,9 +79,12 @@ impl MoveRequest {
     /// do nothing once they have been applied.
     pub(super) fn repeat_delay(&self) -> Duration {
         match self {
-            Self::PinSources | Self::Scale { .. } | Self::TransferLeader(_) | Self::Consumers(_) => {
-                Duration::from_secs(3)
-            }
+            Self::WithoutInterest(request) => request.repeat_delay(),
+            Self::PinSources
+            | Self::ResumeInterest
+            | Self::Scale { .. }
+            | Self::TransferLeader(_)
+            | Self::Consumers(_) => Duration::from_secs(3),
             _ => Duration::from_secs(20),
         }
     }
@@ -97,6 +111,8 @@ impl fmt::Display for MoveRequest {
             }
             Self::EvacuateServer(server) => write!(f, "evacuating {server}"),
             Self::PeerRemove(server) => write!(f, "replacing its replica on {server}"),
+            Self::WithoutInterest(request) => write!(f, "{request}"),
+            Self::ResumeInterest => write!(f, "restoring its interest retention"),
         }
     }
 }
@@ -157,6 +173,15 @@ impl<'a> MoveRequestSender<'a> {
             }
             MoveRequest::EvacuateReplica(server) => self.change_peer("EVACUATE", name, server).await,
             MoveRequest::PeerRemove(server) => self.change_peer("REMOVE", name, server).await,
+            MoveRequest::WithoutInterest(request) => {
+                self.nats.update_stream(name, StreamConfig::suspend_interest).await?;
+                if matches!(**request, MoveRequest::Move { .. }) {
+                    self.wait_until_reconfigured(name).await;
+                }
+                let result = Box::pin(self.send(stream, request)).await;
+                result.and(self.resume_interest(name).await)
+            }
+            MoveRequest::ResumeInterest => self.resume_interest(name).await,
             MoveRequest::EvacuateServer(server) => {
                 let body = json!({"peer": "", "peer_id": peer_id(server)});
                 let evacuate =
@@ -164,6 +189,24 @@ impl<'a> MoveRequestSender<'a> {
                 self.server_evacuation.get_or_init(evacuate).await.clone()
             }
         }
+    }
+
+    /// Waits briefly for the last update of `stream` to take effect, because the servers refuse a move until then.
+    async fn wait_until_reconfigured(&self, stream: &str) {
+        let poller = Poller::new(API_REQUEST_TIMEOUT, Duration::from_millis(50));
+        while let Ok(info) = self.nats.stream_info(stream).await
+            && info.cluster.is_some_and(|cluster| cluster.desired.is_some())
+            && poller.pause().await
+        {}
+    }
+
+    async fn resume_interest(&self, stream: &str) -> RequestResult {
+        let mut config = hedge_request(|| self.nats.stream_info(stream)).await?.config;
+        if config.is_interest_suspended() {
+            config.resume_interest();
+            self.nats.send_stream_config(stream, &config).await?;
+        }
+        Ok(())
     }
 
     async fn scale_stream(
@@ -183,6 +226,7 @@ impl<'a> MoveRequestSender<'a> {
             return Ok(());
         }
         info.config.set_replica_setting(setting);
+        info.config.resume_interest();
         self.nats.send_stream_config(&stream.name, &info.config).await?;
         for server in dropping {
             // This is refused if the scale-down has already dropped the peer.

@@ -84,8 +84,24 @@ pub fn needs_resizing(stream: &InventoryStream, count: ReplicaCountGoal) -> bool
     group.leader.is_some()
         && (is_short
             || group.has_stale_voter
+            || is_interest_suspended(stream)
             || group.configured != stream_setting(group, count, target_count(group, count))
             || stream.consumers.iter().any(|consumer| consumers::needs_resizing(stream, consumer)))
+}
+
+fn is_interest_suspended(stream: &InventoryStream) -> bool {
+    stream.settings.as_ref().is_some_and(|settings| settings.interest_suspended)
+}
+
+/// Returns the other streams that mirror or source `origin`.
+pub(super) fn copies_of<'a>(
+    inventory: &'a StreamInventory,
+    origin: &'a str,
+) -> impl Iterator<Item = &'a InventoryStream> {
+    inventory
+        .streams
+        .iter()
+        .filter(move |copy| copy.name != origin && copy.origins().any(|name| name == origin))
 }
 
 fn target_count(group: &ReplicationState, goal: ReplicaCountGoal) -> usize {
@@ -111,6 +127,9 @@ fn send(request: MoveRequest) -> Condition {
 impl MoveInputs<'_> {
     fn ensure_goal(&self) -> Condition {
         let group = self.group();
+        if is_interest_suspended(self.stream) && group.leader.is_some() {
+            return send(MoveRequest::ResumeInterest);
+        }
         self.ensure_steady()?;
         if self.goal.awaits_server_removal {
             // The meta leader is about to build a new replica.
@@ -193,9 +212,14 @@ impl MoveInputs<'_> {
         let is_possible =
             self.protocol() == ReplicaProtocol::Migrating && self.has_system_account && !could_stall;
         self.leaving_server.filter(|server| {
-            // Such a stream needs its own move, which waits until its sources are idle.
-            let could_skip =
-                |stream: &InventoryStream| stream.has_sources() && stream.replication.nodes().eq([*server]);
+            // Such a stream needs its own move, which waits until its sources are idle or suspends its retention.
+            let could_skip = |stream: &InventoryStream| {
+                let group = &stream.replication;
+                let gets_new_replica = group.replica_on(server).is_some()
+                    && group.replicas.len() < self.inventory.node_ids().count();
+                (stream.has_sources() && group.nodes().eq([*server]))
+                    || (stream.has_interest_retention() && gets_new_replica)
+            };
             is_possible
                 && self.is_avoided(server)
                 && self.group().replica_on(server).is_some()
@@ -219,7 +243,30 @@ impl MoveInputs<'_> {
         }
         self.ensure_fit_to_copy()?;
         self.ensure_consumers_ready_for(count)?;
-        self.scale(count, Vec::new())
+        let setting = stream_setting(self.group(), self.goal.count, count);
+        self.add_replica(MoveRequest::Scale { setting, dropping: Vec::new() })
+    }
+
+    /// Sends `request`, which builds a new replica, in such a way that an interest stream keeps its messages.
+    fn add_replica(&self, request: MoveRequest) -> Condition {
+        let is_open = self.stream.settings.as_ref().is_some_and(|settings| !settings.restoring);
+        if !self.stream.has_interest_retention() || !is_open {
+            return send(request);
+        }
+        let mut copies = copies_of(self.inventory, &self.stream.name);
+        if self.protocol() != ReplicaProtocol::Migrating {
+            // With a mirror, 2.12.8 lost a third or more of the messages on every replica when it grew under traffic.
+            if copies.next().is_some() {
+                self.ensure_idle("it could lose messages, because another stream copies it")?;
+            }
+            return send(request);
+        }
+        match copies.find(|copy| copy.replication.is_moving()) {
+            Some(copy) => {
+                Err(MoveStep::Wait(format!("{}, which copies it, is changing its replicas", copy.name)))
+            }
+            None => send(MoveRequest::WithoutInterest(request.into())),
+        }
     }
 
     /// Replaces `replica` with one on another node, by the safest request that the servers have.
@@ -264,7 +311,7 @@ impl MoveInputs<'_> {
             && self.goal.leader.as_ref().is_none_or(|leader| !is_free(&leader.as_str()));
         if may_land_anywhere && protocol == ReplicaProtocol::Migrating {
             self.ensure_fit_to_copy()?;
-            return send(MoveRequest::EvacuateReplica(from));
+            return self.add_replica(MoveRequest::EvacuateReplica(from));
         }
         // A move left a memory stream with one replica without a leader for 21 s, and scaling for 3 s (2.12.8, busy).
         let prefers_scaling =
@@ -288,7 +335,7 @@ impl MoveInputs<'_> {
             // 2.15.1 kept the positions of only 6 of 7 one-replica consumers on the server that their stream left.
             self.ensure_consumers_spread(|consumer| consumer.replication.replica_on(&from).is_some())?;
         }
-        send(MoveRequest::Move { from, tags })
+        self.add_replica(MoveRequest::Move { from, tags })
     }
 
     fn scale(&self, count: usize, dropping: Vec<String>) -> Condition {
@@ -357,16 +404,25 @@ impl MoveInputs<'_> {
     /// it, and so skips those that were not committed (2.12.8 and 2.15.1, see
     /// `findings/nats-server-skips-sourced-messages-in-a-scale-down.sh`). Mirrors are not affected.
     fn ensure_sources_idle(&self) -> Condition {
+        if self.stream.has_sources() {
+            self.ensure_idle("it could skip messages of its sources")
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Ensures that neither the stream nor its origins receive messages. `risk` says what would happen otherwise.
+    fn ensure_idle(&self, risk: &str) -> Condition {
         let delay = if self.is_background { BACKGROUND_SOURCE_IDLE_DELAY } else { SOURCE_IDLE_DELAY };
-        if !self.stream.has_sources() || self.force || self.is_urgent || self.idle_for >= delay {
+        if self.force || self.is_urgent || self.idle_for >= delay {
             return Ok(());
         }
         if !self.has_traffic {
-            return Err(MoveStep::Wait("checking that its sources are idle".to_owned()));
+            return Err(MoveStep::Wait("checking that it is idle".to_owned()));
         }
-        let cause = "it could skip messages of its sources; pause the publishers of this stream and of its \
-                     sources until the change has finished";
-        Err(MoveStep::Blocked(cause.to_owned()))
+        Err(MoveStep::Blocked(format!(
+            "{risk}; pause the publishers of this stream and of its sources until the change has finished"
+        )))
     }
 
     /// Waits until no election and no change of a replica set is in progress.

@@ -223,6 +223,22 @@ fn replica_is_replaced_by_the_safest_request_that_all_servers_have() {
 }
 
 #[test]
+fn interest_stream_gets_new_replicas_with_limits_retention_and_then_its_own_back() {
+    let interest = |servers| on_2_15(servers).with("retention", "interest");
+    let three = &ReplicaGoal::with_count(Exactly(3));
+    let off_a = &ReplicaGoal::default().avoiding(["a"]);
+    interest("a").expect(three, "WithoutInterest(Scale");
+    interest("a").expect(off_a, "WithoutInterest(EvacuateReplica");
+    Situation { dead: "d", ..interest("a").tagged() }.expect(off_a, "WithoutInterest(Move");
+    Situation { leaving_server: Some("a"), ..interest("bac").tagged() }
+        .expect(&ReplicaGoal::with_count(AtMost(2)).avoiding(["a"]), "to 2 replicas");
+    on_2_12("a").with("retention", "interest").expect(three, "replicas: Scale");
+    on_2_15("a")
+        .with("metadata", json!({"forest.desired_retention": "interest"}))
+        .expect(&ReplicaGoal::default(), "ResumeInterest");
+}
+
+#[test]
 fn journal_is_undone_unless_the_application_has_chosen_another_count() {
     let undo = &ReplicaGoal::default();
     on_2_12("ab").with("metadata", journal(1, 2)).expect(undo, "count: 1, journal: None");

@@ -299,11 +299,36 @@ fn replica_counts_change_under_traffic_and_at_the_limit_of_an_account() {
 
     cli.apply_expecting("applied", &spec(3, "max_bytes: 9MiB, num_replicas: 1"), &[]);
 
-    let stored = publisher.stop().acknowledged.len() as u64;
+    // A message can be stored although an election has lost its acknowledgement.
+    let acknowledged = publisher.stop().acknowledged.len() as u64;
+    let stored = client.request("STREAM.INFO.EVENTS", &json!({}))["state"]["last_seq"].as_u64().unwrap();
+    assert!(stored >= acknowledged);
     finish_one(&client, "EVENTS", "c");
     cli.run_ok(&["node", "restart", "grove"]);
     cli.run_ok(&["stream", "verify", "grove"]);
     assert_eq!(messages(&client, "EVENTS"), stored - 1);
+    finish_one(&client, "EVENTS", "c");
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn mirrored_interest_stream_keeps_its_messages_while_its_only_node_is_replaced_under_traffic() {
+    let cli = LocalForestCliFixture::new();
+    let spec = "name: grove\nnodes: 3\nstreams:\n  COPY: {mirror: {name: EVENTS}}\n  \
+                EVENTS: {num_replicas: 1, retention: interest, consumers: {c: {}}}";
+    cli.apply_expecting("applied", spec, &[]);
+    let addresses = cli.addresses("grove", 4222);
+    let client = BlockingJetStreamTestClient::connect(&addresses);
+    let before = client.request("STREAM.INFO.EVENTS", &json!({}));
+    let publisher = BackgroundPublisher::start(addresses, "EVENTS");
+
+    cli.run_ok(&["node", "replace", "grove", before["cluster"]["leader"].as_str().unwrap()]);
+
+    let stored = publisher.stop().acknowledged.len() as u64;
+    cli.run_ok(&["node", "restart", "grove"]);
+    let client = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));
+    assert_eq!(client.request("STREAM.INFO.EVENTS", &json!({}))["config"], before["config"]);
+    assert!(messages(&client, "EVENTS") >= stored);
     finish_one(&client, "EVENTS", "c");
 }
 

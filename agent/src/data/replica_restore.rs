@@ -229,6 +229,16 @@ impl ReplicaCountRestorer {
         membership: &RestoreMembership,
         reported_failures: &mut BTreeMap<String, String>,
     ) -> bool {
+        // Every restart changes the membership, and most leave nothing to restore.
+        let running = self.gatherer.gather_running().await;
+        let has_work = |stream| {
+            membership.count_goal(stream, &running).is_some_and(|count| needs_resizing(stream, count))
+        };
+        if !running.streams.iter().any(has_work) {
+            return !may_have_journals(&running)
+                && running.unread_nodes.iter().all(|node| !node.may_be_running);
+        }
+        drop(running);
         let mut mover: Option<ReplicaMover> = None;
         // The count that each unfinished stream had at first.
         let mut unfinished = BTreeMap::new();

@@ -106,6 +106,7 @@ impl NodeGate {
         let mut check = GateCheck::new(node, &record.baseline, Instant::now());
         let poller = Poller::new(timeout, MAX_POLL_INTERVAL);
         let fault = loop {
+            self.streams.wait_for_local_replicas(record.baseline.streams.len()).await;
             let lagging = match check.observe(&*self.streams.gather_current().await, Instant::now()) {
                 GateVerdict::Passed => return self.update(|_| None).await,
                 GateVerdict::Failed(damage) => break self.damage_fault(&damage),

@@ -117,6 +117,7 @@ impl PlannedRestartCoordinator {
                 break lagging;
             }
             note(format!("waiting for replicas before the restart: {}", format_name_list(&lagging)));
+            self.streams.wait_for_local_replicas(inventory.streams.len()).await;
             inventory = self.streams.gather_current().await;
         };
         if !unpinned.is_empty() {

@@ -21,7 +21,7 @@ use super::{
     StoreUsage, StreamContents, StreamInventory, StreamMessageTimes, StreamSettings, UnreadNode,
     is_observer_name,
 };
-use crate::account::{qualify, qualify_beside};
+use crate::account::{account_of, qualify, qualify_beside};
 use crate::nats_monitor::{ConsumerInfo, Jsz, RaftGroup, StreamDetail, StreamState};
 
 /// Silence after which an origin counts as stalled. A working server reconnects after at most 20 seconds.
@@ -78,6 +78,20 @@ impl StreamServerResponses {
             }
         }
         reports
+    }
+
+    /// Returns the number of distinct consumers that the servers run in each account, or `None` unless every server has
+    /// responded and together they run exactly the `streams`.
+    #[must_use]
+    pub fn count_consumers(&self, streams: &[String]) -> Option<BTreeMap<String, u64>> {
+        let mut reports = self.reports_by_stream();
+        let mut counts = BTreeMap::new();
+        for stream in streams {
+            let consumers = reports.remove(stream)?.into_values().flat_map(|report| &report.consumer_detail);
+            let names: BTreeSet<_> = consumers.map(|consumer| &consumer.name).collect();
+            *counts.entry(account_of(stream).to_owned()).or_default() += names.len() as u64;
+        }
+        (reports.is_empty() && self.unread_nodes.is_empty()).then_some(counts)
     }
 
     /// Returns each stream of `inventory` whose leader was read, with that leader's report.
@@ -355,6 +369,7 @@ impl From<StreamState> for StreamMessageTimes {
 
 /// Returns the reports of the servers that run their replica. A server that failed to start the replica's Raft node
 /// reports itself as the leader of a group without peers, while the other servers still list it as one of theirs.
+/// A starting server reports no group at all until it has read the assignment, as if it were standalone.
 fn running_reports<'a, T>(
     reports: &ReportsByNode<'a, T>,
     view_of: impl Fn(&'a T) -> Option<&'a RaftGroup>,
@@ -367,7 +382,7 @@ fn running_reports<'a, T>(
             .any(|peer| peer.name == node)
     };
     let is_detached = |node: &str, report: &'a T| {
-        view_of(report).is_some_and(|view| view.leader == node && view.replicas.is_empty())
+        view_of(report).is_none_or(|view| view.leader == node && view.replicas.is_empty())
             && is_peer_of_others(node)
     };
     all().filter(|(node, report)| !is_detached(node, report)).collect()

@@ -30,7 +30,7 @@ const RECOVERY_TIME: Duration = Duration::from_secs(12);
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GateBaseline {
     /// The streams that had a replica on the node. It is empty if the node's server was down.
-    streams: Vec<InventoryStream>,
+    pub streams: Vec<InventoryStream>,
     read_at: Timestamp,
     /// The effects that the operator has accepted.
     pub announced: DataSafetyPlan,

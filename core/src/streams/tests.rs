@@ -149,6 +149,31 @@ fn replica_without_a_raft_node_is_stopped_although_its_server_claims_to_lead() {
 }
 
 #[test]
+fn consumer_on_a_starting_server_does_not_make_its_group_look_short_of_replicas() {
+    let report = |peer, is_starting: bool| {
+        let mut stream = orders(2, "n2", &[(peer, true)]);
+        let cluster = (!is_starting).then(|| stream["cluster"].clone());
+        stream["consumer_detail"] = json!([{"name": "mail", "cluster": cluster}]);
+        Some(stream)
+    };
+    let servers = [("n1", report("n2", true)), ("n2", report("n1", false))];
+    let inventory = StreamInventory::build(&responses(&servers, &[]), &listed(&[]));
+    let group = &inventory.streams[0].consumers[0].replication;
+    assert_eq!((group.leader.as_deref(), group.replicas.len()), (Some("n2"), 2));
+}
+
+#[test]
+fn consumers_are_counted_only_if_all_servers_respond_and_run_the_listed_streams() {
+    let servers = ["n1", "n2"].map(|node| (node, Some(orders_with_blocked_consumer(1))));
+    let names = ["ORDERS", "LOGS"].map(str::to_owned);
+    let counts = responses(&servers, &[]).count_consumers(&names[..1]).unwrap();
+    assert_eq!(Vec::from_iter(counts.into_values()), [1]);
+    assert_eq!(responses(&servers, &["n3"]).count_consumers(&names[..1]), None);
+    assert_eq!(responses(&servers, &[]).count_consumers(&names), None);
+    assert_eq!(responses(&servers, &[]).count_consumers(&[]), None);
+}
+
+#[test]
 fn failed_read_of_a_server_that_may_be_running_leaves_unknown_only_what_no_leader_reports() {
     let view = |leader| Some(orders(3, leader, &[("n2", true), ("n3", true)]));
     let unknown = Some("n2, n3: 1 stream is in an unknown state: ORDERS");

@@ -15,6 +15,7 @@ use forest_core::registry::RegisteredNode;
 use forest_core::streams::{
     AssignedStreams, StreamHealthReport, StreamInventory, StreamServerResponses, UnreadNode, is_mqtt_stream,
 };
+use forest_core::wait::Poller;
 use forest_jetstream::api::BOOTSTRAP_STREAM;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::{NatsApiErrorKind, NatsRequestErrorCause, NatsServerRequestError};
@@ -22,7 +23,7 @@ use forest_jetstream::monitor::{MonitoringClient, check_all_caught_up};
 use forest_jetstream::mover::{ReplicaMover, ReplicaMoverOptions};
 use forest_jetstream::observer::ClusterObserver;
 use forest_jetstream::quirks;
-use futures::future::{BoxFuture, join_all};
+use futures::future::{BoxFuture, join_all, try_join_all};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::sync::{Mutex, oneshot, watch};
@@ -37,6 +38,8 @@ use crate::servers::ingress::{ingress_monitor_address, ingress_server_name};
 /// Timeout for reading the servers, and again for listing the consumers. Both together must stay below the five seconds
 /// in which the health server has to respond.
 const PHASE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for counting the consumers, after which they are listed.
+const COUNT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for a server whose machine is reported as down. Its route lingers for over a minute. It is still asked, because
 /// it may have returned since that report.
 const DOWN_PEER_TIMEOUT: Duration = Duration::from_millis(250);
@@ -106,7 +109,7 @@ impl StreamInventoryGatherer {
         connections.filter(|shared| shared.client.is_reliable() && shared.system.is_reliable())
     }
 
-    /// Returns an inventory that was finished at most a second ago. It takes at most four seconds, and records in the
+    /// Returns an inventory that was finished at most a second ago. It takes at most five seconds, and records in the
     /// inventory whatever could not be read.
     pub async fn gather(&self) -> Arc<StreamInventory> {
         self.gather_unless(|cached| cached.finished_at.elapsed() < CACHE_TTL).await
@@ -142,6 +145,32 @@ impl StreamInventoryGatherer {
             [] => self.gather_current().await,
             witnesses => Arc::new(self.read_inventory(witnesses).await.0),
         }
+    }
+
+    /// Returns an inventory that may lack the consumers which no responding server runs. It needs no request per stream,
+    /// and only serves to find out whether a complete one is needed.
+    pub async fn gather_running(&self) -> StreamInventory {
+        let (responses, names) =
+            tokio::join!(self.read_servers(PHASE_TIMEOUT), within_timeout(self.list_streams()));
+        let assigned = match names {
+            Ok((_, names)) => without_consumers(names),
+            Err(err) => AssignedStreams::Unlisted(err.cause.to_string()),
+        };
+        StreamInventory::build(&responses, &assigned)
+    }
+
+    /// Waits for up to three seconds until the local server considers its replicas current, if it has so many `streams`
+    /// that polling inventories would slow it down. Only an inventory can confirm the result.
+    pub async fn wait_for_local_replicas(&self, streams: usize) {
+        if streams <= MAX_CONCURRENT_LISTINGS {
+            return;
+        }
+        let Ok(monitor) = MonitoringClient::new(PHASE_TIMEOUT) else { return };
+        let poller = Poller::new(Duration::from_secs(3), Duration::from_millis(500));
+        let is_current = |details: HealthzDetails| details.errors.is_empty();
+        while !monitor.healthz_details(self.settings.listen.monitor).await.is_ok_and(is_current)
+            && poller.pause().await
+        {}
     }
 
     pub(super) fn is_nimsforest_suspended(&self) -> bool {
@@ -183,6 +212,9 @@ impl StreamInventoryGatherer {
         responses.servers.extend(witness_reports.into_iter().flatten().flatten());
         let listing = async {
             match names {
+                Ok((nats, names)) if self.runs_all_consumers(&nats, &names, &responses).await => {
+                    without_consumers(names)
+                }
                 Ok((nats, names)) => list_consumers(&nats, names, &responses).await,
                 Err(err) => AssignedStreams::Unlisted(err.cause.to_string()),
             }
@@ -200,6 +232,35 @@ impl StreamInventoryGatherer {
         }
         self.identify_transient_consumers(&mut inventory).await;
         (inventory, responses)
+    }
+
+    /// Returns whether `responses` are known to have every consumer of the `streams`, which saves one listing per stream.
+    async fn runs_all_consumers(
+        &self,
+        nats: &NatsClient,
+        streams: &[String],
+        responses: &StreamServerResponses,
+    ) -> bool {
+        let check = async {
+            for (account, running) in responses.count_consumers(streams)? {
+                let nats = nats.in_account(&account).await.ok()?;
+                // The meta leader also counts a consumer that failed to load (measured with 2.12.8 and 2.15.1).
+                if nats.jetstream_request("INFO", &Value::Null).await.ok()?["consumers"] != running {
+                    return None;
+                }
+            }
+            // A consumer that a client has just deleted could make up for a missing one in those counts.
+            let reader = self.connect_reader().await.ok()?;
+            let peers = self.observed.borrow().share.peers();
+            let mut checks = vec![reader.check_assignments(None)];
+            for peer in &peers.peers {
+                checks.push(reader.check_assignments(Some(peer)));
+            }
+            let results = try_join_all(checks).await.ok()?;
+            Some(results.iter().all(|details| details.errors.is_empty()))
+        };
+        // One batch of listings takes less time than this check.
+        streams.len() > MAX_CONCURRENT_LISTINGS && timeout(COUNT_TIMEOUT, check).await == Ok(Some(true))
     }
 
     /// Returns the name and the report of a witness, or `None` if there is no way to it.
@@ -540,6 +601,10 @@ async fn expire(latest: Arc<Mutex<Option<CachedInventory>>>) {
 fn down_peers(snapshot: &NodeStatusSnapshot) -> BTreeSet<String> {
     let peers = snapshot.checks[HealthCheckName::PeersReachable].peers.iter().flatten();
     peers.filter(|peer| peer.is_down()).map(|peer| peer.node.clone()).collect()
+}
+
+fn without_consumers(streams: Vec<String>) -> AssignedStreams {
+    AssignedStreams::Listed(streams.into_iter().map(|name| (name, Vec::new())).collect())
 }
 
 /// Lists the consumers of all streams, because even a running server omits a consumer that it failed to load. An error

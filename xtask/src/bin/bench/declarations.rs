@@ -68,7 +68,7 @@ fn plant() -> anyhow::Result<BenchmarkCliSandbox> {
 }
 
 /// Returns a spec with `count` streams.
-fn spec(count: usize, replicas: usize) -> Value {
+pub(crate) fn spec(count: usize, replicas: usize) -> Value {
     let consumers: Map<_, _> = CONSUMERS.into_iter().map(|name| (name.to_owned(), json!({}))).collect();
     let declare = |n| {
         (
@@ -81,7 +81,11 @@ fn spec(count: usize, replicas: usize) -> Value {
 }
 
 /// Applies `spec`, and returns the time until the command has the `expected` result. For `planned`, it is a dry run.
-fn time_apply(cli: &BenchmarkCliSandbox, spec: &Value, expected: &str) -> anyhow::Result<Duration> {
+pub(crate) fn time_apply(
+    cli: &BenchmarkCliSandbox,
+    spec: &Value,
+    expected: &str,
+) -> anyhow::Result<Duration> {
     let file = tempfile::NamedTempFile::new()?;
     fs::write(file.path(), format!("{spec:#}"))?;
     let started_at = Instant::now();

@@ -6,7 +6,9 @@ mod bare;
 mod build;
 mod declarations;
 mod failover;
+mod headline;
 mod lifecycle;
+mod many_streams;
 mod register;
 mod scale;
 mod ssh_latency;
@@ -35,7 +37,10 @@ type BenchmarkFn = fn() -> anyhow::Result<()>;
 /// Runs the named benchmarks, or all of them if `names` is empty.
 fn run(names: &[String]) -> anyhow::Result<()> {
     let benchmarks: [(&str, BenchmarkFn); _] = [
+        ("headline", headline::run),
         ("scale", scale::run),
+        ("replicated-streams", many_streams::run_replicated),
+        ("declared-streams", many_streams::run_declared),
         ("declarations", declarations::run),
         ("dry-run", declarations::run_dry),
         ("lifecycle", lifecycle::run),

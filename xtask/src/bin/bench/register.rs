@@ -34,25 +34,34 @@ pub(crate) fn run() -> anyhow::Result<()> {
     let mut times = vec![Vec::new(); builds.len() + 1];
     for _ in 0..ROUNDS {
         for (build, times) in builds.iter().zip(&mut times) {
-            let agent = build.agent_binary();
-            times.push(time_round(|fixture, node| {
-                let mut command = Command::new(&agent);
-                command.arg("register").arg("--config").arg(fixture.write_config(node)?);
-                Ok(command)
-            })?);
+            times.push(time_agents(&build.agent_binary())?);
         }
-        times[builds.len()].push(time_round(|fixture, node| {
-            let mut command = Command::new("sh");
-            command.args(["-c", BASELINE_SCRIPT, "baseline"]).arg(fixture.registry_path());
-            command.arg(node_id(node)).arg(node_address(node));
-            Ok(command)
-        })?);
+        times[builds.len()].push(time_scripts()?);
     }
     let names = builds.iter().map(|build| format!("forest-agent register: {}", build.name));
     for (name, times) in names.chain(["flock, jq and mv from a script".to_owned()]).zip(&mut times) {
         print_latency_row(&name, times);
     }
     Ok(())
+}
+
+/// Returns the time in which all nodes register with the program `agent`.
+pub(crate) fn time_agents(agent: &Path) -> anyhow::Result<Duration> {
+    time_round(|fixture, node| {
+        let mut command = Command::new(agent);
+        command.arg("register").arg("--config").arg(fixture.write_config(node)?);
+        Ok(command)
+    })
+}
+
+/// Returns the time in which all nodes register with the script.
+pub(crate) fn time_scripts() -> anyhow::Result<Duration> {
+    time_round(|fixture, node| {
+        let mut command = Command::new("sh");
+        command.args(["-c", BASELINE_SCRIPT, "baseline"]).arg(fixture.registry_path());
+        command.arg(node_id(node)).arg(node_address(node));
+        Ok(command)
+    })
 }
 
 fn node_id(node: usize) -> String {

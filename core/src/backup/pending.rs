@@ -62,6 +62,14 @@ impl WritableRepository {
         pending.stop_heartbeat();
         let marker = pending.id.marker_path();
         self.read_json::<ProcessIdentity>(&marker)?;
+        if !self.list("")?.contains(&marker) {
+            let message = format!(
+                "{} was written, but is not listed, so no backup could be found there; if the endpoint contains the \
+                 bucket's name, remove that name from it",
+                self.display_path(&marker)
+            );
+            return Err(BackupError::new(Reason::BackupStorage, message));
+        }
         Ok(StoragePermissions { can_delete: is_permitted(self.remove_file(&marker))? })
     }
 }

@@ -254,7 +254,8 @@ pub struct StreamDetail {
 fn lean_stream_config<'de, D: Deserializer<'de>>(deserializer: D) -> Result<StreamConfig, D::Error> {
     let mut config = StreamConfig::deserialize(deserializer)?;
     config.packed = serde_json::to_string(&config.other).unwrap_or_default().into();
-    config.other = config.other.remove_entry("first_seq").into_iter().collect();
+    let kept = ["first_seq", "allow_msg_schedules", "subject_delete_marker_ttl"];
+    config.other = kept.into_iter().filter_map(|key| config.other.remove_entry(key)).collect();
     Ok(config)
 }
 
@@ -516,6 +517,20 @@ impl StreamConfig {
     #[must_use]
     pub fn expires_messages(&self) -> bool {
         self.max_age > 0 || self.allow_msg_ttl
+    }
+
+    /// Returns whether messages may be scheduled.
+    #[must_use]
+    pub fn allows_schedules(&self) -> bool {
+        self.other.get("allow_msg_schedules") == Some(&Value::Bool(true))
+    }
+
+    /// Returns whether a server that loads the stream from its files removes every message that is older than `max_age`,
+    /// even one with `Nats-TTL: never` (measured with 2.12.8 and 2.15.1).
+    #[must_use]
+    pub fn applies_max_age_at_start(&self) -> bool {
+        let has_markers = self.other.get("subject_delete_marker_ttl").and_then(Value::as_i64) > Some(0);
+        self.max_age > 0 && self.storage != "memory" && !has_markers
     }
 
     /// Returns whether the stream's messages expire, or are removed when the whole stream reaches a limit.

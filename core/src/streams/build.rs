@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 
 use super::suspicion::{ReplicaSuspicion, failed_replicas};
 use super::{
@@ -26,6 +26,8 @@ use crate::nats_monitor::{ConsumerInfo, Jsz, RaftGroup, StreamDetail, StreamStat
 
 /// Silence after which an origin counts as stalled. A working server reconnects after at most 20 seconds.
 const ORIGIN_SILENCE_THRESHOLD: Duration = Duration::from_secs(30);
+/// Time that a running server may take to remove an expired message.
+const EXPIRY_DELAY: SignedDuration = SignedDuration::from_secs(3);
 
 /// The responses from which a stream inventory is built. Every node of the forest is either in `servers` or in
 /// `unread_nodes`.
@@ -247,6 +249,9 @@ impl StreamServerResponses {
             settings: best.map(|best| stream_settings(name, best)),
             contents: best.map(|best| best.state.into()),
             message_times: best.map(|best| best.state.into()).unwrap_or_default(),
+            exceeds_max_age: ranked.iter().any(|(node, report)| {
+                self.servers.get(*node).is_some_and(|server| exceeds_max_age(report, server.now))
+            }),
             silent_origins: ranked
                 .first()
                 .filter(|(node, report)| leads(node, report.cluster.as_ref()))
@@ -402,6 +407,14 @@ fn silent_origins(name: &str, leader: &StreamDetail) -> Vec<String> {
     silent.map(|origin| qualify_beside(name, &origin.name)).collect()
 }
 
+/// Returns whether the first message of `replica` has outlived `max_age` at `now`, by the clock of its server.
+fn exceeds_max_age(replica: &StreamDetail, now: Timestamp) -> bool {
+    let max_age = SignedDuration::from_nanos(replica.config.max_age);
+    let first =
+        replica.state.first_ts.filter(|time| replica.state.messages > 0 && *time > Timestamp::UNIX_EPOCH);
+    max_age.is_positive() && first.is_some_and(|first| now.duration_since(first) > max_age + EXPIRY_DELAY)
+}
+
 pub(super) fn stream_settings(name: &str, stream: &StreamDetail) -> StreamSettings {
     let config = &stream.config;
     let placement = config.placement.clone().unwrap_or_default();
@@ -412,6 +425,9 @@ pub(super) fn stream_settings(name: &str, stream: &StreamDetail) -> StreamSettin
         subjects: config.subjects.clone(),
         removes_messages: config.removes_messages(),
         expires_messages: config.expires_messages(),
+        allows_schedules: config.allows_schedules(),
+        start_drops_permanent_messages: config.applies_max_age_at_start()
+            && (config.allow_msg_ttl || config.mirror.is_some() || !config.sources.is_empty()),
         max_bytes: u64::try_from(config.max_bytes).ok().filter(|bytes| *bytes > 0),
         duplicate_window_ms: u64::try_from(config.duplicate_window).unwrap_or(0).div_ceil(1_000_000),
         first_seq: config.other.get("first_seq").and_then(serde_json::Value::as_u64).unwrap_or(0),

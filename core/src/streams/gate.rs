@@ -17,8 +17,8 @@ use super::compare::{describe_rewind, has_moved_back};
 use super::plan::format_subject;
 use super::{
     CatchUpScope, DataAvailability, DataSafetyPlan, InventoryCompleteness, InventoryConsumer,
-    InventoryReplica, InventoryStream, ReplicaCatchUpTracker, ReplicaState, ReplicationState, StreamContents,
-    StreamInventory, format_count,
+    InventoryReplica, InventoryStream, PERMANENT_MESSAGES_CURE, ReplicaCatchUpTracker, ReplicaState,
+    ReplicationState, StreamContents, StreamInventory, format_count,
 };
 
 /// Time for which a loss must be visible. A consumer that has just started can report position 0 for a second.
@@ -221,6 +221,10 @@ impl<'a> GateCheck<'a> {
         };
         if first_seq > old.first_seq {
             detail.push_str(" (its first_seq empties it when a server starts, so remove that setting first)");
+        } else if stream.exceeds_max_age && stream.settings.as_ref()?.start_drops_permanent_messages {
+            detail = format!(
+                "{detail} (each start removes old messages with `Nats-TTL: never`; {PERMANENT_MESSAGES_CURE})"
+            );
         }
         Some((kind, detail))
     }

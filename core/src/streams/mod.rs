@@ -50,6 +50,9 @@ pub const NODE_TAG_PREFIX: &str = "node:";
 /// Metadata key of a stream whose restore has not been verified yet. Its value identifies the attempt.
 pub const RESTORING_KEY: &str = "forest.restoring";
 
+/// Says how to keep a server's start from removing the messages with `Nats-TTL: never` that are older than `max_age`.
+pub const PERMANENT_MESSAGES_CURE: &str = "to keep them, set subject_delete_marker_ttl or remove max_age";
+
 /// The work queue stream that NimsForest's input processors ("trees") consume.
 pub const RIVER: &str = "RIVER";
 /// The work queue stream in which the agents keep messages for [`RIVER`] until NimsForest can process them.
@@ -196,6 +199,9 @@ pub struct InventoryStream {
     pub contents: Option<StreamContents>,
     /// When the first and the last of those messages were stored.
     pub message_times: StreamMessageTimes,
+    /// Whether a replica holds a message that is older than `max_age`, as one with `Nats-TTL: never` can be.
+    #[serde(default)]
+    pub exceeds_max_age: bool,
     /// The sources, or the mirrored stream, from which the leader has heard nothing for 30 seconds although it reports no
     /// error. Origins in another account or domain are not listed.
     #[serde(default)]
@@ -219,6 +225,12 @@ pub struct StreamSettings {
     pub removes_messages: bool,
     /// Whether messages are removed when they reach an age.
     pub expires_messages: bool,
+    /// Whether messages may be scheduled.
+    #[serde(default)]
+    pub allows_schedules: bool,
+    /// Whether the stream can get messages with `Nats-TTL: never`, and a server's start removes those beyond `max_age`.
+    #[serde(default)]
+    pub start_drops_permanent_messages: bool,
     /// The size limit in bytes, which each replica reserves in its store, or `null` if there is none.
     pub max_bytes: Option<u64>,
     /// Milliseconds for which a message id is remembered.

@@ -79,6 +79,7 @@ pub(crate) fn configured_stream(name: &str, replicas: &str, config: serde_json::
         settings: is_online.then(|| build::stream_settings(&detail.name, &detail)),
         contents: None,
         message_times: StreamMessageTimes::default(),
+        exceeds_max_age: false,
         silent_origins: Vec::new(),
         consumers: Vec::new(),
     };

@@ -32,6 +32,8 @@ pub(super) struct StreamMoveTracker {
     /// Whether those have changed at all during the move.
     has_changed: bool,
     are_sources_pinned: bool,
+    /// The leader under which the stream last grew, until another one is seen.
+    leader_at_growth: Option<String>,
     /// The highest sequence number that the stream and each of its origins have reported.
     last_seqs: BTreeMap<String, u64>,
     /// The time at which one of those last rose, or at which the move started.
@@ -57,6 +59,7 @@ impl StreamMoveTracker {
             unchanged_since: Instant::now(),
             has_changed: false,
             are_sources_pinned: false,
+            leader_at_growth: None,
             last_seqs: BTreeMap::new(),
             idle_since: Instant::now(),
             has_traffic: false,
@@ -105,6 +108,7 @@ impl StreamMoveTracker {
             is_urgent: options.is_urgent,
             is_background: options.is_background,
             are_sources_pinned: self.are_sources_pinned,
+            has_grown_under_leader: self.leader_at_growth.is_some(),
             has_traffic: self.has_traffic,
             idle_for: self.idle_since.elapsed(),
             has_changed: self.has_changed,
@@ -134,6 +138,12 @@ impl StreamMoveTracker {
             self.unchanged_since = Instant::now();
             self.has_changed = true;
         }
+        let group = &stream.replication;
+        if group.configured.count > previous.replication.configured.count {
+            self.leader_at_growth =
+                previous.replication.leader.clone().or_else(|| first.replication.leader.clone());
+        }
+        self.leader_at_growth.take_if(|old| group.leader.as_ref().is_some_and(|leader| leader != old));
         let start_seq = first.contents.unwrap_or_default().last_seq;
         for replica in &stream.replication.replicas {
             let seq = replica.contents.unwrap_or_default().last_seq.min(start_seq);

@@ -10,6 +10,7 @@
 
 mod capture;
 mod error;
+mod expiry;
 mod format;
 mod progress;
 mod record;

@@ -10,6 +10,7 @@ use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::expiry::TtlHeaders;
 use super::format::consumer_state::StoredConsumerState;
 
 /// The description of one stream's snapshot. It holds configurations and counts, and no message data.
@@ -26,11 +27,15 @@ pub struct StreamBackupRecord {
     pub config: StreamConfig,
     /// The messages in the snapshot, including any that were removed from the stream during the copy.
     pub contents: StreamContents,
-    /// Number of messages that a restored stream must have, unless they reach `max_age`. It is below the number in
-    /// `contents` if the server may drop overwritten, consumed or expiring messages.
+    /// Number of messages that a restored stream must have, unless they expire. It is below the number in
+    /// `contents` if the server may drop overwritten or consumed messages.
     pub(crate) required_messages: u64,
     /// Size of the largest message with its headers, in bytes.
     pub(crate) largest_message_bytes: u64,
+    /// The `max_payload` of the forest that was backed up, in bytes.
+    pub(crate) max_payload_bytes: Option<u64>,
+    #[serde(default)]
+    pub(crate) ttl_headers: TtlHeaders,
     pub(crate) first_message_at: Option<Timestamp>,
     /// The time of the last message, even if that message has been deleted.
     pub(crate) last_message_at: Option<Timestamp>,
@@ -88,6 +93,16 @@ impl StreamBackupRecord {
 
     pub(crate) fn is_in_memory(&self) -> bool {
         self.config.storage == "memory"
+    }
+
+    /// Returns whether a server that loads the stream from files may remove messages with `Nats-TTL: never`.
+    pub(crate) fn risks_permanent_messages(&self) -> bool {
+        self.ttl_headers.has_never && self.config.applies_max_age_at_start()
+    }
+
+    /// Returns whether messages have a TTL that the stream does not honour, as in a mirror without `allow_msg_ttl`.
+    pub(crate) fn ignores_ttls(&self) -> bool {
+        self.ttl_headers.has_duration && !self.config.allow_msg_ttl
     }
 
     /// Returns whether the oldest message has reached the stream's `max_age` at `now`.

@@ -8,6 +8,7 @@ use std::io::{Seek as _, Write as _};
 use std::path::Path;
 
 use forest_core::account::unqualified;
+use forest_core::nats_monitor::StreamConfig;
 use forest_core::streams::restore::{SnapshotVerification, TransferStage};
 use tokio_util::sync::CancellationToken;
 
@@ -15,8 +16,8 @@ use super::format::archive;
 use super::format::frames::{ChunkSource, FrameReader, SnapshotFile};
 use super::progress::TransferMeter;
 use super::record::SnapshotFormat;
-use super::restore::plan::{StreamRestoreStep, check_server_version};
-use super::restore::stream::StreamRestorer;
+use super::restore::plan::{StreamRestoreStep, check_max_payload, check_server_version};
+use super::restore::stream::{StreamRestorer, read_restored};
 use super::transfer::SnapshotDownload;
 use super::{ProgressCallback, SnapshotError, SnapshotSource, StreamBackupRecord};
 use crate::client::NatsClient;
@@ -65,24 +66,34 @@ impl SnapshotSource for SingleSnapshot<'_> {
     }
 }
 
-/// Returns the number of restored messages.
+/// Returns the number of messages that a restore brings back now.
 async fn verify_snapshot(
     restorer: &StreamRestorer<'_>,
     record: &StreamBackupRecord,
     scratch_dir: &Path,
 ) -> Result<u64, SnapshotError> {
     let server = restorer.nats.client().server_info();
-    if let Some(problem) =
-        server.version.parse().ok().and_then(|version| check_server_version(record, version))
-    {
+    let max_payload_bytes = record.max_payload_bytes.unwrap_or(server.max_payload as u64);
+    let too_old = server.version.parse().ok().and_then(|version| check_server_version(record, version));
+    if let Some(problem) = too_old.or_else(|| check_max_payload(record, max_payload_bytes)) {
         return Err(SnapshotError::Mismatch(format!("it {problem}")));
     }
-    let mut config = record.config.clone();
-    // An old backup must be compared in full, although its messages would expire in a forest.
-    config.max_age = 0;
-    config.placement = None;
-    let step = StreamRestoreStep::new(record, config, 1, server.max_payload as u64);
-    let restored = restorer.restore(&[&step]).await.remove(0)?;
+    let restore = async |record: &StreamBackupRecord| {
+        let config = StreamConfig { placement: None, ..record.config.clone() };
+        let step = StreamRestoreStep::new(record, config, 1, max_payload_bytes);
+        let loaded = restorer.restore(&[&step]).await.remove(0)?;
+        read_restored(restorer.nats, &record.name, loaded).await
+    };
+    let restored = restore(record).await?;
+    if restored.messages < record.contents.messages && record.config.expires_messages() {
+        // An old backup must be compared in full, although its messages would expire in a forest.
+        let mut lasting = record.clone();
+        lasting.config.max_age = 0;
+        lasting.config.allow_msg_ttl = false;
+        lasting.config.other.shift_remove("subject_delete_marker_ttl");
+        restorer.nats.delete_stream(&record.name).await?;
+        restore(&lasting).await?;
+    }
     // The server takes store files over as they are, and their checksums have been verified on the way.
     if record.format == SnapshotFormat::Archive {
         let meter = TransferMeter::start(

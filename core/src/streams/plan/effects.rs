@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 
 use super::{DataEffectKind, PlannedDataEffect, ServerOperation, placement};
 use crate::streams::{
-    InventoryConsumer, InventoryReplica, InventoryStream, ReplicationState, StreamInventory, format_count,
+    InventoryConsumer, InventoryReplica, InventoryStream, PERMANENT_MESSAGES_CURE, ReplicationState,
+    StreamInventory, format_count,
 };
 
 /// The JetStream API level of nats-server 2.15, whose peer-remove keeps a consumer that has a replica elsewhere.
@@ -107,8 +108,13 @@ impl EffectPlanner<'_> {
             return effects.map(|effect| to_effect(None, effect)).collect();
         }
         let own = own.filter(|(kind, _)| unmovable.is_none() || *kind != DataEffectKind::Moved);
-        let stream_effects =
-            [own, unmovable, self.divergence(stream, in_memory), self.source_position(stream, own_kind)];
+        let stream_effects = [
+            own,
+            unmovable,
+            self.divergence(stream, in_memory),
+            self.source_position(stream, own_kind),
+            self.permanent_messages(stream),
+        ];
         let mut effects: Vec<_> =
             stream_effects.into_iter().flatten().map(|effect| to_effect(None, effect)).collect();
         for consumer in &stream.consumers {
@@ -127,6 +133,18 @@ impl EffectPlanner<'_> {
             effects.extend(effect.map(|effect| to_effect(Some(&consumer.name), effect)));
         }
         effects
+    }
+
+    /// Returns the loss of the messages that only a running server exempts from `max_age`.
+    fn permanent_messages(&self, stream: &InventoryStream) -> Option<GroupEffect> {
+        let (affected, _) = self.split(&stream.replication);
+        let is_lost = self.is_restart()
+            && stream.exceeds_max_age
+            && stream.settings.as_ref()?.start_drops_permanent_messages
+            && affected.iter().any(|replica| replica.is_running());
+        let loss =
+            "a server that starts removes its messages with `Nats-TTL: never` that are older than max_age";
+        is_lost.then(|| (DataEffectKind::Lost, format!("{loss}; {PERMANENT_MESSAGES_CURE}")))
     }
 
     /// Returns the loss of a consumer without a durable name. Before 2.15, a peer-remove deletes it if it has any

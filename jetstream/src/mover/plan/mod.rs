@@ -49,6 +49,8 @@ pub(super) struct MoveInputs<'a> {
     pub(super) is_urgent: bool,
     pub(super) is_background: bool,
     pub(super) are_sources_pinned: bool,
+    /// Whether the stream has grown during the move, and has had the same leader ever since.
+    pub(super) has_grown_under_leader: bool,
     /// Whether the stream or one of its origins has stored a message since the start of the move.
     pub(super) has_traffic: bool,
     /// The time since the last such message, or since the start.
@@ -170,7 +172,22 @@ impl MoveInputs<'_> {
         if group.has_stale_voter {
             return self.scale(count, Vec::new());
         }
+        self.ensure_schedules_released()?;
         self.ensure_consumers_finished()
+    }
+
+    /// A leader tries a due schedule only once, and that attempt is lost while the stream grows. The next leader fires
+    /// each of those once (measured with 2.15.1).
+    fn ensure_schedules_released(&self) -> Condition {
+        let has_schedules = self.stream.settings.as_ref().is_some_and(|settings| settings.allows_schedules);
+        let successor =
+            self.group().followers().find(|replica| replica.is_running() && replica.suspicion.is_none());
+        match successor {
+            Some(successor) if has_schedules && self.has_grown_under_leader => {
+                self.ensure_led_by(&successor.node_id)
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Drops replicas until `count` are left, and keeps the leader's.

@@ -125,6 +125,7 @@ impl Situation {
             is_urgent: self.is_urgent,
             is_background: self.is_background,
             are_sources_pinned: false,
+            has_grown_under_leader: true,
             has_traffic: self.has_traffic,
             idle_for: self.idle_for,
             has_changed: true,
@@ -153,6 +154,7 @@ fn stream_grows_without_letting_an_empty_replica_lead() {
     Situation { dead: "d", ..on_2_12("a").durable("a", 0) }.expect(three, "d does not respond");
     Situation { suspect: "a", ..on_2_15("ab") }.expect(three, "has diverged");
     on_2_15("ab").with("num_replicas", 3).expect(three, "to 2 replicas");
+    on_2_15("abc").with("allow_msg_schedules", true).expect(three, "making b its leader");
     on_2_12("abc").durable("ab", 3).expect(three, "c to num_replicas 2");
 }
 

@@ -61,6 +61,7 @@ pub(super) async fn copy_stream(
             fingerprint: live.fingerprint(),
             server_version: live.leader_version.to_string(),
             format: live.format(),
+            max_payload_bytes: Some(nats.client().server_info().max_payload as u64),
             config: live.config().clone(),
             unavailable_consumers: live.unavailable_consumers.clone(),
             sources: read_source_progress(nats, &live.name, &live.info).await,
@@ -68,7 +69,6 @@ pub(super) async fn copy_stream(
         },
         copied: StreamContents::default(),
         last_time_nanos: 0,
-        expiring_messages: 0,
         copies_blocks,
         scan: MessageScan::default(),
         subjects: (overwrites_subjects(live.config()) && !copies_blocks)
@@ -93,8 +93,6 @@ struct StreamCopy<'a> {
     /// The messages that have been written.
     copied: StreamContents,
     last_time_nanos: i64,
-    /// Number of written messages that have a TTL or a schedule.
-    expiring_messages: u64,
     /// Whether message blocks are copied, which include deleted messages.
     copies_blocks: bool,
     scan: MessageScan,
@@ -259,7 +257,7 @@ impl StreamCopy<'_> {
         self.copied.bytes += bytes as u64;
         self.copied.last_seq = message.seq;
         self.last_time_nanos = message.time_nanos;
-        self.expiring_messages += u64::from(may_expire(message.headers));
+        self.record.ttl_headers.observe(message);
         let source_header =
             if self.record.sources.is_empty() { None } else { find_source_header(message.headers) };
         self.scan.record(message.seq, (message.headers.len() + message.payload.len()) as u64, source_header);
@@ -328,7 +326,6 @@ impl StreamCopy<'_> {
                     record.required_messages.min(needed.unwrap_or_default().saturating_sub(overwritten));
             }
         }
-        record.required_messages = record.required_messages.saturating_sub(self.expiring_messages);
     }
 }
 
@@ -349,13 +346,6 @@ async fn fetch_newest_values(
         }
     }
     Ok(held)
-}
-
-/// Returns whether a message with `headers` can disappear by itself, apart from the stream's `max_age`.
-fn may_expire(headers: &[u8]) -> bool {
-    headers
-        .split(|byte| *byte == b'\n')
-        .any(|line| line.starts_with(b"Nats-TTL:") || line.starts_with(b"Nats-Schedule:"))
 }
 
 /// Returns how many messages were removed from a stream between two of its states.

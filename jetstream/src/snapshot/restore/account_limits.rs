@@ -6,6 +6,10 @@ use forest_core::streams::InventoryStream;
 use serde::Deserialize;
 
 use crate::snapshot::StreamBackupRecord;
+use crate::snapshot::record::SnapshotFormat;
+
+/// Allowance for the files with the configuration of a stream or a consumer, in bytes.
+const METADATA_BYTES: u64 = 2 << 10;
 
 /// The `limits` in a response to `$JS.API.INFO`, with sizes in bytes. A value that is not positive sets no limit.
 #[derive(Debug, Clone, Copy, Default, Deserialize)]
@@ -47,6 +51,12 @@ impl AccountLimits {
             let total = added + kept.iter().filter_map(|stream| used_bytes(stream, storage)).sum::<u64>();
             if added > 0 && exceeds(total, limit) {
                 violations.push(format!("{} in all replicas exceed {key}", format_bytes(total)));
+            } else if storage == "file" {
+                let peak = peak_file_bytes(restored, kept);
+                violations.extend(
+                    exceeds(peak, limit)
+                        .then(|| format!("{} during the restore exceed {key}", format_bytes(peak))),
+                );
             }
         }
         for stream in restored {
@@ -69,6 +79,25 @@ impl AccountLimits {
         }
         violations
     }
+}
+
+/// Returns the most that the server counts while it unpacks the `restored` streams in turn. It adds the size of a stream's
+/// files to all reservations, including that stream's own (`RestoreStream` in its source).
+fn peak_file_bytes(restored: &[&StreamBackupRecord], kept: &[&InventoryStream]) -> u64 {
+    let reservations = kept.iter().filter_map(|stream| {
+        let settings = stream.settings.as_ref().filter(|_| !stream.uses_memory_storage())?;
+        Some(settings.max_bytes? * stream.replication.replicas.len() as u64)
+    });
+    let mut reserved: u64 = reservations.sum();
+    let mut peak = 0;
+    for stream in restored.iter().filter(|stream| !stream.is_in_memory()) {
+        if stream.format == SnapshotFormat::StoreFiles {
+            let files = stream.contents.bytes + METADATA_BYTES * (1 + stream.consumers.len() as u64);
+            peak = peak.max(reserved + reserved_bytes(stream) + files);
+        }
+        reserved += reserved_bytes(stream) * stream.config.num_replicas as u64;
+    }
+    peak
 }
 
 fn reserved_bytes(stream: &StreamBackupRecord) -> u64 {

@@ -11,6 +11,7 @@ use jiff::Timestamp;
 use crate::client::NatsClient;
 use crate::hedge::hedge_request;
 use crate::observer::ClusterObserver;
+use crate::snapshot::expiry::ExpiryTally;
 use crate::snapshot::record::ConsumerBackupRecord;
 use crate::snapshot::{SnapshotError, StreamBackupRecord};
 
@@ -22,18 +23,21 @@ const REPLICATION_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Checks the `contents` that a server reports right after it has restored `record`.
+/// Checks the `contents` that a server reports right after it has restored `record`, whose messages `tally` has seen.
 pub(crate) fn check_contents(
     record: &StreamBackupRecord,
     contents: StreamContents,
+    tally: &ExpiryTally,
 ) -> Result<(), SnapshotError> {
     // A mirror resumes at once, and its new messages may displace old ones.
     let has_grown = contents.last_seq > record.contents.last_seq;
+    let now = Timestamp::now() + MAX_CLOCK_SKEW;
     // `max_age` removes messages only from the start.
-    let has_aged = record.has_aged_messages(Timestamp::now() + MAX_CLOCK_SKEW);
+    let has_aged = record.has_aged_messages(now);
     let aged_messages =
         if has_aged { contents.first_seq.saturating_sub(record.contents.first_seq) } else { 0 };
-    let has_messages = contents.messages + aged_messages >= record.required_messages || has_grown;
+    let has_messages =
+        contents.messages + aged_messages + tally.expired_at(now) >= record.required_messages || has_grown;
     if has_messages && contents.last_seq >= record.contents.last_seq {
         return Ok(());
     }

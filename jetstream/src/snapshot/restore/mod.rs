@@ -30,7 +30,7 @@ use forest_core::streams::restore::{PlannedStreamRestore, RestorePlan, RestoreRe
 use forest_core::streams::{InventoryCompleteness, StreamContents, format_count, format_name_list};
 use forest_core::version::NatsVersion;
 use forest_core::wait::Poller;
-use futures::StreamExt as _;
+use futures::{StreamExt as _, TryStreamExt as _};
 use jiff::Timestamp;
 use tokio_util::sync::CancellationToken;
 
@@ -43,7 +43,9 @@ use crate::source_position::SourcePinOutcome;
 use adjustments::RestoreTarget;
 use marker::{RESTORED_FROM_KEY, is_being_restored};
 use plan::{RestoreDestination, StreamRestoreStep, plan_backup_restore};
-use stream::{MAX_CONCURRENT_STREAMS, REQUEST_RETRY_TIMEOUT, StreamRestorer, read_existing_config};
+use stream::{
+    MAX_CONCURRENT_STREAMS, REQUEST_RETRY_TIMEOUT, StreamRestorer, read_existing_config, read_restored,
+};
 
 /// Maximum wait for the sources of a restored stream to connect to their origins.
 const SOURCE_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -237,6 +239,7 @@ impl PreparedRestore {
                 fault
             })?;
         }
+        self.cancel_on_outage(Box::pin(self.read_back(&mut restored)), cancel).await?;
         let mut streams = self.plan.streams.clone();
         for stream in &mut streams {
             let Some(RestoredStream { contents, has_pinned_sources }) = restored.remove(&stream.name) else {
@@ -258,6 +261,32 @@ impl PreparedRestore {
         Ok(RestoreReport { streams, safety_backup: None })
     }
 
+    /// Checks that every stream of the plan still responds, and updates the contents of the `restored` ones.
+    async fn read_back(&self, restored: &mut BTreeMap<String, RestoredStream>) -> Result<(), Fault> {
+        let reads = futures::stream::iter(&self.plan.streams).map(async |stream| {
+            let name = &stream.name;
+            let loaded = restored.get(name).map(|stream| stream.contents).unwrap_or_default();
+            read_restored(&self.nats, name, loaded).await.map_err(|err| failure(name, &err))
+        });
+        let readings: Vec<_> = reads.buffered(MAX_CONCURRENT_STREAMS).try_collect().await?;
+        for (planned, contents) in self.plan.streams.iter().zip(readings) {
+            if let Some(stream) = restored.get_mut(&planned.name) {
+                stream.contents = contents;
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the nodes that have gone silent to `fault`. A frozen server makes requests fail before it counts as down.
+    async fn name_silent_nodes(&self, mut fault: Fault) -> Fault {
+        let Ok(inventory) = self.observer.inventory().await else { return fault };
+        for node in inventory.unread_nodes.iter().filter(|node| !self.down_nodes.contains(&node.node_id)) {
+            fault.message =
+                format!("{} stopped responding during the restore; {}", node.node_id, fault.message);
+        }
+        fault
+    }
+
     /// Runs `work`, and cancels it if a node goes down. The meta leader keeps placing replicas on that node for minutes,
     /// so further attempts would fail too.
     async fn cancel_on_outage(
@@ -266,7 +295,10 @@ impl PreparedRestore {
         cancel: &CancellationToken,
     ) -> Result<(), Fault> {
         let outage = tokio::select! {
-            result = &mut work => return result,
+            result = &mut work => return match result {
+                Err(fault) if fault.reason == Reason::RestoreFailed => Err(self.name_silent_nodes(fault).await),
+                result => result,
+            },
             outage = wait_for_outage(&*self.observer, &self.down_nodes) => outage,
         };
         cancel.cancel();

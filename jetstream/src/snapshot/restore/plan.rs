@@ -9,7 +9,7 @@ use forest_core::streams::replica_count::ReplicaSetting;
 use forest_core::streams::restore::{
     ConsumerRedelivery, PlannedStreamRestore, RestorePlan, StreamRestoreAction,
 };
-use forest_core::streams::{StreamInventory, StreamSettings, format_count};
+use forest_core::streams::{PERMANENT_MESSAGES_CURE, StreamInventory, StreamSettings, format_count};
 use forest_core::subjects::subjects_overlap;
 use forest_core::version::NatsVersion;
 use jiff::{SignedDuration, Timestamp};
@@ -24,6 +24,9 @@ use crate::declared::describe_config_differences;
 use crate::mover::find_obstacle_to_growth;
 use crate::snapshot::StreamBackupRecord;
 use crate::snapshot::record::SnapshotFormat;
+
+/// Maximum number of bytes by which a message is larger in a file than in memory.
+const FILE_RECORD_EXTRA_BYTES: u64 = 18;
 
 /// The forest into which a backup is restored.
 #[derive(Debug, Clone)]
@@ -72,6 +75,14 @@ impl StreamRestoreStep {
             // A server adds these to its responses to describe itself.
             metadata.set("_nats.ver", None);
             metadata.set("_nats.level", None);
+        }
+        if record.is_in_memory() && format != record.format {
+            "file".clone_into(&mut restored.config.storage);
+            restored.contents.bytes += record.contents.messages * FILE_RECORD_EXTRA_BYTES;
+            if restored.config.max_bytes > 0 {
+                let needed = i64::try_from(restored.contents.bytes).unwrap_or(i64::MAX);
+                restored.config.max_bytes = restored.config.max_bytes.max(needed);
+            }
         }
         // The storage cannot be changed back afterwards without losing the position at the next restart.
         for consumer in &mut restored.consumers {
@@ -300,13 +311,7 @@ impl BackupRestorePlanner<'_> {
         }
         blockers.extend(check_server_version(record, self.destination.version));
         blockers.extend(check_server_limits(record, self.destination.limits));
-        if record.is_in_memory() && record.largest_message_bytes > self.destination.target.max_payload_bytes {
-            blockers.push(format!(
-                "has a message of {} bytes, but the forest's max_payload is {}; raise max_payload",
-                record.largest_message_bytes,
-                format_bytes(self.destination.target.max_payload_bytes)
-            ));
-        }
+        blockers.extend(check_max_payload(record, self.destination.target.max_payload_bytes));
         blockers
     }
 
@@ -341,6 +346,11 @@ impl BackupRestorePlanner<'_> {
                 "it has {} instead of {desired} until the forest has enough nodes",
                 format_count(planned.replicas as u64, "replica")
             ));
+        }
+        if record.is_in_memory() && !restored.is_in_memory() {
+            let change = "it gets file storage and a max_bytes that fits, because a restore into memory would drop \
+                          messages whose Nats-TTL it does not honour";
+            planned.config_changes.push(change.to_owned());
         }
         for (original, consumer) in record.consumers.iter().zip(&restored.consumers) {
             if original.has_memory_storage() && !consumer.has_memory_storage() {
@@ -404,6 +414,12 @@ impl BackupRestorePlanner<'_> {
         if restored.has_aged_messages(now) {
             warnings
                 .push("messages that have reached its max_age since the backup expire at once".to_owned());
+        }
+        if restored.risks_permanent_messages() {
+            warnings.push(format!(
+                "its messages with `Nats-TTL: never` are restored, but a restart removes those that are older than \
+                 max_age; {PERMANENT_MESSAGES_CURE}"
+            ));
         }
         let window = SignedDuration::from_nanos(restored.config.duplicate_window);
         let has_recent_message =
@@ -475,6 +491,18 @@ fn check_server_limits(record: &StreamBackupRecord, limits: JetStreamServerLimit
         }
     }
     blockers
+}
+
+/// Returns the reason why a server with `max_payload_bytes` cannot restore `record`, as a sentence without its subject.
+pub(crate) fn check_max_payload(record: &StreamBackupRecord, max_payload_bytes: u64) -> Option<String> {
+    let is_archive = select_format(record, max_payload_bytes) == SnapshotFormat::Archive;
+    (is_archive && record.largest_message_bytes > max_payload_bytes).then(|| {
+        format!(
+            "has a message of {} bytes, but the forest's max_payload is {}; raise max_payload",
+            record.largest_message_bytes,
+            format_bytes(max_payload_bytes)
+        )
+    })
 }
 
 /// Returns the reason why a server of `version` cannot restore `record`, as a sentence without its subject.

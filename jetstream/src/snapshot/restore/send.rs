@@ -4,6 +4,8 @@
 //! one above `max_payload`, keeps a partial stream after a failure, and forgets the message ids for deduplication. None
 //! of this happens with store files, so an archive is converted to those on the way. Store files cannot hold a memory
 //! stream or the state of a memory consumer.
+//!
+//! An archive also loses the messages whose TTL has expired, even in a stream that does not honour TTLs.
 
 use forest_core::account::unqualified;
 use forest_core::streams::restore::TransferStage;
@@ -27,7 +29,7 @@ const SYNCED_FRAME_MESSAGES: u64 = 32;
 pub(crate) fn select_format(record: &StreamBackupRecord, max_payload_bytes: u64) -> SnapshotFormat {
     let has_memory_consumer = record.consumers.iter().any(ConsumerBackupRecord::has_memory_storage);
     let fits = record.largest_message_bytes <= max_payload_bytes;
-    if record.is_in_memory() || (has_memory_consumer && fits) {
+    if !record.ignores_ttls() && (record.is_in_memory() || (has_memory_consumer && fits)) {
         record.format
     } else {
         SnapshotFormat::StoreFiles

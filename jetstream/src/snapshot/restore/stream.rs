@@ -22,6 +22,7 @@ use crate::error::{NatsApiErrorKind, NatsRequestErrorCause};
 use crate::hedge::hedge_request;
 use crate::observer::ClusterObserver;
 use crate::snapshot::capture::fetch_info_if_exists;
+use crate::snapshot::expiry::ExpiryTally;
 use crate::snapshot::format::SnapshotMessage;
 use crate::snapshot::format::store_files::record_bytes;
 use crate::snapshot::progress::TransferMeter;
@@ -133,11 +134,15 @@ impl StreamRestorer<'_> {
                 TransferStage::Restoring,
                 record.contents.bytes,
             );
-            let on_message = |message: &SnapshotMessage<'_>| meter.advance(record_bytes(message));
+            let mut tally = ExpiryTally::default();
+            let on_message = |message: &SnapshotMessage<'_>| {
+                tally.observe(&record.config, message);
+                meter.advance(record_bytes(message));
+            };
             send_snapshot(self.source, attempt.step.stored_format, record, &mut upload, on_message).await?;
             let StreamState { messages, bytes, first_seq, last_seq, .. } = upload.finish().await?.state;
             let contents = StreamContents { messages, bytes, first_seq, last_seq };
-            check_contents(record, contents).map(|()| contents)
+            check_contents(record, contents, &tally).map(|()| contents)
         };
         let result = self.cancel.run_until_cancelled(work).await.unwrap_or(Err(SnapshotError::Cancelled));
         if result.is_err() {
@@ -198,6 +203,28 @@ impl StreamRestorer<'_> {
     }
 }
 
+/// Reads a stream after its restore, and returns its contents, or the `loaded` ones if it has grown since.
+///
+/// # Errors
+/// Fails if the stream is absent, does not respond, or has gone back.
+pub(crate) async fn read_restored(
+    nats: &NatsClient,
+    name: &str,
+    loaded: StreamContents,
+) -> Result<StreamContents, SnapshotError> {
+    let read = || async {
+        let contents = StreamContents::from(hedge_request(|| nats.stream_info(name)).await?.state);
+        if contents.last_seq < loaded.last_seq {
+            return Err(SnapshotError::Mismatch(format!(
+                "it has gone back from sequence {} to {}",
+                loaded.last_seq, contents.last_seq
+            )));
+        }
+        Ok(if contents.messages < loaded.messages { contents } else { loaded })
+    };
+    Poller::new(REQUEST_RETRY_TIMEOUT, POLL_INTERVAL).until(read).await
+}
+
 /// Runs `work` for several of `records` at once.
 async fn collect_failures<'a, F: Future<Output = Result<(), SnapshotError>>>(
     records: &[&'a StreamBackupRecord],
@@ -215,6 +242,10 @@ fn unfinished_config(record: &StreamBackupRecord, restore_id: &str) -> StreamCon
     // the unfinished stream would lose.
     config.sources.clear();
     mark_unfinished(&mut config, restore_id);
+    // The update that opens the stream applies `max_age` too, but spares the messages that never expire.
+    if record.risks_permanent_messages() {
+        config.max_age = 0;
+    }
     // A snapshot can hold a message from before `max_msg_size` was lowered. It can also hold overwritten values, and the
     // server would make room for those by dropping the oldest keys.
     let needs = [

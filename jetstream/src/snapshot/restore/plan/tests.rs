@@ -124,12 +124,13 @@ fn limits_of_the_account_count_the_kept_streams_but_not_the_replaced_ones() {
     };
     for (limits, key) in [
         (json!({"max_storage": 799}), "max_file"),
+        (json!({"max_storage": 800}), "during the restore exceed max_file"),
         (json!({"max_streams": 1}), "max_streams"),
         (json!({"max_bytes_required": true}), "max_bytes_required"),
     ] {
         assert_blocked(&[plain("A")], &with_limits(limits), true, key);
     }
-    let sufficient = with_limits(json!({"max_storage": 800, "max_streams": 2, "max_consumers": -1}));
+    let sufficient = with_limits(json!({"max_storage": 8000, "max_streams": 2, "max_consumers": -1}));
     assert_eq!(plan_backup_restore(&[plain("A")], &sufficient, true).0.blockers, [""; 0]);
 }
 

@@ -1,12 +1,14 @@
 //! A restore that is stopped or killed leaves no stream that looks complete, and `node repair` finishes it.
 
 use forest_tests::client::{BlockingJetStreamTestClient, publish_with_retry};
+use forest_tests::command::RunningCommand;
 use forest_tests::process;
 use futures::StreamExt as _;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::{create_consumer, create_stream, named, plant, request, stream_info};
+use crate::common::backup::assert_failure;
 use crate::common::cli_host::LocalForestCliFixture;
 
 const MESSAGES: usize = 1_000;
@@ -20,8 +22,51 @@ fn interrupted_restores_of_file_and_memory_streams_resume() {
 
     interrupt_and_resume(&cli, &client, &json!({"num_replicas": 3}));
     delete_streams(&client);
+    frozen_node_is_named(&cli, &client);
+    delete_streams(&client);
     // The server stores a memory stream message by message, and keeps the part that has arrived.
     interrupt_and_resume(&cli, &client, &json!({"num_replicas": 1, "storage": "memory"}));
+    delete_streams(&client);
+    stream_that_disappears_fails_the_restore(&cli, &client);
+}
+
+fn stream_that_disappears_fails_the_restore(
+    cli: &LocalForestCliFixture,
+    client: &BlockingJetStreamTestClient,
+) {
+    let command = start_restore(cli, client);
+    request(client, "STREAM.DELETE.FIRST", &json!({}));
+
+    assert_restore_fails(command, "FIRST");
+
+    cli.run_ok(&["node", "repair", "grove"]);
+    stream_info(client, "FIRST");
+}
+
+fn frozen_node_is_named(cli: &LocalForestCliFixture, client: &BlockingJetStreamTestClient) {
+    let command = start_restore(cli, client);
+    let processes = cli.processes();
+    let signal = |signal| {
+        let of_node = processes.iter().filter(|(_, command_line)| command_line.contains("grove-node-3/"));
+        of_node.for_each(|(pid, _)| process::signal(*pid, signal));
+    };
+    signal(Signal::STOP);
+
+    assert_restore_fails(command, "grove-node-3 stopped responding");
+
+    signal(Signal::CONT);
+    cli.wait_until_healthy("grove", 3);
+    cli.run_ok(&["node", "repair", "grove"]);
+}
+
+#[track_caller]
+fn assert_restore_fails(command: RunningCommand, cause: &str) {
+    let output = command.wait_with_output();
+    let message = assert_failure(
+        (output.status.code(), serde_json::from_slice(&output.stdout).unwrap()),
+        "restore_failed",
+    );
+    assert!(message.contains(cause), "{message}");
 }
 
 fn interrupt_and_resume(cli: &LocalForestCliFixture, client: &BlockingJetStreamTestClient, settings: &Value) {
@@ -67,14 +112,19 @@ fn delete_streams(client: &BlockingJetStreamTestClient) {
     }
 }
 
-/// Starts a restore, and sends `signal` to the process that performs it once a part of `LARGE` has reached the server.
-fn interrupt_restore(cli: &LocalForestCliFixture, client: &BlockingJetStreamTestClient, signal: Signal) {
-    let command = client.run(async |js| {
+/// Starts a restore, and returns once a part of `LARGE` has reached the server.
+fn start_restore(cli: &LocalForestCliFixture, client: &BlockingJetStreamTestClient) -> RunningCommand {
+    client.run(async |js| {
         let chunks = js.client().subscribe("$JS.SNAPSHOT.RESTORE.LARGE.*").await.unwrap();
         let command = cli.start(&RESTORE);
         chunks.skip(20).next().await.unwrap();
         command
-    });
+    })
+}
+
+/// Sends `signal` to the process that performs a restore.
+fn interrupt_restore(cli: &LocalForestCliFixture, client: &BlockingJetStreamTestClient, signal: Signal) {
+    let command = start_restore(cli, client);
     let job = cli.processes().into_iter().find(|(_, command_line)| command_line.contains("forest-agent rpc"));
     process::signal(job.expect("the restore has already ended").0, signal);
     let output = command.wait_with_output();

@@ -3,6 +3,7 @@
 mod awkward_streams;
 mod busy_bucket;
 mod every_object;
+mod expiry;
 mod interrupted_restore;
 
 use std::path::PathBuf;

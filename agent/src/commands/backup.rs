@@ -31,6 +31,7 @@ use crate::data::backup::source::EncryptedSnapshots;
 use crate::data::backup::{
     data, interrupted_fault, open_bucket_repository, open_share_repository, open_target,
 };
+use crate::data::schedule::record_manual_backup;
 use crate::fault::Fault;
 use crate::host::node_key;
 use crate::reconciler::steps;
@@ -62,6 +63,9 @@ pub(super) fn create(
     };
     let manifest = run_cancellable(&cancel, request.write_to_target(&mode))?;
     let backup = manifest.map(|manifest| manifest.backup);
+    if let Some(backup) = backup.as_ref().filter(|backup| !backup.scheduled) {
+        record_manual_backup(settings, backup);
+    }
     let error = backup.as_ref().and_then(|backup| Some(to_reported(&backup.incompleteness()?.into())));
     let output = NodeBackupOutput { backup, error };
     if common.json {
@@ -110,9 +114,15 @@ pub(super) fn to_target(
         progress: &send_progress,
         cancel: &caller.cancel,
     };
+    let mode = if request.ends_restore {
+        BackupMode::AfterRestore
+    } else {
+        BackupMode::Manual { full: request.full }
+    };
     let manifest =
-        run_cancellable(&caller.cancel, backup.write_to_target(&BackupMode::Manual { full: request.full }))?;
-    Ok(manifest.ok_or_else(interrupted_fault)?)
+        run_cancellable(&caller.cancel, backup.write_to_target(&mode))?.ok_or_else(interrupted_fault)?;
+    record_manual_backup(settings, &manifest.backup);
+    Ok(manifest)
 }
 
 pub(super) fn to_caller(
@@ -195,7 +205,7 @@ pub(super) fn restore(
             let backup = take_safety_backup(settings, document, &replaced, &request.backup, cancel);
             safety_backup = Some(until_cancelled(cancel, backup).await?);
         }
-        // A scheduled backup of the half-restored forest would count as good.
+        // A scheduled backup of the half-restored forest would be of no use.
         let target = document
             .content()
             .spec

@@ -46,6 +46,11 @@ impl BackupHistory {
         self.last_good_at
     }
 
+    /// Records a good backup that this node has started at `time`.
+    pub fn note_good(&mut self, time: Timestamp) {
+        self.last_good_at = self.last_good_at.max(Some(time));
+    }
+
     /// Records what is in the target, which must have been read after the counter `acknowledgement`. Returns the start time
     /// of the last good backup if that has just turned out to be lost.
     pub fn record(&mut self, latest: LatestBackups, acknowledgement: u64) -> Option<Timestamp> {

@@ -44,9 +44,9 @@ pub(super) async fn run(
             &args.forest,
             cx.with_forest(args.forest.as_str(), ForestAccess::Manage, |forest| args.run(forest, cx)).await,
         ),
-        BackupCommand::List(args) => (&args.forest, list::run(args, cx)),
-        BackupCommand::Verify(args) => (&args.forest, verify::run(args, cx).await),
-        BackupCommand::Restore(args) => (&args.forest, restore::run(args, cx).await),
+        BackupCommand::List(args) => (&args.forest.id, list::run(args, cx)),
+        BackupCommand::Verify(args) => (&args.forest.id, verify::run(args, cx).await),
+        BackupCommand::Restore(args) => (&args.forest.id, restore::run(args, cx).await),
         BackupCommand::Delete(args) => (&args.forest, delete::run(args, cx).await),
         BackupCommand::Key(args) => return key::run(args, cx),
     };
@@ -58,8 +58,13 @@ pub(super) async fn run(
     Ok(output)
 }
 
-/// Returns one line for each stream that the backup lacks.
+/// Returns one line for each stream that the backup lacks, and one if it may lack others.
 fn omission_lines(backup: &BackupSummary) -> impl Iterator<Item = String> {
     let omitted = backup.skipped.iter().chain(&backup.failed);
-    omitted.map(|stream| format!("warning:  not in the backup: {}", sanitize::line(&stream.to_string())))
+    let partial = backup
+        .during_restore
+        .then(|| "warning:  the backup was taken while the forest was partly restored".to_owned());
+    omitted
+        .map(|stream| format!("warning:  not in the backup: {}", sanitize::line(&stream.to_string())))
+        .chain(partial)
 }

@@ -85,6 +85,9 @@ impl TeardownArgs {
             Some(keyring) if !keeps_user_keys => keyring.delete_all(),
             _ => Ok(()),
         };
+        // The backups of a remote forest may be in any directory too, and a binary is no secret.
+        let may_be_recreated = has_backups || bucket.is_some() || !provider.is_local();
+        let kept_binaries = if may_be_recreated { provider.cache_nimsforest(&record) } else { Vec::new() };
         let options = MachineTeardownOptions { delete_data: self.data, force: self.force };
         let mut results = ExecutionResults::default();
         let mut progress = cx.ui.progress();
@@ -113,7 +116,10 @@ impl TeardownArgs {
             Ok(()) => {
                 // If the command were killed from here on, a rerun would find no forest and leave the lock file.
                 cx.lock.release();
-                provider.clean_up_after_teardown(&record).await.and_then(|()| delete_client_keys())
+                provider
+                    .clean_up_after_teardown(&record, &kept_binaries)
+                    .await
+                    .and_then(|()| delete_client_keys())
             }
             Err(error) => {
                 Err(CliError::new(error.reason, format!("{error}\nnext: run `morpheus teardown {id}` again")))
@@ -134,6 +140,9 @@ impl TeardownArgs {
         if let Some(url) = bucket {
             report
                 .add_line(&format!("its bucket is unchanged; see `morpheus backup list {id} --from {url}`"));
+        }
+        if !kept_binaries.is_empty() {
+            report.add_line("its binaries stay in this machine's cache, because no backup holds NimsForest");
         }
         if keeps_user_keys {
             report.add_line("its users' keys stay on this machine, because a restored forest accepts them");

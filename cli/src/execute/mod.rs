@@ -222,6 +222,7 @@ impl<'a> Executor<'a> {
                 self.await_nimsforest(NimsforestGoal::Working, &mut ui.progress()).await?;
             }
             ExecutionStep::AwaitClientsServed => self.await_clients_served().await?,
+            ExecutionStep::EnforceAccountLimits => self.enforce_account_limits().await?,
             ExecutionStep::CompareStreams => self.compare_streams().await?,
             ExecutionStep::EvenOutLeaders => self.forest.even_out_leaders(ui).await,
             ExecutionStep::Settle => self.settle().await,

@@ -3,6 +3,7 @@
 
 use std::ops::ControlFlow::{Break, Continue};
 use std::rc::Rc;
+use std::time::Duration;
 
 use forest_core::backup::{BackupId, BackupTrust, SnapshotFileKind, map_concurrently};
 use forest_core::binary::EngineKind;
@@ -12,7 +13,8 @@ use forest_core::rpc::{self, SnapshotLocation, UnlockedSnapshot};
 use forest_core::signed_document::{ClosedPorts, ForestLifecycleStatus};
 use forest_core::size::format_bytes;
 use forest_core::streams::restore::{PlannedStreamRestore, StreamRestoreAction};
-use forest_core::streams::{HELD, format_count};
+use forest_core::streams::{HELD, format_count, format_name_list};
+use forest_core::wait::Poller;
 
 use crate::binaries::upgrade_check::node_server_version;
 use crate::error::CliError;
@@ -29,6 +31,8 @@ use crate::ui::pluralize;
 use crate::ui::progress::ProgressReporter;
 use crate::ui::table::render_table;
 
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
 impl Executor<'_> {
     /// Adds each stream of `restore` to `summary`, or fails with the reasons why the forest cannot take them.
     pub(super) async fn check_restore(
@@ -43,7 +47,11 @@ impl Executor<'_> {
         }
         summary.notes.push(format!("the streams come from backup {}", restore.reference));
         summary.notes.extend(backup.author_note());
-        summary.notes.extend(backup.ignored.iter().map(|err| sanitize::line(&err.message)));
+        if backup.manifest.backup.during_restore {
+            summary
+                .warnings
+                .push("the backup is of a partly restored forest, and may lack streams".to_owned());
+        }
         if self.forest.record.status == ForestLifecycleStatus::Provisioning {
             for UnlockedSnapshot { stream, .. } in &backup.snapshots {
                 summary.add(
@@ -183,6 +191,10 @@ impl Executor<'_> {
             )
         }));
         lines.extend(earlier_safety_backups.map(|text| format!("note:     before this attempt, {text}")));
+        let probes = self.forest.provider.http().probe_all(&self.forest.nodes.targets).await;
+        lines.extend(probes.iter().filter(|probe| probe.health.is_err()).map(|probe| {
+            format!("warning:  {} does not respond; run `morpheus doctor {forest}`", probe.target.node)
+        }));
         self.results.tasks.restored = report;
 
         // A forest that was planted for the restore has already taken an empty scheduled backup, which would count
@@ -192,7 +204,7 @@ impl Executor<'_> {
             && self.document.instance != backup.manifest.backup.instance
             && restore.streams.is_empty()
         {
-            let request = rpc::BackUp { streams: Vec::new(), full: false };
+            let request = rpc::BackUp { streams: Vec::new(), full: false, ends_restore: true };
             let result = self.forest.call(&node, request, &mut self.cx.ui.progress()).await;
             let result = result
                 .and_then(|new| new.backup.incompleteness().map_or(Ok(new.backup.id), |err| Err(err.into())));
@@ -231,6 +243,30 @@ impl Executor<'_> {
             .then(|| format!("streams that this backup replaces were saved in {}", ids.join(", ")))
     }
 
+    /// Waits until the servers have loaded the accounts' limits, and fails unless every restored stream works with them.
+    pub(super) async fn enforce_account_limits(&self) -> Result<(), CliError> {
+        self.apply_settings(None, false, false, true, &mut self.cx.ui.progress()).await?;
+        let check = || async {
+            let inventory = self.read_streams().await?;
+            let restored = self.results.tasks.restored.streams.iter().map(|stream| stream.name.as_str());
+            let broken: Vec<_> = restored
+                .filter(|name| {
+                    inventory.stream(name).is_none_or(|stream| stream.replication.leader.is_none())
+                })
+                .collect();
+            if broken.is_empty() {
+                return Ok(());
+            }
+            let message = format!(
+                "these streams were restored, but are now absent or unreadable: {}; run `morpheus doctor {}`",
+                sanitize::line(&format_name_list(&broken)),
+                self.document.forest
+            );
+            Err(CliError::new(Reason::RestoreFailed, message))
+        };
+        Poller::new(self.restart_timeout(), POLL_INTERVAL).until(check).await
+    }
+
     /// Waits until the ports that a restore has closed are open, and until the nodes that respond are healthy.
     pub(super) async fn await_clients_served(&self) -> Result<(), CliError> {
         let progress = &mut self.cx.ui.progress();
@@ -267,15 +303,15 @@ impl Executor<'_> {
             signer: BackupSignerArg { key: restore.signer.clone() },
             accept_revoked: restore.accept_revoked,
         };
-        OpenedBackup::open(&self.document.forest, &restore.reference, &content, self.cx).map(Rc::new).map_err(
-            |error| {
+        OpenedBackup::open(&self.document.forest.clone().into(), &restore.reference, &content, self.cx)
+            .map(Rc::new)
+            .map_err(|error| {
                 let message = format!(
                     "cannot resume the restore on this machine: {error}{}",
                     self.restore_alternatives(restore)
                 );
                 CliError::new(error.reason, message)
-            },
-        )
+            })
     }
 
     /// Returns the line that says how to proceed if `restore` cannot be resumed as it is.

@@ -522,9 +522,14 @@ async fn open_share_of(
     Ok(share)
 }
 
+/// Returns whether `name`, which stands in the place of a forest's, is that of a spec file.
+pub(crate) fn is_spec_file(name: &str) -> bool {
+    matches!(name.rsplit_once('.'), Some((_, "yaml" | "yml")))
+}
+
 /// Returns `name`, or the name of the forest in the spec file of that name, which is [looked for](find_on_machines).
 async fn resolve_spec_file(name: &str, cx: &CliCommandContext<'_>) -> Result<String, CliError> {
-    if !matches!(name.rsplit_once('.'), Some((_, "yaml" | "yml"))) {
+    if !is_spec_file(name) {
         return Ok(name.to_owned());
     }
     let (spec, _) = config::load_spec(Path::new(name))?;

@@ -24,6 +24,7 @@ use std::process::Child;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use forest_core::binary::EngineKind;
 use forest_core::id::{ForestId, NodeId};
 use forest_core::node_key::{NodeKey, NodePublicKey};
 use forest_core::reason::Reason;
@@ -125,12 +126,49 @@ impl Provider {
         }
     }
 
-    /// Deletes what this machine has kept for a forest that has been torn down.
+    /// Caches NimsForest and its standby server, which no backup holds, and returns the names of the intact copies.
+    pub(crate) fn cache_nimsforest(&self, record: &ForestRecord) -> Vec<String> {
+        let binaries =
+            record.binaries.as_ref().filter(|binaries| binaries.engine_kind == EngineKind::Nimsforest);
+        let (Some(binaries), Ok(cache)) = (binaries, ArtifactCache::of(record, &self.env)) else {
+            return Vec::new();
+        };
+        let mut cached = Vec::new();
+        for artifact in binaries.witness.iter().chain([&binaries.engine]) {
+            let result = match self.kind() {
+                _ if cache.contains(artifact) => Ok(()),
+                Some(MachineProviderKind::Hetzner) => {
+                    let path = format!("{}/{}", hetzner::artifacts::SHARE_BIN_DIR, artifact.file);
+                    self.registry_client().open_file(&path).and_then(|file| cache.insert(artifact, file))
+                }
+                // The machines may be gone, and a teardown must not wait for them.
+                _ => continue,
+            };
+            match result {
+                Ok(()) => cached.push(artifact.file.clone()),
+                Err(error) => crate::ui::warnings::print(&format!(
+                    "failed to keep {} for a restore: {error}",
+                    artifact.file
+                )),
+            }
+        }
+        cached
+    }
+
+    /// Deletes what this machine has kept for a forest that has been torn down, except for the `kept_binaries`.
     ///
     /// # Errors
     /// Also fails if resources with the forest's name remain that have another owner.
-    pub(crate) async fn clean_up_after_teardown(&self, record: &ForestRecord) -> Result<(), CliError> {
-        ArtifactCache::of(record, &self.env)?.delete()?;
+    pub(crate) async fn clean_up_after_teardown(
+        &self,
+        record: &ForestRecord,
+        kept_binaries: &[String],
+    ) -> Result<(), CliError> {
+        let cache = ArtifactCache::of(record, &self.env)?;
+        match kept_binaries {
+            [] => cache.delete()?,
+            kept => cache.retain(kept),
+        }
         self.machines.forget_forest(record).await
     }
 }

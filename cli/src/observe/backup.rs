@@ -1,9 +1,11 @@
 //! Resolves `--from` to a verified backup, and decrypts the keys of its snapshots.
 
+mod latest;
 pub(crate) mod location;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use std::str::FromStr;
 
 use clap::Args;
 use forest_core::backup::{
@@ -18,21 +20,48 @@ use forest_core::secret::Secret;
 use forest_core::signed_document::{ForestDocument, OperatorPublicKey, StatementAuthor, TrustedDocument};
 use forest_core::streams::declared::{DeclarationAction, DeclarationPlan};
 use forest_core::version::{MIN_SUPPORTED_VERSION, NatsVersion};
-use jiff::Timestamp;
 
+use self::latest::{SkippedBackup, find_latest};
 use self::location::BackupLocation;
-use crate::config::operator_key;
+use crate::config::{load_spec, operator_key};
 use crate::error::CliError;
 use crate::machines::backups::find_backup_share;
 use crate::machines::context::CliCommandContext;
+use crate::machines::dispatch::is_spec_file;
 use crate::sanitize;
-use crate::share::registry_client::{RegistryClient, revoked_keys};
+use crate::share::registry_client::{RegistryClient, known_operators, revoked_keys};
 
 /// The name that selects the newest backup.
 pub(crate) const LATEST: &str = "latest";
 const MAX_IDENTITY_FILE_BYTES: usize = 64 << 10;
 /// Maximum number of manifests that are read for a diagnosis.
 pub(crate) const MAX_CHECKED_MANIFESTS: usize = 20;
+
+/// The forest whose backups a command reads, given by its name or by its spec file.
+#[derive(Debug, Clone)]
+pub struct BackupForestArg {
+    pub(crate) id: ForestId,
+    /// The operators that the file lists.
+    operators: Vec<OperatorPublicKey>,
+}
+
+impl From<ForestId> for BackupForestArg {
+    fn from(id: ForestId) -> Self {
+        Self { id, operators: Vec::new() }
+    }
+}
+
+impl FromStr for BackupForestArg {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        if !is_spec_file(text) {
+            return text.parse::<ForestId>().map(Self::from).map_err(|err| err.to_string());
+        }
+        let (spec, _) = load_spec(Path::new(text)).map_err(|err| err.message)?;
+        Ok(Self { operators: spec.operator_keys(), id: spec.name })
+    }
+}
 
 /// The options of the commands that read the contents of a backup.
 #[derive(Debug, Args)]
@@ -67,39 +96,35 @@ pub(crate) struct OpenedBackup {
     pub(crate) manifest: BackupManifest,
     author: BackupAuthor,
     pub(crate) trust: BackupTrust,
-    /// The reasons why `latest` has passed over newer manifests.
-    pub(crate) ignored: Vec<BackupError>,
+    /// The newer backups that `latest` has passed over, newest first.
+    pub(crate) skipped: Vec<SkippedBackup>,
     /// The operator's long-term keys, which must not be part of a request.
     identities: Vec<BackupIdentity>,
     /// The selected streams.
     pub(crate) snapshots: Vec<UnlockedSnapshot>,
-    /// The value of `--from` that selects this backup even after newer ones were taken.
-    pub(crate) reference: String,
+    /// Whether a path or a URL has selected the repository.
+    is_explicit: bool,
 }
 
 impl OpenedBackup {
     /// Opens the backup that `from` names. It belongs to `forest` unless `from` says otherwise.
     pub(crate) fn open(
-        forest: &ForestId,
+        forest: &BackupForestArg,
         from: &str,
         content: &BackupContentArgs,
         cx: &CliCommandContext<'_>,
     ) -> Result<Self, CliError> {
         let BackupLocation { repository, bucket, id, is_explicit } =
-            BackupLocation::resolve(forest, from, cx)?;
-        let trust = load_trust(&repository, content.signer.key.as_ref(), cx)?;
+            BackupLocation::resolve(&forest.id, from, cx)?;
+        let trust = load_trust(&repository, forest, content.signer.key.as_ref(), cx)?;
         if trust.operators.is_empty() && !repository.ids()?.is_empty() {
             // Without any key to trust, every backup would look forged.
             load_identities(content.identity.as_deref(), cx)?;
         }
-        let mut ignored = Vec::new();
+        let mut skipped = Vec::new();
         let VerifiedBackup { manifest, author } = match id {
             Some(id) => require_backup(&repository, &id).and_then(|()| repository.verified(&id, &trust))?,
-            None => {
-                let latest = find_latest(&repository, &trust, &content.stream, &mut ignored)?;
-                require_no_hidden_predecessor(&repository, &trust, &latest.manifest)?;
-                latest
-            }
+            None => find_latest(&repository, &trust, &content.stream, &mut skipped)?,
         };
         let id = &manifest.backup.id;
         if author == BackupAuthor::Revoked && !content.accept_revoked {
@@ -121,11 +146,15 @@ impl OpenedBackup {
             Ok(UnlockedSnapshot { stream: stream.clone(), key })
         });
         let snapshots = unlocked.collect::<Result<_, BackupError>>()?;
-        let reference = match is_explicit {
-            false => format!("{}/{id}", repository.forest()),
-            true => repository.display_path(&id.manifest_path()),
-        };
-        Ok(Self { repository, bucket, manifest, author, trust, ignored, identities, snapshots, reference })
+        Ok(Self { repository, bucket, manifest, author, trust, skipped, identities, snapshots, is_explicit })
+    }
+
+    /// Returns the value of `--from` that selects backup `id` of this repository, even after newer ones were taken.
+    pub(crate) fn reference_to(&self, id: &BackupId) -> String {
+        match self.is_explicit {
+            false => format!("{}/{id}", self.repository.forest()),
+            true => self.repository.display_path(&id.manifest_path()),
+        }
     }
 
     /// Fails if `document` has revoked the node that took the backup.
@@ -181,7 +210,7 @@ pub(crate) fn backups_of_created_streams(
     }
     let target = BackupLocation::target(share, &document.forest);
     target
-        .map(|target| target.repository.newest_holding(streams, &BackupTrust::of(document)))
+        .and_then(|target| Ok(target.repository.newest_holding(streams, &share.backup_trust(document)?)))
         .unwrap_or_default()
 }
 
@@ -192,9 +221,11 @@ fn revoked_error(manifest: &BackupManifest) -> CliError {
     BackupError::new(Reason::BackupRevoked, message).into()
 }
 
-/// Collects what this machine knows about the forest of `repository`, which may no longer exist.
+/// Collects what this machine knows about the forest of `repository`, which may no longer exist. Only `signer`
+/// can make it trust a former operator.
 pub(crate) fn load_trust(
     repository: &BackupRepository,
+    given: &BackupForestArg,
     signer: Option<&OperatorPublicKey>,
     cx: &CliCommandContext<'_>,
 ) -> Result<BackupTrust, CliError> {
@@ -203,9 +234,14 @@ pub(crate) fn load_trust(
     let current = find_backup_share(forest, None, cx).and_then(|share| share.read_signed(forest));
     let mut trust = current.as_ref().map(BackupTrust::of).unwrap_or_default();
     trust.operators.extend(operator_key::load(cx.config_path, cx.env)?.map(|key| key.public_key().clone()));
+    // The operators of one forest have no say in the backups of another.
+    trust.learn_operators(if given.id == *forest { &given.operators } else { &[] }, &[]);
+    known_operators::add_to(&mut trust, forest, cx.env)?;
     trust.operators.extend(signer.cloned());
     trust.revoked_keys.extend(revoked_keys::read(cx.env)?);
     repository.learn_revocations(&mut trust)?;
+    // That has dropped the signer again if it is a former operator.
+    trust.operators.extend(signer.cloned());
     Ok(trust)
 }
 
@@ -214,7 +250,7 @@ pub(crate) fn find_rejected_manifest(share: &RegistryClient, forest: &ForestId) 
     let repository = BackupLocation::target(share, forest).ok()?.repository;
     let ids = repository.ids().ok().filter(|ids| !ids.is_empty())?;
     let document = share.read_signed(forest).ok().filter(|document| document.open_key.is_none())?;
-    let trust = BackupTrust::of(&document);
+    let trust = share.backup_trust(&document).ok()?;
     for id in ids.iter().take(MAX_CHECKED_MANIFESTS) {
         match repository.verified(id, &trust) {
             Ok(found) if found.author != BackupAuthor::Revoked => break,
@@ -244,95 +280,6 @@ pub(crate) fn require_backup(repository: &BackupRepository, id: &BackupId) -> Re
         Reason::BackupUnknown,
         format!("there is no backup {id} in {}", repository.display_path("")),
     ))
-}
-
-/// Returns the newest backup that has all `streams`, or without such a selection the newest that covers the whole forest.
-/// An empty backup is the last resort, because a forest that was planted again takes one before it is restored. A safety
-/// backup is never chosen, because it holds what the operator wanted to replace.
-///
-/// Forged and damaged manifests are added to `ignored`. The key of a node that has left can sign any date, so the
-/// operator must choose between its backup and an earlier one by a member.
-fn find_latest(
-    repository: &BackupRepository,
-    trust: &BackupTrust,
-    streams: &[String],
-    ignored: &mut Vec<BackupError>,
-) -> Result<VerifiedBackup, CliError> {
-    let mut by_non_member: Option<VerifiedBackup> = None;
-    let mut last_resort: Option<VerifiedBackup> = None;
-    for id in repository.ids()? {
-        let found = match repository.verified(&id, trust) {
-            Ok(found) if found.manifest.backup.before_restore_of.is_some() => continue,
-            Ok(found) => found,
-            Err(_) if by_non_member.is_some() => continue,
-            Err(err) if err.is_rejection() => {
-                ignored.push(err);
-                continue;
-            }
-            Err(err) => return Err(err.into()),
-        };
-        let manifest = &found.manifest;
-        let is_suitable = match streams {
-            [] => !manifest.backup.filtered && !manifest.streams.is_empty(),
-            _ => streams.iter().all(|name| has_stream(manifest, name)),
-        };
-        if !is_suitable || manifest.backup.is_in_future(Timestamp::now()) {
-            if last_resort
-                .as_ref()
-                .is_none_or(|newer| newer.manifest.streams.is_empty() && !manifest.streams.is_empty())
-            {
-                last_resort = Some(found);
-            }
-        } else if found.author == BackupAuthor::Member {
-            let Some(newer) = by_non_member else { return Ok(found) };
-            return Err(CliError::usage(format!(
-                "the latest backup {} is by {}, which is no longer a member, and the latest by a member is {id}; pass one \
-                 of them with --from",
-                newer.manifest.backup.id, newer.manifest.backup.node_id
-            )));
-        } else {
-            by_non_member.get_or_insert(found);
-        }
-    }
-    // An empty backup must not stand in for one that only needs `--signer`.
-    by_non_member
-        .or(last_resort.filter(|found| ignored.is_empty() || !found.manifest.streams.is_empty()))
-        .ok_or_else(|| {
-            if let Some(err) = ignored.first() {
-                return err.clone().into();
-            }
-            let message = format!(
-                "there are no backups in {}; pass a directory or an s3:// URL with --from, or take one with \
-             `morpheus backup create {}`",
-                repository.display_path(""),
-                repository.forest()
-            );
-            CliError::new(Reason::BackupUnknown, message)
-        })
-}
-
-/// Fails if `latest` has only the empty declared streams of a forest that was planted again.
-fn require_no_hidden_predecessor(
-    repository: &BackupRepository,
-    trust: &BackupTrust,
-    latest: &BackupManifest,
-) -> Result<(), CliError> {
-    let latest = &latest.backup;
-    if latest.messages > 0 {
-        return Ok(());
-    }
-    let mut backups = repository
-        .ids()?
-        .into_iter()
-        .filter_map(|id| Some(repository.verified(&id, trust).ok()?.manifest.backup));
-    match backups.find(|backup| backup.messages > 0 && backup.before_restore_of.is_none()) {
-        Some(earlier) if earlier.instance != latest.instance => Err(CliError::usage(format!(
-            "the latest backup {} has no messages, unlike backup {} of an earlier forest of this name; pass one of \
-             them with --from",
-            latest.id, earlier.id
-        ))),
-        _ => Ok(()),
-    }
 }
 
 fn has_stream(manifest: &BackupManifest, name: &str) -> bool {

@@ -19,6 +19,8 @@ pub(crate) enum ExecutionStep<'a> {
     AwaitNimsforest,
     /// Waits until the ports that a restore has closed are open.
     AwaitClientsServed,
+    /// Waits until a recreated forest enforces its accounts' limits, and checks that its streams still work.
+    EnforceAccountLimits,
     /// Compares the streams with their state before the first operation that stopped a server.
     CompareStreams,
     EvenOutLeaders,
@@ -40,6 +42,10 @@ impl Plan {
         let restores = has(&|operation| matches!(operation, Operation::Task(Task::Restore(_))));
         let opens_ports =
             current.closed_ports() != ClosedPorts::None && self.document.closed_ports() == ClosedPorts::None;
+        let has_lifted_limits = self.document.spec.account_options().is_some()
+            && has(&|operation| {
+                operation.unfinished_restore().is_some_and(|restore| restore.closed_ports == ClosedPorts::All)
+            });
         let stops = has(&|operation| matches!(operation, Operation::Task(Task::Stop(_))));
         let moves_leaders = has(&moves_leaders);
         let changes_nodes = has(&|operation| {
@@ -50,6 +56,7 @@ impl Plan {
         let final_steps = [
             (self.summary.has_any(&[ChangeAction::Cancel]), ExecutionStep::PublishAddresses),
             (starts_nimsforest, ExecutionStep::AwaitNimsforest),
+            (has_lifted_limits, ExecutionStep::EnforceAccountLimits),
             (restores || opens_ports, ExecutionStep::AwaitClientsServed),
             // A stopped forest cannot be read, and a restore replaces streams on purpose.
             (!stops && !restores, ExecutionStep::CompareStreams),

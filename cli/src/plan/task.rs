@@ -57,7 +57,7 @@ pub(crate) struct BackupRestore {
     pub(crate) streams: Vec<String>,
     /// The file with the key on the machine that began the restore, or `None` for the operator key.
     pub(crate) identity: Option<PathBuf>,
-    /// The value of `--signer`.
+    /// The value of `--signer`, or another operator's key that the first run has trusted.
     pub(crate) signer: Option<OperatorPublicKey>,
     /// Whether the operator has consented to a backup by a revoked node.
     pub(crate) accept_revoked: bool,

@@ -2,6 +2,7 @@
 //! update algorithm as every other writer.
 
 mod cache;
+pub(crate) mod known_operators;
 mod rebuild;
 pub(crate) mod revoked_keys;
 mod signed;
@@ -12,7 +13,7 @@ use std::str::FromStr as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forest_core::backup::{BackupDirectory, BackupRepository, BackupStorage};
+use forest_core::backup::{BackupDirectory, BackupError, BackupRepository, BackupStorage};
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::registry::backend::ignore_not_found;
@@ -214,6 +215,12 @@ impl RegistryClient {
     /// Returns the backups of `forest` on this share. They outlive the forest.
     pub fn backups(&self, forest: &ForestId) -> BackupRepository {
         BackupRepository::on_share(Arc::clone(&self.backup_storage), forest)
+    }
+
+    /// Opens a file of any size on the share. `path` is relative to the registry's directory.
+    pub(crate) fn open_file(&self, path: &str) -> Result<impl std::io::Read + use<>, CliError> {
+        let storage = &self.backup_storage;
+        Ok(storage.open(path).map_err(|err| BackupError::io("open", &storage.display_path(path), &err))?)
     }
 
     /// Returns whether the WebDAV server honours `If-Match`, which is known only after an update. Returns `None` for other

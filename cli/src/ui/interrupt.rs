@@ -95,6 +95,19 @@ impl CtrlCHandlerState {
         }
         format!("morpheus {}", args.join(" "))
     }
+
+    /// Returns this process's command line with each of `options` set to its value, instead of any that it has.
+    pub fn command_with(&self, options: &[(&str, String)]) -> String {
+        let mut args = self.args.to_vec();
+        for (option, value) in options {
+            if let Some(index) = args.iter().position(|arg| arg.split('=').next() == Some(option)) {
+                let last = index + usize::from(args[index] == *option);
+                args.drain(index..=last);
+            }
+            args.extend([(*option).to_owned(), value.clone()]);
+        }
+        Self::new(args).resume_command(&[])
+    }
 }
 
 /// A guard that marks a registry update as in progress until it is dropped.

@@ -146,6 +146,11 @@ impl Ui {
         }
     }
 
+    /// Returns the operator's command line with each of `options` set to its value.
+    pub(crate) fn command_with(&self, options: &[(&str, String)]) -> String {
+        self.interrupt_state.command_with(options)
+    }
+
     /// Returns a UI that never asks a question, even if the tests run at a terminal.
     #[cfg(test)]
     pub(crate) fn non_interactive() -> Self {

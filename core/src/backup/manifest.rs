@@ -129,6 +129,9 @@ pub struct BackupSummary {
     /// Set only in a safety backup: the backup whose restore was about to replace these streams.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub before_restore_of: Option<BackupId>,
+    /// Whether a restore was unfinished, so that the backup may lack streams that were yet to be restored.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub during_restore: bool,
     /// Number of streams in the backup.
     pub streams: usize,
     /// Number of those that had not changed, and whose snapshot is that of an earlier backup.
@@ -141,7 +144,7 @@ pub struct BackupSummary {
     pub stored_bytes: u64,
     /// Streams that no attempt could copy, such as memory streams before nats-server 2.15.
     pub skipped: Vec<OmittedStream>,
-    /// Streams that could not be copied this time, for example because they were offline.
+    /// Streams that could not be copied this time, for example because they were offline, or declared and missing.
     pub failed: Vec<OmittedStream>,
 }
 
@@ -149,7 +152,17 @@ impl BackupSummary {
     /// Returns whether the backup holds every stream that the forest's servers can back up.
     #[must_use]
     pub fn is_good(&self) -> bool {
-        !self.filtered && self.failed.is_empty()
+        !self.filtered && !self.during_restore && self.failed.is_empty()
+    }
+
+    /// Returns what the backup was taken of, for people.
+    #[must_use]
+    pub fn scope(&self) -> &'static str {
+        match (self.during_restore, self.filtered) {
+            (true, _) => "partly restored forest",
+            (false, true) => "selected streams",
+            (false, false) => "all streams",
+        }
     }
 
     /// Returns what has started the backup, for people.

@@ -41,7 +41,8 @@ pub(super) fn expired_backups(
 
 impl<S: BackupStorage + ?Sized> BackupRepository<S> {
     /// Returns the scheduled backups of the forest of `document` that exceed `keep`, except for one that an unfinished
-    /// restore needs. Backups after `newest`, which come from a wrong clock, do not count.
+    /// restore needs, and the last with a stream that is now lacking. Backups after `newest`, which come from a wrong
+    /// clock, do not count.
     ///
     /// # Errors
     /// Fails with `backup_storage` if the repository cannot be listed.
@@ -57,6 +58,12 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
         let backups: Vec<_> = backups.map(|backup| (backup.manifest.backup, backup.author)).collect();
         let mut expired = expired_backups(&backups, &document.instance, keep);
         expired.retain(|id| document.unfinished_restore().is_none_or(|restore| restore.backup != *id));
+        if let Some((latest, _)) =
+            backups.iter().find(|(backup, author)| *author == BackupAuthor::Member && !backup.filtered)
+        {
+            let needed = self.last_with_failed_streams(latest, &trust)?;
+            expired.retain(|id| needed.values().all(|needed| needed != id));
+        }
         Ok(expired)
     }
 

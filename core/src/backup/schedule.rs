@@ -6,12 +6,13 @@ use std::time::Duration;
 use jiff::Timestamp;
 
 use super::{
-    BackupAuthor, BackupError, BackupId, BackupRepository, BackupStorage, BackupTrust, VerifiedBackup,
+    BackupAuthor, BackupError, BackupId, BackupRepository, BackupStorage, BackupSummary, BackupTrust,
+    VerifiedBackup,
 };
 
 /// Delay before the first retry after a backup that lacks streams.
 const MIN_RETRY_DELAY: Duration = Duration::from_mins(1);
-/// Maximum number of manifests that are searched for a stream.
+/// Maximum number of manifests that are searched for a stream that may never have been backed up.
 const MAX_SEARCHED_BACKUPS: usize = 50;
 
 /// The start times of a forest's most recent backups.
@@ -44,18 +45,44 @@ impl LatestBackups {
 }
 
 impl<S: BackupStorage + ?Sized> BackupRepository<S> {
-    /// Returns the newest usable backup of each of `streams` that has one. What cannot be read is passed over.
+    /// Returns the newest usable backup of each of `streams` that has a recent one. What cannot be read is passed over.
     #[must_use]
     pub fn newest_holding(
         &self,
+        streams: BTreeSet<String>,
+        trust: &BackupTrust,
+    ) -> BTreeMap<String, BackupId> {
+        self.first_holding(self.ids().unwrap_or_default().iter().take(MAX_SEARCHED_BACKUPS), streams, trust)
+    }
+
+    /// Returns the last earlier backup of each stream that `backup` has failed to copy, however old that is.
+    ///
+    /// # Errors
+    /// Fails like [`Self::ids`].
+    pub fn last_with_failed_streams(
+        &self,
+        backup: &BackupSummary,
+        trust: &BackupTrust,
+    ) -> Result<BTreeMap<String, BackupId>, BackupError> {
+        if backup.failed.is_empty() {
+            return Ok(BTreeMap::new());
+        }
+        let streams = backup.failed.iter().map(|stream| stream.name.clone()).collect();
+        Ok(self.first_holding(self.ids()?.iter().filter(|id| **id < backup.id), streams, trust))
+    }
+
+    fn first_holding<'a>(
+        &self,
+        ids: impl Iterator<Item = &'a BackupId>,
         mut streams: BTreeSet<String>,
         trust: &BackupTrust,
     ) -> BTreeMap<String, BackupId> {
         let mut found = BTreeMap::new();
-        for id in self.ids().unwrap_or_default().iter().take(MAX_SEARCHED_BACKUPS) {
+        for id in ids {
             if !streams.is_empty()
                 && let Ok(VerifiedBackup { manifest, author }) = self.existing(id, trust)
                 && author != BackupAuthor::Revoked
+                && !manifest.backup.during_restore
                 // A safety backup holds what the operator wanted to replace.
                 && manifest.backup.before_restore_of.is_none()
             {

@@ -58,6 +58,7 @@ fn summary(hour: i64) -> BackupSummary {
         scheduled: true,
         filtered: false,
         before_restore_of: None,
+        during_restore: false,
         streams: 2,
         reused_streams: 0,
         recopied: Vec::new(),

@@ -27,6 +27,8 @@ pub struct BackupTrust {
     current: Option<ForestDocument>,
     /// The keys that may have signed the document in a backup.
     pub operators: Vec<OperatorPublicKey>,
+    /// The keys that are known to have been removed from the forest's operators.
+    former_operators: Vec<OperatorPublicKey>,
     /// The identity keys of revoked nodes.
     pub revoked_keys: BTreeSet<String>,
 }
@@ -42,8 +44,24 @@ impl BackupTrust {
         Self {
             current: Some(current.clone()),
             operators: current.operators.clone(),
+            former_operators: current.former_operators.clone(),
             revoked_keys: current.revoked_identities().map(str::to_owned).collect(),
         }
+    }
+
+    /// Adds the `operators` and the `former` ones that another source names. A key that any source calls a former one
+    /// is not trusted, unless the current document lists it.
+    pub fn learn_operators(&mut self, operators: &[OperatorPublicKey], former: &[OperatorPublicKey]) {
+        let is_current = |key| self.current.iter().any(|current| current.operators.contains(key));
+        self.former_operators.extend(former.iter().filter(|key| !is_current(key)).cloned());
+        self.operators.extend_from_slice(operators);
+        self.operators.retain(|key| !self.former_operators.contains(key));
+    }
+
+    /// Returns whether `key` is known to have been removed from the forest's operators.
+    #[must_use]
+    pub fn is_former_operator(&self, key: &OperatorPublicKey) -> bool {
+        self.former_operators.contains(key)
     }
 }
 
@@ -161,16 +179,33 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
         Ok(file.and_then(|file| file.verify(self.forest(), &pins, None)))
     }
 
-    /// Adds the revocations in the documents of all backups to `trust`. They may be all that is left of a forest.
+    /// Returns the key that has signed the document in backup `id`, if the backup is valid for whoever trusts that key.
+    #[must_use]
+    pub fn document_signer(&self, id: &BackupId) -> Option<OperatorPublicKey> {
+        let manifest = self.unverified_manifest(id).ok()?;
+        let mut trust = BackupTrust::default();
+        let Ok(Err(DocumentRejection::UnknownSigner(key))) = self.read_document(&manifest, &trust) else {
+            return None;
+        };
+        trust.operators.push(key.clone());
+        self.author_of(&manifest, &trust).ok().map(|_| key)
+    }
+
+    /// Adds the revoked nodes and the former operators in the documents of all backups to `trust`. They may be all that
+    /// is left of a forest.
     ///
     /// # Errors
     /// Fails like [`Self::ids`].
     pub fn learn_revocations(&self, trust: &mut BackupTrust) -> Result<(), BackupError> {
+        // A removed operator must not be able to discredit the document that shows the removal before that is read.
+        let mut former = Vec::new();
         for manifest in self.ids()?.iter().filter_map(|id| self.unverified_manifest(id).ok()) {
             if let Ok(Ok(stored)) = self.read_document(&manifest, trust) {
                 trust.revoked_keys.extend(stored.content().revoked_identities().map(str::to_owned));
+                former.extend_from_slice(&stored.content().former_operators);
             }
         }
+        trust.learn_operators(&[], &former);
         Ok(())
     }
 

@@ -274,6 +274,9 @@ pub struct BackUp {
     pub streams: Vec<String>,
     /// Whether unchanged streams are copied too.
     pub full: bool,
+    /// Whether the unfinished restore in the signed document has already restored all of its streams.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub ends_restore: bool,
 }
 
 /// Sends the files of a backup to the caller, who commits it.

@@ -165,12 +165,15 @@ impl ForestDocument {
     }
 
     /// Returns the [server options](AccountSpec::server_options) of every account that the servers have, by name.
+    /// A forest that is being recreated has no quotas yet, because a server restores nothing that exceeds them.
     #[must_use]
     pub fn server_accounts(&self) -> BTreeMap<String, Map<String, Value>> {
         let retired =
             self.retired_accounts.iter().map(|name| (name.clone(), AccountSpec::default().server_options()));
-        let declared =
-            self.spec.all_accounts().map(|(name, account)| (name.to_owned(), account.server_options()));
+        let declared = self.spec.all_accounts().map(|(name, account)| match self.closed_ports() {
+            ClosedPorts::All => (name.to_owned(), account.without_quotas().server_options()),
+            ClosedPorts::None | ClosedPorts::Mqtt => (name.to_owned(), account.server_options()),
+        });
         retired.chain(declared).collect()
     }
 

@@ -173,6 +173,17 @@ impl AccountSpec {
         self.limits.to_api(LIMIT_FIELDS)
     }
 
+    /// Returns the account without the limits that a working account can exceed. The others stay, because a server does
+    /// not load a stream or a consumer that violates them.
+    #[must_use]
+    pub fn without_quotas(&self) -> Self {
+        let mut account = self.clone();
+        account.limits.0.retain(|key, _| {
+            !["max_file", "max_mem", "max_streams", "max_consumers"].contains(&key.as_str())
+        });
+        account
+    }
+
     /// Returns the account's block of the server configuration, without its users.
     #[must_use]
     pub fn server_options(&self) -> Map<String, Value> {

@@ -75,6 +75,8 @@ pub enum BackupMode {
     Scheduled,
     /// The restore of this backup is about to replace the streams.
     BeforeRestore(BackupId),
+    /// A restore has brought all of its streams back, and is about to end.
+    AfterRestore,
 }
 
 enum StreamCopyOutcome {
@@ -157,11 +159,11 @@ impl BackupRequest<'_> {
         let recipients = self.document.content().backup_recipients()?;
         let nats = data::connect(self.settings, self.logins.clone(), Reason::SnapshotFailed).await?;
         let groups = self.select_streams(&nats).await?;
+        let mut failed = self.find_missing_streams(&groups);
         let document = self.write_document(&id.document_path(), create_file)?;
         let mut recopied = Vec::new();
         let mut streams = Vec::new();
         let mut skipped = Vec::new();
-        let mut failed = Vec::new();
         for (name, outcome) in self.copy_groups(&nats, groups, &destination, &recipients)? {
             match outcome {
                 StreamCopyOutcome::Copied { stream, unavailable_consumers, replaces_damaged } => {
@@ -187,6 +189,7 @@ impl BackupRequest<'_> {
                 BackupMode::BeforeRestore(restored) => Some(restored.clone()),
                 _ => None,
             },
+            during_restore: self.overlaps_restore(mode),
             filtered: !self.streams.is_empty(),
             streams: streams.len(),
             reused_streams: streams.iter().filter(|stream| stream.copied_by != *id).count(),
@@ -207,6 +210,27 @@ impl BackupRequest<'_> {
         };
         manifest.sign(self.document.content(), self.key);
         Ok(manifest)
+    }
+
+    /// Returns the declared streams that a backup of the whole forest does not find among `groups`.
+    fn find_missing_streams(&self, groups: &[Vec<BackupCandidate>]) -> Vec<OmittedStream> {
+        let declared = self.document.content().spec.declared_streams().map(|declared| declared.stream_name());
+        declared
+            .filter(|name| {
+                self.streams.is_empty() && groups.iter().flatten().all(|stream| stream.name != *name)
+            })
+            .map(|name| OmittedStream { name, reason: "it is declared, but does not exist".to_owned() })
+            .collect()
+    }
+
+    /// Returns whether a restore was unfinished at the start of the backup or is now, and has not asked for it.
+    fn overlaps_restore(&self, mode: &BackupMode) -> bool {
+        let newest = (self.reread_document)(self.settings);
+        !matches!(mode, BackupMode::BeforeRestore(_) | BackupMode::AfterRestore)
+            && newest
+                .iter()
+                .chain([self.document])
+                .any(|document| document.content().unfinished_restore().is_some())
     }
 
     /// Stores the document as it was signed. Its secrets are already sealed to the backup's recipients.

@@ -12,9 +12,11 @@ use forest_core::error::ReportedError;
 use forest_core::output::NodeBackupOutput;
 use forest_core::reason::Reason;
 use forest_core::signed_document::AcknowledgedLoss;
+use forest_core::wait::Poller;
 use jiff::Timestamp;
 
 use super::{JobState, MAX_DUE_POLL_INTERVAL, MAX_IDLE_POLL_INTERVAL, Schedule, ScheduledJob, Scheduler};
+use crate::config::AgentSettings;
 use crate::data::backup::open_bucket_repository;
 use crate::host::share::OpenedShare;
 use crate::host::state_file::{AgentStateFile, PersistedValue};
@@ -32,6 +34,16 @@ pub(super) struct BackupJobSettings {
     acknowledgement: u64,
     /// The backups of a node stop counting when it leaves, so another one may be due at once.
     former_members: usize,
+}
+
+/// Tells the daemon of a `backup` that another process has written to the target, which it reads only every few minutes.
+pub fn record_manual_backup(settings: &AgentSettings, backup: &BackupSummary) {
+    let file = AgentStateFile::<BackupHistory>::new(settings);
+    let Some(mut history) = file.read().filter(|_| backup.is_good()) else { return };
+    history.note_good(backup.started_at);
+    if let Err(fault) = file.write(&history) {
+        tracing::warn!("{}", fault.message);
+    }
 }
 
 pub(super) struct BackupJob<'a> {
@@ -169,6 +181,16 @@ impl ScheduledJob for BackupJob<'_> {
             },
             is_postponed: self.latest.good.is_none() && self.has_recent_command(schedule.every),
         })
+    }
+
+    async fn await_manual_run(&self) {
+        let poller = Poller::without_timeout(MAX_DUE_POLL_INTERVAL);
+        while poller.pause().await {
+            let stored = Self::load(self.scheduler).await;
+            if stored.history.value.last_good_at() > self.history.value.last_good_at() {
+                return;
+            }
+        }
     }
 
     async fn attempt(&mut self) -> bool {

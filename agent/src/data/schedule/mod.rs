@@ -27,6 +27,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use self::backup::BackupJob;
+pub use self::backup::record_manual_backup;
 use self::verification::VerificationJob;
 pub use self::verification::record_manual_verification;
 use crate::agent_client::ForestHealthSource;
@@ -73,6 +74,11 @@ trait ScheduledJob {
 
     /// Finds out when any node last ran the job. Returns `None` if that cannot be known now.
     async fn read_state(&mut self, schedule: &Schedule<Self::Settings>) -> Option<JobState>;
+
+    /// Returns when the operator has run the job on this node, so that its state must be read again.
+    async fn await_manual_run(&self) {
+        std::future::pending::<()>().await;
+    }
 
     /// Runs the job, reports its result, and returns whether it has failed.
     async fn attempt(&mut self) -> bool;
@@ -158,18 +164,17 @@ impl Scheduler {
                     pause = Duration::ZERO;
                 }
             }
-            if timeout(pause, self.wait_for(|state| J::schedule(state).as_ref() != Some(schedule)))
-                .await
-                .is_ok()
-            {
-                return;
+            tokio::select! {
+                biased;
+                () = self.wait_for(|state| J::schedule(state).as_ref() != Some(schedule)) => return,
+                _ = timeout(pause, job.await_manual_run()) => {}
             }
         }
     }
 
     /// Returns the number of connected nodes with a lower name, or `None` if this node cannot run a job now.
     fn rank(&self) -> Option<usize> {
-        // A backup of half-restored streams would count as good, and become `latest`.
+        // A backup of half-restored streams would be of no use.
         let document = Arc::clone(&self.observed.borrow().share.secrets.as_ref()?.document);
         if document.content().suspends_nimsforest() || document.content().closed_ports() == ClosedPorts::All {
             return None;

@@ -85,7 +85,7 @@ impl CreateBackupArgs {
         let (manifest, path) = match &self.to {
             Some(place) => self.create_in(&forest, &node, &self.open_place(place, cx)?, cx.ui).await?,
             None => {
-                let request = BackUp { streams: self.stream.clone(), full: self.full };
+                let request = BackUp { streams: self.stream.clone(), full: self.full, ends_restore: false };
                 let manifest = run_on_node(&forest, &node, request, RpcFileAccess::None, cx.ui).await?;
                 let share = opened.provider.registry_client();
                 let file = manifest.backup.id.manifest_path();

@@ -1,7 +1,7 @@
 //! `morpheus backup delete`. Backups share snapshots, so deleting their files by hand can damage the remaining ones.
 
 use clap::Args;
-use forest_core::backup::{BackupAuthor, BackupId, BackupRepository, PendingBackup};
+use forest_core::backup::{BackupId, BackupRepository, BackupTrust, PendingBackup};
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::signed_document::{AcknowledgedLoss, ForestDocument};
@@ -13,7 +13,7 @@ use crate::machines::backups::find_backup_share;
 use crate::machines::context::{CliCommandContext, ForestAccess};
 use crate::machines::dispatch::open_forest;
 use crate::observe::backup::location::BackupLocation;
-use crate::observe::backup::{load_trust, require_backup};
+use crate::observe::backup::require_backup;
 use crate::plan::summary::{ChangeAction, PlanSummary};
 use crate::share::bucket;
 use crate::ui::{CliCommandResult, pluralize};
@@ -68,13 +68,21 @@ pub(super) async fn run(
     if !report.is_approved() {
         return Ok(report.into_result());
     }
-    let trust = load_trust(&repository, None, cx)?;
-    let is_good = |id: &BackupId| {
-        repository
-            .verified(id, &trust)
-            .is_ok_and(|found| found.author == BackupAuthor::Member && found.manifest.backup.is_good())
+    let includes_last_good = match &document {
+        Some(document) => {
+            let trust = BackupTrust::of(document);
+            let last_good = repository.latest(&trust, &document.instance, Timestamp::now())?.good;
+            // The nodes still remember a later one whose node has left.
+            let mut deleted =
+                ids.iter().filter_map(|id| Some(repository.verified(id, &trust).ok()?.manifest.backup));
+            deleted.any(|backup| {
+                backup.is_good()
+                    && backup.instance == document.instance
+                    && Some(backup.started_at) >= last_good
+            })
+        }
+        None => false,
     };
-    let includes_last_good = repository.ids()?.into_iter().find(is_good).is_some_and(|id| ids.contains(&id));
     // Markers that the nodes could not delete would keep all data. Starting a backup removes those that are abandoned.
     if let Some(Err(err)) = bucket
         .as_ref()

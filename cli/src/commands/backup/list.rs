@@ -14,7 +14,7 @@ use crate::error::CliError;
 use crate::machines::context::CliCommandContext;
 use crate::machines::dispatch::list_forests;
 use crate::observe::backup::location::BackupLocation;
-use crate::observe::backup::{BackupSignerArg, load_trust};
+use crate::observe::backup::{BackupForestArg, BackupSignerArg, load_trust};
 use crate::sanitize;
 use crate::ui::table::render_table;
 use crate::ui::{CliCommandResult, pluralize};
@@ -25,8 +25,8 @@ use crate::ui::{CliCommandResult, pluralize};
   morpheus backup list grove
   morpheus backup list grove --from ./backups")]
 pub struct ListBackupsArgs {
-    /// Name of the forest, which need not exist any more; optional if there is a default (see `morpheus config use`)
-    pub forest: ForestId,
+    /// Name or spec file of the forest, which need not exist any more; optional if there is a default (see `morpheus config use`)
+    pub forest: BackupForestArg,
     /// List the backups in this directory, at this s3:// URL, or on the `share` (default: in backup.to, or else on the share)
     #[arg(long, value_name = "PLACE")]
     pub from: Option<String>,
@@ -57,8 +57,8 @@ struct UnreadableBackup {
 }
 
 pub(super) fn run(args: &ListBackupsArgs, cx: &CliCommandContext<'_>) -> Result<CliCommandResult, CliError> {
-    let repository = BackupLocation::resolve_own(&args.forest, args.from.as_deref(), cx)?.repository;
-    let trust = load_trust(&repository, args.signer.key.as_ref(), cx)?;
+    let repository = BackupLocation::resolve_own(&args.forest.id, args.from.as_deref(), cx)?.repository;
+    let trust = load_trust(&repository, &args.forest, args.signer.key.as_ref(), cx)?;
     let mut revoked = Vec::new();
     let mut backups = Vec::new();
     let mut unreadable = Vec::new();
@@ -72,7 +72,7 @@ pub(super) fn run(args: &ListBackupsArgs, cx: &CliCommandContext<'_>) -> Result<
         }
     }
     if backups.is_empty() && revoked.is_empty() && unreadable.is_empty() && args.from.is_none() {
-        require_known_forest(&args.forest, cx)?;
+        require_known_forest(&args.forest.id, cx)?;
     }
     let path = repository.display_path("");
     let mut lines = vec![format!("{} in {path}", pluralize(backups.len(), "backup"))];
@@ -85,7 +85,7 @@ pub(super) fn run(args: &ListBackupsArgs, cx: &CliCommandContext<'_>) -> Result<
     }));
     lines.extend(unreadable.iter().map(|backup| format!("warning:  {}", backup.problem)));
     Ok(CliCommandResult::new(
-        &BackupListOutput { forest_id: &args.forest, path, backups, revoked, unreadable },
+        &BackupListOutput { forest_id: &args.forest.id, path, backups, revoked, unreadable },
         lines.join("\n"),
     ))
 }
@@ -110,7 +110,7 @@ fn table_row(backup: &BackupSummary) -> Vec<String> {
     let age = Timestamp::now().duration_since(backup.started_at).as_secs();
     let omitted: Vec<_> =
         backup.failed.iter().chain(&backup.skipped).map(|stream| stream.name.as_str()).collect();
-    let scope = if backup.filtered { "selected streams" } else { "all streams" };
+    let scope = backup.scope();
     vec![
         backup.id.to_string(),
         format_duration(age.try_into().unwrap_or_default()),

@@ -6,11 +6,11 @@ use std::rc::Rc;
 
 use clap::Args;
 use forest_core::backup::{BackupId, BackupSummary};
-use forest_core::id::ForestId;
 use forest_core::reason::Reason;
-use forest_core::signed_document::ClosedPorts;
+use forest_core::signed_document::{ClosedPorts, ForestDocument, OperatorPublicKey};
 use forest_core::streams::is_mqtt_stream;
 use forest_core::streams::restore::{PlannedStreamRestore, RestoreReport};
+use forest_core::suggested_command::quote_if_needed;
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -19,8 +19,9 @@ use crate::commands::backup::omission_lines;
 use crate::commands::change::Change;
 use crate::error::CliError;
 use crate::execute::ExecutionOptions;
+use crate::machines::backups::find_backup_share;
 use crate::machines::context::{CliCommandContext, ForestAccess, OpenedForest};
-use crate::observe::backup::{BackupContentArgs, OpenedBackup};
+use crate::observe::backup::{BackupContentArgs, BackupForestArg, OpenedBackup};
 use crate::plan::task::{BackupRestore, Task};
 use crate::sanitize;
 use crate::ui::CliCommandResult;
@@ -33,8 +34,8 @@ use crate::ui::CliCommandResult;
   morpheus backup restore staging --from grove/latest
   morpheus backup restore grove --from s3://bucket/prefix")]
 pub struct RestoreBackupArgs {
-    /// Name of the forest to restore into; optional if there is a default (see `morpheus config use`)
-    pub forest: ForestId,
+    /// Name or spec file of the forest to restore into; optional if there is a default (see `morpheus config use`)
+    pub forest: BackupForestArg,
     /// The backup: its id or `latest`, either of them after `OTHER_FOREST/`, or the path or s3:// URL of its manifest or
     /// directory
     #[arg(long, value_name = "BACKUP")]
@@ -72,10 +73,11 @@ pub(super) async fn run(
 ) -> Result<CliCommandResult, CliError> {
     let backup = OpenedBackup::open(&args.forest, &args.from, &args.content, cx)?;
     let operation = RestoreOperation { args, backup: Rc::new(backup) };
+    operation.require_newest(cx)?;
     if let Some(result) = recreate_if_lost(&operation, cx).await? {
         return Ok(result);
     }
-    let forest = &args.forest;
+    let forest = &args.forest.id;
     let owner = operation.backup.repository.forest();
     cx.with_forest(forest.as_str(), ForestAccess::Manage, |opened| operation.run(opened, cx)).await.map_err(
         |err| {
@@ -98,6 +100,67 @@ struct RestoreOperation<'a> {
 }
 
 impl RestoreOperation<'_> {
+    /// Fails if `latest` has passed over a newer backup, because only the operator can decide to go back further.
+    fn require_newest(&self, cx: &CliCommandContext<'_>) -> Result<(), CliError> {
+        let skipped = &self.backup.skipped;
+        let Some(newer) = skipped.iter().find(|newer| newer.is_usable()).or(skipped.first()) else {
+            return Ok(());
+        };
+        let id = &self.backup.manifest.backup.id;
+        let forest = &self.args.forest.id;
+        let current = find_backup_share(forest, None, cx).and_then(|share| share.read_signed(forest));
+        if current
+            .is_ok_and(|document| document.unfinished_restore().is_some_and(|begun| begun.backup == *id))
+        {
+            return Ok(());
+        }
+        let command = |id, signer: Option<&OperatorPublicKey>| {
+            let mut options = vec![("--from", self.backup.reference_to(id))];
+            options.extend(signer.map(|key| ("--signer", key.to_string())));
+            cx.ui.command_with(&options)
+        };
+        let mut lines = vec![format!("{}; nothing was changed", sanitize::line(&newer.cause.message))];
+        if newer.is_usable() {
+            lines.push(format!(
+                "if you trust that backup, run `{}`",
+                command(&newer.id, newer.signer.as_ref())
+            ));
+        }
+        lines.push(format!("to restore the older backup {id}, run `{}`", command(id, None)));
+        Err(CliError::new(newer.cause.reason, lines.join("\n")))
+    }
+
+    /// Returns the trusted key that has signed the backup's spec, unless it is an operator of `target`. Without it,
+    /// another device could not resume the restore.
+    fn other_signer(&self, target: &ForestDocument) -> Option<OperatorPublicKey> {
+        let OpenedBackup { repository, manifest, trust, .. } = &*self.backup;
+        let signer = repository.document_signer(&manifest.backup.id);
+        signer.filter(|key| trust.operators.contains(key) && !target.operators.contains(key))
+    }
+
+    /// Says what the backup lacks, and where to find it. Returns `None` if it has all that was asked for.
+    fn describe_gaps(&self) -> Result<Option<String>, CliError> {
+        let OpenedBackup { repository, manifest, trust, .. } = &*self.backup;
+        let Some(gaps) = manifest.backup.incompleteness().filter(|_| self.args.content.stream.is_empty())
+        else {
+            return Ok(None);
+        };
+        let earlier = repository.last_with_failed_streams(&manifest.backup, trust)?;
+        let mut parts = vec![sanitize::line(&gaps.message)];
+        for (stream, id) in &earlier {
+            let stream = quote_if_needed(&sanitize::line(stream));
+            let from = quote_if_needed(&self.backup.reference_to(id));
+            let forest = &self.args.forest.id;
+            parts.push(format!("for the last copy of {stream}, run `morpheus backup restore {forest} --from {from} --stream {stream}`"));
+        }
+        if earlier.len() < manifest.backup.failed.len() {
+            parts.push(
+                "create the missing consumers again, and the streams that no earlier backup has".to_owned(),
+            );
+        }
+        Ok(Some(parts.join("; ")))
+    }
+
     async fn run(
         &self,
         opened: OpenedForest,
@@ -122,24 +185,24 @@ impl RestoreOperation<'_> {
         change.executor.inputs.backup = Some(Rc::clone(&self.backup));
         change.target.tasks.push(Task::Restore(BackupRestore {
             backup: backup.id.clone(),
-            reference: self.backup.reference.clone(),
+            reference: self.backup.reference_to(&backup.id),
             streams: content.stream.clone(),
             // The record is JSON, which has no room for other paths.
             identity: identity.filter(|path| path.to_str().is_some()),
-            signer: content.signer.key.clone(),
+            signer: content.signer.key.clone().or_else(|| self.other_signer(&change.target.document)),
             accept_revoked: content.accept_revoked,
             overwrite: self.args.overwrite,
             takes_safety_backup: !self.args.no_safety_backup,
             closed_ports,
             is_resumed: false,
         }));
+        let gaps = self.describe_gaps()?;
+        change.target.summary.warnings.extend(gaps.clone());
         let mut report = change.run().await?;
+        if let Some(gaps) = gaps {
+            report.fail(CliError::new(Reason::BackupIncomplete, gaps));
+        }
         if content.stream.is_empty() {
-            if let Some(err) = backup.incompleteness() {
-                let advice = "restore a missing stream with `--from latest --stream NAME`, which finds the last backup that \
-                              has it, and create a missing consumer again";
-                report.fail(CliError::new(err.reason, format!("{}; {advice}", sanitize::line(&err.message))));
-            }
             omission_lines(backup).for_each(|line| report.add_line(&line));
         }
         let RestoreReport { streams, safety_backup } = &change.executor.results.tasks.restored;

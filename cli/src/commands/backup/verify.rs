@@ -7,7 +7,6 @@ use std::path::PathBuf;
 use clap::Args;
 use forest_core::backup::{BackedUpStream, BackupError, BackupRepository, BackupSummary, SnapshotFileKind};
 use forest_core::error::ReportedError;
-use forest_core::id::ForestId;
 use forest_core::platform::{self, OperatingSystem};
 use forest_core::reason::Reason;
 use forest_core::rpc::{SUBCOMMAND, VerifySnapshots};
@@ -26,7 +25,7 @@ use crate::error::CliError;
 use crate::host::atomic_file;
 use crate::machines::backups::find_server_for_snapshots;
 use crate::machines::context::CliCommandContext;
-use crate::observe::backup::{BackupContentArgs, LATEST, OpenedBackup};
+use crate::observe::backup::{BackupContentArgs, BackupForestArg, LATEST, OpenedBackup};
 use crate::record::artifacts::NodeBinaryKind;
 use crate::transport::rpc::{self, RpcFileAccess};
 use crate::ui::table::render_table;
@@ -38,8 +37,8 @@ use crate::ui::{CliCommandResult, pluralize};
   morpheus backup verify grove
   morpheus backup verify grove --from ./backups --stream ORDERS")]
 pub struct VerifyBackupArgs {
-    /// Name of the forest, which need not exist any more; optional if there is a default (see `morpheus config use`)
-    pub forest: ForestId,
+    /// Name or spec file of the forest, which need not exist any more; optional if there is a default (see `morpheus config use`)
+    pub forest: BackupForestArg,
     /// The backup: its id, `latest`, or the path or s3:// URL of its manifest or directory
     #[arg(long, value_name = "BACKUP", default_value = LATEST)]
     pub from: String,
@@ -145,7 +144,7 @@ impl VerifyBackupArgs {
         let version = backup.server_version();
         let server_binary = match &self.engine_binary {
             Some(path) => resolve_file(path, "--engine-binary")?,
-            None => find_server_for_snapshots(&self.forest, version, load_config(cx)?.engine, cx).await?,
+            None => find_server_for_snapshots(&self.forest.id, version, load_config(cx)?.engine, cx).await?,
         };
         // The system's temporary directory is often in memory, and too small for a stream.
         let cache = || Some(cx.env.xdg_dir("XDG_CACHE_HOME", ".cache")?.join("morpheus"));
@@ -185,7 +184,8 @@ impl VerifyBackupArgs {
             Some(BackupError::new(Reason::BackupCorrupt, message))
         };
         // A check of `latest` must not pass because an older backup is sound.
-        let error = error.or_else(|| opened.ignored.first().cloned()).map(CliError::from);
+        let error =
+            error.or_else(|| opened.skipped.first().map(|newer| newer.cause.clone())).map(CliError::from);
         let rows = streams.iter().map(|stream| {
             let result = stream.problem.clone().unwrap_or_else(|| "ok".to_owned());
             vec![stream.name.clone(), stream.messages.to_string(), stream.consumers.to_string(), result]

@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forest_core::backup::{BackupAuthor, BackupId, BackupSummary, BackupTrust};
+use forest_core::backup::{BackupAuthor, BackupId, BackupSummary};
 use forest_core::health::HealthStatus;
 use forest_core::id::ForestId;
 use forest_core::id::NodeId;
@@ -359,7 +359,7 @@ fn read_recent_backups(
     if ids.is_empty() {
         return Ok(RecentBackups::default());
     }
-    let trust = BackupTrust::of(&share.read_signed(forest)?);
+    let trust = share.backup_trust(&share.read_signed(forest)?)?;
     let revoked_keys = trust.revoked_keys.len();
     let mut backups = RecentBackups { total: ids.len(), revoked_keys, ..RecentBackups::default() };
     for id in ids.into_iter().take(MAX_BACKUPS) {

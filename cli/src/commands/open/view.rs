@@ -308,10 +308,10 @@ fn backup_cells(backup: &BackupSummary, now: Timestamp) -> [Markup; 6] {
         backup.failed.iter().chain(&backup.skipped).map(|stream| stream.name.as_str()).collect();
     let contents = if !omitted.is_empty() {
         html! { (StatusTone::Warn.render_badge("incomplete")) small { "without " (omitted.join(", ")) } }
-    } else if backup.filtered {
-        StatusTone::Info.render_badge("selected streams")
+    } else if backup.is_good() {
+        StatusTone::Pass.render_badge(backup.scope())
     } else {
-        StatusTone::Pass.render_badge("all streams")
+        StatusTone::Info.render_badge(backup.scope())
     };
     [
         html! { (backup.id.to_string()) small { (backup.kind()) } },

@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use forest_core::backup::BackupTrust;
 use forest_core::binary::Sha256;
 use forest_core::ca::RootCa;
 use forest_core::id::{ForestId, NodeId};
@@ -525,6 +526,15 @@ impl RegistryClient {
         sign(&next, &key)
     }
 
+    /// Returns whose backups count for the forest of the current `document`, including those from before its recreation.
+    pub(crate) fn backup_trust(&self, document: &ForestDocument) -> Result<BackupTrust, CliError> {
+        let mut trust = BackupTrust::of(document);
+        if let Some(env) = &self.operator.env {
+            super::known_operators::add_to(&mut trust, &document.forest, env)?;
+        }
+        Ok(trust)
+    }
+
     /// Returns this machine's operator key, if it has one. Fails if the configured key is invalid.
     pub(crate) fn own_key(&self) -> Result<Option<OperatorKey>, CliError> {
         let OperatorProfile { config_path, env, .. } = &self.operator;
@@ -615,6 +625,9 @@ impl RegistryClient {
             new.open_key.is_none() && !self.read_sealed_copy(&new.forest).is_some_and(is_current)
         });
         let Some(path) = path else { return Ok(()) };
+        if let Some(env) = &self.operator.env {
+            super::known_operators::remember(new, env)?;
+        }
         path.parent().map_or(Ok(()), atomic_file::create_private_dir)?;
         atomic_file::replace(&path, &document.file().render())
     }

@@ -2,7 +2,6 @@
 
 use std::time::Instant;
 
-use forest_core::signed_document::OperatorPublicKey;
 use forest_tests::application_probe::{
     ApplicationProbe, BUCKET_STREAM, ExternalLogin, ProbeFailure, REPLICATED_STREAM, SINGLE_STREAM,
 };
@@ -25,8 +24,6 @@ pub(super) struct Journey {
     pub(super) probe: ApplicationProbe,
     /// The probe's login, and the nodes whose URLs it has. The steps for NimsForest add their own users.
     login: Option<(ExternalLogin, Vec<JourneyNode>)>,
-    /// The key of the operator who has signed last, if that is not the one who planted the forest.
-    pub(super) other_signer: Option<OperatorPublicKey>,
     orders: OrderCounts,
     expectation: Expectation,
 }
@@ -48,14 +45,7 @@ impl Journey {
     pub(super) fn plant(mut forest: JourneyForest, nodes: usize) -> Self {
         forest.plant(nodes);
         let probe = install_probe(&forest, nodes);
-        Self {
-            forest,
-            probe,
-            login: None,
-            other_signer: None,
-            orders: OrderCounts::default(),
-            expectation: Expectation::Healthy,
-        }
+        Self { forest, probe, login: None, orders: OrderCounts::default(), expectation: Expectation::Healthy }
     }
 
     /// Starts new applications, after the forest was torn down and planted again.

@@ -134,11 +134,6 @@ pub(super) fn backup_brings_the_application_back(journey: &mut Journey) {
     let count_before_backup = publisher.as_ref().map_or(0, wait_for_more_payments);
     forest.run_ok("backup create grove");
     let payments = publisher.map(|publisher| publisher.stop().acknowledged).unwrap_or_default();
-    // Unlike the loss of a forest, a teardown deletes the cached binaries. The local journey gets them back below.
-    let [cache, kept_cache] = ["morpheus/artifacts", "kept-artifacts"].map(|dir| forest.home().join(dir));
-    if is_local {
-        fs::rename(&cache, &kept_cache).unwrap();
-    }
     forest.run_ok(&format!("teardown grove {}", forest.if_ssh("--data")));
     fs::remove_dir_all(forest.home().join("app")).unwrap();
 
@@ -147,6 +142,10 @@ pub(super) fn backup_brings_the_application_back(journey: &mut Journey) {
         "backup restore grove --from latest --timeout 5m --accept-exposure {}",
         forest.if_ssh(&agent)
     );
+    // Another device would not have the binaries that the teardown has kept.
+    let state_dir = forest.home().join(forest.if_ssh(".local/state"));
+    let [cache, kept_cache] = ["morpheus/artifacts", "kept-artifacts"].map(|dir| state_dir.join(dir));
+    fs::rename(&cache, &kept_cache).unwrap();
     let error = forest.run(&restore).json()["error"].take();
     assert!(error["message"].as_str().unwrap().contains("--forest-binary"), "{error}");
     let binaries = format!(
@@ -160,6 +159,21 @@ pub(super) fn backup_brings_the_application_back(journey: &mut Journey) {
     forest.run_ok(&format!("{restore} {}", forest.if_ssh(&binaries)));
     assert_eq!(running_version(forest), 1);
     wait_until_in_soil(forest, &payments[..count_before_backup]);
+}
+
+/// The device that tears the forest down has never had its binaries, so only the share has them.
+pub(super) fn teardown_keeps_nimsforest_for_a_restore(journey: &mut Journey) {
+    let forest = &journey.forest;
+    forest.run_ok("backup create grove");
+    fs::remove_dir_all(forest.home().join(".local/state/morpheus/artifacts")).unwrap();
+    forest.run_ok("teardown grove");
+
+    let agent = stripped_agent_binary().display().to_string();
+    let output =
+        forest.run(&format!("backup restore grove --from latest --timeout 5m --agent-binary {agent}"));
+    // The simulated ssh does not know the new server yet, so the first run ends after it has recreated the forest.
+    assert!(output.json()["error"].to_string().contains("morpheus node repair grove"), "{output:?}");
+    forest.run_ok("node repair grove --timeout 5m");
 }
 
 pub(super) fn killed_restore_keeps_nimsforest_stopped(journey: &mut Journey) {

@@ -151,6 +151,10 @@ journeys! {
         power_loss::nimsforest_skips_no_task(3),
     }
 
+    Slow cloud_nimsforest_recovery on cloud_nimsforest {
+        deploy::teardown_keeps_nimsforest_for_a_restore(1),
+    }
+
     Slow local_nimsforest_commands on local_nimsforest {
         commands::stop_and_start(1),
         power_loss::nimsforest_skips_no_task(1),

@@ -63,7 +63,6 @@ pub(super) fn second_operator_applies_from_an_empty_home(journey: &mut Journey) 
 
     assert_eq!(apply("--check"), "unchanged");
     connect_as(forest, "storefront").publish_numbered("returns.new", 1);
-    journey.other_signer = Some(key.public_key().clone());
 }
 
 /// This follows the runbook. The clients keep their keys, and get only new URLs.
@@ -74,9 +73,8 @@ pub(super) fn restore_after_the_loss_of_all_machines(journey: &mut Journey) {
     lost.iter().for_each(|node| forest.destroy(node));
 
     forest.run_ok("teardown grove --force");
-    let signer = journey.other_signer.take().map(|key| format!("--signer {key}")).unwrap_or_default();
     forest.run_ok(&format!(
-        "backup restore grove --from {BACKUP_URL} {} {signer} --agent-binary {} --engine-binary {} --timeout 5m",
+        "backup restore grove --from {BACKUP_URL} {} --agent-binary {} --engine-binary {} --timeout 5m",
         forest.take_machine_flags(lost.len()),
         stripped_agent_binary().display(),
         nats::server().display()

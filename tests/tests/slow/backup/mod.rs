@@ -2,6 +2,7 @@
 
 mod bucket;
 mod faults;
+mod newest_data;
 mod overwrite;
 mod recreate;
 mod remote;

@@ -86,6 +86,8 @@ fn lost_forest_is_recreated_on_another_machine_only_from_a_spec_that_its_operato
     let from_forged: Vec<_> =
         restore.iter().map(|&word| if word == from { forged.as_str() } else { word }).collect();
     assert_failure(cli.run(&from_forged), "backup_untrusted");
+    assert_failure(cli.run(&restore), "backup_untrusted");
+    fs::remove_file(&forged).unwrap();
     let older_server = forest_tests::nats::oldest_supported();
     let with_older_server = [&restore[..restore.len() - 1], &[older_server.to_str().unwrap()]].concat();
     if older_server != cli.engine {

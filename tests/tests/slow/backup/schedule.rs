@@ -136,7 +136,15 @@ fn backup_that_disappears_is_reported_until_it_is_acknowledged_unless_morpheus_d
     wait_for_known_backup();
     assert_eq!(reported()["lost"], Value::Null);
 
+    wait_for_value("the backup has aged", reported, |backup| {
+        backup["last_good_age_seconds"].as_u64() > Some(3)
+    });
     let created = cli.run_ok(&["backup", "create", "grove"]);
+    let started_at = read_manifest(&created).1.backup.started_at;
+    wait_for_value("the node knows the manual backup", reported, |backup| {
+        backup["last_good_age_seconds"].as_i64().unwrap()
+            <= Timestamp::now().duration_since(started_at).as_secs()
+    });
     let (repository, _) = read_manifest(&created);
     cli.run_ok(&["node", "stop", "grove"]);
     std::fs::remove_dir_all(repository).unwrap();
@@ -183,6 +191,9 @@ fn retention_and_delete_keep_the_backup_of_an_interrupted_restore(
         },
     );
     assert_failure(cli.run(&["backup", "delete", "grove", &id]), "backup_running");
+    assert_eq!(listed_backups(cli)[0]["during_restore"], true);
+    let (_, verified) = cli.run(&["backup", "verify", "grove", "--checksums-only"]);
+    assert!(verified["backup"].is_object() && verified["backup"]["during_restore"].is_null(), "{verified:#}");
 
     let spec = cli.state.path().join("declared.yaml");
     std::fs::write(&spec, "name: grove\nstreams: { orders: {} }").unwrap();

@@ -56,8 +56,8 @@ fn snapshot_that_was_replaced_on_the_share_is_never_reused_verified_or_restored(
         run(&format!("backup restore grove --from {} --overwrite", id_of(&second))),
         "backup_untrusted",
     );
-    let plan = run_ok("backup restore grove --from latest --overwrite --dry-run");
-    assert_eq!(plan["details"]["backup"], first["backup"]);
+    let refusal = assert_failure(run("backup restore grove --from latest --overwrite"), "backup_untrusted");
+    assert!(refusal.contains(id_of(&first)) && !refusal.contains("--signer"), "{refusal}");
     assert!(run("doctor grove").1["findings"].to_string().contains("backup_untrusted"));
     assert_eq!(read_manifest(&run_ok("backup create grove")).1.streams, read_manifest(&first).1.streams);
 

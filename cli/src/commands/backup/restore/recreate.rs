@@ -62,8 +62,8 @@ pub(super) async fn recreate_if_lost(
 ) -> Result<Option<CliCommandResult>, CliError> {
     let RestoreOperation { args, backup } = restore;
     // Under another name, a missing forest is more likely a typing error than a request for new machines.
-    if *backup.repository.forest() != args.forest
-        || dispatch::find_forest(&args.forest, cx)?
+    if *backup.repository.forest() != args.forest.id
+        || dispatch::find_forest(&args.forest.id, cx)?
             .is_some_and(|forest| forest.lifecycle_status() != Some(ForestLifecycleStatus::Provisioning))
     {
         if args.recreate.new_ca || args.recreate.new_user_keys {
@@ -76,11 +76,11 @@ pub(super) async fn recreate_if_lost(
         let message = format!(
             "cannot recreate {}, because the spec in its backup names no provider; create the forest with \
              `morpheus apply -f FILE`, and run this command again",
-            args.forest
+            args.forest.id
         );
         return Err(CliError::new(Reason::NotSupported, message));
     };
-    let provider = &dispatch::open_provider(kind, &args.forest, load_config(cx)?.engine, cx)?;
+    let provider = &dispatch::open_provider(kind, &args.forest.id, load_config(cx)?.engine, cx)?;
     let RestoreBackupArgs { forest, recreate, dry_run, .. } = args;
     let mut spec = document.spec.clone();
     // The backup may be older than the removal of an operator.
@@ -105,7 +105,7 @@ pub(super) async fn recreate_if_lost(
         accept_exposure: recreate.accept_exposure,
         lost: Some(&document),
     };
-    let mut change = Change::open_or_create(provider, forest, cx, options).await?;
+    let mut change = Change::open_or_create(provider, &forest.id, cx, options).await?;
     // The machines follow from the backup, so the operator must confirm them.
     change.source = ChangeSource::File { prune: true };
     if spec.engine.kind == Some(EngineKind::Nimsforest) && change.executor.is_new {
@@ -242,6 +242,9 @@ fn recreation_notes(document: &ForestDocument, new: &ForestDocument, backup: &Op
         });
     }
     notes.extend(rotation_note(new));
+    if new.spec.all_accounts().any(|(_, account)| account.without_quotas() != *account) {
+        notes.push("the accounts' limits apply once the streams are restored, and an account above them takes no new data".to_owned());
+    }
     if document.spec.declared_streams().next().is_some() {
         notes.push(
             "a declared stream that the backup lacks is created by the next `morpheus apply`".to_owned(),

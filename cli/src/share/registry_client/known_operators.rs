@@ -1,0 +1,62 @@
+//! Remembers the operators in the newest document that this machine has verified, for each forest that has had a name.
+//! Any of them may have signed the spec in a backup, which outlives the forest and its signed document.
+
+use std::path::PathBuf;
+use std::{fs, io};
+
+use forest_core::backup::BackupTrust;
+use forest_core::binary::Sha256;
+use forest_core::id::ForestId;
+use forest_core::signed_document::{ForestDocument, OperatorPublicKey};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use crate::error::CliError;
+use crate::host::atomic_file;
+use crate::host::environment::EnvironmentVariables;
+
+#[derive(Serialize, Deserialize)]
+struct KnownOperators {
+    operators: Vec<OperatorPublicKey>,
+    former_operators: Vec<OperatorPublicKey>,
+}
+
+fn directory(forest: &ForestId, env: &EnvironmentVariables) -> Option<PathBuf> {
+    Some(env.state_dir().ok()?.join("operators").join(forest.as_str()))
+}
+
+/// Replaces what is known of the forest of `document`, which must be verified and must not be open.
+pub(super) fn remember(document: &ForestDocument, env: &EnvironmentVariables) -> Result<(), CliError> {
+    let Some(dir) = directory(&document.forest, env) else { return Ok(()) };
+    let path = dir.join(format!("{}.json", Sha256::digest(&document.first_instance).hex_prefix(8)));
+    let known = KnownOperators {
+        operators: document.operators.clone(),
+        former_operators: document.former_operators.clone(),
+    };
+    let text = json!(known).to_string();
+    if fs::read_to_string(&path).is_ok_and(|stored| stored == text) {
+        return Ok(());
+    }
+    atomic_file::create_private_dir(&dir)?;
+    atomic_file::replace(&path, &text)
+}
+
+/// Adds the present and former operators of the forests called `forest` to `trust`.
+pub(crate) fn add_to(
+    trust: &mut BackupTrust,
+    forest: &ForestId,
+    env: &EnvironmentVariables,
+) -> Result<(), CliError> {
+    let Some(dir) = directory(forest, env).filter(|dir| dir.exists()) else { return Ok(()) };
+    let mut read = || -> io::Result<()> {
+        for entry in dir.read_dir()? {
+            let path = entry?.path();
+            if path.extension().is_some_and(|extension| extension == "json") {
+                let known: KnownOperators = serde_json::from_slice(&fs::read(path)?)?;
+                trust.learn_operators(&known.operators, &known.former_operators);
+            }
+        }
+        Ok(())
+    };
+    read().map_err(|err| CliError::local_io("read", &dir, &err))
+}

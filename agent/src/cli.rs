@@ -338,7 +338,7 @@ pub struct CreateBackupArgs {
     /// Back up only this stream; can be repeated
     #[arg(long, value_name = "STREAM")]
     pub stream: Vec<String>,
-    /// Copy every stream, even if an earlier backup has it unchanged
+    /// Copy every message, even if an earlier backup has it
     #[arg(long)]
     pub full: bool,
     /// Back up only if the schedule says so, delete expired backups, and stop when the standard input ends

@@ -598,8 +598,8 @@ reasons! {
     section "Backup storage and schedule";
     /// A file of a backup is missing or differs from what was written.
     BackupCorrupt = "backup_corrupt",
-        "use another backup, or select the intact streams with --stream; run `morpheus backup create FOREST` to \
-         copy the damaged ones again";
+        "use another backup, or select the intact streams with --stream; run `morpheus backup create FOREST --full` \
+         to copy the damaged ones again";
     /// The bucket refuses the credentials, or the directory of the backups belongs to another user.
     BackupDenied = "backup_denied",
         "check the credentials and their permissions; the nodes use those that `morpheus apply` has read, and morpheus \

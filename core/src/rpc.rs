@@ -141,11 +141,11 @@ agent_requests! {
     "await_declared_streams/1": AwaitDeclaredStreams -> (),
     "export_declarations/1": ExportDeclarations -> ForestSpec,
     "check_bucket/1": CheckBucket -> Option<StoragePermissions>,
-    "back_up/1": BackUp -> BackupManifest,
-    "back_up_to_caller/1": BackUpToCaller -> BackupManifest,
-    "plan_restore/2": PlanRestore -> RestorePlan,
-    "restore/2": Restore -> RestoreReport,
-    "verify_snapshots/1": VerifySnapshots -> Vec<SnapshotVerification>,
+    "back_up/2": BackUp -> BackupManifest,
+    "back_up_to_caller/2": BackUpToCaller -> BackupManifest,
+    "plan_restore/3": PlanRestore -> RestorePlan,
+    "restore/3": Restore -> RestoreReport,
+    "verify_snapshots/2": VerifySnapshots -> Vec<SnapshotVerification>,
 }
 
 /// A line that follows the request. `T` is the request's output. Paths are relative to a backup repository.

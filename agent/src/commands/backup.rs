@@ -1,11 +1,9 @@
 //! `forest-agent backup`: takes a backup on this node, and serves the requests of `morpheus backup`.
 
-use std::io;
 use std::process::ExitCode;
+use std::sync::Arc;
 
-use forest_core::backup::{
-    BackupError, BackupId, BackupManifest, FileDigest, PendingBackup, StoragePermissions, WritableRepository,
-};
+use forest_core::backup::{BackupId, BackupManifest, PendingBackup, StoragePermissions, WritableRepository};
 use forest_core::error::ReportedError;
 use forest_core::output::NodeBackupOutput;
 use forest_core::reason::Reason;
@@ -27,7 +25,7 @@ use crate::cli::{CommonArgs, CreateBackupArgs};
 use crate::config::AgentSettings;
 use crate::data::backup::caller::RpcCaller;
 use crate::data::backup::create::{BackupDestination, BackupMode, BackupRequest};
-use crate::data::backup::source::EncryptedSnapshots;
+use crate::data::backup::source::{EncryptedSnapshots, FileOpener};
 use crate::data::backup::{
     data, interrupted_fault, open_bucket_repository, open_share_repository, open_target,
 };
@@ -148,7 +146,7 @@ pub(super) fn to_caller(
     let destination = BackupDestination {
         id: &request.id,
         reusable,
-        is_intact: &|stream| !request.damaged.contains(&stream.name),
+        damaged: &request.damaged,
         create_file: &RpcCaller::create_file,
         mode: &BackupMode::Manual { full: reusable.is_empty() },
     };
@@ -163,8 +161,8 @@ pub(super) fn plan_restore(
     let PlanRestore { snapshots, location, overwrite, resume } = request;
     run_cancellable(&caller.cancel, async {
         let repository = open_location(settings, location)?;
-        let open_file = |path: &str, digest| open_file(repository.as_ref(), caller, path, digest);
-        let records = EncryptedSnapshots::new(snapshots, &open_file).read_records()?;
+        let open_file = file_opener(repository.as_ref(), caller);
+        let records = EncryptedSnapshots::new(snapshots, open_file).read_records()?;
         let nats = connect(settings, Reason::RestoreRefused).await?;
         Ok(data::prepare_restore(settings, &nats, &records, *overwrite, *resume).await?.plan().clone())
     })
@@ -181,8 +179,8 @@ pub(super) fn restore(
     let restore = async {
         let document = &require_document(settings)?;
         let repository = open_location(settings, location)?;
-        let open_file = |path: &str, digest| open_file(repository.as_ref(), caller, path, digest);
-        let source = &EncryptedSnapshots::new(snapshots, &open_file);
+        let open_file = file_opener(repository.as_ref(), caller);
+        let source = &EncryptedSnapshots::new(snapshots, open_file);
         let nats = until_cancelled(cancel, connect(settings, Reason::RestoreRefused)).await?;
         let restore = {
             let records = source.read_records()?;
@@ -290,14 +288,13 @@ fn open_location(
     }
 }
 
-/// Opens a file of `repository`, or of the caller's if there is none. The caller checks its own digests.
-fn open_file(
-    repository: Option<&WritableRepository>,
-    caller: &RpcCaller,
-    path: &str,
-    digest: FileDigest,
-) -> Result<Box<dyn io::Read + Send>, BackupError> {
-    repository.map_or_else(|| caller.open_file(path), |repository| repository.open_checked(path, digest))
+/// Opens the files of `repository`, or of the caller's if there is none. The caller checks its own digests.
+fn file_opener(repository: Option<&WritableRepository>, caller: &RpcCaller) -> FileOpener {
+    let caller = caller.clone();
+    match repository.cloned() {
+        Some(repository) => Arc::new(move |path: &str, digest| repository.open_checked(path, digest)),
+        None => Arc::new(move |path: &str, _| caller.open_file(path)),
+    }
 }
 
 fn send_progress(progress: &TransferProgress) {
@@ -310,8 +307,8 @@ pub(super) fn verify_snapshots(
     caller: &RpcCaller,
 ) -> Result<Vec<SnapshotVerification>, AgentCliCommandError> {
     let VerifySnapshots { snapshots, server_binary, scratch_dir } = request;
-    let open_file = |path: &str, _| caller.open_file(path);
-    let source = &EncryptedSnapshots::new(snapshots, &open_file);
+    let open_file = file_opener(None, caller);
+    let source = &EncryptedSnapshots::new(snapshots, open_file);
     let mut records = Vec::new();
     let mut results = Vec::new();
     for snapshot in source.snapshots {

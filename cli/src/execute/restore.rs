@@ -5,7 +5,9 @@ use std::ops::ControlFlow::{Break, Continue};
 use std::rc::Rc;
 use std::time::Duration;
 
-use forest_core::backup::{BackupId, BackupTrust, SnapshotFileKind, map_concurrently};
+use forest_core::backup::{
+    BackedUpStream, BackupError, BackupId, BackupTrust, DataListings, SnapshotFileKind,
+};
 use forest_core::binary::EngineKind;
 use forest_core::diagnosis::describe_cause;
 use forest_core::reason::Reason;
@@ -122,11 +124,16 @@ impl Executor<'_> {
 
     /// Makes the checks that need no forest, before any machine is created.
     async fn check_snapshots(&self, backup: &OpenedBackup) -> Result<(), CliError> {
-        let files = backup.snapshots.iter().flat_map(|snapshot| {
-            [SnapshotFileKind::Record, SnapshotFileKind::Archive].map(|kind| snapshot.stream.path(kind))
-        });
         let repository = &backup.repository;
-        map_concurrently(&files.collect::<Vec<_>>(), |path| repository.open(path).map(drop))?;
+        let missing = repository.missing_files(&backup.manifest, &mut DataListings::default())?;
+        let files = backup.snapshots.iter().flat_map(|UnlockedSnapshot { stream, .. }| {
+            stream.archive_files().map(|(path, _)| path).chain([stream.path(SnapshotFileKind::Record)])
+        });
+        if let Some(path) =
+            files.map(|path| repository.display_path(&path)).find(|path| missing.contains(path))
+        {
+            return Err(BackupError::new(Reason::BackupCorrupt, format!("{path} is missing")).into());
+        }
         let needed = backup.server_version();
         if let Some(quote) = self.inputs.order.as_ref().map(|order| order.quote())
             && quote.binaries.engine_kind == EngineKind::NatsServer
@@ -381,7 +388,6 @@ impl Executor<'_> {
 }
 
 fn describe_contents(stream: &PlannedStreamRestore, backup: &OpenedBackup) -> String {
-    // This id is bound to the snapshot's key, so it reveals an old snapshot that was put into a newer backup.
     let snapshot = backup.snapshots.iter().find(|snapshot| snapshot.stream.name == stream.name);
     format!(
         "{} ({}), {}, {}, copied {}",
@@ -389,8 +395,16 @@ fn describe_contents(stream: &PlannedStreamRestore, backup: &OpenedBackup) -> St
         format_bytes(stream.bytes),
         pluralize(stream.replicas, "replica"),
         pluralize(stream.consumers.len(), "consumer"),
-        snapshot.map(|snapshot| snapshot.stream.copied_by.to_string()).unwrap_or_default()
+        snapshot.map(|snapshot| describe_copy_times(&snapshot.stream)).unwrap_or_default()
     )
+}
+
+/// These ids are bound to the keys, so they reveal an old snapshot or range that was put into a newer backup.
+fn describe_copy_times(stream: &BackedUpStream) -> String {
+    match stream.ranges().iter().map(|range| &range.copied_by).min() {
+        Some(oldest) if *oldest < stream.copied_by => format!("{oldest} to {}", stream.copied_by),
+        _ => stream.copied_by.to_string(),
+    }
 }
 
 fn remarks(stream: &PlannedStreamRestore) -> impl Iterator<Item = String> {

@@ -143,7 +143,8 @@ impl OpenedBackup {
             .filter(|stream| content.stream.is_empty() || content.stream.contains(&stream.name));
         let unlocked = selected.map(|stream| {
             let key = BackupIdentity::of_snapshot(repository.forest(), stream, &identities)?;
-            Ok(UnlockedSnapshot { stream: stream.clone(), key })
+            let range_keys = BackupIdentity::of_ranges(repository.forest(), stream, &identities)?;
+            Ok(UnlockedSnapshot { stream: stream.clone(), key, range_keys })
         });
         let snapshots = unlocked.collect::<Result<_, BackupError>>()?;
         Ok(Self { repository, bucket, manifest, author, trust, skipped, identities, snapshots, is_explicit })

@@ -26,8 +26,8 @@ use crate::host::system_roots::{self, with_tls_hint};
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for establishing a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum size of a WebDAV directory listing in bytes, enough for about 8,000 files.
-const MAX_LISTING_BYTES: u64 = 4 << 20;
+/// Maximum size of a WebDAV directory listing in bytes, enough for about 32,000 files.
+const MAX_LISTING_BYTES: u64 = 16 << 20;
 /// Idle timeout of pooled connections. Many servers close idle connections after five seconds, and a request must not
 /// race with that.
 const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(3);

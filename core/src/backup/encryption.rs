@@ -2,8 +2,9 @@
 //!
 //! Every operator key [doubles as an age key](crate::seal), so the signed document already says who may read a backup.
 //!
-//! Each snapshot is also encrypted to a random key of its own, which the manifest holds in encrypted form. For a restore,
-//! morpheus decrypts that key and gives it to a node, which can then read this snapshot and no other.
+//! Each snapshot, and each of its ranges, is also encrypted to a random key of its own, which the manifest holds in
+//! encrypted form. For a restore, morpheus decrypts those keys and gives them to a node, which can then read this snapshot
+//! and no other.
 
 #![expect(
     deprecated,
@@ -19,7 +20,7 @@ use age::x25519;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::{BackedUpStream, BackupError, BackupId};
+use super::{BackedUpStream, BackupError, BackupId, MessageRange, StoredRange};
 use crate::id::ForestId;
 use crate::reason::Reason;
 use crate::seal::{self, UnsealingKey};
@@ -64,7 +65,7 @@ impl fmt::Display for BackupRecipient {
 pub struct BackupIdentity(x25519::Identity);
 
 impl BackupIdentity {
-    /// Generates a random key for one snapshot.
+    /// Generates a random key for one snapshot or range.
     #[must_use]
     pub fn generate() -> Self {
         Self(x25519::Identity::generate())
@@ -90,7 +91,7 @@ impl BackupIdentity {
         self.0.to_string().expose_secret().into()
     }
 
-    /// Encrypts this key, that of the snapshot of `stream` in `backup`, for [`BackedUpStream::wrapped_key`].
+    /// Encrypts this key, that of the snapshot of `stream` in `backup` or of a `range` of it, for the manifest.
     ///
     /// # Errors
     /// Fails if there is no recipient.
@@ -99,10 +100,11 @@ impl BackupIdentity {
         forest: &ForestId,
         backup: &BackupId,
         stream: &str,
+        range: Option<&MessageRange>,
         recipients: &[BackupRecipient],
     ) -> io::Result<String> {
         let mut writer = encrypt_writer(recipients, Vec::new())?;
-        writer.write_all(key_binding(forest, backup, stream).as_bytes())?;
+        writer.write_all(key_binding(forest, backup, stream, range).as_bytes())?;
         writer.write_all(self.to_secret().expose().as_bytes())?;
         writer.finish().map(const_hex::encode)
     }
@@ -116,20 +118,50 @@ impl BackupIdentity {
         stream: &BackedUpStream,
         identities: &[Self],
     ) -> Result<Self, BackupError> {
-        let name = format!("the key of stream {}", stream.name);
-        let wrapped =
-            const_hex::decode(&stream.wrapped_key).map_err(|err| BackupError::corrupt(&name, err))?;
+        let binding = key_binding(forest, &stream.copied_by, &stream.name, None);
+        Self::unwrap_key(&stream.wrapped_key, &binding, &stream.name, identities)
+    }
+
+    /// Decrypts the keys of a snapshot's ranges, in their order.
+    ///
+    /// # Errors
+    /// Fails like [`Self::of_snapshot`].
+    pub fn of_ranges(
+        forest: &ForestId,
+        stream: &BackedUpStream,
+        identities: &[Self],
+    ) -> Result<Vec<Self>, BackupError> {
+        let key_of = |range: &StoredRange| {
+            let binding = key_binding(forest, &range.copied_by, &stream.name, Some(&range.contents));
+            Self::unwrap_key(&range.wrapped_key, &binding, &stream.name, identities)
+        };
+        stream.ranges().iter().map(key_of).collect()
+    }
+
+    fn unwrap_key(
+        wrapped: &str,
+        binding: &str,
+        stream: &str,
+        identities: &[Self],
+    ) -> Result<Self, BackupError> {
+        let name = format!("the key of stream {stream}");
+        let wrapped = const_hex::decode(wrapped).map_err(|err| BackupError::corrupt(&name, err))?;
         let text = Secret::read(decrypt_reader(identities, wrapped.as_slice(), &name)?, MAX_BOUND_KEY_BYTES)
             .map_err(|err| BackupError::io("decrypt", &name, &err))?;
-        let key = text.expose().strip_prefix(&key_binding(forest, &stream.copied_by, &stream.name));
+        let key = text.expose().strip_prefix(binding);
         key.ok_or_else(|| BackupError::corrupt(&name, "it belongs to another snapshot"))?.parse()
     }
 }
 
 /// Returns the text that precedes a wrapped key. Without it, a node could put the key of another forest's snapshot into a
 /// manifest, and would receive it decrypted at the next restore.
-fn key_binding(forest: &ForestId, backup: &BackupId, stream: &str) -> String {
-    format!("# snapshot key of {forest} {backup} {stream}\n")
+fn key_binding(forest: &ForestId, backup: &BackupId, stream: &str, range: Option<&MessageRange>) -> String {
+    match range {
+        None => format!("# snapshot key of {forest} {backup} {stream}\n"),
+        Some(range) => {
+            format!("# key of range {}-{} of {forest} {backup} {stream}\n", range.first_seq, range.last_seq)
+        }
+    }
 }
 
 impl UnsealingKey for BackupIdentity {

@@ -1,7 +1,7 @@
 //! The manifest of a backup, and the paths of the files that it lists.
 //!
-//! A manifest is not encrypted, because nodes need it to reuse snapshots and to delete old ones. It holds the names and
-//! sizes of streams, but no subject, message or secret.
+//! A manifest is not encrypted, because nodes need it to reuse snapshots and to delete old ones. It holds the names,
+//! sizes, sequences and times of streams, but no subject, message or secret.
 
 use std::fmt;
 use std::io::{self, Write};
@@ -11,7 +11,7 @@ use jiff::{SignedDuration, Timestamp};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::BackupError;
+use super::{BackupError, SplitArchive, StoredRange};
 use crate::binary::{Sha256, Sha256Hasher};
 use crate::id::ForestId;
 use crate::reason::Reason;
@@ -21,13 +21,13 @@ use crate::time::Rfc3339Schema;
 
 /// The version of the repository's layout and of the manifest. The signature covers the fields in their order, so any
 /// change to them needs a new version.
-pub const MANIFEST_FORMAT: u32 = 1;
+pub const MANIFEST_FORMAT: u32 = 2;
 /// The directory of everything but the manifests, relative to the repository.
 pub(super) const DATA_DIR: &str = "data";
 /// Tolerated difference between the clocks of two machines.
 const MAX_CLOCK_SKEW: SignedDuration = SignedDuration::from_mins(5);
-/// Maximum number of characters of a stream's name in the name of its directory.
-const MAX_DIR_NAME_CHARS: usize = 64;
+/// Maximum number of characters of a stream's name in the names of its files.
+const MAX_FILE_NAME_CHARS: usize = 64;
 
 /// Identifies a backup by the time of its start in UTC, down to the millisecond, such as `20261227-071728-123`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
@@ -108,6 +108,14 @@ pub struct BackupManifest {
     pub signature: Option<StatementSignature>,
 }
 
+impl BackupManifest {
+    /// Returns the path and the digest of every file that the backup needs, whichever backup wrote it.
+    pub fn files(&self) -> impl Iterator<Item = (String, FileDigest)> {
+        let document = (self.backup.id.document_path(), self.document);
+        self.streams.iter().flat_map(BackedUpStream::files).chain([document])
+    }
+}
+
 /// The description of a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct BackupSummary {
@@ -136,12 +144,14 @@ pub struct BackupSummary {
     pub streams: usize,
     /// Number of those that had not changed, and whose snapshot is that of an earlier backup.
     pub reused_streams: usize,
-    /// Unchanged streams that were copied again, because their earlier snapshot was damaged or replaced.
+    /// Streams of which an earlier file was missing, damaged or replaced, and was therefore not reused.
     pub recopied: Vec<String>,
     /// Number of messages in all streams.
     pub messages: u64,
     /// Size of all snapshots in bytes, including reused ones.
     pub stored_bytes: u64,
+    /// The part of `stored_bytes` that this backup wrote.
+    pub new_bytes: u64,
     /// Streams that no attempt could copy, such as memory streams before nats-server 2.15.
     pub skipped: Vec<OmittedStream>,
     /// Streams that could not be copied this time, for example because they were offline, or declared and missing.
@@ -186,7 +196,9 @@ impl BackupSummary {
     pub fn damage_warning(&self) -> Option<String> {
         let streams = format_name_list(&self.recopied);
         (!streams.is_empty()).then(|| {
-            format!("copied {streams} again, because the earlier snapshot is damaged or was replaced")
+            format!(
+                "earlier backups of {streams} have missing or damaged files, which this backup does not need"
+            )
         })
     }
 
@@ -220,7 +232,7 @@ impl fmt::Display for OmittedStream {
 pub struct BackedUpStream {
     /// The name of the stream.
     pub name: String,
-    /// The backup that took the snapshot.
+    /// The backup that took the snapshot. Its ranges may be older.
     pub copied_by: BackupId,
     /// The number of the snapshot within that backup.
     pub index: usize,
@@ -236,6 +248,11 @@ pub struct BackedUpStream {
     pub wrapped_key: String,
     /// See [`SnapshotFileKind::Archive`].
     pub archive: FileDigest,
+    /// The rest of the archive, or `None` if it is one piece, as for a tiny stream or a server before 2.15.
+    pub split: Option<SplitArchive>,
+    /// Selects the files that the next backup reads back. It counts up to [`READ_BACK_TURNS`](super::READ_BACK_TURNS),
+    /// and then starts again.
+    pub read_back_turn: u8,
     /// See [`SnapshotFileKind::Metadata`].
     pub metadata: FileDigest,
     /// See [`SnapshotFileKind::Record`].
@@ -243,34 +260,58 @@ pub struct BackedUpStream {
 }
 
 impl BackedUpStream {
-    /// Returns the directory of the snapshot, relative to the repository.
+    /// Returns the ranges of the archive, or none if it is one piece.
     #[must_use]
-    pub fn dir(&self) -> String {
-        snapshot_dir(&self.copied_by, self.index, &self.name)
+    pub fn ranges(&self) -> &[StoredRange] {
+        self.split.as_ref().map_or(&[], |split| &split.ranges)
     }
 
-    /// Returns the path of one of the snapshot's files, relative to the repository.
+    /// Returns the path of a file that [`Self::copied_by`] wrote, relative to the repository.
     #[must_use]
     pub fn path(&self, kind: SnapshotFileKind) -> String {
         snapshot_file_path(&self.copied_by, self.index, &self.name, kind)
     }
 
+    /// Returns the path and the digest of each file of the archive, in order.
+    pub fn archive_files(&self) -> impl Iterator<Item = (String, FileDigest)> {
+        let ranges = self.ranges().iter().map(|range| (range.path(&self.name), range.file));
+        let end = self.split.as_ref().map(|split| (self.path(SnapshotFileKind::End), split.end));
+        [(self.path(SnapshotFileKind::Archive), self.archive)].into_iter().chain(ranges).chain(end)
+    }
+
     /// Returns the path and the digest of each of the snapshot's files.
-    #[must_use]
-    pub fn files(&self) -> [(String, FileDigest); 3] {
-        [
-            (self.path(SnapshotFileKind::Archive), self.archive),
+    pub fn files(&self) -> impl Iterator<Item = (String, FileDigest)> {
+        self.archive_files().chain([
             (self.path(SnapshotFileKind::Metadata), self.metadata),
             (self.path(SnapshotFileKind::Record), self.record),
-        ]
+        ])
+    }
+
+    /// Returns the size of the archive in bytes.
+    #[must_use]
+    pub fn stored_bytes(&self) -> u64 {
+        self.archive_files().map(|(_, file)| file.bytes).fold(0, u64::saturating_add)
+    }
+
+    /// Returns the number of the archive's bytes that `backup` wrote.
+    #[must_use]
+    pub fn new_bytes(&self, backup: &BackupId) -> u64 {
+        let dir = backup.data_dir();
+        let own = self.archive_files().filter(|(path, _)| path.starts_with(&dir));
+        own.map(|(_, file)| file.bytes).fold(0, u64::saturating_add)
     }
 }
 
-/// The files of a snapshot. Once they are decrypted, their directory has the layout of `nats stream backup`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// The files of a snapshot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SnapshotFileKind {
-    /// `stream.tar.s2`, with the messages.
+    /// `start.s2`, the archive up to its first range. It has the consumers, and also the messages unless the archive is
+    /// [split](SplitArchive).
     Archive,
+    /// `SEQUENCE.s2`, the range of messages that starts at this sequence.
+    Range(u64),
+    /// `end.s2`, the entry that ends a split archive.
+    End,
     /// `backup.json`, which only `nats stream restore` reads.
     Metadata,
     /// `record.json`, with the configuration and the positions of the consumers.
@@ -280,19 +321,17 @@ pub enum SnapshotFileKind {
 /// Returns the path of a file of the snapshot number `index` of `backup`, relative to the repository.
 #[must_use]
 pub fn snapshot_file_path(backup: &BackupId, index: usize, stream: &str, kind: SnapshotFileKind) -> String {
-    let name = match kind {
-        SnapshotFileKind::Archive => "stream.tar.s2.age",
-        SnapshotFileKind::Metadata => "backup.json.age",
-        SnapshotFileKind::Record => "record.json.age",
+    let suffix = match kind {
+        SnapshotFileKind::Archive => "start.s2",
+        SnapshotFileKind::Range(first_seq) => &format!("{first_seq}.s2"),
+        SnapshotFileKind::End => "end.s2",
+        SnapshotFileKind::Metadata => "backup.json",
+        SnapshotFileKind::Record => "record.json",
     };
-    format!("{}/{name}", snapshot_dir(backup, index, stream))
-}
-
-/// The index makes the name unique, because SMB ignores case and forbids characters that a stream's name may have.
-fn snapshot_dir(backup: &BackupId, index: usize, stream: &str) -> String {
+    // The index makes the name unique, because SMB ignores case and forbids characters that a stream's name may have.
     let portable = |c: char| if c.is_ascii_alphanumeric() || c == '-' { c } else { '_' };
-    let name: String = stream.chars().take(MAX_DIR_NAME_CHARS).map(portable).collect();
-    format!("{}/{index}-{name}", backup.data_dir())
+    let name: String = stream.chars().take(MAX_FILE_NAME_CHARS).map(portable).collect();
+    format!("{}/{index}-{name}.{suffix}.age", backup.data_dir())
 }
 
 /// The size and digest of a file as it is stored, so that `sha256sum` can check it without a key.

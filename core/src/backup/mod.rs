@@ -4,7 +4,7 @@
 //!   FOREST/ID.json                      the manifest; a backup exists once this file does
 //!          ID.running                   marks a backup or a restore in progress
 //!          data/ID/document.json        the signed document, with the spec and the sealed secrets
-//!          data/ID/N-STREAM/            one snapshot, to which later manifests may refer too
+//!          data/ID/N-STREAM.*.age       the files of one stream, to which later manifests may refer too
 //! ```
 //!
 //! Every node can write to the share, so no content of a repository grants authority: paths are built from validated
@@ -17,6 +17,7 @@ mod encryption;
 mod error;
 mod manifest;
 mod pending;
+mod range;
 mod repository;
 mod retention;
 #[cfg(feature = "async")]
@@ -35,8 +36,9 @@ pub use manifest::{
     BackedUpStream, BackupId, BackupManifest, BackupSummary, DigestingWriter, FileDigest, MANIFEST_FORMAT,
     OmittedStream, SnapshotFileKind, snapshot_file_path,
 };
-pub use pending::{PendingBackup, StoragePermissions};
-pub use repository::{BackupRepository, WritableRepository};
+pub use pending::{PendingBackup, READ_BACK_TURNS, ReadBack, StoragePermissions};
+pub use range::{MessageRange, SplitArchive, StoredRange};
+pub use repository::{BackupRepository, DataListings, WritableRepository};
 #[cfg(feature = "async")]
 pub use s3::S3Storage;
 pub use schedule::LatestBackups;

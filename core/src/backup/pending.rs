@@ -11,9 +11,10 @@
 //! or once the writer has emptied it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::io::{self, Write};
-use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -34,6 +35,19 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 const MARKER_TTL: Duration = Duration::from_mins(1);
 /// The content of a marker that its writer could not delete. It names no process.
 const RELEASED_MARKER: &[u8] = b"null";
+/// Number of successive backups that together read back every reused file.
+pub const READ_BACK_TURNS: u8 = 10;
+/// Size up to which files are read back concurrently. The reader of a larger one can hold several megabytes.
+const MAX_CONCURRENT_FILE_BYTES: u64 = 1 << 20;
+
+/// The reusable files that a backup reads, to compare them with their digests.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReadBack {
+    /// The tenth whose [turn](BackedUpStream::read_back_turn) it is.
+    InTurn,
+    /// Every file.
+    All,
+}
 
 /// What a writer may do besides listing, reading and writing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -199,7 +213,7 @@ impl<'a> PendingBackup<'a> {
     }
 
     /// Returns the newest snapshot that the member `node` has taken of each stream of `instance`, if it is encrypted to
-    /// exactly these `recipients`. It may be reused if it [is intact](Self::is_intact).
+    /// exactly these `recipients`. Its files may be reused unless they are [damaged](Self::damaged_files).
     ///
     /// A node never signs the snapshot of another, because that would still be trusted after the other's revocation.
     ///
@@ -231,14 +245,24 @@ impl<'a> PendingBackup<'a> {
         Ok(newest.into_values().collect())
     }
 
-    /// Reads all files of a snapshot, and returns whether they have their digests. Sizes and times would not do, because
-    /// a client of the share can set them.
+    /// Returns the paths of the files of `streams` that are missing, have the wrong size, or differ when they are read
+    /// back. Sizes and times alone would not do, because a client of the share can set them.
     #[must_use]
-    pub fn is_intact(&self, stream: &BackedUpStream) -> bool {
-        stream
-            .files()
-            .iter()
-            .all(|(path, digest)| self.repository.copy_checked(path, *digest, io::sink()).is_ok())
+    pub fn damaged_files(&self, streams: &[BackedUpStream], read_back: ReadBack) -> BTreeSet<String> {
+        let files =
+            streams.iter().flat_map(|stream| stream.files().map(|file| (file, stream.read_back_turn)));
+        let large_read = Mutex::new(());
+        let Ok(damaged) = map_concurrently(&files.collect::<Vec<_>>(), |((path, digest), turn)| {
+            // The digest gives a file the same turn for as long as it is reused, whatever happens to the others.
+            let check = if read_back == ReadBack::All || digest.sha256.0[0] % READ_BACK_TURNS == *turn {
+                let _alone = (digest.bytes > MAX_CONCURRENT_FILE_BYTES).then(|| large_read.lock());
+                self.repository.copy_checked(path, *digest, io::sink())
+            } else {
+                self.require_present(path, *digest)
+            };
+            Ok::<_, Infallible>(check.is_err().then(|| path.clone()))
+        });
+        damaged.into_iter().flatten().collect()
     }
 
     /// Creates or empties a file of this backup. `path` is relative to the repository, and may come from a node.
@@ -253,8 +277,7 @@ impl<'a> PendingBackup<'a> {
         };
         let relative = path.strip_prefix(&format!("{}/", self.id.data_dir()));
         if path != self.id.document_path()
-            && !relative
-                .is_some_and(|relative| relative.splitn(2, '/').all(is_plain) && relative.ends_with(".age"))
+            && !relative.is_some_and(|relative| is_plain(relative) && relative.ends_with(".age"))
         {
             let message = format!(
                 "refused to write {}, which is not a file of backup {}",
@@ -280,12 +303,12 @@ impl<'a> PendingBackup<'a> {
         let marker = self.id.marker_path();
         self.info(&marker).map_err(|err| self.commit_error(&err))?;
         repository.check_header(&self.id, manifest.format, &manifest.backup)?;
-        let files = manifest.streams.iter().flat_map(BackedUpStream::files);
-        let files: Vec<_> = files.chain([(self.id.document_path(), manifest.document)]).collect();
+        let files: Vec<_> = manifest.files().collect();
         map_concurrently(&files, |(path, digest)| self.require_present(path, *digest))?;
         repository.author_of(manifest, trust)?;
-        is_permitted(self.remove_unfinished_snapshots(manifest))?;
-        let content = serde_json::to_vec_pretty(manifest).map_err(|err| self.commit_error(&err.into()))?;
+        // Failed attempts to copy a stream leave files behind.
+        is_permitted(repository.remove_data(&self.id, &files.into_iter().map(|(path, _)| path).collect()))?;
+        let content = serde_json::to_vec(manifest).map_err(|err| self.commit_error(&err.into()))?;
         if content.len() as u64 > MAX_MANIFEST_BYTES {
             return Err(
                 self.commit_error(&io::Error::other("the backup has too many streams for one manifest"))
@@ -298,16 +321,6 @@ impl<'a> PendingBackup<'a> {
         // A request to a server can take effect although it reports an error.
         self.may_be_committed = !result.as_ref().is_err_and(|err| err.reason == Reason::BackupTargetFull);
         result
-    }
-
-    fn remove_unfinished_snapshots(&self, manifest: &BackupManifest) -> Result<(), BackupError> {
-        let used: BTreeSet<_> =
-            manifest.streams.iter().map(BackedUpStream::dir).chain([self.id.document_path()]).collect();
-        let data_dir = self.id.data_dir();
-        let entries = self.repository.list(&data_dir)?.into_iter().map(|name| format!("{data_dir}/{name}"));
-        entries
-            .filter(|path| !used.contains(path))
-            .try_for_each(|dir| self.repository.remove_dir_with_files(&dir))
     }
 
     fn commit_error(&self, err: &io::Error) -> BackupError {

@@ -1,6 +1,6 @@
 //! Reads a repository, on any storage.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io::{self, BufReader, Read, Write};
 use std::sync::Arc;
@@ -9,14 +9,14 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::{
-    BackupError, BackupId, BackupManifest, BackupStorage, BackupSummary, FileDigest, MANIFEST_FORMAT,
-    SHARE_BACKUP_DIR, WritableBackupStorage,
+    BackedUpStream, BackupError, BackupId, BackupManifest, BackupStorage, BackupSummary, FileDigest,
+    MANIFEST_FORMAT, SHARE_BACKUP_DIR, WritableBackupStorage, map_concurrently,
 };
 use crate::binary::Sha256Hasher;
 use crate::id::ForestId;
 use crate::reason::Reason;
 
-/// Maximum size of a manifest, which is enough for about 15,000 streams.
+/// Maximum size of a manifest, which is enough for about 20,000 streams and ranges.
 pub(super) const MAX_MANIFEST_BYTES: u64 = 32 << 20;
 const COPY_BUFFER_BYTES: usize = 256 << 10;
 
@@ -25,6 +25,10 @@ const COPY_BUFFER_BYTES: usize = 256 << 10;
 struct ManifestVersion {
     format: u32,
 }
+
+/// The names in the data directories that have been listed so far. Backups share most of their directories.
+#[derive(Debug, Default)]
+pub struct DataListings(BTreeMap<String, BTreeSet<String>>);
 
 /// The backups of one forest.
 pub struct BackupRepository<S: ?Sized = dyn BackupStorage> {
@@ -122,6 +126,25 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
         Ok(ids)
     }
 
+    /// Returns the full paths of the files that `manifest` lists and the repository lacks. It reads no file.
+    ///
+    /// # Errors
+    /// Fails with `backup_storage` if a directory exists and cannot be listed.
+    pub fn missing_files(
+        &self,
+        manifest: &BackupManifest,
+        listings: &mut DataListings,
+    ) -> Result<Vec<String>, BackupError> {
+        let paths: Vec<_> = manifest.files().map(|(path, _)| path).collect();
+        let files = || paths.iter().filter_map(|path| path.rsplit_once('/'));
+        let dirs: BTreeSet<_> = files().map(|(dir, _)| dir).collect();
+        let unlisted: Vec<_> = dirs.into_iter().filter(|dir| !listings.0.contains_key(*dir)).collect();
+        let list = |dir: &&str| self.list(dir).map(|names| ((*dir).to_owned(), BTreeSet::from_iter(names)));
+        listings.0.extend(map_concurrently(&unlisted, list)?);
+        let missing = files().filter(|(dir, name)| !listings.0[*dir].contains(*name));
+        Ok(missing.map(|(dir, name)| self.display_path(&format!("{dir}/{name}"))).collect())
+    }
+
     /// Opens a file of a backup.
     ///
     /// # Errors
@@ -153,11 +176,16 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
         self.check_header(id, manifest.format, &manifest.backup)?;
         // A restore releases the key of every entry, so a node must not be able to list a stream's whole history.
         let mut names = BTreeSet::new();
-        if !manifest.streams.iter().all(|stream| names.insert(&stream.name) && stream.copied_by <= *id) {
+        let is_consistent = |stream: &BackedUpStream| {
+            stream.copied_by <= *id
+                && stream.ranges().iter().all(|range| range.copied_by <= *id)
+                && stream.split.as_ref().is_none_or(|split| split.holds_exactly(stream.messages))
+        };
+        if !manifest.streams.iter().all(|stream| names.insert(&stream.name) && is_consistent(stream)) {
             let path = self.display_path(&id.manifest_path());
             return Err(BackupError::corrupt(
                 &path,
-                "it lists a stream twice, or a snapshot of a later backup",
+                "it lists a stream twice, a file of a later backup, or ranges that do not add up",
             ));
         }
         Ok(manifest)

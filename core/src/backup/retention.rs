@@ -6,8 +6,8 @@ use std::io;
 
 use super::manifest::DATA_DIR;
 use super::{
-    BackedUpStream, BackupAuthor, BackupError, BackupId, BackupRepository, BackupStorage, BackupSummary,
-    BackupTrust, map_concurrently,
+    BackupAuthor, BackupError, BackupId, BackupRepository, BackupStorage, BackupSummary, BackupTrust,
+    map_concurrently,
 };
 use crate::signed_document::ForestDocument;
 
@@ -103,49 +103,44 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
     /// Removes the data to which no manifest refers. It does nothing while a backup other than `own` is in progress.
     pub(super) fn remove_unused_data(&self, own: Option<&BackupId>) -> Result<(), BackupError> {
         // The order of the listings makes a lock unnecessary. A backup that starts after the first one writes to a
-        // directory that is not in it, and one that finishes before the second has its manifest in the third.
+        // directory that is not in it, and one that finishes before the markers are listed has its manifest in the last.
         let mut candidates = self.list_ids(DATA_DIR, "")?;
+        // A backup that starts after that may reuse the files of a manifest that someone else deletes at once.
+        let mut finished = BTreeSet::from_iter(self.ids()?);
         if self.unfinished_ids()?.iter().any(|id| Some(id) != own) {
             return Ok(());
         }
-        let finished = self.ids()?;
+        finished.extend(self.ids()?);
         candidates.retain(|id| !finished.contains(id));
-        let mut used_dirs = BTreeSet::new();
+        let mut used_files = BTreeSet::new();
         for id in &finished {
             if candidates.is_empty() {
                 break;
             }
             // A manifest that this machine cannot verify may be genuine, and here it can only preserve data.
             match self.unverified_manifest(id) {
-                Ok(manifest) => used_dirs.extend(manifest.streams.iter().map(BackedUpStream::dir)),
+                Ok(manifest) => used_files.extend(manifest.files().map(|(path, _)| path)),
                 // An unreadable manifest may refer to the data of any earlier backup.
                 Err(_) => candidates.retain(|candidate| candidate > id),
             }
         }
-        candidates.iter().try_for_each(|id| self.remove_data(id, &used_dirs))
+        candidates.iter().try_for_each(|id| self.remove_data(id, &used_files))
     }
 
-    /// Removes the files that backup `id` wrote, except for the snapshots in `used_dirs`.
-    pub(super) fn remove_data(&self, id: &BackupId, used_dirs: &BTreeSet<String>) -> Result<(), BackupError> {
-        self.remove_file(&id.document_path())?;
-        let data_dir = id.data_dir();
-        let dirs = self.list(&data_dir)?.into_iter().map(|name| format!("{data_dir}/{name}"));
-        let (used, unused): (Vec<_>, Vec<_>) = dirs.partition(|dir| used_dirs.contains(dir));
-        map_concurrently(&unused, |dir| self.remove_dir_with_files(dir))?;
-        if used.is_empty() { self.remove_dir_with_files(&data_dir) } else { Ok(()) }
-    }
-
-    pub(super) fn remove_dir_with_files(&self, dir: &str) -> Result<(), BackupError> {
-        let names = match self.storage.list(&self.storage_path(dir)) {
-            Ok(names) => names,
-            // File managers leave files of their own in the directories that they show.
-            Err(err) if err.kind() == io::ErrorKind::NotADirectory => return self.remove_file(dir),
-            Err(err) => return self.check_removal(dir, Err(err)),
-        };
-        for name in names {
-            self.remove_file(&format!("{dir}/{name}"))?;
+    /// Removes the files that backup `id` wrote, except for `used_files`.
+    pub(super) fn remove_data(
+        &self,
+        id: &BackupId,
+        used_files: &BTreeSet<String>,
+    ) -> Result<(), BackupError> {
+        let dir = id.data_dir();
+        let paths = self.list(&dir)?.into_iter().map(|name| format!("{dir}/{name}"));
+        let (used, unused): (Vec<_>, Vec<_>) = paths.partition(|path| used_files.contains(path));
+        map_concurrently(&unused, |path| self.remove_file(path))?;
+        if !used.is_empty() {
+            return Ok(());
         }
-        self.check_removal(dir, self.storage.remove_empty_dir(&self.storage_path(dir)))
+        self.check_removal(&dir, self.storage.remove_empty_dir(&self.storage_path(&dir)))
     }
 
     pub(super) fn remove_file(&self, path: &str) -> Result<(), BackupError> {

@@ -64,6 +64,7 @@ fn summary(hour: i64) -> BackupSummary {
         recopied: Vec::new(),
         messages: 2,
         stored_bytes: 0,
+        new_bytes: 0,
         skipped: Vec::new(),
         failed: Vec::new(),
     }
@@ -98,6 +99,8 @@ fn write_files_as(
             consumers: 0,
             wrapped_key: String::new(),
             archive: file(SnapshotFileKind::Archive),
+            split: None,
+            read_back_turn: 0,
             metadata: file(SnapshotFileKind::Metadata),
             record: file(SnapshotFileKind::Record),
         }
@@ -129,7 +132,7 @@ fn back_up(repository: &WritableRepository, hour: i64) -> BackupManifest {
 }
 
 fn is_intact(repository: &WritableRepository, stream: &BackedUpStream) -> bool {
-    stream.files().iter().all(|(path, digest)| repository.copy_checked(path, *digest, io::sink()).is_ok())
+    stream.files().all(|(path, digest)| repository.copy_checked(&path, digest, io::sink()).is_ok())
 }
 
 #[test]
@@ -187,7 +190,13 @@ fn snapshot_is_not_reused_if_it_was_replaced_or_for_other_keys_another_instance_
     fs::write(repository.display_path(&first.streams[1].path(SnapshotFileKind::Archive)), "FAKE").unwrap();
     let pending = PendingBackup::begin(&repository, id(2), "test").unwrap();
     assert_eq!(pending.reusable_streams(&TRUST, &node(1), "first", &[]).unwrap(), first.streams);
-    assert!(pending.is_intact(&first.streams[0]) && !pending.is_intact(&first.streams[1]));
+    let replaced = [first.streams[1].path(SnapshotFileKind::Archive)];
+    assert_eq!(Vec::from_iter(pending.damaged_files(&first.streams, ReadBack::All)), replaced);
+    let found_in_turn = |read_back_turn| {
+        pending
+            .damaged_files(&[BackedUpStream { read_back_turn, ..first.streams[1].clone() }], ReadBack::InTurn)
+    };
+    assert_eq!((0..READ_BACK_TURNS).flat_map(found_in_turn).collect::<Vec<_>>(), replaced);
     assert!(pending.reusable_streams(&TRUST, &node(2), "first", &[]).unwrap().is_empty());
     assert!(pending.reusable_streams(&TRUST, &node(1), "first", &["age1new".to_owned()]).unwrap().is_empty());
     assert!(pending.reusable_streams(&TRUST, &node(1), "second", &[]).unwrap().is_empty());
@@ -252,6 +261,52 @@ fn manifest_with_two_snapshots_of_one_stream_is_rejected() {
     assert_eq!(repository.verified(&id(2), &TRUST).unwrap_err().reason, Reason::BackupCorrupt);
 }
 
+/// Returns an archive whose only range has the message 7.
+fn split_with_one_message(file: FileDigest) -> SplitArchive {
+    let contents = MessageRange { first_seq: 7, last_seq: 7, messages: 1, ..Default::default() };
+    let range = StoredRange { copied_by: id(1), index: 0, contents, wrapped_key: String::new(), file };
+    SplitArchive { stream_created_at: None, last_seq: 7, ranges: vec![range], end: file }
+}
+
+#[test]
+fn signed_manifest_that_omits_or_repeats_a_range_is_rejected() {
+    let dir = tempfile::tempdir().unwrap();
+    let repository = repository(dir.path());
+    let mut manifest = back_up(&repository, 1);
+    for (ranges, messages, is_accepted) in [(1, 1, true), (1, 2, false), (2, 2, false)] {
+        let mut split = split_with_one_message(manifest.document);
+        split.ranges = vec![split.ranges[0].clone(); ranges];
+        manifest.streams[0].split = Some(split);
+        manifest.streams[0].messages = messages;
+        manifest.sign(&DOCUMENT, &NODE_KEYS[0]);
+        fs::write(repository.display_path(&id(1).manifest_path()), serde_json::to_vec(&manifest).unwrap())
+            .unwrap();
+        assert_eq!(repository.verified(&id(1), &TRUST).is_ok(), is_accepted);
+    }
+}
+
+#[test]
+fn range_key_is_not_released_for_other_sequences_or_as_the_key_of_a_snapshot() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut stream = back_up(&repository(dir.path()), 1).streams.remove(0);
+    let operator = [BackupIdentity::generate()];
+    let mut split = split_with_one_message(stream.archive);
+    let range = &mut split.ranges[0];
+    let key = BackupIdentity::generate();
+    range.wrapped_key =
+        key.wrap(&forest(), &id(1), "BUSY", Some(&range.contents), &[operator[0].recipient()]).unwrap();
+    stream.wrapped_key.clone_from(&range.wrapped_key);
+    stream.split = Some(split);
+
+    assert_eq!(
+        BackupIdentity::of_ranges(&forest(), &stream, &operator).unwrap()[0].recipient(),
+        key.recipient()
+    );
+    assert!(BackupIdentity::of_snapshot(&forest(), &stream, &operator).is_err());
+    stream.split.as_mut().unwrap().ranges[0].contents.last_seq = 8;
+    assert!(BackupIdentity::of_ranges(&forest(), &stream, &operator).is_err());
+}
+
 #[test]
 fn every_operator_and_nobody_else_can_decrypt() {
     let [first, second, other] = [(); 3].map(|()| OperatorKey::generate().unwrap());
@@ -278,7 +333,7 @@ fn snapshot_key_is_not_released_for_another_forest_or_stream() {
     let mut stream = back_up(&repository(dir.path()), 1).streams.remove(0);
     let operator = [BackupIdentity::generate()];
     let key = BackupIdentity::generate();
-    stream.wrapped_key = key.wrap(&forest(), &id(1), "BUSY", &[operator[0].recipient()]).unwrap();
+    stream.wrapped_key = key.wrap(&forest(), &id(1), "BUSY", None, &[operator[0].recipient()]).unwrap();
 
     assert_eq!(
         BackupIdentity::of_snapshot(&forest(), &stream, &operator).unwrap().recipient(),

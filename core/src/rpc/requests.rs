@@ -1,5 +1,6 @@
 //! The requests. The table in the parent module gives each its name, its version and its result.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -286,21 +287,23 @@ pub struct BackUpToCaller {
     pub streams: Vec<String>,
     /// The id of the backup that the caller has begun.
     pub id: BackupId,
-    /// The streams in `reusable` whose files no longer have their digests.
-    pub damaged: Vec<String>,
+    /// The paths of the files in `reusable` that are missing or no longer have their digests.
+    pub damaged: BTreeSet<String>,
     /// The snapshots by this node that the caller already has.
     pub reusable: Vec<BackedUpStream>,
     /// The public keys to which those are encrypted. They are not reused if the node knows of other keys.
     pub recipients: Vec<String>,
 }
 
-/// A snapshot together with its own key.
+/// A snapshot together with its own keys.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct UnlockedSnapshot {
     /// The entry of the manifest.
     pub stream: BackedUpStream,
     /// The key, which decrypts nothing else.
     pub key: BackupIdentity,
+    /// The key of each of its ranges, in their order.
+    pub range_keys: Vec<BackupIdentity>,
 }
 
 /// The place from which a node reads the files of snapshots.

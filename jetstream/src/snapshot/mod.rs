@@ -21,8 +21,11 @@ mod verify;
 
 use std::io::{self, Read, Write};
 
+use forest_core::backup::SnapshotFileKind;
+
 pub(crate) use capture::keys::SubjectPager;
 pub(crate) use capture::messages::MessageFetcher;
+pub use capture::ranges::{CapturedRanges, RangeOptions};
 pub use capture::{
     BackupCandidate, CaptureOutcome, capture_stream, list_backup_candidates, stream_fingerprint,
 };
@@ -34,15 +37,13 @@ pub use transfer::SnapshotUpload;
 pub use verify::verify_snapshots;
 
 /// The destination of one stream's snapshot. An I/O error that wraps a `Fault` is reported as that fault.
-pub trait SnapshotSink {
-    /// The receiver of the compressed snapshot.
-    type Writer: Write;
-
-    /// Starts an empty snapshot. It is called again for each retry, after the previous writer has been dropped.
+pub trait SnapshotSink: Write {
+    /// Completes the current file of the archive, and starts the next. [`SnapshotFileKind::Archive`] starts each attempt,
+    /// and discards the files of the previous one.
     ///
     /// # Errors
-    /// Fails if the destination cannot be created.
-    fn create(&mut self) -> io::Result<Self::Writer>;
+    /// Fails if a file cannot be written or created.
+    fn start_file(&mut self, kind: SnapshotFileKind) -> io::Result<()>;
 }
 
 /// The snapshots of a backup. An I/O error that wraps a `Fault` is reported as that fault.

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use forest_core::backup::{BackupManifest, SnapshotFileKind};
+use forest_core::backup::{BackupManifest, READ_BACK_TURNS, SnapshotFileKind};
 use forest_tests::client::{
     BlockingJetStreamTestClient, create_stream_with_retry, get_stream_with_retry, publish_with_retry,
 };
@@ -49,6 +49,14 @@ pub(crate) fn read_manifest(created: &Value) -> (&Path, BackupManifest) {
 pub(crate) fn snapshot_file(created: &Value, stream: &str, kind: SnapshotFileKind) -> PathBuf {
     let (repository, manifest) = read_manifest(created);
     repository.join(manifest.streams.iter().find(|entry| entry.name == stream).unwrap().path(kind))
+}
+
+/// Repeats `backup create` until it has found a damaged file of `stream`, and returns that output.
+pub(crate) fn back_up_until_recopied(stream: &str, back_up: impl Fn() -> Value) -> Value {
+    let mut outputs = (0..READ_BACK_TURNS).map(|_| back_up());
+    outputs
+        .find(|created| created["backup"]["recopied"][0] == stream)
+        .expect("ten backups did not find the damage")
 }
 
 /// Inverts one bit in the middle of a file. A second call repairs it.

@@ -8,8 +8,8 @@ use std::time::Duration;
 use forest_agent::testing::config::AgentSettings;
 use forest_agent::testing::nimsforest::LeaderLease;
 use forest_core::backup::{
-    BackupDirectory, BackupId, BackupIdentity, BackupRepository, BackupTrust, SnapshotFileKind,
-    decrypt_reader,
+    BackupDirectory, BackupId, BackupIdentity, BackupRepository, BackupTrust, MANIFEST_FORMAT,
+    SnapshotFileKind, decrypt_reader,
 };
 use forest_core::cluster_record::{self, ClusterRecordDocument};
 use forest_core::health::{HealthReport, HealthStatus};
@@ -216,22 +216,23 @@ fn sample_backup_is_verified_and_decrypted_with_only_the_operator_key() {
     let backup = repository.verified(&backup_id(), &trust).unwrap();
     let stream = &backup.manifest.streams[0];
     let identities = [BackupIdentity::of_operator(&operator_key()).unwrap()];
-    let snapshot_keys = [BackupIdentity::of_snapshot(&grove(), stream, &identities).unwrap()];
-    let decrypt = |kind, digest| {
-        let path = stream.path(kind);
+    let mut snapshot_keys = BackupIdentity::of_ranges(&grove(), stream, &identities).unwrap();
+    snapshot_keys.push(BackupIdentity::of_snapshot(&grove(), stream, &identities).unwrap());
+    let decrypt = |path: String, digest| {
         let file = repository.open_checked(&path, digest).unwrap();
         let mut content = Vec::new();
         std::io::copy(&mut decrypt_reader(&snapshot_keys, file, &path).unwrap(), &mut content).unwrap();
         content
     };
 
-    let record = String::from_utf8(decrypt(SnapshotFileKind::Record, stream.record)).unwrap();
+    let record = String::from_utf8(decrypt(stream.path(SnapshotFileKind::Record), stream.record)).unwrap();
     let record: StreamBackupRecord = parse_losslessly(&record);
     assert_eq!(record.name, "ORDERS");
     assert_eq!(record.contents.messages, 3);
     assert_eq!(record.consumers[0].name, "billing");
     let s2_header = b"\xff\x06\x00\x00S2sTwO";
-    assert!(decrypt(SnapshotFileKind::Archive, stream.archive).starts_with(s2_header));
+    assert_eq!(stream.ranges().len(), 2);
+    assert!(stream.archive_files().all(|(path, digest)| decrypt(path, digest).starts_with(s2_header)));
 }
 
 #[test]
@@ -242,7 +243,7 @@ fn backup_in_a_later_format_is_not_reported_as_damaged() {
     let repository =
         BackupRepository::in_directory(Arc::new(BackupDirectory::at(dir.path()).unwrap()), &grove());
 
-    for (format, reason) in [(99, Reason::ShareFormat), (1, Reason::BackupCorrupt)] {
+    for (format, reason) in [(99, Reason::ShareFormat), (MANIFEST_FORMAT, Reason::BackupCorrupt)] {
         fs::write(&manifest, json!({"format": format}).to_string()).unwrap();
         assert_eq!(repository.verified(&backup_id(), &BackupTrust::default()).unwrap_err().reason, reason);
     }

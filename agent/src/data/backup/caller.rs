@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::sync::mpsc::{self, Receiver, Sender, SyncSender};
-use std::sync::{Condvar, Mutex, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
 use forest_core::backup::BackupError;
 use forest_core::reason::Reason;
@@ -20,10 +20,11 @@ const MAX_QUEUED_CHUNKS: usize = 4;
 type ChunkSender = SyncSender<io::Result<Vec<u8>>>;
 
 /// The connection to the process that has started `forest-agent rpc`.
+#[derive(Clone)]
 pub struct RpcCaller {
     /// Triggered when the caller closes its end. No signal arrives if morpheus is killed or its ssh connection ends.
     pub cancel: CancellationToken,
-    requested_files: Mutex<Sender<ChunkSender>>,
+    requested_files: Arc<Mutex<Sender<ChunkSender>>>,
 }
 
 impl RpcCaller {
@@ -45,7 +46,7 @@ impl RpcCaller {
         let (requested_files, requests) = mpsc::channel();
         let cancel = CancellationToken::new();
         let cancel_on_drop = cancel.clone().drop_guard();
-        let caller = Self { cancel, requested_files: Mutex::new(requested_files) };
+        let caller = Self { cancel, requested_files: Arc::new(Mutex::new(requested_files)) };
         // This request reads the rest of the input itself.
         if matches!(request, AnyAgentRequest::OpenShare(_)) {
             return Ok((caller, request));

@@ -1,12 +1,11 @@
-//! Takes a backup: copies each stream that has changed into encrypted files, and signs the manifest.
+//! Takes a backup: copies what has changed in each stream into encrypted files, and signs the manifest.
 
-use std::io::{self, Write};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use forest_core::backup::{
-    BackedUpStream, BackupError, BackupId, BackupIdentity, BackupManifest, BackupRecipient, BackupSummary,
-    BackupTrust, DigestingWriter, EncryptingWriter, FileDigest, MANIFEST_FORMAT, OmittedStream,
-    PendingBackup, SnapshotFileKind, encrypt_writer, map_concurrently, snapshot_file_path,
+    BackedUpStream, BackupId, BackupManifest, BackupRecipient, BackupSummary, BackupTrust, FileDigest,
+    MANIFEST_FORMAT, OmittedStream, PendingBackup, READ_BACK_TURNS, ReadBack, map_concurrently,
 };
 use forest_core::node_key::NodeKey;
 use forest_core::reason::Reason;
@@ -14,14 +13,14 @@ use forest_core::registry::SharedDocument as _;
 use forest_core::signed_document::TrustedDocument;
 use forest_core::wait::Poller;
 use forest_jetstream::client::{AccountLogins, NatsClient};
-use forest_jetstream::snapshot::{self, BackupCandidate, CaptureOutcome, ProgressCallback, SnapshotSink};
+use forest_jetstream::snapshot::{self, BackupCandidate, CaptureOutcome, ProgressCallback, RangeOptions};
 use jiff::Timestamp;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use super::data;
-use super::pipeline::BackgroundWriter;
+use super::sink::{EncryptedSnapshotSink, FileCreator, SnapshotTarget, write_whole_file};
 use super::{file_fault, interrupted_fault, open_target};
 use crate::config::AgentSettings;
 use crate::fault::Fault;
@@ -37,16 +36,13 @@ const MAX_CONCURRENT_BYTES: u32 = 8 << 20;
 /// stream that is yet to be copied for one that has been, and be in neither copy.
 const NIMSFOREST_ORDER: [&str; 4] = [HELD, RIVER, HUMUS, SOIL];
 
-/// Creates or empties the file at a path of the repository. Flushing the writer completes the file.
-pub type FileCreator<'a> = &'a (dyn Fn(&str) -> Result<Box<dyn Write + Send>, BackupError> + Sync);
-
 /// The place to which a backup is written.
 pub struct BackupDestination<'a> {
     pub id: &'a BackupId,
     /// This node's earlier snapshots in that place.
     pub reusable: &'a [BackedUpStream],
-    /// Returns whether the files of one of those still have their digests.
-    pub is_intact: &'a (dyn Fn(&BackedUpStream) -> bool + Sync),
+    /// The paths of their files that must not be reused.
+    pub damaged: &'a BTreeSet<String>,
     pub create_file: FileCreator<'a>,
     pub mode: &'a BackupMode,
 }
@@ -115,14 +111,18 @@ impl BackupRequest<'_> {
             }
         }
         let recipients: Vec<_> = content.backup_recipients()?.iter().map(ToString::to_string).collect();
-        let reusable = match mode {
+        let mut reusable = match mode {
             BackupMode::Manual { full: true } => Vec::new(),
             _ => pending.reusable_streams(trust, &self.settings.node, &content.instance, &recipients)?,
         };
+        reusable.retain(|stream| self.streams.is_empty() || self.streams.contains(&stream.name));
+        // A safety backup is about to be the only copy, so no later backup could repair it.
+        let read_back =
+            if matches!(mode, BackupMode::BeforeRestore(_)) { ReadBack::All } else { ReadBack::InTurn };
         let destination = BackupDestination {
             id: pending.id(),
             reusable: &reusable,
-            is_intact: &|stream| pending.is_intact(stream),
+            damaged: &pending.damaged_files(&reusable, read_back),
             create_file: &|path| Ok(Box::new(pending.create_file(path)?)),
             mode,
         };
@@ -194,7 +194,8 @@ impl BackupRequest<'_> {
             streams: streams.len(),
             reused_streams: streams.iter().filter(|stream| stream.copied_by != *id).count(),
             messages: streams.iter().map(|stream| stream.messages).fold(0, u64::saturating_add),
-            stored_bytes: streams.iter().map(|stream| stream.archive.bytes).sum(),
+            stored_bytes: streams.iter().map(BackedUpStream::stored_bytes).sum(),
+            new_bytes: streams.iter().map(|stream| stream.new_bytes(id)).sum(),
             recopied,
             skipped,
             failed,
@@ -270,11 +271,12 @@ impl BackupRequest<'_> {
     ) -> Result<Vec<(String, StreamCopyOutcome)>, Fault> {
         let runtime = Handle::current();
         let budget = Semaphore::new(MAX_CONCURRENT_BYTES as usize);
+        let backup_bytes = groups.iter().flatten().map(|stream| stream.bytes).fold(0, u64::saturating_add);
         let copy = |(index, stream): &(usize, BackupCandidate)| {
             let work = async {
                 let bytes = u32::try_from(stream.bytes).unwrap_or(u32::MAX).min(MAX_CONCURRENT_BYTES);
                 let _permit = budget.acquire_many(bytes).await;
-                self.copy_stream(nats, destination, *index, &stream.name, recipients).await
+                self.copy_stream(nats, destination, *index, &stream.name, recipients, backup_bytes).await
             };
             let outcome =
                 runtime.block_on(self.cancel.run_until_cancelled(work)).ok_or_else(interrupted_fault)??;
@@ -288,133 +290,46 @@ impl BackupRequest<'_> {
         Ok(outcomes)
     }
 
-    /// Copies the stream `name`, unless an earlier snapshot has it unchanged.
+    /// Copies the stream `name`, except for what an earlier snapshot has unchanged.
     async fn copy_stream(
         &self,
         nats: &NatsClient,
-        &BackupDestination { id, reusable, is_intact, create_file, .. }: &BackupDestination<'_>,
+        &BackupDestination { id, reusable, damaged, create_file, .. }: &BackupDestination<'_>,
         index: usize,
         name: &str,
         recipients: &[BackupRecipient],
+        backup_bytes: u64,
     ) -> Result<StreamCopyOutcome, Fault> {
-        let mut replaces_damaged = false;
-        if let Some(earlier) = reusable.iter().find(|earlier| earlier.name == name)
+        let earlier = reusable.iter().find(|earlier| earlier.name == name);
+        let replaces_damaged =
+            earlier.is_some_and(|earlier| earlier.files().any(|(path, _)| damaged.contains(&path)));
+        let read_back_turn =
+            earlier.map_or(0, |earlier| earlier.read_back_turn.wrapping_add(1) % READ_BACK_TURNS);
+        let copied = |stream, unavailable_consumers| StreamCopyOutcome::Copied {
+            stream: Box::new(BackedUpStream { read_back_turn, ..stream }),
+            unavailable_consumers,
+            replaces_damaged,
+        };
+        if let Some(earlier) = earlier.filter(|_| !replaces_damaged)
             && snapshot::stream_fingerprint(nats, name).await.as_ref() == Some(&earlier.fingerprint)
         {
-            if is_intact(earlier) {
-                let stream = Box::new(earlier.clone());
-                return Ok(StreamCopyOutcome::Copied {
-                    stream,
-                    unavailable_consumers: Vec::new(),
-                    replaces_damaged,
-                });
-            }
-            replaces_damaged = true;
+            return Ok(copied(earlier.clone(), Vec::new()));
         }
-        let key = BackupIdentity::generate();
-        let readers = [recipients, &[key.recipient()]].concat();
-        let file = |kind| EncryptedFile {
-            path: snapshot_file_path(id, index, name, kind),
-            recipients: &readers,
-            create_file,
-        };
-        let mut archive = file(SnapshotFileKind::Archive);
-        let (record, writer) = match snapshot::capture_stream(nats, name, &mut archive, self.progress).await {
-            Ok(CaptureOutcome::Captured { record, writer }) => (record, writer),
-            Ok(CaptureOutcome::Skipped { reason }) => return Ok(StreamCopyOutcome::Skipped { reason }),
-            Err(fault) if fault.reason == Reason::SnapshotFailed => {
-                return Ok(StreamCopyOutcome::Failed { reason: fault.message });
+        let forest = &self.settings.forest;
+        let target = SnapshotTarget { forest, backup: id, index, stream: name, recipients, create_file };
+        let mut sink = EncryptedSnapshotSink::new(target);
+        let options = RangeOptions { earlier, damaged, backup_bytes };
+        match snapshot::capture_stream(nats, name, options, &mut sink, self.progress).await {
+            Ok(CaptureOutcome::Captured { record, ranges }) => {
+                let stream =
+                    sink.finish(&record, ranges, earlier.map(BackedUpStream::ranges).unwrap_or_default())?;
+                Ok(copied(stream, record.unavailable_consumers))
             }
-            Err(fault) => return Err(fault),
-        };
-        let write_fault = |err: io::Error| file_fault("write", &archive.path, &err);
-        let record_json = serde_json::to_vec(&record).map_err(|err| write_fault(err.into()))?;
-        let stream = Box::new(BackedUpStream {
-            archive: writer.finish().map_err(write_fault)?,
-            metadata: file(SnapshotFileKind::Metadata).write(&record.metadata_file())?,
-            record: file(SnapshotFileKind::Record).write(&record_json)?,
-            wrapped_key: key.wrap(&self.settings.forest, id, name, recipients).map_err(write_fault)?,
-            name: name.to_owned(),
-            copied_by: id.clone(),
-            index,
-            messages: record.contents.messages,
-            consumers: record.consumers.len(),
-            fingerprint: record.fingerprint,
-            server_version: record.server_version,
-        });
-        Ok(StreamCopyOutcome::Copied {
-            stream,
-            unavailable_consumers: record.unavailable_consumers,
-            replaces_damaged,
-        })
-    }
-}
-
-fn write_whole_file(path: &str, content: &[u8], create_file: FileCreator<'_>) -> io::Result<FileDigest> {
-    let mut file = DigestingWriter::new(create_file(path)?);
-    file.write_all(content)?;
-    file.flush()?;
-    Ok(file.finish().1)
-}
-
-/// A file of the backup that has yet to be written.
-struct EncryptedFile<'a> {
-    path: String,
-    recipients: &'a [BackupRecipient],
-    create_file: FileCreator<'a>,
-}
-
-impl EncryptedFile<'_> {
-    fn open(&self) -> io::Result<EncryptedFileWriter> {
-        let stored = BackgroundWriter::spawn(DigestingWriter::new((self.create_file)(&self.path)?))?;
-        let pipeline = BackgroundWriter::spawn(encrypt_writer(self.recipients, stored)?)?;
-        Ok(EncryptedFileWriter { path: self.path.clone(), pipeline })
-    }
-
-    /// Writes a file that is too small to be worth the threads of [`Self::open`].
-    fn write(&self, content: &[u8]) -> Result<FileDigest, Fault> {
-        let write = || -> io::Result<FileDigest> {
-            let mut encrypted = encrypt_writer(self.recipients, Vec::new())?;
-            encrypted.write_all(content)?;
-            write_whole_file(&self.path, &encrypted.finish()?, self.create_file)
-        };
-        write().map_err(|err| file_fault("write", &self.path, &err))
-    }
-}
-
-impl SnapshotSink for EncryptedFile<'_> {
-    type Writer = EncryptedFileWriter;
-
-    fn create(&mut self) -> io::Result<EncryptedFileWriter> {
-        self.open().map_err(|err| io::Error::other(file_fault("create", &self.path, &err)))
-    }
-}
-
-/// The stage that hashes and stores encrypted bytes.
-type StorageStage = BackgroundWriter<DigestingWriter<Box<dyn Write + Send>>>;
-
-/// Encrypts on one thread, and hashes and stores on another.
-struct EncryptedFileWriter {
-    path: String,
-    pipeline: BackgroundWriter<EncryptingWriter<StorageStage>>,
-}
-
-impl EncryptedFileWriter {
-    fn finish(self) -> io::Result<FileDigest> {
-        let storage_stage = self.pipeline.finish()?.finish()?;
-        let (mut file, digest) = storage_stage.finish()?.finish();
-        file.flush()?;
-        Ok(digest)
-    }
-}
-
-impl Write for EncryptedFileWriter {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.pipeline.write(bytes).map_err(|err| io::Error::other(file_fault("write", &self.path, &err)))
-    }
-
-    /// Does nothing, because an encrypted file is of no use before it is finished.
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
+            Ok(CaptureOutcome::Skipped { reason }) => Ok(StreamCopyOutcome::Skipped { reason }),
+            Err(fault) if fault.reason == Reason::SnapshotFailed => {
+                Ok(StreamCopyOutcome::Failed { reason: fault.message })
+            }
+            Err(fault) => Err(fault),
+        }
     }
 }

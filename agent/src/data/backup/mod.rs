@@ -5,6 +5,7 @@ pub mod caller;
 pub mod create;
 pub mod data;
 mod pipeline;
+mod sink;
 pub mod source;
 pub mod temp_server;
 

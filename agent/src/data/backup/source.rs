@@ -2,9 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, BufReader, Cursor, Read};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::thread;
 
-use forest_core::backup::{BackupError, FileDigest, SnapshotFileKind, decrypt_reader, map_concurrently};
+use forest_core::backup::{
+    BackupError, BackupIdentity, FileDigest, SnapshotFileKind, decrypt_reader, map_concurrently,
+};
 use forest_core::reason::Reason;
 use forest_core::rpc::UnlockedSnapshot;
 use forest_jetstream::snapshot::{SnapshotSource, StreamBackupRecord};
@@ -18,18 +21,22 @@ const MAX_RECORD_BYTES: u64 = 256 << 20;
 
 /// Opens the file at a path of the repository. The reader must fail unless the file has the digest. Decryption alone
 /// proves nothing, because every node that has restored a snapshot knows its key.
-pub type FileOpener<'a> = &'a (dyn Fn(&str, FileDigest) -> Result<Box<dyn Read + Send>, BackupError> + Sync);
+pub type FileOpener =
+    Arc<dyn Fn(&str, FileDigest) -> Result<Box<dyn Read + Send>, BackupError> + Send + Sync>;
+
+/// The encrypted content of each file of an archive.
+type LoadedArchive = Result<Vec<Vec<u8>>, Fault>;
 
 /// The snapshots for which the operator has released the keys.
 pub struct EncryptedSnapshots<'a> {
     pub snapshots: &'a [UnlockedSnapshot],
-    open_file: FileOpener<'a>,
+    open_file: FileOpener,
     /// The encrypted archives that have been loaded and not opened yet, by stream.
-    prefetched: Mutex<BTreeMap<String, Result<Vec<u8>, Fault>>>,
+    prefetched: Mutex<BTreeMap<String, LoadedArchive>>,
 }
 
 impl<'a> EncryptedSnapshots<'a> {
-    pub fn new(snapshots: &'a [UnlockedSnapshot], open_file: FileOpener<'a>) -> Self {
+    pub fn new(snapshots: &'a [UnlockedSnapshot], open_file: FileOpener) -> Self {
         Self { snapshots, open_file, prefetched: Mutex::default() }
     }
 
@@ -46,7 +53,7 @@ impl<'a> EncryptedSnapshots<'a> {
         let stream = &snapshot.stream;
         let path = stream.path(SnapshotFileKind::Record);
         let file = (self.open_file)(&path, stream.record)?;
-        let reader = BufReader::new(decrypt(snapshot, file, &path)?.take(MAX_RECORD_BYTES));
+        let reader = BufReader::new(decrypt(&snapshot.key, file, &path)?.take(MAX_RECORD_BYTES));
         let record: StreamBackupRecord =
             serde_json::from_reader(reader).map_err(|err| file_fault("read", &path, &err.into()))?;
         if record.name != stream.name || record.contents.messages != stream.messages {
@@ -59,37 +66,53 @@ impl<'a> EncryptedSnapshots<'a> {
         self.snapshots.iter().find(|snapshot| snapshot.stream.name == stream)
     }
 
-    fn prefetched(&self) -> MutexGuard<'_, BTreeMap<String, Result<Vec<u8>, Fault>>> {
+    fn prefetched(&self) -> MutexGuard<'_, BTreeMap<String, LoadedArchive>> {
         self.prefetched.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn load_archive(&self, snapshot: &UnlockedSnapshot) -> Result<Vec<u8>, Fault> {
-        let path = snapshot.stream.path(SnapshotFileKind::Archive);
-        let mut bytes = Vec::new();
-        let result = (self.open_file)(&path, snapshot.stream.archive)?.read_to_end(&mut bytes);
-        result.map_err(|err| file_fault("read", &path, &err))?;
-        bytes.shrink_to_fit();
-        Ok(bytes)
-    }
-
-    fn open_archive(&self, snapshot: &UnlockedSnapshot, path: &str) -> Result<Box<dyn Read>, Fault> {
-        if let Some(bytes) = self.prefetched().remove(&snapshot.stream.name) {
-            return Ok(Box::new(decrypt(snapshot, Cursor::new(bytes?), path)?));
-        }
-        // One thread reads and hashes, and another decrypts.
-        let thread_fault = |err: io::Error| file_fault("read", path, &err);
-        let file = BackgroundReader::spawn((self.open_file)(path, snapshot.stream.archive)?)
-            .map_err(thread_fault)?;
-        Ok(Box::new(BackgroundReader::spawn(decrypt(snapshot, file, path)?).map_err(thread_fault)?))
+    fn load_archive(&self, snapshot: &UnlockedSnapshot) -> LoadedArchive {
+        let load = |(path, digest): (String, FileDigest)| {
+            let mut bytes = Vec::new();
+            let result = (self.open_file)(&path, digest)?.read_to_end(&mut bytes);
+            result.map_err(|err| file_fault("read", &path, &err))?;
+            bytes.shrink_to_fit();
+            Ok(bytes)
+        };
+        snapshot.stream.archive_files().map(load).collect()
     }
 }
 
-fn decrypt<R: Read>(
-    snapshot: &UnlockedSnapshot,
-    file: R,
-    path: &str,
-) -> Result<impl Read + use<R>, BackupError> {
-    decrypt_reader(std::slice::from_ref(&snapshot.key), file, path).map_err(|err| match err.reason {
+/// A file of an archive, with its key.
+struct ArchiveFile {
+    path: String,
+    digest: FileDigest,
+    key: BackupIdentity,
+}
+
+impl ArchiveFile {
+    fn all_of(snapshot: &UnlockedSnapshot) -> Vec<Self> {
+        let keys =
+            [&snapshot.key].into_iter().chain(&snapshot.range_keys).chain(std::iter::repeat(&snapshot.key));
+        let files = snapshot.stream.archive_files().zip(keys);
+        files.map(|((path, digest), key)| Self { path, digest, key: key.clone() }).collect()
+    }
+
+    fn decrypt_loaded(self, bytes: Vec<u8>) -> Result<DecryptedFile, Fault> {
+        let reader = Box::new(decrypt(&self.key, Cursor::new(bytes), &self.path)?);
+        Ok(DecryptedFile { path: self.path, reader })
+    }
+
+    /// Starts one thread that reads and hashes the file, and another that decrypts it.
+    fn open(self, open_file: &FileOpener) -> Result<DecryptedFile, Fault> {
+        let thread_fault = |err: io::Error| file_fault("read", &self.path, &err);
+        let file = BackgroundReader::spawn(open_file(&self.path, self.digest)?).map_err(thread_fault)?;
+        let reader = BackgroundReader::spawn(decrypt(&self.key, file, &self.path)?).map_err(thread_fault)?;
+        Ok(DecryptedFile { path: self.path, reader: Box::new(reader) })
+    }
+}
+
+fn decrypt<R: Read>(key: &BackupIdentity, file: R, path: &str) -> Result<impl Read + use<R>, BackupError> {
+    decrypt_reader(std::slice::from_ref(key), file, path).map_err(|err| match err.reason {
         Reason::BackupKey => BackupError::corrupt(path, "it is not encrypted to the key of its snapshot"),
         _ => err,
     })
@@ -97,7 +120,7 @@ fn decrypt<R: Read>(
 
 impl SnapshotSource for EncryptedSnapshots<'_> {
     fn prefetch_bytes(&self, stream: &str) -> u64 {
-        self.find(stream).map_or(0, |snapshot| snapshot.stream.archive.bytes)
+        self.find(stream).map_or(0, |snapshot| snapshot.stream.stored_bytes())
     }
 
     /// A single snapshot may have any size, and is read as it is needed.
@@ -115,20 +138,44 @@ impl SnapshotSource for EncryptedSnapshots<'_> {
 
     fn open(&self, stream: &str) -> io::Result<Box<dyn Read + '_>> {
         let snapshot = self.find(stream).ok_or(io::ErrorKind::NotFound)?;
-        let path = snapshot.stream.path(SnapshotFileKind::Archive);
-        let reader = self.open_archive(snapshot, &path).map_err(io::Error::other)?;
-        Ok(Box::new(DecryptedArchive { path, reader }))
+        let mut files = ArchiveFile::all_of(snapshot).into_iter();
+        if let Some(loaded) = self.prefetched().remove(stream) {
+            let files =
+                files.zip(loaded.map_err(io::Error::other)?).map(|(file, bytes)| file.decrypt_loaded(bytes));
+            return Ok(Box::new(DecryptedArchive { files, current: None }));
+        }
+        // The next file is opened while the current one is read, so that the server does not wait for the storage.
+        let (sender, opened) = mpsc::sync_channel(0);
+        let open_file = Arc::clone(&self.open_file);
+        let open_all = move || files.try_for_each(|file| sender.send(file.open(&open_file)).ok());
+        thread::Builder::new().name("backup-open".to_owned()).spawn(open_all)?;
+        Ok(Box::new(DecryptedArchive { files: opened.into_iter(), current: None }))
     }
 }
 
-/// A reader whose errors are faults that name the file.
-struct DecryptedArchive {
+struct DecryptedFile {
     path: String,
-    reader: Box<dyn Read>,
+    reader: Box<dyn Read + Send>,
 }
 
-impl Read for DecryptedArchive {
+/// Reads the files of an archive one after the other. Its errors are faults that name the file.
+struct DecryptedArchive<I> {
+    files: I,
+    current: Option<DecryptedFile>,
+}
+
+impl<I: Iterator<Item = Result<DecryptedFile, Fault>>> Read for DecryptedArchive<I> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.reader.read(buffer).map_err(|err| io::Error::other(file_fault("read", &self.path, &err)))
+        loop {
+            if let Some(DecryptedFile { path, reader }) = &mut self.current {
+                let length =
+                    reader.read(buffer).map_err(|err| io::Error::other(file_fault("read", path, &err)))?;
+                if length > 0 || buffer.is_empty() {
+                    return Ok(length);
+                }
+            }
+            let Some(next) = self.files.next() else { return Ok(0) };
+            self.current = Some(next.map_err(io::Error::other)?);
+        }
     }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use clap::Args;
 use forest_core::backup::{
     BUCKET_SCHEME, BackupDirectory, BackupId, BackupManifest, BackupSummary, BackupTrust, PendingBackup,
-    WritableRepository,
+    ReadBack, WritableRepository,
 };
 use forest_core::error::ReportedError;
 use forest_core::id::{ForestId, NodeId};
@@ -46,7 +46,7 @@ pub struct CreateBackupArgs {
     /// Back up only this stream; can be repeated
     #[arg(long, value_name = "STREAM")]
     pub stream: Vec<String>,
-    /// Copy every stream, even if an earlier backup has it unchanged
+    /// Copy every message, even if an earlier backup has it
     #[arg(long)]
     pub full: bool,
 }
@@ -70,6 +70,8 @@ struct BackedUpStreamOutput<'a> {
     consumers: usize,
     /// Size of the compressed snapshot in bytes.
     stored_bytes: u64,
+    /// The part of `stored_bytes` that this backup wrote.
+    new_bytes: u64,
     /// Whether the stream had not changed, and was therefore not copied again.
     reused: bool,
 }
@@ -133,8 +135,7 @@ impl CreateBackupArgs {
             pending.reusable_streams(trust, node, &document.instance, &recipients)?
         };
         reusable.retain(|stream| self.stream.is_empty() || self.stream.contains(&stream.name));
-        let damaged = reusable.iter().filter(|stream| !pending.is_intact(stream));
-        let damaged = damaged.map(|stream| stream.name.clone()).collect();
+        let damaged = pending.damaged_files(&reusable, ReadBack::InTurn);
         let request = BackUpToCaller { streams: self.stream.clone(), id, damaged, reusable, recipients };
         let manifest = run_on_node(forest, node, request, RpcFileAccess::Write(&pending), ui).await?;
         pending.commit(&manifest, trust)?;
@@ -164,7 +165,8 @@ fn build_output(manifest: &BackupManifest, path: &str, cx: &CliCommandContext<'_
         name: &stream.name,
         messages: stream.messages,
         consumers: stream.consumers,
-        stored_bytes: stream.archive.bytes,
+        stored_bytes: stream.stored_bytes(),
+        new_bytes: stream.new_bytes(&backup.id),
         reused: stream.copied_by != backup.id,
     });
     let streams: Vec<_> = streams.collect();
@@ -174,12 +176,13 @@ fn build_output(manifest: &BackupManifest, path: &str, cx: &CliCommandContext<'_
             stream.messages.to_string(),
             stream.consumers.to_string(),
             format_bytes(stream.stored_bytes),
+            format_bytes(stream.new_bytes),
             if stream.reused { "unchanged" } else { "copied" }.to_owned(),
         ]
     });
     let mut lines = vec![format!("created backup {} with {}", backup.id, pluralize(streams.len(), "stream"))];
     if !streams.is_empty() {
-        lines.push(render_table(&["stream", "messages", "consumers", "size", "result"], rows));
+        lines.push(render_table(&["stream", "messages", "consumers", "size", "new", "result"], rows));
     }
     lines.push(format!("\npath:     {path}"));
     lines.push(format!("note:     {}", operator_key::backup_key_notice(cx.config_path, cx.env)));

@@ -1,7 +1,9 @@
 //! `morpheus backup list`. It verifies the manifests, but decrypts nothing and needs no node.
 
+use std::collections::BTreeMap;
+
 use clap::Args;
-use forest_core::backup::{BackupAuthor, BackupId, BackupSummary};
+use forest_core::backup::{BackupAuthor, BackupId, BackupSummary, DataListings};
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::size::format_bytes;
@@ -46,6 +48,8 @@ pub(in crate::commands) struct BackupListOutput<'a> {
     /// The backups by nodes that were revoked. Using one requires `--accept-revoked`.
     revoked: Vec<BackupSummary>,
     unreadable: Vec<UnreadableBackup>,
+    /// The paths or URLs of the files that a backup needs and that no longer exist, by the id of each such backup.
+    missing_files: BTreeMap<String, Vec<String>>,
 }
 
 /// A backup whose manifest cannot be read or verified.
@@ -62,12 +66,19 @@ pub(super) fn run(args: &ListBackupsArgs, cx: &CliCommandContext<'_>) -> Result<
     let mut revoked = Vec::new();
     let mut backups = Vec::new();
     let mut unreadable = Vec::new();
+    let mut missing_files = BTreeMap::new();
+    let mut listings = DataListings::default();
     for id in repository.ids()? {
-        match repository.verified(&id, &trust) {
-            Ok(found) if found.author == BackupAuthor::Revoked => revoked.push(found.manifest.backup),
-            Ok(found) => backups.push(found.manifest.backup),
+        let found = repository.verified(&id, &trust);
+        match found.and_then(|found| Ok((repository.missing_files(&found.manifest, &mut listings)?, found))) {
+            Ok((_, found)) if found.author == BackupAuthor::Revoked => revoked.push(found.manifest.backup),
+            Ok((missing, found)) if missing.is_empty() => backups.push(found.manifest.backup),
             // Retention may have deleted the backup since the listing.
-            Err(_) if !repository.ids()?.contains(&id) => {}
+            _ if !repository.ids()?.contains(&id) => {}
+            Ok((missing, found)) => {
+                missing_files.insert(id.to_string(), missing);
+                backups.push(found.manifest.backup);
+            }
             Err(err) => unreadable.push(UnreadableBackup { id, problem: sanitize::line(&err.message) }),
         }
     }
@@ -77,15 +88,26 @@ pub(super) fn run(args: &ListBackupsArgs, cx: &CliCommandContext<'_>) -> Result<
     let path = repository.display_path("");
     let mut lines = vec![format!("{} in {path}", pluralize(backups.len(), "backup"))];
     if !backups.is_empty() {
-        let header = ["id", "age", "kind", "streams", "messages", "size", "contents"];
-        lines.push(render_table(&header, backups.iter().map(table_row)));
+        let header = ["id", "age", "kind", "streams", "messages", "size", "new", "contents"];
+        let rows = backups
+            .iter()
+            .map(|backup| table_row(backup, missing_files.contains_key(&backup.id.to_string())));
+        lines.push(render_table(&header, rows));
+    }
+    if let Some((id, paths)) = missing_files.last_key_value() {
+        lines.push(format!(
+            "warning:  backup {id} lacks {}, starting with {}; check that nothing else deletes files there, such as a \
+             bucket's age rule. The next backup copies the missing messages again",
+            pluralize(paths.len(), "file"),
+            paths[0]
+        ));
     }
     lines.extend(revoked.iter().map(|BackupSummary { id, node_id, .. }| {
         format!("warning:  backup {id} is by the revoked node {node_id}, and requires --accept-revoked")
     }));
     lines.extend(unreadable.iter().map(|backup| format!("warning:  {}", backup.problem)));
     Ok(CliCommandResult::new(
-        &BackupListOutput { forest_id: &args.forest.id, path, backups, revoked, unreadable },
+        &BackupListOutput { forest_id: &args.forest.id, path, backups, revoked, unreadable, missing_files },
         lines.join("\n"),
     ))
 }
@@ -106,7 +128,7 @@ fn require_known_forest(forest: &ForestId, cx: &CliCommandContext<'_>) -> Result
     ))
 }
 
-fn table_row(backup: &BackupSummary) -> Vec<String> {
+fn table_row(backup: &BackupSummary, lacks_files: bool) -> Vec<String> {
     let age = Timestamp::now().duration_since(backup.started_at).as_secs();
     let omitted: Vec<_> =
         backup.failed.iter().chain(&backup.skipped).map(|stream| stream.name.as_str()).collect();
@@ -118,6 +140,13 @@ fn table_row(backup: &BackupSummary) -> Vec<String> {
         backup.streams.to_string(),
         backup.messages.to_string(),
         format_bytes(backup.stored_bytes),
-        if omitted.is_empty() { scope.to_owned() } else { format!("{scope} except {}", omitted.join(", ")) },
+        format_bytes(backup.new_bytes),
+        if lacks_files {
+            "incomplete: files are missing".to_owned()
+        } else if omitted.is_empty() {
+            scope.to_owned()
+        } else {
+            format!("{scope} except {}", omitted.join(", "))
+        },
     ]
 }

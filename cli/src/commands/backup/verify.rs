@@ -105,10 +105,8 @@ pub(super) async fn run(
 
 /// Compares the files that a restore of `stream` would read with their digests.
 fn compare_checksums(repository: &BackupRepository, stream: &BackedUpStream) -> SnapshotVerification {
-    let files = [(SnapshotFileKind::Record, stream.record), (SnapshotFileKind::Archive, stream.archive)];
-    let result = files
-        .into_iter()
-        .try_for_each(|(kind, digest)| repository.copy_checked(&stream.path(kind), digest, io::sink()));
+    let mut files = stream.archive_files().chain([(stream.path(SnapshotFileKind::Record), stream.record)]);
+    let result = files.try_for_each(|(path, digest)| repository.copy_checked(&path, digest, io::sink()));
     SnapshotVerification {
         name: stream.name.clone(),
         messages: if result.is_ok() { stream.messages } else { 0 },

@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forest_core::backup::{BackupAuthor, BackupId, BackupSummary};
+use forest_core::backup::{BackupAuthor, BackupId, BackupSummary, DataListings};
 use forest_core::health::HealthStatus;
 use forest_core::id::ForestId;
 use forest_core::id::NodeId;
@@ -362,6 +362,7 @@ fn read_recent_backups(
     let trust = share.backup_trust(&share.read_signed(forest)?)?;
     let revoked_keys = trust.revoked_keys.len();
     let mut backups = RecentBackups { total: ids.len(), revoked_keys, ..RecentBackups::default() };
+    let mut listings = DataListings::default();
     for id in ids.into_iter().take(MAX_BACKUPS) {
         if known.revoked_keys == revoked_keys
             && let Some(cached) = known.readable.iter().find(|backup| backup.id == id)
@@ -372,6 +373,11 @@ fn read_recent_backups(
         match repository.verified(&id, &trust) {
             Ok(found) if found.author == BackupAuthor::Revoked => {
                 backups.unreadable.push((id, CliError::new(Reason::BackupRevoked, "its node was revoked")));
+            }
+            Ok(found) if !repository.missing_files(&found.manifest, &mut listings)?.is_empty() => {
+                let error =
+                    CliError::new(Reason::BackupCorrupt, "it is incomplete, because files are missing");
+                backups.unreadable.push((id, error));
             }
             Ok(found) => backups.readable.push(found.manifest.backup),
             Err(error) => backups.unreadable.push((id, error.into())),

@@ -6,6 +6,7 @@
 
 use std::collections::VecDeque;
 
+use forest_core::backup::MessageRange;
 use forest_core::nats_monitor::{ConsumerInfo, ConsumerPosition, StreamConfig};
 use forest_core::streams::ConsumerSettings;
 use futures::StreamExt as _;
@@ -118,6 +119,23 @@ impl<'a> ConsumerPositionTracker<'a> {
             retains_messages: !stream_config.has_limits_retention(),
             undelivered_messages: 0,
             newest_passed: searches_start.then(VecDeque::new),
+        }
+    }
+
+    /// Returns whether the messages of `range` must be observed, because their number alone does not do.
+    pub(super) fn must_observe(&self, range: &MessageRange) -> bool {
+        let delivered_seq = self.listed.delivered.stream_seq;
+        let has_delivered = range.first_seq <= delivered_seq;
+        let may_repeat =
+            has_delivered && self.rewound_to.is_some_and(|start| range.last_seq > start.stream_seq);
+        let counts_undelivered = self.retains_messages && range.last_seq > delivered_seq;
+        may_repeat || (counts_undelivered && (has_delivered || !self.filters.is_empty()))
+    }
+
+    /// Passes over a range for which [`Self::must_observe`] is false.
+    pub(super) fn skip(&mut self, range: &MessageRange) {
+        if self.retains_messages && range.first_seq > self.listed.delivered.stream_seq {
+            self.undelivered_messages += range.messages;
         }
     }
 

@@ -1,8 +1,8 @@
 //! One attempt to copy a stream.
 
 use std::collections::BTreeMap;
-use std::io::Write;
 
+use forest_core::backup::{MessageRange, SnapshotFileKind};
 use forest_core::nats_monitor::StreamState;
 use forest_core::streams::StreamContents;
 use forest_core::streams::restore::TransferStage;
@@ -12,22 +12,28 @@ use jiff::Timestamp;
 use super::consumers::ConsumerPositionTracker;
 use super::keys::{CopiedSubjects, SubjectPager, overwrites_subjects};
 use super::messages::{FetchedMessage, MessageFetcher};
-use super::{AVAILABILITY_TIMEOUT, LiveStream, POLL_INTERVAL};
+use super::ranges::{CapturedRanges, MessagePlace, RangePlanner};
+use super::{AVAILABILITY_TIMEOUT, CaptureOutcome, LiveStream, POLL_INTERVAL};
 use crate::client::NatsClient;
+use crate::snapshot::expiry::TtlHeaders;
 use crate::snapshot::format::consumer_state::StoredConsumerState;
-use crate::snapshot::format::frames::{
-    ChunkSink, DEFAULT_FRAME_BYTES, FrameReader, FrameWriter, SnapshotFile,
-};
+use crate::snapshot::format::frames::{DEFAULT_FRAME_BYTES, FrameReader, FrameWriter, SnapshotFile};
 use crate::snapshot::format::store_files::{self, record_bytes};
 use crate::snapshot::format::{SnapshotMessage, SnapshotWriter, archive};
 use crate::snapshot::progress::TransferMeter;
 use crate::snapshot::record::SnapshotFormat;
 use crate::snapshot::sources::{MessageScan, find_source_header, read_source_progress};
 use crate::snapshot::transfer::SnapshotDownload;
-use crate::snapshot::{ProgressCallback, SnapshotError, StreamBackupRecord};
+use crate::snapshot::{ProgressCallback, SnapshotError, SnapshotSink, StreamBackupRecord};
 
 /// Memory for the values of missing keys, which are held until the copy reaches their sequences.
 const MAX_HELD_BYTES: usize = 4 << 20;
+/// Number of messages in a snapshot that cost the server as much as one request (7 and 170 µs with 2.15.1).
+const SNAPSHOT_MESSAGES_PER_REQUEST: u64 = 25;
+/// Number of requests that are too few for their cost to matter.
+const NEGLIGIBLE_REQUESTS: u64 = 100;
+
+type ArchiveFiles<'a> = SnapshotFile<&'a mut dyn SnapshotSink>;
 
 /// The way in which the bulk of the messages is read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,9 +42,32 @@ pub(super) enum CopyMethod {
     Snapshot,
     /// One request for each message.
     MessageRequests,
+    /// One request for each message, except in the reused ranges that need not be read.
+    ChangeRequests,
 }
 
-/// Writes a snapshot of the stream `live` to `file`, and returns its description.
+/// Returns whether [`CopyMethod::ChangeRequests`] is the cheapest method for the stream in `state`.
+pub(super) fn has_few_changes(live: &LiveStream, planner: &RangePlanner, state: &StreamState) -> bool {
+    let skipped: u64 = skippable_ranges(live, planner, state).iter().map(|range| range.messages).sum();
+    let max_requests = NEGLIGIBLE_REQUESTS.max(state.messages / SNAPSHOT_MESSAGES_PER_REQUEST);
+    skipped > 0 && state.messages <= skipped + max_requests
+}
+
+/// Returns the reused ranges whose messages are not needed to find the position of a consumer or a source.
+fn skippable_ranges(live: &LiveStream, planner: &RangePlanner, state: &StreamState) -> Vec<MessageRange> {
+    // The newest message of a source can be in any range.
+    if !live.config().sources.is_empty() {
+        return Vec::new();
+    }
+    let mut ranges = planner.plan(state).reused;
+    for consumer in &live.consumers {
+        let tracker = ConsumerPositionTracker::new(consumer, live.config(), false);
+        ranges.retain(|range| !tracker.must_observe(range));
+    }
+    ranges
+}
+
+/// Writes a snapshot of the stream `live` to `sink`, and returns its description. Without a `planner`, it is one piece.
 ///
 /// # Errors
 /// Fails with [`SnapshotError::Mismatch`] if the stream has changed in a way that `method` cannot follow.
@@ -47,9 +76,10 @@ pub(super) async fn copy_stream(
     live: &LiveStream,
     qualified_name: &str,
     method: CopyMethod,
-    file: &mut dyn Write,
+    planner: Option<RangePlanner>,
+    sink: &mut dyn SnapshotSink,
     progress: ProgressCallback<'_>,
-) -> Result<StreamBackupRecord, SnapshotError> {
+) -> Result<CaptureOutcome, SnapshotError> {
     let copies_blocks = method == CopyMethod::Snapshot && live.format() == SnapshotFormat::StoreFiles;
     let track = |consumer| ConsumerPositionTracker::new(consumer, live.config(), copies_blocks);
     let mut copy = StreamCopy {
@@ -67,6 +97,9 @@ pub(super) async fn copy_stream(
             sources: read_source_progress(nats, &live.name, &live.info).await,
             ..Default::default()
         },
+        method,
+        planner,
+        ranges: None,
         copied: StreamContents::default(),
         last_time_nanos: 0,
         copies_blocks,
@@ -75,13 +108,14 @@ pub(super) async fn copy_stream(
             .then(|| CopiedSubjects::new(live.config())),
         consumers: live.consumers.iter().map(track).collect(),
     };
-    let frames = FrameWriter::new(SnapshotFile(file), DEFAULT_FRAME_BYTES);
+    sink.start_file(SnapshotFileKind::Archive)?;
+    let frames = FrameWriter::<ArchiveFiles<'_>>::new(SnapshotFile(sink), DEFAULT_FRAME_BYTES);
     match method {
         CopyMethod::Snapshot if copies_blocks => copy.copy_store_files(frames).await?,
         CopyMethod::Snapshot => copy.copy_archive(frames).await?,
-        CopyMethod::MessageRequests => copy.copy_by_requests(frames).await?,
+        CopyMethod::MessageRequests | CopyMethod::ChangeRequests => copy.copy_by_requests(frames).await?,
     }
-    Ok(copy.record)
+    Ok(CaptureOutcome::Captured { record: Box::new(copy.record), ranges: copy.ranges })
 }
 
 struct StreamCopy<'a> {
@@ -90,7 +124,11 @@ struct StreamCopy<'a> {
     meter: TransferMeter<'a>,
     /// The description of the snapshot. Until the copy is complete, it has the stream's state at the start.
     record: StreamBackupRecord,
-    /// The messages that have been written.
+    method: CopyMethod,
+    planner: Option<RangePlanner>,
+    /// The ranges so far, if the archive is split.
+    ranges: Option<CapturedRanges>,
+    /// The messages that have been read, and in the end all that the snapshot has.
     copied: StreamContents,
     last_time_nanos: i64,
     /// Whether message blocks are copied, which include deleted messages.
@@ -102,7 +140,7 @@ struct StreamCopy<'a> {
 }
 
 impl StreamCopy<'_> {
-    async fn copy_archive(&mut self, frames: FrameWriter<impl ChunkSink>) -> Result<(), SnapshotError> {
+    async fn copy_archive(&mut self, frames: FrameWriter<ArchiveFiles<'_>>) -> Result<(), SnapshotError> {
         // With consumers, the snapshot would fail if any one of them took two seconds to respond.
         let download = SnapshotDownload::start(self.nats, &self.live.name, false).await?;
         self.record_start(download.state);
@@ -110,26 +148,52 @@ impl StreamCopy<'_> {
         let mut writer = SnapshotWriter::start(frames, &self.record).await?;
         archive::skip_preamble(&mut reader).await?;
         while let Some((message, length)) = archive::peek_message(&mut reader).await? {
-            self.observe(&message);
-            reader.keep(length, &mut writer.frames).await?;
+            let seq = message.seq;
+            match self.observe(&message) {
+                MessagePlace::CurrentFile => reader.keep(length, &mut writer.frames).await?,
+                MessagePlace::NewRange => {
+                    reader.flush_kept(&mut writer.frames).await?;
+                    start_file(&mut writer, SnapshotFileKind::Range(seq)).await?;
+                    reader.keep(length, &mut writer.frames).await?;
+                }
+                MessagePlace::ReusedRange => {
+                    reader.flush_kept(&mut writer.frames).await?;
+                    reader.skip(length);
+                }
+            }
         }
         reader.flush_kept(&mut writer.frames).await?;
         reader.finish().await?;
         self.complete(writer).await
     }
 
-    async fn copy_by_requests(&mut self, frames: FrameWriter<impl ChunkSink>) -> Result<(), SnapshotError> {
+    async fn copy_by_requests(&mut self, frames: FrameWriter<ArchiveFiles<'_>>) -> Result<(), SnapshotError> {
         // The state must be newer than the positions of the consumers and sources.
         let info = self.nats.stream_info(&self.live.name).await?;
+        let mut skipped = Vec::new();
+        if let Some(planner) = self.planner.as_ref().filter(|_| self.method == CopyMethod::ChangeRequests) {
+            if !has_few_changes(self.live, planner, &info.state) {
+                return Err(SnapshotError::Mismatch("too many of its messages have changed".to_owned()));
+            }
+            skipped = skippable_ranges(self.live, planner, &info.state);
+        }
         self.record_start(info.state);
         let mut writer = SnapshotWriter::start(frames, &self.record).await?;
+        for range in &skipped {
+            self.copy_up_to(range.first_seq - 1, BTreeMap::new(), &mut writer).await?;
+            self.copied.last_seq = range.last_seq;
+            for consumer in &mut self.consumers {
+                consumer.skip(range);
+            }
+            self.meter.advance(range.bytes.try_into().unwrap_or_default());
+        }
         self.copy_up_to(self.record.contents.last_seq, BTreeMap::new(), &mut writer).await?;
         self.complete(writer).await
     }
 
     async fn copy_store_files(
         &mut self,
-        mut frames: FrameWriter<impl ChunkSink>,
+        mut frames: FrameWriter<ArchiveFiles<'_>>,
     ) -> Result<(), SnapshotError> {
         let download = SnapshotDownload::start(self.nats, &self.live.name, true).await?;
         self.record_start(download.state);
@@ -168,14 +232,30 @@ impl StreamCopy<'_> {
     }
 
     /// Completes a snapshot that has been written message by message up to the last sequence at its start.
-    async fn complete(&mut self, mut writer: SnapshotWriter<impl ChunkSink>) -> Result<(), SnapshotError> {
+    async fn complete(&mut self, mut writer: SnapshotWriter<ArchiveFiles<'_>>) -> Result<(), SnapshotError> {
         let start = self.record.contents;
+        if let Some(total) = self.ranges.as_ref().map(CapturedRanges::total) {
+            // Reused ranges count in full, whether or not their messages were read.
+            let MessageRange { messages, bytes, first_seq, last_seq, .. } = total;
+            self.copied = StreamContents { messages, bytes, first_seq, last_seq };
+            self.record.ttl_headers =
+                TtlHeaders { has_duration: total.has_ttl_duration, has_never: total.has_ttl_never };
+            self.scan.largest_message_bytes = total.largest_message_bytes;
+        }
         let missed = start.messages.saturating_sub(self.copied.messages);
-        let is_point_in_time = missed == 0 && self.copied.last_seq <= start.last_seq;
+        let is_point_in_time =
+            self.copied.messages == start.messages && self.copied.last_seq <= start.last_seq;
         if !is_point_in_time && self.subjects.is_some() {
+            if self.method == CopyMethod::ChangeRequests {
+                // Nothing says which keys the skipped ranges have.
+                return Err(SnapshotError::Mismatch("keys were overwritten during the copy".to_owned()));
+            }
             self.append_missing_keys(&mut writer).await?;
         }
         let end = self.read_end_state().await?;
+        if self.ranges.as_ref().is_some_and(|ranges| ranges.stream_created_at != end.info.created) {
+            return Err(SnapshotError::BrokenOff("the stream was created again".to_owned()));
+        }
         if missed > count_removed(start, &end.info.state) {
             return Err(SnapshotError::Mismatch(format!(
                 "its leader counts {} messages, but did not return {missed} of them; run `morpheus stream verify FOREST`",
@@ -192,6 +272,9 @@ impl StreamCopy<'_> {
             }
         }
         self.record_end(&end, BTreeMap::new());
+        if self.ranges.is_some() {
+            start_file(&mut writer, SnapshotFileKind::End).await?;
+        }
         writer.finish(&self.record).await.map(drop)
     }
 
@@ -202,7 +285,7 @@ impl StreamCopy<'_> {
     /// mirror would never receive them, and because they include the chunks of a replaced object.
     async fn append_missing_keys(
         &mut self,
-        writer: &mut SnapshotWriter<impl ChunkSink>,
+        writer: &mut SnapshotWriter<ArchiveFiles<'_>>,
     ) -> Result<(), SnapshotError> {
         let fetcher = MessageFetcher::new(self.nats, &self.live.name);
         let mut pager = SubjectPager::default();
@@ -231,7 +314,7 @@ impl StreamCopy<'_> {
         &mut self,
         last_seq: u64,
         mut held: BTreeMap<u64, FetchedMessage>,
-        writer: &mut SnapshotWriter<impl ChunkSink>,
+        writer: &mut SnapshotWriter<ArchiveFiles<'_>>,
     ) -> Result<(), SnapshotError> {
         let fetcher = MessageFetcher::new(self.nats, &self.live.name);
         let mut remaining = self.copied.last_seq + 1..=last_seq;
@@ -241,15 +324,34 @@ impl StreamCopy<'_> {
             while let Some(entry) = held.first_entry().filter(|entry| entry.key() < remaining.start()) {
                 let fetched = entry.remove();
                 let message = fetched.as_snapshot_message();
-                self.observe(&message);
+                match self.observe(&message) {
+                    MessagePlace::CurrentFile => {}
+                    MessagePlace::NewRange => {
+                        start_file(writer, SnapshotFileKind::Range(message.seq)).await?
+                    }
+                    MessagePlace::ReusedRange => continue,
+                }
                 writer.write_message(&message).await?;
             }
         }
         Ok(())
     }
 
-    fn observe(&mut self, message: &SnapshotMessage<'_>) {
+    /// Records the next message, and returns where it belongs.
+    fn observe(&mut self, message: &SnapshotMessage<'_>) -> MessagePlace {
         let bytes = record_bytes(message);
+        let mut ttl_headers = TtlHeaders::default();
+        ttl_headers.observe(message);
+        let single = MessageRange {
+            first_seq: message.seq,
+            last_seq: message.seq,
+            last_message_at: Timestamp::from_nanosecond(message.time_nanos.into()).ok(),
+            messages: 1,
+            has_ttl_duration: ttl_headers.has_duration,
+            has_ttl_never: ttl_headers.has_never,
+            bytes: bytes as u64,
+            largest_message_bytes: (message.headers.len() + message.payload.len()) as u64,
+        };
         if self.copied.messages == 0 {
             self.copied.first_seq = message.seq;
         }
@@ -260,7 +362,7 @@ impl StreamCopy<'_> {
         self.record.ttl_headers.observe(message);
         let source_header =
             if self.record.sources.is_empty() { None } else { find_source_header(message.headers) };
-        self.scan.record(message.seq, (message.headers.len() + message.payload.len()) as u64, source_header);
+        self.scan.record(message.seq, single.largest_message_bytes, source_header);
         if let Some(subjects) = &mut self.subjects {
             subjects.insert(message.subject, message.seq > self.record.contents.last_seq);
         }
@@ -268,10 +370,12 @@ impl StreamCopy<'_> {
             consumer.observe(message);
         }
         self.meter.advance(bytes);
+        self.ranges.as_mut().map_or(MessagePlace::CurrentFile, |ranges| ranges.place(single))
     }
 
     /// Records `state` as the one at which the copy starts.
     fn record_start(&mut self, state: StreamState) {
+        self.ranges = self.planner.as_ref().map(|planner| planner.plan(&state));
         let StreamState { messages, bytes, first_seq, last_seq, first_ts, last_ts } = state;
         self.record.contents = StreamContents { messages, bytes, first_seq, last_seq };
         self.record.first_message_at = first_ts.filter(is_known_time);
@@ -327,6 +431,14 @@ impl StreamCopy<'_> {
             }
         }
     }
+}
+
+async fn start_file(
+    writer: &mut SnapshotWriter<ArchiveFiles<'_>>,
+    kind: SnapshotFileKind,
+) -> Result<(), SnapshotError> {
+    let SnapshotFile(sink) = writer.frames.cut().await?;
+    Ok(sink.start_file(kind)?)
 }
 
 /// Takes subjects from `missing` and fetches their newest messages until the memory for them is used up. Returns the

@@ -24,7 +24,7 @@ const MAX_BATCH_MESSAGES: usize = 64;
 #[derive(Debug, Deserialize)]
 pub(crate) struct FetchedMessage {
     pub(crate) seq: u64,
-    time: Timestamp,
+    pub(super) time: Timestamp,
     subject: String,
     #[serde(default, deserialize_with = "decode_base64")]
     pub(crate) hdrs: Vec<u8>,
@@ -77,6 +77,11 @@ impl<'a> MessageFetcher<'a> {
         let covered_seq = responses.last().and_then(Option::as_ref).map_or(end, |message| message.seq);
         *range = covered_seq + 1..=end;
         Ok(responses.into_iter().flatten().filter(|message| message.seq <= end).collect())
+    }
+
+    /// Returns the message with `seq`, if the stream has it.
+    pub(super) async fn at(&self, seq: u64) -> Result<Option<FetchedMessage>, NatsServerRequestError> {
+        self.fetch(json!({"seq": seq})).await
     }
 
     /// Returns the newest message of each of `subjects` that has one.

@@ -8,11 +8,14 @@
 //! | It lacks a key that is overwritten before the server reaches it. | [`keys`] appends later messages until every key is there. |
 //! | It omits, rewinds or advances consumers. | [`consumers`] reads their positions first. |
 //! | It breaks off when a message block empties or the reader pauses. | The last attempt requests each message, see [`messages`]. |
+//!
+//! Messages that an earlier backup has in one of its [`ranges`] are not written again.
 
 mod consumers;
 mod copy;
 pub(super) mod keys;
 pub(super) mod messages;
+pub(super) mod ranges;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -33,7 +36,8 @@ use super::{ProgressCallback, SnapshotError, SnapshotSink, StreamBackupRecord};
 use crate::api::BOOTSTRAP_STREAM;
 use crate::client::NatsClient;
 use crate::error::{NatsApiErrorKind, NatsServerRequestError};
-use copy::{CopyMethod, copy_stream};
+use copy::{CopyMethod, copy_stream, has_few_changes};
+use ranges::{CapturedRanges, RangeOptions, RangePlanner};
 
 /// Maximum wait for a stream and its consumers to respond, which allows for a leader election.
 const AVAILABILITY_TIMEOUT: Duration = Duration::from_secs(15);
@@ -53,13 +57,13 @@ pub struct BackupCandidate {
 
 /// The result of [`capture_stream`].
 #[derive(Debug)]
-pub enum CaptureOutcome<W> {
-    /// The whole snapshot has been passed to `writer`, which the caller must still flush and close.
+pub enum CaptureOutcome {
+    /// The snapshot has been passed to the sink, whose last file the caller must still complete.
     Captured {
         /// The description of the snapshot.
         record: Box<StreamBackupRecord>,
-        /// The writer that the sink created last.
-        writer: W,
+        /// The ranges of the archive, or `None` if it is one piece.
+        ranges: Option<CapturedRanges>,
     },
     /// The stream cannot be part of a backup.
     Skipped {
@@ -128,24 +132,27 @@ pub async fn stream_fingerprint(nats: &NatsClient, stream: &str) -> Option<Strin
 /// # Errors
 /// Fails with `snapshot_failed` if the stream stays unavailable, and with the fault of the
 /// sink if it cannot be written.
-pub async fn capture_stream<S: SnapshotSink>(
+pub async fn capture_stream(
     nats: &NatsClient,
     stream: &str,
-    sink: &mut S,
+    options: RangeOptions<'_>,
+    sink: &mut dyn SnapshotSink,
     progress: ProgressCallback<'_>,
-) -> Result<CaptureOutcome<S::Writer>, Fault> {
-    let result = capture_with_retries(nats, stream, sink, progress).await;
+) -> Result<CaptureOutcome, Fault> {
+    let result = capture_with_retries(nats, stream, options, sink, progress).await;
     result.map_err(|err| err.to_fault(Reason::SnapshotFailed, &format!("failed to back up stream {stream}")))
 }
 
-async fn capture_with_retries<S: SnapshotSink>(
+async fn capture_with_retries(
     nats: &NatsClient,
     stream: &str,
-    sink: &mut S,
+    options: RangeOptions<'_>,
+    sink: &mut dyn SnapshotSink,
     progress: ProgressCallback<'_>,
-) -> Result<CaptureOutcome<S::Writer>, SnapshotError> {
+) -> Result<CaptureOutcome, SnapshotError> {
     let (nats, name) = &nats.resolve(stream).await?;
     let mut failures = 0;
+    let mut may_skip_ranges = true;
     loop {
         let Some(live) = LiveStream::read_when_available(nats, name).await? else {
             return Ok(CaptureOutcome::Skipped { reason: "it was deleted during the backup".to_owned() });
@@ -157,13 +164,24 @@ async fn capture_with_retries<S: SnapshotSink>(
         if let Some(reason) = live.reason_to_skip() {
             return Ok(CaptureOutcome::Skipped { reason });
         }
-        let method =
-            if failures < MAX_SNAPSHOT_ATTEMPTS { CopyMethod::Snapshot } else { CopyMethod::MessageRequests };
-        let mut writer = sink.create()?;
-        match copy_stream(nats, &live, stream, method, &mut writer, progress).await {
-            Ok(record) => return Ok(CaptureOutcome::Captured { record: Box::new(record), writer }),
+        let planner = RangePlanner::prepare(nats, &live, options).await?;
+        let method = if may_skip_ranges
+            && planner.as_ref().is_some_and(|planner| has_few_changes(&live, planner, &live.info.state))
+        {
+            CopyMethod::ChangeRequests
+        } else if failures < MAX_SNAPSHOT_ATTEMPTS {
+            CopyMethod::Snapshot
+        } else {
+            CopyMethod::MessageRequests
+        };
+        may_skip_ranges = false;
+        match copy_stream(nats, &live, stream, method, planner, sink, progress).await {
+            Ok(outcome) => return Ok(outcome),
             Err(err) if method == CopyMethod::MessageRequests || matches!(err, SnapshotError::File(_)) => {
                 return Err(err);
+            }
+            Err(err) if method == CopyMethod::ChangeRequests => {
+                tracing::debug!(stream, "reading the whole stream: {err}");
             }
             Err(err) => {
                 tracing::debug!(stream, "the snapshot is unusable: {err}");
@@ -251,8 +269,18 @@ impl LiveStream {
         };
         let consumers: Vec<_> = self.consumers.iter().map(describe).collect();
         let StreamState { messages, bytes, first_seq, last_seq, first_ts, last_ts } = &self.info.state;
-        let input =
-            json!([self.config(), messages, bytes, first_seq, last_seq, first_ts, last_ts, consumers]);
+        let created = self.info.created;
+        let input = json!([
+            self.config(),
+            created,
+            messages,
+            bytes,
+            first_seq,
+            last_seq,
+            first_ts,
+            last_ts,
+            consumers
+        ]);
         const_hex::encode(&Sha256::digest(input.to_string())[..16])
     }
 

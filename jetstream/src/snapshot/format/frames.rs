@@ -234,6 +234,14 @@ impl<K: ChunkSink> FrameWriter<K> {
         Ok(self.sink)
     }
 
+    /// Ends the S2 stream, and returns the sink. Later content forms a stream that can be read by itself.
+    pub(crate) async fn cut(&mut self) -> Result<&mut K, SnapshotError> {
+        self.flush().await?;
+        self.encoder = minlz::Writer::with_block_size(Vec::new(), self.frame_bytes);
+        self.has_started = false;
+        Ok(&mut self.sink)
+    }
+
     async fn write_frame(&mut self, encoded: Bytes) -> Result<(), SnapshotError> {
         self.flush().await?;
         if !std::mem::replace(&mut self.has_started, true) {

@@ -23,7 +23,7 @@ impl BackupBucket {
     /// Returns the `backup` section of the spec.
     pub(super) fn spec_section(&self) -> String {
         format!(
-            "backup: {{ every: 6h, keep: 14, to: '{BACKUP_URL}', endpoint: '{}', access_key_id: '${{BACKUP_KEY_ID}}', \
+            "backup: {{ every: 1h, keep: 72, to: '{BACKUP_URL}', endpoint: '{}', access_key_id: '${{BACKUP_KEY_ID}}', \
              secret_access_key: '${{BACKUP_SECRET}}' }}",
             self.endpoint
         )

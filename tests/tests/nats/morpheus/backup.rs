@@ -26,6 +26,7 @@ fn backup_is_encrypted_and_restores_and_a_wrong_key_or_damaged_file_changes_no_s
     assert_matches_schema("backup-create", &second);
     assert_matches_schema("backup-list", &cli.run_ok(&["backup", "list", "grove"]));
     assert_eq!(second["backup"]["reused_streams"], 1);
+    assert!(second["backup"]["new_bytes"].as_u64().unwrap() < 10_000, "{second:#}");
     assert_eq!(
         files_containing(read_manifest(&second).0, &["confidential", "PRIVATE KEY", "AGE-SECRET"]),
         [""; 0]
@@ -39,7 +40,7 @@ fn backup_is_encrypted_and_restores_and_a_wrong_key_or_damaged_file_changes_no_s
         restore(&["latest", "--overwrite", "--identity", wrong_key.to_str().unwrap()]),
         "backup_key",
     );
-    flip_bit(&snapshot_file(&second, "orders", SnapshotFileKind::Archive));
+    flip_bit(&snapshot_file(&second, "orders", SnapshotFileKind::Range(3)));
     assert!(assert_failure(restore(&["latest", "--overwrite"]), "backup_corrupt").contains("orders"));
     assert!(assert_failure(cli.run(&["backup", "verify", "grove"]), "backup_corrupt").contains("orders"));
     assert_failure(cli.run(&["backup", "verify", "grove", "--checksums-only"]), "backup_corrupt");

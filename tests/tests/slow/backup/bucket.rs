@@ -52,12 +52,12 @@ fn broken_connections_and_wrong_settings_damage_no_backup(
     cli.apply_expecting("unchanged", &spec, &[]);
     add_large_messages(client, "orders", 1, 12);
 
-    server.break_connections(Direction::Upload, 2_000_000, 2);
+    server.break_connections(Direction::Upload, 1_000_000, 2);
     let first = cli.run_ok(&["backup", "create", "grove"])["backup"].take();
     assert_eq!(server.remaining_breaks(), 0);
     add_message(client, "orders", 1, "later");
-    server.break_connections(Direction::Upload, 2_000_000, usize::MAX);
-    assert_failure(cli.run(&["backup", "create", "grove"]), "backup_storage");
+    server.break_connections(Direction::Upload, 1_000_000, usize::MAX);
+    assert_failure(cli.run(&["backup", "create", "grove", "--full"]), "backup_storage");
     server.break_connections(Direction::Download, 100_000, usize::MAX);
     assert_failure(
         cli.run(&["backup", "restore", "grove", "--from", "latest", "--overwrite"]),
@@ -65,7 +65,7 @@ fn broken_connections_and_wrong_settings_damage_no_backup(
     );
     assert_eq!(stored_message_count(client, "orders"), 13);
 
-    server.break_connections(Direction::Download, 2_000_000, 2);
+    server.break_connections(Direction::Download, 1_000_000, 2);
     assert_eq!(listed_backups(cli), [first]);
     cli.run_ok(&["backup", "restore", "grove", "--from", "latest", "--overwrite"]);
     assert_eq!(server.remaining_breaks(), 0);

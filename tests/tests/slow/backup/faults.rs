@@ -14,8 +14,8 @@ use rustix::process::Signal;
 
 use super::{delete_orders_and_backups, listed_backups, plant, repository_path};
 use crate::common::backup::{
-    add_large_messages, add_message, assert_failure, flip_bit, read_manifest, snapshot_file,
-    stored_message_count,
+    add_large_messages, add_message, assert_failure, back_up_until_recopied, flip_bit, read_manifest,
+    snapshot_file, stored_message_count,
 };
 use crate::common::cli_host::LocalForestCliFixture;
 use crate::common::ssh::dir_entry_names;
@@ -40,7 +40,7 @@ fn start_and_suspend_backup(cli: &LocalForestCliFixture, repository: &Path) -> (
     let writer_pid = || {
         let marker = dir_entry_names(repository).into_iter().find(|name| !earlier.contains(name))?;
         let data_dir = repository.join("data").join(marker.strip_suffix(".running")?);
-        fs::metadata(data_dir.join("0-orders/stream.tar.s2.age")).ok().filter(|file| file.len() > 0)?;
+        fs::metadata(data_dir.join("0-orders.start.s2.age")).ok().filter(|file| file.len() > 0)?;
         let writer: serde_json::Value =
             serde_json::from_slice(&fs::read(repository.join(marker)).ok()?).ok()?;
         u32::try_from(writer["pid"].as_u64()?).ok()
@@ -135,9 +135,7 @@ fn verify_finds_damage_in_every_kind_of_file_and_the_next_backup_replaces_it(
     let id = &manifest.backup.id;
 
     let files = manifest.streams[0].files().map(|(path, _)| path);
-    for path in
-        files.into_iter().chain([id.document_path(), id.manifest_path()]).map(|path| repository.join(path))
-    {
+    for path in files.chain([id.document_path(), id.manifest_path()]).map(|path| repository.join(path)) {
         let content = fs::read(&path).unwrap();
         fs::write(&path, &content[..content.len() - 1]).unwrap();
         assert_failure(cli.run(&verify), "backup_corrupt");
@@ -145,17 +143,17 @@ fn verify_finds_damage_in_every_kind_of_file_and_the_next_backup_replaces_it(
     }
     cli.run_ok(&verify);
 
-    flip_bit(&snapshot_file(&created, "orders", SnapshotFileKind::Archive));
+    flip_bit(&snapshot_file(&created, "orders", SnapshotFileKind::Range(1)));
     assert_failure(cli.run(&["backup", "restore", "grove", "--from", dir, "--overwrite"]), "backup_corrupt");
     assert_eq!(stored_message_count(client, "orders"), 5);
-    assert_eq!(cli.run_ok(&["backup", "create", "grove", "--to", dir])["backup"]["recopied"][0], "orders");
+    back_up_until_recopied("orders", || cli.run_ok(&["backup", "create", "grove", "--to", dir]));
     cli.run_ok(&verify);
 }
 
 /// This needs a stream `orders` that is much larger than the buffers between the processes.
 fn intact_backup_is_verified_although_its_source_pauses_in_both_passes(cli: &LocalForestCliFixture) {
     let created = cli.run_ok(&["backup", "create", "grove"]);
-    let size = snapshot_file(&created, "orders", SnapshotFileKind::Archive).metadata().unwrap().len();
+    let size = created["backup"]["stored_bytes"].as_u64().unwrap();
 
     let verify = cli.start(&["backup", "verify", "grove"]);
     // morpheus sends the file to the agent twice: for the restore, and for the comparison.

@@ -1,9 +1,10 @@
 //! Compares `morpheus backup create` and `restore` with an earlier build: for one R1 stream of 2 GB, which is also compared
-//! with the bare snapshot API, and for 1,000 small streams.
+//! with the bare snapshot API, for successive backups of a changing stream, and for 1,000 small streams.
 
 use std::fs::File;
 use std::io::Seek as _;
 use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
@@ -14,6 +15,7 @@ use forest_tests::client::{
 use forest_tests::plain_snapshot::{restore_plain_snapshot, take_plain_snapshot};
 use futures::StreamExt as _;
 use rand::distr::{Alphanumeric, SampleString as _};
+use serde_json::json;
 
 use crate::build::{BenchmarkCliSandbox, MeasuredCommand, builds_to_compare};
 use crate::print_latency_row;
@@ -26,6 +28,11 @@ const DEFAULT_MEGABYTES: usize = 2000;
 const MESSAGE_BYTES: usize = 4000;
 /// Number of messages whose acknowledgements are awaited at once.
 const PUBLISH_CONCURRENCY: usize = 500;
+const INCREMENTAL_MEGABYTES: usize = 1000;
+/// Number of successive backups, before each of which 1 % is appended and the oldest 1 % is purged.
+const INCREMENTAL_ROUNDS: usize = 20;
+/// The earlier build copies everything each time, so it takes part only in one of this many rounds.
+const ROUNDS_PER_PAIR: usize = 4;
 const SMALL_STREAMS: usize = 1000;
 const CONSUMERS_PER_STREAM: usize = 5;
 const MESSAGES_PER_SMALL_STREAM: usize = 3;
@@ -87,6 +94,131 @@ pub(crate) fn run_large() -> anyhow::Result<()> {
     print_latency_row("bare snapshot", &mut bare.snapshot);
     print_latency_row("bare restore", &mut bare.restore);
     Ok(())
+}
+
+/// Measures what a backup costs after small changes. The purges end wherever 1 % does, whatever the size of a range.
+pub(crate) fn run_incremental() -> anyhow::Result<()> {
+    let messages = number_from(SIZE_VARIABLE, INCREMENTAL_MEGABYTES)? * 1_000_000 / MESSAGE_BYTES;
+    println!("== successive backups of an R1 stream, {messages} messages of {MESSAGE_BYTES} bytes");
+    let mut forests = Vec::new();
+    for build in builds_to_compare() {
+        let cli = build.new_cli_env()?;
+        let client = plant(&cli, 1)?;
+        let mut forest =
+            ChangingForest { build: build.name, client, cli, last_backup: None, costs: Vec::new() };
+        // The memory for a part of the stream shows whether it grows with the stream.
+        forest.client.run(|jetstream| fill_stream(jetstream, messages / 4));
+        forest.back_up("first backup of a quarter", &["--full"])?;
+        forest.restore("restore of a quarter", messages / 4)?;
+        forest.client.run(|jetstream| publish_messages(jetstream, messages - messages / 4));
+        let consumer =
+            json!({"stream_name": STREAM, "config": {"durable_name": "reader", "ack_policy": "explicit"}});
+        forest.client.request(&format!("CONSUMER.CREATE.{STREAM}.reader"), &consumer);
+        forests.push(forest);
+    }
+    for _ in 0..PAIRS {
+        forests.iter_mut().try_for_each(|forest| forest.back_up("first backup", &["--full"]))?;
+    }
+    for round in 1..=INCREMENTAL_ROUNDS {
+        for (index, forest) in forests.iter_mut().enumerate() {
+            forest.client.run(|jetstream| publish_messages(jetstream, messages / 100));
+            forest
+                .client
+                .request(&format!("STREAM.PURGE.{STREAM}"), &json!({"seq": 1 + round * (messages / 100)}));
+            if index == 0 || round.is_multiple_of(ROUNDS_PER_PAIR) {
+                forest.back_up("backup after 1 % appended and purged", &[])?;
+            }
+        }
+    }
+    for forest in &mut forests {
+        let message = forest.client.fetch_one(STREAM, "reader");
+        forest.client.run(async |_| message.double_ack().await).map_err(|err| anyhow::anyhow!("{err}"))?;
+        forest.back_up("backup after one acknowledgement", &[])?;
+    }
+    for _ in 0..PAIRS {
+        forests.iter_mut().try_for_each(|forest| forest.restore("restore of the last backup", messages))?;
+    }
+    print_mean_costs(&forests);
+    Ok(())
+}
+
+/// The forest of one build in [`run_incremental`].
+struct ChangingForest {
+    build: &'static str,
+    client: BlockingJetStreamTestClient,
+    cli: BenchmarkCliSandbox,
+    last_backup: Option<String>,
+    costs: Vec<CommandCost>,
+}
+
+struct CommandCost {
+    case: &'static str,
+    elapsed: Duration,
+    written_bytes: u64,
+    peak_memory_bytes: u64,
+}
+
+impl ChangingForest {
+    /// Takes a backup, and then deletes the previous one as retention would.
+    fn back_up(&mut self, case: &'static str, flags: &[&str]) -> anyhow::Result<()> {
+        let args = [&["backup", "create", "bench"], flags].concat();
+        let MeasuredCommand { output, elapsed, peak_memory_bytes } =
+            BackupMeasurements::default().measure(&self.cli, &args)?;
+        let id = output["backup"]["id"].as_str().context("the backup has no id")?;
+        let manifest = PathBuf::from(output["path"].as_str().context("the backup has no path")?);
+        let written_bytes = total_bytes(&manifest)? + total_bytes(&manifest.with_file_name("data").join(id))?;
+        self.costs.push(CommandCost { case, elapsed, written_bytes, peak_memory_bytes });
+        if let Some(previous) = self.last_backup.replace(id.to_owned()) {
+            self.cli.run_morpheus(&["backup", "delete", "bench", &previous])?;
+        }
+        Ok(())
+    }
+
+    fn restore(&mut self, case: &'static str, messages: usize) -> anyhow::Result<()> {
+        self.client.run(async |jetstream| jetstream.delete_stream(STREAM).await)?;
+        let mut measured = BackupMeasurements::default();
+        measured.time_restore(&self.cli, messages)?;
+        let BackupMeasurements { restore, peak_memory_bytes, .. } = measured;
+        self.costs.push(CommandCost { case, elapsed: restore[0], written_bytes: 0, peak_memory_bytes });
+        Ok(())
+    }
+}
+
+/// Returns the size of a file, or of all files below a directory.
+fn total_bytes(path: &Path) -> std::io::Result<u64> {
+    if path.is_dir() {
+        path.read_dir()?.map(|entry| total_bytes(&entry?.path())).sum()
+    } else {
+        Ok(path.metadata()?.len())
+    }
+}
+
+/// Prints means, because a median would hide the backups that merge ranges.
+fn print_mean_costs(forests: &[ChangingForest]) {
+    let mut cases: Vec<_> = forests[0].costs.iter().map(|cost| cost.case).collect();
+    cases.dedup();
+    for case in cases {
+        println!("  {case}");
+        let mut means = Vec::new();
+        for forest in forests {
+            let costs = || forest.costs.iter().filter(|cost| cost.case == case);
+            let runs = costs().count();
+            let seconds = costs().map(|cost| cost.elapsed.as_secs_f64()).sum::<f64>() / runs as f64;
+            let megabytes = costs().map(|cost| cost.written_bytes as f64).sum::<f64>() / 1e6 / runs as f64;
+            let memory = costs().map(|cost| cost.peak_memory_bytes).max().unwrap_or_default() / 1_000_000;
+            let build = forest.build;
+            println!(
+                "    {build:<6} mean of {runs:2}: {seconds:6.2} s, {megabytes:8.3} MB written; peak RSS {memory} MB"
+            );
+            means.push((seconds, megabytes));
+        }
+        if let [(seconds, megabytes), (seconds_before, megabytes_before)] = means[..] {
+            println!("    ratio of the times {:.2}", seconds / seconds_before);
+            if megabytes_before > 0.0 {
+                println!("    ratio of the bytes {:.4}", megabytes / megabytes_before);
+            }
+        }
+    }
 }
 
 /// Each build runs once, because that takes minutes. The restore goes into a new forest.
@@ -181,10 +313,14 @@ async fn create_small_streams(jetstream: Context, num_replicas: usize) {
     futures::stream::iter(0..SMALL_STREAMS).for_each_concurrent(32, create).await;
 }
 
-/// Half of each message is random, so that the stream compresses to about half its size.
 async fn fill_stream(jetstream: Context, messages: usize) {
     create_stream_with_retry(&jetstream, stream::Config { name: STREAM.to_owned(), ..Default::default() })
         .await;
+    publish_messages(jetstream, messages).await;
+}
+
+/// Half of each message is random, so that the stream compresses to about half its size.
+async fn publish_messages(jetstream: Context, messages: usize) {
     let publish = async |_| {
         let noise = Alphanumeric.sample_string(&mut rand::rng(), MESSAGE_BYTES / 2);
         publish_with_retry(&jetstream, STREAM, &format!("{noise:MESSAGE_BYTES$}")).await;

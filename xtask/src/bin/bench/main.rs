@@ -45,6 +45,7 @@ fn run(names: &[String]) -> anyhow::Result<()> {
         ("dry-run", declarations::run_dry),
         ("lifecycle", lifecycle::run),
         ("backup", backup::run_large),
+        ("backup-incremental", backup::run_incremental),
         ("backup-many", backup::run_many),
         ("ssh-latency", ssh_latency::run),
         ("failover", failover::run),

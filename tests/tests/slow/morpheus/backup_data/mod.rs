@@ -4,6 +4,7 @@ mod awkward_streams;
 mod busy_bucket;
 mod every_object;
 mod expiry;
+mod incremental;
 mod interrupted_restore;
 
 use std::path::PathBuf;

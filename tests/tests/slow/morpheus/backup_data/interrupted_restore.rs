@@ -3,6 +3,7 @@
 use forest_tests::client::{BlockingJetStreamTestClient, publish_with_retry};
 use forest_tests::command::RunningCommand;
 use forest_tests::process;
+use forest_tests::wait::wait_for_value;
 use futures::StreamExt as _;
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -55,8 +56,11 @@ fn frozen_node_is_named(cli: &LocalForestCliFixture, client: &BlockingJetStreamT
     assert_restore_fails(command, "grove-node-3 stopped responding");
 
     signal(Signal::CONT);
-    cli.wait_until_healthy("grove", 3);
-    cli.run_ok(&["node", "repair", "grove"]);
+    wait_for_value(
+        "the restore has resumed",
+        || cli.run(&["node", "repair", "grove"]),
+        |(code, _)| *code == Some(0),
+    );
 }
 
 #[track_caller]

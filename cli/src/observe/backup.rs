@@ -52,13 +52,13 @@ impl From<ForestId> for BackupForestArg {
 }
 
 impl FromStr for BackupForestArg {
-    type Err = String;
+    type Err = CliError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, CliError> {
         if !is_spec_file(text) {
-            return text.parse::<ForestId>().map(Self::from).map_err(|err| err.to_string());
+            return text.parse::<ForestId>().map(Self::from).map_err(|err| CliError::usage(err.to_string()));
         }
-        let (spec, _) = load_spec(Path::new(text)).map_err(|err| err.message)?;
+        let (spec, _) = load_spec(Path::new(text))?;
         Ok(Self { operators: spec.operator_keys(), id: spec.name })
     }
 }

@@ -22,6 +22,9 @@ pub struct FormerMember {
     pub key: NodePublicKey,
     /// Whether the operator has declared the key compromised.
     pub is_revoked: bool,
+    /// The counter of the document that removed the key. Peers give the key's holder that document and no later one.
+    #[serde(default)]
+    pub removed_in: u64,
 }
 
 /// The reason why a key cannot be admitted.
@@ -173,7 +176,8 @@ impl ForestDocument {
     pub fn retire(&mut self, node: &NodeId) {
         let Some(key) = self.membership.get_mut(node).and_then(|member| member.key.take()) else { return };
         self.founder.take_if(|first| first == node);
-        self.former_members.push(FormerMember { id: node.clone(), key, is_revoked: false });
+        let removed_in = self.counter.saturating_add(1);
+        self.former_members.push(FormerMember { id: node.clone(), key, is_revoked: false, removed_in });
         for root in self.roots_mut() {
             root.intermediates.remove(node);
         }
@@ -191,6 +195,12 @@ impl ForestDocument {
         for former in self.former_members.iter_mut().filter(|former| former.id == *node) {
             former.is_revoked = true;
         }
+    }
+
+    /// Records that a disk outside the forest may still have the key of an intermediate CA. A prepared root has certified
+    /// that key too.
+    pub fn record_unwiped_disk(&mut self) {
+        self.roots_mut().for_each(|root| root.is_exposed = true);
     }
 
     /// Generates the [next root](Self::next_root) with an intermediate for every member, in place of any prepared one.

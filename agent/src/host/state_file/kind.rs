@@ -56,6 +56,9 @@ state_files! {
     /// The newest signed document that the node has accepted. If it is lost, the one on the share is verified against
     /// agent.yaml alone.
     SignedDocument = (Secret, "signed-document.json"),
+    /// The signed documents that have removed members, one file for each key. If one is lost, that member must learn of its
+    /// removal from another peer.
+    RemovalDocument = (Secret, "removal-document.json"),
     /// Marker that this node was removed from its forest. If it is lost, the tombstone in the registry is used.
     RemovalMarker = (State, "removed"),
     /// Request for this node to leave the forest. If it is lost, the request is dropped.

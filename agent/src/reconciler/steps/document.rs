@@ -37,10 +37,10 @@ use crate::host::share::OpenedShare;
 use crate::membership::removal_marker::{delete_credentials, removed_fault};
 use crate::node::{AcceptedDocument, ObservedNodeState, ObservedShare, ObservedStateUpdate};
 
-pub(super) use local_copy::stored_document_identity;
 pub use local_copy::{
     accepted_document, authorized_document, deliver_document, export_secrets, stored_document,
 };
+pub(super) use local_copy::{removal_document, stored_document_identity};
 pub use peers::fetch_documents_from_peers;
 
 /// Time for which a machine that has taken this node's id back counts as alive although it does not respond. Without it,

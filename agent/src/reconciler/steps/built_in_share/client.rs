@@ -84,7 +84,11 @@ impl HostClient {
                 format!("{host} keeps the share, and did not respond: {err}"),
             )
         })?;
-        state.idle_connections.push(connection);
+        // The host closes the connection after a refusal.
+        if !response.as_ref().is_err_and(|failure| failure.kind == RegistryBackendErrorKind::HostUnavailable)
+        {
+            state.idle_connections.push(connection);
+        }
         state.last_failure = None;
         response
     }

@@ -8,7 +8,7 @@ use forest_core::reason::Reason;
 use forest_core::registry::SharedDocument as _;
 use forest_core::registry::remote::ShareFailure;
 use forest_core::rpc::{self, MAX_SHARE_LINE_BYTES, MoveShare, ShareCopies, ShareOverview, ShareRequest};
-use forest_core::signed_document::{ForestDocument, OperationRecord};
+use forest_core::signed_document::{ForestDocument, FormerMember};
 use futures::FutureExt as _;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
@@ -19,6 +19,7 @@ use crate::fault::Fault;
 use crate::health::member_tls::{MemberConnectionHandler, MemberStream};
 use crate::host::share::io_worker::IoWorker;
 use crate::node::AcceptedDocument;
+use crate::reconciler::steps::document::removal_document;
 use crate::reconciler::steps::registry::cache::read_cached_record;
 use crate::reconciler::steps::{RegistryCache, deliver_document};
 
@@ -28,11 +29,12 @@ const DISK_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_NON_MEMBER_LINE_BYTES: u64 = 1024;
 
 /// What the owner of a key may request.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq)]
 enum CallerRights {
     All,
-    /// The signed document, from which a node that was away learns that it has been removed.
-    DocumentOnly,
+    /// The document from which a node that was away learns of its removal. Its disk may be in other hands by now, so it
+    /// must not learn what the operator has changed since.
+    RemovalOnly(Box<FormerMember>),
     Nothing,
 }
 
@@ -46,20 +48,8 @@ impl CallerRights {
         if document.admitted_keys().any(|key| key.identity_spki() == spki) {
             return Self::All;
         }
-        // A revoked node must not learn what the operator has changed since.
-        let is_revocation = document.operations.last().is_some_and(OperationRecord::is_revocation);
-        let former = document
-            .former_members()
-            .iter()
-            .enumerate()
-            .find(|(_, former)| former.key.identity_spki() == spki);
-        match former {
-            Some((_, former)) if !former.is_revoked => Self::DocumentOnly,
-            Some((position, _)) if is_revocation && position + 1 == document.former_members().len() => {
-                Self::DocumentOnly
-            }
-            _ => Self::Nothing,
-        }
+        let former = document.former_members().iter().find(|former| former.key.identity_spki() == spki);
+        former.map_or(Self::Nothing, |former| Self::RemovalOnly(Box::new(former.clone())))
     }
 }
 
@@ -99,11 +89,17 @@ impl BuiltInShare {
             anyhow::ensure!(line.ends_with(b"\n"), "the request is too large");
             let share = self.clone();
             let rights = rights.clone();
-            let response = worker
-                .run("serving the share", DISK_TIMEOUT, move || share.respond(&line, rights(&share)))
-                .await?;
+            let serve = move || {
+                let rights = rights(&share);
+                (share.respond(&line, &rights), rights == CallerRights::All)
+            };
+            let (response, is_member) = worker.run("serving the share", DISK_TIMEOUT, serve).await?;
             stream.write_all(format!("{}\n", json!(response)).as_bytes()).await?;
             stream.flush().await?;
+            // Anyone can connect, and could otherwise keep the thread busy that serves the members.
+            if !is_member {
+                return Ok(stream.shutdown().await?);
+            }
         }
         Ok(())
     }
@@ -111,21 +107,24 @@ impl BuiltInShare {
     /// Answers the requests of morpheus until `input` ends. Its caller is root on this machine.
     pub fn serve_operator(&self, mut input: impl BufRead, mut output: impl Write) -> io::Result<()> {
         while !input.fill_buf()?.is_empty() {
-            rpc::write_line(&mut output, &self.respond(&rpc::read_line(&mut input)?, CallerRights::All))?;
+            rpc::write_line(&mut output, &self.respond(&rpc::read_line(&mut input)?, &CallerRights::All))?;
         }
         Ok(())
     }
 
-    fn respond(&self, line: &[u8], rights: CallerRights) -> Result<Value, ShareFailure> {
+    fn respond(&self, line: &[u8], rights: &CallerRights) -> Result<Value, ShareFailure> {
         let node = &self.settings.node;
         let document = self.document()?;
         let open = |generation| HostedDirectory::open(&self.settings, &document, generation);
         match serde_json::from_slice(line) {
-            Ok(ShareRequest::DocumentAfter(counter)) if rights != CallerRights::Nothing => {
-                Ok(json!((document.content().counter > counter).then(|| document.document.file())))
-            }
-            _ if rights != CallerRights::All => {
+            Ok(ShareRequest::DocumentAfter(counter)) if let CallerRights::RemovalOnly(former) = rights => Ok(
+                json!(removal_document(&self.settings, &former.key).filter(|_| former.removed_in > counter)),
+            ),
+            _ if *rights != CallerRights::All => {
                 Err(ShareFailure::no_host(format!("{node} refuses this key, which is not a member's")))
+            }
+            Ok(ShareRequest::DocumentAfter(counter)) => {
+                Ok(json!((document.content().counter > counter).then(|| document.document.file())))
             }
             Ok(ShareRequest::File(generation, operation)) => {
                 Ok(json!(open(generation)?.execute(&operation)?))

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use forest_core::node_key::NodeKey;
+use forest_core::node_key::{NodeKey, NodePublicKey};
 use forest_core::reason::Reason;
 use forest_core::secret::Secret;
 use forest_core::signed_document::{
@@ -55,20 +55,48 @@ pub(super) fn newest(
 /// Stores `accepted`, unless another process has stored a successor in the meantime. Returns the stored document.
 pub(super) fn store(settings: &AgentSettings, accepted: AcceptedDocument) -> Result<AcceptedDocument, Fault> {
     let _lock = node_key::lock(settings)?;
+    let stored = newest(settings, &accepted.key, None);
     // The stored document counts towards a majority, so it also wins against one of the same counter.
-    if let Some(stored) = newest(settings, &accepted.key, None)
+    if let Some(stored) = &stored
         && stored.content().instance == accepted.content().instance
         && let Err(DocumentRejection::Outdated { .. } | DocumentRejection::DropsRevocation(_)) =
-            trust::accept(settings, &accepted.key, Some(&stored), accepted.document.file())
+            trust::accept(settings, &accepted.key, Some(stored), accepted.document.file())
     {
-        return Ok(stored);
+        return Ok(stored.clone());
     }
-    AgentStateFile::new(settings).write(&StoredSignedDocument {
+    let contents = StoredSignedDocument {
         forest_id: settings.forest.to_string(),
         node_id: settings.node.to_string(),
         file: accepted.document.file().clone(),
-    })?;
+    };
+    AgentStateFile::new(settings).write(&contents)?;
+    for former in accepted.content().former_members() {
+        // A recovery starts the counter again, so the counter alone does not identify the document.
+        let was_member =
+            stored.as_ref().is_some_and(|stored| stored.content().admits(&former.id, &former.key));
+        if was_member
+            && former.removed_in == accepted.content().counter
+            && !accepted.is_open()
+            && let Err(fault) = removal_file(settings, &former.key).write(&contents)
+        {
+            tracing::warn!("failed to keep the signed document that removes {}: {fault}", former.id);
+        }
+    }
     Ok(AcceptedDocument { is_cached: true, ..accepted })
+}
+
+fn removal_file(settings: &AgentSettings, key: &NodePublicKey) -> AgentStateFile<StoredSignedDocument> {
+    let path =
+        StateFileKind::RemovalDocument.path(settings).with_extension(format!("{}.json", key.identity()));
+    AgentStateFile::new(settings).with_path(path)
+}
+
+/// Returns the document that removed the member with `key`, unless this node has skipped that version.
+pub(in crate::reconciler::steps) fn removal_document(
+    settings: &AgentSettings,
+    key: &NodePublicKey,
+) -> Option<SignedForestDocument> {
+    removal_file(settings, key).read().map(|stored| stored.file)
 }
 
 /// Verifies and stores a document that has not come through the share. Returns the version that the node then has. The

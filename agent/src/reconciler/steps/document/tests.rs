@@ -5,7 +5,9 @@ use forest_core::rpc::{MoveShare, ShareCopies, ShareRequest};
 use forest_core::signed_document::{ForestDocument, OperatorKey, OperatorPins, ShareLocation};
 use forest_core::testing::read_sample;
 use jiff::Timestamp;
+use serde_json::{Value, json};
 use tempfile::TempDir;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::*;
 use crate::reconciler::steps::BuiltInShare;
@@ -110,6 +112,55 @@ fn revoked_node_loses_the_secrets_and_rejects_the_document_that_admitted_it() {
     assert_eq!(node.offer(&admitting), Ok(2));
     assert!(node.accepted().is_removed_by_operator() && node.accepted().content().env.is_empty());
     assert_eq!(export_secrets(&node.settings, &operator.sign(2)).unwrap_err().reason, Reason::NotAdmitted);
+}
+
+/// Asks `peer` twice for its document on one connection, as the holder of `key`, and returns the responses.
+async fn ask_twice(peer: &SimulatedNode, key: &NodeKey) -> Vec<Value> {
+    let (mut caller, server) = tokio::io::duplex(1 << 20);
+    let requests = format!("{}\n", json!(ShareRequest::DocumentAfter(0))).repeat(2);
+    caller.write_all(requests.as_bytes()).await.unwrap();
+    caller.shutdown().await.unwrap();
+    let serve = BuiltInShare::new(Arc::new(peer.settings.clone())).connection_handler();
+    serve(Box::new(server), key.public_key().identity_spki().into()).await.unwrap();
+    let mut responses = String::new();
+    caller.read_to_string(&mut responses).await.unwrap();
+    responses.lines().map(|line| line.parse().unwrap()).collect()
+}
+
+#[tokio::test]
+async fn peers_give_a_removed_key_the_document_that_removed_it_and_none_later() {
+    for remove in [ForestDocument::remove_member, ForestDocument::revoke] {
+        let [mut peer, mut absent, removed] = ["n1", "n2", "n3"].map(SimulatedNode::new);
+        let mut operator = SimulatedOperator::admitting(&peer);
+        for node in [&absent, &removed] {
+            operator.document.admit(&node.settings.node, node.key.public_key()).unwrap();
+        }
+        for node in [&mut peer, &mut absent] {
+            node.settings.operator = operator.document.pins();
+            node.offer(&operator.sign(1)).unwrap();
+        }
+        remove(&mut operator.document, &removed.settings.node);
+        let [removal, later] = [2, 3].map(|counter| operator.sign(counter));
+        peer.offer(&removal).unwrap();
+        peer.offer(&later).unwrap();
+        absent.offer(&later).unwrap();
+
+        assert_eq!(ask_twice(&peer, &removed.key).await, [json!({"Ok": removal})]);
+        assert_eq!(ask_twice(&absent, &removed.key).await, [json!({"Ok": null})]);
+    }
+}
+
+#[tokio::test]
+async fn built_in_share_closes_a_connection_at_its_first_refusal() {
+    let mut node = SimulatedNode::new("n1");
+    let operator = SimulatedOperator::admitting(&node);
+    node.settings.operator = operator.document.pins();
+    node.offer(&operator.sign(1)).unwrap();
+
+    let refusals = ask_twice(&node, &NodeKey::generate().unwrap()).await;
+
+    assert!(matches!(&refusals[..], [only] if only["Err"].is_object()), "{refusals:?}");
+    assert_eq!(ask_twice(&node, &node.key).await.len(), 2);
 }
 
 #[test]

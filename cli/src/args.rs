@@ -179,6 +179,12 @@ pub struct NodeBinaryAndMachineArgs {
     /// empty. Repeatable (default: the machines in the configuration)
     #[arg(long = "machine", value_name = "USER@HOST")]
     pub machines: Vec<String>,
+    /// Use a machine although it has the ssh destination or the host key of a revoked node; no other option implies this
+    #[arg(long)]
+    pub accept_revoked_machine: bool,
+    /// Whether the engine or the standby server comes from a spec whose plan is not confirmed, and therefore must not run.
+    #[arg(skip)]
+    pub has_unconfirmed_servers: bool,
     /// The release of nats-server that a spec asks for, instead of a path.
     #[arg(skip)]
     pub engine_version: Option<NatsVersion>,

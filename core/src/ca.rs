@@ -90,7 +90,7 @@ pub struct RootCa {
     pub certificate: String,
     /// The validity period of the root and of its intermediates.
     pub validity: ValidityPeriod,
-    /// Whether a revoked node or a removed operator can still issue certificates under this root.
+    /// Whether a revoked node, a removed operator or a disk that was not wiped can still issue certificates under this root.
     pub is_exposed: bool,
     /// The certificate of each member's intermediate CA, as PEM.
     pub(crate) intermediates: BTreeMap<NodeId, String>,

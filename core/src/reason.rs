@@ -381,6 +381,9 @@ reasons! {
     /// A compromised node has not been locked out completely yet.
     RevocationUnfinished = "revocation_unfinished",
         "fix the reported problem, then run `morpheus auth revoke FOREST NODE` again";
+    /// The machine has the ssh destination or the host key of a revoked node.
+    MachineRevoked = "machine_revoked",
+        "use another machine; if you control this one again and have reinstalled it, add --accept-revoked-machine";
     /// The node to be removed as dead is still running.
     NodeAlive = "node_alive", "run `sudo forest-agent leave` on that node instead";
     /// The ingress server on this node is not accepting external clients.

@@ -17,6 +17,7 @@
 mod acknowledgements;
 mod admission;
 mod backup;
+mod dropped_secrets;
 mod key;
 mod membership;
 mod operation;
@@ -150,6 +151,8 @@ pub struct ForestDocument {
     pub env: BTreeMap<String, Secret>,
     /// The files with which NimsForest starts.
     pub engine_files: EngineFiles,
+    /// The names of the secrets that the forest no longer has, each with the number of the first node that never had it.
+    pub dropped_secrets: BTreeMap<String, u64>,
     /// What morpheus has deployed, by section: for example the digests of the binaries and the SSH inventory. Agents do
     /// not read it, so morpheus defines the format of each section.
     pub deployment: BTreeMap<String, Value>,
@@ -187,6 +190,7 @@ impl ForestDocument {
             env: BTreeMap::new(),
             engine_files: EngineFiles::default(),
             server_rollout: ServerConfigRollout::default(),
+            dropped_secrets: BTreeMap::new(),
             deployment: BTreeMap::new(),
             unknown_keys: Map::new(),
             is_sealed: false,
@@ -301,6 +305,7 @@ impl ForestDocument {
             ("notify_variables", exposed(&self.notify_variables)),
             ("env", exposed(&self.env)),
             ("engine_files", json!(self.engine_files)),
+            ("dropped_secrets", json!(self.dropped_secrets)),
         ];
         known
             .into_iter()
@@ -351,6 +356,7 @@ impl ForestDocument {
             notify_variables: variables(take("notify_variables").unwrap_or(json!({})))?,
             env: variables(take("env")?)?,
             engine_files: serde_json::from_value(take("engine_files").unwrap_or(json!({}))).ok()?,
+            dropped_secrets: serde_json::from_value(take("dropped_secrets").unwrap_or(json!({}))).ok()?,
             unknown_keys: json,
             is_sealed: false,
         })

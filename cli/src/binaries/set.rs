@@ -34,6 +34,8 @@ pub(crate) struct TargetPlatform {
     pub(crate) image: String,
     /// Whether the nodes run on this machine. A program is then checked by running it, and may be a script.
     pub(crate) is_local: bool,
+    /// Whether that also applies to a nats-server. Otherwise only its contents are checked.
+    pub(crate) may_run_servers: bool,
 }
 
 /// The source of a binary.
@@ -158,7 +160,7 @@ impl BinaryWithSource {
         let path = resolve_file(path, role.cli_option())?;
         let bytes = read_binary(&path)?;
         if platform.is_local {
-            validate_local_program(role, &path, &bytes).await?;
+            validate_local_program(role, &path, &bytes, platform).await?;
         } else {
             validate_binary(role, &path.display().to_string(), &bytes, platform)?;
         }
@@ -289,7 +291,9 @@ async fn find_standby_server(
 ) -> Result<BinaryWithSource, CliError> {
     if let Some(path) = &args.standby_binary {
         let path = resolve_file(path, "--standby-binary")?;
-        requirement.check(&path).await?;
+        if !args.has_unconfirmed_servers {
+            requirement.check(&path).await?;
+        }
         return BinaryWithSource::from_file(NodeBinaryKind::Witness, &path, platform).await;
     }
     let candidates = candidate_paths("nats-server", platform.architecture.name(), downloader.env);
@@ -334,7 +338,12 @@ pub(crate) fn resolve_file(path: &Path, option: &str) -> Result<PathBuf, CliErro
 }
 
 /// Checks that the file at `path` runs on this machine and is the program for this `role`. NimsForest is only read.
-async fn validate_local_program(role: NodeBinaryKind, path: &Path, bytes: &[u8]) -> Result<(), CliError> {
+async fn validate_local_program(
+    role: NodeBinaryKind,
+    path: &Path,
+    bytes: &[u8],
+    platform: &TargetPlatform,
+) -> Result<(), CliError> {
     let origin = path.display().to_string();
     let reason = match role {
         NodeBinaryKind::Engine(kind @ EngineKind::Nimsforest) => {
@@ -342,6 +351,9 @@ async fn validate_local_program(role: NodeBinaryKind, path: &Path, bytes: &[u8])
         }
         NodeBinaryKind::Agent if is_agent(path).await => return Ok(()),
         NodeBinaryKind::Agent => Reason::AgentStart,
+        _ if !platform.may_run_servers => {
+            return engine_binary::require_engine(EngineKind::NatsServer, &origin, bytes);
+        }
         NodeBinaryKind::Engine(EngineKind::NatsServer) | NodeBinaryKind::Witness => {
             EngineKind::NatsServer.require_matching_binary(&origin, bytes)?;
             match query_binary_version(path).await {

@@ -38,8 +38,12 @@ pub(super) async fn is_agent(path: &Path) -> bool {
 /// Returns the version of a nats-server that is meant for the nodes. If it cannot run on this machine, the version
 /// comes from its Go build information, where builds from a source archive have none.
 pub(crate) async fn node_server_version(path: &Path) -> Option<NatsVersion> {
-    let read_build_info = || NatsVersion::from_go_build_info(std::fs::read(path).ok()?.as_slice()).ok()?;
-    query_binary_version(path).await.or_else(read_build_info)
+    query_binary_version(path).await.or_else(|| recorded_version(path))
+}
+
+/// Returns the version in the Go build information of a nats-server, without running it.
+pub(crate) fn recorded_version(path: &Path) -> Option<NatsVersion> {
+    NatsVersion::from_go_build_info(std::fs::read(path).ok()?.as_slice()).ok()?
 }
 
 /// Checks that a new node may run this nats-server alongside the existing nodes. An older version could lose replicated

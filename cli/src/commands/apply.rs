@@ -9,6 +9,7 @@ use forest_core::reason::Reason;
 use forest_core::signed_document::ForestDocument;
 use forest_core::spec::{EngineSpec, ForestSpec, MachineProviderKind};
 use forest_core::streams::format_name_list;
+use futures::FutureExt as _;
 
 use crate::args::{
     ClientSafetyArgs, DataSafetyArgs, EngineEnvAndFileArgs, NodeBinaryAndMachineArgs, TimeoutArg,
@@ -21,12 +22,13 @@ use crate::commands::plant::client_hint;
 use crate::config::operator_key::backup_key_notice;
 use crate::config::{SpecSource, load_spec};
 use crate::error::CliError;
-use crate::execute::{ExecutionOptions, server_options};
+use crate::execute::{ExecutionOptions, LocalInputs, server_options};
 use crate::machines::context::{CliCommandContext, ForestAccess, OpenedForest};
 use crate::machines::dispatch;
 use crate::observe::state::ObservedForest;
 use crate::plan::settings::enforces_local_users;
 use crate::plan::summary::ChangeAction;
+use crate::plan::{Plan, Target};
 use crate::transport::shell_quote;
 use crate::ui::{CliCommandResult, format_node_list};
 
@@ -62,6 +64,9 @@ pub struct ApplySpecArgs {
     /// Whether clients may lose their last address
     #[command(flatten)]
     pub clients: ClientSafetyArgs,
+    /// Use a machine although it has the ssh destination or the host key of a revoked node; no other option implies this
+    #[arg(long)]
+    pub accept_revoked_machine: bool,
     /// Allow an older nats-server, provided that it can read all streams
     #[arg(long)]
     pub downgrade: bool,
@@ -138,6 +143,7 @@ impl ApplyOperation<'_> {
         let binaries = NodeBinaryAndMachineArgs {
             machines: self.spec.machines.clone(),
             hetzner: self.spec.hetzner.clone(),
+            accept_revoked_machine: self.args.accept_revoked_machine,
             ..NodeBinaryAndMachineArgs::default()
         };
         ExecutionOptions {
@@ -166,23 +172,19 @@ impl ApplyOperation<'_> {
         if self.args.file.is_file() {
             change.spec_file = self.args.file.file_name().map(|name| name.to_string_lossy().into_owned());
         }
-        self.check_operators(&mut change)?;
-        match change.target.is_planting() {
-            true => self.edit_new_forest(&mut change).await?,
-            false => self.edit_existing_forest(&mut change).await?,
+        let is_confirmed = cx.ui.assumes_yes() && !change.executor.options.safety.dry_run;
+        let mut plan = self.plan(&mut change, is_confirmed).boxed_local().await?;
+        let mut report = change.review(&plan);
+        if report.result == ChangeResult::Applied && plan.summary.has_deferred_checks {
+            plan = self.plan(&mut change, true).boxed_local().await?;
+            if plan.summary.has_same_effects(&report.plan) {
+                report.plan = plan.summary.clone();
+            } else {
+                cx.ui.print_info("the remaining checks have changed the plan");
+                report = change.review(&plan);
+            }
         }
-        change.target.apply_declarations(&change.observed, self.args.keep_undeclared)?;
-        let generated = users_without_key(&change.target.document);
-        if !generated.is_empty() {
-            change.target.summary.notes.push(format!(
-                "only this machine gets the generated keys of {}; in CI, give each user `keys` or a `password` instead",
-                format_name_list(&generated)
-            ));
-        }
-        if self.spec.backup.is_some() && self.spec.backup != change.observed.document.spec.backup {
-            change.target.summary.notes.push(backup_key_notice(cx.config_path, cx.env));
-        }
-        let mut report = change.run().await?;
+        let mut report = change.execute(&plan, report).await?;
         if let Some(error) = unconfirmed_nodes_error(&change.observed, report.result) {
             report.fail(error);
         }
@@ -203,6 +205,34 @@ impl ApplyOperation<'_> {
             self.add_client_advice(&change.observed.document.spec, &mut report);
         }
         Ok(report.into_result())
+    }
+
+    /// Makes the spec the target, in place of any earlier one, and returns its plan. The spec may come from a pull request,
+    /// so the checks that would trust it are left out until it `is_confirmed`.
+    async fn plan(&self, change: &mut Change<'_>, is_confirmed: bool) -> Result<Plan, CliError> {
+        let cx = change.executor.cx;
+        let names_server = self.spec.engine.binary.is_some() || self.spec.engine.standby_binary.is_some();
+        change.target = Target::new(&change.observed);
+        change.executor.inputs = LocalInputs::default();
+        change.executor.is_spec_unconfirmed = !is_confirmed;
+        change.executor.options.binaries.has_unconfirmed_servers = names_server && !is_confirmed;
+        self.check_operators(change)?;
+        match change.target.is_planting() {
+            true => self.edit_new_forest(change).await?,
+            false => self.edit_existing_forest(change).await?,
+        }
+        change.target.apply_declarations(&change.observed, self.args.keep_undeclared)?;
+        let generated = users_without_key(&change.target.document);
+        if !generated.is_empty() {
+            change.target.summary.notes.push(format!(
+                "only this machine gets the generated keys of {}; in CI, give each user `keys` or a `password` instead",
+                format_name_list(&generated)
+            ));
+        }
+        if self.spec.backup.is_some() && self.spec.backup != change.observed.document.spec.backup {
+            change.target.summary.notes.push(backup_key_notice(cx.config_path, cx.env));
+        }
+        change.plan().await
     }
 
     /// Refuses a list of operators that differs from the forest's. A new forest gets the list, which must include this

@@ -188,6 +188,10 @@ impl<'a> Change<'a> {
             .preflight(&mut plan, &self.registry, self.observed.streams.as_ref())
             .boxed_local()
             .await?;
+        // The name alone is no reason to sign a new document.
+        if self.spec_file.is_some() && !plan.summary.changes.is_empty() {
+            deployment::set(&mut plan.document, &SpecFileName(self.spec_file.clone()));
+        }
         Ok(plan)
     }
 
@@ -196,11 +200,13 @@ impl<'a> Change<'a> {
     /// # Errors
     /// Fails if there is no plan. Later failures are part of the report.
     pub(super) async fn run(&mut self) -> Result<ChangeReport, CliError> {
-        let mut plan = self.plan().await?;
-        // The name alone is no reason to sign a new document.
-        if self.spec_file.is_some() && !plan.summary.changes.is_empty() {
-            deployment::set(&mut plan.document, &SpecFileName(self.spec_file.clone()));
-        }
+        let plan = self.plan().await?;
+        let report = self.review(&plan);
+        self.execute(&plan, report).await
+    }
+
+    /// Shows `plan`, and has it confirmed unless this is a dry run.
+    pub(super) fn review(&self, plan: &Plan) -> ChangeReport {
         let summary = &plan.summary;
         let Executor { options, cx, .. } = &self.executor;
         let approve_clients = |()| {
@@ -209,15 +215,24 @@ impl<'a> Change<'a> {
                 .iter()
                 .try_for_each(|effects| effects.approve(options.clients.accept_address_change))
         };
-        let refusal = self.require_flags(&plan).and_then(approve_clients).err();
-        let mut report = ChangeReport::review(
+        let refusal = self.require_flags(plan).and_then(approve_clients).err();
+        ChangeReport::review(
             &plan.document.forest,
             summary.clone(),
             refusal,
             self.source,
             options.safety.dry_run,
             cx.ui,
-        );
+        )
+    }
+
+    /// Executes `plan` if the `report` of its review approves it.
+    pub(super) async fn execute(
+        &mut self,
+        plan: &Plan,
+        mut report: ChangeReport,
+    ) -> Result<ChangeReport, CliError> {
+        let summary = &plan.summary;
         if !report.is_approved()
             || summary.changes.is_empty()
                 && plan.operations.is_empty()
@@ -229,7 +244,7 @@ impl<'a> Change<'a> {
         if self.executor.is_new {
             ensure_key(self.executor.cx).await?;
         }
-        if let Err(error) = self.executor.execute(&plan).boxed_local().await {
+        if let Err(error) = self.executor.execute(plan).boxed_local().await {
             report.fail(error);
         }
         if summary.new_servers.is_some()

@@ -70,6 +70,8 @@ impl TypedValueParser for PlantTargetOrSizeParser {
 
 /// Arguments of `morpheus plant`.
 #[derive(Debug, Args)]
+// A new forest has no revoked machines.
+#[command(mut_arg("accept_revoked_machine", |arg| arg.hide(true)))]
 #[command(after_help = "Examples:
   morpheus plant local medium --name grove
   morpheus plant ssh root@host1 ops@host2:2222 ops@host3,address=10.0.0.3")]

@@ -249,8 +249,9 @@ impl Change<'_> {
         let agent = options.binaries.agent_binary.as_deref();
         let engine = options.binaries.named_engine().map(|(_, path)| path);
         if agent.or(engine).is_some() {
-            inputs.new_binaries =
-                Some(NewBinaries::inspect(forest.provider, &forest.record, agent, engine, cx.ui).await?);
+            inputs.new_binaries = Some(
+                NewBinaries::inspect(forest.provider, &forest.record, agent, engine, true, cx.ui).await?,
+            );
         }
         let is_complete = self.target.resume_all(&self.observed)?;
         self.target.summary.notes.extend(describe_pending_removals(&self.observed));

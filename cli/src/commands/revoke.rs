@@ -114,7 +114,7 @@ pub(super) async fn run(
         return Ok(report.into_result());
     }
 
-    let exposed = exposure::list(&executor.document, FormerInsider::Node);
+    let exposed = exposure::list(&executor.document, FormerInsider::Node(node));
     report.add_line(&exposure::render(node.as_str(), &exposed));
     let mut next_steps = executor.results.tasks.lines;
     let has_backup_target =

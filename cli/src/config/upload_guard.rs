@@ -13,7 +13,10 @@ use forest_core::yaml::raw::YamlValue;
 use super::expand::{expand, referenced_variables};
 use super::{CONFIG_KEYS, is_secret, legacy, load_with, locate_config};
 use crate::error::CliError;
-use crate::host::environment::{CREDENTIAL_VARIABLES, EnvironmentVariables, is_reserved};
+use crate::host::environment::{
+    BUCKET_SECRET_VARIABLES, CREDENTIAL_VARIABLES, EnvironmentVariables, bucket_credential_variables,
+    is_reserved,
+};
 
 /// A credential with fewer bytes must equal the whole value, because it could be a part of one by chance.
 const MIN_SUBSTRING_BYTES: usize = 8;
@@ -53,7 +56,7 @@ impl<'a> UploadGuard<'a> {
     /// Fails with `usage` if the name is reserved or the value contains a credential, and if config.yaml is unreadable.
     pub fn check_variable(self, name: &str, value: &str) -> Result<(), CliError> {
         let subject = format!("the variable {name}");
-        if is_reserved(name) {
+        if is_reserved(name) || bucket_credential_variables().any(|reserved| reserved == name) {
             let remedy = "run `export OTHER_NAME=…` with a separate secret, and use that name";
             return Err(refusal(
                 &subject,
@@ -86,7 +89,8 @@ impl<'a> UploadGuard<'a> {
     /// included.
     fn credentials(self) -> Result<Vec<(String, Secret)>, CliError> {
         let from_env = |name: &str| Some((name.to_owned(), Secret::from(self.env.get(name)?)));
-        let mut credentials: Vec<_> = CREDENTIAL_VARIABLES.into_iter().filter_map(from_env).collect();
+        let mut credentials: Vec<_> =
+            CREDENTIAL_VARIABLES.into_iter().chain(BUCKET_SECRET_VARIABLES).filter_map(from_env).collect();
         let Some(path) = locate_config(self.config_path, self.env).path.filter(|path| path.exists()) else {
             return Ok(credentials);
         };

@@ -41,6 +41,7 @@ impl NewBinaries {
         record: &ForestRecord,
         agent: Option<&Path>,
         engine: Option<&Path>,
+        may_run_servers: bool,
         ui: &Ui,
     ) -> Result<Self, CliError> {
         let platform = |architecture: Option<CpuArchitecture>| {
@@ -52,6 +53,7 @@ impl NewBinaries {
                 architecture,
                 image: provider.image.clone(),
                 is_local: provider.is_local(),
+                may_run_servers,
             })
         };
         let Some(signed) = &record.binaries else {

@@ -21,6 +21,7 @@ use tokio::time::Instant;
 use crate::error::CliError;
 use crate::execute::Executor;
 use crate::machines::discovery::LocatedForest;
+use crate::machines::ssh::revocation::revoke_machine;
 use crate::observe::majority::{DocumentReading, Voters};
 use crate::observe::members::{MemberResponse, MemberResponses, MemberWait, unapplied_gap};
 use crate::observe::signed_document::SilentAgents;
@@ -242,6 +243,7 @@ impl Executor<'_> {
         let mut lockouts = Vec::new();
         for revoked in &reading.missing_revocations {
             merged.adopt_revocation(revoked);
+            revoke_machine(&mut merged, &revoked.id)?;
             mark_roots_exposed(&mut merged)?;
             members::write_spec(&mut merged, &self.forest.nodes.machines);
             let lockout = Operation::Task(Task::LockOut(revoked.id.clone()));

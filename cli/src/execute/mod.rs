@@ -128,6 +128,9 @@ pub(crate) struct Executor<'a> {
     pub(crate) results: ExecutionResults,
     /// Whether the forest has no signed document yet.
     pub(crate) is_new: bool,
+    /// Whether the target comes from a spec that anyone may have written, and whose plan is not confirmed yet. No check may
+    /// then run a program that it names, or pass on a variable.
+    pub(crate) is_spec_unconfirmed: bool,
     /// Whether the last record of the document is this command's.
     has_record: bool,
     /// The last document that this command has seen a majority store.
@@ -169,6 +172,7 @@ impl<'a> Executor<'a> {
             inputs: LocalInputs::default(),
             results: ExecutionResults::default(),
             is_new: false,
+            is_spec_unconfirmed: false,
             has_record: false,
             committed: None,
             excused: Vec::new(),

@@ -10,6 +10,7 @@ use futures::future::try_join_all;
 
 use crate::error::CliError;
 use crate::execute::Executor;
+use crate::execute::server_options::OPTIONS_WITH_SECRETS;
 use crate::machines::MachineQuote;
 use crate::machines::plant_preview::{
     PlannedCloudServer, PlannedMachineInstall, PlannedStoreUse, render_machine_installs,
@@ -127,6 +128,13 @@ summary.notes.push(note.to_owned());
         streams: Option<&StreamInventory>,
         summary: &mut PlanSummary,
     ) -> Result<(), CliError> {
+        if matches!(roll.change, NodeChange::ServerConfig { .. })
+            && self.is_spec_unconfirmed
+            && roll.nodes.iter().any(|node| !target.next_server_config_of(node).secrets.is_empty())
+        {
+            summary.defer_check(OPTIONS_WITH_SECRETS);
+            return Ok(());
+        }
         let check = async |node: &NodeId| -> Result<Vec<String>, CliError> {
             let progress = &mut ProgressReporter::silent();
             match roll.change {

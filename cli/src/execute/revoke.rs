@@ -19,6 +19,7 @@ use forest_core::signed_document::ForestDocument;
 use crate::error::CliError;
 use crate::execute::Executor;
 use crate::execute::signing::DocumentDestination;
+use crate::machines::ssh::revocation::revoke_machine;
 use crate::observe::majority::DocumentReading;
 use crate::observe::members::{
     APPLY_TIMEOUT, Absence, MemberGap, MemberWait, describe_gaps, require_applied,
@@ -45,6 +46,7 @@ impl Executor<'_> {
         let revoke = |document: &mut ForestDocument| {
             let former_members = document.former_members().to_vec();
             document.revoke(node);
+            revoke_machine(document, node)?;
             if document.former_members() != former_members {
                 mark_roots_exposed(document)?;
             }

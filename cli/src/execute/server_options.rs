@@ -16,6 +16,8 @@ use tokio::process::Command;
 use crate::config::UploadGuard;
 use crate::error::CliError;
 
+/// Names the check that waits for the confirmation because a server's error can quote a part of a secret.
+pub(crate) const OPTIONS_WITH_SECRETS: &str = "the server options, because they refer to variables";
 /// Timeout of `nats-server -t`, which takes milliseconds on a healthy machine.
 const CONFIG_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 

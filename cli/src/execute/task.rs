@@ -60,6 +60,11 @@ impl Executor<'_> {
             Task::RotateShareAccounts => self.forest.all_targets().map(drop),
             // Wrong credentials must not replace working ones. A new forest has no node to ask yet.
             Task::CheckBucket if self.forest.record.status != ForestLifecycleStatus::Provisioning => {
+                // The spec chooses both the endpoint and the variable whose value is sent to it as the key's ID.
+                if self.is_spec_unconfirmed {
+                    summary.defer_check("the bucket of backup.to and its credentials");
+                    return Ok(());
+                }
                 self.check_bucket(target, self.options.safety.dry_run).await.map(drop)
             }
             Task::Restore(restore) => self.check_restore(restore, summary).await,

@@ -11,6 +11,8 @@ use crate::error::CliError;
 
 /// The variables that hold a token or a password of morpheus.
 pub const CREDENTIAL_VARIABLES: [&str; 3] = ["STORAGEBOX_PASSWORD", "HETZNER_API_TOKEN", "HCLOUD_TOKEN"];
+/// The variables that hold the secrets of the operator's own access key for buckets.
+pub const BUCKET_SECRET_VARIABLES: [&str; 2] = ["AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"];
 /// The variable that overrides the operator key in the configuration.
 pub const OPERATOR_KEY_VARIABLE: &str = "MORPHEUS_OPERATOR_KEY";
 
@@ -18,6 +20,12 @@ pub const OPERATOR_KEY_VARIABLE: &str = "MORPHEUS_OPERATOR_KEY";
 /// and it is not passed on to other programs.
 pub fn is_reserved(name: &str) -> bool {
     CREDENTIAL_VARIABLES.contains(&name) || name.starts_with("MORPHEUS_")
+}
+
+/// Returns the variables of the operator's own access key for buckets. No node gets them, but unlike the
+/// [reserved](is_reserved) ones they reach ssh, whose `ProxyCommand` may need them.
+pub fn bucket_credential_variables() -> impl Iterator<Item = &'static str> {
+    BUCKET_SECRET_VARIABLES.into_iter().chain(["AWS_ACCESS_KEY_ID"])
 }
 
 /// Environment variables by name. Every value is treated as a secret.

@@ -56,6 +56,9 @@ impl BinarySelection<'_> {
             None => NodeBinarySet::find(args, self.config, self.platform.clone(), self.downloader).await?,
         };
         let engine = set.local_engine(&cache);
+        if args.has_unconfirmed_servers {
+            return Ok((set, engine));
+        }
         let is_other_engine =
             record.binaries.as_ref().is_none_or(|signed| signed.engine != set.binaries.engine);
         match (&engine, set.binaries.engine_kind, &args.standby_binary) {

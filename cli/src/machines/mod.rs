@@ -380,6 +380,14 @@ fn silent_machine_advice(forest: &ForestId, node: &NodeId) -> String {
     )
 }
 
+/// Returns the advice for a `disk` from which morpheus may be unable to delete a node's keys.
+pub(crate) fn unwiped_disk_note(forest: &ForestId, disk: &str) -> String {
+    format!(
+        "unless {disk} is wiped, it keeps a CA that can pose as the forest to clients; in that case, run \
+         `morpheus auth rotate {forest} --ca` afterwards"
+    )
+}
+
 /// Returns the refusal to rotate share accounts that the operator has created.
 pub(crate) fn unmanaged_share_accounts_error(forest: &ForestId) -> CliError {
     let message =

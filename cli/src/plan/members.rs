@@ -11,7 +11,7 @@ use forest_core::streams::MIN_NODES_FOR_FAILOVER;
 
 use crate::args::nth_node_id;
 use crate::error::CliError;
-use crate::machines::NodeMachine;
+use crate::machines::{NodeMachine, unwiped_disk_note};
 use crate::observe::state::{ObservedForest, ObservedNode, node_names};
 use crate::plan::summary::{ChangeAction, PlannedChange};
 use crate::plan::{NodeRemoval, NodeStart, Operation, Planner, Target};
@@ -263,12 +263,24 @@ impl Planner<'_> {
         nodes
     }
 
+    /// Recommends a rotation if `node` leaves an existing machine that may be unreachable. Other machines are deleted.
+    pub(super) fn note_unwiped_disk(&mut self, node: &NodeId) {
+        let document = &self.observed.document;
+        if let ObservedNode { machine: Some(NodeMachine::Ssh(_)), report: None, .. } =
+            self.observed.node(node)
+            && document.key_of(node).is_some()
+        {
+            self.note(unwiped_disk_note(&document.forest, &format!("the disk of {node}")));
+        }
+    }
+
     pub(super) fn remove_nodes(&mut self, nodes: Vec<NodeId>) -> Result<(), CliError> {
         let Self { target, observed, .. } = *self;
         require_unprotected(&nodes, |node| observed.node(node).is_protected)?;
         let will_run =
             |new: &NodeId| target.state_of(new) == Some(MemberState::Active) || target.joining.contains(new);
         for node in nodes {
+            self.note_unwiped_disk(&node);
             let machine = observed.node(&node).machine.as_ref();
             let successor = target.successor_of(&node).filter(will_run);
             self.plan.summary.changes.push(match &successor {

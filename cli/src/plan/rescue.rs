@@ -51,6 +51,7 @@ impl Planner<'_> {
         for node in &target.lost {
             let removal = describe_removal(observed.node(node).machine.as_ref());
             self.describe(ChangeAction::Remove, node.as_str(), format!("it is lost permanently; {removal}"));
+            self.note_unwiped_disk(node);
             if observed.drift.as_ref().is_some_and(|drift| drift.stopped.contains(node)) {
                 self.note(format!("{node} still has its store, and a repair without --lost would start it"));
             }

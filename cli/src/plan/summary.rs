@@ -138,6 +138,9 @@ pub(crate) struct PlanSummary {
     pub(crate) notes: Vec<String>,
     /// The risks and probable mistakes, for people. They may change in any release.
     pub(crate) warnings: Vec<String>,
+    /// Whether a check has to wait for the confirmation, after which the plan must be made again.
+    #[serde(skip)]
+    pub(crate) has_deferred_checks: bool,
 }
 
 impl PlanSummary {
@@ -149,6 +152,20 @@ impl PlanSummary {
         detail: impl Into<String>,
     ) {
         self.changes.push(PlannedChange::new(action, subject, detail));
+    }
+
+    /// Notes that `subject` has not been checked, because that would trust a spec whose plan is not confirmed.
+    pub(crate) fn defer_check(&mut self, subject: &str) {
+        self.has_deferred_checks = true;
+        self.notes.push(format!("not checked until the plan is confirmed: {subject}"));
+    }
+
+    /// Returns whether a confirmation of `other` also covers this plan.
+    pub(crate) fn has_same_effects(&self, other: &Self) -> bool {
+        self.changes == other.changes
+            && self.new_servers == other.new_servers
+            && self.streams == other.streams
+            && self.clients == other.clients
     }
 
     /// Adds the effects of a step that stops or removes servers.

@@ -102,21 +102,19 @@ pub(crate) fn read<T: DeploymentSection>(
     }
 }
 
-/// Applies `change` to a section and signs the result, unless nothing changes. `change` may run repeatedly.
+/// Applies `change` to the document of the forest in `record` and signs the result, unless nothing changes. `change` may
+/// run repeatedly.
 ///
 /// # Errors
 /// Fails like [`read`] and [`RegistryClient::update_signed`].
-pub(crate) fn update<T: DeploymentSection>(
+pub(crate) fn update(
     registry_client: &RegistryClient,
     record: &ForestRecord,
-    change: impl Fn(&mut T),
+    change: impl Fn(&mut ForestDocument) -> Result<(), CliError>,
 ) -> Result<(), CliError> {
     let change_document = |document: &mut ForestDocument| {
         require_same_forest(document, record)?;
-        let mut changed = section(document)?;
-        change(&mut changed);
-        set(document, &changed);
-        Ok(())
+        change(document)
     };
     registry_client.update_signed(&record.id, change_document).map(drop)
 }

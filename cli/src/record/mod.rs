@@ -5,6 +5,7 @@
 
 pub mod artifacts;
 pub(crate) mod deployment;
+pub mod former_machines;
 pub mod launch_options;
 pub mod loopback;
 mod status;
@@ -26,6 +27,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use self::deployment::{ProvisioningId, SignedBinaries};
+use self::former_machines::FormerMachines;
 use self::loopback::LoopbackNetwork;
 pub use self::status::{known_nodes, mark_removing, publish_status, release_old_artifacts};
 use crate::error::CliError;
@@ -65,6 +67,9 @@ pub struct ForestRecord {
     /// The names of the engines' environment variables.
     #[serde(skip)]
     pub launch_options: StoredEngineLaunchOptions,
+    /// The existing machines that have left the forest.
+    #[serde(skip)]
+    pub former_machines: FormerMachines,
     /// The time at which nodes were last added, according to the registry.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub grown_at: Option<Timestamp>,
@@ -85,6 +90,7 @@ impl ForestRecord {
             tombstoned: Vec::new(),
             binaries: None,
             launch_options: StoredEngineLaunchOptions::default(),
+            former_machines: FormerMachines::new(),
             grown_at: None,
         }
     }
@@ -199,6 +205,7 @@ impl ForestRecord {
             tombstoned: membership.ids().into_iter().filter(|node| self.tombstoned.contains(node)).collect(),
             binaries: deployment::section::<SignedBinaries>(document)?,
             launch_options: deployment::section(document)?,
+            former_machines: deployment::section(document)?,
             ..self.clone()
         };
         // Another operator may have signed these names, and must not choose a path on this machine.

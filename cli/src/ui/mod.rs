@@ -319,6 +319,11 @@ impl Ui {
         self.assume_yes || self.ask_yes_no(question)
     }
 
+    /// Returns whether `--yes` has confirmed everything in advance.
+    pub(crate) fn assumes_yes(&self) -> bool {
+        self.assume_yes
+    }
+
     /// Prints an informational message to stderr, unless the output is quiet or machine-readable.
     pub fn print_info(&self, message: &str) {
         if !self.is_machine_readable() && !self.quiet {

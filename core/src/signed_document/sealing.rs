@@ -40,6 +40,7 @@ impl ForestDocument {
     fn without_secrets(&self) -> Self {
         let mut public = self.clone();
         public.env.clear();
+        public.dropped_secrets.clear();
         public.bucket_credentials = None;
         public.notify_variables.clear();
         public.spec.notify = NotifySpec::default();

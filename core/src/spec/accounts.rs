@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 use super::effects::{UpdateEffect, restricts, shares};
 use super::fields::FieldKind::{Choice, Flag, Limit, List, Section, Size, Subject, Text};
@@ -252,6 +252,11 @@ fn parse_sharing(fields: &[Field], field: &ConfigField<'_>) -> Result<FieldValue
     }
 }
 
+fn unused_account_limits() -> FieldValues {
+    let limits = json!({"max_file": 64 << 20, "max_mem": 16 << 20, "max_streams": 10});
+    FieldValues::read_from(LIMIT_FIELDS, &limits)
+}
+
 fn limits_schema(_: &mut SchemaGenerator) -> Schema {
     to_schema(section_schema(LIMIT_FIELDS))
 }
@@ -265,6 +270,33 @@ fn imports_schema(_: &mut SchemaGenerator) -> Schema {
 }
 
 impl ForestSpec {
+    /// Returns whether the spec has named accounts, and nothing that uses the default account.
+    fn has_only_named_accounts(&self) -> bool {
+        let mut rest = AccountSpec { limits: FieldValues::default(), ..self.default_account.clone() };
+        rest.users.retain(|_, user| !user.system);
+        !self.accounts.is_empty() && is_default(&rest)
+    }
+
+    /// Gives the unused default account of a new forest the small limits that the spec does not set itself. That account
+    /// needs no login, and could otherwise fill the stores of all the others. Returns whether a limit was added.
+    pub fn limit_unused_default_account(&mut self) -> bool {
+        let before = self.default_account.limits.clone();
+        self.fill_unused_default_limits(&unused_account_limits());
+        self.default_account.limits != before
+    }
+
+    /// Takes those limits from `source`, as far as the default account is unused and lacks them.
+    pub(super) fn fill_unused_default_limits(&mut self, source: &FieldValues) {
+        if !self.has_only_named_accounts() {
+            return;
+        }
+        for name in unused_account_limits().0.keys() {
+            if let Some(value) = source.get(name) {
+                self.default_account.limits.0.entry(name).or_insert_with(|| value.clone());
+            }
+        }
+    }
+
     /// Returns all accounts with their names, the default one first.
     pub fn all_accounts(&self) -> impl Iterator<Item = (&str, &AccountSpec)> {
         let others = self.accounts.iter().map(|(name, account)| (name.as_str(), account));

@@ -46,6 +46,11 @@ impl FromStr for MachineSpec {
                 "it is an option without a destination; in YAML, put the whole entry in quotes",
             ));
         }
+        // ssh may pass the user and the host to a shell, as a part of the operator's `ProxyCommand` or `Match exec`.
+        let is_plain = |character: char| character.is_alphanumeric() || r"._-+@:[]%/\".contains(character);
+        if !destination.chars().all(is_plain) || destination.contains("@-") {
+            return Err(invalid("it has a character that is not allowed in an SSH destination"));
+        }
         let mut spec = Self { destination: destination.to_owned(), ..Self::default() };
         for option in parts {
             match option.split_once('=') {
@@ -101,6 +106,8 @@ mod tests {
             ("'ops@a,data_dir=/srv'", "listed twice"),
             ("'ops@b,node=grove-node-1'", "names a node"),
             ("'-oProxyCommand=x'", "SSH destination"),
+            ("'ops@b;c'", "not allowed"),
+            ("ops@-b", "not allowed"),
             // In a list in brackets, YAML splits an unquoted entry at its comma.
             ("ops@b,data_dir=/srv", "quotes"),
         ] {

@@ -295,9 +295,11 @@ impl ForestSpec {
     }
 
     /// Fills in the keys that keep their `current` value if a file omits them. These describe machines, binaries and
-    /// open ports, which an omission should neither remove nor open. Every other omitted key returns to its default.
+    /// open ports, which an omission should neither remove nor open, and the limits of an unused default account. Every
+    /// other omitted key returns to its default.
     pub fn inherit_from(&mut self, current: &Self) {
         let current = current.clone();
+        self.fill_unused_default_limits(&current.default_account.limits);
         self.provider = self.provider.or(current.provider);
         self.engine.kind = self.engine.kind.or(current.engine.kind);
         self.clients.from = self.clients.from.take().or(current.clients.from);

@@ -35,7 +35,7 @@ fn write_executable_with(dir: &TempDir, name: &str, text: &str) -> PathBuf {
 const NIMSFOREST: &str = "NATS_CLUSTER_NODE_INFO dep\tgithub.com/nats-io/nats-server/v2\tv2.12.3\t";
 
 fn platform(architecture: CpuArchitecture) -> TargetPlatform {
-    TargetPlatform { architecture, image: "debian-12".to_owned(), is_local: false }
+    TargetPlatform { architecture, image: "debian-12".to_owned(), is_local: false, may_run_servers: false }
 }
 
 fn find(
@@ -157,6 +157,7 @@ fn binary_that_needs_a_newer_glibc_than_the_nodes_os_image_is_rejected() {
         architecture: requirements.architecture,
         image: image.to_owned(),
         is_local: false,
+        may_run_servers: false,
     };
     assert_eq!(
         validate_binary(NodeBinaryKind::Agent, "/x", &test_binary, &platform_for("unknown-image")),
@@ -274,7 +275,7 @@ async fn program_for_local_nodes_may_be_a_script_but_must_print_the_version_of_i
     let dir = tempfile::tempdir().unwrap();
     let agent = dir.path().join("agent");
     forest_core::testing::write_script(&agent, "#!/bin/sh\necho forest-agent 0\n");
-    let local = TargetPlatform { is_local: true, ..platform(CpuArchitecture::X86) };
+    let local = TargetPlatform { is_local: true, may_run_servers: true, ..platform(CpuArchitecture::X86) };
     let reason = async |role, path: &Path| {
         BinaryWithSource::from_file(role, path, &local).await.err().map(|error| error.reason)
     };

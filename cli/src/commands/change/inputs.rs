@@ -29,18 +29,23 @@ use crate::execute::{ExecutionOptions, Executor, server_options};
 use crate::machines::Provider;
 use crate::machines::context::CliCommandContext;
 use crate::machines::discovery::{LocatedForest, NodeDiscoveryResult};
+use crate::machines::ssh::revocation::inherit_revoked_machines;
 use crate::observe::state::ObservedForest;
 use crate::plan::summary::{ChangeAction, PlannedChange};
 use crate::plan::{BinaryRoles, engine_files};
 use crate::record::deployment;
 use crate::record::launch_options::{EngineEnvAndFiles, StoredEngineLaunchOptions};
-use crate::share::registry_client::first_document;
+use crate::share::registry_client::{first_document, revoked_keys};
 
 /// The error message for a local NimsForest forest whose open ports the operator has not accepted.
 const EXPOSURE_MESSAGE: &str = "NimsForest listens on all of this machine's addresses without a password, so anyone who can \
     reach the machine could read, change and delete its data, and a local forest cannot close those ports. Add \
     --accept-exposure if this machine's firewall blocks incoming connections or you trust its network, or use \
     `morpheus plant ssh` or `morpheus plant cloud`, whose nodes close the ports";
+
+/// Explains the limits that a plan has and its spec does not.
+const DEFAULT_ACCOUNT_NOTE: &str = "the unused default account gets small limits, because every user of a node could \
+    fill it without a login; `limits` at the top level of the spec raises them";
 
 /// The inputs of a new forest besides its spec.
 #[derive(Debug, Default)]
@@ -117,6 +122,13 @@ impl<'a> Change<'a> {
         }
         self.target.add_members(count - founders)?;
         self.set_launch_options(inputs)?;
+        if let Some(lost) = inputs.lost {
+            inherit_revoked_machines(
+                &mut self.target.document,
+                lost,
+                &revoked_keys::read(self.executor.cx.env)?,
+            )?;
+        }
         spec.provider = self.executor.forest.provider.kind();
         let named = self.executor.options.binaries.named_engine();
         let mistake = named.and_then(|(engine, _)| {
@@ -157,8 +169,22 @@ impl<'a> Change<'a> {
         summary.warnings.extend(engine_files::describe_unset_variables(document));
         let variables: BTreeSet<&String> = document.env.keys().chain(config.secrets.keys()).collect();
         summary.changes.extend(variables.into_iter().map(|name| PlannedChange::upload(name)));
-        if !server_options::validate_locally(&config.clone().with_accounts_of(&spec), local_engine.as_deref())
-            .await?
+        // An unfinished or recreated forest may already have data in that account.
+        let is_empty = self.executor.is_new && inputs.lost.is_none();
+        if is_empty && engine == EngineKind::NatsServer && spec.limit_unused_default_account() {
+            summary.notes.push(DEFAULT_ACCOUNT_NOTE.to_owned());
+        }
+        let is_unconfirmed = self.executor.is_spec_unconfirmed;
+        // The engine of an unfinished forest may come from a machine that the spec names.
+        if self.executor.options.binaries.has_unconfirmed_servers || is_unconfirmed && !self.executor.is_new {
+            summary.defer_check("the version of nats-server, and whether it accepts the options, because that runs the binary");
+        } else if is_unconfirmed && !config.secrets.is_empty() {
+            summary.defer_check(server_options::OPTIONS_WITH_SECRETS);
+        } else if !server_options::validate_locally(
+            &config.clone().with_accounts_of(&spec),
+            local_engine.as_deref(),
+        )
+        .await?
         {
             let note = "the forest's nats-server cannot run on this machine, so only the new nodes will check `server` and the accounts";
             summary.notes.push(note.to_owned());
@@ -381,9 +407,16 @@ impl<'a> Change<'a> {
         if roles == BinaryRoles::default() {
             return Ok(());
         }
-        let files =
-            NewBinaries::inspect(provider, record, agent.as_deref(), engine.as_deref(), self.executor.cx.ui)
-                .await?;
+        let may_run = !self.executor.options.binaries.has_unconfirmed_servers;
+        let files = NewBinaries::inspect(
+            provider,
+            record,
+            agent.as_deref(),
+            engine.as_deref(),
+            may_run,
+            self.executor.cx.ui,
+        )
+        .await?;
         if roles.engine {
             let wait = self.executor.forest.await_probes(
                 &nodes.targets,
@@ -396,7 +429,16 @@ impl<'a> Change<'a> {
                 Some(path) if is_nimsforest => {
                     stores.check_standby_servers(StandbyServerRequirement::of(&read_binary(path)?))?;
                 }
-                Some(path) => version = upgrade_check::node_server_version(path).await.or(version),
+                Some(path) if may_run => version = upgrade_check::node_server_version(path).await.or(version),
+                Some(_) if record.binaries == Some(files.binaries()) => {
+                    version = self.observed.document.spec.engine.version
+                }
+                Some(path) => {
+                    version = upgrade_check::recorded_version(path);
+                    self.target.summary.defer_check(
+                        "the version of engine.binary, and whether it suits the stores, because that runs it",
+                    );
+                }
                 None => {}
             }
             // A rollback names the version to which it returns, which a forest that was planted from a file has not signed.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use forest_core::id::NodeId;
 use forest_core::server_config::ServerConfig;
 use forest_core::signed_document::ForestDocument;
 use forest_core::spec::BackupSpec;
@@ -10,6 +11,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::commands::user::permissions::add_command;
+use crate::record::node_number;
 
 /// A secret that someone who is no longer trusted may know.
 #[derive(Debug, Serialize, JsonSchema)]
@@ -24,14 +26,15 @@ pub(in crate::commands) struct ExposedSecret {
 
 /// The kind of party that is no longer trusted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::commands) enum FormerInsider {
-    Node,
+pub(in crate::commands) enum FormerInsider<'a> {
+    Node(&'a NodeId),
     Operator,
 }
 
 /// Returns what `insider` could read of the forest that `document` describes.
-pub(in crate::commands) fn list(document: &ForestDocument, insider: FormerInsider) -> Vec<ExposedSecret> {
+pub(in crate::commands) fn list(document: &ForestDocument, insider: FormerInsider<'_>) -> Vec<ExposedSecret> {
     let forest = &document.forest;
+    let is_node = insider != FormerInsider::Operator;
     let mut exposed = Vec::new();
     let mut add = |secret: &str, advice: &str, commands: &[&str]| {
         let commands = commands.iter().map(ToString::to_string).collect();
@@ -39,8 +42,7 @@ pub(in crate::commands) fn list(document: &ForestDocument, insider: FormerInside
     };
     let apply = "morpheus apply -f FILE";
 
-    let ca_key =
-        if insider == FormerInsider::Node { "key of its intermediate CA" } else { "key of the root CA" };
+    let ca_key = if is_node { "key of its intermediate CA" } else { "key of the root CA" };
     let risk = "Its holder can pose as the forest to clients until the root is rotated.";
     let prepare = format!("morpheus auth rotate {forest} --ca");
     if document.is_ca_used_by_clients() {
@@ -72,10 +74,10 @@ pub(in crate::commands) fn list(document: &ForestDocument, insider: FormerInside
             FormerInsider::Operator => {
                 ("key", "The operator has it if they added the user or were given it.")
             }
-            FormerInsider::Node if clients.admits(user, ClientProtocol::Mqtt) => {
+            FormerInsider::Node(_) if clients.admits(user, ClientProtocol::Mqtt) => {
                 ("MQTT password", "Nodes see it at login. The user gets a new nkey too.")
             }
-            FormerInsider::Node => continue,
+            FormerInsider::Node(_) => continue,
         };
         let remove = format!("morpheus user remove {forest} {}", user.name);
         add(&format!("{kind} of user {}", user.name), advice, &[&remove, &add_command(forest, user)]);
@@ -109,11 +111,16 @@ pub(in crate::commands) fn list(document: &ForestDocument, insider: FormerInside
             &[],
         );
     }
-    let data = if insider == FormerInsider::Node {
-        "messages and the node's files"
-    } else {
-        "messages and existing backups"
+    let number = match insider {
+        FormerInsider::Node(node) => node_number(node.as_str()),
+        FormerInsider::Operator => None,
     };
+    for (name, first_unaware) in &document.dropped_secrets {
+        if number.is_none_or(|number| number < *first_unaware) {
+            add(name, "The forest no longer has it. Make sure that it is no longer valid anywhere.", &[]);
+        }
+    }
+    let data = if is_node { "messages and the node's files" } else { "messages and existing backups" };
     add(data, "No command can replace them. Change any secret that they contain.", &[]);
     if insider == FormerInsider::Operator {
         add(

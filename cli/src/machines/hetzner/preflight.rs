@@ -117,7 +117,12 @@ impl HetznerProvider {
             );
             CliError::new(Reason::ConfigInvalid, message)
         })?;
-        let platform = TargetPlatform { architecture, image: self.machine.image.clone(), is_local: false };
+        let platform = TargetPlatform {
+            architecture,
+            image: self.machine.image.clone(),
+            is_local: false,
+            may_run_servers: false,
+        };
         let selection = BinarySelection {
             machines: self,
             record,

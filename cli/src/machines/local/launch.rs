@@ -11,7 +11,7 @@ use forest_core::reason::Reason;
 
 use super::layout::LocalForestNodeDir;
 use crate::error::CliError;
-use crate::host::environment::EnvironmentVariables;
+use crate::host::environment::{EnvironmentVariables, bucket_credential_variables};
 
 /// Environment variables that the agent must not inherit, because they would point it to a service manager or another
 /// configuration, or give it the operator's access to a bucket.
@@ -45,7 +45,8 @@ pub fn spawn_agent(
         |err| CliError::new(Reason::AgentStart, format!("failed to start {}: {err}", node.agent().display()));
     let mut command = Command::new(std::env::current_exe().map_err(to_error)?);
     // Variables intended for morpheus or for the engines must not leak into the agent's environment.
-    let reserved = env.reserved_names();
+    let mut reserved = env.reserved_names();
+    reserved.extend(bucket_credential_variables().map(str::to_owned));
     for name in
         EXCLUDED_ENV_VARS.into_iter().chain(reserved.iter().chain(engine_variables).map(String::as_str))
     {

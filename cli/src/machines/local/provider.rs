@@ -154,7 +154,12 @@ impl Machines for LocalForestProvider {
             record,
             args,
             config: &self.engine,
-            platform: TargetPlatform { architecture, image: String::new(), is_local: true },
+            platform: TargetPlatform {
+                architecture,
+                image: String::new(),
+                is_local: true,
+                may_run_servers: !args.has_unconfirmed_servers,
+            },
             prefers_named: record.status == ForestLifecycleStatus::Provisioning,
             downloader,
         };
@@ -300,8 +305,9 @@ impl Machines for LocalForestProvider {
         if !has_no_new_names {
             let launch_options = StoredEngineLaunchOptions { secrets: names.into_iter().collect() };
             let record = ForestRecord { launch_options, ..record.clone() };
-            deployment::update(&self.registry_client, &record, |signed| {
-                *signed = record.launch_options.clone();
+            deployment::update(&self.registry_client, &record, |document| {
+                deployment::set(document, &record.launch_options);
+                Ok(())
             })?;
             for node in record.members.iter().filter(|node| self.is_agent_running(forest, node)) {
                 progress.set_status(node.as_str(), "adding environment variables");

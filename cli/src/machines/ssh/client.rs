@@ -134,7 +134,7 @@ impl SshClient {
     }
 
     /// Returns the settings that the operator's SSH configuration has for `destination`.
-    async fn settings(&self, destination: &str) -> SshHostSettings {
+    pub(super) async fn settings(&self, destination: &str) -> SshHostSettings {
         if let Some(settings) = self.with_cache(|cache| cache.settings.get(destination).cloned()) {
             return settings;
         }

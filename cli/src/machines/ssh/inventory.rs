@@ -122,17 +122,6 @@ impl SshProvider {
         Ok(inventory)
     }
 
-    /// Applies `change` to the forest's machines, and signs the result.
-    pub(super) fn update_inventory(
-        &self,
-        record: &ForestRecord,
-        change: impl Fn(&mut BTreeMap<NodeId, SshMachine>),
-    ) -> Result<(), CliError> {
-        deployment::update(&self.registry_client, record, |inventory: &mut SshMachineInventory| {
-            change(&mut inventory.machines);
-        })
-    }
-
     /// Returns the machines of all forests in the registry. An inventory that cannot be read is skipped, because a
     /// machine is also checked for an installed node before it is used.
     pub(super) fn load_all_machines(&self) -> Vec<SshMachine> {

@@ -20,6 +20,7 @@ mod plan;
 pub(crate) mod pool;
 mod provider;
 mod provisioning;
+pub(crate) mod revocation;
 mod settings;
 pub(super) mod share;
 mod survey;

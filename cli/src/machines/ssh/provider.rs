@@ -17,6 +17,7 @@ use super::client::SshNodePortForwarder;
 use super::connection::is_refused_login;
 use super::inventory::{SshMachine, not_in_inventory_error};
 use super::provisioning::spec_item;
+use super::revocation::{retire_machine, revoke_machine};
 use super::transport::SshTransport;
 use super::{NodeRegistryAccessMethod, share};
 use crate::args::NodeBinaryAndMachineArgs;
@@ -27,8 +28,8 @@ use crate::host::atomic_file;
 use crate::machines::NodeOutcome;
 use crate::machines::discovery::{LocatedForest, NodeDiscoveryResult, NodeWithoutAddress, OrphanedResource};
 use crate::machines::{MachineDrift, MachineOrder, MachineTeardownOptions, Machines, NodeMachine, Provider};
-use crate::record::ForestRecord;
 use crate::record::artifacts::ShareArtifactRef;
+use crate::record::{ForestRecord, deployment};
 use crate::share::registry_client::RegistryClient;
 use crate::transport::Transport;
 use crate::transport::hosts::{ProviderReportedAddress, ProviderReportedAddresses};
@@ -65,6 +66,7 @@ impl Machines for SshProvider {
         forest: &LocatedForest<'_>,
         args: &NodeBinaryAndMachineArgs,
     ) -> Result<MachineDrift, CliError> {
+        self.require_no_revoked_machine(&forest.record, args, 0).await?;
         self.find_drift(&forest.record, &args.machines).await
     }
 
@@ -135,15 +137,27 @@ impl Machines for SshProvider {
     /// Uninstalls a node. An unreachable machine is skipped, because the node's tombstone keeps it from starting an
     /// engine if it returns.
     async fn destroy(&self, record: &ForestRecord, node: &NodeId) -> Result<(), CliError> {
-        let Some(machine) = self.load_inventory(record)?.machines.remove(node) else {
-            warn_machine_unknown(node);
-            return Ok(());
+        let is_wiped = match self.load_inventory(record)?.machines.remove(node) {
+            Some(machine) => match self.uninstall(node, &machine, false).await {
+                Err(error) if error.reason == Reason::SshFailed => {
+                    warn_machine_skipped(&machine, &error);
+                    false
+                }
+                result => result.map(|()| true)?,
+            },
+            // An interrupted run has already dealt with the machine.
+            None if record.former_machines.iter().any(|machine| machine.node == *node) => return Ok(()),
+            None => {
+                warn_machine_unknown(node);
+                false
+            }
         };
-        match self.uninstall(node, &machine, false).await {
-            Err(error) if error.reason == Reason::SshFailed => warn_machine_skipped(&machine, &error),
-            result => result?,
-        }
-        self.update_inventory(record, |machines| drop(machines.remove(node)))
+        deployment::update(&self.registry_client, record, |document| {
+            if !is_wiped && document.former_members().iter().any(|former| former.id == *node) {
+                document.record_unwiped_disk();
+            }
+            retire_machine(document, node)
+        })
     }
 
     /// Uninstalls all nodes. A damaged inventory, or a node that is missing from it, is an error unless forced, because
@@ -230,7 +244,10 @@ impl Machines for SshProvider {
     }
 
     async fn discard_machine(&self, record: &ForestRecord, node: &NodeId) -> Result<(), CliError> {
-        self.update_inventory(record, |machines| drop(machines.remove(node)))
+        deployment::update(&self.registry_client, record, |document| {
+            retire_machine(document, node)?;
+            revoke_machine(document, node)
+        })
     }
 
     async fn find_artifact(

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use async_trait::async_trait;
 use forest_core::agent_yaml::{AgentYaml, OperatorSection};
-use forest_core::id::NodeId;
+use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::signed_document::ForestDocument;
@@ -28,7 +28,9 @@ use crate::error::CliError;
 use crate::machines::NodeAwaitingReadiness;
 use crate::machines::binary_selection::BinarySelection;
 use crate::machines::plant_preview::{PlannedMachineInstall, PlannedStoreUse, placeholder_operator_section};
-use crate::machines::{MachineDrift, MachineOrder, MachineQuote, Machines, silent_machine_advice};
+use crate::machines::{
+    MachineDrift, MachineOrder, MachineQuote, Machines, silent_machine_advice, unwiped_disk_note,
+};
 use crate::record::ForestLifecycleStatus;
 use crate::record::ForestRecord;
 use crate::record::artifacts::NodeBinaries;
@@ -102,6 +104,10 @@ impl MachineOrder for SshOrder<'_> {
                     .insert(node.clone(), SshMachine { is_installed: true, ..plan.machine.clone() });
             }
             deployment::set(document, &inventory);
+            // The disk that had a member's earlier key was not wiped by morpheus.
+            if keys.iter().any(|(node, key)| document.key_of(node).is_some_and(|earlier| earlier != key)) {
+                document.record_unwiped_disk();
+            }
             keys.iter().try_for_each(|(node, key)| admit_machine(document, node, key))
         })?;
         let started = join_all(admitted.flat_map(|(_, plan)| plan).map(MachinePlan::start_agent)).await;
@@ -143,7 +149,10 @@ impl SshProvider {
             nodes.iter().filter(|node| record.is_pending(node) && !machines.contains_key(*node)).count();
         let scope =
             SurveyScope { record: existing, is_repair, new_nodes, named: &args.machines, running: &running };
+        self.require_no_revoked_machine(record, args, new_nodes).await?;
         let survey = self.survey(&scope).await?;
+        // With `StrictHostKeyChecking accept-new`, a host key is known only after the first login.
+        self.require_no_revoked_machine(record, args, new_nodes).await?;
         let architecture =
             survey.architecture(record.binaries.as_ref().map(|signed| signed.architecture.as_str()))?;
         let selection = BinarySelection {
@@ -151,7 +160,12 @@ impl SshProvider {
             record,
             args,
             config: &self.engine,
-            platform: TargetPlatform { architecture, image: String::new(), is_local: false },
+            platform: TargetPlatform {
+                architecture,
+                image: String::new(),
+                is_local: false,
+                may_run_servers: false,
+            },
             // An upgrade cannot reach a node whose agent does not start.
             prefers_named: is_repair || record.status == ForestLifecycleStatus::Provisioning,
             downloader,
@@ -167,7 +181,7 @@ impl SshProvider {
             local_engine,
             installs: installs.collect::<Result<_, _>>()?,
             cloud: None,
-            notes: survey.plans().flat_map(MachinePlan::notes).collect(),
+            notes: survey.plans().flat_map(|plan| plan.notes(&record.id)).collect(),
         };
         Ok(SshOrder { provider: self, plans, files, quote })
     }
@@ -304,7 +318,7 @@ impl MachinePlan {
     }
 
     /// Returns the decisions that the operator may not expect.
-    fn notes(&self) -> Vec<String> {
+    fn notes(&self, forest: &ForestId) -> Vec<String> {
         let destination = &self.machine.destination;
         let data_dir = self.machine.data_dir().display();
         let installed_address = self.facts.config.as_ref().and_then(InstalledAgentConfig::address);
@@ -324,7 +338,9 @@ impl MachinePlan {
             _ => None,
         };
         let moved = self.machine.moved_to.map(|ip| format!("{destination} has moved to {ip}"));
-        address.into_iter().chain(store).chain(moved).collect()
+        let earlier_disk = (self.machine.is_installed && self.facts.config.is_none())
+            .then(|| unwiped_disk_note(forest, &format!("the earlier disk of the node on {destination}")));
+        address.into_iter().chain(store).chain(moved).chain(earlier_disk).collect()
     }
 }
 

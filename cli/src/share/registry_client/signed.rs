@@ -523,6 +523,7 @@ impl RegistryClient {
             );
             CliError::new(Reason::OperatorKey, message)
         })?;
+        next.record_dropped_secrets(current);
         sign(&next, &key)
     }
 

@@ -58,7 +58,7 @@ journeys! {
         commands::repair_a_killed_node(3),
         commands::replace_a_dead_node(3),
         commands::apply_settings_and_another_node(3),
-        commands::revoke_a_node(4),
+        team::stolen_machine_stays_out(4),
         commands::change_the_operators(3),
         team::second_operator_applies_from_an_empty_home(3),
         team::restore_after_the_loss_of_all_machines(3),

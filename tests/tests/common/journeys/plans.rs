@@ -86,7 +86,8 @@ fn assert_same_plan(forest: &JourneyForest, shortcut: &str, spec: &Value) {
     let plan_of = |line: &str| {
         let mut plan = forest.run_ok(&format!("{line} --dry-run"));
         // Only `apply` gives this advice, because it is about the spec file.
-        plan["notes"].as_array_mut().unwrap().retain(|note| !note.as_str().unwrap().contains("; in CI,"));
+        let is_about_file = |note: &str| note.contains("; in CI,") || note.starts_with("not checked until");
+        plan["notes"].as_array_mut().unwrap().retain(|note| !is_about_file(note.as_str().unwrap()));
         plan
     };
     let plans = || [shortcut, "apply -f spec.yaml --prune"].map(plan_of);

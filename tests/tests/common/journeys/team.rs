@@ -10,6 +10,8 @@ use serde_json::json;
 
 use super::accounts::connect_as;
 use super::agreement::Journey;
+use super::commands::revoke_a_node;
+use super::forest::JourneyHosts;
 
 /// The bucket for a forest's backups.
 pub(super) struct BackupBucket {
@@ -39,6 +41,38 @@ impl BackupBucket {
             ("AWS_SECRET_ACCESS_KEY", ROOT_KEY[1]),
         ]
     }
+}
+
+/// The thief makes the revoked machine look unused, and CI then applies the spec that still lists it.
+pub(super) fn stolen_machine_stays_out(journey: &mut Journey) {
+    let forest = &journey.forest;
+    let runner = forest.home().join("ci-runner");
+    fs::create_dir(&runner).unwrap();
+    fs::write(runner.join("grove.yaml"), forest.run_ok("export grove").to_string()).unwrap();
+    let nodes = forest.nodes();
+
+    revoke_a_node(journey);
+
+    let forest = &mut journey.forest;
+    let survivors = forest.nodes();
+    let stolen = nodes.iter().find(|node| !survivors.contains(node)).unwrap();
+    let number = forest.machine_of(stolen);
+    forest.power_on(stolen);
+    let JourneyHosts::Ssh(machines) = &forest.hosts else { panic!("this step needs ssh machines") };
+    machines.run(number, "forest-agent uninstall --data && rm -r /etc/morpheus").assert_exit_code(0);
+
+    let mut apply = forest.command("apply -f grove.yaml --timeout 5m");
+    let applied = run_command(apply.current_dir(&runner).env("HOME", &runner)).json();
+
+    assert_eq!(applied["error"]["reason"], "machine_revoked", "{applied:#}");
+    assert!(!machines.disk_path(number, "etc/morpheus").exists());
+    assert_eq!(forest.nodes(), survivors);
+
+    // Under another name, only the host key identifies the machine.
+    let grow = format!("grow grove --nodes 1 --machine ops@{}", stolen.ip);
+    assert_eq!(forest.run(&grow).json()["error"]["reason"], "machine_revoked");
+    assert_eq!(forest.run_ok(&format!("{grow} --accept-revoked-machine --dry-run"))["result"], "planned");
+    forest.kill(stolen);
 }
 
 /// The second operator has only a key of their own, ssh access and the exported spec.

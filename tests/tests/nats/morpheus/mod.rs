@@ -1,5 +1,6 @@
 //! morpheus with real agents and real nats-servers.
 
+mod accounts;
 mod apply;
 mod backup;
 mod declarations;
@@ -12,6 +13,7 @@ mod quiet;
 mod sealed_share;
 mod server_options;
 mod streams;
+mod unconfirmed_spec;
 mod unreadable_share;
 mod unsupported;
 mod users;

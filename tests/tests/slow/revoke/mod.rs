@@ -3,4 +3,5 @@
 
 mod attacker;
 mod local;
+mod machines;
 mod remote;

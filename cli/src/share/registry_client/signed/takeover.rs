@@ -92,6 +92,7 @@ pub(crate) fn fresh_instance<'a>(
     document.first_instance = first_instance.unwrap_or_else(|| document.instance.clone());
     if let Some(previous) = previous {
         keep_infrastructure(previous, &mut document);
+        document.record_dropped_secrets(previous);
     }
     for (node, key) in members {
         admit_node(&mut document, node, key)?;

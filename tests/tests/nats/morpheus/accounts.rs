@@ -1,0 +1,88 @@
+//! The isolation of accounts, in the forest with which the guide confines an untrusted consumer.
+
+use async_nats::RequestErrorKind;
+use async_nats::jetstream::consumer::PullConsumer;
+use forest_tests::client::{BlockingJetStreamTestClient, retry};
+use forest_tests::wait::{WAIT_TIMEOUT, wait_for_value};
+use futures::StreamExt as _;
+use serde_json::{Value, json};
+
+use crate::common::cli_host::{LocalForestCliFixture, planned_subjects};
+
+fn spec_from_the_guide() -> String {
+    let guide = include_str!("../../../../docs/guides/applications.md");
+    let section = guide.split_once("### Confine an untrusted consumer").unwrap().1;
+    format!("name: grove{}", section.split("```").nth(1).unwrap().strip_prefix("yaml").unwrap())
+}
+
+#[test]
+#[ignore = "needs nats-server: make test"]
+fn untrusted_consumer_and_unused_default_account_are_confined() {
+    let cli = LocalForestCliFixture::new();
+    let spec = spec_from_the_guide();
+
+    let planted = cli.apply_expecting("applied", &spec, &[]);
+
+    consumer_gets_its_messages_and_sees_no_stream(&cli);
+    default_account_keeps_its_limit_until_the_spec_raises_it(&cli, &spec);
+    assert!(planned_subjects(&planted, "change").contains(&"limits.max_file"), "{planted:#}");
+}
+
+fn consumer_gets_its_messages_and_sees_no_stream(cli: &LocalForestCliFixture) {
+    let [owner, partner] = ["storefront", "courier"].map(|user| cli.connect_as(user));
+    owner.request("STREAM.CREATE.PRIVATE", &json!({"name": "PRIVATE"}));
+    for stream in ["ORDERS", "PRIVATE"] {
+        let request =
+            json!({"stream_name": stream, "config": {"durable_name": "own", "ack_policy": "explicit"}});
+        owner.request(&format!("CONSUMER.CREATE.{stream}.own"), &request);
+    }
+    owner.publish_numbered("orders.new", 3);
+
+    partner.run(async |own| {
+        let imported = async_nats::jetstream::with_prefix(own.client(), "shop.API");
+        let consumer: PullConsumer =
+            retry("find the consumer", || imported.get_consumer_from_stream("shipping", "ORDERS")).await;
+        let mut batch = consumer.batch().max_messages(3).expires(WAIT_TIMEOUT).messages().await.unwrap();
+        for _ in 0..3 {
+            batch.next().await.unwrap().unwrap().double_ack().await.unwrap();
+        }
+    });
+
+    let position =
+        || owner.request("CONSUMER.INFO.ORDERS.shipping", &json!({}))["ack_floor"]["stream_seq"].take();
+    wait_for_value("all orders are acknowledged", position, |position| *position == 3);
+    assert_eq!(partner.request("STREAM.NAMES", &json!({}))["total"], 0);
+    for subject in [
+        "STREAM.NAMES",
+        "STREAM.INFO.ORDERS",
+        "STREAM.INFO.PRIVATE",
+        "CONSUMER.INFO.ORDERS.own",
+        "CONSUMER.INFO.PRIVATE.own",
+    ] {
+        let response =
+            partner.run(async |js| js.client().request(format!("shop.API.{subject}"), "".into()).await);
+        assert_eq!(response.unwrap_err().kind(), RequestErrorKind::NoResponders, "{subject}");
+    }
+}
+
+fn default_account_keeps_its_limit_until_the_spec_raises_it(cli: &LocalForestCliFixture, spec: &str) {
+    let anonymous = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));
+    let limit = || anonymous.request("INFO", &Value::Null)["limits"]["max_storage"].take();
+    let large = json!({"name": "LARGE", "max_bytes": 100 << 20});
+    let refused: Value = anonymous
+        .run(async |js| retry("create a stream", || js.request("STREAM.CREATE.LARGE", &large)).await);
+    assert!(refused["error"].to_string().contains("insufficient storage"), "{refused:#}");
+    cli.apply_expecting("unchanged", spec, &[]);
+
+    cli.apply_expecting("applied", &format!("{spec}limits: {{ max_file: 200MiB }}"), &[]);
+    cli.apply_expecting("unchanged", spec, &[]);
+    assert_eq!(limit(), 200 << 20);
+
+    // A forest that has used the account may have data in it.
+    cli.apply_expecting("applied", &format!("{spec}exports: [{{ stream: news }}]"), &[]);
+    assert_eq!(limit(), -1);
+    assert_eq!(
+        planned_subjects(&cli.apply_expecting("planned", spec, &["--dry-run"]), "change"),
+        ["exports"]
+    );
+}

@@ -56,6 +56,9 @@ pub fn main() -> ExitCode {
     match command_line::parse(args.iter().cloned(), || commands::default_forest(&environment)) {
         Ok((cli, args)) => {
             let ui = ui::Ui::new(&cli.global, &environment, args);
+            if ui.shows_full_lists() {
+                forest_core::streams::show_full_lists();
+            }
             match environment.simulated_system() {
                 Ok(Some(system)) => system.simulate(),
                 Ok(None) => {}

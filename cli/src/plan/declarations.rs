@@ -156,6 +156,9 @@ impl Planner<'_> {
             self.describe_comparison(compared);
         }
         self.describe_spec_changes(removed, compared);
+        for change in &mut self.plan.summary.changes[known_changes..] {
+            change.adds_declaration = change.action == ChangeAction::Add;
+        }
         self.warn_of_pitfalls();
         let is_resumed = self
             .inherited

@@ -6,7 +6,6 @@ use std::net::IpAddr;
 use forest_core::output::ConnectedClient;
 use forest_core::signed_document::{ExternalClientSettings, ExternalNatsUser};
 use forest_core::spec::{ClientProtocol, UserProtocol};
-use forest_core::streams::format_name_list;
 use ipnet::IpNet;
 
 use crate::sanitize;
@@ -41,10 +40,10 @@ impl ClientAccessChange {
                 by_cause.entry(cause).or_default().insert(sanitize::line(&description));
             }
         }
-        let describe = |(cause, clients)| {
+        let describe = |(cause, clients): (_, BTreeSet<String>)| {
             format!(
                 "this change locks out connected clients, because {cause}: {}",
-                format_name_list(&Vec::from_iter(clients))
+                Vec::from_iter(clients).join(", ")
             )
         };
         by_cause.into_iter().map(describe).collect()

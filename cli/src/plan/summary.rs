@@ -1,6 +1,6 @@
 //! The description of a plan, as text and as JSON. Every command that changes a forest shows it.
 
-use forest_core::streams::{DataSafetyPlan, format_name_list};
+use forest_core::streams::{DataSafetyPlan, format_short_name_list, max_list_len};
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -67,13 +67,22 @@ pub(crate) struct PlannedChange {
     pub(crate) detail: String,
     /// Whether the plan is refused without `--prune` because of this change.
     pub(crate) requires_prune: bool,
+    /// Whether the change only adds a stream, a bucket or a consumer, so that a long plan may just count it.
+    #[serde(skip)]
+    pub(crate) adds_declaration: bool,
 }
 
 impl PlannedChange {
     /// Creates a change, which requires `--prune` if it is a removal.
     pub(crate) fn new(action: ChangeAction, subject: impl Into<String>, detail: impl Into<String>) -> Self {
         let requires_prune = action == ChangeAction::Remove;
-        Self { action, subject: subject.into(), detail: detail.into(), requires_prune }
+        Self {
+            action,
+            subject: subject.into(),
+            detail: detail.into(),
+            requires_prune,
+            adds_declaration: false,
+        }
     }
 
     /// Creates a change to the variable `name`.
@@ -191,7 +200,7 @@ impl PlanSummary {
     pub(crate) fn headline(&self) -> String {
         let changes =
             self.changes.iter().map(|change| format!("{} {}", change.action.as_str(), change.subject));
-        format_name_list(&changes.collect::<Vec<_>>())
+        format_short_name_list(&changes.collect::<Vec<_>>())
     }
 
     /// Renders the plan for the forest with this name.
@@ -199,13 +208,23 @@ impl PlanSummary {
         let row = |change: &PlannedChange| {
             vec![change.action.as_str().to_owned(), change.subject.clone(), change.detail.clone()]
         };
+        let mut additions = 0;
+        let shown = self.changes.iter().filter(|change| {
+            additions += usize::from(change.adds_declaration);
+            !change.adds_declaration || additions <= max_list_len()
+        });
         let mut lines = vec![match self.changes.is_empty() {
             true => format!("no changes to forest {forest}"),
             false => {
-                let table = render_table(&["action", "subject", "detail"], self.changes.iter().map(row));
+                let table = render_table(&["action", "subject", "detail"], shown.map(row));
                 format!("plan for forest {forest}:\n{table}")
             }
         }];
+        if let omitted @ 1.. = additions.saturating_sub(max_list_len()) {
+            lines.push(format!(
+                "and {omitted} more of the added streams, buckets and consumers, which -v lists"
+            ));
+        }
         lines.extend(self.new_servers.as_ref().map(PlannedServerOrder::render));
         // These actions interrupt streams by their nature, so the plan must not say that none is affected.
         let interrupts = self.has_any(&[ChangeAction::Stop, ChangeAction::Move]);
@@ -213,7 +232,7 @@ impl PlanSummary {
             self.streams
                 .iter()
                 .filter(|streams| !interrupts || !streams.is_empty())
-                .map(DataSafetyPlan::render),
+                .map(|streams| streams.render_summary(max_list_len())),
         );
         lines.extend(self.clients.as_ref().and_then(ClientEffects::render));
         lines.extend(self.remarks());

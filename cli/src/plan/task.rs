@@ -8,7 +8,9 @@ use forest_core::reason::Reason;
 use forest_core::signed_document::{ClosedPorts, OperatorPublicKey};
 use forest_core::streams::declared::RemovedDeclaration;
 use forest_core::streams::sequence_gap::SequenceGap;
-use forest_core::streams::{ServerOperation, format_name_list, selects_nimsforest_stream};
+use forest_core::streams::{
+    ServerOperation, format_name_list, format_short_name_list, selects_nimsforest_stream,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::error::CliError;
@@ -98,7 +100,7 @@ impl Task {
             Self::Promote(node) => format!("promoting {node}"),
             Self::Rebalance => "moving replicas and leaders".to_owned(),
             Self::RepairReplicas(streams) => {
-                format!("repairing the replicas of {}", sanitize::line(&format_name_list(streams)))
+                format!("repairing the replicas of {}", sanitize::line(&format_short_name_list(streams)))
             }
             Self::PassVariables(_) => "passing variables to the nodes".to_owned(),
             Self::AdvanceStream(gap) => format!("advancing {} to its consumers", sanitize::line(&gap.stream)),

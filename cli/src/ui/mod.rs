@@ -191,6 +191,11 @@ impl Ui {
         self.verbose
     }
 
+    /// Returns whether long lists are shown in full instead of being summarized.
+    pub(crate) fn shows_full_lists(&self) -> bool {
+        self.verbose || self.is_machine_readable()
+    }
+
     /// Returns whether wide table output (`-o wide`) was requested.
     pub fn is_wide(&self) -> bool {
         self.format == OutputFormat::Wide

@@ -12,8 +12,8 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::name_list::join_bounded;
 use super::plan::format_subject;
-use super::restart::join_bounded;
 use super::{
     ConsumerProgress, DataAvailability, DataEffectKind, DataSafetyPlan, InventoryCompleteness,
     InventoryConsumer, InventoryStream, ReplicationState, StreamContents, StreamInventory, format_count,

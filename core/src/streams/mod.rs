@@ -10,6 +10,7 @@ pub mod declared;
 mod divergence;
 mod gate;
 mod history;
+mod name_list;
 mod placement_tags;
 mod plan;
 mod problems;
@@ -35,13 +36,14 @@ pub use build::{AssignedStreams, StreamServerResponses};
 pub use compare::{DataRegression, DataRegressionKind, DataSafetyReport};
 pub use gate::{GateBaseline, GateCheck, GateVerdict};
 pub use history::{StreamHistory, StreamHistoryEvidence, StreamRollback};
+pub use name_list::{format_name_list, format_short_name_list, max_list_len, show_full_lists};
 pub use placement_tags::tags_match;
 pub use plan::balance::{BalanceOptions, BalancePlan, LeaderTransfer, ReplicaMove};
 pub use plan::{DataAtRiskError, DataEffectKind, DataSafetyPlan, PlannedDataEffect, ServerOperation};
 pub use problems::{
     RemedyFacts, StreamHealthInputs, StreamHealthReport, StreamProblem, StreamProblemTracker,
 };
-pub use restart::{CatchUpScope, ReplicaCatchUpTracker, format_name_list};
+pub use restart::{CatchUpScope, ReplicaCatchUpTracker};
 pub use suspicion::ReplicaSuspicion;
 
 /// Prefix of the server tag that every node has and the witness lacks. Streams are placed with one replica per tag.

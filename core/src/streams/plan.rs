@@ -9,10 +9,12 @@ mod placement;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
+
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::restart::join_bounded;
+use super::name_list::join_bounded;
 use super::{InventoryCompleteness, StreamInventory};
 
 /// An operation that stops, removes or empties servers. Nodes are named by id.
@@ -283,13 +285,29 @@ impl DataSafetyPlan {
     /// Renders the plan as lines of text, with one heading for each kind of effect.
     #[must_use]
     pub fn render(&self) -> String {
+        self.render_summary(usize::MAX)
+    }
+
+    /// Like [`Self::render`], but names only `max_names` of the objects that move or pause in the same way. Every other
+    /// effect is always listed.
+    #[must_use]
+    pub fn render_summary(&self, max_names: usize) -> String {
         if self.is_empty() {
             return "no stream or consumer is affected".to_owned();
         }
         let mut lines: Vec<String> = self.describe_unreadable().into_iter().collect();
         for effects in self.effects.chunk_by(|first, second| first.kind == second.kind) {
             lines.push(format!("{}:", effects[0].kind.heading()));
-            lines.extend(effects.iter().map(|effect| format!("  {}", effect.describe())));
+            let mut counts = BTreeMap::<&str, usize>::new();
+            for effect in effects {
+                let count = counts.entry(&effect.detail).or_default();
+                *count +=
+                    usize::from(matches!(effect.kind, DataEffectKind::Unavailable | DataEffectKind::Moved));
+                lines.extend((*count <= max_names).then(|| format!("  {}", effect.describe())));
+            }
+            for (detail, count) in counts.into_iter().filter(|(_, count)| *count > max_names) {
+                lines.push(format!("  and {} more, which -v lists: {detail}", count - max_names));
+            }
         }
         lines.join("\n")
     }

@@ -1,7 +1,6 @@
 //! What a restart of one server means for the data: the state that only its memory holds, and the replicas that must
 //! catch up afterwards. Pure.
 
-use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
@@ -11,24 +10,6 @@ use super::{
 /// Number of consecutive inventories for which a running server that could not be read is waited for. It may host a
 /// leader with which a replica has to be compared.
 const MAX_UNREAD_OBSERVATIONS: u32 = 5;
-/// Number of names that a message lists.
-const MAX_LISTED_NAMES: usize = 8;
-
-/// Joins `names` for a message, and counts those that would make it too long.
-#[must_use]
-pub fn format_name_list(names: &[impl Borrow<str>]) -> String {
-    join_bounded(names, ", ")
-}
-
-/// Like [`format_name_list`], with another `separator`.
-pub(super) fn join_bounded(names: &[impl Borrow<str>], separator: &str) -> String {
-    match names.split_at_checked(MAX_LISTED_NAMES) {
-        Some((listed, rest)) if !rest.is_empty() => {
-            format!("{} and {} more", listed.join(separator), rest.len())
-        }
-        _ => names.join(separator),
-    }
-}
 
 impl ReplicationState {
     /// Returns the replica that is assigned to `node`.

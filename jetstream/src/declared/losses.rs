@@ -3,7 +3,7 @@
 use forest_core::nats_monitor::{ConsumerConfig, ConsumerInfo};
 use forest_core::spec::LossRisk;
 use forest_core::streams::declared::DeclarationAction;
-use forest_core::streams::{format_count, format_name_list};
+use forest_core::streams::format_count;
 use forest_core::subjects::all_covered;
 
 use super::plan::{DeclarationSteps, ExistingStream, ExistingStreams, StreamStep};
@@ -149,7 +149,7 @@ impl ChangedStream<'_> {
         let (nats, stream) = self.nats.resolve(&self.step.stream).await?;
         let mut names: Vec<String> = nats.fetch_all_pages(&format!("CONSUMER.NAMES.{stream}")).await?;
         names.retain(|name| self.present.consumers.get(name).is_none_or(inherits));
-        let list = format_name_list(&names);
+        let list = names.join(", ");
         Ok((!names.is_empty()).then(|| {
             format!("the consumers of applications ({list}) inherit the limit at a restore, and one {loss}")
         }))

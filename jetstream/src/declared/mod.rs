@@ -36,7 +36,7 @@ use forest_core::spec::{BucketName, ForestSpec, LossRisk, StreamKind, StreamName
 use forest_core::streams::declared::{
     DeclarationPlan, DeclarationRefusal, RemovedDeclaration, require_available,
 };
-use forest_core::streams::{DataEffectKind, DataSafetyPlan, format_name_list};
+use forest_core::streams::{DataEffectKind, DataSafetyPlan};
 use forest_core::wait::Poller;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
@@ -157,7 +157,7 @@ impl DeclaredStreams {
                 Poller::without_timeout(RETRY_INTERVAL).pause().await;
             }
         }
-        Err(failure(format_name_list(&failures)))
+        Err(failure(failures.join(", ")))
     }
 
     /// Returns the spec of `request` with a declaration of every stream and durable consumer, except for the streams in

@@ -6,7 +6,6 @@ use forest_core::account::{account_of, qualify};
 use forest_core::nats_monitor::{ConsumerConfig, StreamConfig};
 use forest_core::spec::{CONSUMER_FIELDS, FieldValues, StreamKind};
 use forest_core::streams::declared::DeclarationRefusal;
-use forest_core::streams::format_name_list;
 use futures::{StreamExt as _, stream};
 use serde_json::Value;
 
@@ -52,7 +51,7 @@ impl RehearsalClients {
                 Vec::from_iter(unchecked.iter().map(|(stream, cause)| format!("{stream} ({cause})")));
             plan.warnings.insert(format!(
                 "it was not checked that nats-server accepts the changes to {}",
-                format_name_list(&streams)
+                streams.join(", ")
             ));
         }
     }

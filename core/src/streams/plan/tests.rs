@@ -358,5 +358,5 @@ fn refusal_counts_most_of_many_lost_streams_and_the_plan_lists_them_all() {
     let plan = DataSafetyPlan::new(&forest("+", streams), &removal);
     let refusal = plan.approve(false).unwrap_err().to_string();
     assert!(refusal.len() < 1500 && refusal.contains("292 more"), "{refusal}");
-    assert!(plan.render().contains("S299"));
+    assert!(plan.render_summary(8).contains("S299"));
 }

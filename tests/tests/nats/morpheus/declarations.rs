@@ -49,6 +49,40 @@ fn assert_invalid_streams_are_refused(cli: &LocalForestCliFixture, flags: &[&str
     }
 }
 
+/// Returns `count` entries of a YAML map, whose keys are `prefix` and a number.
+fn numbered_entries(prefix: &str, count: usize, value: &str) -> String {
+    Vec::from_iter((0..count).map(|number| format!("{prefix}{number}: {value}"))).join(", ")
+}
+
+fn assert_long_plans_hide_only_routine_rows(cli: &LocalForestCliFixture) {
+    let spec = |prefix| {
+        format!(
+            "name: grove\nserver: {{ max_pending: 80MB }}\nstreams: {{ {} }}",
+            numbered_entries(prefix, 12, "{}")
+        )
+    };
+    let dry_run = |line: &str| {
+        let mut command = cli.raw_command(&Vec::from_iter(line.split(' ')));
+        let output = run_with_timeout(command.arg("--dry-run").current_dir(cli.state.path()));
+        String::from_utf8(output.stdout).unwrap()
+    };
+    cli.apply_expecting("applied", &spec("OLD"), &["--prune", "--accept-data-loss"]);
+    let refusal = cli.apply_error(&spec("NEW"), &[]);
+    assert_eq!(refusal.to_string().matches("streams.OLD").count(), 12, "{refusal:#}");
+
+    for (line, name, count) in [
+        ("apply -f spec.yaml --prune", "streams.OLD", 12),
+        ("apply -f spec.yaml --prune", "streams.NEW", 8),
+        ("apply -f spec.yaml --prune -v", "streams.NEW", 12),
+        ("node restart grove", "OLD", 8),
+        ("node restart grove -v", "OLD", 12),
+    ] {
+        let plan = dry_run(line);
+        assert_eq!(plan.matches(name).count(), count, "{plan}");
+        assert_eq!(plan.contains("and 4 more"), !line.ends_with("-v"), "{plan}");
+    }
+}
+
 #[test]
 fn generated_changes_are_refused_or_converge_without_an_unnamed_loss() {
     let node = node_builder("grove-node-1", &nats::server()).start();
@@ -149,4 +183,6 @@ fn declared_streams_follow_the_spec_and_others_are_left_alone_until_they_are_ado
     let restarted = trimming.replace("uploads: {}", "") + "\nserver: { max_pending: 80MB }";
     cli.apply_expecting("applied", &restarted, &["--prune"]);
     client.publish_numbered("orders.new", 1);
+
+    assert_long_plans_hide_only_routine_rows(&cli);
 }

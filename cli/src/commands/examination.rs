@@ -88,7 +88,7 @@ impl<'a> Examination<'a> {
         loop {
             let mut examination = Self::read(opened).await?;
             // Without a meta leader, a new inventory would only wait for its timeouts.
-            if examination.state().has_quorum() {
+            if examination.state().has_quorum() || ui.shows_full_lists() && examination.lacks_names() {
                 examination.streams = fresh_stream_health(opened.provider.http(), &examination.probes).await;
             }
             if started_at.elapsed() >= examination.diagnose().settling_time {
@@ -99,11 +99,19 @@ impl<'a> Examination<'a> {
         }
     }
 
-    /// Asks the agents to read the streams again if they report a problem or a doubt, which may just have ended.
-    pub(super) async fn confirm_stream_problems(&mut self) {
+    fn lacks_names(&self) -> bool {
+        let mut problems = self.streams.iter().flat_map(|health| &health.problems);
+        problems.any(|problem| problem.is_abridged() && !problem.is_notice())
+    }
+
+    /// Asks the agents to read the streams again if they report a problem or a doubt, which may just have ended, or if
+    /// the caller `needs_all_names` and the health reports have only the first.
+    pub(super) async fn confirm_stream_problems(&mut self, needs_all_names: bool) {
         let has_problem =
             self.streams.iter().flat_map(|health| &health.problems).any(|problem| !problem.is_notice());
-        if (has_problem || self.diagnose().is_inconclusive)
+        if needs_all_names && self.lacks_names() {
+            self.streams = fresh_stream_health(self.forest.provider.http(), &self.probes).await;
+        } else if (has_problem || self.diagnose().is_inconclusive)
             && self.faulty_nodes().is_empty()
             && let Ok(fresh) =
                 timeout(CONFIRMATION_TIMEOUT, fresh_stream_health(self.forest.provider.http(), &self.probes))

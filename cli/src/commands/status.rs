@@ -90,7 +90,7 @@ impl StatusArgs {
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
         let mut examination = Examination::read(&opened).await?;
-        examination.confirm_stream_problems().await;
+        examination.confirm_stream_problems(cx.ui.shows_full_lists()).await;
         if examination.diagnose().is_inconclusive && !self.watch && self.wait.is_none() {
             examination = Examination::read_until_settled(&opened, cx.ui).await?;
         }

@@ -55,7 +55,7 @@ impl ListStreamsArgs {
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
         let mut examination = Examination::read(&opened).await?;
-        examination.confirm_stream_problems().await;
+        examination.confirm_stream_problems(true).await;
         let inventory =
             stream_inventory(opened.provider.http(), opened.record.id.as_str(), &examination.probes).await?;
         let mut problems = examination.diagnose().problems;

@@ -85,8 +85,12 @@ impl Executor<'_> {
     }
 }
 
+/// An abridged report counts for every stream, so that no loss is acknowledged unseen.
 fn reports_rollback_of(stream: &String, probes: &[NodeProbeResult]) -> bool {
-    probes.iter().filter_map(reported_rollback).any(|problem| problem.names.contains(stream))
+    probes
+        .iter()
+        .filter_map(reported_rollback)
+        .any(|problem| problem.is_abridged() || problem.names.contains(stream))
 }
 
 fn reported_rollback(probe: &NodeProbeResult) -> Option<&StreamProblem> {

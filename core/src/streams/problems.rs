@@ -41,7 +41,7 @@ const INTERRUPTION_GRACE_PERIOD: Duration = Duration::from_secs(20);
 const MIN_SIGHTINGS_OF_ABSENCE: u32 = 6;
 /// Age up to which a problem is expected to change soon.
 const RECENT_PROBLEM_AGE: Duration = Duration::from_secs(300);
-/// Maximum number of names in one problem, which keeps `/health` small.
+/// Maximum number of names in an abridged problem.
 const MAX_NAMES: usize = 10;
 /// Maximum number of streams in the restore that a remedy advises.
 const MAX_RESTORED_STREAMS: usize = 100;
@@ -85,8 +85,8 @@ pub struct StreamProblem {
     pub status: HealthStatus,
     /// Number of affected streams, consumers or nodes' stores.
     pub count: u64,
-    /// The first ten affected streams, or consumers as `STREAM > CONSUMER`. For stores, their largest streams. Empty
-    /// for untrusted callers.
+    /// The affected streams, or consumers as `STREAM > CONSUMER`. For stores, their largest streams. `/health` has only
+    /// the first ten, and none for untrusted callers.
     pub names: Vec<String>,
     /// The nodes that cause the problem, as far as they are known.
     pub nodes: Vec<String>,
@@ -212,6 +212,17 @@ impl StreamProblem {
             && self.reason.known().is_some_and(|reason| Self::NOT_RUNNING_REASONS.contains(&reason))
     }
 
+    /// Drops all but the first names, which keeps `/health` small.
+    pub fn abridge(&mut self) {
+        self.names.truncate(MAX_NAMES);
+    }
+
+    /// Returns whether [`Self::abridge`] has dropped the names of affected objects.
+    #[must_use]
+    pub fn is_abridged(&self) -> bool {
+        self.names.len() == MAX_NAMES && self.count > MAX_NAMES as u64
+    }
+
     /// Removes what only trusted callers may see.
     pub fn withhold_names(&mut self) {
         self.names.clear();
@@ -290,7 +301,7 @@ impl StreamProblemTracker {
                 status,
                 count: group.len() as u64,
                 facts: inputs.complete_facts(first.facts.clone(), &names),
-                names: names.into_iter().take(MAX_NAMES).cloned().collect(),
+                names: names.into_iter().cloned().collect(),
                 nodes: nodes.into_iter().cloned().collect(),
                 detail: first.detail.as_ref().map(|detail| detail.chars().take(MAX_DETAIL_CHARS).collect()),
                 since: group.iter().map(|seen| self.first_seen[&seen.key].since).min(),

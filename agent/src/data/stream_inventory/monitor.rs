@@ -219,12 +219,13 @@ pub async fn run_stream_monitor(
             };
             suspects.observe(&inventory);
             stalls.observe(&inventory);
-            let report = monitor.assess(inventory, responses).await;
+            let mut report = monitor.assess(inventory, responses).await;
             interval = monitor.interval_after(&report).saturating_sub(pause);
             for caller in callers {
                 // The caller may have disconnected.
                 let _ = caller.send(report.clone());
             }
+            report.problems.iter_mut().for_each(StreamProblem::abridge);
             publish(&health, Some(report));
             suspects.transfer_leadership(&gatherer).await;
             stalls.restart_stalled(&gatherer).await;

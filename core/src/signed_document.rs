@@ -24,6 +24,7 @@ mod operation;
 mod sealing;
 mod server_rollout;
 mod share;
+mod size;
 mod statement;
 mod summary;
 mod users;

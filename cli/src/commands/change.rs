@@ -181,6 +181,7 @@ impl<'a> Change<'a> {
             self.observed.declarations = Some(compared);
         }
         let mut plan = plan::plan(&self.target, &self.observed)?;
+        plan.check_size()?;
         if let Some(Ok(compared)) = &self.observed.declarations {
             self.executor.require_no_refusals(&compared.refusals, "nothing was changed")?;
         }

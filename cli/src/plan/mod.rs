@@ -27,6 +27,7 @@ pub(crate) mod roll;
 mod server_config;
 pub(crate) mod settings;
 pub(crate) mod share;
+mod size;
 pub(crate) mod steps;
 pub(crate) mod summary;
 mod target;

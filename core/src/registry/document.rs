@@ -28,9 +28,16 @@ impl CorruptDocumentError {
 /// Checks that a shared document's content is small enough to parse in little memory. Writers check it too, so that
 /// they never write a document that readers reject.
 pub(crate) fn check_size(bytes: &[u8]) -> Result<(), CorruptDocumentError> {
-    if bytes.len() as u64 > MAX_DOCUMENT_BYTES {
+    check_size_within(bytes, 100)
+}
+
+/// Like [`check_size`], with only `percent` of each limit.
+pub(crate) fn check_size_within(bytes: &[u8], percent: u8) -> Result<(), CorruptDocumentError> {
+    let max_bytes = MAX_DOCUMENT_BYTES * u64::from(percent) / 100;
+    let max_values = MAX_JSON_VALUES * usize::from(percent) / 100;
+    if bytes.len() as u64 > max_bytes {
         return Err(CorruptDocumentError(format!(
-            "too large: {} bytes exceed the limit of {MAX_DOCUMENT_BYTES}",
+            "too large: {} bytes exceed the limit of {max_bytes}",
             bytes.len()
         )));
     }
@@ -46,9 +53,9 @@ pub(crate) fn check_size(bytes: &[u8]) -> Result<(), CorruptDocumentError> {
             _ => {}
         }
     }
-    if value_count > MAX_JSON_VALUES {
+    if value_count > max_values {
         return Err(CorruptDocumentError(format!(
-            "too large: {value_count} values exceed the limit of {MAX_JSON_VALUES}"
+            "too large: {value_count} values exceed the limit of {max_values}"
         )));
     }
     Ok(())

@@ -186,3 +186,21 @@ fn declared_streams_follow_the_spec_and_others_are_left_alone_until_they_are_ado
 
     assert_long_plans_hide_only_routine_rows(&cli);
 }
+
+#[test]
+fn plan_refuses_a_spec_that_the_nodes_could_not_read() {
+    let cli = LocalForestCliFixture::new();
+    let described = format!("{{ description: {} }}", "x".repeat(4000));
+    let streams = format!("streams: {{ {} }}", numbered_entries("S", 220, &described));
+    cli.apply_expecting("planned", &format!("name: grove\n{streams}"), &["--dry-run"]);
+
+    for (keys, cause) in [
+        // These two are too large only with the sealed copy of the spec, and with the keys that are yet to be generated.
+        (format!("{streams}\nserver: {{ max_payload: 2MB }}"), "too large"),
+        (format!("{streams}\nusers: {{ {} }}", numbered_entries("u", 3200, "{}")), "too large"),
+        (format!("accounts: {{ {} }}", numbered_entries("a", 1001, "{}")), "the limit is 1000"),
+    ] {
+        let error = cli.apply_error(&format!("name: grove\n{keys}"), &["--dry-run"]);
+        assert!(error["message"].as_str().unwrap().contains(cause), "{error:#}");
+    }
+}

@@ -17,7 +17,7 @@ use crate::wait::Poller;
 
 /// Maximum wait for elections to end before an operation. An election takes up to nine seconds.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
-/// Maximum wait for all streams and consumers to have leaders after an operation.
+/// Maximum wait for one more stream or consumer to have a leader after an operation.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(45);
 /// Time for which a loss must be visible. A consumer that has just moved can report position 0 for a second.
 const CONFIRMATION_DELAY: Duration = Duration::from_secs(3);
@@ -86,8 +86,9 @@ impl DataGuard {
         self.baseline.as_ref().filter(|inventory| inventory.completeness != InventoryCompleteness::Unknown)
     }
 
-    /// Compares the inventory that `read` returns with the one before the operation. It waits up to 45 seconds for
-    /// streams and consumers that have no leader or cannot be read. A stream that could be read before and that no
+    /// Compares the inventory that `read` returns with the one before the operation. It waits for streams and consumers
+    /// that have no leader or cannot be read, until none has recovered for 45 seconds.
+    /// A stream that could be read before and that no
     /// reading shows afterwards counts as a regression.
     pub async fn compare<E: Display>(
         &self,
@@ -101,7 +102,7 @@ impl DataGuard {
         let Some(before) = self.baseline.as_ref().filter(|inventory| !inventory.streams.is_empty()) else {
             return report;
         };
-        let poller = Poller::new(RECOVERY_TIMEOUT, POLL_INTERVAL);
+        let mut poller = Poller::new(RECOVERY_TIMEOUT, POLL_INTERVAL);
         let mut tracker = RegressionTracker::default();
         let mut unchecked =
             self.baseline().map(|before| before.streams_to_compare(&self.plan)).unwrap_or_default();
@@ -112,6 +113,7 @@ impl DataGuard {
             let gap = match reading {
                 Ok(after) => {
                     tracker.observe(before.regressions_in(&after, &self.plan, self.read_at.elapsed()));
+                    poller.record_remaining(tracker.pending.len());
                     unchecked.retain(|stream| !after.covers(stream) || tracker.is_pending(&stream.name));
                     after.describe_gaps().filter(|_| has_unread_data(&after))
                 }

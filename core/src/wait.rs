@@ -26,13 +26,24 @@ pub struct Poller {
     started_at: Instant,
     timeout: Duration,
     interval: Duration,
+    progressed_at: Instant,
+    most_remaining: usize,
+    fewest_remaining: usize,
 }
 
 impl Poller {
     /// Starts a wait that pauses for `interval` between two checks and gives up after `timeout`.
     #[must_use]
     pub fn new(timeout: Duration, interval: Duration) -> Self {
-        Self { started_at: Instant::now(), timeout, interval }
+        let now = Instant::now();
+        Self {
+            started_at: now,
+            timeout,
+            interval,
+            progressed_at: now,
+            most_remaining: 0,
+            fewest_remaining: 0,
+        }
     }
 
     /// Starts a wait that gives up at `deadline`, which may be shared with other waits.
@@ -53,6 +64,18 @@ impl Poller {
         Self { interval, ..self }
     }
 
+    /// Records that `count` objects are still awaited, and starts the timeout again if they are fewer than ever since
+    /// their peak. A count that only goes up and down therefore does not prolong the wait.
+    pub fn record_remaining(&mut self, count: usize) {
+        if count > self.most_remaining {
+            self.most_remaining = count;
+            self.fewest_remaining = count;
+        } else if count < self.fewest_remaining {
+            self.fewest_remaining = count;
+            self.progressed_at = Instant::now();
+        }
+    }
+
     /// Returns the time since the wait started.
     #[must_use]
     pub fn elapsed(self) -> Duration {
@@ -62,7 +85,7 @@ impl Poller {
     /// Returns whether the deadline has passed.
     #[must_use]
     pub fn has_timed_out(self) -> bool {
-        self.elapsed() >= self.timeout
+        self.progressed_at.elapsed() >= self.timeout
     }
 
     /// Calls `check` until it succeeds, and returns its value.
@@ -129,6 +152,18 @@ mod tests {
             if now >= ready_after { Ok(now) } else { Err(now) }
         };
         poller.until(check).await
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn progress_prolongs_a_wait_and_a_count_that_goes_up_and_down_does_not() {
+        let mut poller = Poller::new(3 * SECOND, SECOND);
+        for count in [1, 9, 8, 7, 6, 5, 6, 5, 6, 5, 6, 5] {
+            poller.record_remaining(count);
+            if !poller.pause().await {
+                break;
+            }
+        }
+        assert_eq!(poller.elapsed().as_secs(), 8);
     }
 
     #[tokio::test(start_paused = true)]

@@ -99,12 +99,12 @@ impl NodeGate {
     /// progress.
     ///
     /// # Errors
-    /// Fails with `gate_failed`, or with `replicas_behind` after `timeout`. Both name the streams and consumers.
+    /// Fails with `gate_failed`, or with `replicas_behind` after `timeout` without progress. Both name the streams and consumers.
     pub async fn check(&self, timeout: Duration, mut note: impl FnMut(String)) -> Result<(), Fault> {
         let Some(record) = self.pending() else { return Ok(()) };
         let node = self.settings.node.as_str();
         let mut check = GateCheck::new(node, &record.baseline, Instant::now());
-        let poller = Poller::new(timeout, MAX_POLL_INTERVAL);
+        let mut poller = Poller::new(timeout, MAX_POLL_INTERVAL);
         let fault = loop {
             self.streams.wait_for_local_replicas(record.baseline.streams.len()).await;
             let lagging = match check.observe(&*self.streams.gather_current().await, Instant::now()) {
@@ -112,6 +112,7 @@ impl NodeGate {
                 GateVerdict::Failed(damage) => break self.damage_fault(&damage),
                 GateVerdict::Waiting(lagging) => lagging,
             };
+            poller.record_remaining(lagging.len());
             if poller.elapsed() >= MAX_POLL_INTERVAL {
                 note(format!("waiting for replicas to catch up: {}", format_name_list(&lagging)));
             }

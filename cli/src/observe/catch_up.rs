@@ -1,7 +1,7 @@
 //! Waits until the replicas on some nodes have caught up with their leaders. A healthy node can still be far behind.
 
 use std::cell::RefCell;
-use std::ops::ControlFlow::{Break, Continue};
+use std::ops::ControlFlow::Break;
 use std::time::Duration;
 
 use forest_core::id::NodeId;
@@ -20,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 impl LocatedForest<'_> {
     /// Waits until every replica that is assigned to `nodes` is running and has caught up. Replicas on other nodes, and
-    /// those that cannot have a quorum, are ignored.
+    /// those that cannot have a quorum, are ignored. The `timeout` starts again whenever fewer replicas are behind.
     ///
     /// # Errors
     /// Fails with `replicas_behind`, naming the streams and consumers or a node that has died, or with the reason why
@@ -54,6 +54,7 @@ impl LocatedForest<'_> {
             lagging.map(Some)
         };
         let behind = |message: String| Err(CliError::new(Reason::ReplicasBehind, message));
+        let mut poller = Poller::new(timeout, POLL_INTERVAL);
         let judge = |responses: &MemberResponses<Option<Vec<String>>, CliError>| {
             let mut result =
                 behind(format!("{reporter} did not list the replicas\nnext: morpheus doctor {id}"));
@@ -61,6 +62,7 @@ impl LocatedForest<'_> {
                 match &response.result {
                     Ok(Some(lagging)) if lagging.is_empty() => return Break(Ok(())),
                     Ok(Some(lagging)) => {
+                        poller.record_remaining(lagging.len());
                         let names = format_name_list(lagging);
                         let phase = "waiting for replicas to catch up";
                         progress.set_status(id, phase);
@@ -76,8 +78,8 @@ impl LocatedForest<'_> {
                     Ok(None) | Err(_) => {}
                 }
             }
-            Continue(result)
+            responses.end_if(poller.has_timed_out(), result)
         };
-        MemberWait { members: nodes, timeout }.until(ask, judge).await
+        MemberWait { members: nodes, timeout: Duration::MAX }.until(ask, judge).await
     }
 }

@@ -57,7 +57,7 @@ pub use rehearsal::RehearsalClients;
 const MAX_CONCURRENT_STREAMS: usize = 32;
 /// Number of risks that are examined at once. Each examination can hold 16 MB of messages.
 const MAX_CONCURRENT_EXAMINATIONS: usize = 8;
-/// Number of rounds that may change something.
+/// Number of rounds in a row that may leave no fewer changes to make.
 const MAX_ROUNDS: usize = 5;
 /// Maximum wait for the streams to be readable, which allows for a leader election.
 const READ_TIMEOUT: Duration = Duration::from_secs(15);
@@ -114,8 +114,15 @@ impl DeclaredStreams {
         let mut mover =
             ReplicaMover::new(self.nats.clone(), Arc::clone(&self.observer), ReplicaMoverOptions::default());
         let mut failures = Vec::new();
-        for round in 0..=MAX_ROUNDS {
+        let mut fewest_changes = usize::MAX;
+        let mut last_round = MAX_ROUNDS;
+        for round in 0.. {
             let (plan, existing) = self.plan_steps(&request.planned, rehearsal.take()).await?;
+            // Busy servers may finish only a part of many changes in each round.
+            if plan.changes.len() < fewest_changes {
+                fewest_changes = plan.changes.len();
+                last_round = round + MAX_ROUNDS;
+            }
             let effects = DataSafetyPlan::with_effects(plan.effects.clone());
             if !plan.refusals.is_empty() && round == 0 {
                 return Ok(plan.refusals);
@@ -130,7 +137,7 @@ impl DeclaredStreams {
                     effects.render()
                 );
                 return Err(Fault::new(Reason::DataAtRisk, message));
-            } else if round == MAX_ROUNDS {
+            } else if round == last_round {
                 if failures.is_empty() {
                     failures.extend(
                         plan.changes

@@ -32,7 +32,7 @@ use crate::servers::witness;
 /// Maximum wait for the restarted engine to become ready, before other nodes may restart theirs. It is longer than an
 /// election.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(45);
-/// Maximum wait for the restarted engine's replicas. The whole restart must end before its join slot expires.
+/// Maximum wait for one more of the restarted engine's replicas. Other nodes wait only until its join slot expires.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);

@@ -22,10 +22,12 @@ mod plans;
 mod power_loss;
 mod rescue;
 mod runner;
+mod scale;
 mod setups;
 mod sweep;
 mod team;
 mod traffic;
+mod unchanged;
 
 /// Expands each `TIER NAME on SETUP { MODULE::STEP(NODES), … }` to the test `journeys::NAME`. A setup is a function of
 /// [`setups`]. `NODES` is the size of the forest before the step, which is planted if the step runs alone.
@@ -234,6 +236,14 @@ journeys! {
 
     Slow busy_forest on local {
         balance::rebalance_sixty_busy_streams(3),
+    }
+
+    Slow thousand_streams on local {
+        scale::declare_everything(3),
+        commands::add_and_remove_a_user(3),
+        commands::add_a_node(3),
+        scale::restart_changes_nothing(4),
+        scale::name_and_repair_the_streams_of_a_killed_node(4),
     }
 
     // The quorum stays lowered for minutes after a rescue, so each rescue needs a forest of its own.

@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 use super::agreement::{Expectation, Journey};
 use super::faults::{add_messages, copy_dir};
 use super::forest::{JourneyForest, JourneyHosts, JourneyNode};
+use super::unchanged::assert_no_change_requests;
 use crate::common::backup::{add_large_messages, flip_bit};
 use crate::common::cloud::assert_no_leftovers;
 use crate::common::schema::assert_matches_schema;
@@ -176,7 +177,12 @@ pub(super) fn set_a_variable_and_restart(journey: &mut Journey) {
     wait_until("a node asks for a restart", || {
         forest.run("status grove").stdout.contains("engine_restart_needed").then_some(())
     });
-    forest.run_ok("node restart grove --timeout 5m");
+    let restart = || _ = forest.run_ok("node restart grove --timeout 5m");
+    if forest.runs_nimsforest {
+        return restart();
+    }
+    let is_watched = |stream: &str| [REPLICATED_STREAM, SINGLE_STREAM].contains(&stream);
+    assert_no_change_requests(forest, Vec::new(), is_watched, restart);
 }
 
 pub(super) fn upgrade_the_agent(journey: &mut Journey) {

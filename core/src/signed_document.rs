@@ -32,9 +32,10 @@ mod view_token;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Map, Value, json};
 
 use crate::backup::BucketCredentials;
@@ -263,7 +264,7 @@ impl ForestDocument {
         if self.is_sealed {
             return Err(DocumentRejection::Sealed);
         }
-        let parsed = Self::from_json(&self.to_json().into()).ok_or(DocumentRejection::Unreadable)?;
+        let parsed = Self::from_json(self.to_json()).ok_or(DocumentRejection::Unreadable)?;
         let content = Self { root: self.root.clone(), next_root: self.next_root.clone(), ..parsed };
         let document = content.seal().ok_or(DocumentRejection::Unreadable)?;
         let signature = key.sign(&signed_bytes(&document)).ok_or(DocumentRejection::NotSigned)?;
@@ -273,7 +274,7 @@ impl ForestDocument {
             ("document", document),
         ];
         let json = json.into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
-        Ok(TrustedDocument { file: SignedForestDocument(json), content })
+        Ok(TrustedDocument { file: SignedForestDocument(Arc::new(json)), content: Arc::new(content) })
     }
 
     fn to_json(&self) -> Map<String, Value> {
@@ -321,8 +322,7 @@ impl ForestDocument {
         self.former_operators.retain(|key| !self.operators.contains(key));
     }
 
-    fn from_json(json: &Value) -> Option<Self> {
-        let mut json = json.as_object()?.clone();
+    fn from_json(mut json: Map<String, Value>) -> Option<Self> {
         let mut take = |key: &str| json.shift_remove(key);
         let operators = |keys: Value| {
             keys.as_array()?.iter().map(|key| key.as_str()?.parse().ok()).collect::<Option<_>>()
@@ -371,9 +371,24 @@ fn signed_bytes(document: &Value) -> Vec<u8> {
 
 /// Returns the compact form of `json` with the keys of every object sorted, which survives any rewrite of a file.
 fn canonical_json(json: &Value) -> String {
-    let mut json = json.clone();
-    json.sort_all_objects();
-    json.to_string()
+    serde_json::to_string(&SortedJson(json)).expect("a JSON value can be written to a string")
+}
+
+/// Serializes a value with sorted keys, without copying it.
+struct SortedJson<'a>(&'a Value);
+
+impl Serialize for SortedJson<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self.0 {
+            Value::Array(items) => serializer.collect_seq(items.iter().map(Self)),
+            Value::Object(entries) => {
+                let mut entries = Vec::from_iter(entries);
+                entries.sort_unstable_by_key(|(key, _)| *key);
+                serializer.collect_map(entries.into_iter().map(|(key, value)| (key, Self(value))))
+            }
+            scalar => scalar.serialize(serializer),
+        }
+    }
 }
 
 /// The reason why a file is not accepted as a forest's signed document. It contains no text that an attacker chose.
@@ -429,10 +444,21 @@ impl DocumentRejection {
     }
 }
 
-/// A file that claims to be a signed document. Nothing about it is verified.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct SignedForestDocument(Map<String, Value>);
+/// A file that claims to be a signed document. Nothing about it is verified. Clones share one copy.
+#[derive(Clone, PartialEq, Eq)]
+pub struct SignedForestDocument(Arc<Map<String, Value>>);
+
+impl Serialize for SignedForestDocument {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.0.serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for SignedForestDocument {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Map::deserialize(deserializer).map(Arc::new).map(Self)
+    }
+}
 
 impl fmt::Debug for SignedForestDocument {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -507,15 +533,23 @@ impl SignedForestDocument {
 
 impl SharedDocument for SignedForestDocument {
     fn parse(bytes: &[u8]) -> Result<Self, CorruptDocumentError> {
-        parse_object(bytes).map(Self)
+        // Every reconcile pass and many steps of a command read the file, which rarely changes.
+        static LAST_PARSED: Mutex<Option<(Vec<u8>, SignedForestDocument)>> = Mutex::new(None);
+        let last_parsed = || LAST_PARSED.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((_, file)) = last_parsed().as_ref().filter(|(known, _)| known == bytes) {
+            return Ok(file.clone());
+        }
+        let file = Self(Arc::new(parse_object(bytes)?));
+        *last_parsed() = Some((bytes.to_vec(), file.clone()));
+        Ok(file)
     }
 
     fn render(&self) -> String {
-        format!("{:#}\n", Value::Object(self.0.clone()))
+        format!("{:#}\n", Value::Object(Map::clone(&self.0)))
     }
 
     fn empty() -> Self {
-        Self(Map::new())
+        Self(Arc::default())
     }
 
     /// The signed counter takes the place of a revision.
@@ -528,11 +562,11 @@ impl SharedDocument for SignedForestDocument {
     }
 }
 
-/// A signed document that was verified, or that this process signed.
+/// A signed document that was verified, or that this process signed. Clones share one copy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TrustedDocument {
     file: SignedForestDocument,
-    content: ForestDocument,
+    content: Arc<ForestDocument>,
 }
 
 impl TrustedDocument {
@@ -545,9 +579,9 @@ impl TrustedDocument {
         if let Some(version) = file.part(format_version::KEY) {
             format_version::check(&version.to_string()).map_err(|_| DocumentRejection::UnknownFormat)?;
         }
-        let public =
-            file.part("public").and_then(ForestDocument::from_json).ok_or(DocumentRejection::Unreadable)?;
-        Ok(Self { content: ForestDocument { is_sealed: true, ..public }, file })
+        let public = file.part("public").and_then(Value::as_object).cloned();
+        let public = public.and_then(ForestDocument::from_json).ok_or(DocumentRejection::Unreadable)?;
+        Ok(Self { content: Arc::new(ForestDocument { is_sealed: true, ..public }), file })
     }
 
     /// Returns the document as it is stored.

@@ -6,8 +6,10 @@
 //! | `secrets` | Members, operators and `backup.recipients` | The true value of each key that has lost something in `public` |
 //! | `root_keys` | Operators | The private keys of the root and of a prepared one |
 
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::{ForestDocument, OperatorPublicKey, ServerConfigRollout, TrustedDocument, canonical_json};
 use crate::binary::Sha256;
@@ -91,14 +93,14 @@ impl TrustedDocument {
     #[must_use]
     pub fn unseal(mut self, key: &dyn UnsealingKey) -> Self {
         if self.content.is_sealed
-            && let Some(secrets) = self.export_secrets(key)
+            && let Some(secrets) = self.decrypt("secrets", key)
         {
             self = self.with_exported_secrets(&secrets);
         }
         let root_keys =
             self.decrypt("root_keys", key).and_then(|text| self.open_envelope("root_keys", &text));
         if let Some(Value::Array(root_keys)) = root_keys {
-            for (root, key) in self.content.roots_mut().zip(root_keys) {
+            for (root, key) in Arc::make_mut(&mut self.content).roots_mut().zip(root_keys) {
                 root.key = key.as_str().map(Secret::from);
             }
         }
@@ -116,18 +118,19 @@ impl TrustedDocument {
     #[must_use]
     pub fn with_exported_secrets(self, text: &Secret) -> Self {
         let unseal = || {
-            let secrets: Map<String, Value> =
-                serde_json::from_value(self.open_envelope("secrets", text)?).ok()?;
+            let Value::Object(secrets) = self.open_envelope("secrets", text)? else { return None };
+            let public = ForestDocument { is_sealed: false, ..self.content().clone() };
+            if secrets.is_empty() {
+                return Some(public);
+            }
             let mut json = self.file.part("public")?.as_object()?.clone();
             json.extend(secrets);
-            let content = ForestDocument::from_json(&json.into())?;
+            let content = ForestDocument::from_json(json)?;
             // Verification has seen only the public part, so the secrets must not contradict it.
-            let is_consistent =
-                content.without_secrets().to_json() == self.content.without_secrets().to_json();
-            is_consistent.then_some(content)
+            (content.without_secrets() == public.without_secrets()).then_some(content)
         };
         match self.content.is_sealed.then(unseal).flatten() {
-            Some(content) => Self { content, ..self },
+            Some(content) => Self { content: Arc::new(content), ..self },
             None => self,
         }
     }

@@ -36,6 +36,25 @@ fn signed_document_survives_the_share_with_its_unknown_keys_and_debug_hides_its_
 }
 
 #[test]
+fn copies_of_a_document_share_its_declarations_until_one_is_changed() {
+    let (_, mut document) = key_and_document();
+    document.spec = ForestSpec::parse("name: grove\nstreams: { ORDERS: {} }").unwrap();
+    let address =
+        |document: &ForestDocument| std::ptr::from_ref(&document.spec.default_account.streams["ORDERS"]);
+    let mut copy = document.clone();
+    assert_eq!(address(&copy), address(&document));
+
+    copy.spec.default_account.streams.clear();
+    assert_eq!(document.spec.declared_streams().count(), 1);
+}
+
+#[test]
+fn canonical_form_sorts_nested_keys_and_keeps_the_digits_of_numbers() {
+    let json = serde_json::from_str(r#"{"b": [{"z": 1.10, "Z": null}, 2], "a": "\n"}"#).unwrap();
+    assert_eq!(canonical_json(&json), r#"{"a":"\n","b":[{"Z":null,"z":1.10},2]}"#);
+}
+
+#[test]
 fn change_to_any_part_of_a_signed_document_is_rejected() {
     let (key, document) = key_and_document();
     let signed = document.sign(&key).unwrap();
@@ -62,7 +81,7 @@ fn unsigned_key_next_to_a_valid_signature_is_rejected() {
     let (key, document) = key_and_document();
     let signed = document.sign(&key).unwrap();
     let mut file = signed.file().clone();
-    file.0.insert("canary".to_owned(), true.into());
+    Arc::make_mut(&mut file.0).insert("canary".to_owned(), true.into());
     for accepted in [None, Some(&signed)] {
         assert_eq!(file.verify(&grove(), &document.pins(), accepted), Err(DocumentRejection::NotSigned));
     }
@@ -202,7 +221,8 @@ fn members_unseal_the_secrets_and_only_operators_the_root_key() {
 fn sealed_part_cannot_be_unsealed_in_another_document() {
     let (operator, document) = key_and_document();
     let mut file = document.sign(&operator).unwrap().file().clone();
-    file.0["document"]["public"]["operators"] = json!([OperatorKey::generate().unwrap().public_key()]);
+    Arc::make_mut(&mut file.0)["document"]["public"]["operators"] =
+        json!([OperatorKey::generate().unwrap().public_key()]);
     let copied = TrustedDocument::from_own_copy(file).unwrap();
     assert_eq!(copied.export_secrets(&operator), None);
     assert_eq!(copied.unseal(&operator).content().secret_values(), []);

@@ -9,7 +9,7 @@ use serde_json::{Map, Value, json};
 use super::effects::{UpdateEffect, restricts, shares};
 use super::fields::FieldKind::{Choice, Flag, Limit, List, Section, Size, Subject, Text};
 use super::fields::{Field, FieldKind, FieldValues, section_schema, to_schema};
-use super::streams::{self, StreamKind, StreamSpec};
+use super::streams::{self, StreamKind, StreamSpec, StreamSpecs};
 use super::{ConsumerGrant, ForestSpec, SpecDifference, UserSpec, is_default};
 use crate::account::{DEFAULT_ACCOUNT, qualify};
 use crate::nats_names::NatsUserName;
@@ -67,15 +67,15 @@ pub struct AccountSpec {
     /// The streams that `apply` creates and updates, by name.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(schema_with = "streams::streams_schema")]
-    pub streams: BTreeMap<String, StreamSpec>,
+    pub streams: StreamSpecs,
     /// The key-value buckets that `apply` creates and updates, by name.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(schema_with = "streams::kv_schema")]
-    pub kv: BTreeMap<String, StreamSpec>,
+    pub kv: StreamSpecs,
     /// The object stores that `apply` creates and updates, by name.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(schema_with = "streams::objects_schema")]
-    pub objects: BTreeMap<String, StreamSpec>,
+    pub objects: StreamSpecs,
     /// The account's JetStream limits.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(schema_with = "limits_schema")]

@@ -7,10 +7,12 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::ops::{Deref, DerefMut};
 use std::str::FromStr;
+use std::sync::Arc;
 
 use schemars::{Schema, SchemaGenerator};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::effects as rule;
 use super::fields::FieldKind::{
@@ -456,6 +458,36 @@ impl StreamKind {
             Self::KeyValue | Self::ObjectStore => account.check_names::<BucketName>(self.key())?,
         }
         named_sections(&account.at(self.key()), |table| StreamSpec::parse(self, table))
+    }
+}
+
+/// The declarations of one kind in an account, by name. There may be thousands, so clones share them until one is changed.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct StreamSpecs(Arc<BTreeMap<String, StreamSpec>>);
+
+impl Deref for StreamSpecs {
+    type Target = BTreeMap<String, StreamSpec>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.0
+    }
+}
+
+impl DerefMut for StreamSpecs {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        Arc::make_mut(&mut self.0)
+    }
+}
+
+impl Serialize for StreamSpecs {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.0.serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for StreamSpecs {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        BTreeMap::deserialize(deserializer).map(Arc::new).map(Self)
     }
 }
 

@@ -219,7 +219,7 @@ impl Server<'_> {
             let reply: Value = reply.unwrap();
             if reply["error"].is_null() { Ok(()) } else { Err(reply) }
         };
-        for (name, stream) in &spec.default_account.streams {
+        for (name, stream) in &*spec.default_account.streams {
             let mut config = stream.values.to_api(StreamKind::Stream.fields());
             config["name"] = name.as_str().into();
             send(format!("STREAM.CREATE.{name}"), config)?;
@@ -249,7 +249,7 @@ impl Server<'_> {
             });
         }
         self.await_copies();
-        for (name, stream) in &spec.default_account.streams {
+        for (name, stream) in &*spec.default_account.streams {
             for consumer in stream.consumers.keys() {
                 let info = self.client.request(&format!("CONSUMER.INFO.{name}.{consumer}"), &Value::Null);
                 for _ in 0..info["num_pending"].as_u64().unwrap().min(rng.random_range(0..=2)) {

@@ -74,10 +74,16 @@ impl<T: AgentStateFileContents> AgentStateFile<T> {
             Err(err) if err.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(err) => return Err(Fault::new(Reason::StateDir, format!("cannot read {path}: {err}"))),
         };
-        let value = serde_json::from_slice::<T>(&bytes);
+        Ok(self.parse(&bytes))
+    }
+
+    /// Parses the file's `bytes`. Returns `None` if they are damaged or belong to another node.
+    pub(crate) fn parse(&self, bytes: &[u8]) -> Option<T> {
+        let path = self.path.display();
+        let value = serde_json::from_slice::<T>(bytes);
         let value = value.inspect_err(|err| tracing::debug!(%path, %err, "ignoring corrupt state file")).ok();
         let own_ids = (self.forest.as_str(), self.node.as_str());
-        Ok(value.filter(|value| value.owner_ids().is_none_or(|ids| ids == own_ids)))
+        value.filter(|value| value.owner_ids().is_none_or(|ids| ids == own_ids))
     }
 
     /// Writes the file durably. A file that already has these contents is left untouched.

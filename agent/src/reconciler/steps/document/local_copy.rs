@@ -2,7 +2,9 @@
 //! stored sealed, so the document that removes a node replaces its secrets and still keeps older documents out. Every
 //! function blocks.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use forest_core::node_key::{NodeKey, NodePublicKey};
 use forest_core::reason::Reason;
@@ -35,6 +37,54 @@ impl AgentStateFileContents for StoredSignedDocument {
     }
 }
 
+/// A stored document that this process has verified and unsealed.
+struct VerifiedCopy {
+    bytes: Vec<u8>,
+    accepted: AcceptedDocument,
+}
+
+/// Returns what was last read from or written to each path. Many parts of the agent read the file, and share the result.
+fn verified_copies() -> MutexGuard<'static, BTreeMap<PathBuf, VerifiedCopy>> {
+    static COPIES: Mutex<BTreeMap<PathBuf, VerifiedCopy>> = Mutex::new(BTreeMap::new());
+    COPIES.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Returns the stored document if it is undamaged, regardless of its signer.
+fn read(settings: &AgentSettings, key: &NodeKey) -> Option<AcceptedDocument> {
+    let state_file = AgentStateFile::<StoredSignedDocument>::new(settings);
+    let bytes = std::fs::read(state_file.path()).ok()?;
+    if let Some(VerifiedCopy { bytes: known, accepted }) = verified_copies().get(state_file.path())
+        && *known == bytes
+        && accepted.key == *key
+        && accepted.node == settings.node
+        && accepted.content().forest == settings.forest
+    {
+        return Some(accepted.clone());
+    }
+    let document = trust::verify_integrity(settings, &state_file.parse(&bytes)?.file).ok()?;
+    let accepted = AcceptedDocument::new(settings, key.clone(), document);
+    verified_copies()
+        .insert(state_file.path().to_owned(), VerifiedCopy { bytes, accepted: accepted.clone() });
+    Some(accepted)
+}
+
+fn write(settings: &AgentSettings, accepted: &AcceptedDocument) -> Result<StoredSignedDocument, Fault> {
+    let state_file = AgentStateFile::new(settings);
+    let stored = StoredSignedDocument {
+        forest_id: settings.forest.to_string(),
+        node_id: settings.node.to_string(),
+        file: accepted.document.file().clone(),
+    };
+    state_file.write(&stored)?;
+    if let Ok(bytes) = serde_json::to_vec(&stored) {
+        // These two describe the share, and are not in the file.
+        let accepted =
+            AcceptedDocument { has_interrupted_operation: false, ignored_change: None, ..accepted.clone() };
+        verified_copies().insert(state_file.path().to_owned(), VerifiedCopy { bytes, accepted });
+    }
+    Ok(stored)
+}
+
 /// Returns the newer of the stored document and the one `in_memory`, which prevents a replay while the disk is full.
 pub(super) fn newest(
     settings: &AgentSettings,
@@ -42,13 +92,16 @@ pub(super) fn newest(
     in_memory: Option<AcceptedDocument>,
 ) -> Option<AcceptedDocument> {
     let in_memory = in_memory.filter(|known| known.key == *key);
-    let stored = AgentStateFile::<StoredSignedDocument>::new(settings).read();
-    let accepted = match (&stored, in_memory) {
-        (Some(stored), None) => trust::accept_own_copy(settings, key, &stored.file)?,
-        (Some(stored), known) => trust::accept(settings, key, known.as_ref(), &stored.file).ok().or(known)?,
-        (None, known) => known?,
+    let (accepted, is_cached) = match (read(settings, key), in_memory) {
+        (Some(stored), None) if trust::accepts_own_copy(settings, &stored) => (stored, true),
+        (Some(stored), Some(known)) if stored.document.file() == known.document.file() => (known, true),
+        (Some(stored), Some(known))
+            if trust::verify(settings, Some(&known), stored.document.file()).is_ok() =>
+        {
+            (stored, true)
+        }
+        (_, known) => (known?, false),
     };
-    let is_cached = stored.is_some_and(|stored| stored.file == *accepted.document.file());
     Some(AcceptedDocument { is_cached, ..accepted })
 }
 
@@ -60,16 +113,11 @@ pub(super) fn store(settings: &AgentSettings, accepted: AcceptedDocument) -> Res
     if let Some(stored) = &stored
         && stored.content().instance == accepted.content().instance
         && let Err(DocumentRejection::Outdated { .. } | DocumentRejection::DropsRevocation(_)) =
-            trust::accept(settings, &accepted.key, Some(stored), accepted.document.file())
+            trust::verify(settings, Some(stored), accepted.document.file())
     {
         return Ok(stored.clone());
     }
-    let contents = StoredSignedDocument {
-        forest_id: settings.forest.to_string(),
-        node_id: settings.node.to_string(),
-        file: accepted.document.file().clone(),
-    };
-    AgentStateFile::new(settings).write(&contents)?;
+    let contents = write(settings, &accepted)?;
     for former in accepted.content().former_members() {
         // A recovery starts the counter again, so the counter alone does not identify the document.
         let was_member =
@@ -141,7 +189,7 @@ pub fn export_secrets(settings: &AgentSettings, file: &SignedForestDocument) -> 
     })
 }
 
-/// Returns the stored document with the node's key. It verifies and decrypts, so the daemon uses its observed state.
+/// Returns the stored document with the node's key. It reads the disk, so the daemon uses its observed state.
 pub fn stored_document(settings: &AgentSettings) -> Option<AcceptedDocument> {
     newest(settings, &node_key::load(settings).ok()?, None)
 }

@@ -12,7 +12,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use super::*;
 use crate::reconciler::steps::BuiltInShare;
 
-/// A node that keeps nothing in memory, as if its agent were restarted before every call.
+/// A node that knows only what is on its disk, as if its agent were restarted before every call.
 struct SimulatedNode {
     settings: AgentSettings,
     key: NodeKey,
@@ -97,6 +97,20 @@ fn node_keeps_its_document_when_the_share_offers_a_forged_or_older_one_and_then_
     assert_eq!(node.offer(&operator.sign(2)), Err(Reason::DocumentOutdated));
     assert_eq!(node.offer(&operator.sign(3)), Ok(3));
     assert_eq!(authorized_document(&node.settings).unwrap().content().env, operator.document.env);
+}
+
+#[test]
+fn readers_share_the_stored_document_until_its_file_changes() {
+    let mut node = SimulatedNode::new("n1");
+    let operator = SimulatedOperator::admitting(&node);
+    node.settings.operator = operator.document.pins();
+    node.offer(&operator.sign(1)).unwrap();
+    assert!(Arc::ptr_eq(&node.accepted().document, &node.accepted().document));
+
+    let path = node.settings.state_dir.join("signed-document.json");
+    let forged = std::fs::read_to_string(&path).unwrap().replace(r#""counter":1"#, r#""counter":2"#);
+    std::fs::write(path, forged).unwrap();
+    assert!(stored_document(&node.settings).is_none());
 }
 
 #[test]

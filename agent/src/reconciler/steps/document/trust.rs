@@ -29,27 +29,31 @@ pub(super) fn accept(
     known: Option<&AcceptedDocument>,
     file: &SignedForestDocument,
 ) -> Result<AcceptedDocument, DocumentRejection> {
+    let document = verify(settings, known, file)?;
     let unchanged = known.filter(|known| known.document.file() == file);
-    let document = match known {
-        _ if !settings.operator.keys.is_empty() => verify_closed(settings, &settings.operator, known, file)?,
-        Some(known) if unchanged.is_some() => return Ok(known.clone()),
-        Some(known) if !known.is_open() => {
-            verify_closed(settings, &known.content().pins(), Some(known), file)?
-        }
-        _ => verify_open(settings, known, file)?,
-    };
     Ok(unchanged.cloned().unwrap_or_else(|| AcceptedDocument::new(settings, key.clone(), document)))
 }
 
-/// Returns the document that the node itself has stored. A closed one goes back to a pinned key, so it outlasts a change
-/// of the pins. An open one counts only while the node pins no key.
-pub(super) fn accept_own_copy(
+/// Decides like [`accept`], and decrypts nothing.
+pub(super) fn verify(
     settings: &AgentSettings,
-    key: &NodeKey,
+    known: Option<&AcceptedDocument>,
     file: &SignedForestDocument,
-) -> Option<AcceptedDocument> {
-    let accepted = AcceptedDocument::new(settings, key.clone(), verify_integrity(settings, file).ok()?);
-    (!accepted.is_open() || settings.operator.keys.is_empty()).then_some(accepted)
+) -> Result<TrustedDocument, DocumentRejection> {
+    match known {
+        _ if !settings.operator.keys.is_empty() => verify_closed(settings, &settings.operator, known, file),
+        Some(known) if known.document.file() == file => Ok(TrustedDocument::clone(&known.document)),
+        Some(known) if !known.is_open() => {
+            verify_closed(settings, &known.content().pins(), Some(known), file)
+        }
+        _ => verify_open(settings, known, file),
+    }
+}
+
+/// Returns whether the node follows the document that it has `stored` itself. A closed one goes back to a pinned key, so it
+/// outlasts a change of the pins. An open one counts only while the node pins no key.
+pub(super) fn accepts_own_copy(settings: &AgentSettings, stored: &AcceptedDocument) -> bool {
+    !stored.is_open() || settings.operator.keys.is_empty()
 }
 
 /// Checks that `file` is an undamaged document of this forest, regardless of its signer.

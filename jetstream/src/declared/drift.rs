@@ -10,7 +10,7 @@ use forest_core::streams::declared::{DeclarationAction, DeclarationDrift};
 use forest_core::streams::{RESTORING_KEY, StreamInventory, StreamServerResponses};
 
 use super::config::REPLICAS_FIELD;
-use super::plan::{DeclarationSteps, ExistingStream, plan};
+use super::plan::{DeclarationSteps, ExistingStream, defaults_for, is_as_declared, plan};
 
 /// Returns the declarations of `spec` that the servers do not match. `inventory` must list all streams and consumers.
 /// Those that have no leader or are being restored are left out, because they have a problem of their own.
@@ -21,14 +21,16 @@ pub fn find_drift(
     responses: &StreamServerResponses,
 ) -> Vec<DeclarationDrift> {
     let declared: BTreeMap<_, _> =
-        spec.declared_streams().map(|stream| (stream.stream_name(), stream.spec)).collect();
+        spec.declared_streams().map(|stream| (stream.stream_name(), stream)).collect();
     let Some(server) = responses.servers.values().next().filter(|_| !declared.is_empty()) else {
         return Vec::new();
     };
     let reports = responses.reports_by_stream();
+    let nodes = inventory.node_ids().count();
+    let mut matching = BTreeSet::new();
     let existing = responses.leader_reports(inventory).filter_map(|(stream, report)| {
         let declaration = declared.get(&stream.name);
-        let names = declaration.into_iter().flat_map(|declaration| declaration.consumers.keys());
+        let names = declaration.into_iter().flat_map(|declaration| declaration.spec.consumers.keys());
         let mut consumers = BTreeMap::new();
         for consumer in names.filter_map(|name| stream.consumer(name)) {
             let host = reports.get(&stream.name)?.get(consumer.replication.leader.as_deref()?)?;
@@ -36,26 +38,33 @@ pub fn find_drift(
                 host.consumer_detail.iter().find(|info| info.name == consumer.name)?.config.unpacked();
             consumers.insert(consumer.name.clone(), ConsumerInfo { config, ..ConsumerInfo::default() });
         }
-        // Only the subjects and the origins of an undeclared stream matter.
-        let config = if declaration.is_some() { report.config.unpacked() } else { report.config.clone() };
-        let info = StreamInfo { config, ..StreamInfo::default() };
-        report
-            .config
-            .metadata
-            .get(RESTORING_KEY)
-            .is_none()
-            .then(|| (stream.name.clone(), ExistingStream { info, consumers }))
+        if report.config.metadata.get(RESTORING_KEY).is_some() {
+            return None;
+        }
+        let with_config = |config| StreamInfo { config, ..StreamInfo::default() };
+        if let Some(declaration) = declaration {
+            // An unpacked stream takes many kilobytes, so only those that differ are kept for the plan.
+            let unpacked = ExistingStream { info: with_config(report.config.unpacked()), consumers };
+            let defaults = defaults_for(spec, declaration.account, nodes, server.limits);
+            if !is_as_declared(*declaration, &unpacked, defaults) {
+                return Some((stream.name.clone(), unpacked));
+            }
+            matching.insert(stream.name.clone());
+        }
+        // Only the subjects and the origins of the other streams matter.
+        let info = with_config(report.config.clone());
+        Some((stream.name.clone(), ExistingStream { info, consumers: BTreeMap::new() }))
     });
     let existing: BTreeMap<_, _> = existing.collect();
     let names = inventory.streams.iter().map(|stream| stream.name.clone());
-    let unavailable: BTreeSet<_> = names.filter(|name| !existing.contains_key(name)).collect();
+    let skipped = names.filter(|name| !existing.contains_key(name)).chain(matching).collect();
     let request = PlanDeclarations {
         spec: spec.clone().into(),
         removed: Vec::new(),
         pending: PendingChanges::default(),
-        nodes: inventory.node_ids().count(),
+        nodes,
     };
-    let plan = plan(&request, &existing, unavailable, server.limits);
+    let plan = plan(&request, &existing, skipped, server.limits);
     let mut found = Vec::new();
     for step in &plan.steps {
         let replicas = step.config.replica_setting();

@@ -58,6 +58,10 @@ pub(super) struct StreamStep {
 }
 
 impl StreamStep {
+    fn is_empty(&self) -> bool {
+        self.action.is_none() && self.consumers.is_empty()
+    }
+
     pub(super) fn consumer_key(&self, consumer: &str) -> String {
         format!("{}.consumers.{consumer}", self.key)
     }
@@ -145,7 +149,7 @@ pub(super) fn plan(
         let mut step = plan.compare_stream(*stream, existing.get(name), defaults);
         plan.compare_consumers(&mut step, *stream, existing.get(name), defaults);
         plan.delete_consumers(&mut step, &request.removed, existing.get(name));
-        if step.action.is_none() && step.consumers.is_empty() {
+        if step.is_empty() {
             continue;
         }
         let limit = request
@@ -173,6 +177,18 @@ pub(super) fn plan(
     plan.predict_drained_queues(existing);
     plan.predict_uncopied_messages(existing);
     DeclarationSteps { unavailable, ..plan }
+}
+
+/// Returns whether a plan that removes nothing has no step for the `declared` stream.
+pub(super) fn is_as_declared(
+    declared: DeclaredStream<'_>,
+    existing: &ExistingStream,
+    defaults: Defaults,
+) -> bool {
+    let mut plan = DeclarationSteps::default();
+    let mut step = plan.compare_stream(declared, Some(existing), defaults);
+    plan.compare_consumers(&mut step, declared, Some(existing), defaults);
+    step.is_empty()
 }
 
 impl DeclarationSteps {

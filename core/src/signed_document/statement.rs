@@ -3,11 +3,14 @@
 //! A signature covers the kind of statement, the forest, its first instance, a counter and the content. It is therefore
 //! valid for no other purpose and in no other forest. A reader rejects a replay by comparing counters.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use serde::Serialize;
 use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
 
 use super::{ForestDocument, OperatorKey, canonical_json};
 use crate::id::NodeId;
@@ -16,6 +19,8 @@ use crate::serde_text::serde_as_text;
 
 /// Precedes the signed bytes, so that the signature is valid for no other purpose.
 const SIGNATURE_CONTEXT: &str = "forest statement 1\n";
+/// Maximum number of valid signatures that a process remembers. A forest has about one for each node.
+const MAX_REMEMBERED_SIGNATURES: usize = 1024;
 
 /// What a statement is about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -104,9 +109,7 @@ impl ForestDocument {
         content: &Value,
         signature: &StatementSignature,
     ) -> bool {
-        let message = self.statement_bytes(kind, signature.counter, content);
-        let key = nkeys::KeyPair::from_public_key(&signature.signer);
-        key.is_ok_and(|key| key.verify(&message, &signature.signature).is_ok())
+        signature.is_valid_for(&self.statement_bytes(kind, signature.counter, content))
     }
 
     /// Returns the owner of the key that `signature` names. Use this only for a signature that was verified before.
@@ -139,6 +142,32 @@ impl StatementSignature {
     pub fn signer(&self) -> &str {
         &self.signer
     }
+
+    /// One update of the registry verifies every entry several times, so a success is remembered. It says nothing about
+    /// the signer's authority, which the document decides each time.
+    fn is_valid_for(&self, message: &[u8]) -> bool {
+        let parts = [self.signer.as_bytes(), &self.signature, message];
+        let digests = parts.map(|part| <[u8; 32]>::from(Sha256::digest(part)));
+        if valid_signatures().contains(&digests) {
+            return true;
+        }
+        let key = nkeys::KeyPair::from_public_key(&self.signer);
+        let is_valid = key.is_ok_and(|key| key.verify(message, &self.signature).is_ok());
+        if is_valid {
+            let mut remembered = valid_signatures();
+            if remembered.len() >= MAX_REMEMBERED_SIGNATURES {
+                remembered.clear();
+            }
+            remembered.insert(digests);
+        }
+        is_valid
+    }
+}
+
+/// Returns the digests of the signer, the signature and the message of each remembered verification.
+fn valid_signatures() -> MutexGuard<'static, BTreeSet<[[u8; 32]; 3]>> {
+    static VALID: Mutex<BTreeSet<[[u8; 32]; 3]>> = Mutex::new(BTreeSet::new());
+    VALID.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl fmt::Display for StatementSignature {

@@ -267,6 +267,13 @@ fn statement_is_valid_only_for_its_content_kind_counter_and_forest() {
     assert_eq!(document.statement_author(StatementKind::Tombstone, &content, &signature), None);
     assert_eq!(author(&ForestDocument { first_instance: "other".to_owned(), ..document.clone() }), None);
 
+    let (_, other) = admit(&mut document, "b");
+    let of_other = document.sign_statement(StatementKey::Node(&other), kind, 7, &content);
+    for (genuine, claimed) in [(&signature, &of_other), (&of_other, &signature)] {
+        let forged = genuine.to_string().replace(genuine.signer(), claimed.signer()).parse().unwrap();
+        assert_eq!(document.statement_author(kind, &content, &forged), None);
+    }
+
     document.retire(&node);
     assert_eq!(author(&document), Some(StatementAuthor::FormerMember(node.clone())));
     document.revoke(&node);

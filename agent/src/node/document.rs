@@ -15,7 +15,7 @@ use crate::fault::Fault;
 pub struct AcceptedDocument {
     pub node: NodeId,
     pub key: NodeKey,
-    /// The document. It is sealed unless it admits the node.
+    /// The document. It is sealed unless it admits the node or is open.
     pub document: Arc<TrustedDocument>,
     /// Whether the copy in `state_dir` is up to date.
     pub is_cached: bool,

@@ -5,13 +5,17 @@
 //! | `public` | | The document without its secrets |
 //! | `secrets` | Members, operators and `backup.recipients` | The true value of each key that has lost something in `public` |
 //! | `root_keys` | Operators | The private keys of the root and of a prepared one |
+//!
+//! The members of an open forest read `secrets` with the operator's key, which `public` contains.
 
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::{ForestDocument, OperatorPublicKey, ServerConfigRollout, TrustedDocument, canonical_json};
+use super::{
+    ForestDocument, OperatorKey, OperatorPublicKey, ServerConfigRollout, TrustedDocument, canonical_json,
+};
 use crate::binary::Sha256;
 use crate::engine_files::EngineFiles;
 use crate::node_key::NodePublicKey;
@@ -37,6 +41,10 @@ impl ForestDocument {
     #[must_use]
     pub fn is_sealed(&self) -> bool {
         self.is_sealed
+    }
+
+    fn published_operator_key(&self) -> Option<&OperatorKey> {
+        self.open_key.as_ref().filter(|key| self.operators.contains(key.public_key()))
     }
 
     fn without_secrets(&self) -> Self {
@@ -78,7 +86,10 @@ impl ForestDocument {
         let root_keys = self.roots().map(|root| root.key.as_ref().map(Secret::expose));
         let root_keys = seal_part(root_keys.collect(), &readers, &[])?;
 
-        readers.extend(self.admitted_keys().map(NodePublicKey::identity_bytes));
+        // Each reader costs a key exchange here, and one for every later reader that looks for its own.
+        if self.published_operator_key().is_none() {
+            readers.extend(self.admitted_keys().map(NodePublicKey::identity_bytes));
+        }
         let secrets = self.to_json().into_iter().filter(|(key, value)| public.get(key) != Some(value));
         // A recovery key must be able to recreate the forest from the copy of this document in a backup.
         let recovery_keys = self.spec.backup.as_ref().map_or(&[][..], |backup| &backup.recipients);
@@ -89,11 +100,11 @@ impl ForestDocument {
 
 impl TrustedDocument {
     /// Returns the document with everything that `key` can read. It [stays sealed](ForestDocument::is_sealed) unless the
-    /// key is a member's or an operator's.
+    /// key is a member's or an operator's, or the forest is open.
     #[must_use]
     pub fn unseal(mut self, key: &dyn UnsealingKey) -> Self {
         if self.content.is_sealed
-            && let Some(secrets) = self.decrypt("secrets", key)
+            && let Some(secrets) = self.decrypt_secrets(key)
         {
             self = self.with_exported_secrets(&secrets);
         }
@@ -110,7 +121,7 @@ impl TrustedDocument {
     /// Returns the members' secrets in plain text, for an operator who has lost their key.
     #[must_use]
     pub fn export_secrets(&self, key: &dyn UnsealingKey) -> Option<Secret> {
-        self.decrypt("secrets", key).filter(|text| self.open_envelope("secrets", text).is_some())
+        self.decrypt_secrets(key).filter(|text| self.open_envelope("secrets", text).is_some())
     }
 
     /// Unseals the document with the result of [`Self::export_secrets`]. The signature covers a digest of that text, so
@@ -132,6 +143,13 @@ impl TrustedDocument {
         match self.content.is_sealed.then(unseal).flatten() {
             Some(content) => Self { content: Arc::new(content), ..self },
             None => self,
+        }
+    }
+
+    fn decrypt_secrets(&self, key: &dyn UnsealingKey) -> Option<Secret> {
+        match self.content.published_operator_key() {
+            Some(open_key) => self.decrypt("secrets", open_key),
+            None => self.decrypt("secrets", key),
         }
     }
 

@@ -79,6 +79,10 @@ pub(crate) fn parse_object(bytes: &[u8]) -> Result<Map<String, Value>, CorruptDo
 
 /// The content of one file on the share, such as the registry.
 pub trait SharedDocument: Clone {
+    /// Whether a waiting updater tries its change before it queues an intent. Otherwise its caller must have seen that the
+    /// document lacks the change.
+    const TRIES_CHANGE_BEFORE_INTENT: bool = true;
+
     /// Parses the document from a file's bytes.
     ///
     /// # Errors

@@ -262,16 +262,17 @@ impl<D: SharedDocument, E: std::error::Error + 'static> SharedDocumentUpdateInPr
         let cx = self.cx;
         match (&self.intent_state, &self.options.intent) {
             (QueuedRegistryChangeState::NotSubmitted, Some(intent)) => {
-                self.intent_state = match self.dry_run_change() {
-                    // The document is missing or incomplete, so try again on a later poll.
-                    None => return false,
-                    Some(Ok(Some(_))) => {
-                        self.has_submitted_intent = true;
-                        QueuedRegistryChangeState::submit(&cx, &self.options.files, intent)
+                if D::TRIES_CHANGE_BEFORE_INTENT {
+                    // If the document is missing or incomplete, try again on a later poll.
+                    let Some(result) = self.dry_run_change() else { return false };
+                    if !matches!(result, Ok(Some(_))) {
+                        // No intent is needed. Errors and required probes are handled under the lease.
+                        self.intent_state = QueuedRegistryChangeState::Finished;
+                        return false;
                     }
-                    // No intent is needed. Errors and required probes are handled under the lease.
-                    Some(_) => QueuedRegistryChangeState::Finished,
-                };
+                }
+                self.has_submitted_intent = true;
+                self.intent_state = QueuedRegistryChangeState::submit(&cx, &self.options.files, intent);
             }
             (QueuedRegistryChangeState::Submitted(_), _) if self.intent_state.is_processed(cx.backend) => {
                 self.intent_state = QueuedRegistryChangeState::Finished;

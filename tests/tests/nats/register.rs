@@ -27,6 +27,10 @@ fn no_registry_entry_is_lost_when_64_nodes_register_16_at_a_time() {
     });
     assert_eq!(registrars.registered_ids().len(), 64);
     assert!(reads > 0);
+    let document = fs::read(registrars.dir.path().join("share/secrets/grove.signed.json")).unwrap();
+    let document: Value = serde_json::from_slice(&document).unwrap();
+    let versions = document["document"]["public"]["counter"].as_u64().unwrap();
+    assert!(versions < 64, "no two admissions shared a commit");
     let dry_run = command::run_with_timeout(registrars.command(7).args(["--dry-run", "--json"]));
     let plan: Value = serde_json::from_slice(&dry_run.stdout).unwrap();
     assert_eq!(plan["action"], "none");

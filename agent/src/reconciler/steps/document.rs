@@ -8,6 +8,7 @@
 //! The step depends on no other, so neither the share nor a file on it can hold up a delivered document. Its apply
 //! creates the key, restores a document that the share has lost, and maintains the document of an open forest.
 
+mod admission_queue;
 mod local_copy;
 mod open_forest;
 mod peers;
@@ -23,6 +24,7 @@ use forest_core::reason::Reason;
 use forest_core::registry::{DocumentReadError, Registry, SharedDocument as _};
 use forest_core::signed_document::{self, DocumentRejection, SignedForestDocument};
 
+use self::admission_queue::DocumentWithRequests;
 use self::open_forest::OpenForestChange;
 use self::share_file::OfferedDocument;
 use super::{
@@ -119,7 +121,7 @@ impl SignedDocumentStore {
         if comparison.needs_signing() {
             let change = self.plan_change(&registry, &comparison, Vec::new()).await?;
             let shared = comparison.offered.unwrap_or_else(|_| SignedForestDocument::empty());
-            let file = change.apply(settings, &shared)?.unwrap_or(shared);
+            let file = change.apply(settings, &shared, &[])?.unwrap_or(shared);
             comparison = self.compare(comparison.key, comparison.accepted, Ok(file));
         }
         comparison.admitted(settings)
@@ -196,6 +198,7 @@ impl SignedDocumentStore {
             has_other_agents: entries
                 .iter()
                 .any(|entry| entry.id != settings.node.as_str() && entry.instance().is_some()),
+            registered: registry.all_node_ids(),
         })
     }
 
@@ -241,8 +244,12 @@ impl SignedDocumentStore {
         let replaces_key = change.replaced_key.is_some();
         let settings = Arc::clone(&self.registrar.settings);
         let paths = signed_document::document_paths(&settings.forest);
-        let cached = change.known.as_ref().map(|known| known.file().clone());
-        self.registrar.update_file(dir, paths, cached, move |shared| change.apply(&settings, shared)).await?;
+        let cached = change.known.as_ref().map(|known| known.file().clone().into());
+        let intent = change.intent(&settings.node);
+        let apply = move |shared: &DocumentWithRequests| {
+            Ok(change.apply(&settings, &shared.file, &shared.requests)?.map(DocumentWithRequests::from))
+        };
+        self.registrar.update_file(dir, paths, cached, intent, apply).await?;
         if replaces_key {
             self.history().replaced_key_at = Some(Instant::now());
         }
@@ -262,7 +269,7 @@ impl SignedDocumentStore {
             Ok(should_restore(&settings, &accepted, rejection.as_ref())
                 .then(|| accepted.document.file().clone()))
         };
-        self.registrar.update_file(dir, paths, cached, change).await
+        self.registrar.update_file(dir, paths, cached, None, change).await
     }
 
     /// Puts `accepted` into effect and stores it, whatever the `result` of the check is.

@@ -135,7 +135,7 @@ impl SecretsStore {
                 .map(|changed| view.sign(changed, document, key))
                 .or_else(|| view.repaired(document, key)))
         };
-        self.registrar.update_file(dir, self.paths(), cached, change).await
+        self.registrar.update_file(dir, self.paths(), cached, None, change).await
     }
 
     /// Returns the forest's first record, unless anything shows that it has had one. Runs under the lease.

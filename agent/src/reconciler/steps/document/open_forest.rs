@@ -1,6 +1,8 @@
 //! The changes that the nodes of an open forest make to its document, with the key that the document itself holds. The
 //! caller holds the registry lease, so the changes form one sequence. The module does no I/O.
 
+use std::collections::BTreeSet;
+
 use forest_core::ca::RootCa;
 use forest_core::id::NodeId;
 use forest_core::node_key::NodePublicKey;
@@ -11,6 +13,7 @@ use forest_core::signed_document::{
 };
 use jiff::Timestamp;
 
+use super::admission_queue::AdmissionRequest;
 use super::trust::{lost_members, verify_integrity};
 use crate::config::AgentSettings;
 use crate::fault::Fault;
@@ -28,11 +31,31 @@ pub(super) struct OpenForestChange {
     pub(super) departed: Vec<NodeId>,
     /// Whether other agents have registered, which shows that the forest has had a document.
     pub(super) has_other_agents: bool,
+    /// The ids that have an entry or a tombstone in the registry.
+    pub(super) registered: BTreeSet<String>,
 }
 
 impl OpenForestChange {
+    /// Returns the intent with which the lease holder can admit `node`, if that is new to the forest.
+    pub(super) fn intent(&self, node: &NodeId) -> Option<String> {
+        let request =
+            AdmissionRequest { node: node.clone(), key: self.key.clone(), requested_at: Timestamp::now() };
+        let is_new = self.known.as_ref().is_none_or(|known| self.is_newcomer(&request, known.content()));
+        serde_json::to_string(&request).ok().filter(|_| is_new)
+    }
+
+    /// Returns whether the forest has never known the node. Any other must check for a rival and a tombstone itself.
+    fn is_newcomer(&self, request: &AdmissionRequest, document: &ForestDocument) -> bool {
+        let former = document.former_members().iter().map(|former| (&former.id, &former.key));
+        !self.registered.contains(request.node.as_str())
+            && document
+                .admitted()
+                .chain(former)
+                .all(|(node, key)| *node != request.node && *key != request.key)
+    }
+
     /// Returns the file that replaces `shared`, or `None` if that needs no change, is a closed forest's or has a later
-    /// format.
+    /// format. The file also admits the new nodes among the `requests`.
     ///
     /// # Errors
     /// Fails with `secrets_lost` if only other nodes can restore the document, and with `id_conflict` if another machine
@@ -41,6 +64,7 @@ impl OpenForestChange {
         &self,
         settings: &AgentSettings,
         shared: &SignedForestDocument,
+        requests: &[AdmissionRequest],
     ) -> Result<Option<SignedForestDocument>, Fault> {
         let offered = match verify_integrity(settings, shared) {
             Err(DocumentRejection::UnknownFormat) => return Ok(None),
@@ -61,18 +85,34 @@ impl OpenForestChange {
             (None, None) => (first_document(settings)?, None),
         };
         let Some(open_key) = base.content().open_key.clone() else { return Ok(None) };
+        let lost = Vec::from_iter(fork.iter().flat_map(|fork| lost_members(base.content(), fork.content())));
+        // Nodes never exchange one document for another with the same counter.
+        let is_tied = fork.as_ref().is_some_and(|fork| {
+            fork.content().counter == base.content().counter && fork.file() != base.file()
+        });
+        let unchanged = (base.file() != shared).then(|| base.file().clone());
+        let concerns_others = !lost.is_empty() || !self.departed.is_empty() || !requests.is_empty();
+        if base.content().admits(&settings.node, &self.key) && !concerns_others && !is_tied {
+            return Ok(unchanged);
+        }
         let base = base.unseal(&open_key);
         let mut document = base.content().clone();
-        for (node, key) in fork.iter().flat_map(|fork| lost_members(base.content(), fork.content())) {
+        for (node, key) in lost {
             document.admit(node, key).map_err(signing_fault)?;
         }
         self.departed.iter().for_each(|node| document.remove_member(node));
         self.admit(&settings.node, &mut document)?;
-        // Nodes never exchange one document for another with the same counter.
-        let is_tied =
-            fork.is_some_and(|fork| fork.content().counter == document.counter && fork.file() != base.file());
+        for request in requests.iter().filter(|request| request.is_undisputed(requests, Timestamp::now())) {
+            // A node that is left out takes the lease itself, and then reports the reason.
+            if self.is_newcomer(request, &document)
+                && let Err(err @ signed_document::AdmissionError::Certificate(_)) =
+                    document.admit(&request.node, &request.key)
+            {
+                return Err(signing_fault(err));
+            }
+        }
         if document == *base.content() && !is_tied {
-            return Ok((base.file() != shared).then(|| base.file().clone()));
+            return Ok(unchanged);
         }
         document.counter = document.counter.saturating_add(1);
         Ok(Some(document.sign(&open_key).map_err(signing_fault)?.file().clone()))

@@ -21,6 +21,7 @@ pub(super) type OfferedDocument = Result<SignedForestDocument, DocumentRejection
 
 impl NodeRegistrar {
     /// Applies `change` to a file under the registry lease, and repairs it from `cached`. Returns whether it was written.
+    /// With an `intent`, another holder of the lease may make the change.
     ///
     /// # Errors
     /// Fails if `change` fails or the file cannot be written.
@@ -29,6 +30,7 @@ impl NodeRegistrar {
         dir: &OpenedShare,
         files: SharedDocumentPaths,
         cached: Option<D>,
+        intent: Option<String>,
         change: impl FnMut(&D) -> Result<Option<D>, Fault> + Send + 'static,
     ) -> Result<bool, Fault> {
         let backend = self.backend(dir)?;
@@ -36,7 +38,7 @@ impl NodeRegistrar {
         let owner = ProcessIdentity::current(&format!("forest-agent {}", self.settings.node));
         let operation = format!("updating {}", backend.display_path(&files.file));
         let job_timeout = timeouts.overall + timeouts.overall / 2;
-        let options = DocumentUpdateOptions { files, create_missing: true, intent: None };
+        let options = DocumentUpdateOptions { files, create_missing: true, intent };
         let job = move || {
             if let Err(err) = backend.mkdir(RECORD_DIR)
                 && err.kind != RegistryBackendErrorKind::Exists

@@ -44,12 +44,13 @@ impl SimulatedNode {
             replaced_key: None,
             departed: Vec::new(),
             has_other_agents: false,
+            registered: [].into(),
         }
     }
 
     /// Joins or repairs the open forest whose document is `shared`, and returns the new document.
     fn join(&self, shared: &SignedForestDocument) -> SignedForestDocument {
-        let file = self.change().apply(&self.settings, shared).unwrap().unwrap();
+        let file = self.change().apply(&self.settings, shared, &[]).unwrap().unwrap();
         self.offer(&file).unwrap();
         file
     }
@@ -222,7 +223,7 @@ fn node_of_an_open_forest_neither_follows_nor_replaces_a_closed_document() {
     let comparison = store.compare(node.key.clone(), Some(node.accepted()), Ok(operator.sign(1)));
     assert!(comparison.admitted(&node.settings).unwrap().is_open());
     assert_eq!(comparison.ignored_change(&node.settings).unwrap().reason, Reason::OperatorUnpinned);
-    assert_eq!(node.change().apply(&node.settings, &operator.sign(1)), Ok(None));
+    assert_eq!(node.change().apply(&node.settings, &operator.sign(1), &[]), Ok(None));
     assert!(
         !store.compare(node.key.clone(), Some(node.accepted()), Err(DocumentRejection::Missing)).may_sign
     );
@@ -243,7 +244,7 @@ fn lost_rolled_back_or_forked_open_document_heals_without_losing_a_member() {
     for node in [n1, n2, n3, n4] {
         assert_eq!(node.offer(&healed), Ok(4));
         assert_eq!(node.accepted().content().admitted().count(), 4);
-        assert_eq!(node.change().apply(&node.settings, &healed), Ok(None));
+        assert_eq!(node.change().apply(&node.settings, &healed, &[]), Ok(None));
     }
 }
 
@@ -251,11 +252,41 @@ fn lost_rolled_back_or_forked_open_document_heals_without_losing_a_member() {
 fn machine_replaces_only_the_key_whose_agent_it_has_found_dead() {
     let [original, rebuilt] = ["n1", "n1"].map(SimulatedNode::new);
     let shared = original.join(&SignedForestDocument::empty());
-    assert_eq!(rebuilt.change().apply(&rebuilt.settings, &shared).unwrap_err().reason, Reason::IdConflict);
+    assert_eq!(
+        rebuilt.change().apply(&rebuilt.settings, &shared, &[]).unwrap_err().reason,
+        Reason::IdConflict
+    );
     let change =
         OpenForestChange { replaced_key: Some(original.key.public_key().clone()), ..rebuilt.change() };
-    rebuilt.offer(&change.apply(&rebuilt.settings, &shared).unwrap().unwrap()).unwrap();
+    rebuilt.offer(&change.apply(&rebuilt.settings, &shared, &[]).unwrap().unwrap()).unwrap();
     assert!(rebuilt.accepted().is_admitted());
+}
+
+#[test]
+fn lease_holder_admits_waiting_nodes_in_one_version_unless_they_may_conflict() {
+    let [member, former, holder] = ["member", "former", "holder"].map(SimulatedNode::new);
+    let mut shared = DocumentWithRequests::from(former.join(&member.join(&SignedForestDocument::empty())));
+    for id in ["expired", "new-1", "member", "former", "holder", "buried", "twin", "twin", "new-2"] {
+        let node = SimulatedNode::new(id);
+        let intent = node.change().intent(&node.settings.node).unwrap();
+        shared = shared.with_intent(intent.as_bytes()).unwrap().unwrap();
+    }
+    shared.requests[0].requested_at = Timestamp::UNIX_EPOCH;
+    let change = OpenForestChange {
+        departed: vec![former.settings.node.clone()],
+        registered: ["buried".to_owned()].into(),
+        ..holder.change()
+    };
+
+    let file = change.apply(&holder.settings, &shared.file, &shared.requests).unwrap().unwrap();
+
+    for node in [member, holder] {
+        assert_eq!(node.offer(&file), Ok(3));
+        let accepted = node.accepted();
+        assert!(accepted.is_admitted());
+        let members = Vec::from_iter(accepted.content().admitted_nodes().map(NodeId::as_str));
+        assert_eq!(members, ["member", "holder", "new-1", "new-2"]);
+    }
 }
 
 #[test]
@@ -308,7 +339,7 @@ fn node_of_an_open_forest_does_not_replace_a_document_in_a_later_format() {
     let later = SignedForestDocument::parse(read_sample("future/grove.signed.json").as_bytes()).unwrap();
 
     assert_eq!(node.offer(&later), Err(Reason::ShareFormat));
-    assert_eq!(node.change().apply(&node.settings, &later), Ok(None));
+    assert_eq!(node.change().apply(&node.settings, &later, &[]), Ok(None));
     assert!(!node.store().compare(node.key.clone(), Some(node.accepted()), Ok(later)).may_sign);
 }
 

@@ -116,7 +116,7 @@ pub struct CloudServerArgs {
 #[derive(Debug, Clone, Copy, Default, Args)]
 pub struct TimeoutArg {
     /// Maximum wait for the nodes to become healthy (default: 60s; on remote machines, 15m for new nodes and
-    /// 5m for each upgraded node)
+    /// 5m for each upgraded node; the default starts again whenever a new node makes progress)
     #[arg(long = "timeout", value_name = "DURATION", value_parser = parse_timeout)]
     pub limit: Option<Duration>,
 }

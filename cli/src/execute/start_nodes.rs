@@ -44,7 +44,7 @@ impl Executor<'_> {
         provider.http().trust_forest(self.share(), &record.id);
         let targets: Vec<NodeProbeAddress> = created.iter().map(|awaited| awaited.target.clone()).collect();
         let criteria = self.readiness_criteria(&start.nodes).await?;
-        let timeout = self.options.timeout.unwrap_or(provider.provision_timeout());
+        let timeout = self.options.timeout.limit;
         let mut outcomes = self.forest.wait_until_ready(created, criteria.clone(), timeout, progress).await?;
         if record.status == ForestLifecycleStatus::Provisioning
             && self.document.spec.monitoring_from.is_none()

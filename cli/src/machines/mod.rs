@@ -86,7 +86,7 @@ impl Provider {
         self.kind == Some(MachineProviderKind::Local)
     }
 
-    /// Returns the default wait for new nodes to become healthy.
+    /// Returns the default wait for any of the new nodes to make progress.
     pub(crate) fn provision_timeout(&self) -> Duration {
         Duration::from_secs(match self.kind {
             Some(MachineProviderKind::Local) => 60,

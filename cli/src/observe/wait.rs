@@ -1,7 +1,7 @@
 //! Waits for nodes to become healthy, and shows each node's phase and the cause of a wait that lasts.
 
 use std::collections::BTreeMap;
-use std::ops::ControlFlow::{self, Break, Continue};
+use std::ops::ControlFlow::{self, Break};
 use std::path::{Path, PathBuf};
 use std::process::Child;
 use std::time::Duration;
@@ -69,11 +69,15 @@ struct ObservedNodeStartupStage {
     since: Instant,
     /// The furthest phase that the node has reached.
     phase: NodeStartupPhase,
+    /// The highest number of members to which the node has had routes.
+    routes: usize,
 }
 
 impl LocatedForest<'_> {
     /// Waits until all `nodes` meet the `criteria` at the same time, except those whose agent has exited. Shows and returns
     /// the result for each node. The other members are watched too, because a new node cannot become healthy without them.
+    ///
+    /// Without a `timeout`, the wait ends once no node has made progress for the provider's default time.
     ///
     /// # Errors
     /// Fails with `quorum_lost`, and names the other members that have gone down, if the nodes cannot join without those.
@@ -81,7 +85,7 @@ impl LocatedForest<'_> {
         &self,
         nodes: Vec<NodeAwaitingReadiness>,
         criteria: NodeReadinessCriteria,
-        timeout: Duration,
+        timeout: Option<Duration>,
         progress: &mut ProgressReporter,
     ) -> ReadinessResult {
         let others =
@@ -92,7 +96,15 @@ impl LocatedForest<'_> {
             self.provider.http().health(&targets[node]).await.map(|health| health.report)
         };
         let unreachable_hint = self.provider.unreachable_hint();
-        let mut tracker = StartupTracker { nodes, criteria, stages: BTreeMap::new(), unreachable_hint };
+        let mut tracker = StartupTracker {
+            nodes,
+            criteria,
+            stages: BTreeMap::new(),
+            unreachable_hint,
+            progressed_at: Instant::now(),
+            stall_timeout: timeout.unwrap_or(self.provider.provision_timeout()),
+        };
+        let timeout = timeout.unwrap_or(Duration::MAX);
         let wait = MemberWait { members: &Vec::from_iter(targets.keys().cloned()), timeout };
         let outcomes = wait.until(ask, |responses| tracker.judge(responses, progress)).await?;
         for (node, outcome) in &outcomes {
@@ -109,6 +121,10 @@ struct StartupTracker {
     stages: BTreeMap<NodeId, ObservedNodeStartupStage>,
     /// Returns troubleshooting advice for a machine that does not respond.
     unreachable_hint: fn(&NodeId) -> String,
+    /// The time at which a node last came further than it had been.
+    progressed_at: Instant,
+    /// Maximum wait for the next such progress.
+    stall_timeout: Duration,
 }
 
 impl StartupTracker {
@@ -140,16 +156,21 @@ impl StartupTracker {
                 description: String::new(),
                 since: Instant::now(),
                 phase: NodeStartupPhase::AwaitingAgent,
+                routes: 0,
             });
             if stage.description != description {
                 stage.description = description;
                 stage.since = Instant::now();
             }
-            stage.phase = stage.phase.max(match (is_healthy, awaits_nimsforest) {
+            let phase = match (is_healthy, awaits_nimsforest) {
                 (true, false) => NodeStartupPhase::Ready,
                 (true, true) => NodeStartupPhase::AwaitingNimsforest,
                 (false, _) => NodeStartupPhase::of_unready_node(target, result),
-            });
+            };
+            let routes = result.iter().flat_map(HealthReport::peers).filter(|peer| peer.route).count();
+            if stage.advance(phase, routes.min(self.criteria.peers)) {
+                self.progressed_at = Instant::now();
+            }
             let exit = agent.as_mut().and_then(agent_exit_message).map(NodeReadinessOutcome::Exited);
             let outcome = exit.or((is_healthy && !awaits_nimsforest).then_some(NodeReadinessOutcome::Ready));
             show_progress(progress, id.as_str(), stage, result, outcome.as_ref());
@@ -161,7 +182,7 @@ impl StartupTracker {
         if finished == self.nodes.len() || has_lost_node {
             Break(Ok(outcomes))
         } else {
-            Continue(Ok(outcomes))
+            responses.end_if(self.progressed_at.elapsed() >= self.stall_timeout, Ok(outcomes))
         }
     }
 
@@ -199,6 +220,14 @@ impl StartupTracker {
 }
 
 impl ObservedNodeStartupStage {
+    /// Returns whether the node has come further than before. A node that keeps restarting therefore prolongs no wait.
+    fn advance(&mut self, phase: NodeStartupPhase, routes: usize) -> bool {
+        let is_further = phase > self.phase || routes > self.routes;
+        self.phase = self.phase.max(phase);
+        self.routes = self.routes.max(routes);
+        is_further
+    }
+
     fn timeout_outcome(
         &self,
         response: &Result<HealthReport, NodeProbeError>,
@@ -265,4 +294,36 @@ fn last_log_line(log: &Path) -> String {
     let text = String::from_utf8_lossy(&text[text.len().saturating_sub(MAX_LOG_TAIL_BYTES)..]).into_owned();
     let last = text.lines().rev().map(str::trim).find(|line| !line.is_empty());
     last.map_or_else(|| format!("the agent's log {} is empty", log.display()), str::to_owned)
+}
+
+#[cfg(test)]
+mod tests {
+    use forest_core::health::{AgentStep, HealthCheckName, ReconcileStepName};
+
+    use super::*;
+    use crate::transport::probe::samples::{healthy_probe, node, report_mut};
+
+    #[tokio::test(start_paused = true)]
+    async fn wait_outlasts_its_default_while_a_node_advances_but_not_while_it_restarts() {
+        let mut probe = healthy_probe(1);
+        let mut tracker = StartupTracker {
+            nodes: vec![NodeAwaitingReadiness { target: probe.target.clone(), agent: None }],
+            criteria: NodeReadinessCriteria::default(),
+            stages: BTreeMap::new(),
+            unreachable_hint: |_| String::new(),
+            progressed_at: Instant::now(),
+            stall_timeout: Duration::from_secs(60),
+        };
+        let mut has_ended = Vec::new();
+        for server in [HealthStatus::Fail, HealthStatus::Pass, HealthStatus::Fail, HealthStatus::Pass] {
+            tokio::time::advance(Duration::from_secs(40)).await;
+            let mut report = report_mut(&mut probe).clone();
+            report.checks[HealthCheckName::NatsServer].status = server;
+            report.step = AgentStep::Reconciling(ReconcileStepName::Engine);
+            let response = MemberResponse { result: Ok(report), answered_at: None, silence: Duration::ZERO };
+            let responses = MemberResponses { latest: [(node(1), response)].into(), is_complete: true };
+            has_ended.push(tracker.judge(&responses, &mut ProgressReporter::silent()).is_break());
+        }
+        assert_eq!(has_ended, [false, false, false, true]);
+    }
 }

@@ -2,7 +2,7 @@
 //! it has changed.
 
 use std::fs::{self, File};
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
 
 use forest_core::binary::Sha256;
 use serde::{Deserialize, Serialize};
@@ -34,17 +34,18 @@ pub async fn publish_digests(
 ) {
     let engine_identity = |state: &ObservedNodeState| (state.engine.pid(), state.engine.binary_identity);
     let agent = spawn_blocking(|| digest_of("/proc/self/exe")).await.ok().flatten();
-    let mut inspector = BinaryInspector::default();
     loop {
         let identity @ (engine_pid, _) = engine_identity(&observed.borrow());
         let settings = Arc::clone(&settings);
         let hash = move || {
-            let installed_engine = inspector.digest(&settings.engine.binary).ok();
+            let binary = &settings.engine.binary;
+            let inspector = BinaryInspector::shared(binary);
+            let installed_engine =
+                inspector.lock().unwrap_or_else(PoisonError::into_inner).digest(binary).ok();
             let running_engine = engine_pid.and_then(|pid| running_digest(&settings, pid, installed_engine));
-            (BinaryDigests { agent, installed_engine, engine_pid, running_engine }, inspector)
+            BinaryDigests { agent, installed_engine, engine_pid, running_engine }
         };
-        let Ok((current, used_inspector)) = spawn_blocking(hash).await else { return };
-        inspector = used_inspector;
+        let Ok(current) = spawn_blocking(hash).await else { return };
         digests.send_replace(current);
         if observed.wait_for(|state| engine_identity(state) != identity).await.is_err() {
             return;

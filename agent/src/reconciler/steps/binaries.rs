@@ -50,11 +50,10 @@ impl BinaryDownloadStep {
             |mountpoint: &PathBuf| source.as_ref().is_some_and(|source| source.starts_with(mountpoint));
         let share = settings.share.as_ref().map(|share| share.mountpoint.clone()).filter(on_share);
         Self {
+            inspector: BinaryInspector::shared(&binary),
             binary,
             download,
             share,
-
-            inspector: Arc::default(),
             copy_worker: Arc::new(IoWorker::new("binary-copy")),
         }
     }

@@ -1,9 +1,11 @@
 //! Checks that the engine binary exists and can run on this host.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata};
 use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use forest_core::binary::Sha256;
 use forest_core::reason::Reason;
@@ -88,6 +90,14 @@ impl FileFingerprint {
 }
 
 impl BinaryInspector {
+    /// Returns this process's inspector for the binary at `path`, so that the tasks that watch it hash it only once.
+    pub fn shared(path: &Path) -> Arc<Mutex<Self>> {
+        static INSPECTORS: Mutex<BTreeMap<PathBuf, Arc<Mutex<BinaryInspector>>>> =
+            Mutex::new(BTreeMap::new());
+        let mut inspectors = INSPECTORS.lock().unwrap_or_else(PoisonError::into_inner);
+        Arc::clone(inspectors.entry(path.to_owned()).or_default())
+    }
+
     /// Inspects the binary at `path` and compares its SHA-256 with `expected`, if given. Blocks while a changed file is
     /// hashed.
     pub fn inspect(&mut self, path: &Path, expected: Option<Sha256>) -> BinaryInspectionResult {

@@ -33,6 +33,9 @@ const REDIAL_DELAY_PER_PEER: Duration = Duration::from_millis(200);
 const MAX_REDIAL_DELAY: Duration = Duration::from_secs(4);
 /// Time that a new peer gets to establish a route before the cause of a missing one is investigated.
 const NEW_PEER_ROUTE_TIMEOUT: Duration = Duration::from_secs(15);
+/// The same time for each peer, if the sum is longer. The routes of a large forest take longer to form, and every node
+/// investigating every other would slow them down further.
+const ROUTE_TIMEOUT_PER_PEER: Duration = Duration::from_millis(1500);
 /// Time that an exiting server gets to close its other sockets after the connection to it has ended.
 const SOCKET_CLOSE_DELAY: Duration = Duration::from_millis(50);
 /// Minimum interval between two rechecks of connected peers. It allows one at each probe of an idle node.
@@ -286,7 +289,9 @@ impl TrackedPeer {
         let is_forest_growing = share
             .cluster_record()
             .is_none_or(|record| record.is_pair_bootstrap || !record.join_slots.is_empty());
-        let is_joining = is_forest_growing && self.tracked_since.elapsed() < NEW_PEER_ROUTE_TIMEOUT;
+        let peers = u32::try_from(share.peers().peers.len()).unwrap_or(u32::MAX);
+        let route_timeout = NEW_PEER_ROUTE_TIMEOUT.max(ROUTE_TIMEOUT_PER_PEER * peers);
+        let is_joining = is_forest_growing && self.tracked_since.elapsed() < route_timeout;
         let (connection, error) = match self.connect(is_joining).await {
             Ok(connection) => (connection, None),
             Err(err) => (None, Some(err)),

@@ -5,6 +5,7 @@
 
 use std::fmt;
 
+use memchr::memmem;
 use serde::Deserializer as _;
 use serde::de::{IgnoredAny, MapAccess, Visitor};
 use serde_json::Value;
@@ -35,6 +36,10 @@ pub(crate) fn check(version: &str) -> Result<(), UnsupportedFormat> {
 /// # Errors
 /// Fails if [`KEY`] is present and is not the integer [`SUPPORTED_VERSION`].
 pub fn check_json(bytes: &[u8]) -> Result<(), UnsupportedFormat> {
+    // Most files lack the key, which JSON can spell only literally or with Unicode escapes. They are read very often.
+    if [KEY, "\\u"].iter().all(|text| memmem::find(bytes, text.as_bytes()).is_none()) {
+        return Ok(());
+    }
     let mut parser = serde_json::Deserializer::from_slice(bytes);
     match (parser.deserialize_map(FormatVersionVisitor), parser.end()) {
         (Ok(Some(version)), Ok(())) => Err(UnsupportedFormat { found: version.to_string() }),
@@ -67,5 +72,16 @@ impl<'de> Visitor<'de> for FormatVersionVisitor {
             }
         }
         Ok(unsupported)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn later_format_is_found_however_its_key_is_spelled() {
+        assert!(check_json(br#"{"format_version": 2}"#).is_err());
+        assert!(check_json(br#"{"format\u005fversion": 2}"#).is_err());
     }
 }

@@ -43,7 +43,7 @@ fn first_node() -> NodeId {
 }
 
 fn backup_id() -> BackupId {
-    "20261229-161412-803".parse().unwrap()
+    "20270101-055744-768".parse().unwrap()
 }
 
 fn operator_key() -> OperatorKey {

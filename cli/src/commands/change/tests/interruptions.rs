@@ -218,7 +218,7 @@ fn run_task(task: Task) -> impl TargetEdit {
 }
 
 fn restore(streams: &[&str]) -> Task {
-    let backup = "20261229-161412-803";
+    let backup = "20270101-055744-768";
     Task::Restore(BackupRestore {
         backup: backup.parse().unwrap(),
         reference: sample_path(&format!("0.1/share/backups/grove/{backup}.json")).display().to_string(),

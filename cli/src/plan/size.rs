@@ -19,13 +19,14 @@ impl Plan {
             matches!(change.action, ChangeAction::Plant | ChangeAction::Add | ChangeAction::Change)
                 && document.membership.members.iter().all(|member| member.id.as_str() != change.subject)
         });
+        let recorded: Vec<_> = self.operations.iter().filter(|operation| operation.is_recorded()).collect();
         let accounts = document.server_accounts().len();
         let problem = if accounts > MAX_ACCOUNTS {
             format!(
                 "the forest would have {accounts} accounts, including removed ones, but the limit is {MAX_ACCOUNTS}; put \
                  the new accounts in another forest"
             )
-        } else if may_grow && let Err(cause) = document.check_planned_size(json!(self.operations)) {
+        } else if may_grow && let Err(cause) = document.check_planned_size(json!(recorded)) {
             format!(
                 "the signed document would be {cause}; use fewer users, variables or files, or take streams out of the \
                  spec and keep them with --keep-undeclared"

@@ -42,7 +42,7 @@ pub(crate) const MAX_CHECKED_MANIFESTS: usize = 20;
 pub struct BackupForestArg {
     pub(crate) id: ForestId,
     /// The operators that the file lists.
-    operators: Vec<OperatorPublicKey>,
+    pub(crate) operators: Vec<OperatorPublicKey>,
 }
 
 impl From<ForestId> for BackupForestArg {
@@ -103,7 +103,7 @@ pub(crate) struct OpenedBackup {
     /// The selected streams.
     pub(crate) snapshots: Vec<UnlockedSnapshot>,
     /// Whether a path or a URL has selected the repository.
-    is_explicit: bool,
+    pub(crate) is_explicit: bool,
 }
 
 impl OpenedBackup {

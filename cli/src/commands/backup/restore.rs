@@ -151,7 +151,21 @@ impl RestoreOperation<'_> {
             let stream = quote_if_needed(&sanitize::line(stream));
             let from = quote_if_needed(&self.backup.reference_to(id));
             let forest = &self.args.forest.id;
-            parts.push(format!("for the last copy of {stream}, run `morpheus backup restore {forest} --from {from} --stream {stream}`"));
+            let mut words = vec![format!("morpheus backup restore {forest} --from {from} --stream {stream}")];
+            // A recreated forest does not trust the signer that this command was given.
+            let BackupContentArgs { signer, identity, .. } = &self.args.content;
+            let is_given = |key: &OperatorPublicKey| {
+                signer.key.as_ref() == Some(key) || self.args.forest.operators.contains(key)
+            };
+            let key =
+                repository.document_signer(id).filter(|key| is_given(key) && trust.operators.contains(key));
+            words.extend(key.map(|key| format!("--signer {key}")));
+            words.extend(
+                identity
+                    .iter()
+                    .map(|path| format!("--identity {}", quote_if_needed(&path.to_string_lossy()))),
+            );
+            parts.push(format!("for the last copy of {stream}, run `{}`", words.join(" ")));
         }
         if earlier.len() < manifest.backup.failed.len() {
             parts.push(

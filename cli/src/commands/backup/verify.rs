@@ -184,6 +184,12 @@ impl VerifyBackupArgs {
         // A check of `latest` must not pass because an older backup is sound.
         let error =
             error.or_else(|| opened.skipped.first().map(|newer| newer.cause.clone())).map(CliError::from);
+        let error = error.map(|err| match opened.is_explicit && !damaged.is_empty() {
+            true => {
+                CliError::new(err.reason, format!("{err}, and add the --to with which this backup was taken"))
+            }
+            false => err,
+        });
         let rows = streams.iter().map(|stream| {
             let result = stream.problem.clone().unwrap_or_else(|| "ok".to_owned());
             vec![stream.name.clone(), stream.messages.to_string(), stream.consumers.to_string(), result]

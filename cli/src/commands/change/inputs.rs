@@ -431,7 +431,7 @@ impl<'a> Change<'a> {
                 }
                 Some(path) if may_run => version = upgrade_check::node_server_version(path).await.or(version),
                 Some(_) if record.binaries == Some(files.binaries()) => {
-                    version = self.observed.document.spec.engine.version
+                    version = self.observed.document.spec.engine.version;
                 }
                 Some(path) => {
                     version = upgrade_check::recorded_version(path);

@@ -327,7 +327,7 @@ impl StreamCopy<'_> {
                 match self.observe(&message) {
                     MessagePlace::CurrentFile => {}
                     MessagePlace::NewRange => {
-                        start_file(writer, SnapshotFileKind::Range(message.seq)).await?
+                        start_file(writer, SnapshotFileKind::Range(message.seq)).await?;
                     }
                     MessagePlace::ReusedRange => continue,
                 }

@@ -47,6 +47,7 @@ impl Executor<'_> {
             // Since the backup was opened, the nodes may have supplied a document that the share withheld.
             backup.require_not_revoked_in(&self.document)?;
         }
+        require_files(&backup)?;
         summary.notes.push(format!("the streams come from backup {}", restore.reference));
         summary.notes.extend(backup.author_note());
         if backup.manifest.backup.during_restore {
@@ -122,18 +123,8 @@ impl Executor<'_> {
         Ok(())
     }
 
-    /// Makes the checks that need no forest, before any machine is created.
+    /// Checks that the planned server can restore the snapshots, before any machine is created.
     async fn check_snapshots(&self, backup: &OpenedBackup) -> Result<(), CliError> {
-        let repository = &backup.repository;
-        let missing = repository.missing_files(&backup.manifest, &mut DataListings::default())?;
-        let files = backup.snapshots.iter().flat_map(|UnlockedSnapshot { stream, .. }| {
-            stream.archive_files().map(|(path, _)| path).chain([stream.path(SnapshotFileKind::Record)])
-        });
-        if let Some(path) =
-            files.map(|path| repository.display_path(&path)).find(|path| missing.contains(path))
-        {
-            return Err(BackupError::new(Reason::BackupCorrupt, format!("{path} is missing")).into());
-        }
         let needed = backup.server_version();
         if let Some(quote) = self.inputs.order.as_ref().map(|order| order.quote())
             && quote.binaries.engine_kind == EngineKind::NatsServer
@@ -385,6 +376,19 @@ impl Executor<'_> {
         };
         (request, files)
     }
+}
+
+/// Fails if a selected stream lacks a file. It reads none.
+fn require_files(backup: &OpenedBackup) -> Result<(), CliError> {
+    let repository = &backup.repository;
+    let missing = repository.missing_files(&backup.manifest, &mut DataListings::default())?;
+    let files = backup.snapshots.iter().flat_map(|UnlockedSnapshot { stream, .. }| {
+        stream.archive_files().map(|(path, _)| path).chain([stream.path(SnapshotFileKind::Record)])
+    });
+    if let Some(path) = files.map(|path| repository.display_path(&path)).find(|path| missing.contains(path)) {
+        return Err(BackupError::new(Reason::BackupCorrupt, format!("{path} is missing")).into());
+    }
+    Ok(())
 }
 
 fn describe_contents(stream: &PlannedStreamRestore, backup: &OpenedBackup) -> String {

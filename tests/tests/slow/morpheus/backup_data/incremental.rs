@@ -316,6 +316,10 @@ fn missing_and_replaced_ranges_are_never_restored_and_are_copied_again(forest: &
     let id = manifest.backup.id.to_string();
     assert_eq!(cli.run_ok(&["backup", "list", "grove"])["missing_files"][&id], json!([missing]));
     assert_refused(&id);
+    assert_failure(
+        cli.run(&["backup", "restore", "grove", "--from", &id, "--overwrite", "--dry-run"]),
+        "backup_corrupt",
+    );
     assert_eq!(forest.back_up(), [(29, 55)]);
 
     flip_bit(&replaced);

@@ -323,6 +323,12 @@ impl StreamCopy<'_> {
             held.extend(batch.into_iter().map(|message| (message.seq, message)));
             while let Some(entry) = held.first_entry().filter(|entry| entry.key() < remaining.start()) {
                 let fetched = entry.remove();
+                // The JSON of a response replaces bytes that are not UTF-8, whereas a snapshot keeps them.
+                if self.method == CopyMethod::ChangeRequests
+                    && fetched.subject.contains(char::REPLACEMENT_CHARACTER)
+                {
+                    return Err(SnapshotError::Mismatch("a subject may not be valid UTF-8".to_owned()));
+                }
                 let message = fetched.as_snapshot_message();
                 match self.observe(&message) {
                     MessagePlace::CurrentFile => {}

@@ -25,7 +25,7 @@ const MAX_BATCH_MESSAGES: usize = 64;
 pub(crate) struct FetchedMessage {
     pub(crate) seq: u64,
     pub(super) time: Timestamp,
-    subject: String,
+    pub(super) subject: String,
     #[serde(default, deserialize_with = "decode_base64")]
     pub(crate) hdrs: Vec<u8>,
     #[serde(default, deserialize_with = "decode_base64")]

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
+use std::io::Write as _;
+use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use forest_core::backup::{BackupIdentity, SnapshotFileKind, decrypt_reader};
@@ -272,6 +274,21 @@ fn backup_writes_only_changed_or_damaged_ranges() {
     assert_eq!(remaining, manifest.files().map(|(path, _)| repository.join(path)).collect());
     forest.record_backups();
     forest.assert_restores(&newest);
+    latin_1_subjects_stay_distinct_in_a_short_tail(&forest);
+}
+
+fn latin_1_subjects_stay_distinct_in_a_short_tail(forest: &BackedUpForest) {
+    create_stream(&forest.client, &json!({"name": "menu", "subjects": ["menu", "menu.*"]}));
+    forest.publish("menu", 30);
+    forest.cli.run_ok(&CREATE);
+    let mut client = TcpStream::connect(forest.cli.addresses("grove", 4222)[0]).unwrap();
+    client.write_all(b"CONNECT {}\r\nPUB menu.caf\xe9 0\r\n\r\nPUB menu.caf\xe8 0\r\n\r\n").unwrap();
+    wait_until("both messages are stored", || (forest.state("menu", "messages") == 32).then_some(()));
+    forest.cli.run_ok(&CREATE);
+
+    forest.cli.run_ok(&["backup", "restore", "grove", "--from", "latest", "--stream", "menu", "--overwrite"]);
+
+    assert_eq!(forest.state("menu", "num_subjects"), 3);
 }
 
 fn changes_at_the_ends_keep_the_other_ranges(forest: &BackedUpForest) {

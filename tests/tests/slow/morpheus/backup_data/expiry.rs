@@ -88,7 +88,7 @@ fn check_permanent_messages(engine: PathBuf) {
     let refusal = assert_failure(cli.run(&restart), "data_at_risk");
     assert!(refusal.contains("KEPT") && refusal.contains("subject_delete_marker_ttl"), "{refusal}");
     client.run(async |js| {
-        update_stream(&js, "KEPT", &json!({"subject_delete_marker_ttl": SECOND_NANOS})).await
+        update_stream(&js, "KEPT", &json!({"subject_delete_marker_ttl": SECOND_NANOS})).await;
     });
     cli.run_ok(&restart);
     assert_eq!(read_messages(&client, "KEPT").len(), 3);

@@ -183,7 +183,15 @@ impl<'a> ForestState<'a> {
     pub fn has_quorum(&self) -> bool {
         let up = self.nodes.iter().filter(|node| !self.is_down(node)).count();
         let witnesses = self.reports().filter(|report| report.witness).count();
-        up > 0 && up + witnesses > self.down_members().count() && self.lost_quorum.is_none()
+        let mut down = self.down_members().count();
+        // A leaving node counts as a voter until a meta leader has removed it.
+        if self.reports().all(|report| report.leader.is_none()) {
+            let members = self.document.iter().flat_map(|document| &document.membership.members);
+            let leaving = members.filter(|member| member.state == MemberState::Leaving);
+            let is_down = |name: &str| self.nodes.iter().any(|node| node.name == name && self.is_down(node));
+            down += leaving.filter(|member| is_down(member.id.as_str())).count();
+        }
+        up > 0 && up + witnesses > down && self.lost_quorum.is_none()
     }
 
     /// Returns the reason why the observer cannot read the share, without which no command can change the forest.

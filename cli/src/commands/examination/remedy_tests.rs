@@ -221,6 +221,13 @@ fn interrupted_shrink_of_a_dead_machine_is_to_be_forced() {
 }
 
 #[test]
+fn dead_node_is_not_to_be_replaced_while_the_quorum_needs_a_stopped_node_that_is_leaving() {
+    let forest = interrupted_command(ModelForest::of(4), "shrink").with_power(1, Power::Dead);
+    let actions = Scene::of(&forest.with_power(4, Power::Stopped)).actions();
+    assert!(!actions.iter().any(|action| matches!(action, RemedyAction::Replace { .. })), "{actions:?}");
+}
+
+#[test]
 fn unreadable_share_comes_before_the_repair_that_needs_it() {
     let scene = Scene::of(&interrupted_command(ModelForest::of(3), "grow"));
     let outage =

@@ -71,10 +71,13 @@ pub(super) fn combine(state: &ForestState<'_>, problems: Vec<Problem>) -> Vec<Pr
     {
         return problems;
     }
-    let runs_at_once = |problem: &&Problem| {
+    // A node that is created again with an empty store has no vote.
+    let starts_voter = |problem: &&Problem| {
+        let mut emptied = state.nodes.iter().filter(|node| node.machine == MachineState::WithoutStore);
         problem.remedy.command.as_ref().is_some_and(|command| command.precondition.is_none())
+            && !emptied.any(|node| problem.concerns(node.name))
     };
-    let start = problems.iter().find(runs_at_once).map(|problem| problem.remedy.clone());
+    let start = problems.iter().find(starts_voter).map(|problem| problem.remedy.clone());
     let (missing, others): (Vec<_>, Vec<_>) = problems.into_iter().partition(is_missing);
     let remedy = match &state.lost_quorum {
         // The prospects of a rescue are known only once the survivors have been started.

@@ -228,6 +228,16 @@ fn dead_node_is_not_to_be_replaced_while_the_quorum_needs_a_stopped_node_that_is
 }
 
 #[test]
+fn deleted_machine_of_a_leaving_node_does_not_make_a_repair_the_cure_for_a_lost_quorum() {
+    let mut forest = interrupted_command(ModelForest::of(2), "shrink").with_power(1, Power::Dead);
+    forest.nodes.remove(&node(2));
+    let scene = Scene::of(&forest);
+    let problems = diagnose(&scene.state()).problems;
+    assert!(problems[0].has_reason(Reason::QuorumLost), "{problems:?}");
+    assert_eq!(problems[0].remedy.action(), None, "{problems:?}");
+}
+
+#[test]
 fn unreadable_share_comes_before_the_repair_that_needs_it() {
     let scene = Scene::of(&interrupted_command(ModelForest::of(3), "grow"));
     let outage =

@@ -323,11 +323,12 @@ impl StreamCopy<'_> {
             held.extend(batch.into_iter().map(|message| (message.seq, message)));
             while let Some(entry) = held.first_entry().filter(|entry| entry.key() < remaining.start()) {
                 let fetched = entry.remove();
-                // The JSON of a response replaces bytes that are not UTF-8, whereas a snapshot keeps them.
-                if self.method == CopyMethod::ChangeRequests
-                    && fetched.subject.contains(char::REPLACEMENT_CHARACTER)
-                {
-                    return Err(SnapshotError::Mismatch("a subject may not be valid UTF-8".to_owned()));
+                if !fetcher.has_exact_subject(&fetched).await? {
+                    return Err(SnapshotError::Mismatch(format!(
+                        "the subject of message {} is not valid UTF-8, so only an undisturbed snapshot can copy it; \
+                         pause the stream's publishers during the backup",
+                        fetched.seq
+                    )));
                 }
                 let message = fetched.as_snapshot_message();
                 match self.observe(&message) {

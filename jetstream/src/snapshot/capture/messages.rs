@@ -25,7 +25,7 @@ const MAX_BATCH_MESSAGES: usize = 64;
 pub(crate) struct FetchedMessage {
     pub(crate) seq: u64,
     pub(super) time: Timestamp,
-    pub(super) subject: String,
+    subject: String,
     #[serde(default, deserialize_with = "decode_base64")]
     pub(crate) hdrs: Vec<u8>,
     #[serde(default, deserialize_with = "decode_base64")]
@@ -82,6 +82,19 @@ impl<'a> MessageFetcher<'a> {
     /// Returns the message with `seq`, if the stream has it.
     pub(super) async fn at(&self, seq: u64) -> Result<Option<FetchedMessage>, NatsServerRequestError> {
         self.fetch(json!({"seq": seq})).await
+    }
+
+    /// Returns whether `message` is known to be stored with the subject that its response names.
+    pub(super) async fn has_exact_subject(
+        &self,
+        message: &FetchedMessage,
+    ) -> Result<bool, NatsServerRequestError> {
+        if !message.subject.contains(char::REPLACEMENT_CHARACTER) {
+            return Ok(true);
+        }
+        // JSON has this character in place of bytes that are not UTF-8, but a client may also have published it.
+        let found = self.fetch(json!({"seq": message.seq, "next_by_subj": message.subject})).await?;
+        Ok(found.is_some_and(|found| found.seq == message.seq))
     }
 
     /// Returns the newest message of each of `subjects` that has one.

@@ -1,7 +1,8 @@
 //! A bucket whose keys are constantly overwritten loses none of them in a backup, as it does in a plain snapshot.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::io::Write as _;
+use std::net::{SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
@@ -12,7 +13,7 @@ use forest_tests::wait::{round_count, wait_until};
 use futures::future::join_all;
 use serde_json::json;
 
-use super::{cli_with_engine, create_stream, plant, read_messages, request};
+use super::{cli_with_engine, create_stream, plant, read_messages, request, stream_info};
 use crate::common::cli_host::LocalForestCliFixture;
 
 const STREAM: &str = "KV_busy";
@@ -68,6 +69,40 @@ fn busy_bucket_keeps_every_key_on_the_oldest_supported_server() {
     let cli = cli_with_engine(nats::oldest_supported());
     let client = plant(&cli, "grove", &["--nodes", "1", "--sync", "2m"]);
     back_up_busy_bucket(&cli, &client, 1, false);
+    copy_by_requests_fails_instead_of_changing_a_subject(&cli, &client);
+}
+
+/// Before 2.15, a bucket whose keys are overwritten during its snapshot is copied by requests.
+fn copy_by_requests_fails_instead_of_changing_a_subject(
+    cli: &LocalForestCliFixture,
+    client: &BlockingJetStreamTestClient,
+) {
+    let addresses = cli.addresses("grove", 4222);
+    let address = addresses[0];
+    let add_key = |key: &[u8], total: u64| {
+        let mut connection = TcpStream::connect(address).unwrap();
+        let parts: [&[u8]; 3] = [b"CONNECT {}\r\nPUB $KV.busy.", key, b" 0\r\n\r\n"];
+        connection.write_all(&parts.concat()).unwrap();
+        wait_until("the key is stored", || {
+            (stream_info(client, STREAM)["state"]["num_subjects"] == total).then_some(())
+        });
+    };
+    let acknowledged = Arc::new(AtomicU64::new(0));
+    let counter = Arc::downgrade(&acknowledged);
+    let writer = std::thread::spawn(move || overwrite_keys(&addresses, &counter));
+    wait_until("keys are overwritten", || (acknowledged.load(Ordering::SeqCst) > 0).then_some(()));
+
+    add_key("caf\u{fffd}".as_bytes(), KEYS + 1);
+    cli.run_ok(&["backup", "create", "grove"]);
+
+    add_key(b"caf\xe9", KEYS + 2);
+    let failure = wait_until("a backup fails", || {
+        let (code, output) = cli.run(&["backup", "create", "grove"]);
+        (code != Some(0)).then_some(output)
+    });
+    assert!(failure["error"].to_string().contains("not valid UTF-8"), "{failure:#}");
+    drop(acknowledged);
+    writer.join().unwrap();
 }
 
 fn back_up_busy_bucket(

@@ -1,7 +1,7 @@
 //! Restores the streams of a backup into a forest. Small streams are restored in batches, and large ones singly.
 //!
 //! ```text
-//!  plan ─► read each snapshot that replaces a stream ─► for each batch, origins first:
+//!  plan ─► read all snapshots if one replaces a stream ─► for each batch, origins first:
 //!            delete what it replaces ─► restore it without subjects ─► confirm every replica ─► add its subjects
 //! ```
 //!
@@ -149,7 +149,8 @@ impl PreparedRestore {
         replaced.map(|stream| stream.name.clone()).collect()
     }
 
-    /// Checks that the plan has no blockers, and reads each snapshot that replaces a stream to its end. It changes nothing.
+    /// Checks that the plan has no blockers, and reads all snapshots to their ends if one replaces a stream. It changes
+    /// nothing.
     ///
     /// # Errors
     /// Fails with `restore_refused`, or with the fault of `source`.
@@ -159,7 +160,11 @@ impl PreparedRestore {
         progress: ProgressCallback<'_>,
     ) -> Result<(), Fault> {
         self.require_no_blockers()?;
-        for batch in self.batches(source, |action| action == StreamRestoreAction::Replace) {
+        if self.replaced_streams().is_empty() {
+            return Ok(());
+        }
+        // The damaged snapshot of a new stream would fail its whole batch, after the others have been deleted.
+        for batch in self.batches(source) {
             source.prefetch(&batch.iter().map(|step| step.restored.name.as_str()).collect::<Vec<_>>());
             for step in batch {
                 let stored = StreamBackupRecord { format: step.stored_format, ..step.restored.clone() };
@@ -178,16 +183,16 @@ impl PreparedRestore {
         }
     }
 
-    /// Splits the steps whose action `is_selected` into batches. No stream is in the batch of one of its origins.
-    fn batches(
-        &self,
-        source: &dyn SnapshotSource,
-        is_selected: impl Fn(StreamRestoreAction) -> bool,
-    ) -> Vec<Vec<&StreamRestoreStep>> {
+    /// Splits the steps that change a stream into batches. No stream is in the batch of one of its origins.
+    fn batches(&self, source: &dyn SnapshotSource) -> Vec<Vec<&StreamRestoreStep>> {
         let mut batches: Vec<Vec<&StreamRestoreStep>> = Vec::new();
         let mut batch_bytes = 0;
-        for (_, step) in
-            self.plan.streams.iter().zip(&self.steps).filter(|(stream, _)| is_selected(stream.action))
+        for (_, step) in self
+            .plan
+            .streams
+            .iter()
+            .zip(&self.steps)
+            .filter(|(stream, _)| stream.action != StreamRestoreAction::Keep)
         {
             let record = &step.restored;
             let bytes = record.contents.bytes.max(source.prefetch_bytes(&record.name));
@@ -227,7 +232,7 @@ impl PreparedRestore {
             StreamRestorer { nats: &self.nats, observer: Some(&self.observer), source, progress, cancel };
         let mut restored = BTreeMap::new();
         let mut deleted = Vec::new();
-        for batch in self.batches(source, |action| action != StreamRestoreAction::Keep) {
+        for batch in self.batches(source) {
             let work = self.restore_batch(&restorer, &batch, &mut deleted, &mut restored);
             let result = self.cancel_on_outage(Box::pin(work), cancel).await;
             deleted.retain(|name| !restored.contains_key(name));

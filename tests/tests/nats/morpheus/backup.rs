@@ -60,4 +60,10 @@ fn backup_is_encrypted_and_restores_and_a_wrong_key_or_damaged_file_changes_no_s
 
     add_message(&client, "orders", 1, "after the restore");
     assert_eq!(stored_message_count(&client, "orders"), 3);
+
+    // The damaged snapshot replaces nothing, but shares its batch with one that does.
+    client.request("STREAM.DELETE.idle", &serde_json::Value::Null);
+    flip_bit(&snapshot_file(&first, "idle", SnapshotFileKind::Archive));
+    assert_failure(restore(&[first["backup"]["id"].as_str().unwrap(), "--overwrite"]), "backup_corrupt");
+    assert_eq!(stored_message_count(&client, "orders"), 3);
 }

@@ -65,6 +65,7 @@ use crate::observe::node_result::{NodeResultStatus, PerNodeCommandResult};
 use crate::observe::readiness::NimsforestGoal;
 use crate::observe::state::ObservedForest;
 use crate::plan::steps::ExecutionStep;
+use crate::plan::task::Task;
 use crate::plan::{self, NodeChange, NodeRemoval, Operation, Plan, RollingChange, Target, journal};
 use crate::share::registry_client::RegistryClient;
 use crate::transport::hosts::ProviderReportedAddress;
@@ -98,6 +99,8 @@ pub(crate) struct LocalInputs<'a> {
     pub(crate) backup: Option<Rc<OpenedBackup>>,
     /// The streams that the plan shows as replaced from a backup.
     replaced_streams: Vec<String>,
+    /// Whether the plan's restore takes over an unfinished one, which may have deleted streams.
+    takes_over_restore: bool,
     /// The members for which a repair must not wait, because the provider cannot start them.
     pub(crate) unrepairable: Vec<(NodeId, CliError)>,
 }
@@ -318,6 +321,7 @@ impl<'a> Executor<'a> {
                 };
                 error.message = format!("{error}\n{outcome}");
             }
+            Operation::Task(Task::Restore(_)) if self.inputs.takes_over_restore => {}
             Operation::Task(task) if task.stays_unfinished_after(&error) => {}
             // These need no repair if they failed before they changed anything, and cannot be undone otherwise.
             Operation::RemoveNodes(NodeRemoval { successor: None, .. }) | Operation::Task(_)

@@ -42,6 +42,7 @@ impl Executor<'_> {
         restore: &BackupRestore,
         summary: &mut PlanSummary,
     ) -> Result<(), CliError> {
+        self.inputs.takes_over_restore = self.document.unfinished_restore().is_some();
         let backup = self.open_backup(restore)?;
         if !restore.accept_revoked {
             // Since the backup was opened, the nodes may have supplied a document that the share withheld.

@@ -142,11 +142,12 @@ impl Task {
     /// deleted a stream, but its backup may be gone permanently.
     pub(crate) fn stays_unfinished_after(&self, error: &CliError) -> bool {
         match self {
-            // Both errors come before the first stream is touched. A recreated forest must not open without its streams.
+            // These errors come before any stream is deleted. A recreated forest must not open without its streams.
             Self::Restore(restore) => {
                 restore.is_resumed
                     || restore.closed_ports == ClosedPorts::All
-                    || ![Reason::BackupCorrupt, Reason::SafetyBackupFailed].contains(&error.reason)
+                    || ![Reason::BackupCorrupt, Reason::RestoreRefused, Reason::SafetyBackupFailed]
+                        .contains(&error.reason)
             }
             // Only the record still knows what was to be deleted. Anything else is found by the next `apply`.
             Self::ApplyDeclarations(removed) => removed.iter().any(|removal| removal.key().is_some()),

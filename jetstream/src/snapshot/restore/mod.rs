@@ -74,8 +74,7 @@ pub struct PreparedRestore {
 /// `overwrite` is set. With `is_resumed`, streams that were already restored from these snapshots are kept regardless.
 ///
 /// # Errors
-/// Fails with `agent_unreachable` if `observer` fails, and with `restore_refused` if the forest cannot list its
-/// streams.
+/// Fails with `restore_refused` if `observer` fails, or if the forest cannot list its streams.
 pub async fn prepare_restore(
     nats: NatsClient,
     observer: Arc<dyn ClusterObserver>,
@@ -92,8 +91,7 @@ pub async fn prepare_restore(
     let configs: Vec<_> = reads.buffered(MAX_CONCURRENT_STREAMS).collect().await;
     let existing: BTreeMap<_, _> =
         names.into_iter().zip(configs).filter_map(|(name, config)| Some((name, config?))).collect();
-    let inventory = observer.inventory().await;
-    let inventory = inventory.map_err(|err| Fault::new(Reason::AgentUnreachable, err.to_string()))?;
+    let inventory = observer.inventory().await.map_err(|err| refusal(err.to_string()))?;
     if inventory.completeness == InventoryCompleteness::Unknown
         || inventory.unread_nodes.iter().any(|node| node.may_be_running)
     {

@@ -434,3 +434,20 @@ fn restore_is_refused_unless_it_takes_over_all_of_an_interrupted_one() {
     assert_eq!(partial.result.unwrap_err().reason, Reason::RestoreRefused);
     assert_eq!(killed.after(&run_task(restore(&[]))).document().unfinished_operations().count(), 0);
 }
+
+#[test]
+fn restore_that_a_node_refuses_stays_unfinished_only_if_it_has_taken_over_another() {
+    let intact = SimulatedForest::of(1);
+    let killed = KilledCommand::new(&intact, run_task(restore(&[]))).stages[0].clone();
+    let Task::Restore(mut other) = restore(&[]) else { unreachable!() };
+    other.backup = "20261227-060000-123".parse().unwrap();
+
+    let unfinished = [intact, killed].map(|mut forest| {
+        forest.refuses_restores = true;
+        let run = Device::new().change(&forest, &run_task(Task::Restore(other.clone())));
+        assert_eq!(run.result.unwrap_err().reason, Reason::RestoreRefused);
+        run.forest.document().unfinished_operations().count()
+    });
+
+    assert_eq!(unfinished, [0, 1]);
+}

@@ -254,6 +254,9 @@ impl SimulatedForest {
                     self.remove_peer(peer, id);
                 }
             }
+            AnyAgentRequest::Restore(_) if self.refuses_restores => {
+                return Err(CliError::new(Reason::RestoreRefused, "failed to plan the restore"));
+            }
             AnyAgentRequest::Pin(_) => {
                 self.completed_work.insert(format!("pinning on {id}"));
                 return Ok(json!({"node_id": id, "keys": [], "min_counter": 0}));

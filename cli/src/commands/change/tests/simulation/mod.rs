@@ -72,6 +72,8 @@ pub(crate) struct SimulatedForest {
     pub(super) completed_work: BTreeSet<String>,
     /// The nodes that cannot read the share.
     pub(super) cut_off: Vec<NodeId>,
+    /// Whether the nodes fail to plan a restore again when they are asked to run it.
+    pub(super) refuses_restores: bool,
     /// The nodes that have a tombstone.
     departed: BTreeSet<NodeId>,
     /// The document that each node has stored.

@@ -343,7 +343,10 @@ impl<'a> Executor<'a> {
             if record.suspends_nimsforest && self.runs_nimsforest() {
                 error.message = format!("{error}\nNimsForest stays stopped until the operation has ended");
             }
-            error.message = format!("{error}\nnext: resume with `{}`{undo}", hint.resume_command);
+            // A resumed restore would meet the same damage, so that error has its own advice.
+            if error.reason != Reason::BackupCorrupt {
+                error.message = format!("{error}\nnext: resume with `{}`{undo}", hint.resume_command);
+            }
         } else if let Operation::StartNodes(_) = operation {
             error.message =
                 format!("{error}\nnext: try again with `morpheus node repair {}`", self.document.forest);

@@ -48,7 +48,7 @@ impl Executor<'_> {
             // Since the backup was opened, the nodes may have supplied a document that the share withheld.
             backup.require_not_revoked_in(&self.document)?;
         }
-        require_files(&backup)?;
+        require_files(&backup).map_err(|error| self.advise_on_damage(error, restore, &backup))?;
         summary.notes.push(format!("the streams come from backup {}", restore.reference));
         summary.notes.extend(backup.author_note());
         if backup.manifest.backup.during_restore {
@@ -68,7 +68,8 @@ impl Executor<'_> {
         }
         let node = self.forest.select_working_node("restore the backup").await?;
         let (request, files) = self.restore_request(restore, &backup).await;
-        let plan = self.forest.call_with_files(&node, request, files, &mut self.cx.ui.progress()).await?;
+        let plan = self.forest.call_with_files(&node, request, files, &mut self.cx.ui.progress()).await;
+        let plan = plan.map_err(|error| self.advise_on_damage(error, restore, &backup))?;
         if !plan.blockers.is_empty() {
             let causes: Vec<_> = plan.blockers.iter().map(|blocker| sanitize::line(blocker)).collect();
             let mut message = format!(
@@ -163,11 +164,11 @@ impl Executor<'_> {
         };
         let earlier_safety_backups =
             restore.is_resumed.then(|| self.describe_safety_backups(restore)).flatten();
-        let report =
-            self.forest.call_with_files(&node, request, files, progress).await.map_err(|mut error| {
-                error.message.extend(self.describe_safety_backups(restore).map(|text| format!("\n{text}")));
-                error
-            })?;
+        let report = self.forest.call_with_files(&node, request, files, progress).await.map_err(|error| {
+            let mut error = self.advise_on_damage(error, restore, &backup);
+            error.message.extend(self.describe_safety_backups(restore).map(|text| format!("\n{text}")));
+            error
+        })?;
         let streams = &report.streams;
         let lines = &mut self.results.tasks.lines;
         let count = pluralize(streams.len(), "stream");
@@ -316,6 +317,51 @@ impl Executor<'_> {
     /// Returns the line that says how to proceed if `restore` cannot be resumed as it is.
     fn restore_alternatives(&self, restore: &BackupRestore) -> String {
         let forest = &self.document.forest;
+        let command = self.restore_command(restore);
+        format!("\nnext: adapt and run `{command}`, or give up with `morpheus node repair {forest} --cancel`")
+    }
+
+    /// Replaces the usual remedy if `error` is about a damaged file. A new backup cannot bring back what a forest has lost.
+    fn advise_on_damage(&self, error: CliError, restore: &BackupRestore, backup: &OpenedBackup) -> CliError {
+        if error.reason != Reason::BackupCorrupt {
+            return error;
+        }
+        // A node may have adapted the command in the remedy.
+        let remedy_start = error.reason.remedy().split('`').next().unwrap_or_default();
+        let cause = error.message.split(remedy_start).next().unwrap_or_default().trim_end_matches("; ");
+        let is_half_recreated = restore.closed_ports == ClosedPorts::All && !self.is_new;
+        let forest = &self.document.forest;
+        let advice = match backup.older_without_file_in(cause, &restore.streams) {
+            Some(id) => {
+                let reference = backup.reference_to(&id);
+                let command = if self.inputs.backup.is_some() && !self.has_record {
+                    // Only the command line has the machines and binaries for a forest that is yet to be planted.
+                    self.cx.ui.command_with(&[("--from", reference)])
+                } else {
+                    let overwrite = restore.overwrite || is_half_recreated;
+                    self.restore_command(&BackupRestore { reference, overwrite, ..restore.clone() })
+                };
+                format!(
+                    "the older backup {id} does not need that file; to go back to it, run `{command}`; afterwards,"
+                )
+            }
+            None if is_half_recreated || self.inputs.takes_over_restore => {
+                format!(
+                    "no older backup can take its place; run `morpheus node repair {forest} --cancel`; afterwards,"
+                )
+            }
+            None => "no older backup can take its place;".to_owned(),
+        };
+        CliError::new(
+            error.reason,
+            format!(
+                "{cause}\nnext: {advice} you can restore the intact streams of this backup with --stream"
+            ),
+        )
+    }
+
+    fn restore_command(&self, restore: &BackupRestore) -> String {
+        let forest = &self.document.forest;
         let mut words =
             vec![format!("morpheus backup restore {forest} --from {}", quote(&restore.reference))];
         words.extend(restore.streams.iter().map(|stream| format!("--stream {}", quote(stream))));
@@ -326,10 +372,7 @@ impl Executor<'_> {
         words.extend(restore.accept_revoked.then(|| "--accept-revoked".to_owned()));
         words.extend(restore.overwrite.then(|| "--overwrite".to_owned()));
         words.extend((!restore.takes_safety_backup).then(|| "--no-safety-backup".to_owned()));
-        format!(
-            "\nnext: adapt and run `{}`, or give up with `morpheus node repair {forest} --cancel`",
-            words.join(" ")
-        )
+        words.join(" ")
     }
 
     /// Returns whether the forest's own `HELD` stays. It has what publishers send while NimsForest is suspended.

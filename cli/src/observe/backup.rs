@@ -10,7 +10,7 @@ use std::str::FromStr;
 use clap::Args;
 use forest_core::backup::{
     BackupAuthor, BackupError, BackupId, BackupIdentity, BackupManifest, BackupRepository, BackupTrust,
-    BucketAccess, VerifiedBackup,
+    BucketAccess, DataListings, VerifiedBackup,
 };
 use forest_core::diagnosis::{Problem, ProblemSubject, Remedy};
 use forest_core::id::ForestId;
@@ -156,6 +156,26 @@ impl OpenedBackup {
             false => format!("{}/{id}", self.repository.forest()),
             true => self.repository.display_path(&id.manifest_path()),
         }
+    }
+
+    /// Returns the newest older backup that is good, holds `streams`, and needs neither a missing file nor one that the
+    /// message `damage` names. Successive backups share most of their files.
+    pub(crate) fn older_without_file_in(&self, damage: &str, streams: &[String]) -> Option<BackupId> {
+        let mut listings = DataListings::default();
+        let mut older = self.repository.ids().ok()?.into_iter().filter(|id| *id < self.manifest.backup.id);
+        older.find(|id| {
+            self.repository.verified(id, &self.trust).is_ok_and(|VerifiedBackup { manifest, author }| {
+                author != BackupAuthor::Revoked
+                    && manifest.backup.is_good()
+                    && manifest.backup.messages > 0
+                    && streams.iter().all(|name| has_stream(&manifest, name))
+                    && manifest.files().all(|(path, _)| !damage.contains(&path))
+                    && self
+                        .repository
+                        .missing_files(&manifest, &mut listings)
+                        .is_ok_and(|files| files.is_empty())
+            })
+        })
     }
 
     /// Fails if `document` has revoked the node that took the backup.

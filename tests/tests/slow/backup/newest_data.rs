@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use forest_core::backup::SnapshotFileKind;
 use forest_core::signed_document::OperatorKey;
 use forest_core::suggested_command::find_commands;
 use forest_tests::client::BlockingJetStreamTestClient;
@@ -10,7 +11,9 @@ use forest_tests::wait::{wait_for_value, wait_until};
 use serde_json::{Value, json};
 
 use super::{listed_backups, plant};
-use crate::common::backup::{add_large_messages, add_message, assert_failure, stored_message_count};
+use crate::common::backup::{
+    add_large_messages, add_message, assert_failure, flip_bit, snapshot_file, stored_message_count,
+};
 use crate::common::cli_host::LocalForestCliFixture;
 
 fn restore_latest(cli: &LocalForestCliFixture, forest: &str, flags: &[&str]) -> (Option<i32>, Value) {
@@ -35,6 +38,7 @@ fn recreate(cli: &LocalForestCliFixture, flags: &[&str]) -> BlockingJetStreamTes
 /// Runs the restores that `message` suggests, and returns their backups.
 fn follow_advice(cli: &LocalForestCliFixture, message: &str) -> Vec<Value> {
     let run = |line: &str| {
+        let line = line.replace('\'', "");
         let words: Vec<_> =
             line.split(' ').skip(1).filter(|word| !["--json", "--yes"].contains(word)).collect();
         cli.run_ok(&words)["details"]["backup"].take()
@@ -145,4 +149,24 @@ fn latest_does_not_hide_the_streams_that_a_recreated_forest_still_lacks() {
     cli.run_ok(&["teardown", "grove"]);
 
     assert!(assert_failure(restore_latest(&cli, "grove", &[]), "usage").contains("lacks history"));
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn recreation_from_a_damaged_backup_leads_to_the_newest_one_without_that_range() {
+    let (cli, client) = plant("name: grove");
+    add_large_messages(&client, "orders", 1, 2);
+    let intact = cli.run_ok(&["backup", "create", "grove"]);
+    add_message(&client, "orders", 1, "third");
+    let damaged = cli.run_ok(&["backup", "create", "grove"]);
+    assert_eq!(cli.run_ok(&["backup", "create", "grove"])["backup"]["reused_streams"], 1);
+    flip_bit(&snapshot_file(&damaged, "orders", SnapshotFileKind::Range(3)));
+    cli.run_ok(&["teardown", "grove"]);
+
+    let advice = assert_failure(restore_latest(&cli, "grove", &[]), "backup_corrupt");
+
+    assert_eq!(follow_advice(&cli, &advice), [intact["backup"].clone()], "{advice}");
+    let client = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));
+    assert_eq!(stored_message_count(&client, "orders"), 2);
+    assert_eq!(cli.run(&["status", "grove"]).1["operations"], json!([]));
 }

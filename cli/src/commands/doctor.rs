@@ -25,7 +25,7 @@ use crate::error::CliError;
 use crate::execute::acknowledge::acknowledge_losses;
 use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::machines::discovery::LocatedForest;
-use crate::observe::backup::find_rejected_manifest;
+use crate::observe::backup::find_backup_damage;
 use crate::observe::logs::{read_redactor, stream_redacted_logs};
 use crate::observe::root_ca::rotation_note;
 use crate::share::registry_client::RegistryClient;
@@ -88,7 +88,7 @@ impl DoctorArgs {
         examination.inspect_machines().await;
         let urls = check_client_urls(provider.http(), share, id, &examination.probes).await;
         examination.other_problems = urls.findings;
-        examination.other_problems.extend(find_rejected_manifest(share, id));
+        examination.other_problems.extend(find_backup_damage(share, id));
         let Examination { forest, probes, streams, .. } = &examination;
         let state = examination.state();
         let diagnosis = examination.diagnose().require_certainty(id.as_str());
@@ -134,8 +134,9 @@ pub(super) fn render(
         1 => "1 problem".to_owned(),
         count => format!("{count} problems, the most urgent first"),
     };
+    let is_damaged = diagnosis.problems.iter().any(|problem| problem.has_reason(Reason::BackupCorrupt));
     let backup = BackupHealthReport::combine(state.reports())
-        .filter(|backup| !backup.overdue && backup.last_error.is_none());
+        .filter(|backup| !is_damaged && !backup.overdue && backup.last_error.is_none());
     let mut paragraphs = vec![format!("{}: {verdict}", state.forest)];
     paragraphs.extend(render_problems(&diagnosis.problems, state.now, with_symptoms));
     paragraphs.push(render_notes(notes, diagnosis));

@@ -12,7 +12,7 @@ use forest_core::backup::{
     BackupAuthor, BackupError, BackupId, BackupIdentity, BackupManifest, BackupRepository, BackupTrust,
     BucketAccess, DataListings, VerifiedBackup,
 };
-use forest_core::diagnosis::{Problem, ProblemSubject, Remedy};
+use forest_core::diagnosis::{Problem, ProblemSubject, Remedy, RemedyAction};
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::rpc::UnlockedSnapshot;
@@ -266,8 +266,9 @@ pub(crate) fn load_trust(
     Ok(trust)
 }
 
-/// Reports a forged or damaged manifest that is newer than the last usable backup.
-pub(crate) fn find_rejected_manifest(share: &RegistryClient, forest: &ForestId) -> Option<Problem> {
+/// Reports a forged or damaged manifest that is newer than the last usable backup, or else the lost files of the last
+/// good backup.
+pub(crate) fn find_backup_damage(share: &RegistryClient, forest: &ForestId) -> Option<Problem> {
     let repository = BackupLocation::target(share, forest).ok()?.repository;
     let ids = repository.ids().ok().filter(|ids| !ids.is_empty())?;
     let document = share.read_signed(forest).ok().filter(|document| document.open_key.is_none())?;
@@ -290,7 +291,28 @@ pub(crate) fn find_rejected_manifest(share: &RegistryClient, forest: &ForestId) 
             _ => {}
         }
     }
-    None
+    let last_good = ids
+        .iter()
+        .take(MAX_CHECKED_MANIFESTS)
+        .filter_map(|id| repository.verified(id, &trust).ok())
+        .find(|found| found.author == BackupAuthor::Member && found.manifest.backup.is_good())?;
+    find_lost_files(&repository, &last_good.manifest)
+}
+
+fn find_lost_files(repository: &BackupRepository, manifest: &BackupManifest) -> Option<Problem> {
+    let id = &manifest.backup.id;
+    let missing = repository.missing_files(manifest, &mut DataListings::default()).ok()?;
+    // Retention deletes a manifest before its files.
+    let path = missing.first().filter(|_| require_backup(repository, id).is_ok())?;
+    let message = format!("backup {id} cannot be restored in full, because {path} is missing");
+    let remedy = Remedy::run(repository.forest().as_str(), RemedyAction::CreateBackup);
+    Some(Problem::new(
+        ProblemSubject::Backups,
+        Reason::BackupCorrupt,
+        &message,
+        Problem::BACKUP_EFFECT,
+        remedy,
+    ))
 }
 
 pub(crate) fn require_backup(repository: &BackupRepository, id: &BackupId) -> Result<(), BackupError> {

@@ -337,7 +337,10 @@ fn missing_and_replaced_ranges_are_never_restored_and_are_copied_again(forest: &
         cli.run(&["backup", "restore", "grove", "--from", &id, "--overwrite", "--dry-run"]),
         "backup_corrupt",
     );
+    let is_reported = || cli.run(&["doctor", "grove"]).1["findings"].to_string().contains("backup_corrupt");
+    assert!(is_reported());
     assert_eq!(forest.back_up(), [(29, 55)]);
+    assert!(!is_reported());
 
     flip_bit(&replaced);
     assert_refused("latest");

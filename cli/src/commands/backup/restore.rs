@@ -120,6 +120,11 @@ impl RestoreOperation<'_> {
             cx.ui.command_with(&options)
         };
         let mut lines = vec![format!("{}; nothing was changed", sanitize::line(&newer.cause.message))];
+        if newer.signer.as_ref().is_some_and(|key| !self.backup.trust.is_former_operator(key)) {
+            lines.push(
+                "to trust the operators in your spec file, pass it in place of the forest's name".to_owned(),
+            );
+        }
         if newer.is_usable() {
             lines.push(format!(
                 "if you trust that backup, run `{}`",

@@ -69,6 +69,7 @@ fn spec_that_another_operator_signed_is_trusted_unless_that_operator_is_unknown_
     fs::remove_dir_all(cli.state.path().join("morpheus/operators")).unwrap();
     let plan = |forest| restore_latest(&cli, forest, &["--overwrite", "--dry-run"]);
     let refusal = assert_failure(plan("grove"), "backup_untrusted");
+    assert!(refusal.contains("spec file"), "{refusal}");
     let choices = [newer, older];
     assert_eq!(follow_advice(&cli, &refusal), choices);
     let spec = cli.state.path().join("grove.yaml").display().to_string();
@@ -79,7 +80,7 @@ fn spec_that_another_operator_signed_is_trusted_unless_that_operator_is_unknown_
     cli.run_ok(&["auth", "operator", "remove", "grove", &key]);
     cli.run_ok(&["teardown", "grove"]);
     let refusal = assert_failure(plan(&spec), "backup_untrusted");
-    assert!(refusal.contains("was removed"), "{refusal}");
+    assert!(refusal.contains("was removed") && !refusal.contains("spec file"), "{refusal}");
     assert_eq!(follow_advice(&cli, &refusal), choices);
 }
 

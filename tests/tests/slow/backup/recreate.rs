@@ -68,7 +68,7 @@ fn lost_forest_is_recreated_on_another_machine_only_from_a_spec_that_its_operato
     fs::write(&identity, recovery_key.to_secret().expose()).unwrap();
     let signer = before.operators[0].to_string();
     let mut restore = vec!["backup", "restore", "grove", "--from", from, "--timeout", "5m"];
-    assert_failure(cli.run(&restore), "backup_untrusted");
+    assert!(assert_failure(cli.run(&restore), "backup_untrusted").contains("spec file"));
     restore.extend(["--signer", &signer]);
     assert_failure(cli.run(&restore), "backup_key");
     restore.extend([

@@ -65,6 +65,8 @@ pub struct Diagnosis {
     pub is_inconclusive: bool,
     /// The time for which it is worth observing the forest again, because the result may change by itself.
     pub settling_time: Duration,
+    /// Number of streams that are offline while a command is running.
+    streams_offline_during_command: u64,
 }
 
 impl Diagnosis {
@@ -74,7 +76,8 @@ impl Diagnosis {
         format!("{}; {}", self.node_summary, self.stream_summary)
     }
 
-    /// Makes an inconclusive result a problem, for a command whose success must mean that `forest` works.
+    /// Makes an inconclusive result or an expected outage of streams a problem, for a command whose success must mean that
+    /// `forest` works.
     #[must_use]
     pub fn require_certainty(mut self, forest: &str) -> Self {
         if self.is_inconclusive {
@@ -88,6 +91,17 @@ impl Diagnosis {
                 "not known yet",
                 remedy,
             ));
+        } else if self.problems.is_empty() && self.streams_offline_during_command > 0 {
+            let streams = format_count(self.streams_offline_during_command, "stream");
+            self.problems.push(Problem::new(
+                ProblemSubject::Streams,
+                Reason::StreamOffline,
+                &format!("{streams} offline while a command is running"),
+                "an offline stream accepts and delivers no messages",
+                Remedy::manual(forest, "let the command continue, and run `morpheus status FOREST --wait`"),
+            ));
+        }
+        if !self.problems.is_empty() {
             self.status = self.status.max(HealthStatus::Warn);
         }
         self
@@ -144,6 +158,10 @@ pub fn diagnose(state: &ForestState<'_>) -> Diagnosis {
         node_summary: summarize_nodes(state),
         stream_summary: summarize_streams(state),
         is_inconclusive: problems.is_empty() && !are_streams_known && !state.is_command_running,
+        streams_offline_during_command: state
+            .streams
+            .filter(|_| state.is_command_running)
+            .map_or(0, |health| health.streams_offline),
         problems,
         expected,
         notices,

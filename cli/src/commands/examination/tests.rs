@@ -501,12 +501,15 @@ fn forest_whose_streams_are_in_doubt_does_not_pass() {
 }
 
 #[test]
-fn doctor_says_that_a_stream_is_offline_during_a_command() {
+fn forest_passes_during_a_command_unless_a_stream_is_offline() {
     let probes = [1, 2, 3].map(healthy_probe);
-    let health = StreamHealthReport { streams_offline: 1, ..stream_health(1, Vec::new()) };
-    let state = ForestState { streams: Some(&health), is_command_running: true, ..state(&probes) };
-    let text = doctor::render(&state, &diagnose(&state), &[], false);
-    assert_eq!(text, "grove: a command is running; 3 of 3 nodes up; 1 stream offline");
+    let [available, offline] = [0, 1].map(|streams_offline| {
+        let health = StreamHealthReport { streams_offline, ..stream_health(1, Vec::new()) };
+        let state = ForestState { streams: Some(&health), is_command_running: true, ..state(&probes) };
+        diagnose(&state).require_certainty("grove")
+    });
+    assert_eq!([available.status, offline.status], [HealthStatus::Pass, Warn]);
+    assert!(offline.problems[0].has_reason(Reason::StreamOffline));
 }
 
 #[test]

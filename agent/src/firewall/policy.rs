@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use forest_core::registry::{PeerSet, Registry};
 use forest_core::signed_document::ExternalClientSettings;
-use forest_core::spec::ANY_NETWORK;
+use forest_core::spec::{ANY_NETWORK, PortSpec};
 use ipnet::IpNet;
 
 use super::local_users::LocalUserPolicy;
@@ -22,7 +22,7 @@ const MAX_EXTRA_PEER_ADDRESSES: usize = 1024;
 pub(super) const ROUTES_RULE: &str = "routes";
 /// Name of the rule for the engine's monitoring port.
 const MONITORING_RULE: &str = "monitoring";
-/// Name of the rules for the ports on which servers accept clients.
+/// Name of the rules for the ports on which servers and applications accept clients.
 pub(super) const CLIENTS_RULE: &str = "clients";
 
 /// The sources that may connect to a port. Only the [`LocalUserPolicy`] limits loopback.
@@ -171,11 +171,27 @@ impl FirewallPolicy {
         ];
         let listeners = clients.listeners.values().map(|port| (CLIENTS_RULE, *port, sources.clone()));
         for (name, port, sources) in rules.into_iter().chain(listeners) {
-            if !self.rules.iter().any(|rule| rule.ports.contains(&port)) {
-                self.rules.push(FirewallPortRule { name, ports: [port].into(), sources });
-            }
+            self.add_unless_covered(name, port, sources);
         }
         self
+    }
+
+    /// Limits an application's port to its networks. Call this after the rules for the servers have been added, so that
+    /// it cannot open a port that agent.yaml has given to one of them.
+    pub fn with_application_port(mut self, application: &PortSpec) -> Self {
+        let networks = application.from.iter().filter_map(|network| network.parse().ok());
+        let sources = match application.from == [ANY_NETWORK] {
+            true => PortAllowedSources::Any,
+            false => PortAllowedSources::PeersAndNetworks(networks.collect()),
+        };
+        self.add_unless_covered(CLIENTS_RULE, application.port, sources);
+        self
+    }
+
+    fn add_unless_covered(&mut self, name: &'static str, port: u16, sources: PortAllowedSources) {
+        if !self.rules.iter().any(|rule| rule.ports.contains(&port)) {
+            self.rules.push(FirewallPortRule { name, ports: [port].into(), sources });
+        }
     }
 
     /// Returns every port that the firewall policy covers.

@@ -93,7 +93,9 @@ pub fn desired_rules(policy: &FirewallPolicy) -> BTreeSet<UfwRule> {
             PortAllowedSources::Any => vec![None],
             PortAllowedSources::LoopbackOnly => Vec::new(),
             PortAllowedSources::PeersAndNetworks(nets) => {
-                policy.peers.iter().map(|ip| IpNet::from(*ip)).chain(nets.iter().copied()).map(Some).collect()
+                let nets = policy.peers.iter().map(|ip| IpNet::from(*ip)).chain(nets.iter().copied());
+                // A rule for a whole IP family is read back as one for any source. The agent's table tells them apart.
+                nets.map(|net| (net.prefix_len() > 0).then_some(net)).collect()
             }
         };
         rules.extend(from.into_iter().map(|from| UfwRule { ports: port_rule.ports.clone(), from }));
@@ -123,6 +125,7 @@ fn parse_tuple(tuple: &str) -> Option<(UfwRule, Option<&str>)> {
 
 #[cfg(test)]
 mod tests {
+    use forest_core::spec::PortSpec;
     use proptest::prelude::*;
 
     use super::super::policy::tests::{registry, settings};
@@ -155,6 +158,20 @@ mod tests {
         assert_eq!(observed.managed, BTreeSet::from(managed));
         assert_eq!(observed.unmanaged, BTreeSet::from([rule(&[6222], "any")]));
         assert_eq!(UfwRules::parse(RULES_FILE, "forest_agent_a").managed, BTreeSet::new());
+    }
+
+    #[test]
+    fn ufw_opens_the_port_of_an_application_unless_a_server_has_it() {
+        let policy = FirewallPolicy::for_node(&settings(""), None, None);
+        let added = |port: u16, from: &str| {
+            let opened =
+                policy.clone().with_application_port(&PortSpec { port, from: vec![from.to_owned()] });
+            &desired_rules(&opened) - &desired_rules(&policy)
+        };
+        for (from, expected) in [("any", "any"), ("0.0.0.0/0", "any"), ("10.0.0.0/8", "10.0.0.0/8")] {
+            assert_eq!(added(8081, from), BTreeSet::from([rule(&[8081], expected)]));
+        }
+        assert_eq!(added(6222, "any"), BTreeSet::new());
     }
 
     #[test]

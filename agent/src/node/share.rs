@@ -14,7 +14,7 @@ use forest_core::server_config::{ServerConfig, ServerConfigProgress, ServerConfi
 use forest_core::signed_document::{
     AcknowledgedLoss, ExternalClientSettings, ForestDocument, SignedDocumentVersion, TrustedDocument,
 };
-use forest_core::spec::AccountSpec;
+use forest_core::spec::{AccountSpec, PortSpec};
 use forest_jetstream::client::AccountLogins;
 use serde_json::{Map, Value};
 
@@ -274,6 +274,8 @@ pub struct SecretsSnapshot {
     pub clients: ExternalClientSettings,
     /// The networks that may reach the monitoring port. There are none unless a pinned key has signed them.
     pub monitoring_from: Vec<String>,
+    /// The ports of applications. There are none unless a pinned key has signed them.
+    pub ports: BTreeMap<String, PortSpec>,
     /// The engine's variables, by name. There are none unless a pinned key has signed them.
     pub env: BTreeMap<String, Secret>,
     /// NimsForest's files. There are none unless a pinned key has signed them.
@@ -306,6 +308,7 @@ impl SecretsSnapshot {
             monitoring_from: authorized
                 .and_then(|content| content.spec.monitoring_from.clone())
                 .unwrap_or_default(),
+            ports: authorized.map(|content| content.spec.ports.clone()).unwrap_or_default(),
             env: authorized.map(|content| content.env.clone()).unwrap_or_default(),
             engine_files: authorized.map(|content| content.engine_files.clone().into()).unwrap_or_default(),
             server_config: authorized

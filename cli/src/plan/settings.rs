@@ -69,6 +69,7 @@ impl Planner<'_> {
             self.plan.summary.changes.push(change);
         }
         self.describe_users();
+        self.describe_ports();
         let mut changes_accounts =
             !self.target.is_planting() && before.account_options() != after.account_options();
         if changes_accounts {
@@ -90,8 +91,9 @@ impl Planner<'_> {
         let changed =
             self.observed.document.clients().users.into_iter().find(|user| !remaining_users.contains(user));
         let mut revoked_user = changed.map(|user| user.name.to_string());
-        let mut changes_ports =
-            before.clients != after.clients || before.monitoring_from != after.monitoring_from;
+        let mut changes_ports = before.clients != after.clients
+            || before.monitoring_from != after.monitoring_from
+            || before.ports != after.ports;
         let mut is_needed = !self.plan.summary.changes.is_empty();
         for earlier in &self.inherited {
             if let Operation::ApplySettings {
@@ -156,6 +158,25 @@ impl Planner<'_> {
                 notes.push("none of its protocols is enabled under `clients`".to_owned());
             }
             self.plan.summary.notes.extend(notes.iter().map(|note| format!("{key}: {note}")));
+        }
+    }
+
+    /// Notes why a changed `ports` section may have no effect.
+    fn describe_ports(&mut self) {
+        let Self { target, observed, .. } = *self;
+        let spec = &target.document.spec;
+        if spec.ports.is_empty() || spec.ports == observed.document.spec.ports {
+            return;
+        }
+        if spec.provider == Some(MachineProviderKind::Local) {
+            self.note("`ports` has no effect, because a local forest has no firewall");
+        } else if observed.engine_kind().or(spec.engine.kind) == Some(EngineKind::Nimsforest)
+            && !target.document.has_engine_variable("NIMSFOREST_WEBHOOK_ADDR")
+        {
+            self.note(
+                "NimsForest accepts webhooks only on 127.0.0.1; unless a proxy forwards them, export \
+                 NIMSFOREST_WEBHOOK_ADDR='[::]:PORT', and list that variable in engine.env",
+            );
         }
     }
 
@@ -314,7 +335,9 @@ pub(super) fn describe_difference(
         _ => value.map_or_else(|| unset.to_owned(), format_value),
     };
     match (kind, before.as_ref(), after.as_ref()) {
-        (SpecDifferenceKind::User, None, after) => PlannedChange::new(ChangeAction::Add, key, text(after)),
+        (SpecDifferenceKind::User | SpecDifferenceKind::Port, None, after) => {
+            PlannedChange::new(ChangeAction::Add, key, text(after))
+        }
         (SpecDifferenceKind::User, _, None) => {
             PlannedChange::new(ChangeAction::Remove, key, "its login is revoked")
         }
@@ -326,6 +349,11 @@ pub(super) fn describe_difference(
                 .collect();
             PlannedChange::new(ChangeAction::Change, key, changed.join("; "))
         }
+        (SpecDifferenceKind::Port, _, None) => PlannedChange::new(
+            ChangeAction::Remove,
+            key,
+            "the firewalls no longer open the port or limit its sources",
+        ),
         (SpecDifferenceKind::Account, None, _) => {
             PlannedChange::new(ChangeAction::Add, key, "with its own subjects and streams")
         }

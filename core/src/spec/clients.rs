@@ -13,11 +13,11 @@ use super::{InvalidSpecValue, UserProtocol, format_value, is_default, networks};
 use crate::yaml::{ConfigField, ConfigProblem};
 
 /// The ports that a node uses by default for its clients, routes, monitoring and health.
-const NODE_PORTS: [u16; 9] = [4222, 4223, 4224, 6222, 6223, 6224, 8222, 8223, 8224];
+pub(super) const NODE_PORTS: [u16; 9] = [4222, 4223, 4224, 6222, 6223, 6224, 8222, 8223, 8224];
 /// The lowest port on which any user may listen.
 pub const MIN_UNPRIVILEGED_PORT: u16 = 1024;
 /// The lower ports that a listener may have. The firewall would apply `clients.from` to any other, such as that of ssh.
-const WEB_PORTS: [u16; 2] = [80, 443];
+pub(super) const WEB_PORTS: [u16; 2] = [80, 443];
 const UNUSABLE_PORT: &str =
     "is neither a boolean nor a usable port; write true, false, 80, 443 or a port from 1024 to 65535";
 /// Maximum length of a host name, from RFC 1035.

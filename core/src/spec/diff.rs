@@ -26,6 +26,8 @@ pub enum SpecDifferenceKind {
     Setting,
     /// A user, which is compared as a whole.
     User,
+    /// An application's port that only one of the specs has.
+    Port,
     /// An account that only one of the specs has. The differences of its keys follow.
     Account,
 }
@@ -56,6 +58,7 @@ fn compare(path: &[&str], before: Option<&Value>, after: Option<&Value>) -> Vec<
     let keys: BTreeSet<&String> = values().filter_map(Value::as_object).flat_map(|map| map.keys()).collect();
     let account = match path {
         ["users", _] | ["accounts", _, "users", _] => return vec![difference(SpecDifferenceKind::User)],
+        ["ports", _] if values().count() == 1 => return vec![difference(SpecDifferenceKind::Port)],
         ["accounts", _] => (values().count() == 1).then(|| difference(SpecDifferenceKind::Account)),
         _ if keys.is_empty() || !values().all(Value::is_object) => {
             return vec![difference(SpecDifferenceKind::Setting)];

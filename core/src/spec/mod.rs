@@ -25,6 +25,7 @@ mod machines;
 mod monitoring;
 mod networks;
 mod pitfalls;
+mod ports;
 mod server;
 mod streams;
 /// Error returned for a name or a keyword that a spec does not allow. It says what is expected.
@@ -63,6 +64,7 @@ pub use interval::Interval;
 pub use machines::{InvalidMachineSpec, MachineSpec};
 pub use monitoring::{MetricsSpec, NotifySpec, NotifyUrls, VerifySpec};
 pub use networks::ANY_NETWORK;
+pub use ports::{EPHEMERAL_PORTS, PortSpec};
 pub use server::{OPTION_BLOCKS, REFUSED_SERVER_OPTIONS, RefusedServerOptions, ServerOptions};
 pub use streams::{
     BucketName, CONSUMER_FIELDS, IMPLIED_FLAGS, SUBJECTS_FIELD, StreamKind, StreamName, StreamSpec,
@@ -135,6 +137,10 @@ pub struct ForestSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(extend("x-type" = "list of networks"))]
     pub monitoring_from: Option<Vec<String>>,
+    /// Ports that the firewalls open for applications on the nodes, each under a name of your choice.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(extend("x-type" = "map of ports"))]
+    pub ports: BTreeMap<String, PortSpec>,
     /// Scheduled backups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupSpec>,
@@ -215,6 +221,7 @@ impl ForestSpec {
             default_account: AccountSpec::default(),
             accounts: BTreeMap::new(),
             monitoring_from: None,
+            ports: BTreeMap::new(),
             backup: None,
             notify: NotifySpec::default(),
             verify: VerifySpec::default(),
@@ -258,6 +265,7 @@ impl ForestSpec {
         spec.server = ServerOptions::parse(&root.at("server"))?;
         spec.clients.validate(&root.at("clients"))?;
         spec.monitoring_from = networks::parse(&root, "monitoring_from")?;
+        ports::validate(&mut spec, &root.at("ports"))?;
         if let Some(backup) = &mut spec.backup {
             backup.validate(&root.at("backup"))?;
         }

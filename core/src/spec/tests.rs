@@ -28,6 +28,7 @@ users: { shop: { publish: ['>'], subscribe: ['*.status'] }, '007': {}, app: { un
 streams: { ORDERS: { max_age: 36h, max_bytes: 1000, consumers: { c: { backoff: [1s, 1m] } } }, '7': {} }
 exports: [{ service: time, accounts: [staging] }]
 accounts: { staging: { limits: { max_file: 1GB }, kv: { config: {} }, imports: [{ service: { account: default, subject: time } }] } }
+ports: { webhooks: { port: 8081, from: [any] }, admin: { port: 9000, from: [] } }
 monitoring_from: []",
     );
     assert_eq!(spec.provider, Some(MachineProviderKind::Hetzner));
@@ -99,6 +100,24 @@ fn spec_error_has_a_line_a_column_and_a_suggestion() {
     ] {
         let error = ForestSpec::parse(&format!("name: grove\n{keys}")).unwrap_err().to_string();
         assert!(error.starts_with(expected), "{keys}: {error}");
+    }
+}
+
+#[test]
+fn application_port_needs_its_sources_and_a_port_that_nothing_else_uses() {
+    assert_eq!(parse("ports: { a: { port: 443, from: [10.1.2.3/8] } }").ports["a"].from, ["10.0.0.0/8"]);
+    for (ports, expected) in [
+        ("a: { port: 8081 }", "ports.a.from: missing"),
+        ("a: { port: 8081, from: [office] }", "ports.a.from: is not a network"),
+        ("a: { port: 22, from: [] }", "ports.a.port: is not a usable port"),
+        ("a: { port: 32768, from: [any] }", "ports.a.port: is not a usable port"),
+        ("a: { port: 6222, from: [any] }", "already uses port 6222"),
+        ("a: { port: 8883, from: [any] }", "already uses port 8883"),
+        ("a: { port: 80, from: [] }, b: { port: 80, from: [any] }", "ports.b.port: the forest already uses"),
+    ] {
+        let text = format!("name: grove\nclients: {{ mqtt: true }}\nports: {{ {ports} }}");
+        let error = ForestSpec::parse(&text).unwrap_err().to_string();
+        assert!(error.contains(expected), "{ports}: {error}");
     }
 }
 

@@ -61,10 +61,12 @@ impl FirewallReconcileStep {
         let monitoring_from = share.secrets.as_ref().map_or(&[][..], |last_read| &last_read.monitoring_from);
         let policy = policy.with_signed_monitoring_networks(&self.settings, monitoring_from);
         let clients = share.secrets.as_ref().map(|last_read| &last_read.clients);
-        DesiredFirewall::Rules(Box::new(match clients.filter(|clients| !clients.users.is_empty()) {
+        let policy = match clients.filter(|clients| !clients.users.is_empty()) {
             Some(clients) => policy.with_ingress(self.settings.ingress_listen(), clients),
             None => policy,
-        }))
+        };
+        let ports = share.secrets.iter().flat_map(|last_read| last_read.ports.values());
+        DesiredFirewall::Rules(Box::new(ports.fold(policy, FirewallPolicy::with_application_port)))
     }
 
     /// Adds the parts of `policy` that depend on this machine: its users, and the range from which the engine picks its

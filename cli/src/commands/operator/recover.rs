@@ -160,7 +160,7 @@ fn describe_discarded(document: Option<&ForestDocument>) -> String {
                 to keep more, run `morpheus auth operator trust FOREST KEY` with the lost key first".to_owned();
     };
     let mut text = format!(
-        "the users and variables will be discarded, and so will `clients`, `monitoring_from`, `backup`, `notify` and `server` in the spec{}",
+        "the users and variables will be discarded, and so will `clients`, `monitoring_from`, `ports`, `backup`, `notify` and `server` in the spec{}",
         if document.is_sealed() {
             "; no node has supplied the secrets, so any store key and NimsForest's files are discarded too"
         } else {

@@ -2,15 +2,15 @@
 //! either firewall protects a node without the other.
 //!
 //! Nodes have no API token. The rules therefore change only when morpheus creates or removes a server, repairs the
-//! forest or sets the networks of its clients.
+//! forest or changes the ports or networks in its spec.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
 use forest_core::reason::Reason;
-use forest_core::signed_document::ExternalClientSettings;
-use forest_core::spec::{ANY_NETWORK, ClientProtocol};
+use forest_core::signed_document::ForestDocument;
+use forest_core::spec::{ANY_NETWORK, ClientProtocol, PortSpec};
 use ipnet::IpNet;
 
 use super::api::types::{CloudServer, FirewallRule};
@@ -36,6 +36,8 @@ pub struct CloudFirewallPolicy {
     pub client_networks: Option<Vec<String>>,
     /// The port of each additional protocol that external clients may use.
     pub client_listeners: BTreeMap<ClientProtocol, u16>,
+    /// The ports of applications.
+    pub application_ports: Vec<PortSpec>,
 }
 
 impl CloudFirewallPolicy {
@@ -44,55 +46,67 @@ impl CloudFirewallPolicy {
     /// # Errors
     /// Returns a [`CliError`] if the share cannot be read.
     pub fn read(registry_client: &RegistryClient, record: &ForestRecord) -> Result<Self, CliError> {
-        let (clients, monitoring_networks) = match registry_client.read_signed(&record.id) {
+        match registry_client.read_signed(&record.id) {
             // Without a document, no node accepts external clients.
-            Err(err) if err.reason == Reason::DocumentMissing => {
-                (ExternalClientSettings::default(), Vec::new())
-            }
-            document => document
-                .map(|document| (document.clients(), document.spec.monitoring_from.unwrap_or_default()))?,
-        };
-        Ok(Self { monitoring_networks, client_networks: clients.from, client_listeners: clients.listeners })
+            Err(err) if err.reason == Reason::DocumentMissing => Ok(Self::default()),
+            document => Ok(Self::of(&document?)),
+        }
+    }
+
+    pub(super) fn of(document: &ForestDocument) -> Self {
+        let clients = document.clients();
+        Self {
+            monitoring_networks: document.spec.monitoring_from.clone().unwrap_or_default(),
+            client_networks: clients.from,
+            client_listeners: clients.listeners,
+            application_ports: document.spec.ports.values().cloned().collect(),
+        }
     }
 
     /// Returns the firewall's rules for a forest that has these servers.
     pub fn rules(&self, servers: &[CloudServer]) -> Vec<FirewallRule> {
-        let addresses = servers.iter().flat_map(|server| [&server.public_net.ipv6, &server.public_net.ipv4]);
-        let peers = parse_networks(addresses.flatten().map(|address| &address.ip));
+        let peers = server_networks(servers.iter());
         let any = BTreeSet::from(["0.0.0.0/0".to_owned(), "::/0".to_owned()]);
-        let monitoring = match self.monitoring_networks == [ANY_NETWORK] {
+        let peers_and = |networks: &[String]| match networks == [ANY_NETWORK] {
             true => any.clone(),
-            false => &parse_networks(self.monitoring_networks.iter()) | &peers,
+            false => &parse_networks(networks.iter()) | &peers,
         };
-        let clients = self.client_networks.as_ref().map(|networks| &parse_networks(networks.iter()) | &peers);
-        let allowed = [
-            ("tcp", Some("22"), "ssh", &any),
-            ("tcp", Some("6222"), "NATS cluster routes", &peers),
-            ("tcp", Some("6223"), "NATS witness routes", &peers),
-            ("tcp", Some("4224"), "authenticated NATS clients (ingress)", clients.as_ref().unwrap_or(&any)),
-            ("tcp", Some("6224"), "NATS ingress server routes", &peers),
-            ("tcp", Some("8222"), "NATS monitoring", &monitoring),
-            ("tcp", Some("8223"), "forest-agent health", &any),
-            ("icmp", None, "ICMP errors and ping", &any),
+        let clients = self.client_networks.as_deref().map_or_else(|| any.clone(), peers_and);
+        let mut allowed = vec![
+            ("tcp", Some(22_u16), "ssh", any.clone()),
+            ("tcp", Some(6222), "NATS cluster routes", peers.clone()),
+            ("tcp", Some(6223), "NATS witness routes", peers.clone()),
+            ("tcp", Some(4224), "authenticated NATS clients (ingress)", clients.clone()),
+            ("tcp", Some(6224), "NATS ingress server routes", peers.clone()),
+            ("tcp", Some(8222), "NATS monitoring", peers_and(&self.monitoring_networks)),
+            ("tcp", Some(8223), "forest-agent health", any.clone()),
+            ("icmp", None, "ICMP errors and ping", any.clone()),
         ];
-        let listeners: Vec<_> =
-            self.client_listeners.iter().map(|(protocol, port)| (protocol.key(), port.to_string())).collect();
-        let listeners = listeners
-            .iter()
-            .map(|(name, port)| ("tcp", Some(port.as_str()), *name, clients.as_ref().unwrap_or(&any)));
+        for (protocol, port) in &self.client_listeners {
+            allowed.push(("tcp", Some(*port), protocol.key(), clients.clone()));
+        }
+        for PortSpec { port, from } in &self.application_ports {
+            allowed.push(("tcp", Some(*port), "application", peers_and(from)));
+        }
         let mut rules = Vec::new();
-        for (protocol, port, description, sources) in allowed.into_iter().chain(listeners) {
-            let sources: Vec<String> = sources.iter().cloned().collect();
+        for (protocol, port, description, sources) in allowed {
+            let sources = Vec::from_iter(sources);
             rules.extend(sources.chunks(MAX_SOURCES_PER_RULE).map(|sources| FirewallRule {
                 direction: "in".to_owned(),
                 protocol: protocol.to_owned(),
-                port: port.map(str::to_owned),
+                port: port.map(|port| port.to_string()),
                 source_ips: sources.to_vec(),
                 description: Some(description.to_owned()),
             }));
         }
         rules
     }
+}
+
+/// Returns the public networks of `servers`.
+pub(super) fn server_networks<'a>(servers: impl Iterator<Item = &'a CloudServer>) -> BTreeSet<String> {
+    let addresses = servers.flat_map(|server| [&server.public_net.ipv6, &server.public_net.ipv4]);
+    parse_networks(addresses.flatten().map(|address| &address.ip))
 }
 
 /// Returns addresses and networks in canonical CIDR notation, because the API rejects a network with host bits. Invalid
@@ -177,7 +191,13 @@ mod tests {
             monitoring_networks: Vec::new(),
             client_networks: Some(vec!["10.1.2.3/8".to_owned(), "nowhere".to_owned()]),
             client_listeners: [(ClientProtocol::Mqtt, 8883)].into(),
+            application_ports: vec![
+                PortSpec { port: 8081, from: vec![ANY_NETWORK.to_owned()] },
+                PortSpec { port: 9000, from: Vec::new() },
+            ],
         };
+        assert_eq!(sources(&restricted, "8081"), any);
+        assert_eq!(sources(&restricted, "9000"), peers);
         assert_eq!(sources(&restricted, "8883"), sources(&restricted, "4224"));
         assert!(sources(&restricted, "8443").is_empty(), "WebSocket is not enabled");
         assert_eq!(sources(&restricted, "8222"), peers);

@@ -37,9 +37,13 @@ fn plant(cli: &OperatorMachineFixture, args: &[&str]) -> forest_tests::cloud::Ca
     run_command(&mut cli.plant_command(&nats::server(), &[&["--name", "grove"], args].concat()))
 }
 
+fn firewall_rules(cloud: &SimulatedCloud) -> Vec<Value> {
+    cloud.api.project().resources("firewalls").remove(0)["rules"].as_array().unwrap().clone()
+}
+
 /// Returns the sources that the provider's firewall allows on port 8222, without the forest's own servers.
 fn other_monitoring_sources(cloud: &SimulatedCloud) -> Vec<Value> {
-    let rules = cloud.api.project().resources("firewalls").remove(0)["rules"].as_array().unwrap().clone();
+    let rules = firewall_rules(cloud);
     let sources = |port: &str| {
         rules.iter().find(|rule| rule["port"] == port).unwrap()["source_ips"].as_array().unwrap()
     };
@@ -145,7 +149,30 @@ fn both_firewalls_follow_the_monitoring_and_client_settings() {
     plant(&cli, &["small", "--monitoring", "open"]).assert_exit_code(0);
     monitoring_open_allows_any_address_on_the_node_and_in_the_cloud_firewall(&cloud);
     applied_monitoring_from_closes_and_opens_the_port_on_the_node_and_in_the_cloud_firewall(&cloud, &cli);
+    application_port_follows_the_spec_in_both_firewalls(&cloud, &cli);
     enabled_protocols_are_open_to_the_client_networks_on_the_node_and_in_the_cloud_firewall(&cloud, &cli);
+}
+
+fn application_port_follows_the_spec_in_both_firewalls(cloud: &SimulatedCloud, cli: &OperatorMachineFixture) {
+    let (host, ip) = cloud.server_hosts()[0];
+    let _application = cloud.network().listen(host, (Ipv6Addr::UNSPECIFIED, 8081));
+    let outside = cloud.add_outside_host();
+    let rule = || firewall_rules(cloud).into_iter().find(|rule| rule["port"] == "8081");
+    for (network, source, is_open) in [("192.0.2.0/24", "192.0.2.0/24", false), ("any", "0.0.0.0/0", true)] {
+        let spec = format!("name: grove\nports: {{ webhooks: {{ port: 8081, from: [{network}] }} }}");
+        fs::write(cli.path("spec.yaml"), spec).unwrap();
+        cli.run(&["apply", "-f", "spec.yaml", "--yes"]).assert_exit_code(0);
+        assert_eq!(rule().unwrap()["source_ips"][0], source);
+        wait_for_value(
+            "the node's firewall follows the spec",
+            || cloud.network().try_connect(outside, (ip, 8081)),
+            |outcome| (*outcome == TcpConnectOutcome::Open) == is_open,
+        );
+    }
+    fs::write(cli.path("spec.yaml"), "name: grove").unwrap();
+    cli.run(&["apply", "-f", "spec.yaml", "--yes"]).assert_exit_code(2);
+    cli.run(&["apply", "-f", "spec.yaml", "--yes", "--prune"]).assert_exit_code(0);
+    assert_eq!(rule(), None);
 }
 
 fn monitoring_open_allows_any_address_on_the_node_and_in_the_cloud_firewall(cloud: &SimulatedCloud) {

@@ -740,6 +740,8 @@ reasons! {
     MembershipUnfinished = "membership_unfinished", "`morpheus doctor FOREST` shows how to finish the change";
     /// A server or a directory of the forest belongs to no node.
     OrphanedMachine = "orphaned_machine", "run `morpheus node repair FOREST`, which deletes it unless it is in use";
+    /// A rule that was added to the cloud firewall opens a port of the forest to more sources than the spec does.
+    PortExposed = "port_exposed", "delete or narrow that rule in the Hetzner Cloud Console";
     /// The nodes run different engines or versions.
     VersionSkew = "version_skew", "`morpheus doctor FOREST` shows the upgrade that aligns them";
     /// No process of a local forest is running.

@@ -158,6 +158,32 @@ impl<'a> Examination<'a> {
         observed.drift = drift.await;
     }
 
+    /// Adds a problem for each foreign rule of the cloud firewall that exposes a port. Returns a note if the managed rules
+    /// are outdated or unknown.
+    pub(super) async fn review_firewall(&mut self) -> Option<String> {
+        let review = match self.forest.provider.machines.review_firewall(&self.forest, self.document()?).await
+        {
+            Ok(review) => review,
+            Err(error) => return Some(format!("the cloud firewall was not checked: {error}")),
+        };
+        let name = self.forest.record.id.as_str();
+        for message in &review.exposures {
+            let effect = "only the nodes' own firewalls protect the port";
+            let remedy = Remedy::manual(name, Reason::PortExposed.remedy());
+            self.other_problems.push(Problem::new(
+                ProblemSubject::Forest,
+                Reason::PortExposed,
+                message,
+                effect,
+                remedy,
+            ));
+        }
+        let changes = review.changes.join(", and ");
+        (!changes.is_empty() && !self.is_command_running && self.halt().is_none()).then(|| {
+            format!("the cloud firewall differs from the spec; `morpheus node repair {name}` {changes}")
+        })
+    }
+
     fn faulty_nodes(&self) -> Vec<NodeState<'_>> {
         let mut nodes = node_states(&self.probes, &self.forest.nodes.absent);
         nodes.retain(|node| !node.observation.report().is_some_and(is_working_member));

@@ -82,10 +82,32 @@ summary.notes.push(note.to_owned());
         if document.spec.hetzner != self.document.spec.hetzner {
             self.order_machines(document, &[], registry).await?;
         }
+        if !self.is_new && operations.iter().any(updates_firewall) {
+            self.describe_firewall(document, summary).await;
+        }
         if !summary.changes.is_empty() {
             self.assess_clients(plan).await?;
         }
         Ok(())
+    }
+
+    /// Adds the changes to the cloud firewall to the plan, and warns of the rules that expose a port.
+    async fn describe_firewall(&self, target: &ForestDocument, summary: &mut PlanSummary) {
+        match self.forest.provider.machines.review_firewall(&self.forest, target).await {
+            Ok(review) => {
+                for change in review.changes {
+                    summary.add(ChangeAction::Change, "cloud firewall", change);
+                }
+                let remedy = Reason::PortExposed.remedy();
+                summary
+                    .warnings
+                    .extend(review.exposures.iter().map(|exposure| format!("{exposure}; {remedy}")));
+            }
+            // The nodes can lock a network out even while the provider's API is down.
+            Err(error) => {
+                summary.notes.push(format!("the changes to the cloud firewall are unknown: {error}"));
+            }
+        }
     }
 
     /// Has the provider check the machines of `nodes`, unless it has done so, and adds its decisions to `target`.
@@ -186,6 +208,16 @@ summary.notes.push(note.to_owned());
         }
         Ok(())
     }
+}
+
+fn updates_firewall(operation: &Operation) -> bool {
+    matches!(
+        operation,
+        Operation::StartNodes(_)
+            | Operation::RemoveNodes(_)
+            | Operation::CleanUp(_)
+            | Operation::ApplySettings { changes_ports: true, .. }
+    )
 }
 
 /// Fails if a machine lacks a store that the plan counts on. It may have been unreachable when it was inspected.

@@ -189,8 +189,8 @@ impl Provider {
 
 /// The machines on which a forest's nodes run.
 ///
-/// Only optional features have defaults: DNS records, binaries and accounts on the share, costs, and the control of
-/// local processes.
+/// Only optional features have defaults: a cloud firewall, DNS records, binaries and accounts on the share, costs, and
+/// the control of local processes.
 #[async_trait(?Send)]
 pub(crate) trait Machines {
     /// Returns a forest without members that has a new provisioning ID and, if it is local, a network. Nothing is written.
@@ -210,6 +210,15 @@ pub(crate) trait Machines {
     /// Deletes exactly the given leftovers, and makes the cloud firewall, DNS records and share accounts match the signed
     /// document. It never prompts.
     async fn reconcile(&self, record: &ForestRecord, leftovers: &[OrphanedResource]) -> Result<(), CliError>;
+
+    /// Compares the cloud firewall with the rules that the given document requires for the existing machines.
+    async fn review_firewall(
+        &self,
+        _: &LocatedForest<'_>,
+        _: &ForestDocument,
+    ) -> Result<FirewallReview, CliError> {
+        Ok(FirewallReview::default())
+    }
 
     /// Returns those of the given host names whose DNS records the provider can keep current.
     async fn managed_hostnames(&self, _: &ForestRecord, _: &[String]) -> Result<ManagedHostnames, CliError> {
@@ -393,6 +402,15 @@ pub(crate) fn unmanaged_share_accounts_error(forest: &ForestId) -> CliError {
     let message =
         format!("morpheus does not manage the share accounts of forest {forest}, so it cannot rotate them");
     CliError::new(Reason::NotSupported, message)
+}
+
+/// The differences between a cloud firewall and a forest's spec.
+#[derive(Default)]
+pub(crate) struct FirewallReview {
+    /// What the next update does, such as `opens 8081/tcp to ::/0`.
+    pub(crate) changes: Vec<String>,
+    /// A message for each rule that an update keeps, although it opens a port of the forest further than the spec does.
+    pub(crate) exposures: Vec<String>,
 }
 
 /// The names in `clients.hostnames` that follow the forest's nodes.

@@ -132,6 +132,7 @@ async fn ssh_keys_firewalls_and_placement_groups_are_created_and_deleted() {
         protocol: "tcp".to_owned(),
         port: Some("22".to_owned()),
         source_ips: vec!["::/0".to_owned()],
+        destination_ips: Vec::new(),
         description: None,
     };
     let firewall = client.create_firewall("grove", &labels(), &[ssh], "forest=grove").await.unwrap();

@@ -158,7 +158,8 @@ impl CloudServerCreation<'_> {
                 self.report_progress(step, progress);
             }
             let user_data = self.build_user_data(&steps).await?;
-            let rules = self.desired.firewall.rules(&inventory.servers);
+            let current = inventory.firewalls.first().map(|firewall| firewall.rules.as_slice());
+            let rules = self.desired.firewall.updated_rules(&inventory.servers, current.unwrap_or_default());
             self.run_round(&steps, &user_data, &rules, &mut failed_attempts, remaining).await?;
             inventory = CloudInventory::fetch(self.api, &self.desired.forest_labels).await?;
         }

@@ -3,6 +3,9 @@
 //!
 //! Nodes have no API token. The rules therefore change only when morpheus creates or removes a server, repairs the
 //! forest or changes the ports or networks in its spec.
+//!
+//! The API replaces all rules at once, and rules have no labels. morpheus marks its own by their description, and sends
+//! the others back unchanged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -20,6 +23,8 @@ use crate::error::CliError;
 use crate::record::ForestRecord;
 use crate::share::registry_client::RegistryClient;
 
+/// The start of the description of each rule that morpheus manages.
+const MANAGED_RULE_PREFIX: &str = "morpheus: ";
 /// Maximum number of source networks in one rule, according to Hetzner's API reference.
 const MAX_SOURCES_PER_RULE: usize = 100;
 /// Maximum number of times that one command replaces rules which other commands keep changing.
@@ -63,7 +68,7 @@ impl CloudFirewallPolicy {
         }
     }
 
-    /// Returns the firewall's rules for a forest that has these servers.
+    /// Returns the managed rules for a forest that has these servers.
     pub fn rules(&self, servers: &[CloudServer]) -> Vec<FirewallRule> {
         let peers = server_networks(servers.iter());
         let any = BTreeSet::from(["0.0.0.0/0".to_owned(), "::/0".to_owned()]);
@@ -96,11 +101,38 @@ impl CloudFirewallPolicy {
                 protocol: protocol.to_owned(),
                 port: port.map(|port| port.to_string()),
                 source_ips: sources.to_vec(),
-                description: Some(description.to_owned()),
+                destination_ips: Vec::new(),
+                description: Some(format!("{MANAGED_RULE_PREFIX}{description}")),
             }));
         }
         rules
     }
+
+    /// Returns the rules that replace the `current` ones: the managed rules, and those that someone else has added. One
+    /// that is the same as a managed rule is taken over, so that the firewall has no duplicates.
+    pub(super) fn updated_rules(
+        &self,
+        servers: &[CloudServer],
+        current: &[FirewallRule],
+    ) -> Vec<FirewallRule> {
+        let mut rules = self.rules(servers);
+        let traffic = |rule: &FirewallRule| FirewallRule { description: None, ..with_sorted_sources(rule) };
+        let managed: BTreeSet<FirewallRule> = rules.iter().map(traffic).collect();
+        rules.extend(
+            current.iter().filter(|rule| !is_managed(rule) && !managed.contains(&traffic(rule))).cloned(),
+        );
+        rules
+    }
+}
+
+pub(super) fn is_managed(rule: &FirewallRule) -> bool {
+    rule.description.as_ref().is_some_and(|text| text.starts_with(MANAGED_RULE_PREFIX))
+}
+
+fn with_sorted_sources(rule: &FirewallRule) -> FirewallRule {
+    let mut rule = rule.clone();
+    rule.source_ips.sort();
+    rule
 }
 
 /// Returns the public networks of `servers`.
@@ -116,16 +148,9 @@ fn parse_networks<'a>(texts: impl Iterator<Item = &'a String>) -> BTreeSet<Strin
     texts.filter_map(parse).map(|network| network.trunc().to_string()).collect()
 }
 
-/// Compares firewall rule sets, ignoring descriptions and the order of rules and source networks.
+/// Compares firewall rule sets, ignoring the order of rules and source networks.
 pub(super) fn are_rules_equivalent(one: &[FirewallRule], other: &[FirewallRule]) -> bool {
-    let normalize = |rules: &[FirewallRule]| -> BTreeSet<FirewallRule> {
-        let normalize = |rule: &FirewallRule| {
-            let mut rule = FirewallRule { description: None, ..rule.clone() };
-            rule.source_ips.sort();
-            rule
-        };
-        rules.iter().map(normalize).collect()
-    };
+    let normalize = |rules: &[FirewallRule]| rules.iter().map(with_sorted_sources).collect::<BTreeSet<_>>();
     normalize(one) == normalize(other)
 }
 
@@ -137,10 +162,13 @@ impl HetznerProvider {
         let forest_labels = record.forest_labels();
         for _ in 0..MAX_UPDATE_ATTEMPTS {
             let inventory = CloudInventory::fetch(api, &forest_labels).await?.owned_by(&forest_labels);
-            let rules = CloudFirewallPolicy::read(&self.registry_client, record)?.rules(&inventory.servers);
-            let outdated =
-                inventory.firewalls.iter().find(|firewall| !are_rules_equivalent(&firewall.rules, &rules));
-            let Some(firewall) = outdated else { return Ok(()) };
+            let policy = CloudFirewallPolicy::read(&self.registry_client, record)?;
+            let outdated = inventory
+                .firewalls
+                .iter()
+                .map(|firewall| (firewall, policy.updated_rules(&inventory.servers, &firewall.rules)))
+                .find(|(firewall, rules)| !are_rules_equivalent(&firewall.rules, rules));
+            let Some((firewall, rules)) = outdated else { return Ok(()) };
             let actions = api.set_rules(firewall.id, &rules).await?;
             api.wait_for_success(actions, UPDATE_TIMEOUT).await?;
         }
@@ -203,6 +231,18 @@ mod tests {
         assert_eq!(sources(&restricted, "8222"), peers);
         assert_eq!(sources(&restricted, "8223"), any);
         assert_eq!(sources(&restricted, "4224"), [["10.0.0.0/8", "192.0.2.1/32", "2001:db8:1::/64"]]);
+    }
+
+    #[test]
+    fn cloud_firewall_update_keeps_foreign_rules_and_takes_over_duplicates() {
+        let policy = CloudFirewallPolicy::default();
+        let mut expected = policy.rules(&[]);
+        let duplicate = FirewallRule { description: None, ..expected[0].clone() };
+        let obsolete = FirewallRule { port: Some("8883".to_owned()), ..expected[0].clone() };
+        let foreign = FirewallRule { port: Some("9100".to_owned()), ..duplicate.clone() };
+        expected.push(foreign.clone());
+        assert_eq!(policy.updated_rules(&[], &[duplicate, obsolete, foreign]), expected);
+        assert_eq!(policy.updated_rules(&[], &expected), expected);
     }
 
     #[test]

@@ -24,6 +24,7 @@ pub mod create;
 pub mod destroy;
 mod dns;
 pub mod firewall;
+mod firewall_review;
 pub mod host_key;
 pub mod hosts;
 mod instance;

@@ -6,6 +6,7 @@ use async_trait::async_trait;
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
+use forest_core::signed_document::ForestDocument;
 use forest_core::spec::MachineProviderKind;
 use tokio::process::Command;
 
@@ -24,8 +25,8 @@ use crate::error::CliError;
 use crate::machines::cost::MonthlyCost;
 use crate::machines::discovery::{LocatedForest, NodeDiscoveryResult, NodeWithoutAddress, OrphanedResource};
 use crate::machines::{
-    MachineDrift, MachineOrder, MachineQuote, MachineTeardownOptions, Machines, ManagedHostnames,
-    NodeMachine, NodeOutcome, Provider,
+    FirewallReview, MachineDrift, MachineOrder, MachineQuote, MachineTeardownOptions, Machines,
+    ManagedHostnames, NodeMachine, NodeOutcome, Provider,
 };
 use crate::record::ForestRecord;
 use crate::record::artifacts::ShareArtifactRef;
@@ -125,6 +126,14 @@ impl Machines for HetznerProvider {
     async fn reconcile(&self, record: &ForestRecord, leftovers: &[OrphanedResource]) -> Result<(), CliError> {
         self.repair_resources(record, leftovers).await?;
         self.update_dns(record, &[]).await.map(drop)
+    }
+
+    async fn review_firewall(
+        &self,
+        forest: &LocatedForest<'_>,
+        document: &ForestDocument,
+    ) -> Result<FirewallReview, CliError> {
+        self.compare_firewall(forest, document).await
     }
 
     async fn managed_hostnames(

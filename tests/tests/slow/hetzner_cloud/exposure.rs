@@ -151,6 +151,41 @@ fn both_firewalls_follow_the_monitoring_and_client_settings() {
     applied_monitoring_from_closes_and_opens_the_port_on_the_node_and_in_the_cloud_firewall(&cloud, &cli);
     application_port_follows_the_spec_in_both_firewalls(&cloud, &cli);
     enabled_protocols_are_open_to_the_client_networks_on_the_node_and_in_the_cloud_firewall(&cloud, &cli);
+    foreign_rules_survive_a_repair_and_a_growth_and_an_exposing_one_is_reported(&cloud, &cli);
+}
+
+fn foreign_rules_survive_a_repair_and_a_growth_and_an_exposing_one_is_reported(
+    cloud: &SimulatedCloud,
+    cli: &OperatorMachineFixture,
+) {
+    let foreign = [
+        json!({"direction": "in", "protocol": "tcp", "port": "9100", "source_ips": ["::/0"], "description": "metrics"}),
+        json!({"direction": "in", "protocol": "tcp", "port": "6000-7000", "source_ips": ["::/0"], "description": null}),
+        json!({"direction": "out", "protocol": "tcp", "port": "any", "destination_ips": ["::/0"], "description": null}),
+    ];
+    let mut rules = firewall_rules(cloud);
+    rules.retain(|rule| rule["port"] != "8223");
+    rules.extend_from_slice(&foreign);
+    cloud.api.project().table("firewalls").values_mut().next().unwrap()["rules"] = json!(rules);
+    cloud.grant_ssh_access(cli);
+
+    let doctor = cli.run(&["doctor", "grove", "--json"]).assert_exit_code(4).json();
+    let findings = doctor["findings"].as_array().unwrap();
+    assert_eq!(
+        findings.iter().filter(|finding| finding["reason"] == "port_exposed").count(),
+        1,
+        "{doctor:#}"
+    );
+    assert!(doctor["notes"].to_string().contains("8223/tcp"), "{doctor:#}");
+
+    let repair = cli.run(&["node", "repair", "grove", "--yes", "--json"]).assert_exit_code(0).json();
+    assert!(repair["changes"].to_string().contains("opens 8223/tcp"), "{repair:#}");
+    assert!(repair["warnings"].to_string().contains("6000-7000/tcp"), "{repair:#}");
+    assert!(firewall_rules(cloud).iter().any(|rule| rule["port"] == "8223"));
+
+    cli.run(&["grow", "grove", "--nodes", "1", "--yes"]).assert_exit_code(0);
+    let rules = firewall_rules(cloud);
+    assert!(rules.ends_with(&foreign), "{rules:?}");
 }
 
 fn application_port_follows_the_spec_in_both_firewalls(cloud: &SimulatedCloud, cli: &OperatorMachineFixture) {

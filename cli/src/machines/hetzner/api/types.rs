@@ -270,8 +270,11 @@ pub struct FirewallRule {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port: Option<String>,
     /// Source networks that a firewall rule allows, in CIDR notation.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
     pub source_ips: Vec<String>,
+    /// Destination networks of an outbound rule, in CIDR notation.
+    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
+    pub destination_ips: Vec<String>,
     /// Human-readable description of a firewall rule.
     pub description: Option<String>,
 }

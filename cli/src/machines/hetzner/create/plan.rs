@@ -223,7 +223,10 @@ impl<'a> CloudServerPrerequisites<'a> {
         match inventory.firewalls.first() {
             None => missing.push(ServerCreationStep::CreateFirewall),
             Some(firewall)
-                if !are_rules_equivalent(&firewall.rules, &desired.firewall.rules(&inventory.servers)) =>
+                if !are_rules_equivalent(
+                    &firewall.rules,
+                    &desired.firewall.updated_rules(&inventory.servers, &firewall.rules),
+                ) =>
             {
                 missing.push(ServerCreationStep::SetFirewallRules(firewall.id));
             }

@@ -35,6 +35,8 @@ pub(super) enum EmulatedTreeKind {
     General,
     /// A tree from `forest.yaml`. It publishes the payload on this subject, with the fields that its script sets.
     Configured(String, Vec<(String, Value)>),
+    /// A tree from `forest.yaml` that publishes the body of a webhook on this subject.
+    WebhookBody(String),
 }
 
 /// The running application layer of the fake NimsForest.
@@ -161,6 +163,9 @@ impl FakeNimsforestApplication {
                     object.extend(fields.clone());
                 }
                 self.publish_leaf(subject, "tree", &output).await;
+            }
+            (EmulatedTreeKind::WebhookBody(subject), _) => {
+                self.publish_leaf(subject, "tree", &payload["body"]).await;
             }
             (_, event_type) => log(&format!("[Tree] Ignoring an event of type {event_type:?}")),
         }

@@ -130,8 +130,8 @@ async fn start_trees(
 ) -> anyhow::Result<()> {
     for (name, tree) in &config.trees {
         let script = config_dir.join(&tree.script);
-        let fields = match load_script(&script) {
-            Ok(fields) => fields,
+        let kind = match load_script(&script, &tree.publishes) {
+            Ok(kind) => kind,
             Err(err) => {
                 let script = script.display();
                 log(&format!(
@@ -147,25 +147,27 @@ async fn start_trees(
             tokio::time::sleep(settings.request_timeout).await;
             return Err(start_error(&"context deadline exceeded"));
         }
-        application
-            .start_observer(&tree.watches, EmulatedTreeKind::Configured(tree.publishes.clone(), fields))
-            .await
-            .map_err(|err| start_error(&err))?;
+        application.start_observer(&tree.watches, kind).await.map_err(|err| start_error(&err))?;
     }
     Ok(())
 }
 
-/// Reads a Lua script, and returns the fields that its lines of the form `input.NAME = NUMBER` set. The fake has no
-/// interpreter, and takes unbalanced parentheses as a syntax error.
-fn load_script(path: &Path) -> anyhow::Result<Vec<(String, Value)>> {
+/// Reads the Lua script of a tree that publishes on `subject`. The fake has no interpreter. It knows the lines
+/// `input.NAME = NUMBER` and `return input.body`, and takes unbalanced parentheses as a syntax error.
+fn load_script(path: &Path, subject: &str) -> anyhow::Result<EmulatedTreeKind> {
     let text = std::fs::read_to_string(path).map_err(|err| anyhow!("failed to read script: {err}"))?;
     anyhow::ensure!(text.matches('(').count() == text.matches(')').count(), "syntax error");
     if text.starts_with("os.exit(1)") {
         #[expect(clippy::disallowed_methods, reason = "NimsForest exits as abruptly")]
         std::process::exit(1);
     }
+    if text.contains("return input.body") {
+        return Ok(EmulatedTreeKind::WebhookBody(subject.to_owned()));
+    }
     let assignments = text.lines().filter_map(|line| line.trim().strip_prefix("input.")?.split_once(" = "));
-    Ok(assignments.filter_map(|(name, value)| Some((name.to_owned(), value.parse().ok()?))).collect())
+    let fields =
+        assignments.filter_map(|(name, value)| Some((name.to_owned(), value.parse::<Value>().ok()?)));
+    Ok(EmulatedTreeKind::Configured(subject.to_owned(), fields.collect()))
 }
 
 /// Starts the sources that publish to RIVER at an interval. Unless a tree watches their subject, RIVER is never empty.

@@ -1,6 +1,7 @@
 //! The steps that deploy NimsForest's files, and that bring them back from a backup.
 
 use std::fs;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -11,9 +12,11 @@ use forest_tests::nimsforest::{NimsforestLoadPublisher, payments_in_soil};
 use forest_tests::wait::{wait_for_value, wait_until};
 use forest_tests::{nats, nimsforest};
 use futures::StreamExt as _;
+use ring::hmac;
 use serde_json::{Value, json};
 
 use super::agreement::Journey;
+use super::commands::fail_over_and_replace_the_active_node;
 use super::forest::{JourneyForest, JourneyNode, OPERATOR_HOST};
 use super::interrupted::{KillStage, follow_doctor, kill_at};
 
@@ -25,6 +28,15 @@ const FOREST_YAML: &str = "trees:
 const ENGINE_KEYS: &str = "engine: { kind: nimsforest, files: [app/config/forest.yaml] }";
 const USER_KEYS: &str = "users: { probe: { unrestricted: true } }";
 const BROKEN_SCRIPT: &str = "function process(input\n";
+const WEBHOOK_FOREST_YAML: &str = r#"sources:
+  shop: { type: http_webhook, path: /shop, publishes: river.shop, secret: "${SHOP_SECRET}" }
+trees:
+  shop: { watches: river.shop, publishes: payment.completed, script: shop.lua }
+  orders: { watches: river.orders, publishes: order.placed, script: ../scripts/orders.lua }
+"#;
+const WEBHOOK_KEYS: &str = "ports: { webhooks: { port: 8081, from: [any] } }
+engine: { kind: nimsforest, files: [app/config/forest.yaml], env: [NIMSFOREST_WEBHOOK_ADDR, SHOP_SECRET] }";
+const WEBHOOK_SECRET: &str = "webhook-signing-key";
 /// Time after which an order that got no result is sent again.
 const ORDER_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -49,6 +61,39 @@ pub(super) fn deployments_lose_no_payment(journey: &mut Journey) {
     forest.run_ok(&format!("node promote grove {}", last_standby(forest).id));
     assert_eq!(running_version(forest), 2);
     assert_all_payments_finish(forest, publisher);
+}
+
+/// Follows the section on webhooks in the NimsForest guide.
+pub(super) fn webhooks_become_tasks_before_and_after_a_failover(journey: &mut Journey) {
+    let forest = &journey.forest;
+    write_file(forest, FOREST_YAML_PATH, WEBHOOK_FOREST_YAML);
+    write_file(forest, SCRIPT_PATH, &script(2));
+    write_file(forest, "config/shop.lua", "function process(input)\n  return input.body\nend\n");
+    let mut apply = forest.apply_command(&format!("{WEBHOOK_KEYS}\n{USER_KEYS}"));
+    apply.env("NIMSFOREST_WEBHOOK_ADDR", "[::]:8081").env("SHOP_SECRET", WEBHOOK_SECRET);
+    let planned = changes(&run_command(&mut apply).assert_exit_code(0));
+    for change in ["add ports.webhooks", "change cloud firewall"] {
+        assert!(planned.iter().any(|line| line == change), "{planned:?}");
+    }
+    pay_by_webhook_at_each_node(forest, 900_000_000);
+
+    fail_over_and_replace_the_active_node(journey);
+    pay_by_webhook_at_each_node(&journey.forest, 900_000_100);
+}
+
+/// Sends payments from the operator's host, numbered from `first_number`, and waits for their tasks.
+fn pay_by_webhook_at_each_node(forest: &JourneyForest, first_number: u64) {
+    let key = hmac::Key::new(hmac::HMAC_SHA256, WEBHOOK_SECRET.as_bytes());
+    for (node, number) in forest.nodes().iter().zip(first_number..) {
+        let body =
+            json!({"customer_id": format!("cus_{number}"), "amount": 25, "currency": "eur"}).to_string();
+        let header =
+            format!("X-Signature-256: sha256={}", const_hex::encode(hmac::sign(&key, body.as_bytes())));
+        let url = format!("http://{}/shop", SocketAddr::new(node.ip, 8081));
+        let curl = ["curl", "-fsS", "--noproxy", "*", "--max-time", "10", "-H", &header, "-d", &body, &url];
+        wait_until("the node accepts the webhook", || forest.network().run(OPERATOR_HOST, &curl).ok());
+        wait_until_in_soil(forest, &[number]);
+    }
 }
 
 pub(super) fn files_that_do_not_work_are_rolled_back(journey: &mut Journey) {

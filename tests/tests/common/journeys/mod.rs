@@ -71,7 +71,7 @@ journeys! {
         deploy::deployments_lose_no_payment(3),
         commands::upgrade_the_engine(3),
         commands::promote_a_standby_node(3),
-        commands::fail_over_and_replace_the_active_node(3),
+        deploy::webhooks_become_tasks_before_and_after_a_failover(3),
         commands::tear_down(3),
     }
 

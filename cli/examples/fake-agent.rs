@@ -2,7 +2,7 @@
 //! and `/health`, starts a child process that outlives it, and serves `/varz`. It does not run NATS.
 //!
 //! Environment variables inject faults. `FAKE_WARN` names a node on which one check never passes, and `FAKE_EXIT` names
-//! a node whose agent exits immediately. `FAKE_CPU` sets the CPU load that every engine reports. If the file
+//! a node whose agent exits immediately. `FAKE_CPU` sets the load average that every node reports. If the file
 //! `stale-reports` in the node's state directory holds a number, that many health reports have a warning.
 // The health report has more keys than `json!` can expand by default.
 #![recursion_limit = "256"]
@@ -178,8 +178,7 @@ fn register_node(config: &AgentConfigFile) -> AnyResult<()> {
 }
 
 fn varz_body(_config: &AgentConfigFile) -> Value {
-    let cpu: f64 = std::env::var("FAKE_CPU").ok().and_then(|cpu| cpu.parse().ok()).unwrap_or_default();
-    json!({"port": 4222, "cpu": cpu, "mem": 10_485_760, "connections": 2})
+    json!({"port": 4222, "cpu": 0.0, "mem": 10_485_760, "connections": 2})
 }
 
 /// Counts down the number in the file `stale-reports`, and returns whether it was above zero.
@@ -191,6 +190,7 @@ fn take_stale_report(config: &AgentConfigFile) -> bool {
 
 fn health_body(config: &AgentConfigFile, engine_pid: i32) -> Value {
     let node = config.string_at("node_id");
+    let cpu: f64 = std::env::var("FAKE_CPU").ok().and_then(|cpu| cpu.parse().ok()).unwrap_or_default();
     let is_unhealthy = env_equals("FAKE_WARN", &node) || take_stale_report(config);
     let now = forest_core::time::rfc3339(jiff::Timestamp::now());
     let passing_check =
@@ -206,7 +206,7 @@ fn health_body(config: &AgentConfigFile, engine_pid: i32) -> Value {
         "applied_document": null, "admission": "closed", "signed_document": null, "leader": null, "jetstream": null, "certificate": null, "ingress": null,
         "backup": null, "oldest_held_message_seconds": null, "remote_client_port": null, "local_users": null,
         "load": {"cpu_percent": null, "mem_mb": null, "connections": null, "external_connections": null,
-            "client_messages_per_second": null},
+            "client_messages_per_second": null, "load_average_percent": cpu},
         "boot": null, "notifications": null, "verification": null,
         "forest_id": config.string_at("forest_id"), "node_id": node, "address": config.string_at("address"),
         "uptime_seconds": 1, "step": "ready",

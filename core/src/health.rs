@@ -102,7 +102,7 @@ pub struct HealthReport {
     /// Age in seconds of the oldest message that waits in the stream `HELD` until NimsForest can process it. `null` if
     /// no message waits, if the stream cannot be read, and in forests without NimsForest.
     pub oldest_held_message_seconds: Option<u64>,
-    /// The load that the engine reports.
+    /// The load of the engine and of its machine.
     pub load: EngineLoad,
     /// The engine's peak CPU load in each minute of the last hour, in percent of one core. At most 60 values, oldest
     /// first.
@@ -269,7 +269,8 @@ pub struct EngineProcessStatusReport {
     pub log_tail: Vec<String>,
 }
 
-/// The engine's load and the node's clients. The fields are `null` while the engine does not respond.
+/// The load of the engine and its machine, and the node's clients. All fields except the load average are `null` while
+/// the engine does not respond.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct EngineLoad {
     /// CPU usage in percent of one core.
@@ -287,6 +288,10 @@ pub struct EngineLoad {
     /// acknowledgements. The traffic of the agents and between the servers is not counted.
     #[schemars(range(min = 0))]
     pub client_messages_per_second: Option<f64>,
+    /// The kernel's five-minute load average per core, in percent. It covers all processes on the machine, including
+    /// those that wait for a disk, and can exceed 100.
+    #[schemars(range(min = 0))]
+    pub load_average_percent: Option<f64>,
 }
 
 /// The engine's most recent exit. For a process that an earlier agent started, only the time may be known.

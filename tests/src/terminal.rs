@@ -79,20 +79,6 @@ impl PtySession {
         });
     }
 
-    /// Waits until the output contains `text` or the command exits. Returns whether the text appeared.
-    ///
-    /// # Panics
-    /// Panics if neither happens before the timeout.
-    #[track_caller]
-    pub fn wait_for_text_or_exit(&mut self, text: &str) -> bool {
-        wait_until(&format!("the terminal shows {text:?}, or the command exits"), || {
-            let has_exited =
-                self.child.try_wait().expect("failed to query the child's exit status").is_some();
-            let has_text = self.raw_output().contains(text);
-            (has_text || has_exited).then_some(has_text)
-        })
-    }
-
     /// Types `line` into the pseudoterminal, followed by Enter.
     ///
     /// # Panics

@@ -144,8 +144,9 @@ fn register_engine_metrics(registry: &mut Registry, report: &HealthReport, up: b
     restarts.inc_by(engine.restarts);
     let help = "Engine restarts since the agent started";
     registry.register("engine_restarts", help, restarts);
-    let EngineLoad { cpu_percent, mem_mb, connections, external_connections, client_messages_per_second } =
-        report.load;
+    let EngineLoad {
+        cpu_percent, mem_mb, connections, external_connections, client_messages_per_second, ..
+    } = report.load;
     let help = "Rate at which this node's clients send messages, without the agents' own";
     register_gauge(registry, "client_messages_per_second", help, client_messages_per_second);
     register_gauge(

@@ -9,6 +9,7 @@ pub mod atomic_file;
 pub mod engine_dir;
 pub mod file_events;
 pub mod instance_id;
+pub mod load_average;
 pub mod network;
 pub mod node_key;
 pub mod service_user;

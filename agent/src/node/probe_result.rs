@@ -88,6 +88,7 @@ impl NodeHealthProbeResult {
             connections: local.zip(external).map(|(local, external)| local.saturating_add(external)),
             external_connections: external,
             client_messages_per_second: messages_per_second.map(|rate| (rate * 10.0).round() / 10.0),
+            ..EngineLoad::default()
         }
     }
 

@@ -15,6 +15,7 @@ use jiff::Timestamp;
 use tokio::sync::watch;
 
 use crate::firewall::policy::peer_addresses;
+use crate::host::load_average;
 use crate::node::nimsforest::role::DesiredNimsforestRole;
 use crate::node::{
     AgentEventLog, CheckResults, ClientProxyTarget, ClusterStatusSnapshot, EngineStatusSnapshot,
@@ -105,7 +106,8 @@ impl NodeStatusPublisher {
         }
         let engine = inputs.engine;
         let version = inputs.probe.and_then(NodeHealthProbeResult::version);
-        let load = inputs.probe.map(NodeHealthProbeResult::load).unwrap_or_default();
+        let mut load = inputs.probe.map(NodeHealthProbeResult::load).unwrap_or_default();
+        load.load_average_percent = load_average::read_percent();
         let mut cpu_history = previous.engine.cpu_history.clone();
         cpu_history.record(load.cpu_percent, inputs.now);
         let unreachable_since = previous.cluster.next_unreachable_since(&checks, inputs.now);

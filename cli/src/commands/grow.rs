@@ -3,7 +3,6 @@
 pub(super) mod report;
 
 use clap::Args;
-use forest_core::binary::EngineKind;
 use forest_core::diagnosis::{ForestState, Remedy, RemedyAction, diagnose};
 use forest_core::health::HealthStatus;
 use forest_core::id::ForestId;
@@ -26,7 +25,7 @@ use crate::record::ForestRecord;
 use crate::ui::table::{or_dash, render_table};
 use crate::ui::{CliCommandResult, pluralize};
 
-/// Default average CPU load, in percent, above which a forest counts as highly loaded.
+/// Default load average per core, in percent, above which a forest counts as highly loaded.
 const DEFAULT_CPU_THRESHOLD: f64 = 80.0;
 
 /// Arguments of `morpheus grow`.
@@ -40,7 +39,7 @@ pub struct GrowForestArgs {
     /// Add this many nodes
     #[arg(long, short, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=100))]
     pub nodes: Option<u8>,
-    /// Add a node if the CPU load is above the threshold; implies --json
+    /// Add a node if the load is above the threshold, except to NimsForest; implies --json
     #[arg(long, conflicts_with = "nodes")]
     pub auto: bool,
     /// With --auto: maximum total number of nodes
@@ -49,7 +48,7 @@ pub struct GrowForestArgs {
     /// With --auto: minimum time between adding nodes
     #[arg(long, value_name = "DURATION", default_value = "300s", value_parser = parse_seconds, requires = "auto")]
     pub cooldown: u32,
-    /// Average CPU load, in percent, above which the load counts as high
+    /// Five-minute load average per core, in percent, above which the load counts as high
     #[arg(long, value_name = "PERCENT", default_value_t = DEFAULT_CPU_THRESHOLD, value_parser = parse_percent)]
     pub threshold: f64,
     /// Show which nodes would be added, without changing anything
@@ -97,11 +96,7 @@ impl GrowForestArgs {
         if self.auto {
             return self.grow_automatically(provider, record, load, cx).await;
         }
-        if is_managed
-            && cx.ui.can_prompt()
-            && should_add_node(&load, self.max_nodes)
-            && !is_single_node_only(record)
-        {
+        if is_managed && cx.ui.can_prompt() && should_add_node(&load, self.max_nodes) {
             load.problems.high_load_remedy = None;
             cx.ui.print_info(&render_report(&load));
             let report = self.add_nodes(provider, id, 1, cx).await?;
@@ -148,8 +143,12 @@ impl GrowForestArgs {
             load.problems.remedy = diagnosis.problems.into_iter().next().map(|problem| problem.remedy.next);
         }
         let needs_machine = provider.kind() == Some(MachineProviderKind::Ssh);
-        let grow = Remedy::run(id.as_str(), RemedyAction::Grow { nodes: 1, needs_machine });
-        load.problems.high_load_remedy = load.cpu_high.then_some(grow.next);
+        let remedy = if load.runs_nimsforest {
+            advise_larger_server(id, provider.kind())
+        } else {
+            Remedy::run(id.as_str(), RemedyAction::Grow { nodes: 1, needs_machine }).next
+        };
+        load.problems.high_load_remedy = load.cpu_high.then_some(remedy);
         Ok(load)
     }
 
@@ -162,7 +161,8 @@ impl GrowForestArgs {
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
         let id = &record.id;
-        let (mut should_add, mut explanation) = decide_auto_grow(&load, record, self, Timestamp::now());
+        let (mut should_add, mut explanation) =
+            decide_auto_grow(&load, record, provider.kind(), self, Timestamp::now());
         if should_add {
             (should_add, explanation) = match cx.lock.acquire(provider.registry_client(), id).await {
                 // An automatic run is repeated, so it has no need to fail while the forest is being changed.
@@ -190,6 +190,10 @@ impl GrowForestArgs {
             load.reasons.extend(
                 self.dry_run.then(|| format!("would {}; nothing was changed", report.plan.headline())),
             );
+            if !load.added.is_empty() {
+                load.reasons
+                    .push(format!("to move streams to the new node, run `morpheus stream rebalance {id}`"));
+            }
             error = report.error;
         } else if load.cpu_high {
             cx.ui.print_info(&explanation);
@@ -200,17 +204,25 @@ impl GrowForestArgs {
     }
 }
 
-/// Returns whether the forest is limited to one node. That applies to a local NimsForest, whose monitoring port is
-/// machine-wide.
-fn is_single_node_only(record: &ForestRecord) -> bool {
-    record.network.is_some()
-        && record.binaries.as_ref().is_some_and(|binaries| binaries.engine_kind == EngineKind::Nimsforest)
+/// Returns the advice for an overloaded NimsForest, which runs on one node at a time.
+fn advise_larger_server(id: &ForestId, provider: Option<MachineProviderKind>) -> String {
+    let next = match provider {
+        Some(MachineProviderKind::Hetzner) => {
+            format!("set a larger hetzner.server_type in the spec from `morpheus export {id}`, and apply it")
+        }
+        Some(MachineProviderKind::Ssh) => {
+            format!("move to larger machines with `morpheus node replace {id} NODE --machine USER@HOST`")
+        }
+        _ => "use a larger machine".to_owned(),
+    };
+    format!("a NimsForest standby takes no load, so {next}")
 }
 
 /// Decides whether `grow --auto` adds a node, and returns the explanation. It does no I/O.
 fn decide_auto_grow(
     report: &GrowCommandReport,
     record: &ForestRecord,
+    provider: Option<MachineProviderKind>,
     args: &GrowForestArgs,
     now: Timestamp,
 ) -> (bool, String) {
@@ -220,16 +232,16 @@ fn decide_auto_grow(
         should_add_node(report, max),
         cooldown_remaining(record.grown_at, args.cooldown, now),
     ) {
-        (false, ..) => (false, "not adding a node: the CPU load is not above the threshold".to_owned()),
-        _ if is_single_node_only(record) => {
-            (false, "not adding a node: only one NimsForest node can run on this machine".to_owned())
+        (false, ..) => (false, "not adding a node: the load is not above the threshold".to_owned()),
+        _ if report.runs_nimsforest => {
+            (false, format!("not adding a node: {}", advise_larger_server(&record.id, provider)))
         }
         (true, false, _) => (false, format!("not adding a node: the forest has reached --max-nodes {max}")),
         (true, true, Some(remaining)) => {
             let remaining = pluralize(usize::try_from(remaining).unwrap_or_default(), "second");
             (false, format!("not adding a node: the cooldown after the last added node ends in {remaining}"))
         }
-        (true, true, None) => (true, "adding one node: the CPU load is above the threshold".to_owned()),
+        (true, true, None) => (true, "adding one node: the load is above the threshold".to_owned()),
     }
 }
 
@@ -245,7 +257,7 @@ fn render_report(report: &GrowCommandReport) -> String {
             node.error.clone().unwrap_or_default(),
         ]
     });
-    let table = render_table(&["node", "address", "health", "cpu %", "mem MB", "clients", ""], rows);
+    let table = render_table(&["node", "address", "health", "load %", "mem MB", "clients", ""], rows);
     let mut text = format!(
         "{table}\n\n{} of {} reachable; {}; average memory {} MB",
         report.reachable_nodes,
@@ -280,14 +292,14 @@ mod tests {
     }
 
     #[test]
-    fn auto_grow_adds_a_node_only_under_cpu_load_below_the_node_limit_and_after_the_cooldown() {
+    fn auto_grow_adds_a_node_only_under_load_below_the_node_limit_and_after_the_cooldown() {
         let stored =
             json!({"id": "grove", "status": "active", "provisioning": "p", "next_node": 4, "members": []});
         let mut record: ForestRecord = serde_json::from_value(stored).unwrap();
         let mut report = report::grow_report("grove", &[], 80.0);
         let now: Timestamp = "2026-11-22T20:16:55Z".parse().unwrap();
         let decide = |report: &GrowCommandReport, record: &ForestRecord, line: &str| {
-            decide_auto_grow(report, record, &parse_args(line), now)
+            decide_auto_grow(report, record, Some(MachineProviderKind::Hetzner), &parse_args(line), now)
         };
         assert!(!decide(&report, &record, "--auto").0);
         report.cpu_high = true;
@@ -297,5 +309,8 @@ mod tests {
         record.grown_at = "2026-11-22T20:15:00Z".parse().ok();
         assert!(decide(&report, &record, "--auto").1.contains("ends in 185 seconds"));
         assert!(decide(&report, &record, "--auto --cooldown 60").0);
+        report.runs_nimsforest = true;
+        let (should_add, explanation) = decide(&report, &record, "--auto --cooldown 60");
+        assert!(!should_add && explanation.contains("larger hetzner.server_type"), "{explanation}");
     }
 }

@@ -201,14 +201,8 @@ impl NodeProbeResult {
     /// Returns the engine's load according to an authenticated response, if one has it.
     pub fn authenticated_load(&self) -> Option<EngineLoad> {
         let reported = self.health.as_ref().ok().map(|health| health.report.load);
-        let reported = reported.filter(|load| load.cpu_percent.is_some());
-        match (self.authenticated_varz().map(varz_load), reported) {
-            // `/varz` is more recent, but it counts the agent's connections and no external clients.
-            (Some(EngineLoad { cpu_percent, mem_mb, .. }), Some(reported)) => {
-                Some(EngineLoad { cpu_percent, mem_mb, ..reported })
-            }
-            (measured, reported) => measured.or(reported),
-        }
+        // `/varz` is the second choice, because it counts the agent's connections and no external clients.
+        reported.filter(|load| load.cpu_percent.is_some()).or(self.authenticated_varz().map(varz_load))
     }
 
     /// Returns the engine's load for display. It is unauthenticated if only the monitoring port reports it.

@@ -133,6 +133,7 @@ fn auto_grow_adds_nodes_under_load_within_the_limit_and_cooldown() {
     let mut auto = home.command(&["grow", "grove", "--auto", "--max-nodes", "2"]);
     let grown = run_command(auto.env("FAKE_CPU", "95")).assert_exit_code(0).json();
     assert_eq!((&grown["added"], &grown["cpu_high"]), (&json!(["grove-node-2"]), &json!(true)));
+    assert!(grown["reasons"].to_string().contains("`morpheus stream rebalance grove`"), "{grown:#}");
     assert_eq!(
         home.run(&["grow", "grove", "--auto", "--max-nodes", "2"]).assert_exit_code(0).json()["added"],
         json!([])

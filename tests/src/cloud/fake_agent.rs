@@ -30,7 +30,7 @@ pub type HealthReportFn = Arc<dyn Fn(&str, Ipv6Addr) -> Value + Send + Sync>;
 pub struct FakeAgentResponses {
     /// Builds the body of `/health`.
     pub build_health: HealthReportFn,
-    /// The engine's CPU usage, in percent.
+    /// The engine's CPU usage and the machine's load average, in percent.
     pub cpu: f64,
     /// The CPU usage that responses without TLS claim instead, as if an attacker had changed them.
     pub forged_cpu: Option<f64>,
@@ -57,7 +57,7 @@ impl FakeAgentResponses {
         }
     }
 
-    /// Sets the engine's CPU usage, in percent.
+    /// Sets the engine's CPU usage and the machine's load average, in percent.
     #[must_use]
     pub fn with_cpu(self, cpu: f64) -> Self {
         Self { cpu, ..self }
@@ -73,7 +73,7 @@ pub fn health_report(node: &str, ip: Ipv6Addr, step: &str, failing_checks: &[[&s
         "status": "pass", "version": "1", "releaseId": "0.1.0", "serviceId": node,
         "role": "none", "cpu_history": [], "routes_encrypted": false, "founder": false, "witness": false, "notes": [],
         "load": {"cpu_percent": null, "mem_mb": null, "connections": null, "external_connections": null,
-            "client_messages_per_second": null},
+            "client_messages_per_second": null, "load_average_percent": null},
         "boot": null, "notifications": null, "verification": null,
         "forest_id": node.rsplit_once("-node-").map_or("", |(forest, _)| forest), "node_id": node,
         "address": ip.to_string(), "uptime_seconds": 12, "step": step,
@@ -226,6 +226,7 @@ impl FakeAgentHttpServer {
                 let mut report = self.report();
                 report["stored_document"] = json!(self.document_on_share());
                 report["load"]["cpu_percent"] = json!(cpu);
+                report["load"]["load_average_percent"] = json!(cpu);
                 report["load"]["mem_mb"] = json!(11.4);
                 report["load"]["connections"] = json!(3);
                 report

@@ -139,6 +139,7 @@ fn assert_metrics_match_health(node: &Node) {
         health["load"]["connections"].is_u64() && health["load"]["mem_mb"].as_f64() > Some(1.0),
         "{health:#}"
     );
+    assert!(health["load"]["load_average_percent"].is_number(), "{health:#}");
     assert!(value("forest_agent_engine_cpu_percent") >= 0.0);
     assert!(value("forest_agent_nats_rtt_seconds") > 0.0);
     assert_eq!(value("forest_agent_jetstream_meta_members"), 2.0);

@@ -1,7 +1,8 @@
 //! The load report of `grow`, and the pure functions that build it from probe results.
 
+use forest_core::binary::EngineKind;
 use forest_core::error::ReportedError;
-use forest_core::health::HealthStatus;
+use forest_core::health::{HealthStatus, NimsforestRole};
 use forest_core::id::NodeId;
 use jiff::{SignedDuration, Timestamp};
 use schemars::JsonSchema;
@@ -9,7 +10,7 @@ use serde::Serialize;
 
 use crate::machines::discovery::NodeWithoutAddress;
 use crate::record::node_number;
-use crate::transport::probe::{NodeProbeResult, describe_unhealthy_node};
+use crate::transport::probe::{NodeProbeResult, describe_unhealthy_node, reports};
 
 /// The output of `grow`.
 #[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
@@ -20,13 +21,13 @@ pub struct GrowCommandReport {
     pub reachable_nodes: usize,
     /// Total number of local and external clients on the nodes whose load is authenticated.
     pub total_connections: u64,
-    /// Average CPU load of the engines whose load is authenticated, in percent of one core.
+    /// Mean of the nodes' five-minute load averages per core, in percent. NimsForest standbys do not count.
     pub avg_cpu_percent: f64,
     /// Average resident memory of the engines whose load is authenticated, in MiB.
     pub avg_mem_mb: f64,
-    /// Whether the average CPU load is above the threshold.
+    /// Whether that mean is above the threshold.
     pub cpu_high: bool,
-    /// The CPU load, in percent, above which `grow` considers the load high.
+    /// The load average per core, in percent, above which `grow` considers the load high.
     pub threshold: f64,
     pub nodes: Vec<GrowCommandNodeEntry>,
     pub added: Vec<NodeId>,
@@ -38,6 +39,12 @@ pub struct GrowCommandReport {
     pub error: Option<ReportedError>,
     #[serde(skip)]
     pub problems: NodeProblemDescriptions,
+    /// Whether any node that counts has reported its load average.
+    #[serde(skip)]
+    is_load_known: bool,
+    /// Whether the engine is NimsForest, so that a new node would be a standby.
+    #[serde(skip)]
+    pub runs_nimsforest: bool,
 }
 
 /// The problems of the nodes, from which `grow` builds its messages.
@@ -47,7 +54,7 @@ pub struct NodeProblemDescriptions {
     unhealthy_nodes: Vec<String>,
     /// The next step for the forest's most urgent problem.
     pub remedy: Option<String>,
-    /// The next step if the CPU load is high.
+    /// The next step if the load is high.
     pub high_load_remedy: Option<String>,
 }
 
@@ -58,13 +65,13 @@ pub struct GrowCommandNodeEntry {
     pub ip: String,
     /// Whether the node's agent responds.
     pub reachable: bool,
-    /// CPU load of the engine, in percent of one core.
+    /// The machine's five-minute load average per core, in percent, as its agent reports it.
     pub cpu_percent: Option<f64>,
     /// Resident memory of the engine, in MiB.
     pub mem_mb: Option<f64>,
     /// Number of local and external clients, without the agents' own connections.
     pub connections: Option<u64>,
-    /// Whether the load is known from an authenticated response. Other figures do not count towards the forest's load.
+    /// Whether the memory and the clients are known from an authenticated response. Otherwise they are only shown.
     pub load_authenticated: bool,
     /// The health status that the agent reports.
     pub health: Option<HealthStatus>,
@@ -79,7 +86,13 @@ pub fn grow_report(forest: &str, probes: &[NodeProbeResult], threshold: f64) -> 
         #[expect(clippy::cast_precision_loss, reason = "node counts are small")]
         count => round_to_tenths(values.iter().sum::<f64>() / count as f64),
     };
-    let cpu = average(loads.iter().filter_map(|load| load.cpu_percent).collect());
+    // Idle standbys would hide an overloaded NimsForest.
+    let load_averages: Vec<f64> = reports(probes)
+        .filter(|report| report.role != NimsforestRole::Standby)
+        .filter_map(|report| report.load.load_average_percent)
+        .collect();
+    let is_load_known = !load_averages.is_empty();
+    let cpu = average(load_averages);
     GrowCommandReport {
         forest_id: forest.to_owned(),
         total_nodes: probes.len(),
@@ -98,6 +111,8 @@ pub fn grow_report(forest: &str, probes: &[NodeProbeResult], threshold: f64) -> 
             remedy: None,
             high_load_remedy: None,
         },
+        is_load_known,
+        runs_nimsforest: reports(probes).any(|report| report.engine.kind == EngineKind::Nimsforest.as_str()),
     }
     .with_reasons()
 }
@@ -130,19 +145,14 @@ impl GrowCommandReport {
     fn describe_load(&self) -> Vec<String> {
         let comparison = if self.cpu_high { "above" } else { "not above" };
         let unauthenticated =
-            self.nodes.iter().filter(|node| node.cpu_percent.is_some() && !node.load_authenticated);
+            self.nodes.iter().filter(|node| node.mem_mb.is_some() && !node.load_authenticated);
         let unauthenticated: Vec<&str> = unauthenticated.map(|node| node.node_id.as_str()).collect();
-        let mut reasons = vec![match self.nodes.iter().any(|node| node.load_authenticated) {
-            true => {
-                format!(
-                    "the average CPU load of {} % is {comparison} the threshold of {} %",
-                    self.avg_cpu_percent, self.threshold
-                )
-            }
-            false if unauthenticated.is_empty() => {
-                "the load is unknown because no NATS server is reachable".to_owned()
-            }
-            false => "the load is unknown because no agent reports it".to_owned(),
+        let mut reasons = vec![match self.is_load_known {
+            true => format!(
+                "the five-minute load average of {} % per core is {comparison} the threshold of {} %",
+                self.avg_cpu_percent, self.threshold
+            ),
+            false => "the load is unknown because no active node reports it".to_owned(),
         }];
         if !unauthenticated.is_empty() {
             let nodes = unauthenticated.join(", ");
@@ -169,12 +179,12 @@ fn node_load(probe: &NodeProbeResult) -> GrowCommandNodeEntry {
     let load = probe.load();
     let health = probe.health.as_ref().ok();
     // A failed `/varz` request is not an error if the agent reported the load instead.
-    let varz_error = probe.varz.as_ref().err().filter(|_| load.cpu_percent.is_none());
+    let varz_error = probe.varz.as_ref().err().filter(|_| load.mem_mb.is_none());
     GrowCommandNodeEntry {
         node_id: probe.target.node.to_string(),
         ip: probe.target.ip.to_string(),
         reachable: health.is_some(),
-        cpu_percent: load.cpu_percent,
+        cpu_percent: health.and_then(|health| health.report.load.load_average_percent),
         mem_mb: load.mem_mb.map(round_to_tenths),
         connections: load.connections,
         load_authenticated: probe.authenticated_load().is_some(),
@@ -183,9 +193,9 @@ fn node_load(probe: &NodeProbeResult) -> GrowCommandNodeEntry {
     }
 }
 
-/// Returns whether the load is high and the forest is below its maximum size.
+/// Returns whether the load is high, a new node could take some of it, and the forest is below its maximum size.
 pub fn should_add_node(report: &GrowCommandReport, max_nodes: u8) -> bool {
-    report.cpu_high && report.total_nodes < usize::from(max_nodes)
+    report.cpu_high && !report.runs_nimsforest && report.total_nodes < usize::from(max_nodes)
 }
 
 /// Returns the seconds that remain of the `cooldown` after the last added node, or `None` if it has passed.
@@ -204,12 +214,10 @@ fn round_to_tenths(value: f64) -> f64 {
 #[cfg(test)]
 mod tests {
     use forest_core::nats_monitor::Varz;
-    use serde_json::json;
 
     use super::*;
     use crate::transport::probe::samples::{healthy_probe, report_mut};
-    use crate::transport::probe::{FetchedAgentHealthReport, NodeProbeAddress};
-    use crate::transport::probe::{NodeProbeError, client_urls};
+    use crate::transport::probe::{NodeProbeAddress, NodeProbeError, client_urls};
 
     fn fake_probe(n: u8, cpu: Option<f64>) -> NodeProbeResult {
         NodeProbeResult {
@@ -232,16 +240,23 @@ mod tests {
         }
     }
 
+    /// Returns the probe of a node with a closed monitoring port, whose engine has just been busy for a second.
+    fn loaded_probe(n: u8, load_average_percent: f64) -> NodeProbeResult {
+        let mut probe = NodeProbeResult { health: healthy_probe(1).health, ..fake_probe(n, None) };
+        let load = &mut report_mut(&mut probe).load;
+        load.load_average_percent = Some(load_average_percent);
+        (load.cpu_percent, load.mem_mb, load.connections) = (Some(99.0), Some(20.5), Some(4));
+        probe
+    }
+
     #[test]
-    fn cluster_cpu_and_memory_averages_include_only_servers_that_respond() {
-        let report = grow_report(
-            "grove",
-            &[fake_probe(1, Some(90.0)), fake_probe(2, Some(80.0)), fake_probe(3, None)],
-            80.0,
-        );
-        assert_eq!((report.total_nodes, report.reachable_nodes, report.total_connections), (3, 0, 6));
-        assert_eq!((report.avg_cpu_percent, report.avg_mem_mb, report.cpu_high), (85.0, 1.5, true));
+    fn averages_include_only_nodes_that_respond() {
+        let report =
+            grow_report("grove", &[loaded_probe(1, 90.0), loaded_probe(2, 80.0), fake_probe(3, None)], 80.0);
+        assert_eq!((report.total_nodes, report.reachable_nodes, report.total_connections), (3, 2, 8));
+        assert_eq!((report.avg_cpu_percent, report.avg_mem_mb, report.cpu_high), (85.0, 20.5, true));
         assert!(should_add_node(&report, 4) && !should_add_node(&report, 3));
+        assert_eq!((report.nodes[0].cpu_percent, report.nodes[0].error.as_deref()), (Some(90.0), None));
         assert_eq!(
             report.nodes[2].error.as_deref(),
             Some("request to http://node/health failed: connection refused")
@@ -251,30 +266,22 @@ mod tests {
     }
 
     #[test]
-    fn node_load_is_taken_from_the_agents_health_report_when_the_monitoring_port_is_closed() {
-        let check = json!([{"status": "pass", "time": "", "observedValue": null, "observedUnit": ""}]);
-        let keys = ["engine:process", "nats:server", "nats:jetstream", "peers:reachable", "registry:entry"];
-        let checks: serde_json::Map<_, _> = keys
-            .into_iter()
-            .chain(["share:mounted", "firewall:rules"])
-            .map(|key| (key.to_owned(), check.clone()))
-            .collect();
-        let body = json!({
-            "status": "pass", "version": "1", "releaseId": "0.1.0", "serviceId": "n1", "forest_id": "grove",
-            "role": "none", "cpu_history": [], "routes_encrypted": false, "founder": false, "witness": false, "notes": [],
-            "node_id": "n1", "address": null, "uptime_seconds": 1, "step": "ready",
-            "engine": {"kind": "nats-server", "version": null, "pid": null, "restarts": 0, "last_exit": null, "log_tail": []},
-            "load": {"cpu_percent": 91.0, "mem_mb": 20.5, "connections": 4},
-            "checks": checks,
-        });
-        let report = serde_json::from_value(body.clone()).unwrap();
-        let closed =
-            NodeProbeResult { health: Ok(FetchedAgentHealthReport { report, body }), ..fake_probe(1, None) };
-        let report = grow_report("grove", &[closed, fake_probe(2, Some(81.0))], 80.0);
-        assert_eq!((report.avg_cpu_percent, report.avg_mem_mb, report.total_connections), (86.0, 11.0, 7));
-        let node = &report.nodes[0];
-        assert_eq!((node.cpu_percent, node.mem_mb, node.connections), (Some(91.0), Some(20.5), Some(4)));
-        assert_eq!((node.error.as_deref(), report.cpu_high), (None, true));
+    fn one_busy_second_is_no_high_load() {
+        let report = grow_report("grove", &[loaded_probe(1, 7.0), fake_probe(2, Some(99.0))], 80.0);
+        assert_eq!((report.avg_cpu_percent, report.cpu_high), (7.0, false));
+        assert_eq!((report.avg_mem_mb, report.total_connections), (11.0, 7));
+    }
+
+    #[test]
+    fn overloaded_nimsforest_is_reported_despite_idle_standbys_and_gets_no_further_one() {
+        let mut probes = [loaded_probe(1, 120.0), loaded_probe(2, 2.0)];
+        for (probe, role) in probes.iter_mut().zip([NimsforestRole::Active, NimsforestRole::Standby]) {
+            let health = report_mut(probe);
+            (health.engine.kind, health.role) = ("nimsforest".to_owned(), role);
+        }
+        let report = grow_report("grove", &probes, 80.0);
+        assert_eq!((report.avg_cpu_percent, report.cpu_high), (120.0, true));
+        assert!(!should_add_node(&report, 10));
     }
 
     #[test]
@@ -282,7 +289,7 @@ mod tests {
         let mut remote = fake_probe(1, Some(99.0));
         remote.target.ip = "fd00::1".parse().unwrap();
         let report = grow_report("grove", &[remote], 80.0);
-        assert_eq!((report.nodes[0].cpu_percent, report.nodes[0].load_authenticated), (Some(99.0), false));
+        assert_eq!((report.nodes[0].mem_mb, report.nodes[0].load_authenticated), (Some(1.5), false));
         assert!(!should_add_node(&report, 10));
         assert!(report.reasons[1].contains("n1 do not count"), "{:?}", report.reasons);
     }

@@ -3,12 +3,9 @@
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::Command;
 
-use async_nats::jetstream::stream;
-use forest_tests::client::{BackgroundPublisher, BlockingJetStreamTestClient, create_stream_with_retry};
 use forest_tests::node::{agent_binary, built_binary};
 use forest_tests::screen;
 use forest_tests::terminal::PtySession;
-use forest_tests::wait::wait_until;
 
 use crate::common::cli_host::{LocalForestCliFixture, kill_matching, numbered_node_ids};
 
@@ -108,31 +105,15 @@ fn terminal_output_is_coloured_unless_no_color_is_set(cli: &LocalForestCliFixtur
 }
 
 fn grow_asks_for_confirmation(cli: &LocalForestCliFixture) {
-    let ip = cli.run_ok(&["status", "grove"])["nodes"][0]["ip"].as_str().unwrap().to_owned();
-    let addresses = vec![format!("{ip}:4222").parse().unwrap()];
-    BlockingJetStreamTestClient::connect(&addresses).run(|js| async move {
-        let name = "orders".to_owned();
-        let subjects = vec!["orders.>".to_owned()];
-        create_stream_with_retry(&js, stream::Config { name, subjects, ..stream::Config::default() }).await;
-    });
-    let publisher = BackgroundPublisher::start(addresses, "orders.new");
-    for (input, nodes) in [("n", 2), ("y", 3)] {
-        wait_until("grow reports high CPU load", || {
-            let load = cli.run_ok(&["grow", "grove", "--threshold", "0"]);
-            (load["cpu_high"] == true).then_some(())
-        });
-        // Retry, because there is no prompt if the server was idle during the second that it sampled.
-        let args = ["grow", "grove", "--threshold", "0", "--timeout", "5m"];
-        let mut grow = wait_until("grow prompts for confirmation", || {
-            let mut grow = PtySession::start(&mut cli.raw_command(&args));
-            grow.wait_for_text_or_exit("apply this plan? [y/N] ").then_some(grow)
-        });
+    for (input, code, nodes) in [("n", 2, 2), ("y", 0, 3)] {
+        let args = ["grow", "grove", "--nodes", "1", "--timeout", "5m"];
+        let mut grow = PtySession::start(&mut cli.raw_command(&args));
+        grow.wait_for_text("apply this plan? [y/N] ");
         grow.type_line(input);
         let (status, screen) = grow.wait_with_output();
-        assert_eq!(status.code(), Some(0), "{screen}");
+        assert_eq!(status.code(), Some(code), "{screen}");
         cli.wait_until_healthy("grove", nodes);
     }
-    let _ = publisher.stop();
 }
 
 fn status_watch_shows_changes_until_ctrl_c(cli: &LocalForestCliFixture) {

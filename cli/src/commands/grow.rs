@@ -239,7 +239,7 @@ fn decide_auto_grow(
         (true, false, _) => (false, format!("not adding a node: the forest has reached --max-nodes {max}")),
         (true, true, Some(remaining)) => {
             let remaining = pluralize(usize::try_from(remaining).unwrap_or_default(), "second");
-            (false, format!("not adding a node: the cooldown after the last added node ends in {remaining}"))
+            (false, format!("not adding a node: the cooldown after the last order ends in {remaining}"))
         }
         (true, true, None) => (true, "adding one node: the load is above the threshold".to_owned()),
     }

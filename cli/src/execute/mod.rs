@@ -195,6 +195,7 @@ impl<'a> Executor<'a> {
             // The share may have returned or moved since the command asked for its lock.
             self.cx.lock.acquire(self.share(), &plan.document.forest).await?;
         }
+        let original = self.document.clone();
         for step in plan.steps(&self.document) {
             let checked = match step {
                 ExecutionStep::Run(operation) => self.check_effects_again(operation).await,
@@ -205,7 +206,7 @@ impl<'a> Executor<'a> {
                 Err(error) => Err(error.into()),
             };
             if let Err(error) = result {
-                return Err(self.handle_failure(step, error).await);
+                return Err(self.handle_failure(step, error, &original).await);
             }
         }
         Ok(())
@@ -298,8 +299,13 @@ impl<'a> Executor<'a> {
         Ok(())
     }
 
-    /// Takes back what must not stay, and returns the error to report.
-    async fn handle_failure(&mut self, step: ExecutionStep<'_>, error: OperationError) -> CliError {
+    /// Takes back what must not stay, and returns the error to report. `original` is the document before the plan.
+    async fn handle_failure(
+        &mut self,
+        step: ExecutionStep<'_>,
+        error: OperationError,
+        original: &ForestDocument,
+    ) -> CliError {
         let is_harmful = matches!(error, OperationError::Harmful(_));
         let (OperationError::Interrupted(mut error) | OperationError::Harmful(mut error)) = error;
         if step != ExecutionStep::SignTarget {
@@ -322,6 +328,19 @@ impl<'a> Executor<'a> {
                 error.message = format!("{error}\n{outcome}");
             }
             Operation::Task(Task::Restore(_)) if self.inputs.takes_over_restore => {}
+            Operation::StartNodes(_) if start_nodes::is_refused_order(error.reason) => {
+                match self.withdraw_order(original).await {
+                    Ok(true) => {
+                        error.message =
+                            format!("{error}\nno server was created, and the forest keeps its nodes");
+                        return error;
+                    }
+                    Ok(false) => {}
+                    Err(cause) => {
+                        error.message = format!("{error}\nthe order could not be withdrawn: {cause}");
+                    }
+                }
+            }
             Operation::Task(task) if task.stays_unfinished_after(&error) => {}
             // These need no repair if they failed before they changed anything, and cannot be undone otherwise.
             Operation::RemoveNodes(NodeRemoval { successor: None, .. }) | Operation::Task(_)

@@ -1,13 +1,13 @@
 //! Creates or starts the machines of members, and waits until they are healthy.
 //!
 //! Predictable failures are caught when the machines are ordered. A later one undoes nothing, so that the operator can
-//! inspect what exists.
+//! inspect what exists. Only an order that the provider has refused entirely is withdrawn.
 
 use std::collections::BTreeMap;
 
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
-use forest_core::signed_document::{ForestLifecycleStatus, MemberState};
+use forest_core::signed_document::{ForestDocument, ForestLifecycleStatus, MemberState, OperationOutcome};
 
 use crate::error::CliError;
 use crate::execute::Executor;
@@ -79,6 +79,48 @@ impl Executor<'_> {
         Err(error)
     }
 
+    /// Restores the members of the `original` document after a refused order, and ends the command's record. Returns
+    /// `false` and changes nothing if that would drop a machine or other work, which is for the operator to decide.
+    ///
+    /// Unlike a cancellation, this needs no login to any node.
+    pub(super) async fn withdraw_order(&mut self, original: &ForestDocument) -> Result<bool, CliError> {
+        let old = original.membership.ids();
+        let (kept, added): (Vec<NodeId>, Vec<NodeId>) =
+            self.document.membership.ids().into_iter().partition(|node| old.contains(node));
+        let remaining =
+            self.document.operations.last().map(journal::remaining).transpose()?.unwrap_or_default();
+        let is_part_of_order = |operation: &Operation| match operation {
+            Operation::StartNodes(start) => start.nodes.iter().all(|node| added.contains(node)),
+            Operation::RemoveNodes(removal) => removal.successor.is_some(),
+            _ => false,
+        };
+        // A server that an earlier command has ordered may still appear.
+        let was_settled = original.membership.status == ForestLifecycleStatus::Active
+            && original.membership.in_state(MemberState::Active) == old;
+        if !was_settled || kept != old || added.is_empty() || !remaining.iter().all(is_part_of_order) {
+            return Ok(false);
+        }
+        self.locate().await?;
+        self.forest.nodes.hosts.as_ref().map_err(Clone::clone)?;
+        if added.iter().any(|node| self.forest.nodes.machines.contains_key(node)) {
+            return Ok(false);
+        }
+        for node in &added {
+            // The node may already have an account on the share.
+            self.forest.provider.machines.destroy(&self.forest.record, node).await?;
+        }
+        self.sign(|document| {
+            added.iter().for_each(|node| document.withdraw_member(node));
+            old.iter().for_each(|node| document.membership.set_state(node, MemberState::Active));
+            document.spec.hetzner.clone_from(&original.spec.hetzner);
+            for _ in &remaining {
+                journal::end_operation(document, OperationOutcome::Failed);
+            }
+        })
+        .await?;
+        Ok(true)
+    }
+
     /// Returns what `nodes` must see. They need not reach peers that are down, nor know those that are not registered.
     async fn readiness_criteria(&self, nodes: &[NodeId]) -> Result<NodeReadinessCriteria, CliError> {
         let LocatedForest { provider, record, nodes: located } = &self.forest;
@@ -111,6 +153,13 @@ impl Executor<'_> {
             nimsforest: (nodes.len() == record.members.len()).then_some(goal),
         })
     }
+}
+
+/// Returns whether the provider has refused an order, or the operator its price. After any other failure, such as a
+/// timeout, a server may still appear.
+pub(super) fn is_refused_order(reason: Reason) -> bool {
+    use Reason::{ConfirmationNeeded, HetznerForbidden, HetznerLimit, HetznerRefused, HetznerUnavailable};
+    [ConfirmationNeeded, HetznerForbidden, HetznerLimit, HetznerRefused, HetznerUnavailable].contains(&reason)
 }
 
 fn unhealthy_nodes_error(outcomes: &BTreeMap<NodeId, NodeReadinessOutcome>) -> Option<CliError> {

@@ -146,7 +146,7 @@ fn auto_grow_adds_nodes_under_load_within_the_limit_and_cooldown() {
     let in_cooldown = auto(&[]);
     assert_eq!(in_cooldown.json()["added"], json!([]));
     assert!(
-        in_cooldown.stderr.contains("the cooldown after the last added node ends in")
+        in_cooldown.stderr.contains("the cooldown after the last order ends in")
             && in_cooldown.stderr.contains("seconds"),
         "{in_cooldown:?}"
     );

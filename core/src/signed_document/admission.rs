@@ -189,6 +189,13 @@ impl ForestDocument {
         self.membership.remove(node);
     }
 
+    /// Removes `node`, which has never had a machine. Its key has signed nothing and is not kept, so that repeated
+    /// attempts to add a node do not make the document grow.
+    pub fn withdraw_member(&mut self, node: &NodeId) {
+        self.remove_member(node);
+        self.former_members.retain(|former| former.id != *node || former.is_revoked);
+    }
+
     /// Removes `node`, and marks every key that it has had as compromised.
     pub fn revoke(&mut self, node: &NodeId) {
         self.remove_member(node);

@@ -16,7 +16,7 @@ use super::destroy::{SERVER_DELETE_TIMEOUT, delete_servers};
 use super::hosts::node_hosts;
 use super::inventory::CloudInventory;
 use super::order::HetznerOrder;
-use super::pending_passwords::PendingSubaccountPasswords;
+use super::pending_passwords::{PendingSubaccountPasswords, SubaccountDelivery};
 use super::preview;
 use super::ssh::{self, CloudSshClient};
 use crate::args::NodeBinaryAndMachineArgs;
@@ -222,7 +222,9 @@ impl Machines for HetznerProvider {
                 record.id
             );
             CliError::new(err.reason, format!("{context}: {}", err.message))
-        })
+        })?;
+        // A node that never had a server has not received its password.
+        PendingSubaccountPasswords::new(&self.env, &forest_labels)?.delete(node, SubaccountDelivery::UserData)
     }
 
     async fn destroy_all(

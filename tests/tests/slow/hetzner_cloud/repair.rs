@@ -24,6 +24,7 @@ fn repair_and_grow_cope_with_servers_that_were_changed_outside_morpheus() {
     repair_recreates_missing_cloud_servers_and_removes_orphaned_servers_and_forged_entries(&cloud, &cli);
     failed_repair_creates_no_additional_nodes_and_can_be_rerun(&cloud, &cli);
     adding_a_node_leaves_the_registry_unchanged_if_its_cloud_server_name_is_taken(&cloud, &cli);
+    refused_order_leaves_a_healthy_forest_and_no_account(&cloud, &cli);
     repair_powers_on_a_cloud_server_and_fails_if_its_node_stays_unreachable(&cloud, &cli);
 }
 
@@ -113,6 +114,22 @@ fn adding_a_node_leaves_the_registry_unchanged_if_its_cloud_server_name_is_taken
     cli.run(&["grow", "grove", "--nodes", "1"]).assert_exit_code(0);
     assert_exact_resources(cloud, 4);
     cloud.register_members("grove");
+}
+
+fn refused_order_leaves_a_healthy_forest_and_no_account(
+    cloud: &SimulatedCloud,
+    cli: &OperatorMachineFixture,
+) {
+    let count_accounts = || cloud.api.project().resources("subaccounts").len();
+    let accounts = count_accounts();
+    cloud.api.project().server_limit = 4;
+
+    let refused = cli.run(&["grow", "grove", "--nodes", "1", "--json"]).assert_exit_code(1).json();
+
+    assert_eq!(refused["error"]["reason"], "hetzner_limit");
+    assert_exact_resources(cloud, 4);
+    assert_eq!(count_accounts(), accounts);
+    cli.run(&["status", "grove"]).assert_exit_code(0);
 }
 
 fn repair_powers_on_a_cloud_server_and_fails_if_its_node_stays_unreachable(

@@ -3,4 +3,5 @@
 mod deaths;
 mod interruptions;
 mod majority;
+mod refused_orders;
 mod simulation;

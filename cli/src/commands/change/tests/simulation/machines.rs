@@ -214,6 +214,10 @@ impl MachineOrder for SimulatedOrder<'_> {
         for id in nodes {
             assert!(!connection.forest().departed.contains(id), "{id} has left, and cannot start");
             if !connection.forest().nodes.contains_key(id) {
+                let count = connection.forest().nodes.len();
+                if connection.forest().server_limit == Some(count) {
+                    return Err(CliError::new(Reason::HetznerLimit, "server limit reached"));
+                }
                 assert!(connection.forest().created.insert(id.clone()), "{id} is created twice");
                 connection.apply(|forest| forest.nodes.insert(id.clone(), new_node.clone()));
             }

@@ -74,6 +74,8 @@ pub(crate) struct SimulatedForest {
     pub(super) cut_off: Vec<NodeId>,
     /// Whether the nodes fail to plan a restore again when they are asked to run it.
     pub(super) refuses_restores: bool,
+    /// The number of machines at which the provider refuses further ones.
+    pub(super) server_limit: Option<usize>,
     /// The nodes that have a tombstone.
     departed: BTreeSet<NodeId>,
     /// The document that each node has stored.

@@ -6,6 +6,7 @@
 use forest_core::data_guard::DataGuard;
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
+use forest_core::spec::MachineProviderKind;
 use forest_core::streams::{ServerOperation, StreamInventory};
 
 use crate::error::CliError;
@@ -35,8 +36,17 @@ impl Executor<'_> {
         };
         let Some(on_servers) = on_servers else { return Ok(None) };
         let guard = DataGuard::check(&on_servers, async || self.read_streams().await).await;
-        if guard.plan().unreadable.is_some() && !self.options.safety.accept_data_loss {
-            self.read_streams_if_possible().await?;
+        // Without a login, a replacement would fail only after it has created the new machine.
+        let needs_login =
+            !self.options.safety.accept_data_loss || matches!(on_servers, ServerOperation::Replace { .. });
+        if guard.plan().unreadable.is_some()
+            && needs_login
+            && let Err(error) = self.read_streams().await
+            && error.reason == Reason::SshFailed
+        {
+            // The error of an existing machine already names the login to try.
+            let is_cloud = self.forest.provider.kind() == Some(MachineProviderKind::Hetzner);
+            return Err(if is_cloud { CliError::with_remedy(error.reason, error.message) } else { error });
         }
         Ok(Some(guard))
     }

@@ -137,6 +137,11 @@ async fn check_ssh(checks: &mut SetupCheckCollector<'_>) {
                       in ssh-agent";
         checks.warn("ssh", "private key", detail.to_owned());
     }
+    if let Ok(key) = &key
+        && let Some(error) = ssh_key::find_private_key_problem(key, &machine, checks.env).await
+    {
+        checks.record("ssh", "private key", Err(error));
+    }
     let (Ok(key), Ok(provider)) = (key, HetznerProvider::open(checks.config_path, checks.env)) else {
         return;
     };

@@ -2,13 +2,17 @@
 
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
+use std::process::Stdio;
 
 use forest_core::reason::Reason;
+use forest_core::suggested_command::quote_if_needed;
+use tokio::process::Command;
 
 use super::create::plan::SshPublicKey;
 use crate::config::CloudMachineConfig;
 use crate::error::CliError;
 use crate::host::environment::EnvironmentVariables;
+use crate::sanitize;
 
 /// Default paths of the SSH public key, relative to the home directory.
 const DEFAULT_KEY_PATHS: [&str; 3] = [".ssh/id_ed25519.pub", ".ssh/id_ecdsa.pub", ".ssh/id_rsa.pub"];
@@ -23,18 +27,55 @@ pub fn find_public_key(
     machine: &CloudMachineConfig,
     env: &EnvironmentVariables,
 ) -> Result<Option<SshPublicKey>, CliError> {
-    let home = env.get("HOME").map(PathBuf::from);
-    let path = match &machine.key_path {
-        Some(path) => Some(path.clone()),
-        None => home
-            .and_then(|home| DEFAULT_KEY_PATHS.iter().map(|name| home.join(name)).find(|path| path.exists())),
-    };
-    let Some(path) = path else { return Ok(None) };
+    let Some(path) = public_key_path(machine, env) else { return Ok(None) };
     let text = read_public_key(&path)?;
     Ok(Some(match machine.key_name.clone() {
         Some(name) => SshPublicKey { name, text },
         None => SshPublicKey { name: derive_key_name(&text, env), text }.with_unique_name(),
     }))
+}
+
+fn public_key_path(machine: &CloudMachineConfig, env: &EnvironmentVariables) -> Option<PathBuf> {
+    machine.key_path.clone().or_else(|| {
+        let home = Path::new(env.get("HOME")?);
+        DEFAULT_KEY_PATHS.iter().map(|name| home.join(name)).find(|path| path.exists())
+    })
+}
+
+/// Returns an error if ssh can neither read the private half of `key` without a prompt, nor get it from ssh-agent.
+/// Returns `None` also if that file or ssh-keygen is missing.
+pub(super) async fn find_private_key_problem(
+    key: &SshPublicKey,
+    machine: &CloudMachineConfig,
+    env: &EnvironmentVariables,
+) -> Option<CliError> {
+    let public = public_key_path(machine, env)?;
+    let private = public.with_extension("");
+    if private == public || !private.exists() {
+        return None;
+    }
+    let mut keygen = Command::new("ssh-keygen");
+    let loaded =
+        keygen.args(["-y", "-P", "", "-f"]).arg(&private).stdin(Stdio::null()).output().await.ok()?;
+    if loaded.status.success() {
+        return None;
+    }
+    let key_data = key.text.split_whitespace().nth(1)?;
+    let listed = Command::new("ssh-add").arg("-L").stdin(Stdio::null()).output().await;
+    if listed.is_ok_and(|listed| String::from_utf8_lossy(&listed.stdout).contains(key_data)) {
+        return None;
+    }
+    let stderr = String::from_utf8_lossy(&loaded.stderr);
+    let cause = match stderr.lines().next_back().unwrap_or_default() {
+        line if line.contains("passphrase") => "has a passphrase".to_owned(),
+        line => format!("cannot be loaded ({})", sanitize::line(line)),
+    };
+    let message = format!(
+        "morpheus cannot log in to the nodes, because the private key {cause} and is not in ssh-agent; run `{}ssh-add {}`",
+        if env.get("SSH_AUTH_SOCK").is_some() { "" } else { "eval $(ssh-agent) && " },
+        quote_if_needed(&private.display().to_string())
+    );
+    Some(CliError::new(Reason::SshFailed, message))
 }
 
 fn read_public_key(path: &Path) -> Result<String, CliError> {

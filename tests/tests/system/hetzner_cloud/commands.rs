@@ -3,11 +3,13 @@
 use std::fs;
 use std::io::{BufRead as _, BufReader};
 use std::os::unix::fs::PermissionsExt as _;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use forest_tests::apache::PASSWORD;
 use forest_tests::cloud::cli_host::run_command;
 use forest_tests::cloud::{CloudServerSimulationMode, OperatorMachineFixture};
+use forest_tests::command::RunningCommand;
 use forest_tests::fake_hetzner::{ApiFaultInjectionRule, InjectedApiFault, TOKEN};
 use forest_tests::process::{is_running, signal};
 use forest_tests::terminal::PtySession;
@@ -298,4 +300,27 @@ fn connect_command_tunnels_a_local_port_to_a_node_over_ssh_until_it_is_stopped()
     let _listener = cloud.listen_on_cli_host(port);
     let refused = cli.run(&["connect", "grove", "--port", "4333"]).assert_exit_code(1);
     assert!(refused.stderr.contains("local port 4333 is already in use"), "{refused:?}");
+}
+
+#[test]
+#[ignore = "needs root and system packages: make test-system"]
+fn config_check_accepts_an_ssh_key_with_a_passphrase_only_if_ssh_agent_has_it() {
+    let (_cloud, cli) = healthy_cloud();
+    let key = cli.path(".ssh/id_ed25519");
+    let socket = cli.path("agent.sock");
+    let keygen = |args: &[&str]| run_command(Command::new("ssh-keygen").args(args).arg("-f").arg(&key));
+    let check = || cli.command(&["config", "check", "ssh"]);
+    keygen(&["-t", "ed25519", "-N", ""]).assert_exit_code(0);
+    run_command(&mut check()).assert_exit_code(0);
+    let _agent = RunningCommand::new(Command::new("ssh-agent").args(["-D", "-a"]).arg(&socket));
+    wait_until("ssh-agent has the key", || {
+        let added = run_command(Command::new("ssh-add").arg(&key).env("SSH_AUTH_SOCK", &socket));
+        (added.code == Some(0)).then_some(())
+    });
+
+    keygen(&["-p", "-P", "", "-N", "only for this test"]).assert_exit_code(0);
+
+    let refused = run_command(&mut check()).assert_exit_code(1);
+    assert!(refused.stdout.contains("passphrase") && refused.stdout.contains("ssh-add"), "{refused:?}");
+    run_command(check().env("SSH_AUTH_SOCK", &socket)).assert_exit_code(0);
 }

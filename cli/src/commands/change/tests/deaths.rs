@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use forest_core::reason::Reason;
+
 use super::simulation::{Device, SimulatedForest};
 use crate::observe::state::ObservedForest;
 use crate::plan::Target;
@@ -58,4 +60,18 @@ fn dead_node_of_two_is_replaced_without_a_majority() {
     let forest = SimulatedForest::of(2).with_power(1, Power::Dead);
     let replace = |target: &mut Target, observed: &ObservedForest| target.replace_member(&node(1), observed);
     forest.after(&replace).assert_matches_document();
+}
+
+#[test]
+fn replacement_without_a_login_creates_no_machine_even_if_data_may_be_lost() {
+    let forest = SimulatedForest::of(3).with_power(3, Power::Dead);
+    let replace = |target: &mut Target, observed: &ObservedForest| target.replace_member(&node(3), observed);
+    let mut device = Device::new();
+    device.has_ssh = false;
+    device.options.safety.accept_data_loss = true;
+
+    let run = device.change(&forest, &replace);
+
+    assert_eq!(run.result.unwrap_err().reason, Reason::SshFailed);
+    assert_eq!(run.forest.fingerprint(), forest.fingerprint());
 }

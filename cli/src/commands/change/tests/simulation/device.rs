@@ -46,6 +46,8 @@ pub(crate) struct Device {
     /// The nodes from which a partition separates this device.
     pub(crate) unreachable: Vec<NodeId>,
     pub(crate) has_ssh: bool,
+    /// The options of [`Self::change`].
+    pub(crate) options: ExecutionOptions,
 }
 
 /// What one command has done.
@@ -71,14 +73,20 @@ impl Device {
     pub(crate) fn new() -> Self {
         // morpheus syncs its copies, which takes most of the time on a disk.
         let home = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
-        Self { home, kill_points: Arc::default(), deaths: Vec::new(), unreachable: Vec::new(), has_ssh: true }
+        Self {
+            home,
+            kill_points: Arc::default(),
+            deaths: Vec::new(),
+            unreachable: Vec::new(),
+            has_ssh: true,
+            options: ExecutionOptions::default(),
+        }
     }
 
     /// Runs a command that makes `edit` to the target, and that plants the forest if there is none.
     pub(crate) fn change(&self, forest: &SimulatedForest, edit: &dyn TargetEdit) -> CommandRun {
         self.run(forest, async |provider, cx| {
-            let mut change =
-                Change::open_or_create(&provider, &FOREST, cx, ExecutionOptions::default()).await?;
+            let mut change = Change::open_or_create(&provider, &FOREST, cx, self.options.clone()).await?;
             edit(&mut change.target, &change.observed)?;
             Ok(change.run().await?.into_result())
         })

@@ -55,7 +55,10 @@ impl Executor<'_> {
                 .await?;
             }
             for turn in turns {
-                self.report_node(turn.node(), NodeResultStatus::Failed);
+                // A deployment fails on the node that NimsForest has moved to, which the error names.
+                if !matches!(roll.change, NodeChange::EngineFiles(_)) {
+                    self.report_node(turn.node(), NodeResultStatus::Failed);
+                }
                 turn.change(self, progress).await?;
                 // A server that was down may need the next ones for a quorum.
                 let is_deferred = roll.is_rollback || turn.was_down();

@@ -271,9 +271,11 @@ fn changes(output: &CapturedCommandOutput) -> Vec<String> {
 
 #[track_caller]
 fn assert_rolled_back(output: CapturedCommandOutput, cause: &str) {
-    let message = output.assert_exit_code(1).json()["error"]["message"].to_string();
+    let report = output.assert_exit_code(1).json();
+    let message = report["error"]["message"].to_string();
     println!("{} {message}", jiff::Timestamp::now());
     assert!(message.contains(cause) && message.contains("was rolled back"), "{message}");
+    assert!(report["nodes"].as_array().unwrap().iter().all(|node| node["status"] == "pass"), "{report:#}");
 }
 
 fn engine_pids(forest: &JourneyForest) -> Vec<u64> {

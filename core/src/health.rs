@@ -22,6 +22,7 @@ use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
 
+use crate::binary::EngineKind;
 use crate::id::{ForestId, NodeId};
 use crate::reason::{Reason, ReceivedReasonCode};
 use crate::server_config::ServerConfigProgress;
@@ -580,6 +581,21 @@ impl ReportedHealthCheckResult {
 }
 
 impl HealthReport {
+    /// Names the program that serves NATS on the node, such as `NimsForest with nats-server 2.12.8`. The reported
+    /// version is always that of nats-server.
+    #[must_use]
+    pub fn describe_engine(&self) -> String {
+        let program = match self.role {
+            NimsforestRole::Standby => "a standby nats-server",
+            _ if self.engine.kind == EngineKind::Nimsforest.as_str() => "NimsForest with nats-server",
+            _ => "nats-server",
+        };
+        match &self.engine.version {
+            Some(version) => format!("{program} {version}"),
+            None => program.to_owned(),
+        }
+    }
+
     /// Returns what the node reports about its peers.
     #[must_use]
     pub fn peers(&self) -> &[PeerConnectivityReport] {
@@ -612,6 +628,21 @@ mod tests {
             remedy: None,
             peers: None,
             not_current: Vec::new(),
+        }
+    }
+
+    #[test]
+    fn version_of_nats_server_is_not_attributed_to_nimsforest() {
+        let sample = crate::testing::read_sample("0.1/http/health.json");
+        let mut report: HealthReport = serde_json::from_str(&sample).unwrap();
+        report.engine.version = Some("2.12.8".to_owned());
+        for (kind, role, expected) in [
+            ("nats-server", NimsforestRole::None, "nats-server 2.12.8"),
+            ("nimsforest", NimsforestRole::Active, "NimsForest with nats-server 2.12.8"),
+            ("nimsforest", NimsforestRole::Standby, "a standby nats-server 2.12.8"),
+        ] {
+            (report.engine.kind, report.role) = (kind.to_owned(), role);
+            assert_eq!(report.describe_engine(), expected);
         }
     }
 

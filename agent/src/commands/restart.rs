@@ -67,8 +67,7 @@ fn print_result(common: &CommonArgs, report: &HealthReport, lost: Option<Vec<Str
     if common.json {
         return print_json(&RestartOutput { lost, ..RestartOutput::from(report) });
     }
-    let version = report.engine.version.as_deref().unwrap_or("(unknown version)");
-    print(&format!("{} {version} is running on {}", report.engine.kind, report.node_id));
+    print(&format!("{} is running on {}", report.describe_engine(), report.node_id));
     if let Some(lost) = lost.filter(|lost| !lost.is_empty()) {
         print(&format!("these streams had no other replica and are now empty: {}", lost.join(", ")));
     }

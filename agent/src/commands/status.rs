@@ -104,7 +104,6 @@ fn headline(report: &HealthReport) -> String {
 
 fn engine_line(report: &HealthReport) -> String {
     let engine = &report.engine;
-    let version = engine.version.as_deref().map(|version| format!(" {version}")).unwrap_or_default();
     let pid = engine.pid.map_or("not running".to_owned(), |pid| format!("pid {pid}"));
     let restarts = match engine.restarts {
         0 => "never restarted".to_owned(),
@@ -116,7 +115,7 @@ fn engine_line(report: &HealthReport) -> String {
         NimsforestRole::Standby => ", NimsForest standby",
         NimsforestRole::None => "",
     };
-    let mut line = format!("engine: {}{version}, {pid}, {restarts}{role}", engine.kind);
+    let mut line = format!("engine: {}, {pid}, {restarts}{role}", report.describe_engine());
     if let Some(exit) = &engine.last_exit {
         let exit_status = match (exit.code, exit.signal) {
             (Some(code), _) => format!("with code {code}"),

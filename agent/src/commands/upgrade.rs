@@ -72,12 +72,11 @@ pub(super) fn run(
     if common.json {
         print_json(&UpgradeOutput::from(&report));
     } else {
-        let version = report.engine.version.as_deref().unwrap_or("(unknown version)");
         print(&format!(
-            "{} is running forest-agent {} and {} {version}",
+            "{} is running forest-agent {} and {}",
             report.node_id,
             report.release_id.as_deref().unwrap_or("(unknown version)"),
-            report.engine.kind
+            report.describe_engine()
         ));
     }
     Ok(ExitCode::SUCCESS)

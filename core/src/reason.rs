@@ -162,6 +162,8 @@ reasons! {
     EntryMissing = "entry_missing", "wait for the agent to register the node";
     /// This node's registry entry is out of date.
     EntryDrifted = "entry_drifted", "wait for the agent to update the entry";
+    /// In a hand-made forest, the registry has an entry that no agent has signed. That node gets no routes.
+    EntryUnsigned = "entry_unsigned", "run forest-agent on the node that the entry names, or delete the entry from the registry";
     /// Another running node is registered with this node id.
     IdConflict = "id_conflict", "give one of the two nodes a different node_id";
     /// Another running node is registered with this address.

@@ -135,7 +135,11 @@ impl ShareAudit {
     ) -> Result<(), CliError> {
         let share = forest.provider.registry_client();
         let id = &document.forest;
-        let mut forged = share.verify_registry(&share.read_unverified()?, id)?.tampering;
+        let verified = share.verify_registry(&share.read_unverified()?, id)?;
+        if let Some(message) = verified.describe_unsigned_entries() {
+            self.add(id, Reason::EntryUnsigned, &message, Reason::EntryUnsigned.remedy());
+        }
+        let mut forged = verified.tampering;
         if share
             .read_cluster_record(id)
             .is_ok_and(|record| record.problem == Some(ClusterRecordProblem::Forged))

@@ -18,7 +18,7 @@ use crate::signed_document::{ForestDocument, StatementAuthor, StatementKind};
 
 /// Stands for the time of removal of a former member that has no signed tombstone.
 const UNKNOWN_TIME: &str = "an unknown time";
-/// Maximum number of forged statements that are reported.
+/// Maximum number of forged statements, and of unsigned entries, that are reported.
 const MAX_REPORTED_FORGERIES: usize = 8;
 /// Maximum number of signed entries with one id that are verified, which limits the work that a forger can cause.
 const MAX_ENTRIES_PER_NODE: usize = 4;
@@ -30,6 +30,8 @@ pub struct VerifiedRegistry {
     pub registry: Registry,
     /// Names the first few statements in the file that no member has signed, such as `the entry of n4`.
     pub tampering: Vec<String>,
+    /// Names the first few nodes of an open forest that only another tool has registered.
+    nodes_without_agent: Vec<String>,
     /// Whether the file lacks a statement that the reader has seen before.
     pub has_lost_data: bool,
     /// Whether the file has statements that should be deleted.
@@ -41,6 +43,18 @@ pub struct VerifiedRegistry {
 }
 
 impl VerifiedRegistry {
+    /// Describes the ignored entries that other tools have written in an open forest, if there are any. Every client
+    /// of the share may add nodes there, so they are no sign of an attack.
+    #[must_use]
+    pub fn describe_unsigned_entries(&self) -> Option<String> {
+        (!self.nodes_without_agent.is_empty()).then(|| {
+            let nodes = self.nodes_without_agent.join(", ");
+            format!(
+                "the registry lists {nodes} without a signature; a node needs an agent to join the forest"
+            )
+        })
+    }
+
     /// Returns whether the file should be replaced with [`Self::repaired`].
     #[must_use]
     pub fn needs_repair(&self) -> bool {
@@ -102,6 +116,7 @@ impl Registry {
         let view = VerifiedRegistry {
             registry: self.clone(),
             tampering: Vec::new(),
+            nodes_without_agent: Vec::new(),
             has_lost_data: false,
             has_void_statements: false,
             plain_entries: Vec::new(),
@@ -234,8 +249,11 @@ impl RegistryVerifier<'_> {
             return;
         }
         // A member adopts its entry, and one without an address is only a placeholder.
-        if !is_member(self.document, &entry.id) && !entry.ip.is_empty() {
-            self.report("entry", &entry.id);
+        if !is_member(self.document, &entry.id)
+            && !entry.ip.is_empty()
+            && self.view.nodes_without_agent.len() < MAX_REPORTED_FORGERIES
+        {
+            self.view.nodes_without_agent.push(display_key(&entry.id));
         }
         self.view.plain_entries.push(json.clone());
     }

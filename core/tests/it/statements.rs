@@ -213,7 +213,8 @@ fn only_an_open_nimsforest_forest_accepts_plain_entries() {
         forest.document.open_key = is_open.then(|| OperatorKey::generate().unwrap());
         forest.document.spec.engine.kind = Some(kind);
         let view = forest.read(&[&file]);
-        assert_eq!((peers(&view).len(), view.tampering.len()), (count, 4 - count));
+        assert_eq!((peers(&view).len(), view.tampering.len()), (count, usize::from(!is_open)));
+        assert_eq!(view.describe_unsigned_entries().is_some(), is_open && kind == EngineKind::NatsServer);
         assert_eq!(view.to_file(view.registry.clone()) == file, is_open);
     }
 }

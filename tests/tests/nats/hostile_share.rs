@@ -142,8 +142,8 @@ fn thousands_of_unsigned_entries_are_reported_and_get_no_route() {
     let entries = registry["nodes"]["grove"].as_array_mut().unwrap();
     entries.extend((1..=3000).map(|n| entry(format!("x-{n}"), 10_000 + n)));
     fs::write(&grove.registry, registry.to_string()).unwrap();
-    let check = grove.wait_for_reason("registry:entry", "share_tampered");
-    assert!(check["output"].as_str().unwrap().contains("the entry of x-1,"), "{check:#}");
+    let check = grove.wait_for_reason("registry:entry", "entry_unsigned");
+    assert!(check["output"].as_str().unwrap().contains("lists x-1,"), "{check:#}");
     // This route shows that the configuration was rendered from the same file.
     statements::add_member(&grove.registry, "grove-node-2", "127.0.0.9");
     let config = wait_for_value(

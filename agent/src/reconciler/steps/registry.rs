@@ -455,9 +455,10 @@ impl ReconcileStep for RegistryEntryReconcileStep {
         // A former member without a signed tombstone is back as soon as it is admitted again.
         let tombstone = tombstone.filter(|_| registry.has_signed_tombstone(&settings.forest, &settings.node));
         let removed_at = cache.removal_time(tombstone.clone()).await;
-        // The plain entries of an open forest stay in the file, so they are reported for exactly as long as they exist.
         let tampering = tampering_fault(settings, &view);
-        let removed_forgery = tampering.clone().filter(|_| view.needs_repair());
+        // The plain entries of an open forest stay in the file, so they are reported for exactly as long as they exist.
+        let unsigned =
+            view.describe_unsigned_entries().map(|message| Fault::new(Reason::EntryUnsigned, message));
         updates.extend([
             ObservedStateUpdate::Registry(Arc::new(RegistrySnapshot::new(
                 settings,
@@ -465,7 +466,7 @@ impl ReconcileStep for RegistryEntryReconcileStep {
                 Some(Instant::now()),
             ))),
             ObservedStateUpdate::Removed(removed_at.clone()),
-            ObservedStateUpdate::Tampering(registrar.track_tampering(removed_forgery)),
+            ObservedStateUpdate::Tampering(registrar.track_tampering(tampering.clone())),
         ]);
         let identity = verifier.document.key.public_key().identity();
         let result = match removed_at {
@@ -476,8 +477,8 @@ impl ReconcileStep for RegistryEntryReconcileStep {
             }
             None => check_entry(&registrar, registry, &addresses, identity, share.secrets.is_some()).await,
         };
-        let result = result.and_then(|status| match (status, tampering) {
-            (ReconcileStepSyncStatus::InSync(_), Some(fault)) => Err(fault.with_remedy(PLAIN_ENTRY_REMEDY)),
+        let result = result.and_then(|status| match (status, tampering.or(unsigned)) {
+            (ReconcileStepSyncStatus::InSync(_), Some(fault)) => Err(fault),
             (status @ ReconcileStepSyncStatus::InSync(_), None) => Ok(status),
             (status, _) => verifier.require_writable().map(|()| status),
         });
@@ -514,9 +515,6 @@ impl ReconcileStep for RegistryEntryReconcileStep {
         ))
     }
 }
-
-/// Remedy for an entry that another tool has written in an open forest.
-const PLAIN_ENTRY_REMEDY: &str = "run forest-agent on that node, or delete its entry from the registry";
 
 fn tampering_fault(settings: &AgentSettings, view: &VerifiedRegistry) -> Option<Fault> {
     (!view.tampering.is_empty()).then(|| {

@@ -105,7 +105,7 @@ pub enum Command {
     /// Diagnose a forest, and list its problems with remedies
     #[command(display_order = HelpGroup::Everyday as usize)]
     Doctor(doctor::DoctorArgs),
-    /// Destroy a forest, including its machines and its data
+    /// Destroy a forest; over SSH, keep its machines and data
     #[command(display_order = HelpGroup::Everyday as usize)]
     Teardown(teardown::TeardownArgs),
 

@@ -31,7 +31,7 @@ pub struct TeardownArgs {
     /// Show the plan, and change nothing
     #[arg(long)]
     pub dry_run: bool,
-    /// For SSH forests: also delete the nodes' data
+    /// For SSH forests: also delete the nodes' data, which otherwise stays on the machines
     #[arg(long)]
     pub data: bool,
     /// Override the operation lock, and skip unreachable machines of an SSH forest

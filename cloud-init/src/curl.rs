@@ -4,6 +4,18 @@
 use forest_core::secret::Secret;
 
 use crate::plan::CloudInitInputs;
+use crate::script::DOWNLOAD_PATH;
+
+/// The options that are the same for every machine. `write-out` prints the HTTP status to stdout, where the script reads
+/// it. On failure it also prints the URL to stderr, because curl's own message omits it.
+const FIXED_OPTIONS: &str = r#"proto = "=https"
+connect-timeout = 10
+max-time = 600
+globoff
+fail
+silent
+write-out = "%{http_code}%{onerror}%{stderr}failed to download forest-agent from %{url_effective}: %{errormsg}\n"
+"#;
 
 /// Returns the content of the curl config file that downloads the agent on a new machine.
 pub(crate) fn render_config(inputs: &CloudInitInputs) -> Secret {
@@ -11,7 +23,11 @@ pub(crate) fn render_config(inputs: &CloudInitInputs) -> Secret {
     let share = &inputs.share;
     let login = quote(&[&share.username, ":", share.password.expose()]);
     let user = if inputs.agent.uses_share_login { ["user = ", login.expose(), "\n"] } else { [""; 3] };
-    [["url = ", url.expose(), "\n"], user].concat().concat().into()
+    let options = format!("output = {DOWNLOAD_PATH}\n{FIXED_OPTIONS}");
+    let mut parts = vec!["url = ", url.expose(), "\n"];
+    parts.extend(user);
+    parts.push(&options);
+    parts.concat().into()
 }
 
 /// Concatenates and quotes `parts` for curl, escaping backslashes, quotes, tabs and line breaks.

@@ -26,13 +26,13 @@ fn cloud_init_user_data_with_minimal_options_matches_its_snapshot() {
 }
 
 #[test]
-fn cloud_init_user_data_stays_within_40_lines_and_3_kib() {
+fn cloud_init_user_data_stays_within_50_lines_and_3_kib() {
     // A host key has this size and these line breaks.
     let host_key = Secret::from(format!("{}\n", "k".repeat(56)).repeat(7));
     let node_key = Some(NodeKey::generate().unwrap().to_secret());
     let text = render(&CloudInitInputs { ssh_host_key: Some(host_key), node_key, ..example_inputs() });
     assert!(text.contains("\nssh_keys: {ed25519_private: \"kkk"), "{text}");
-    assert!(text.lines().count() <= 40, "{} lines", text.lines().count());
+    assert!(text.lines().count() <= 50, "{} lines", text.lines().count());
     assert!(text.len() <= 3 * 1024, "{} bytes", text.len());
 }
 

@@ -74,7 +74,9 @@ fn repair_rebuilds_a_server_whose_first_boot_failed_only_if_it_reports_no_store(
     let mut disk = None;
     cloud.for_each_machine(|machine| disk = Some(machine.disk_dir().to_owned()));
     let disk = disk.unwrap();
-    fs::write(disk.join("etc/morpheus/agent.curl"), "url = \"https://nowhere.test/\"\n").unwrap();
+    let curl_config_path = disk.join("etc/morpheus/agent.curl");
+    let curl_config = fs::read_to_string(&curl_config_path).unwrap();
+    fs::write(curl_config_path, curl_config.replace("https://", "https://nowhere.test/")).unwrap();
     // A curl that has already read the real URL would complete the boot once the subaccount is active.
     wait_for_console(&cloud, "failed to download forest-agent from https://nowhere.test/");
     cloud.dns.set_delays(SubaccountDelays::default());

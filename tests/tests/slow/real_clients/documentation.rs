@@ -24,7 +24,8 @@ use crate::common::backup::stored_message_count;
 use crate::common::cli_host::LocalForestCliFixture;
 
 /// Commands that build or download programs, which the tests provide instead. `make newcomer` runs `make demo`.
-const SKIPPED_COMMANDS: [&str; 2] = ["make ", "python3 -m venv "];
+/// The `nats` CLI is skipped too, because the tests do not install it.
+const SKIPPED_COMMANDS: [&str; 3] = ["make ", "python3 -m venv ", "nats "];
 /// Commands that a reader would repeat during an election, or while the first scheduled backup is running.
 const RETRIED_COMMANDS: [&str; 4] =
     ["morpheus status ", "morpheus doctor ", "morpheus stream list ", "morpheus backup create "];
@@ -127,7 +128,9 @@ fn production_guide_leads_from_three_ssh_machines_to_a_client_that_publishes() {
     let [key_id, secret] = bucket.add_key_without_delete();
     let mut page = read_page("docs/guides/production.md");
     for (example, actual) in [
-        ("ops@nats-", "ops@m"),
+        ("nats-1", "m1"),
+        ("nats-2", "m2"),
+        ("nats-3", "m3"),
         ("203.0.113.0/24", &format!("{operator_address}/128")),
         ("s3://my-backups/forests", BACKUP_URL),
         ("https://s3.example.org", &bucket.add_endpoint(listen())),
@@ -157,6 +160,8 @@ fn production_guide_leads_from_three_ssh_machines_to_a_client_that_publishes() {
         machines.network.in_namespace(1, || BlockingJetStreamTestClient::connect_as(&login))
     };
     assert_eq!(connect_as("billing").fetch_one("ORDERS", "billing").payload, "first order");
+    assert_eq!(stored_message_count(&connect_as("admin"), "ORDERS"), 1);
+    assert!(machines.home.path().join(".config/nats/context/grove.admin.json").exists());
     assert_eq!(stored_message_count(&connect_as("tester"), "ORDERS"), 0);
     connect_as("shop").publish_numbered("orders.new", 1);
 }

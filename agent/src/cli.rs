@@ -242,7 +242,7 @@ pub struct PinArgs {
     /// Public key of an operator; can be repeated, and replaces all pinned keys
     #[arg(long, value_name = "KEY")]
     pub key: Vec<OperatorPublicKey>,
-    /// Instance that the signed document must name, as `morpheus auth operator list` prints it
+    /// Instance that the signed document must name, as `morpheus auth operator list --json` prints it
     #[arg(long, value_name = "ID", requires = "key")]
     pub instance: Option<String>,
     /// Lowest version of the signed document to accept

@@ -576,7 +576,7 @@ reasons! {
     /// A consumer that NimsForest or an MQTT server needs has been missing or without its subscriber for 20 seconds.
     ConsumerMissing = "consumer_missing",
         "for RIVER, wait until the agent has restarted NimsForest; for HUMUS, run `morpheus node restart FOREST`; for MQTT, \
-         apply the spec once without clients.mqtt and once with it, which restarts the ingress servers";
+         apply the spec once without clients.mqtt and once with it, which restarts the external listeners";
     /// A consumer's position is beyond the end of its stream, so it skips new messages until the stream reaches it.
     ConsumerAhead = "consumer_ahead",
         "run `morpheus node repair FOREST`, and then repeat the work that the consumer has skipped";
@@ -597,7 +597,7 @@ reasons! {
          restart`";
     /// The stream inventory was requested by a caller that is not the node itself, a peer or an operator.
     StreamsHidden = "streams_hidden",
-        "run `morpheus stream list FOREST` with an operator key that the nodes pin and a correct clock, or `sudo \
+        "run `morpheus stream list FOREST` with an operator key that the nodes trust and a correct clock, or `sudo \
          forest-agent streams` on a node";
 
     section "Backup storage and schedule";

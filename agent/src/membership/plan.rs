@@ -171,11 +171,11 @@ impl ClusterJoinWaitReason {
             ),
             Self::NoMetaLeader(founder) => (
                 Reason::WaitsForFounder,
-                format!("the store is empty and no node reports a meta leader yet (founder: {founder})"),
+                format!("the store is empty and no node reports a meta leader yet (first node: {founder})"),
             ),
             Self::FounderStoreLost => (
                 Reason::FounderLost,
-                "this node is the founder, but its store is empty and no node reports a meta leader"
+                "this node bootstrapped the forest, but its store is empty and no node reports a meta leader"
                     .to_owned(),
             ),
             Self::BootstrapPeer => {

@@ -271,7 +271,7 @@ impl ApplyOperation<'_> {
                 return Ok(());
             }
             format!(
-                "differs from the keys that the nodes of {forest} pin; update it from `morpheus auth operator list {forest}`, or have \
+                "differs from the keys that the nodes of {forest} trust; update it from `morpheus auth operator list {forest}`, or have \
                  an operator run {}",
                 commands.join(" and ")
             )

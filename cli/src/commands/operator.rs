@@ -62,7 +62,7 @@ pub enum ForestOperatorCommand {
         /// Name of the forest
         forest: String,
     },
-    /// Let another key sign and read the secrets, and pin it on every node
+    /// Let another key sign and read the secrets, and make every node trust it
     #[command(
         after_help = "Examples:\n  morpheus auth operator add grove ODLVVGABQKYQVN6VJP7NHSLEA45A5YLS6PNKMIZFV4BBU2HXA5IRVH7S"
     )]
@@ -207,7 +207,7 @@ impl ForestOperatorCommand {
                 summary.add(
                     ChangeAction::Add,
                     key.to_string(),
-                    "it may sign and read all secrets, and every node pins it",
+                    "it may sign and read all secrets, and every node trusts it",
                 );
             }
             Self::Remove { forest, key } => {
@@ -226,7 +226,7 @@ impl ForestOperatorCommand {
                 summary.add(
                     ChangeAction::Remove,
                     key.to_string(),
-                    "it can read no new secret, and the nodes stop pinning it",
+                    "it can read no new secret, and the nodes stop trusting it",
                 );
             }
         }
@@ -409,7 +409,7 @@ impl OperatorListOutput {
         let mark = |key: &String| if own_key.as_ref() == Some(key) { " (this machine)" } else { "" };
         let mut text: String =
             self.keys.iter().flat_map(|key| ["operator: ", key, mark(key), "\n"]).collect();
-        text.push_str(&format!("instance: {}\nversion:  {}", self.instance, self.counter));
+        text.push_str(&format!("version:  {}", self.counter));
         text.extend(lines.iter().flat_map(|line| ["\n", line]));
         CliCommandResult::new(&self, text)
     }

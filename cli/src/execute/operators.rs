@@ -40,7 +40,7 @@ impl LocatedForest<'_> {
                 // The node may be cut off from a built-in share. The wait below shows whether it has the document.
                 forest.deliver_document(std::slice::from_ref(node)).await;
             }
-            progress.finish(node.as_str(), if result.is_ok() { "keys pinned" } else { "keys not pinned" });
+            progress.finish(node.as_str(), if result.is_ok() { "keys updated" } else { "keys not updated" });
             failures.extend(result.err().map(|err| err.message));
         }
         if failures.is_empty() {

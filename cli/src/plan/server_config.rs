@@ -96,7 +96,7 @@ impl Planner<'_> {
         let change = NodeChange::ServerConfig { is_reload: restarted.is_empty() && ingress_keys.is_empty() };
         self.describe_restarts("engines", &restarted, &cause(engine_keys));
         if !ingress_keys.is_empty() {
-            self.describe_restarts("ingress servers", &nodes, &cause(ingress_keys));
+            self.describe_restarts("external listeners", &nodes, &cause(ingress_keys));
         }
         self.plan.operations.push(Operation::Roll(RollingChange { change, nodes, restarted, is_rollback }));
         Ok(())

@@ -251,12 +251,12 @@ impl Planner<'_> {
             && !before.users.is_empty()
             && (before.requires_restart_for(&after) || restarts_for_account)
         {
-            self.describe(ChangeAction::Restart, "ingress servers", "external clients reconnect");
+            self.describe(ChangeAction::Restart, "external listeners", "external clients reconnect");
         } else if current.spec.users() != spec.users()
             || has_users && before.digest() != after.digest()
             || is_behind
         {
-            self.describe(ChangeAction::Reload, "ingress servers", "to load the users and certificates");
+            self.describe(ChangeAction::Reload, "external listeners", "to load the users and certificates");
         }
         let changes_ca =
             before.certificate.map(|supplied| supplied.ca) != after.certificate.map(|supplied| supplied.ca);

@@ -104,7 +104,7 @@ impl Task {
             }
             Self::PassVariables(_) => "passing variables to the nodes".to_owned(),
             Self::AdvanceStream(gap) => format!("advancing {} to its consumers", sanitize::line(&gap.stream)),
-            Self::PinOperators => "pinning the operator keys".to_owned(),
+            Self::PinOperators => "updating the operator keys".to_owned(),
             Self::SwitchRoot => "switching to the new root CA".to_owned(),
             Self::RotateShareAccounts => "rotating the share accounts".to_owned(),
             Self::CheckBucket => "testing the bucket of the backups".to_owned(),

@@ -44,7 +44,7 @@ impl Planner<'_> {
                 Task::AdvanceStream(gap) => self.describe_advance(gap),
                 Task::PinOperators => {
                     let keys = self.plan.document.pins().to_section().keys.join(", ");
-                    self.describe(ChangeAction::Change, "operators", format!("every node pins {keys}"));
+                    self.describe(ChangeAction::Change, "operators", format!("every node trusts {keys}"));
                 }
                 Task::SwitchRoot => self.describe_root_switch(),
                 Task::RotateShareAccounts => {
@@ -92,7 +92,7 @@ impl Planner<'_> {
         let clients = self.plan.document.clients();
         if restore.closed_ports == ClosedPorts::Mqtt && clients.accepts(ClientProtocol::Mqtt) {
             let detail = "before and after the restore, during which MQTT clients are refused; other external clients reconnect";
-            self.describe(ChangeAction::Restart, "ingress servers", detail);
+            self.describe(ChangeAction::Restart, "external listeners", detail);
         }
         Ok(())
     }

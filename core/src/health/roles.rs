@@ -9,7 +9,6 @@ pub fn role_labels(report: Option<&HealthReport>, is_leader: bool) -> Vec<&'stat
     let role = report.map(|report| report.role).unwrap_or_default();
     let labels = [
         (is_leader, "leader"),
-        (report.is_some_and(|report| report.founder), "founder"),
         (report.is_some_and(|report| report.witness), "witness"),
         (role != NimsforestRole::None, role.as_str()),
     ];

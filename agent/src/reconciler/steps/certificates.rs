@@ -127,7 +127,7 @@ impl CertificatesReconcileStep {
         } else {
             // The counter makes each document a new stage, which the backoff of an earlier one does not delay.
             let message = format!(
-                "a server has not loaded the certificate and pins for version {} yet",
+                "a server has not loaded the certificate and trusted keys for version {} yet",
                 version.counter
             );
             (
@@ -173,7 +173,7 @@ impl ReconcileStep for CertificatesReconcileStep {
         };
         let reloads = join_all(observed.pids.into_iter().filter_map(reload));
         reloads.await.into_iter().collect::<Result<(), _>>()?;
-        Ok("updated the servers' certificate and pins".to_owned())
+        Ok("updated the servers' certificate and trusted keys".to_owned())
     }
 }
 

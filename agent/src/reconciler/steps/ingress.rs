@@ -148,15 +148,17 @@ impl IngressServerReconcileStep {
             && observed.ingress.pid.is_none()
             && !observed.has_seen_holding_stream
         {
-            return Err(ingress_fault("the ingress server starts once the holding stream HELD is available")
-                .with_remedy("wait for the active node to create it, and check `morpheus status FOREST`"));
+            return Err(ingress_fault(
+                "the external listener starts once the holding stream HELD is available",
+            )
+            .with_remedy("wait for the active node to create it, and check `morpheus status FOREST`"));
         }
         if let (Some(fault), None) = (&observed.firewall_start_blocker, observed.ingress.pid) {
             return Err(fault.clone());
         }
         let (Some(_), Some(addresses)) = (last_read.secrets.record(), observed.addresses.clone()) else {
             return Err(ingress_fault(
-                "cannot start the ingress server: the forest is not bootstrapped yet, or the node's \
+                "cannot start the external listener: the forest is not bootstrapped yet, or the node's \
                  address is unknown",
             ));
         };
@@ -204,7 +206,7 @@ impl IngressServerReconcileStep {
                     && spec.is_written();
                 if self.waits_for_turn(&method) {
                     ReconcileDecision::Waiting(ingress_fault(
-                        "the ingress server restart is delayed so that the preceding nodes restart theirs \
+                        "the external listener restart is delayed so that the preceding nodes restart theirs \
                          first",
                     ))
                 } else {
@@ -289,7 +291,7 @@ impl IngressServerReconcileStep {
         let last_error = last_logged_error(&log)
             .map(|last_error| format!("; last logged error: {last_error}"))
             .unwrap_or_default();
-        let message = format!("the ingress server is not accepting clients at {address}{last_error}");
+        let message = format!("the external listener is not accepting clients at {address}{last_error}");
         Err(ingress_fault(&message).with_remedy(format!("check the log {}", log.display())))
     }
 
@@ -310,7 +312,7 @@ impl IngressServerReconcileStep {
         {
             // Wait for the pid, because it would be unclear which configuration a starting process has loaded.
             return Err(ingress_fault(
-                "waiting for the ingress server to start before updating its configuration",
+                "waiting for the external listener to start before updating its configuration",
             ));
         }
         self.binary.download_if_needed(&observed.share).await?;
@@ -338,7 +340,10 @@ impl IngressServerReconcileStep {
         }
         self.state().pooling = spec.config.pooling();
         self.state().loaded_clients = Some(clients.clone());
-        Ok(format!("configured the ingress server for {}", format_count(clients.users.len() as u64, "user")))
+        Ok(format!(
+            "configured the external listener for {}",
+            format_count(clients.users.len() as u64, "user")
+        ))
     }
 }
 
@@ -385,7 +390,7 @@ fn decide_stop(
         return ReconcileDecision::InSync(cause.to_owned());
     }
     ReconcileDecision::Pending(
-        Fault::new(Reason::IngressUnavailable, format!("stopping the ingress server: {cause}")),
+        Fault::new(Reason::IngressUnavailable, format!("stopping the external listener: {cause}")),
         IngressServerAction::Stop,
     )
 }
@@ -397,12 +402,12 @@ fn decide_run(
 ) -> ReconcileDecision<IngressServerAction> {
     match child.pid {
         _ if !is_configured || child.stopped => ReconcileDecision::Pending(
-            ingress_fault("the ingress server has not loaded the current users and configuration yet"),
+            ingress_fault("the external listener has not loaded the current users and configuration yet"),
             IngressServerAction::Run,
         ),
         // The caller checks next whether the server responds.
         _ => ReconcileDecision::InSync(format!(
-            "the ingress server accepts {}",
+            "the external listener accepts {}",
             format_count(count as u64, "user")
         )),
     }
@@ -464,7 +469,7 @@ impl ReconcileStep for IngressServerReconcileStep {
                 if self.try_take_turn(&observed.share, &clients).await {
                     (
                         Ok(ReconcileStepSyncStatus::Drifted(ingress_fault(
-                            "the ingress server is restarting",
+                            "the external listener is restarting",
                         ))),
                         None,
                     )
@@ -506,11 +511,11 @@ impl ReconcileStep for IngressServerReconcileStep {
             (_, ReconcileDecision::InSync(detail)) => Ok(detail),
             (_, ReconcileDecision::Waiting(fault)) => Err(fault),
             (DesiredIngressServer::Unknown, ReconcileDecision::Pending(..)) => {
-                Ok("the ingress server needs no change".to_owned())
+                Ok("the external listener needs no change".to_owned())
             }
             (DesiredIngressServer::Stopped(cause), ReconcileDecision::Pending(..)) => {
                 self.control.request_stop(cause);
-                Ok(format!("stopping the ingress server: {cause}"))
+                Ok(format!("stopping the external listener: {cause}"))
             }
             (DesiredIngressServer::Run(spec, clients), ReconcileDecision::Pending(..)) => {
                 self.configure_and_run(*spec, &clients, &observed).await

@@ -85,7 +85,7 @@ fn only_the_removal_of_a_user_requires_prune() {
         [
             ("users.new", false),
             ("users.old", true),
-            ("ingress servers", false),
+            ("external listeners", false),
             ("jetstream.sync", false),
             ("engines", false)
         ]

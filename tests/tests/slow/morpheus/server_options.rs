@@ -50,7 +50,7 @@ fn reload_restart_and_rollback_lose_no_acknowledged_message() {
     assert_message_passes_ingress(&cli, 8 << 20);
 
     let restarting = format!("jetstream: {{ max_file_store: 1GiB }}\n{reloadable}  max_subs: 9000\n");
-    assert_eq!(apply_ok(&cli, &restarting), ["restart engines", "restart ingress servers"]);
+    assert_eq!(apply_ok(&cli, &restarting), ["restart engines", "restart external listeners"]);
     assert_eq!(varz_values(&cli, "/max_subscriptions"), [9000; 3]);
     assert_eq!(varz_values(&cli, "/max_connections"), [500; 3]);
     assert_eq!(varz_values(&cli, "/jetstream/config/max_storage"), [1 << 30; 3]);

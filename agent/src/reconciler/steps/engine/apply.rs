@@ -78,7 +78,7 @@ impl EngineReconcileStep {
                     .update_secrets(&observed.share, move |secrets| secrets.set_bootstrap_peer(&node))
                     .await?;
                 let holder = if is_bootstrap_peer { "this node" } else { "another server" };
-                Ok(format!("{holder} bootstraps the meta group together with the founder"))
+                Ok(format!("{holder} bootstraps the meta group together with the first node"))
             }
             DesiredEngine::Run(run) if run.releases_join_slot => {
                 self.finish_joining(*run, action, &observed).await

@@ -61,13 +61,13 @@ pub(super) fn blocked_port_fault((protocol, port): (ClientProtocol, u16)) -> Fau
     let key = protocol.key();
     if is_forbidden(port) {
         return ingress_fault(&format!(
-            "the agent may not open port {port}, so the ingress server runs without {key}"
+            "the agent may not open port {port}, so the external listener runs without {key}"
         ))
         .with_remedy(format!(
             "give it the capability CAP_NET_BIND_SERVICE, or set `clients.{key}` to a port above 1023"
         ));
     }
-    ingress_fault(&format!("another program uses port {port}, so the ingress server runs without {key}"))
+    ingress_fault(&format!("another program uses port {port}, so the external listener runs without {key}"))
         .with_remedy(format!("stop that program, or set `clients.{key}` to another port"))
 }
 

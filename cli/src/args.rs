@@ -12,31 +12,12 @@ use forest_core::version::NatsVersion;
 
 use crate::error::CliError;
 
-/// The output format of a command's result.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
-pub enum OutputFormat {
-    /// Human-readable tables
-    #[default]
-    Table,
-    /// Tables with more detail; `status` adds versions, load, streams and certificates
-    Wide,
-    /// JSON with stable keys, for scripts
-    Json,
-    /// The JSON output, formatted as YAML
-    Yaml,
-}
-
 /// Options that every command accepts.
 #[derive(Debug, Clone, Default, Args)]
 #[command(next_help_heading = "Global options")]
 pub struct GlobalArgs {
-    /// Output format: table (default), wide, json or yaml
-    // With a list of described values, clap would spread every option of `--help` over three lines.
-    #[arg(hide_possible_values = true, hide_default_value = true)]
-    #[arg(long, short, global = true, value_enum, value_name = "FORMAT", default_value_t)]
-    pub output: OutputFormat,
-    /// Shorthand for -o json
-    #[arg(long, global = true, conflicts_with = "output")]
+    /// Print JSON with stable keys, for scripts
+    #[arg(long, global = true)]
     pub json: bool,
     /// Hide progress output
     #[arg(long, short, global = true)]
@@ -91,14 +72,6 @@ pub struct EngineEnvAndFileArgs {
     /// refers to; repeatable
     #[arg(long = "file", value_name = "FILE")]
     pub files: Vec<PathBuf>,
-}
-
-impl GlobalArgs {
-    /// Returns the output format. `--json` selects JSON.
-    #[must_use]
-    pub fn output_format(&self) -> OutputFormat {
-        if self.json { OutputFormat::Json } else { self.output }
-    }
 }
 
 /// The type and location of new cloud servers, which override the configuration.

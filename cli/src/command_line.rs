@@ -58,7 +58,8 @@ pub fn parse(
         Ok(cli) => Ok((cli, arguments)),
         Err(mut error) => {
             suggest_commands(&mut error, &arguments);
-            Err(Box::new(CliParseEarlyExit { error, json: requests_structured_output(&arguments) }))
+            let json = arguments.iter().any(|argument| argument == "--json");
+            Err(Box::new(CliParseEarlyExit { error, json }))
         }
     }
 }
@@ -95,19 +96,6 @@ fn suggest_commands(error: &mut clap::Error, arguments: &[OsString]) {
 fn find_nested_commands<'a>(parent: &'a clap::Command, name: &str) -> Vec<&'a clap::Command> {
     let deeper = parent.get_subcommands().flat_map(|command| find_nested_commands(command, name));
     parent.find_subcommand(name).into_iter().chain(deeper).collect()
-}
-
-/// Returns whether an unparsable command line requests JSON or YAML. A JSON error serves both, because JSON is valid
-/// YAML.
-fn requests_structured_output(arguments: &[OsString]) -> bool {
-    let args: Vec<_> = arguments.iter().map(|arg| arg.to_string_lossy()).collect();
-    let formats = ["json", "yaml"];
-    let is_format_flag = |arg: &str| {
-        let format = arg.strip_prefix("--output=").or_else(|| arg.strip_prefix("-o"));
-        arg == "--json" || format.is_some_and(|format| formats.contains(&format.trim_start_matches('=')))
-    };
-    args.iter().any(|arg| is_format_flag(arg))
-        || args.windows(2).any(|pair| ["-o", "--output"].contains(&&*pair[0]) && formats.contains(&&*pair[1]))
 }
 
 fn is_missing_forest_error(err: &clap::Error) -> bool {
@@ -156,12 +144,8 @@ mod tests {
     fn usage_error_is_json_when_machine_readable_output_was_requested() {
         for (line, json) in [
             ("morpheus statsu --json", true),
-            ("morpheus statsu -o json", true),
-            ("morpheus statsu -oyaml", true),
-            ("morpheus statsu --output=json", true),
-            ("morpheus statsu -o wide", false),
             ("morpheus statsu json", false),
-            ("morpheus status grove --json -o yaml", true),
+            ("morpheus status grove --json --unknown", true),
         ] {
             assert_eq!(parse_line(line).unwrap_err().json, json, "{line}");
         }

@@ -134,7 +134,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "a JetStream store on {{ $labels.node_id }} is at {{ $value | humanizePercentage }} of its limit"
-          next: "morpheus status {{ $labels.forest_id }} -o wide"
+          next: "morpheus stream list {{ $labels.forest_id }}"
       - alert: ForestEngineRestarting
         expr: (increase(forest_agent_engine_restarts_total[15m]) > 3) * on (instance, job) group_left (forest_id, node_id) forest_agent_node_info
         labels: { severity: warning }

@@ -2,7 +2,6 @@
 
 pub(super) mod report;
 mod sync;
-mod wide;
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -22,7 +21,6 @@ use crate::clients::ingress::client_endpoints;
 use crate::error::CliError;
 use crate::machines::context::{CliCommandContext, ForestAccess, OpenedForest};
 use crate::machines::shutdown::ForestShutdown;
-use crate::observe::streams::stream_inventory;
 use crate::sanitize;
 use crate::transport::probe::NodeProbeResult;
 use crate::ui::problems::{join_paragraphs, render_notes, render_problems};
@@ -34,7 +32,7 @@ use crate::ui::{CliCommandResult, pluralize};
 #[command(after_help = "Examples:
   morpheus status grove
   morpheus status grove --wait 10m
-  morpheus status grove -o wide --watch")]
+  morpheus status grove --watch")]
 pub struct StatusArgs {
     /// Name of the forest; optional if there is a default (see `morpheus config use`)
     pub forest: String,
@@ -116,15 +114,8 @@ impl StatusArgs {
         if let Some(shutdown) = shutdown {
             return Ok(render_shutdown(&report, shutdown));
         }
-        let details = match cx.ui.is_wide() {
-            true => {
-                let inventory = stream_inventory(forest.provider.http(), name, probes).await;
-                wide::render_tables(probes, &inventory, state.streams)
-            }
-            false => String::new(),
-        };
         let view = StatusView { state: &state, diagnosis: &diagnosis, report: &report, probes };
-        let text = view.render(details, examination.notes(), cx.ui.is_verbose());
+        let text = view.render(examination.notes(), cx.ui.is_verbose());
         let error = CliError::new(Reason::NotHealthy, format!("forest {name} is not healthy"));
         Ok(CliCommandResult::new(&report, text)
             .with_error((report.status != HealthStatus::Pass).then_some(error)))
@@ -158,8 +149,8 @@ pub(super) struct StatusView<'a> {
 }
 
 impl StatusView<'_> {
-    /// Returns the text. `details` are the tables of `-o wide`.
-    pub(super) fn render(&self, details: String, mut notes: Vec<String>, with_symptoms: bool) -> String {
+    /// Returns the text.
+    pub(super) fn render(&self, mut notes: Vec<String>, with_symptoms: bool) -> String {
         let Self { state, diagnosis, report, probes } = *self;
         let name = state.forest;
         let verdict = match diagnosis.problems.len() {
@@ -172,7 +163,7 @@ impl StatusView<'_> {
         notes.extend(
             probes.iter().filter_map(|probe| format_recent_crash(probe, name)).chain(collect_notes(state)),
         );
-        let mut paragraphs = vec![overview, details];
+        let mut paragraphs = vec![overview];
         paragraphs.extend(render_problems(&diagnosis.problems, state.now, with_symptoms));
         paragraphs.push(render_notes(&notes, diagnosis));
         paragraphs

@@ -18,18 +18,14 @@ use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::observe::streams::stream_inventory;
 use crate::sanitize;
 use crate::ui::problems::render_problems;
-use crate::ui::table::{or_dash, render_table};
+use crate::ui::table::render_table;
 use crate::ui::{CliCommandResult, Ui};
-
-/// Maximum number of characters shown of a stream name outside `morpheus stream list`.
-const MAX_SHORT_NAME_CHARS: usize = 40;
 
 /// Arguments of `morpheus stream list`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   morpheus stream list grove
-  morpheus stream list grove --consumers
-  morpheus stream list grove -o wide")]
+  morpheus stream list grove --consumers")]
 pub struct ListStreamsArgs {
     /// Name of the forest; optional if there is a default (see `morpheus config use`)
     pub forest: String,
@@ -72,18 +68,12 @@ impl ListStreamsArgs {
         findings: &[Problem],
         ui: &Ui,
     ) -> CliCommandResult {
-        let wide = ui.is_wide();
         let forest = &self.forest;
         let is_listed = inventory.completeness != InventoryCompleteness::Unknown;
         let mut sections = Vec::new();
         if !inventory.streams.is_empty() {
-            let headers =
-                [&InventoryStream::TABLE_HEADERS[..], if wide { &WIDE_HEADERS } else { &[] }].concat();
-            let rows = inventory.streams.iter().map(|stream| {
-                let details = wide.then(|| wide_cells(stream)).into_iter().flatten();
-                with_problem(stream.table_row(), health).into_iter().chain(details).collect()
-            });
-            sections.push(render_table(&headers, rows));
+            let rows = inventory.streams.iter().map(|stream| with_problem(stream.table_row(), health));
+            sections.push(render_table(&InventoryStream::TABLE_HEADERS, rows));
         } else if is_listed {
             sections.push(format!("{forest} has no streams"));
         }
@@ -121,43 +111,6 @@ fn with_problem(mut row: [String; 9], health: Option<&StreamHealthReport>) -> Ve
     row.into()
 }
 
-/// The headers of [`wide_cells`].
-const WIDE_HEADERS: [&str; 4] = ["sequences", "retention", "placement", "sources"];
-
-fn wide_cells(stream: &InventoryStream) -> [String; 4] {
-    let settings = stream.settings.as_ref();
-    let list = |items: Vec<String>| or_dash((!items.is_empty()).then(|| items.join(", ")));
-    let placement = settings
-        .iter()
-        .flat_map(|settings| settings.placement_cluster.iter().chain(&settings.placement_tags));
-    let mirror =
-        settings.and_then(|settings| settings.mirror.as_ref()).map(|origin| format!("mirror of {origin}"));
-    let sources = settings.iter().flat_map(|settings| settings.sources.iter().cloned());
-    [
-        or_dash(stream.contents.map(|contents| format!("{}-{}", contents.first_seq, contents.last_seq))),
-        or_dash(settings.map(|settings| &settings.retention)),
-        list(placement.cloned().collect()),
-        list(mirror.into_iter().chain(sources).collect()),
-    ]
-}
-
 fn describe_gaps(inventory: &StreamInventory) -> Option<String> {
     inventory.describe_gaps().map(|gaps| format!("incomplete: {}", sanitize::line(&gaps)))
-}
-
-/// Renders the streams for `status -o wide`, the least available first, followed by what could not be read.
-pub(super) fn render_overview(
-    inventory: &StreamInventory,
-    health: Option<&StreamHealthReport>,
-) -> Vec<String> {
-    let rows = inventory.streams_by_urgency().into_iter().map(|stream| {
-        let mut row = with_problem(stream.table_row(), health);
-        // A stream name can be up to 255 characters long.
-        if let Some((end, _)) = stream.name.char_indices().nth(MAX_SHORT_NAME_CHARS) {
-            row[0] = format!("{}…", &stream.name[..end]);
-        }
-        row
-    });
-    let table = (!inventory.streams.is_empty()).then(|| render_table(&InventoryStream::TABLE_HEADERS, rows));
-    table.into_iter().chain(describe_gaps(inventory)).collect()
 }

@@ -1,4 +1,4 @@
-//! All terminal output. Results go to stdout and everything else goes to stderr. Output is JSON or YAML on request, and
+//! All terminal output. Results go to stdout and everything else goes to stderr. Output is JSON on request, and
 //! colour is used only on terminals. All text is sanitized before it is printed.
 
 mod colour;
@@ -10,7 +10,6 @@ pub(crate) mod suggestions;
 pub(crate) mod table;
 pub(crate) mod warnings;
 pub(crate) mod wrap;
-mod yaml;
 
 use std::ffi::OsString;
 use std::io::{self, IsTerminal, Write};
@@ -23,7 +22,7 @@ use serde::Serialize;
 use serde_json::Value;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::args::{GlobalArgs, OutputFormat};
+use crate::args::GlobalArgs;
 use crate::error::{CliError, CliExitCode};
 use crate::host::environment::EnvironmentVariables;
 use crate::sanitize;
@@ -93,7 +92,7 @@ pub(crate) fn to_json(output: &impl Serialize) -> Value {
 /// The user interface: output format, prompts, progress and interruption handling.
 #[derive(Debug, Clone)]
 pub struct Ui {
-    format: OutputFormat,
+    json: bool,
     assume_yes: bool,
     quiet: bool,
     /// Whether debug log lines share stderr, which rules out spinners.
@@ -124,13 +123,12 @@ impl Ui {
     ) -> Self {
         let args: Vec<_> = args.into_iter().map(|arg| arg.to_string_lossy().into_owned()).collect();
         let suggestions = SuggestionContext::new(args.first(), global.config.as_deref(), env);
-        let format = global.output_format();
         warnings::set_coloured(colour::is_enabled(&io::stderr(), env));
         if global.verbose {
             log::init();
         }
         Self {
-            format,
+            json: global.json,
             assume_yes: global.yes,
             quiet: global.quiet,
             verbose: global.verbose,
@@ -181,9 +179,9 @@ impl Ui {
         sanitize::text(&self.suggestions().adapt(text)).into_owned()
     }
 
-    /// Returns whether the output is machine-readable (JSON or YAML).
+    /// Returns whether the output is machine-readable (JSON).
     pub fn is_machine_readable(&self) -> bool {
-        matches!(self.format, OutputFormat::Json | OutputFormat::Yaml)
+        self.json
     }
 
     /// Returns whether details were requested with `--verbose`.
@@ -196,27 +194,16 @@ impl Ui {
         self.verbose || self.is_machine_readable()
     }
 
-    /// Returns whether wide table output (`-o wide`) was requested.
-    pub fn is_wide(&self) -> bool {
-        self.format == OutputFormat::Wide
-    }
-
-    /// Serializes a value as YAML if that was requested, and otherwise as indented JSON.
+    /// Serializes a value as indented JSON.
     fn serialize(&self, value: &Value) -> String {
         let mut value = value.clone();
         self.suggestions().adapt_json(&mut value);
-        match self.format {
-            OutputFormat::Yaml => sanitize::text(&yaml::to_yaml(&value)).into_owned(),
-            _ => sanitize::json(&format!("{value:#}")).into_owned(),
-        }
+        sanitize::json(&format!("{value:#}")).into_owned()
     }
 
-    /// Serializes one item of streamed output, as a YAML document or as a line of JSON.
-    fn serialize_stream_item(&self, value: &Value) -> String {
-        match self.format {
-            OutputFormat::Yaml => format!("---\n{}", self.serialize(value)),
-            _ => sanitize::json(&value.to_string()).into_owned(),
-        }
+    /// Serializes one item of streamed output as a line of JSON.
+    fn serialize_stream_item(value: &Value) -> String {
+        sanitize::json(&value.to_string()).into_owned()
     }
 
     /// Returns a progress reporter. It shows spinners on a terminal, lines elsewhere, and nothing with `--quiet` or
@@ -352,7 +339,7 @@ impl Ui {
     /// Prints one line of streamed output, such as a log. Returns `false` if the reader has closed the pipe.
     pub fn print_stream_item(&self, item: &impl Serialize, text: &str) -> Result<bool, CliError> {
         match self.is_machine_readable() {
-            true => print_stdout(&self.serialize_stream_item(&to_json(item))),
+            true => print_stdout(&Self::serialize_stream_item(&to_json(item))),
             false => print_stdout(&sanitize::text(text)),
         }
     }
@@ -361,7 +348,7 @@ impl Ui {
     /// if the reader has closed the pipe.
     pub fn redraw_result(&self, output: &CliCommandResult) -> Result<bool, CliError> {
         if self.is_machine_readable() {
-            return print_stdout(&self.serialize_stream_item(&output.json));
+            return print_stdout(&Self::serialize_stream_item(&output.json));
         }
         let text = wrap::fit_to(io::stdout(), self.prepare_text(&output.text));
         let text = if self.colours.stdout { colour::colourize_statuses(&text) } else { text };

@@ -469,7 +469,7 @@ fn status_and_doctor_explain_the_most_common_faults_in_80_columns() {
         let status = StatusView { state: &state, diagnosis: &diagnosis, report: &report, probes: &probes };
         let text = format!(
             "$ morpheus status grove\n{}\n\n$ morpheus doctor grove\n{}\n",
-            status.render(String::new(), Vec::new(), false),
+            status.render(Vec::new(), false),
             doctor::render(&state, &diagnosis, &[], false),
         );
         assert_eq!(diagnosis.problems.len(), 1, "{text}");

@@ -60,10 +60,9 @@ fn streams_command_lists_replicas_and_consumer_positions_and_new_streams_raise_n
     assert_eq!(orders["settings"]["storage"], "file");
     assert_eq!(orders["consumers"][0]["settings"]["max_ack_pending"], 1);
     assert_eq!(orders["consumers"][0]["replication"]["desired_replicas"], 3);
-    let output =
-        run_with_timeout(&mut cli.raw_command(&["stream", "list", "grove", "--consumers", "-o", "wide"]));
+    let output = run_with_timeout(&mut cli.raw_command(&["stream", "list", "grove", "--consumers"]));
     let text = String::from_utf8_lossy(&output.stdout);
-    assert!(text.contains("orders > mail") && text.contains("RETENTION"), "{text}");
+    assert!(text.contains("orders > mail"), "{text}");
 
     let has_notice = |(code, result): &(Option<i32>, Value)| {
         *code == Some(0) && result["notices"][0]["names"] == json!(["single"])

@@ -49,9 +49,11 @@ fn operator_gets_the_full_view_without_ssh_until_its_key_is_removed(machines: &S
     let message = first_message();
     assert_ne!(message, "");
     assert_eq!(run("status grove --json").json()["nodes"][0]["health"]["address"], address.to_string());
-    for line in ["stream list grove", "status grove -o wide"] {
-        wait_for_value(line, || run(line), |output| output.stdout.contains("CANARY"));
-    }
+    wait_for_value(
+        "the stream is listed",
+        || run("stream list grove"),
+        |output| output.stdout.contains("CANARY"),
+    );
     assert_eq!(machines.login_count(1), logins);
     let bundle = machines.path("bundle.json");
     let _ = run(&format!("doctor grove --bundle {}", bundle.display()));

@@ -53,7 +53,7 @@ pub fn main() -> ExitCode {
     if let Some(code) = completions::handle_request(&environment, &args) {
         return code;
     }
-    match command_line::parse(args.iter().cloned(), || commands::default_forest(&environment)) {
+    match command_line::parse(args.iter().cloned(), || machines::dispatch::default_forest(&environment)) {
         Ok((cli, args)) => {
             let ui = ui::Ui::new(&cli.global, &environment, args);
             if ui.shows_full_lists() {

@@ -45,7 +45,7 @@ const MAX_STDERR_TAIL_BYTES: usize = 4096;
   morpheus connect grove
   morpheus connect grove grove-node-2 --port 14222")]
 pub struct ConnectToForestCommandArgs {
-    /// Name of the forest; optional if there is a default (see `morpheus config use`)
+    /// Name of the forest; optional if `MORPHEUS_FOREST` is set
     pub forest: String,
     /// Node to connect to (default: the first healthy node)
     pub node: Option<String>,

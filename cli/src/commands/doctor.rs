@@ -41,7 +41,7 @@ use crate::ui::{CliCommandResult, pluralize, print_stderr};
   morpheus doctor grove --acknowledge
   morpheus doctor grove --bundle grove-support.json")]
 pub struct DoctorArgs {
-    /// Name of the forest; optional if there is a default (see `morpheus config use`)
+    /// Name of the forest; optional if `MORPHEUS_FOREST` is set
     pub forest: String,
     /// Stop reporting the messages, replicas and backups that have been lost so far; a later loss is reported again
     #[arg(long)]

@@ -22,7 +22,7 @@ use crate::ui::{CliCommandResult, Ui};
   morpheus events grove
   morpheus events grove --since 10m")]
 pub struct EventsArgs {
-    /// Name of the forest; optional if there is a default (see `morpheus config use`)
+    /// Name of the forest; optional if `MORPHEUS_FOREST` is set
     pub forest: String,
     /// Show only events since this time: a duration such as 10m or 2h, or a timestamp such as
     /// 2026-11-22T20:16:55Z (default: all retained events)

@@ -32,7 +32,7 @@ const FILES_DIR: &str = "files";
   morpheus export grove --dir grove
   morpheus export grove --json")]
 pub struct ExportSpecArgs {
-    /// Name of the forest; optional if there is a default (see `morpheus config use`)
+    /// Name of the forest; optional if `MORPHEUS_FOREST` is set
     pub forest: String,
     /// Write the spec and NimsForest's files to this new or empty directory
     #[arg(long, value_name = "DIR")]

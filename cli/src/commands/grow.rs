@@ -34,7 +34,7 @@ const DEFAULT_CPU_THRESHOLD: f64 = 80.0;
   morpheus grow grove --nodes 2
   morpheus grow grove --auto --max-nodes 5")]
 pub struct GrowForestArgs {
-    /// Name of the forest; optional if there is a default (see `morpheus config use`)
+    /// Name of the forest; optional if `MORPHEUS_FOREST` is set
     pub forest: String,
     /// Add this many nodes
     #[arg(long, short, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=100))]

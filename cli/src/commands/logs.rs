@@ -16,7 +16,7 @@ use crate::ui::{CliCommandResult, print_stderr};
   morpheus logs grove --follow
   morpheus logs grove grove-node-2 --since 10m")]
 pub struct LogsArgs {
-    /// Name of the forest; optional if there is a default (see `morpheus config use`)
+    /// Name of the forest; optional if `MORPHEUS_FOREST` is set
     pub forest: String,
     /// Show only the logs of this node
     pub node: Option<String>,

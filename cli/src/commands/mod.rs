@@ -40,7 +40,6 @@ mod stop;
 mod streams;
 mod teardown;
 mod upgrade;
-mod use_forest;
 mod user;
 mod verify;
 
@@ -159,7 +158,6 @@ pub enum Command {
 }
 
 pub(crate) use help::with_grouped_help;
-pub(crate) use use_forest::default_forest;
 
 /// Runs the morpheus subcommand that was given on the command line.
 ///

@@ -5,7 +5,7 @@ use futures::FutureExt as _;
 
 use super::{
     check, completions, config, init, operator, promote, rebalance, repair, replace, restart, revoke, rotate,
-    schema, start, stop, streams, use_forest, verify,
+    schema, start, stop, streams, verify,
 };
 use crate::error::CliError;
 use crate::machines::context::CliCommandContext;
@@ -108,8 +108,6 @@ pub enum ConfigCommand {
     Check(check::CheckSetupArgs),
     #[command(flatten)]
     File(config::ConfigFileCommand),
-    /// Show or set the default forest for commands that do not name one
-    Use(use_forest::SetDefaultForestArgs),
     /// List the JSON schemas of morpheus and forest-agent, or print one
     Schema(schema::SchemaArgs),
     /// Print a shell script that completes commands, forest names and node names
@@ -122,7 +120,6 @@ impl ConfigCommand {
             Self::Init(args) => init::run(&args, cx).boxed_local().await,
             Self::Check(args) => Ok(dispatch::check_setup(args.part, args.fix, cx).await),
             Self::File(command) => config::run(&command, cx.config_path, cx.env),
-            Self::Use(args) => use_forest::run(&args, cx),
             Self::Schema(args) => schema::run(&args),
             Self::Completions(args) => Ok(completions::run(&args)),
         }

@@ -15,7 +15,7 @@ use crate::ui::CliCommandResult;
 #[command(after_help = "Examples:
   morpheus notify grove")]
 pub struct TestNotificationsArgs {
-    /// Name of the forest; optional if there is a default (see `morpheus config use`)
+    /// Name of the forest; optional if `MORPHEUS_FOREST` is set
     pub forest: String,
 }
 

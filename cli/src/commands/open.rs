@@ -38,7 +38,7 @@ const BROWSER_LAUNCHERS: &[&str] =
   morpheus open grove
   morpheus open grove --no-browser --port 8080")]
 pub struct OpenStatusPageArgs {
-    /// Name of the forest; optional if there is a default (see `morpheus config use`)
+    /// Name of the forest; optional if `MORPHEUS_FOREST` is set
     pub forest: String,
     /// Port on 127.0.0.1 at which to serve the page (default: any free port)
     #[arg(long, value_name = "PORT")]

@@ -21,7 +21,7 @@ use crate::ui::CliCommandResult;
   morpheus stream rebalance grove")]
 #[command(mut_arg("limit", |arg| arg.help("Maximum time for all moves (default: 1h)")))]
 pub struct RebalanceForestArgs {
-    /// Name of the forest; optional if there is a default (see `morpheus config use`)
+    /// Name of the forest; optional if `MORPHEUS_FOREST` is set
     pub forest: String,
     /// Show what would move, without changing anything
     #[arg(long)]

@@ -36,7 +36,7 @@ use crate::ui::CliCommandResult;
   morpheus node repair grove --cancel
   morpheus node repair grove --lost grove-node-2 --lost grove-node-3 --accept-data-loss")]
 pub struct RepairForestArgs {
-    /// Name of the forest; optional if there is a default (see `morpheus config use`)
+    /// Name of the forest; optional if `MORPHEUS_FOREST` is set
     pub forest: String,
     /// Give up the unfinished operations instead, and take back what they have left half done
     #[arg(long)]

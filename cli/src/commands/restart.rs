@@ -18,7 +18,7 @@ use crate::ui::CliCommandResult;
   morpheus node restart grove --reboot --if-required
   morpheus node restart grove --dry-run")]
 pub struct RestartEnginesArgs {
-    /// Name of the forest; optional if there is a default (see `morpheus config use`)
+    /// Name of the forest; optional if `MORPHEUS_FOREST` is set
     pub forest: String,
     /// Nodes to restart; by default, all of them
     #[arg(value_name = "NODE")]

@@ -23,7 +23,7 @@ use crate::ui::CliCommandResult;
   morpheus auth rotate grove --ca
   morpheus auth rotate grove --switch-ca")]
 pub struct RotateSecretsArgs {
-    /// Name of the forest; optional if there is a default (see `morpheus config use`)
+    /// Name of the forest; optional if `MORPHEUS_FOREST` is set
     pub forest: String,
     /// Replace the root certificate authority (CA); if external clients use it, only publish a bundle with both CAs
     #[arg(long)]

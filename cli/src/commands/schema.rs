@@ -23,7 +23,7 @@ use super::change::ChangeReport;
 use super::user::output::{UserAddOutput, UserFromOutput, UserListOutput, UserShowOutput};
 use super::{
     VersionOutput, backup, config, connect, doctor, env, events, list, notify, open, operator, revoke,
-    streams, use_forest, verify,
+    streams, verify,
 };
 use crate::commands::grow::report::GrowCommandReport;
 use crate::commands::status::report::StatusReport;
@@ -92,7 +92,6 @@ const OUTPUT_SCHEMAS: &[NamedSchema] = &[
     output::<SetupCheckOutput>("setup-check", "morpheus config check"),
     output::<StatusReport>("status", "morpheus status"),
     output::<streams::StreamsOutput<'_>>("streams", "morpheus stream list"),
-    output::<use_forest::UseOutput<'_>>("use", "morpheus config use"),
     output::<UserAddOutput<'_>>("user-add", "details of morpheus user add"),
     output::<UserFromOutput<'_>>("user-from", "details of morpheus user from"),
     output::<UserListOutput<'_>>("user-list", "morpheus user list"),

@@ -22,7 +22,7 @@ use crate::ui::CliCommandResult;
   morpheus ssh grove grove-node-2
   morpheus ssh grove grove-node-2 -- forest-agent status")]
 pub struct NodeShellArgs {
-    /// Name of the forest; optional if there is a default (see `morpheus config use`) and nothing follows
+    /// Name of the forest; optional if `MORPHEUS_FOREST` is set and nothing follows
     pub forest: String,
     /// Node to log in to (default: the first node)
     pub node: Option<String>,

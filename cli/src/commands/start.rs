@@ -17,7 +17,7 @@ use crate::ui::CliCommandResult;
   morpheus node start grove
   morpheus node start grove --timeout 5m")]
 pub struct StartForestArgs {
-    /// Name of the forest; optional if there is a default (see `morpheus config use`)
+    /// Name of the forest; optional if `MORPHEUS_FOREST` is set
     pub forest: String,
     /// How long to wait until the nodes are healthy, and then until the replicas have caught up
     #[command(flatten)]

@@ -34,7 +34,7 @@ use crate::ui::{CliCommandResult, pluralize};
   morpheus status grove --wait 10m
   morpheus status grove --watch")]
 pub struct StatusArgs {
-    /// Name of the forest; optional if there is a default (see `morpheus config use`)
+    /// Name of the forest; optional if `MORPHEUS_FOREST` is set
     pub forest: String,
     /// Refresh the status until Ctrl-C
     #[arg(long, short)]

@@ -21,7 +21,7 @@ use crate::ui::CliCommandResult;
   morpheus node stop grove
   morpheus node stop grove --dry-run")]
 pub struct StopForestArgs {
-    /// Name of the forest; optional if there is a default (see `morpheus config use`)
+    /// Name of the forest; optional if `MORPHEUS_FOREST` is set
     pub forest: String,
     /// Options of the safety check
     #[command(flatten)]

@@ -27,7 +27,7 @@ use crate::ui::{CliCommandResult, Ui};
   morpheus stream list grove
   morpheus stream list grove --consumers")]
 pub struct ListStreamsArgs {
-    /// Name of the forest; optional if there is a default (see `morpheus config use`)
+    /// Name of the forest; optional if `MORPHEUS_FOREST` is set
     pub forest: String,
     /// Also list the consumers and their positions (JSON output always has them)
     #[arg(long)]

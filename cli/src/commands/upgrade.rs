@@ -21,7 +21,7 @@ use crate::ui::CliCommandResult;
   morpheus upgrade grove --engine-binary ./nats-server
   morpheus upgrade grove --agent-binary ./forest-agent")]
 pub struct UpgradeArgs {
-    /// Name of the forest; optional if there is a default (see `morpheus config use`)
+    /// Name of the forest; optional if `MORPHEUS_FOREST` is set
     pub forest: String,
     /// Upgrade to the forest-agent that was installed with this morpheus, for the nodes' architecture
     #[arg(long, conflicts_with = "agent_binary")]

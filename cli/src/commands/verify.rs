@@ -27,7 +27,7 @@ use crate::ui::table::render_table;
   morpheus stream verify grove
   morpheus stream verify grove --stream ORDERS --repair")]
 pub struct VerifyStreamsArgs {
-    /// Name of the forest; optional if there is a default (see `morpheus config use`)
+    /// Name of the forest; optional if `MORPHEUS_FOREST` is set
     pub forest: String,
     /// Verify only this stream; can be repeated
     #[arg(long, value_name = "STREAM")]

@@ -469,8 +469,13 @@ pub(crate) fn forest_members(registry: &Registry, id: &ForestId) -> Option<Vec<N
     ForestRecord::from_registry(registry, id).map(|record| record.members)
 }
 
+/// Returns the forest for a command that names none: that of `MORPHEUS_FOREST`, or else the only one that can exist.
+pub(crate) fn default_forest(env: &EnvironmentVariables) -> Option<String> {
+    env.get("MORPHEUS_FOREST").map(str::to_owned).or_else(|| sole_forest(env))
+}
+
 /// Returns the name of the only forest that this machine knows, unless a registry is configured.
-pub(crate) fn sole_forest(env: &EnvironmentVariables) -> Option<String> {
+fn sole_forest(env: &EnvironmentVariables) -> Option<String> {
     let configured_registry =
         locate_config(None, env).path.filter(|path| path.exists()).map(|path| registry::load(&path, env));
     let mut names = local_forest_names(env).ok()?;

@@ -1,6 +1,6 @@
 //! Tests of usage errors and other command-line behaviour.
 
-use crate::kit::{TempHome, fake_agent_path};
+use crate::kit::{TempHome, fake_agent_path, run_command};
 use crate::schema::assert_matches_schema;
 
 #[test]
@@ -109,20 +109,10 @@ fn commands_without_a_forest_name_use_the_only_forest_or_the_selected_default() 
     );
     home.run_plant(&["--name", "elm"]).assert_exit_code(0);
     assert!(home.run(&["status"]).assert_exit_code(2).stderr.contains("<FOREST>"));
-    let no_default = home.run(&["config", "use", "--json"]).assert_exit_code(0).json();
-    assert_matches_schema("use", &no_default);
-    home.run(&["config", "use", "pine"]).assert_exit_code(3);
-    assert_matches_schema("use", &home.run(&["config", "use", "grove", "--json"]).assert_exit_code(0).json());
-    assert_eq!(home.run(&["config", "use"]).assert_exit_code(0).stdout.trim(), "grove");
-    assert_eq!(home.run(&["status", "--json"]).json()["forest_id"], "grove");
-    let from_env = home.command(&["config", "use"]).env("MORPHEUS_FOREST", "elm").output().unwrap();
-    assert_eq!(
-        String::from_utf8_lossy(&from_env.stdout).trim(),
-        "elm",
-        "MORPHEUS_FOREST must override the stored default"
-    );
+    let run_with_default = |args: &[&str]| run_command(home.command(args).env("MORPHEUS_FOREST", "elm"));
+    assert_eq!(run_with_default(&["status", "--json"]).json()["forest_id"], "elm");
     assert!(
-        home.run(&["teardown", "--yes"]).assert_exit_code(2).stderr.contains("<FOREST>"),
+        run_with_default(&["teardown", "--yes"]).assert_exit_code(2).stderr.contains("<FOREST>"),
         "teardown must require an explicit forest name"
     );
 }

@@ -37,7 +37,7 @@ use crate::ui::{CliCommandResult, Ui, pluralize};
   morpheus backup create grove
   morpheus backup create grove --to ./backups --stream ORDERS")]
 pub struct CreateBackupArgs {
-    /// Name of the forest; optional if there is a default (see `morpheus config use`)
+    /// Name of the forest; optional if `MORPHEUS_FOREST` is set
     pub forest: ForestId,
     /// Have this machine store the backup, in this directory or at this s3:// URL (default: a node stores it in backup.to, or
     /// else on the share)

@@ -27,7 +27,7 @@ use crate::ui::{CliCommandResult, pluralize};
   morpheus backup list grove
   morpheus backup list grove --from ./backups")]
 pub struct ListBackupsArgs {
-    /// Name or spec file of the forest, which need not exist any more; optional if there is a default (see `morpheus config use`)
+    /// Name or spec file of the forest, which need not exist any more; optional if `MORPHEUS_FOREST` is set
     pub forest: BackupForestArg,
     /// List the backups in this directory, at this s3:// URL, or on the `share` (default: in backup.to, or else on the share)
     #[arg(long, value_name = "PLACE")]

@@ -34,7 +34,7 @@ use crate::ui::CliCommandResult;
   morpheus backup restore staging --from grove/latest
   morpheus backup restore grove --from s3://bucket/prefix")]
 pub struct RestoreBackupArgs {
-    /// Name or spec file of the forest to restore into; optional if there is a default (see `morpheus config use`)
+    /// Name or spec file of the forest to restore into; optional if `MORPHEUS_FOREST` is set
     pub forest: BackupForestArg,
     /// The backup: its id or `latest`, either of them after `OTHER_FOREST/`, or the path or s3:// URL of its manifest or
     /// directory

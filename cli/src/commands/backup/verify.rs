@@ -37,7 +37,7 @@ use crate::ui::{CliCommandResult, pluralize};
   morpheus backup verify grove
   morpheus backup verify grove --from ./backups --stream ORDERS")]
 pub struct VerifyBackupArgs {
-    /// Name or spec file of the forest, which need not exist any more; optional if there is a default (see `morpheus config use`)
+    /// Name or spec file of the forest, which need not exist any more; optional if `MORPHEUS_FOREST` is set
     pub forest: BackupForestArg,
     /// The backup: its id, `latest`, or the path or s3:// URL of its manifest or directory
     #[arg(long, value_name = "BACKUP", default_value = LATEST)]

@@ -26,12 +26,6 @@ pub enum ConfigFileCommand {
     /// Print the path of the configuration file in use
     #[command(after_help = "Examples:\n  morpheus config path")]
     Path,
-    /// Print a configuration value
-    #[command(after_help = "Examples:\n  morpheus config get machine.provider")]
-    Get {
-        /// Configuration key, such as machine.provider
-        key: String,
-    },
     /// Set a configuration value; secrets are prompted for, or read from standard input
     #[command(after_help = "Examples:
   morpheus config set machine.provider hetzner
@@ -65,7 +59,7 @@ impl ConfigPathOutput {
 
 /// One setting of the configuration file.
 #[derive(Debug, Serialize, JsonSchema)]
-pub(super) struct ConfigValueOutput<'a> {
+struct ConfigValueOutput<'a> {
     key: &'a str,
     /// The value. Secrets are masked.
     value: &'a str,
@@ -102,20 +96,9 @@ pub(super) fn run(
         ConfigFileCommand::Path => {
             Ok(CliCommandResult::new(&ConfigPathOutput::new(&path), path.display().to_string()))
         }
-        ConfigFileCommand::Get { key } => get(&path, key),
         ConfigFileCommand::Set { key, value } => set(&path, key, value.as_deref(), env),
         ConfigFileCommand::List => list(&path, env),
     }
-}
-
-fn get(path: &Path, key: &str) -> Result<CliCommandResult, CliError> {
-    require_known_key(key)?;
-    let Some(entry) = config::display_value(&parse_yaml(path, &config::read_config_file(path)?)?, key) else {
-        let message =
-            format!("{}: {key} is not set; set it with `morpheus config set {key}`", path.display());
-        return Err(CliError::new(Reason::ConfigInvalid, message));
-    };
-    Ok(CliCommandResult::new(&ConfigValueOutput::new(key, &entry.text), &entry.text))
 }
 
 fn list(path: &Path, env: &EnvironmentVariables) -> Result<CliCommandResult, CliError> {

@@ -19,16 +19,17 @@ fn config_can_be_created_located_changed_and_listed() {
     home.run(&["config", "init"]).assert_exit_code(1);
     let path = home.run(&["config", "path"]).assert_exit_code(0).stdout;
     assert!(path.trim().ends_with(".config/morpheus/config.yaml"), "{path}");
-    assert_eq!(home.run(&["config", "get", "machine.provider"]).assert_exit_code(0).stdout, "local\n");
     let set =
         home.run(&["config", "set", "machine.hetzner.location", "hel1", "--json"]).assert_exit_code(0).json();
     assert_matches_schema("config-set", &set);
-    let get = home.run(&["config", "get", "machine.hetzner.location", "--json"]).assert_exit_code(0).json();
-    assert_matches_schema("config-get", &get);
-    assert_eq!(get["value"], "hel1");
     home.run(&["config", "set", "machine.provider", "mars"]).assert_exit_code(78);
-    assert_matches_schema("config-list", &home.run(&["config", "list", "--json"]).assert_exit_code(0).json());
-    let unknown = home.run(&["config", "get", "machine.providr"]).assert_exit_code(2);
+    let list = home.run(&["config", "list", "--json"]).assert_exit_code(0).json();
+    assert_matches_schema("config-list", &list);
+    let values = list["values"].as_array().unwrap();
+    for (key, value) in [("machine.provider", "local"), ("machine.hetzner.location", "hel1")] {
+        assert!(values.iter().any(|entry| entry["key"] == key && entry["value"] == value), "{list}");
+    }
+    let unknown = home.run(&["config", "set", "machine.providr", "local"]).assert_exit_code(2);
     assert!(unknown.stderr.contains("did you mean `machine.provider`?"), "{unknown:?}");
 }
 
@@ -40,8 +41,8 @@ fn legacy_config_is_read_and_its_unused_sections_are_reported() {
     let text =
         "infrastructure: { provider: local, ssh: { key_path: \"\" } }\nprovisioning: { ssh_port: 22 }\n";
     std::fs::write(&path, text).unwrap();
-    let output = home.run(&["config", "get", "machine.provider"]).assert_exit_code(0);
-    assert_eq!(output.stdout, "local\n");
+    let output = home.run(&["config", "list"]).assert_exit_code(0);
+    assert!(output.stdout.contains("machine.provider  local"), "{output:?}");
     assert!(output.stderr.contains("can be deleted: provisioning\n"), "{output:?}");
     home.run_plant(&["-n", "2", "--dry-run"]).assert_exit_code(0);
 }
@@ -59,11 +60,7 @@ fn config_set_reads_a_secret_from_stdin_and_never_prints_it() {
     let file = home.path().join(".config/morpheus/config.yaml");
     assert!(std::fs::read_to_string(&file).unwrap().contains(SECRET));
     assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600);
-    for command in [
-        &["config", "list"][..],
-        &["config", "list", "--json"],
-        &["config", "get", "secrets.hetzner_api_token"],
-    ] {
+    for command in [&["config", "list"][..], &["config", "list", "--json"]] {
         let output = home.run(command).assert_exit_code(0);
         assert!(output.stdout.contains("********") && !output.stdout.contains(SECRET), "{output:?}");
     }

@@ -107,7 +107,7 @@ pub(crate) async fn refresh_client_contexts(
 
 /// Builds the error for a forest in which no node accepts external clients.
 fn no_ingress_error(forest: &str, probes: &[NodeProbeResult]) -> CliError {
-    let advice = format!("when a node is ready, run `morpheus connect {forest} --context`");
+    let advice = format!("when a node is ready, run `morpheus user show {forest} NAME`");
     match probes.iter().find_map(|probe| probe.health.as_ref().ok()) {
         Some(health) => {
             let message = format!(

@@ -95,11 +95,8 @@ impl ClientCredentialStore {
 
     /// Returns the description that marks a `nats` CLI context as written by morpheus. A context without it belongs to
     /// the operator.
-    fn description(&self, name: Option<&NatsUserName>) -> String {
-        match name {
-            Some(name) => format!("morpheus: user {name} of forest {}", self.forest),
-            None => format!("morpheus: local forest {}", self.forest),
-        }
+    fn description(&self, name: &NatsUserName) -> String {
+        format!("morpheus: user {name} of forest {}", self.forest)
     }
 
     /// Returns the public key of a user, or `None` if its seed is not on this machine.
@@ -206,24 +203,15 @@ impl ClientCredentialStore {
         ca_file: Option<&Path>,
     ) -> Result<Option<String>, CliError> {
         let text = json!({
-            "description": self.description(Some(name)),
+            "description": self.description(name),
             "url": servers,
             "nkey": self.seed_path(name),
             "ca": ca_file,
             "inbox_prefix": inbox,
         });
-        self.write_context(self.context_name(name), &text)
-    }
-
-    /// Writes a `nats` CLI context, named after the forest, for local clients that need no key.
-    pub(crate) fn write_local_context(&self, servers: &str) -> Result<Option<String>, CliError> {
-        let text = json!({"description": self.description(None), "url": servers});
-        self.write_context(self.forest.to_string(), &text)
-    }
-
-    fn write_context(&self, context: String, text: &Value) -> Result<Option<String>, CliError> {
+        let context = self.context_name(name);
         let path = self.context_path(&context);
-        if path.exists() && !has_description(&path, text["description"].as_str().unwrap_or_default()) {
+        if path.exists() && !has_description(&path, &self.description(name)) {
             return Ok(None);
         }
         atomic_file::create_private_dir(&self.contexts_dir)?;
@@ -234,19 +222,15 @@ impl ClientCredentialStore {
     /// Deletes a user's nkey seed and the files derived from it. The CA stays, because other users may have no seed here.
     pub(crate) fn delete_user(&self, name: &NatsUserName) -> Result<(), CliError> {
         let context = Some(self.context_path(&self.context_name(name)))
-            .filter(|path| has_description(path, &self.description(Some(name))));
+            .filter(|path| has_description(path, &self.description(name)));
         [self.mqtt_password_path(name), self.leaf_config_path(name), self.seed_path(name)]
             .into_iter()
             .chain(context)
             .try_for_each(|path| remove_file_if_exists(&path))
     }
 
-    /// Deletes the CA, the nkey seeds and `nats` CLI contexts of all users, and the context for local clients.
+    /// Deletes the CA, and the nkey seeds and `nats` CLI contexts of all users.
     pub(crate) fn delete_all(&self) -> Result<(), CliError> {
-        let local = self.context_path(self.forest.as_str());
-        if has_description(&local, &self.description(None)) {
-            remove_file_if_exists(&local)?;
-        }
         self.users().iter().try_for_each(|name| self.delete_user(name))?;
         atomic_file::remove_dir_if_exists(&self.dir)
     }

@@ -18,14 +18,11 @@ use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::process::Command;
 use tokio::time::Instant;
 
-use crate::clients::keyring::ClientCredentialStore;
 use crate::error::CliError;
 use crate::machines::Provider;
 use crate::machines::context::{CliCommandContext, OpenedForest};
-use crate::machines::discovery::LocatedForest;
 use crate::sanitize;
 use crate::transport::TunnelUse;
-use crate::transport::probe::client_urls;
 use crate::transport::probe::{NodeProbeAddress, NodeProbeResult};
 use crate::ui::{CliCommandResult, Ui};
 
@@ -52,10 +49,6 @@ pub struct ConnectToForestCommandArgs {
     /// Local port of the SSH tunnel to a remote forest (default: 4222)
     #[arg(long, value_name = "PORT")]
     pub port: Option<u16>,
-    /// Instead of connecting, write a `nats` CLI context for each user whose key is on this machine (see
-    /// `morpheus user add`)
-    #[arg(long, conflicts_with_all = ["node", "port"])]
-    pub context: bool,
 }
 
 /// How a client reaches a forest.
@@ -70,14 +63,6 @@ pub(super) struct ConnectOutput<'a> {
     command: Option<&'a [String]>,
 }
 
-/// The `nats` CLI contexts that were written.
-#[derive(Debug, Serialize, JsonSchema)]
-pub(super) struct ConnectContextOutput<'a> {
-    forest_id: &'a str,
-    /// The names of the contexts.
-    contexts: &'a [String],
-}
-
 impl ConnectToForestCommandArgs {
     pub(super) async fn run(
         &self,
@@ -86,11 +71,6 @@ impl ConnectToForestCommandArgs {
     ) -> Result<CliCommandResult, CliError> {
         let provider = &opened.provider;
         let forest = opened.locate().await;
-        if self.context {
-            return self
-                .write_contexts(&forest, &ClientCredentialStore::for_forest(&forest.record.id, cx.env)?)
-                .await;
-        }
         let target = match &self.node {
             Some(name) => forest.target(name)?,
             None => self
@@ -123,42 +103,6 @@ impl ConnectToForestCommandArgs {
         }
         run_tunnel(tunnel, &target, address, cx.ui).await?;
         Ok(CliCommandResult::streamed())
-    }
-
-    /// Writes a `nats` CLI context for each user whose key is on this machine. Without any key, only a forest whose
-    /// client port is directly reachable gets a context.
-    async fn write_contexts(
-        &self,
-        forest: &LocatedForest<'_>,
-        keyring: &ClientCredentialStore,
-    ) -> Result<CliCommandResult, CliError> {
-        let name = &self.forest;
-        let contexts = if keyring.users().is_empty() {
-            let urls = client_urls(&forest.provider.http().probe_for_display(&forest.nodes.targets).await);
-            if urls.is_empty() {
-                let message = format!(
-                    "this machine has no user key for forest {name}; create one with `morpheus user add \
-                     {name} NAME`"
-                );
-                return Err(CliError::new(Reason::NotSupported, message));
-            }
-            keyring.write_local_context(&urls.join(","))?.into_iter().collect()
-        } else {
-            forest.write_client_contexts(keyring).await?.1
-        };
-        let Some(first) = contexts.first() else {
-            let message = format!(
-                "no context was written for forest {name}: either you have your own nats contexts with the \
-                 same names, or all users with a key on this machine have been revoked; check with \
-                 `morpheus user list {name}`"
-            );
-            return Err(CliError::new(Reason::NameTaken, message));
-        };
-        let text = format!("contexts: {}\ntry:      nats --context {first} rtt", contexts.join(", "));
-        Ok(CliCommandResult::new(
-            &ConnectContextOutput { forest_id: name.as_str(), contexts: &contexts },
-            text,
-        ))
     }
 
     /// Returns the first node whose health is not `fail`, or else the first whose agent responds.

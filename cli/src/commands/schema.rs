@@ -67,7 +67,6 @@ const OUTPUT_SCHEMAS: &[NamedSchema] = &[
     output::<config::ConfigPathOutput>("config-path", "morpheus config path, morpheus config init"),
     output::<config::ConfigSetOutput<'_>>("config-set", "morpheus config set"),
     output::<connect::ConnectOutput<'_>>("connect", "morpheus connect"),
-    output::<connect::ConnectContextOutput<'_>>("connect-context", "morpheus connect --context"),
     output::<DataSafetyPlan>(
         "data-plan",
         "--dry-run of the forest-agent commands that stop or remove a server",

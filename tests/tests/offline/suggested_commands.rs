@@ -122,7 +122,6 @@ fn every_suggestion_that_needs_a_machine_has_an_equivalent_for_a_forest_set_up_b
         "auth",
         "backup create",
         "backup restore",
-        "connect grove --context",
         "env",
         "export",
         "node start",

@@ -44,7 +44,7 @@ machine:
 # share, and must match the architecture of the servers. If none is found, morpheus offers to download the official
 # release.
 # engine: { kind: nats-server, binary: /usr/sbin/nats-server }
-# engine: { kind: nimsforest, download_url: "https://example.org/forest", sha256: "output of sha256sum" }
+# engine: { kind: nimsforest, binary: /home/me/nimsforest/forest }
 
 # Durability and size limits of the JetStream stores of new forests.
 # sync: `always` syncs each message to disk before it is acknowledged. An interval such as 2m is faster, but a power

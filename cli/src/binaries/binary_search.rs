@@ -120,8 +120,8 @@ fn missing_binary_error(name: &str, architecture: &str, rejected: &[String]) -> 
     let remedy = match name {
         "nats-server" => format!(
             "download the Linux {architecture} release (https://github.com/nats-io/nats-server/releases) and put it \
-             in PATH as nats-server-{architecture}, pass its path with --engine-binary (engine.binary in a \
-             spec), or set engine.download_url and engine.sha256"
+             in PATH as nats-server-{architecture}, or pass its path with --engine-binary (engine.binary in a \
+             spec)"
         ),
         _ => format!(
             "install a release of morpheus, which includes it, or build it for Linux (see docs/guides/install.md) and put \

@@ -5,7 +5,6 @@ pub(crate) mod cache;
 pub mod download;
 pub mod elf;
 pub(crate) mod engine_binary;
-pub(crate) mod fetch;
 pub mod nats_release;
 pub(crate) mod server_download;
 pub mod server_version;

@@ -6,22 +6,21 @@ use std::sync::Arc;
 use forest_core::binary::{Sha256, redact_url};
 use forest_core::build::UNOPTIMIZED_AGENT_MARKER;
 use forest_core::reason::Reason;
+use url::Url;
 
 use crate::args;
 use crate::binaries::binary_search::{candidate_paths, search_binary, search_local_binary};
 use crate::binaries::cache::ArtifactCache;
 use crate::binaries::elf::{self, CpuArchitecture};
 use crate::binaries::engine_binary::{self, StandbyServerRequirement, read_binary};
-use crate::binaries::fetch;
 use crate::binaries::nats_release;
 use crate::binaries::server_download::{NatsServerDownloadOutcome, NatsServerDownloader};
 use crate::binaries::server_version::query_binary_version;
 use crate::binaries::upgrade_check::is_agent;
-use crate::config::{BinaryDownloadUrlAndDigest, EngineBinarySelectionConfig, EngineKind};
+use crate::config::{EngineBinarySelectionConfig, EngineKind};
 use crate::error::CliError;
 use crate::record::artifacts::{NodeBinaries, NodeBinaryKind, ShareArtifactRef};
 use crate::ui::Ui;
-use crate::ui::progress::ProgressReporter;
 
 /// Number of bytes of a binary's SHA-256 that appear in its file name.
 const DIGEST_PREFIX_BYTES: usize = 8;
@@ -42,7 +41,8 @@ pub(crate) struct TargetPlatform {
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum BinarySource {
     File(PathBuf),
-    Url(BinaryDownloadUrlAndDigest),
+    /// A release that a real run would download. Only a dry run has this source.
+    PlannedDownload(Url),
 }
 
 /// A binary that this machine can supply.
@@ -90,11 +90,7 @@ impl NodeBinarySet {
             (None, None) => infer_engine_kind(config),
         };
         engine_binary::require_standby_applies(args, engine_kind)?;
-        let mut engine = find_engine(engine_kind, args, config, &platform, downloader).await?;
-        // A download is checked before its digest is signed.
-        if !downloader.dry_run {
-            engine.bytes = Some(engine.load(&platform, &mut downloader.ui.progress()).await?);
-        }
+        let engine = find_engine(engine_kind, args, config, &platform, downloader).await?;
         let mut witness = None;
         if engine_kind == EngineKind::Nimsforest {
             let requirement = engine.bytes.as_ref().map(|bytes| StandbyServerRequirement::of(bytes));
@@ -131,19 +127,11 @@ impl NodeBinarySet {
     /// Puts the binaries that this machine supplies into `cache`.
     ///
     /// # Errors
-    /// Returns a [`CliError`] if one cannot be downloaded or copied.
-    pub(crate) async fn store(
-        &self,
-        cache: &ArtifactCache,
-        progress: &mut ProgressReporter,
-    ) -> Result<(), CliError> {
+    /// Returns a [`CliError`] if one cannot be copied.
+    pub(crate) fn store(&self, cache: &ArtifactCache) -> Result<(), CliError> {
         for binary in &self.sources {
-            match &binary.source {
-                BinarySource::File(path) => cache.insert_file(&binary.artifact, path)?,
-                BinarySource::Url(_) => {
-                    cache
-                        .insert(&binary.artifact, binary.load(&self.platform, progress).await?.as_slice())?;
-                }
+            if let BinarySource::File(path) = &binary.source {
+                cache.insert_file(&binary.artifact, path)?;
             }
         }
         Ok(())
@@ -168,15 +156,6 @@ impl BinaryWithSource {
         Ok(Self { artifact, bytes: Some(Arc::new(bytes)), source: BinarySource::File(path), role })
     }
 
-    pub(crate) fn from_url(
-        role: NodeBinaryKind,
-        download: &BinaryDownloadUrlAndDigest,
-        platform: &TargetPlatform,
-    ) -> Self {
-        let artifact = artifact_for(role.program_name(), platform, download.sha256);
-        Self { artifact, bytes: None, source: BinarySource::Url(download.clone()), role }
-    }
-
     /// Returns a nats-server that was found or downloaded.
     async fn from_download(
         role: NodeBinaryKind,
@@ -186,27 +165,9 @@ impl BinaryWithSource {
         match outcome {
             NatsServerDownloadOutcome::Cached(path) => Self::from_file(role, &path, platform).await,
             // The digest is unknown until the download, so the dry run shows zeros. They match no file.
-            NatsServerDownloadOutcome::Planned(url) => Ok(Self::from_url(
-                role,
-                &BinaryDownloadUrlAndDigest { url, sha256: Sha256([0; 32]) },
-                platform,
-            )),
-        }
-    }
-
-    /// Returns the contents of the binary, downloading and validating it if necessary.
-    async fn load(
-        &self,
-        platform: &TargetPlatform,
-        progress: &mut ProgressReporter,
-    ) -> Result<Arc<Vec<u8>>, CliError> {
-        match (&self.bytes, &self.source) {
-            (Some(bytes), _) => Ok(Arc::clone(bytes)),
-            (None, BinarySource::File(path)) => read_binary(path).map(Arc::new),
-            (None, BinarySource::Url(download)) => {
-                let bytes = fetch::download_verified(self.role.program_name(), download, progress).await?;
-                validate_binary(self.role, &redact_url(&download.url), &bytes, platform)?;
-                Ok(Arc::new(bytes))
+            NatsServerDownloadOutcome::Planned(url) => {
+                let artifact = artifact_for(role.program_name(), platform, Sha256([0; 32]));
+                Ok(Self { artifact, bytes: None, source: BinarySource::PlannedDownload(url), role })
             }
         }
     }
@@ -227,7 +188,7 @@ impl BinaryWithSource {
     pub(crate) fn describe_source(&self) -> String {
         match &self.source {
             BinarySource::File(path) => path.display().to_string(),
-            BinarySource::Url(download) => redact_url(&download.url),
+            BinarySource::PlannedDownload(url) => redact_url(url),
         }
     }
 }
@@ -253,29 +214,20 @@ async fn find_engine(
 ) -> Result<BinaryWithSource, CliError> {
     let role = NodeBinaryKind::Engine(kind);
     let architecture = platform.architecture.name();
-    let download =
-        config.download.as_ref().map(|download| BinaryWithSource::from_url(role, download, platform));
-    // The URL need not be reachable if the configured file has its digest.
-    let download = download
-        .filter(|download| !config.binary.as_ref().is_some_and(|path| download.artifact.matches_file(path)));
-    let outcome = match (role.named_in(args), download, &config.binary) {
-        (Some(path), ..) => NatsServerDownloadOutcome::Cached(path.to_owned()),
-        (None, ..) if let Some(version) = args.engine_version => {
+    let outcome = match (role.named_in(args), &config.binary) {
+        (Some(path), _) => NatsServerDownloadOutcome::Cached(path.to_owned()),
+        (None, _) if let Some(version) = args.engine_version => {
             engine_binary::find_or_download_release(version, architecture, downloader).await?
         }
-        (None, Some(download), _) => return Ok(download),
-        (None, None, Some(path)) => NatsServerDownloadOutcome::Cached(resolve_file(path, "engine.binary")?),
-        (None, None, None) if kind == EngineKind::NatsServer => {
-            match search(role, platform, downloader).await {
-                Ok(path) => NatsServerDownloadOutcome::Cached(path),
-                Err(not_found) => {
-                    downloader.obtain(nats_release::DEFAULT_VERSION, architecture, not_found).await?
-                }
+        (None, Some(path)) => NatsServerDownloadOutcome::Cached(resolve_file(path, "engine.binary")?),
+        (None, None) if kind == EngineKind::NatsServer => match search(role, platform, downloader).await {
+            Ok(path) => NatsServerDownloadOutcome::Cached(path),
+            Err(not_found) => {
+                downloader.obtain(nats_release::DEFAULT_VERSION, architecture, not_found).await?
             }
-        }
-        (None, None, None) => {
-            let message = "engine.kind is nimsforest but no binary is configured; set engine.binary or \
-                           engine.download_url, or pass --forest-binary";
+        },
+        (None, None) => {
+            let message = "engine.kind is nimsforest but no binary is configured; set engine.binary, or pass --forest-binary";
             return Err(CliError::new(Reason::BinaryMissing, message));
         }
     };
@@ -301,19 +253,14 @@ async fn find_standby_server(
     BinaryWithSource::from_download(NodeBinaryKind::Witness, outcome, platform).await
 }
 
-/// Returns the configured engine kind, or infers it from the file name of the binary or download.
+/// Returns the configured engine kind, or infers it from the file name of the binary.
 fn infer_engine_kind(engine: &EngineBinarySelectionConfig) -> EngineKind {
     let file_name = engine
         .binary
         .as_ref()
         .and_then(|path| path.file_name())
         .map(|name| name.to_string_lossy().into_owned());
-    let url = engine
-        .download
-        .as_ref()
-        .and_then(|download| download.url.path().rsplit('/').next().map(str::to_owned));
-    let name = file_name.or(url);
-    engine.kind.unwrap_or(match name {
+    engine.kind.unwrap_or(match file_name {
         Some(name) if !name.starts_with("nats-server") => EngineKind::Nimsforest,
         _ => EngineKind::NatsServer,
     })

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::sync::LazyLock;
 
-use forest_core::binary::{EngineKind, Sha256};
+use forest_core::binary::EngineKind;
 use forest_core::jetstream_config::JetStreamSection;
 pub use forest_core::spec::MachineProviderKind;
 use forest_core::yaml::{ConfigFile, ConfigKeySchema};
@@ -103,11 +103,6 @@ forest_core::config_sections! {
         kind: Option<EngineKind>,
         /// Absolute path of the engine binary. Default: `nats-server` in `PATH`.
         binary: Option<PathBuf> as "path",
-        /// `https`, `http` or `file` URL of the binary, without credentials.
-        download_url: Option<String> as "URL",
-        /// SHA-256 digest of the download, required with `download_url`.
-        #[schemars(extend("x-remedy" = "use the output of `sha256sum FILE`"))]
-        sha256: Option<Sha256>,
     }
 
     /// The `secrets` section of config.yaml.

@@ -19,11 +19,10 @@ use std::path::{Path, PathBuf};
 
 use forest_core::jetstream_config::JetStreamSection;
 use forest_core::yaml::{ConfigError, ConfigField, ConfigProblem};
-use url::Url;
 
 pub use expand::find_disallowed_variable;
 pub use find::{locate_config, read_config_file};
-pub use forest_core::binary::{BinaryDownloadUrlAndDigest, EngineKind};
+pub use forest_core::binary::EngineKind;
 pub use keys::{CONFIG_KEYS, ConfigYaml, MachineProviderKind, is_secret};
 pub(crate) use keys::{DEFAULT_IMAGE, DEFAULT_LOCATION};
 pub use machine::{CloudMachineConfig, load_api_token, load_machine_config};
@@ -58,8 +57,6 @@ pub struct EngineBinarySelectionConfig {
     pub kind: Option<EngineKind>,
     /// Absolute path of the engine binary.
     pub binary: Option<PathBuf>,
-    /// Download URL and checksum of the engine binary.
-    pub download: Option<BinaryDownloadUrlAndDigest>,
 }
 
 impl CliConfig {
@@ -107,40 +104,12 @@ fn parse_engine(
     section: &ConfigField<'_>,
     env: &EnvironmentVariables,
 ) -> Result<EngineBinarySelectionConfig, ConfigProblem> {
-    let keys::EngineBinarySection { kind, binary, download_url, sha256 } = expand::decode(section, env)?;
+    let keys::EngineBinarySection { kind, binary } = expand::decode(section, env)?;
     if binary.as_ref().is_some_and(|path| !path.is_absolute()) {
         let remedy = "use a path that starts with /";
         return Err(section.problem_at("binary", "the value is not an absolute path", remedy));
     }
-    let url = download_url.map(|url| parse_download_url(&section.at("download_url"), &url)).transpose()?;
-    let download = match (url, sha256) {
-        (None, None) => None,
-        (Some(url), Some(sha256)) => Some(BinaryDownloadUrlAndDigest { url, sha256 }),
-        (Some(_), None) => {
-            let remedy =
-                "set engine.sha256 to the output of `sha256sum FILE`, so that the download can be verified";
-            return Err(section.problem_at("sha256", "missing", remedy));
-        }
-        (None, Some(_)) => {
-            let remedy = "set engine.download_url to the URL of the engine binary";
-            return Err(section.problem_at("download_url", "missing", remedy));
-        }
-    };
-    Ok(EngineBinarySelectionConfig { kind, binary, download })
-}
-
-/// Parses `url`, which is the expanded text of `field`. Errors never include it because it may contain a token.
-fn parse_download_url(field: &ConfigField<'_>, url: &str) -> Result<Url, ConfigProblem> {
-    let Some(url) = Url::parse(url).ok().filter(|url| matches!(url.scheme(), "https" | "http" | "file"))
-    else {
-        let problem = "the value is not an https, http or file URL";
-        return Err(field.problem(problem, "use the form https://host/path"));
-    };
-    if !url.username().is_empty() || url.password().is_some() {
-        let problem = "the URL contains a user name or a password, which would end up in logs";
-        return Err(field.problem(problem, "use a URL without credentials"));
-    }
-    Ok(url)
+    Ok(EngineBinarySelectionConfig { kind, binary })
 }
 
 #[cfg(test)]

@@ -145,7 +145,7 @@ impl BinaryInstall<'_> {
         let LocatedForest { provider, record, .. } = forest;
         let cache = ArtifactCache::of(record, &provider.env)?;
         if let Some(NewBinaries(files)) = self.files {
-            files.store(&cache, progress).await?;
+            files.store(&cache)?;
         }
         let transport = forest.access(node).await?;
         let area = transport.staging_area();

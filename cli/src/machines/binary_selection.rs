@@ -123,10 +123,7 @@ impl BinarySelection<'_> {
         if let Some(path) = paths.iter().find(|path| artifact.matches_file(path)) {
             return BinaryWithSource::from_file(role, path, &self.platform).await;
         }
-        let download =
-            self.config.download.as_ref().filter(|download| download.sha256.to_string() == artifact.sha256);
-        let download = download.ok_or_else(|| missing_binary_error(self.record, role, artifact, cache))?;
-        Ok(BinaryWithSource::from_url(role, download, &self.platform))
+        Err(missing_binary_error(self.record, role, artifact, cache))
     }
 }
 

@@ -118,7 +118,7 @@ pub(crate) async fn check_setup(
     let is_selected = |area| selected_area.is_none_or(|selected_area| selected_area == area);
     let config =
         locate_config(config_path, env).path.and_then(|path| config::CliConfig::load(&path, env).ok());
-    let engine = config.as_ref().map(|config| &config.engine).filter(|engine| engine.download.is_none());
+    let engine = config.as_ref().map(|config| &config.engine);
     if let Some(binary) =
         engine.and_then(|engine| engine.binary.as_deref()).filter(|_| is_selected(SetupCheckArea::Config))
     {

@@ -4,5 +4,5 @@ registry:
   url: "https://u1.example/morpheus/registry.json"
   username: u1
   password: "${STORAGEBOX_PASSWORD}"
-engine: { kind: nats-server, download_url: "https://x.example/n", sha256: "0000000000000000000000000000000000000000000000000000000000000000" }
+engine: { kind: nats-server, binary: /usr/sbin/nats-server }
 secrets: { hetzner_api_token: 'a' }

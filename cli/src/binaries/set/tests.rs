@@ -141,7 +141,7 @@ fn configured_binary_of_the_other_engine_is_refused() {
     write_executable(&dir, "forest-agent", X86);
     for (kind, text) in [(EngineKind::NatsServer, NIMSFOREST), (EngineKind::Nimsforest, "")] {
         let binary = Some(write_executable_with(&dir, "engine", text));
-        let engine = EngineBinarySelectionConfig { kind: Some(kind), binary, download: None };
+        let engine = EngineBinarySelectionConfig { kind: Some(kind), binary };
         assert_eq!(find(&dir, &engine, CpuArchitecture::X86).unwrap_err().reason, Reason::BinaryKind);
     }
 }

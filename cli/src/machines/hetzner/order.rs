@@ -46,7 +46,7 @@ impl MachineOrder for HetznerOrder<'_> {
         let Self { provider, preflight, .. } = self;
         let binaries = &preflight.files.binaries;
         let cache = ArtifactCache::of(record, &provider.env)?;
-        preflight.files.store(&cache, progress).await?;
+        preflight.files.store(&cache)?;
         for artifact in record.artifacts() {
             cache.stage(artifact, &provider.artifact_store, progress).await?;
         }

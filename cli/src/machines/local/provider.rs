@@ -337,10 +337,10 @@ impl MachineOrder for LocalOrder<'_> {
         &self,
         record: &ForestRecord,
         nodes: &[NodeId],
-        progress: &mut ProgressReporter,
+        _: &mut ProgressReporter,
     ) -> Result<Vec<NodeAwaitingReadiness>, CliError> {
         let cache = ArtifactCache::of(record, &self.provider.env)?;
-        self.files.store(&cache, progress).await?;
+        self.files.store(&cache)?;
         self.provider.ensure_agents_started(record, nodes)
     }
 }

@@ -74,7 +74,7 @@ impl MachineOrder for SshOrder<'_> {
         let provider = self.provider;
         let binaries = &self.files.binaries;
         let cache = ArtifactCache::of(record, &provider.env)?;
-        self.files.store(&cache, progress).await?;
+        self.files.store(&cache)?;
         let operator = provider.registry_client.read_signed(&record.id)?.pins().to_section();
         let install = async |(node, plan): &(NodeId, Result<MachinePlan, CliError>)| {
             let plan = plan.as_ref().map_err(Clone::clone)?;

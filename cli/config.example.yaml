@@ -23,10 +23,6 @@ machine:
   # Servers are IPv6-only by default. Enable IPv4 if this machine has no IPv6 connectivity. It costs extra.
   # ipv4: { enabled: false }
 
-# Existing machines that can become nodes, as SSH destinations. Log in as root, or as a user with passwordless sudo.
-# Add `,address=IP` to set the address at which the other nodes reach a machine.
-# machines: [root@a, root@b, root@c]
-
 # The share through which cloud nodes discover each other: a Storage Box (console.hetzner.com, Storage Boxes) with
 # WebDAV, SMB and external reachability enabled. Use a dedicated subaccount, because every node may be given its
 # password. The CLI uses WebDAV and nodes use SMB to access the same directory, which `morpheus plant` creates.

@@ -149,7 +149,7 @@ pub struct NodeBinaryAndMachineArgs {
     pub standby_binary: Option<PathBuf>,
     /// An existing machine, for a forest created with `plant ssh`, as USER@HOST:PORT,address=IP,data_dir=PATH. Only
     /// HOST is required. With `node repair`, the new location of a node's machine; add ,node=NAME if the machine is
-    /// empty. Repeatable (default: the machines in the configuration)
+    /// empty. Repeatable
     #[arg(long = "machine", value_name = "USER@HOST")]
     pub machines: Vec<String>,
     /// Use a machine although it has the ssh destination or the host key of a revoked node; no other option implies this

@@ -22,8 +22,6 @@ forest_core::config_sections! {
     ConfigYaml {
         /// The provider of machines, and the settings of new cloud servers.
         machine: Option<MachineSection>,
-        /// SSH destinations for `plant ssh`, such as `root@a` or `ops@b:2222,address=10.0.0.2`.
-        machines: Option<Vec<String>> = [],
         /// The location of the registry. Local forests do not need it.
         registry: Option<RegistrySection>,
         /// The binary that provides the NATS server.

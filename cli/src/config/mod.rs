@@ -36,14 +36,12 @@ use crate::host::environment::EnvironmentVariables;
 /// The configuration template that `morpheus config init` writes.
 pub const TEMPLATE: &str = include_str!("../../config.example.yaml");
 
-/// The general settings in the morpheus configuration file: provider, machines, engine and JetStream. The other
+/// The general settings in the morpheus configuration file: provider, engine and JetStream. The other
 /// sections are only checked for their structure here.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CliConfig {
     /// The provider of machines, or `None` if none is configured.
     pub provider: Option<MachineProviderKind>,
-    /// Existing machines, as SSH destinations.
-    pub machines: Vec<String>,
     /// The engine that nodes run.
     pub engine: EngineBinarySelectionConfig,
     /// Durability and size limits of the JetStream stores of new forests.
@@ -96,7 +94,6 @@ fn parse_root(root: &ConfigField<'_>, env: &EnvironmentVariables) -> Result<CliC
         provider: expand::decode(&root.at("machine.provider"), env)?,
         engine: parse_engine(&root.at("engine"), env)?,
         jetstream: expand::decode(&root.at("jetstream"), env)?,
-        machines: expand::decode(&root.at("machines"), env)?,
     })
 }
 

@@ -47,7 +47,10 @@ fn config_errors_name_the_key_line_and_column_but_never_a_secret() {
             ":3:22: machine.provider: unknown value; valid values: hetzner, local",
         ),
         ("machine: { provider: \"${MORPHEUS_TOKEN}\" }", ":3:22: machine.provider: unknown value"),
-        ("machines: [\"${HCLOUD_TOKEN}\"]", "machines: the variable HCLOUD_TOKEN holds a secret"),
+        (
+            "engine: { binary: \"${HCLOUD_TOKEN}\" }",
+            "engine.binary: the variable HCLOUD_TOKEN holds a secret",
+        ),
         ("engine:\n  binary: nats", ":4:11: engine.binary: "),
         ("engine: { binary: nats }", "engine.binary: the value is not an absolute path"),
         ("engine: { binary: \"${MORPHEUS_NOPE}\" }", "the variable MORPHEUS_NOPE is not set"),

@@ -136,7 +136,7 @@ pub(crate) async fn check_setup(
     if provider.map_or_else(has_api_token, |provider| provider == MachineProviderKind::Hetzner) {
         hetzner::check::check_setup(&mut checks, is_selected, fix).await;
     } else {
-        ssh::check::check_setup(&mut checks, is_selected, cx).await;
+        ssh::check::check_setup(&mut checks, is_selected, cx);
     }
     if is_selected(SetupCheckArea::Storage) {
         ssh::check::check_built_in_shares(&mut checks, cx);

@@ -101,7 +101,7 @@ pub struct ForestSpec {
     #[serde(default, skip_serializing_if = "is_default")]
     pub hetzner: HetznerSpec,
     /// The machines of a forest with the provider `ssh`, each as `USER@HOST:PORT,address=IP,data_dir=PATH`. Only `HOST`
-    /// is required. Default: the current machines, and for new nodes the `machines` of config.yaml.
+    /// is required. Default: the current machines.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub machines: Vec<String>,
     /// The program that provides each node's NATS server.

@@ -85,7 +85,6 @@ fn sample_config_files_keep_their_settings() {
     let text = read_sample("0.1/operator/config.yaml");
     let config = CliConfig::parse(&text, Path::new("config.yaml"), &env).unwrap();
     assert_eq!(config.provider, Some(MachineProviderKind::Hetzner));
-    assert_eq!(config.machines, ["ops@a.example.com"]);
     assert_eq!(config.engine.binary, Some("/usr/bin/nats-server".into()));
 
     let settings = agent_settings();

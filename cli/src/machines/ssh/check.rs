@@ -2,25 +2,25 @@
 
 use forest_core::suggested_command::fill_placeholder;
 
-use super::{SshProvider, share};
+use super::share;
 use crate::config::CliConfig;
 use crate::error::CliError;
 use crate::machines::checks::{SetupCheckArea, SetupCheckCollector};
 use crate::machines::context::{CliCommandContext, open_configured_registry};
-use crate::machines::name_generator;
 use crate::ui::pluralize;
 
-/// Checks that the configuration is valid, and that the configured machines and the shares in use are reachable.
-pub(in crate::machines) async fn check_setup(
+/// Checks that the configuration is valid, and that the configured share is reachable.
+pub(in crate::machines) fn check_setup(
     checks: &mut SetupCheckCollector<'_>,
     is_selected: impl Fn(SetupCheckArea) -> bool,
     cx: &CliCommandContext<'_>,
 ) {
     let path = checks.find_config_file().ok();
-    let config = match path.as_ref().map(|path| CliConfig::load(path, cx.env)).transpose() {
-        Ok(config) => config.unwrap_or_default(),
-        Err(err) => return checks.record("config", "file", Err(err.into())),
-    };
+    if let Some(path) = &path
+        && let Err(err) = CliConfig::load(path, cx.env)
+    {
+        return checks.record("config", "file", Err(err.into()));
+    }
     let configured = match open_configured_registry(cx) {
         Ok(share) => share,
         Err(err) => return checks.record("config", "registry", Err(err)),
@@ -29,14 +29,6 @@ pub(in crate::machines) async fn check_setup(
         let none = "there is none, and only cloud forests need one".to_owned();
         checks.record("config", "file", Ok(path.as_ref().map_or(none, |path| path.display().to_string())));
         path.inspect(|path| checks.check_file_permissions(path));
-    }
-    if is_selected(SetupCheckArea::Ssh) && !config.machines.is_empty() {
-        // Without a configured share, the machines are checked as those of a new forest.
-        let new_share = || share::own_copies(&name_generator::generate_unused(0, |_| false), cx);
-        match SshProvider::open(configured.clone().unwrap_or_else(new_share), cx) {
-            Ok(provider) => provider.check_configured_machines(checks).await,
-            Err(err) => checks.record("ssh", "machine", Err(err)),
-        }
     }
     if let Some(share) = configured.filter(|_| is_selected(SetupCheckArea::Storage)) {
         match share.directory_exists() {

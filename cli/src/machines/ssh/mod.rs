@@ -56,8 +56,6 @@ enum NodeRegistryAccessMethod {
 /// The SSH provider: its configuration and clients.
 #[derive(Clone)]
 pub struct SshProvider {
-    /// The machines in the configuration, each as an SSH destination with options.
-    configured_machines: Vec<String>,
     engine: EngineBinarySelectionConfig,
     node_access: NodeRegistryAccessMethod,
     registry_client: RegistryClient,
@@ -92,7 +90,6 @@ impl SshProvider {
             }
         }
         Ok(Self {
-            configured_machines: config.machines,
             engine: config.engine,
             node_access,
             registry_client,

@@ -66,7 +66,7 @@ impl Machines for SshProvider {
         forest: &LocatedForest<'_>,
         args: &NodeBinaryAndMachineArgs,
     ) -> Result<MachineDrift, CliError> {
-        self.require_no_revoked_machine(&forest.record, args, 0).await?;
+        self.require_no_revoked_machine(&forest.record, args).await?;
         self.find_drift(&forest.record, &args.machines).await
     }
 

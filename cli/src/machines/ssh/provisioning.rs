@@ -149,10 +149,10 @@ impl SshProvider {
             nodes.iter().filter(|node| record.is_pending(node) && !machines.contains_key(*node)).count();
         let scope =
             SurveyScope { record: existing, is_repair, new_nodes, named: &args.machines, running: &running };
-        self.require_no_revoked_machine(record, args, new_nodes).await?;
+        self.require_no_revoked_machine(record, args).await?;
         let survey = self.survey(&scope).await?;
         // With `StrictHostKeyChecking accept-new`, a host key is known only after the first login.
-        self.require_no_revoked_machine(record, args, new_nodes).await?;
+        self.require_no_revoked_machine(record, args).await?;
         let architecture =
             survey.architecture(record.binaries.as_ref().map(|signed| signed.architecture.as_str()))?;
         let selection = BinarySelection {

@@ -67,8 +67,7 @@ pub(crate) fn inherit_revoked_machines(
 }
 
 impl SshProvider {
-    /// Checks the machines that `args` name, without logging in. If they name none, and there are `new_nodes`, it checks
-    /// those of the configuration. A member keeps its machine.
+    /// Checks the machines that `args` name, without logging in. A member keeps its machine.
     ///
     /// # Errors
     /// Fails with `machine_revoked` for the destination or a host key of a revoked node, unless `args` accept that.
@@ -76,7 +75,6 @@ impl SshProvider {
         &self,
         record: &ForestRecord,
         args: &NodeBinaryAndMachineArgs,
-        new_nodes: usize,
     ) -> Result<(), CliError> {
         let revoked = Vec::from_iter(record.former_machines.iter().filter(|machine| machine.is_revoked));
         if revoked.is_empty() || args.accept_revoked_machine {
@@ -85,9 +83,7 @@ impl SshProvider {
         // A forest that is being recreated has no share yet.
         let mut members = self.load_inventory(record).unwrap_or_default().machines;
         members.retain(|node, _| record.is_signed_member(node.as_str()));
-        let uses_configuration = args.machines.is_empty() && new_nodes > 0;
-        let items = if uses_configuration { &self.configured_machines } else { &args.machines };
-        for item in items {
+        for item in &args.machines {
             let destination = item.parse::<MachineSpec>()?.destination;
             if members.values().any(|machine| machine.destination == destination) {
                 continue;

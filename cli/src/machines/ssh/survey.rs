@@ -20,7 +20,6 @@ use super::plan::{MachineOwnerEvidence, identify_node, merge_peer_address, plan_
 use super::{NodeRegistryAccessMethod, SshProvider};
 use crate::binaries::elf::CpuArchitecture;
 use crate::error::CliError;
-use crate::machines::checks::SetupCheckCollector;
 use crate::machines::plant_preview::PlannedStoreUse;
 use crate::record::{ForestRecord, node_number};
 use crate::sanitize;
@@ -68,11 +67,9 @@ impl SshProvider {
     pub(super) async fn survey(&self, scope: &SurveyScope<'_>) -> Result<MachineSurvey, CliError> {
         let inventory = scope.record.map(|record| self.load_inventory(record)).transpose()?;
         let machines = inventory.unwrap_or_default().machines;
-        let parse =
-            |texts: &[String]| texts.iter().map(|text| text.parse()).collect::<Result<Vec<MachineSpec>, _>>();
-        let mut named = parse(scope.named)?;
-        let candidates = if named.is_empty() { parse(&self.configured_machines)? } else { named.clone() };
-        let unused = self.survey_unused(scope.record, &candidates, scope.new_nodes).await?;
+        let mut named =
+            scope.named.iter().map(|text| text.parse()).collect::<Result<Vec<MachineSpec>, _>>()?;
+        let unused = self.survey_unused(scope.record, &named, scope.new_nodes).await?;
         let mut survey = MachineSurvey { members: BTreeMap::new(), unused };
         if let Some(record) = scope.record {
             named
@@ -245,7 +242,7 @@ impl SshProvider {
             };
             let message = format!(
                 "{} needed but only {} available; list machines as user@host with --machine or under \
-                 `machines` in the configuration{in_use}{hint}",
+                 `machines` in the spec{in_use}{hint}",
                 pluralize(count, "machine"),
                 available.len()
             );
@@ -272,17 +269,6 @@ impl SshProvider {
             let message = describe_installed_node(record, &spec.destination, &config.owner);
             return Err(CliError::new(Reason::NotSupported, message));
         }
-        self.plan_installation(record, spec, connection, facts).await
-    }
-
-    /// Checks that a machine without an agent can become a node, and plans the installation on it.
-    async fn plan_installation(
-        &self,
-        record: Option<&ForestRecord>,
-        spec: &MachineSpec,
-        connection: Arc<SshConnection>,
-        facts: MachineFacts,
-    ) -> Result<MachinePlan, CliError> {
         if self.registry_client.is_built_in() && facts.has_mounted_share {
             let message = format!(
                 "{} has a file system mounted at /mnt/forest, where the node would write its copy of the registry; \
@@ -306,37 +292,6 @@ impl SshProvider {
             NodeRegistryAccessMethod::MountedPath(registry) => registry.parent(),
         };
         connection.gather_facts(registry_dir.unwrap_or(Path::new("/"))).await
-    }
-
-    /// Records for each configured machine whether it is a node or can become one, by the rules of a plant.
-    pub(super) async fn check_configured_machines(&self, checks: &mut SetupCheckCollector<'_>) {
-        // This machine may know their host keys only from the inventories.
-        self.load_all_machines();
-        let probe = async |text: &String| {
-            let spec: MachineSpec = text.parse()?;
-            let connection = self.ssh.connect(&spec.destination).await?;
-            let facts = self.gather_facts(&connection).await?;
-            let machine = format!("{}: {}", spec.destination, facts.architecture);
-            if let Some(config) = &facts.config {
-                let data_dir = spec.data_dir.as_deref().unwrap_or(Path::new(DEFAULT_DATA_DIR));
-                connection.check_install_dirs(Some(data_dir)).await?;
-                return Ok((format!("{machine}, {}", config.owner), None));
-            }
-            let plan = self.plan_installation(None, &spec, connection, facts).await?;
-            Ok::<_, CliError>((format!("{machine}, no node installed"), Some(plan)))
-        };
-        let results = join_all(self.configured_machines.iter().map(probe)).await;
-        let unused = results.iter().flatten().filter_map(|(_, plan)| plan.clone()).collect();
-        let survey = MachineSurvey { members: BTreeMap::new(), unused };
-        for result in results {
-            checks.record("ssh", "machine", result.map(|(detail, _)| detail));
-        }
-        if survey.unused.len() > 1
-            && let Err(error) = survey.reject_duplicates().and_then(|()| survey.architecture(None))
-        {
-            // The configured machines may be meant for several forests.
-            checks.warn("ssh", "compatibility", error.message);
-        }
     }
 }
 

@@ -3,7 +3,6 @@ machine:
   hetzner: { server_type: cx23, server_type_fallback: [cx33], image: debian-13, location: fsn1 }
   ssh: { key_name: ops, key_path: /home/ops/.ssh/id_ed25519.pub }
   ipv4: { enabled: true }
-machines: [ops@a.example.com]
 registry:
   type: storagebox
   url: https://box.example.com/morpheus/registry.json

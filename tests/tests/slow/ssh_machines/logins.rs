@@ -2,7 +2,6 @@
 
 use std::fs;
 
-use forest_tests::cloud::cli_host::run_command;
 use forest_tests::cloud::cli_host::stripped_agent_binary;
 use forest_tests::nats;
 use forest_tests::wait::wait_until;
@@ -106,10 +105,6 @@ fn unusable_machine_is_refused_with_the_cause_and_a_dry_run_changes_nothing() {
     }
     let same = format!("plant ssh root@m1 root@{} --name grove", machines.network.address(2));
     assert!(run_plant(&machines, &same).assert_exit_code(2).stderr.contains("same machine"));
-    let config = format!("machines: ['root@m1', 'root@{}']", machines.network.address(2));
-    fs::write(machines.path("same.yaml"), config).unwrap();
-    let check = run_command(&mut machines.morpheus(&["config", "check", "ssh", "--config", "same.yaml"]));
-    assert!(check.stdout.contains("same machine"), "{check:?}");
 
     machines.network.add_default_route(2).unwrap();
     let address = machines.network.address(3);

@@ -12,9 +12,7 @@ use crate::error::CliError;
 use crate::execute::Executor;
 use crate::execute::server_options::OPTIONS_WITH_SECRETS;
 use crate::machines::MachineQuote;
-use crate::machines::plant_preview::{
-    PlannedCloudServer, PlannedMachineInstall, PlannedStoreUse, render_machine_installs,
-};
+use crate::machines::plant_preview::{PlannedMachineInstall, PlannedStoreUse, render_machine_installs};
 use crate::plan::summary::{ChangeAction, PlanSummary, PlannedServerOrder};
 use crate::plan::{NodeChange, NodeStart, Operation, Plan, RollingChange, limits};
 use crate::record::deployment::{self, SignedBinaries};
@@ -42,7 +40,6 @@ summary.notes.push(note.to_owned());
 }
         if !started.is_empty() {
             describe_machines(self.order_machines(document, &started, registry).await?, summary);
-            summary.cloud.take_if(|_| !self.options.safety.dry_run);
         }
         for (position, operation) in operations.iter().enumerate() {
             match operation {
@@ -249,17 +246,16 @@ fn describe_machines(quote: &MachineQuote, summary: &mut PlanSummary) {
         .iter()
         .map(|install| (&install.node_id, format!("on {}", install.destination)))
         .collect();
-    if let Some((cloud, details)) = &quote.cloud {
-        for PlannedCloudServer { node_id, offer, .. } in &cloud.servers {
-            places.push((node_id, format!("{} in {}", offer.server_type, offer.location)));
-        }
-        summary.new_servers = cloud.servers.first().map(|server| PlannedServerOrder {
-            count: cloud.servers.len(),
+    if let Some(cloud) = &quote.cloud {
+        let place = format!("{} in {}", cloud.offer.server_type, cloud.offer.location);
+        places.extend(cloud.nodes.iter().map(|node| (node, place.clone())));
+        summary.new_servers = Some(PlannedServerOrder {
+            count: cloud.nodes.len(),
             currency: cloud.currency.clone(),
-            each: server.offer.clone(),
+            each: cloud.offer.clone(),
         });
-        summary.cloud = Some(cloud.clone());
-        summary.machine_details = Some(details.clone());
+        summary.user_data = Some(cloud.user_data.clone());
+        summary.machine_details = Some(cloud.details.clone());
     }
     for change in summary.changes.iter_mut().filter(|change| change.action == ChangeAction::Add) {
         if let Some((_, place)) = places.iter().find(|(node, _)| node.as_str() == change.subject) {

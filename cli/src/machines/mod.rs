@@ -430,7 +430,7 @@ pub(crate) struct MachineQuote {
     pub(crate) local_engine: Option<PathBuf>,
     pub(crate) installs: Vec<PlannedMachineInstall>,
     /// The cloud resources of the order's nodes, and their description for a dry run.
-    pub(crate) cloud: Option<(CloudPlantPreview, String)>,
+    pub(crate) cloud: Option<CloudPlantPreview>,
     pub(crate) notes: Vec<String>,
 }
 

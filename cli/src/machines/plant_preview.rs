@@ -53,33 +53,17 @@ pub fn render_machine_installs(installs: &[PlannedMachineInstall]) -> String {
 }
 
 /// The cloud resources that `plant` would create.
-#[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
+#[derive(Debug)]
 pub struct CloudPlantPreview {
-    /// The currency of all prices, such as `EUR`.
+    /// The nodes that get a new server.
+    pub nodes: Vec<NodeId>,
+    /// The currency of the prices, such as `EUR`.
     pub currency: String,
-    pub servers: Vec<PlannedCloudServer>,
-    /// The prices of all servers together.
-    pub total: ServerPrices,
-    /// The offers that are tried, in this order, if the first one is sold out.
-    pub alternatives: Vec<CloudServerOffer>,
-    /// The name of the SSH key at the provider.
-    pub ssh_key: String,
-    /// The operating system image.
-    pub image: String,
-    /// Whether the servers get IPv4 addresses, which cost extra.
-    pub ipv4: bool,
-    /// The paths of the nodes' binaries on the share.
-    pub binaries: Vec<String>,
-    pub notes: Vec<String>,
-}
-
-/// A server that would be created for a node.
-#[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
-pub struct PlannedCloudServer {
-    #[serde(flatten)]
+    /// The type, location and price of each server.
     pub offer: CloudServerOffer,
-    pub node_id: NodeId,
-    /// The machine's user data, with secrets masked.
+    /// The image, the alternative offers, the binaries and the SSH key, for people.
+    pub details: String,
+    /// The user data of the first server below a heading, with secrets masked.
     pub user_data: String,
 }
 

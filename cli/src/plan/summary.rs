@@ -5,7 +5,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::client_effects::ClientEffects;
-use crate::machines::plant_preview::{CloudPlantPreview, CloudServerOffer, PlannedMachineInstall};
+use crate::machines::plant_preview::{CloudServerOffer, PlannedMachineInstall};
 use crate::ui::table::render_table;
 use crate::ui::{pluralize, warnings};
 
@@ -132,11 +132,12 @@ pub(crate) struct PlanSummary {
     pub(crate) changes: Vec<PlannedChange>,
     /// The cloud servers that are ordered, or `null` if there are none.
     pub(crate) new_servers: Option<PlannedServerOrder>,
-    /// In a dry run, all details of that order, including each server's user data with its secrets masked.
-    pub(crate) cloud: Option<CloudPlantPreview>,
+    /// The user data of the first new server below a heading, with its secrets masked.
+    #[serde(skip)]
+    pub(crate) user_data: Option<String>,
     /// The installation on each existing machine that gets a node.
     pub(crate) machines: Vec<PlannedMachineInstall>,
-    /// The details of `cloud` or `machines` as text, which only a dry run shows.
+    /// The details of `new_servers` or `machines` as text, which only a dry run shows.
     #[serde(skip)]
     pub(crate) machine_details: Option<String>,
     /// The effects on streams and consumers, or `null` if no server is stopped or removed.
@@ -254,9 +255,6 @@ impl PlanSummary {
                 install.agent_yaml.as_ref()?.trim_end()
             ))
         });
-        let server = self.cloud.as_ref().and_then(|cloud| cloud.servers.first());
-        configs.chain(server.map(|server| {
-            format!("user data of {} (secrets masked):\n{}", server.node_id, server.user_data.trim_end())
-        }))
+        configs.chain(self.user_data.clone())
     }
 }

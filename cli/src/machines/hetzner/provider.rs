@@ -171,13 +171,12 @@ impl Machines for HetznerProvider {
         // A server that exists already costs nothing more.
         let new_nodes: Vec<NodeId> =
             nodes.iter().filter(|node| self.located_server(record, node).is_none()).cloned().collect();
-        let cloud = (!new_nodes.is_empty()).then(|| preview::render(self, record, &new_nodes, &preflight));
         let quote = MachineQuote {
             binaries: preflight.files.binaries.clone(),
             location: preflight.offers[0].location.clone(),
             local_engine: preflight.local_engine.clone(),
             installs: Vec::new(),
-            cloud: cloud.transpose()?,
+            cloud: preview::render(self, record, &new_nodes, &preflight)?,
             notes: preflight.notes.clone(),
         };
         Ok(Box::new(HetznerOrder { provider: self, preflight, quote }))

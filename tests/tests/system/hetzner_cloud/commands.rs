@@ -86,18 +86,17 @@ fn cloud_dry_run_shows_servers_prices_and_cloud_init_data_and_creates_nothing() 
     };
     let json = dry_run(&["--json"]).json();
     assert_matches_schema("change", &json);
-    let plan = &json["cloud"];
-    assert_eq!(plan["servers"].as_array().unwrap().len(), 3);
-    assert_eq!(plan["total"]["monthly"]["net"], "10.4700", "expected three servers at 3.49 each");
-    assert_eq!(plan["alternatives"][2]["server_type"], "cpx22");
-    let user_data = plan["servers"][1]["user_data"].as_str().unwrap();
+    assert_eq!(json["new_servers"]["count"], 3);
+    assert_eq!(json["new_servers"]["each"]["monthly"]["net"], "3.4900");
+    let text = dry_run(&["-v"]).stdout;
+    let (_, after_heading) = text.split_once("(secrets masked):\n").unwrap();
+    let user_data = after_heading.split_once("\ndry run: ").unwrap().0.trim_end().to_owned();
     assert!(
-        user_data.starts_with("#cloud-config\n") && user_data.contains("node_id: grove-node-2"),
+        user_data.starts_with("#cloud-config\n") && user_data.contains("node_id: grove-node-1"),
         "{user_data}"
     );
     assert!(!user_data.contains("monitoring_from"), "{user_data}");
     assert!(!dry_run(&[]).stdout.contains("user data"));
-    let text = dry_run(&["-v"]).stdout;
     let mut settings = insta::Settings::clone_current();
     settings.add_filter(r"(agent|server)-x86_64-[0-9a-f]{16}", "$1-x86_64-SHA");
     settings.add_filter(r"\b[0-9a-f]{64}\b", "SHA256");
@@ -108,13 +107,13 @@ fn cloud_dry_run_shows_servers_prices_and_cloud_init_data_and_creates_nothing() 
     assert!(cloud.api.project().request_log.iter().all(|request| request.method == "GET"));
     // The real user data equals the dry run's, except for the credentials.
     run_command(&mut cli.plant_command(&nats::server(), &["medium", "--name", "grove"])).assert_exit_code(0);
-    let account = cloud.subaccount("grove-node-2");
-    let node_key = cloud.node_key("grove-node-2").to_secret();
+    let account = cloud.subaccount("grove-node-1");
+    let node_key = cloud.node_key("grove-node-1").to_secret();
     let project = cloud.api.project();
     let created = project
         .request_log
         .iter()
-        .rfind(|request| request.method == "POST" && request.body["name"] == "grove-node-2");
+        .rfind(|request| request.method == "POST" && request.body["name"] == "grove-node-1");
     let created = created.unwrap().body["user_data"].as_str().unwrap();
     let host_key = &created[created.find("-----BEGIN").unwrap()..created.rfind('"').unwrap()];
     let document = forest_tests::signed::read_document(&cloud.share_dir(), "grove");
@@ -128,7 +127,7 @@ fn cloud_dry_run_shows_servers_prices_and_cloud_init_data_and_creates_nothing() 
     let redacted = format!("{before_counter}{}", rest.trim_start_matches(|c: char| c.is_ascii_digit()));
     let redacted = redacted.replace(&account.password, "********").replace(&account.username, "u12345-subN");
     // In this simulation, subaccounts have their own port. URLs have lowercase host names.
-    assert_eq!(redacted.replace(":8490/", ":8480/").replace("-subN.", "-subn."), user_data);
+    assert_eq!(redacted.replace(":8490/", ":8480/").replace("-subN.", "-subn.").trim_end(), user_data);
     assert_eq!(
         created.matches(&account.password).count(),
         2,

@@ -139,13 +139,13 @@ fn nimsforest_cloud_cluster_also_gets_a_nats_server_binary_for_its_quorum_witnes
             cli.plant_command_with_option("--forest-binary", &fake_nimsforest::binary(), &arguments);
         run_command(plant.env("PATH", format!("{}:/usr/bin:/bin", path.display()))).assert_exit_code(0).json()
     };
-    let notes = |size| plant(&[size, "--dry-run"])["cloud"]["notes"].to_string();
+    let notes = |size| plant(&[size, "--dry-run"])["notes"].to_string();
     let medium_notes = notes("medium");
     assert!(
         medium_notes.contains("one of the 3 nodes") && medium_notes.contains("unencrypted"),
         "{medium_notes}"
     );
-    assert_eq!(notes("small"), "[]");
+    assert!(!notes("small").contains("nodes at a time"));
     plant(&["small"]);
     let status = cli.run(&["status", "grove", "--json"]).json();
     assert_eq!(status["nodes"][0]["health"]["engine"]["kind"], "nimsforest");

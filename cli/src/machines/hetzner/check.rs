@@ -8,17 +8,14 @@ use forest_core::reason::Reason;
 
 use super::api::HetznerClient;
 use super::api::endpoints::label_selector;
-use super::context::{self, HetznerProvider, MAX_SHARE_CONNECTIONS};
+use super::context::{self, HetznerProvider};
 use super::labels::MANAGED_BY_LABEL;
 use super::offers::{HetznerServerCatalogue, rank_offers};
 use super::storage_box::{check_access_settings, require_access};
 use super::{ssh, ssh_key};
-use crate::config::{
-    CliConfig, CloudMachineConfig, MachineProviderKind, load_machine_config, locate_config, registry,
-};
+use crate::config::{CliConfig, CloudMachineConfig, load_machine_config, locate_config, registry};
 use crate::error::CliError;
 use crate::machines::checks::{SetupCheckArea, SetupCheckCollector};
-use crate::record::artifacts;
 use crate::transport::probe::has_ipv6;
 use crate::transport::ssh::find_ssh_binary;
 use crate::ui::pluralize;
@@ -57,18 +54,7 @@ fn check_config(checks: &mut SetupCheckCollector<'_>) {
     };
     let config = CliConfig::load(&path, checks.env).map_err(CliError::from);
     let path_text = path.display().to_string();
-    let provider = config.as_ref().ok().and_then(|config| config.provider);
     checks.record("config", "file", config.map(|_| path_text));
-    match provider {
-        Some(MachineProviderKind::Hetzner) => {}
-        _ => checks.warn(
-            "config",
-            "machine.provider",
-            "the provider is not set to hetzner, so `morpheus plant` does not use the cloud unless you run \
-             `morpheus plant cloud`"
-                .to_owned(),
-        ),
-    }
     checks.check_file_permissions(&path);
     let machine = load_machine_config(&path, checks.env).map_err(CliError::from);
     checks.record("config", "machine", machine.map(|machine| describe_machine_config(&machine)));
@@ -199,21 +185,6 @@ fn check_storage(checks: &mut SetupCheckCollector<'_>) {
         Err(err) => return checks.record("storage", "directory", Err(err)),
     }
     let registry = provider.registry_client.read_or_empty();
-    if let Ok(registry) = &registry {
-        let nodes = artifacts::share_connection_count(registry);
-        let detail = format!(
-            "{} and the CLI use one share connection each, out of about {MAX_SHARE_CONNECTIONS}",
-            pluralize(nodes, "node")
-        );
-        match nodes + 1 > MAX_SHARE_CONNECTIONS {
-            true => checks.warn(
-                "storage",
-                "connections",
-                format!("{detail}; this exceeds the known Storage Box limit"),
-            ),
-            false => checks.record("storage", "connections", Ok(detail)),
-        }
-    }
     checks.record(
         "storage",
         "registry",

@@ -192,9 +192,6 @@ pub enum AgentCliSubcommand {
     /// List the streams of the whole forest and the state of their replicas (/streams)
     #[command(after_help = "Examples:\n  forest-agent streams\n  forest-agent streams --json")]
     Streams(CommonArgs),
-    /// List the clients that are connected to any node of the forest
-    #[command(after_help = "Examples:\n  forest-agent clients\n  forest-agent clients --json")]
-    Clients(CommonArgs),
     /// Compare the contents of each stream's replicas in the whole forest, and optionally repair them
     #[command(
         after_help = "Examples:\n  forest-agent verify\n  forest-agent verify --stream ORDERS --repair"
@@ -406,11 +403,7 @@ impl AgentCliSubcommand {
     pub fn needs_readable_state(&self) -> bool {
         !matches!(
             self,
-            Self::Check(_)
-                | Self::Streams(_)
-                | Self::Clients(_)
-                | Self::Status { .. }
-                | Self::Register { dry_run: true, .. }
+            Self::Check(_) | Self::Streams(_) | Self::Status { .. } | Self::Register { dry_run: true, .. }
         )
     }
 
@@ -424,7 +417,6 @@ impl AgentCliSubcommand {
             | Self::Pin { common, .. }
             | Self::Check(common)
             | Self::Streams(common)
-            | Self::Clients(common)
             | Self::Notify(common)
             | Self::Remount(common) => common,
             Self::Register { common, .. }

@@ -1,9 +1,8 @@
-//! `forest-agent clients`: lists the clients of the whole forest. `morpheus open` runs it on a node, because the client
+//! Lists the clients of the whole forest for morpheus's status page and plans. This runs on a node, because the client
 //! port accepts only local connections. The daemon takes no part in it.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
-use std::process::ExitCode;
 use std::time::Duration;
 
 use forest_core::id::NodeId;
@@ -18,9 +17,7 @@ use serde::Deserialize;
 use serde_json::json;
 use tokio::time::{Instant, timeout_at};
 
-use super::output::{print_output, render_table};
-use super::{AgentCliCommandError, CommandResult, block_on};
-use crate::cli::CommonArgs;
+use super::{AgentCliCommandError, block_on};
 use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::reconciler::steps;
@@ -78,12 +75,6 @@ pub(super) fn perform(settings: &AgentSettings) -> Result<ClientListOutput, Agen
     let responses = block_on(query_accounts(settings))?
         .map_err(|err| Fault::new(Reason::NatsUnreachable, format!("failed to list the clients: {err}")))?;
     Ok(merge_responses(responses))
-}
-
-pub(super) fn run(settings: &AgentSettings, common: &CommonArgs) -> CommandResult {
-    let list = perform(settings)?;
-    print_output(common, &list, || render(&list));
-    Ok(ExitCode::SUCCESS)
 }
 
 async fn query_accounts(settings: &AgentSettings) -> anyhow::Result<Vec<AccountConnzResponse>> {
@@ -169,24 +160,6 @@ fn merge_responses(responses: Vec<AccountConnzResponse>) -> ClientListOutput {
     }
     list.clients.sort_by_key(|client| (Reverse(client.published_messages), client.connected_at));
     list
-}
-
-fn render(list: &ClientListOutput) -> String {
-    let rows = list.clients.iter().map(|client| {
-        [
-            client.name.clone(),
-            client.node_id.to_string(),
-            client.ip.clone(),
-            client.protocol.clone(),
-            client.published_messages.to_string(),
-            client.received_messages.to_string(),
-        ]
-    });
-    let table = render_table(["name", "node", "address", "protocol", "published", "received"], rows);
-    match list.total - list.clients.len() {
-        0 => table,
-        omitted => format!("{table}\n\nand {omitted} more"),
-    }
 }
 
 #[cfg(test)]

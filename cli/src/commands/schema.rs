@@ -110,7 +110,6 @@ const OUTPUT_SCHEMAS: &[NamedSchema] = &[
     output::<agent::RejoinOutput>("rejoin", "forest-agent rejoin"),
     output::<agent::RemountOutput>("remount", "forest-agent remount"),
     output::<agent::RestartOutput>("restart", "forest-agent restart"),
-    output::<agent::ClientListOutput>("clients", "forest-agent clients"),
     output::<agent::UninstallOutput>("uninstall", "forest-agent uninstall"),
     output::<agent::UpgradeOutput>("upgrade", "forest-agent upgrade"),
     output::<VerificationReport>(

@@ -1,14 +1,12 @@
-//! The output of `forest-agent clients`.
+//! The connected clients, as a node lists them for morpheus.
 
 use jiff::Timestamp;
-use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::id::NodeId;
-use crate::time::Rfc3339Schema;
 
 /// The connections to the default account of a forest, without those of the agents.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClientListOutput {
     /// Number of connections to the servers that responded, including those that are not listed.
     pub total: usize,
@@ -17,7 +15,7 @@ pub struct ClientListOutput {
 }
 
 /// The connection of a client or a leaf node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConnectedClient {
     /// The name that the client has given itself, which may be empty.
     pub name: String,
@@ -32,7 +30,6 @@ pub struct ConnectedClient {
     /// The language and version of the client's library, which may be empty.
     pub library: String,
     /// The time at which the client connected.
-    #[schemars(with = "Rfc3339Schema")]
     pub connected_at: Timestamp,
     /// Number of the client's subscriptions.
     pub subscriptions: u64,

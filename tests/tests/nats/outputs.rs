@@ -53,7 +53,6 @@ fn all_agent_json_output_matches_its_schema() {
     assert_matches_schema("register", &plan);
     assert_eq!(plan["action"], "none");
     assert_matches_schema("check", &json_output(&grove, &["check"]));
-    assert_matches_schema("clients", &json_output(&grove, &["clients"]));
     let refused = json_output(&grove, &["promote"]);
     assert_matches_schema("error", &refused);
     assert_eq!(refused["error"]["reason"], "not_supported");

@@ -204,9 +204,6 @@ pub enum AgentCliSubcommand {
         #[command(flatten)]
         common: CommonArgs,
     },
-    /// Send a test message and a heartbeat to the URLs under `notify` in the forest's spec
-    #[command(after_help = "Examples:\n  forest-agent notify")]
-    Notify(CommonArgs),
     /// Even out the stream replicas and the leaders among all nodes of the forest
     #[command(
         after_help = "Examples:\n  forest-agent rebalance --dry-run\n  forest-agent rebalance --leaders-only"
@@ -417,7 +414,6 @@ impl AgentCliSubcommand {
             | Self::Pin { common, .. }
             | Self::Check(common)
             | Self::Streams(common)
-            | Self::Notify(common)
             | Self::Remount(common) => common,
             Self::Register { common, .. }
             | Self::CheckState { common, .. }

@@ -252,7 +252,6 @@ fn run_one_shot(
             backup::create(settings, common, args)
         }
         AgentCliSubcommand::Streams(common) => streams::run(settings, common),
-        AgentCliSubcommand::Notify(common) => notify::run(settings, common),
         AgentCliSubcommand::Rebalance { args, common } => rebalance::run(settings, common, args),
         AgentCliSubcommand::Verify { args, common } => verify::run(settings, common, args),
         AgentCliSubcommand::Status { wait, common } => status::run(settings, common, environment, *wait),

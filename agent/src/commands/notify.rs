@@ -1,13 +1,8 @@
-//! `forest-agent notify`: sends a test message and a heartbeat from this node.
-
-use std::process::ExitCode;
+//! Sends a test message and a heartbeat from this node, for `morpheus notify`.
 
 use forest_core::reason::Reason;
-use serde_json::json;
 
-use super::output::print_output;
-use super::{AgentCliCommandError, CommandResult, block_on};
-use crate::cli::CommonArgs;
+use super::{AgentCliCommandError, block_on};
 use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::health::notifier::webhook;
@@ -21,12 +16,4 @@ pub(super) fn perform(settings: &AgentSettings) -> Result<Vec<String>, AgentCliC
             .with_remedy("set notify.url in its spec, and run `morpheus apply -f FILE`")
     })?;
     Ok(block_on(webhook::send_test(&urls, settings))??)
-}
-
-pub(super) fn run(settings: &AgentSettings, common: &CommonArgs) -> CommandResult {
-    let delivered_to = perform(settings)?;
-    print_output(common, &json!({"delivered_to": delivered_to}), || {
-        format!("delivered a test to {}", delivered_to.join(" and "))
-    });
-    Ok(ExitCode::SUCCESS)
 }

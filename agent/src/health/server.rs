@@ -8,9 +8,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::body::Body;
-use axum::extract::{ConnectInfo, FromRef, RawQuery, Request, State};
+use axum::extract::{ConnectInfo, FromRef, Request, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
-use axum::response::sse::{self, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Extension, Json, Router, middleware};
@@ -26,7 +25,7 @@ use forest_core::reason::Reason;
 use forest_core::status_page::widgets::MessageRenderer;
 use forest_core::status_page::{StatusPage, StatusPageServer};
 use forest_core::suggested_command::fill_placeholder;
-use futures::{Stream, StreamExt as _, stream};
+use futures::stream;
 use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::json;
@@ -65,8 +64,6 @@ impl FromRef<HealthHandlerState> for SnapshotReceiver {
 
 /// Number of scrapes whose data may be in memory at once. It allows for a pair of Prometheus servers and a person.
 const MAX_CONCURRENT_SCRAPES: usize = 3;
-/// Keep-alive interval of an event stream. It must be below the 30 s idle timeout.
-const SSE_KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// Time without a reconciler heartbeat after which `/livez` fails. An idle node has one at least every ten seconds.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -413,42 +410,14 @@ async fn get_forest(
     Json(ForestHealthResponse { forest_id: snapshot.agent.forest.clone(), status, nodes, unreachable })
 }
 
-/// `GET /events`: the recent events. With `?follow`, streams new events as server-sent events until the client
-/// disconnects.
+/// `GET /events`: the recent events.
 async fn get_events(
     State(snapshots): State<SnapshotReceiver>,
     caller: HttpCaller,
-    RawQuery(query): RawQuery,
-) -> Response {
-    if query.as_deref() == Some("follow") {
-        return stream_events(snapshots, caller).into_response();
-    }
+) -> Json<AgentEventsResponse> {
     let snapshot = Arc::clone(&snapshots.borrow());
     let trust = caller.trust(&snapshot);
-    Json(AgentEventsResponse { events: redact_events(trust, snapshot.events.all()) }).into_response()
-}
-
-fn stream_events(
-    snapshots: SnapshotReceiver,
-    caller: HttpCaller,
-) -> Sse<impl Stream<Item = Result<sse::Event, Infallible>>> {
-    let event_count = snapshots.borrow().events.count();
-    let changes =
-        stream::unfold((snapshots, caller, event_count), |(mut snapshots, caller, event_count)| async move {
-            let has_new_events = |snapshot: &Arc<NodeStatusSnapshot>| snapshot.events.count() != event_count;
-            let snapshot = Arc::clone(&*snapshots.wait_for(has_new_events).await.ok()?);
-            // The connection can outlast the trust in its caller.
-            let new_events = redact_events(caller.trust(&snapshot), snapshot.events.after(event_count));
-            let new_events =
-                new_events.into_iter().filter_map(|event| sse::Event::default().json_data(event).ok());
-            Some((
-                stream::iter(new_events.map(Ok).collect::<Vec<_>>()),
-                (snapshots, caller, snapshot.events.count()),
-            ))
-        });
-    // Start the response immediately, or the request would time out.
-    let greeting = stream::iter([Ok(sse::Event::default().comment("streaming new events"))]);
-    Sse::new(greeting.chain(changes.flatten())).keep_alive(KeepAlive::new().interval(SSE_KEEP_ALIVE_INTERVAL))
+    Json(AgentEventsResponse { events: redact_events(trust, snapshot.events.all()) })
 }
 
 fn redact_events(

@@ -1,10 +1,9 @@
-// Keeps the page current. It fetches the page again at a fixed interval, and on every event if an agent serves it.
+// Keeps the page current. It fetches the page again at a fixed interval.
 const REFRESH_INTERVAL_MS = 3000;
 // The server waits for several seconds if a node hangs.
 const REQUEST_TIMEOUT_MS = 8000;
 let isRefreshing = false;
 let isRefreshQueued = false;
-let eventSource;
 
 // Changes only what differs, which preserves the focus, the selection and the position of a screen reader.
 function patch(current, desired) {
@@ -66,20 +65,8 @@ async function refresh() {
   }
 }
 
-// Browsers allow only a few connections per host, so a hidden page closes its event stream.
-function subscribe() {
-  eventSource?.close();
-  if (document.hidden || !document.body.dataset.events) return;
-  eventSource = new EventSource(document.body.dataset.events);
-  eventSource.onmessage = refresh;
-}
-
 // A saved copy of the page has no server.
 if (location.protocol !== "file:") {
-  document.addEventListener("visibilitychange", () => {
-    subscribe();
-    refresh();
-  });
-  subscribe();
+  document.addEventListener("visibilitychange", refresh);
   setInterval(refresh, REFRESH_INTERVAL_MS);
 }

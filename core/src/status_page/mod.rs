@@ -100,9 +100,9 @@ impl StatusPage<'_> {
 
     fn render_document(&self, nonce: &str) -> Markup {
         let rows = NodeRow::for_page(self);
-        let (server_name, events_url, extra_style) = match &self.server {
-            StatusPageServer::Agent(node) => (*node, Some("events?follow"), ""),
-            StatusPageServer::Morpheus { style, .. } => ("morpheus open", None, *style),
+        let (server_name, extra_style) = match &self.server {
+            StatusPageServer::Agent(node) => (*node, ""),
+            StatusPageServer::Morpheus { style, .. } => ("morpheus open", *style),
         };
         let is_stopped = self.reports().next().is_none()
             && matches!(self.server, StatusPageServer::Morpheus { is_stopped: true, .. });
@@ -116,7 +116,7 @@ impl StatusPage<'_> {
                     title { (self.state.forest) ": " (title) }
                     style nonce=(nonce) { (PreEscaped(STYLE)) (PreEscaped(extra_style)) }
                 }
-                body data-events=[events_url] {
+                body {
                     (PreEscaped(ICONS))
                     p #offline role="alert" { (server_name) " is not responding. This page shows the last known state." }
                     (self.render_top_bar())
@@ -132,7 +132,7 @@ impl StatusPage<'_> {
                             }
                             @if let StatusPageServer::Morpheus { sections, .. } = &self.server { (sections) }
                             (self.render_events())
-                            @if events_url.is_some() {
+                            @if let StatusPageServer::Agent(_) = &self.server {
                                 p .footnote { "To see streams, clients and backups, run " code { "morpheus open " (self.state.forest) } }
                             }
                         }

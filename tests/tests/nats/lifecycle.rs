@@ -1,12 +1,10 @@
 //! The agent's lifecycle: start, SIGKILL, re-exec, upgrade, a conflict with a second agent, and shutdown.
 
 use std::fs;
-use std::io::{BufRead as _, BufReader, Write as _};
-use std::net::TcpStream;
+use std::io::Write as _;
 use std::path::Path;
 use std::time::Duration;
 
-use forest_tests::child_guard::EXIT_TIMEOUT;
 use forest_tests::command;
 use forest_tests::node::{agent_binary, node_builder};
 use forest_tests::statements;
@@ -292,24 +290,6 @@ fn reload_reports_restart_needed_when_the_engine_config_changed() {
     assert!(events.contains("\"step\":\"engine:process\""), "{events}");
     assert_eq!(grove.stop(), Some(0));
     assert_eq!(grove.processes(), []);
-}
-
-#[test]
-#[ignore = "needs nats-server: make test"]
-fn agent_http_events_endpoint_streams_events_as_they_happen() {
-    let mut grove = node_builder("grove-node-1", &nats::server()).start();
-    grove.wait_until_healthy();
-    let mut stream = TcpStream::connect(grove.health_address()).unwrap();
-    stream.set_read_timeout(Some(EXIT_TIMEOUT)).unwrap();
-    stream.write_all(b"GET /events?follow HTTP/1.1\r\nHost: grove\r\n\r\n").unwrap();
-    let mut lines = BufReader::new(stream).lines().map(Result::unwrap);
-    assert!(lines.any(|line| line == "content-type: text/event-stream"));
-    assert!(lines.any(|line| line.starts_with(':')), "the event stream should start with a comment line");
-    process::signal(grove.engine_pid(), Signal::KILL);
-    let event_line = lines.find(|line| line.contains("\"step\":\"engine:process\"")).unwrap();
-    let event: Value = serde_json::from_str(event_line.strip_prefix("data: ").unwrap()).unwrap();
-    assert_ne!(event["status"], "pass", "{event}");
-    assert_eq!(grove.stop(), Some(0));
 }
 
 #[test]

@@ -8,7 +8,7 @@ use forest_tests::node::{agent_binary, node_builder};
 use forest_tests::wait::wait_until;
 use forest_tests::{executables, nats, process};
 use rustix::process::Signal;
-use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
@@ -72,50 +72,32 @@ async fn get(to: SocketAddr, from: Ipv4Addr, path: &str) -> BufReader<TcpStream>
     BufReader::new(stream)
 }
 
-/// Waits for an event and then reloads, as the web page does. Returns the page size in bytes.
-async fn reload_page_on_event(
-    to: SocketAddr,
-    from: Ipv4Addr,
-    subscribed: tokio::sync::mpsc::Sender<()>,
-) -> usize {
-    let mut lines = get(to, from, "/events?follow").await.lines();
-    let mut subscribed = Some(subscribed);
-    while let Some(line) = lines.next_line().await.unwrap() {
-        if line.starts_with(':') {
-            drop(subscribed.take());
-        }
-        if line.starts_with("data:") {
-            // A response that does not start within five seconds is aborted, and a user would then reload.
-            for _ in 0..20 {
-                let mut page = String::new();
-                let read = get(to, from, "/").await.read_to_string(&mut page).await;
-                if read.is_ok() && page.contains("</html>") {
-                    return page.len();
-                }
-            }
-            panic!("failed to load the page in 20 attempts");
+/// Loads the web page, and returns its size in bytes.
+async fn load_page(to: SocketAddr, from: Ipv4Addr) -> usize {
+    // A response that does not start within five seconds is aborted, and the page then tries again.
+    for _ in 0..20 {
+        let mut page = String::new();
+        let read = get(to, from, "/").await.read_to_string(&mut page).await;
+        if read.is_ok() && page.contains("</html>") {
+            return page.len();
         }
     }
-    panic!("the event stream closed without an event");
+    panic!("failed to load the page in 20 attempts");
 }
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn hundred_open_status_web_pages_receive_a_live_event_without_blocking_the_agent() {
+fn hundred_open_status_web_pages_refresh_at_once_without_blocking_the_agent() {
     let mut grove = node_builder("grove-node-1", &nats::server()).start();
     grove.wait_until_healthy();
     let engine = grove.engine_pid();
     let to = grove.health_address();
     let runtime = Runtime::new().unwrap();
     let mut pages = JoinSet::new();
-    let (subscribed, mut all_subscribed) = tokio::sync::mpsc::channel(1);
     for n in 0..PAGE_COUNT {
         let from = Ipv4Addr::new(127, 0, 78, n / PAGES_PER_ADDRESS + 1);
-        pages.spawn_on(reload_page_on_event(to, from, subscribed.clone()), runtime.handle());
+        pages.spawn_on(load_page(to, from), runtime.handle());
     }
-    drop(subscribed);
-    // The channel closes once every page has subscribed and dropped its sender.
-    assert_eq!(runtime.block_on(all_subscribed.recv()), None);
     process::signal(engine, Signal::KILL);
     let sizes = runtime.block_on(pages.join_all());
     assert_eq!(sizes.len(), usize::from(PAGE_COUNT));

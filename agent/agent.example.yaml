@@ -49,8 +49,6 @@ engine:
   # env: { ANTHROPIC_MODEL: claude-3-haiku-20240307 }
   # env_file: /etc/morpheus/engine.env
   # secrets: [ANTHROPIC_API_KEY]
-  # Command-line arguments, which every user on this machine can read. nats-server accepts only its debug flags here.
-  # args: []
   # Source of the engine binary (not an archive). If `binary` is missing, it is downloaded, verified and installed there.
   # download: { url: "file:///mnt/forest/bin/nats-server", sha256: "…" }
   # Only for nimsforest: the standby nats-server, which runs before each start of NimsForest and on the nodes where

@@ -147,8 +147,6 @@ crate::config_sections! {
         env_file: Option<PathBuf> as "path",
         /// Environment variables to take from the forest's signed document (`plant --env`). NimsForest gets all of them.
         secrets: Option<Vec<String>> = [],
-        /// Command-line arguments, which all local users can read.
-        args: Option<Vec<String>> = [],
     }
 
     /// The `engine.server` section, which configures the standby nats-server.

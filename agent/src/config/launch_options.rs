@@ -1,5 +1,4 @@
-//! Validates the launch options in the `engine` section: environment variables and arguments. Errors never show
-//! a value.
+//! Validates the environment variables in the `engine` section. Errors never show a value.
 
 use forest_core::env_var;
 use forest_core::secret::Secret;
@@ -7,17 +6,13 @@ use forest_core::yaml::{ConfigField, ConfigProblem};
 
 use super::EngineLaunchSettings;
 
-/// The arguments allowed for nats-server. Everything else is set in the configuration file that the agent writes.
-const ALLOWED_NATS_SERVER_ARGS: [&str; 7] = ["-D", "-V", "-VV", "-DV", "-DVV", "--debug", "--trace"];
-
-/// Validates the engine's launch options in agent.yaml: `env`, `env_file`, `secrets` and `args`.
+/// Validates the engine's launch options in agent.yaml: `env`, `env_file` and `secrets`.
 pub(super) fn parse_launch_options(table: &ConfigField<'_>) -> Result<EngineLaunchSettings, ConfigProblem> {
     let env = table.at("env").pairs()?;
     Ok(EngineLaunchSettings {
         env: env.iter().map(|(name, value)| parse_variable(name, value)).collect::<Result<_, _>>()?,
         env_file: table.at("env_file").decode()?,
         secrets: table.check("secrets", |item| parse_variable_name(item, item.text()?))?,
-        args: table.at("args").decode()?,
     })
 }
 
@@ -33,17 +28,4 @@ fn parse_variable_name(field: &ConfigField<'_>, name: &str) -> Result<String, Co
         }
         Some(message) => Err(field.problem(message, "use a name like ANTHROPIC_API_KEY")),
     }
-}
-
-/// Rejects the launch options that would bypass the configuration that the agent generates for a nats-server.
-pub(super) fn check_nats_server_options(table: &ConfigField<'_>) -> Result<(), ConfigProblem> {
-    if let Some(field) = table.get("args")
-        && !field.decode::<Vec<String>>()?.iter().all(|arg| ALLOWED_NATS_SERVER_ARGS.contains(&arg.as_str()))
-    {
-        return Err(field.problem(
-            "nats-server accepts only debug flags here, because the agent generates its configuration",
-            format!("use only {}", ALLOWED_NATS_SERVER_ARGS.join(", ")),
-        ));
-    }
-    Ok(())
 }

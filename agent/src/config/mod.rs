@@ -216,8 +216,6 @@ pub struct EngineLaunchSettings {
     pub env_file: Option<PathBuf>,
     /// `secrets`: names of environment variables whose values come from the forest's signed document.
     pub secrets: Vec<String>,
-    /// `args`: command-line arguments for the engine. Every user on the machine can read them.
-    pub args: Vec<String>,
 }
 
 /// A binary for which a path or a download source is configured.

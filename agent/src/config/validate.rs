@@ -82,10 +82,7 @@ fn parse_engine(root: &ConfigField<'_>) -> Result<EngineSettings, ConfigProblem>
     let table = &root.at("engine");
     let kind = table.at("kind").decode()?;
     let binary = match kind {
-        EngineKind::NatsServer => {
-            launch_options::check_nats_server_options(table)?;
-            "/opt/nimsforest/bin/nats-server"
-        }
+        EngineKind::NatsServer => "/opt/nimsforest/bin/nats-server",
         EngineKind::Nimsforest => "/opt/nimsforest/bin/forest",
     };
     Ok(EngineSettings {

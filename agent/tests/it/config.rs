@@ -204,15 +204,15 @@ fn agent_config_rejects_unknown_server_kinds_and_invalid_download_urls_or_checks
 }
 
 #[test]
-fn agent_config_validates_server_env_and_args_without_showing_their_values() {
+fn agent_config_validates_server_env_without_showing_its_values() {
     let text = format!(
         "{IDS}engine:\n  kind: nimsforest\n  env: {{ A: {CANARY}, B: 1 }}\n  env_file: /etc/morpheus/engine.env\n  \
-         secrets: [C]\n  args: [--x]\n"
+         secrets: [C]\n"
     );
     let settings = parse(&text).expect("valid");
     let options = &settings.engine.launch_options;
     assert_eq!(options.env, [("A".to_owned(), CANARY.into()), ("B".to_owned(), "1".into())]);
-    assert_eq!((&options.secrets[0], &options.args[0]), (&"C".to_owned(), &"--x".to_owned()));
+    assert_eq!(options.secrets, ["C"]);
     assert!(!format!("{settings:?}").contains(CANARY));
 
     let error_for = |lines: &str| {
@@ -226,7 +226,6 @@ fn agent_config_validates_server_env_and_args_without_showing_their_values() {
     insta::assert_snapshot!(error_for("env: { A: [hunter2] }"), @"5:13: engine.env.A: is a list; expected a single value");
     insta::assert_snapshot!(error_for("env: hunter2"), @"5:8: engine.env: is a single value; expected a mapping of `NAME: value` lines");
     insta::assert_snapshot!(error_for("secrets: [A=hunter2]"), @"5:13: engine.secrets: is not a valid variable name: use letters, digits and _, and do not start with a digit; use a name like ANTHROPIC_API_KEY");
-    insta::assert_snapshot!(parse_error_with_ids("engine:\n  args: [-DV, --port, '7']\n"), @"4:9: engine.args: nats-server accepts only debug flags here, because the agent generates its configuration; use only -D, -V, -VV, -DV, -DVV, --debug, --trace");
     insta::assert_snapshot!(parse_error_with_ids(&format!("{SHARE}engine:\n  env_file: /mnt/forest/env\n")), @"7:13: engine.env_file: `/mnt/forest/env` is on the share, which every node can write to; use a path on a local disk");
 }
 

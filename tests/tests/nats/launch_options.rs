@@ -32,7 +32,6 @@ fn node_with_env() -> Node {
         .engine_config(&format!("env: {{ PLAIN: {CONFIG_CANARY} }}"))
         .engine_config("env_file: /replaced/env")
         .engine_config("secrets: [SHARED]")
-        .engine_config("args: [-D]")
         .prepare();
     let server = grove.path("server");
     let env = grove.path("engine.env");

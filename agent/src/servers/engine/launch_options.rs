@@ -1,4 +1,4 @@
-//! Launch options of the engine: extra arguments, the location of its files, and environment variables from
+//! Launch options of the engine: the location of its files, and environment variables from
 //! `agent.yaml`, the env file and the forest's secrets.
 
 use std::collections::BTreeMap;
@@ -18,7 +18,7 @@ use crate::servers::supervisor::{ChildCommand, OperatorChildProcessOptions};
 /// Maximum size of the engine's environment variable file, in bytes.
 const MAX_ENV_FILE_BYTES: usize = 64 << 10;
 
-/// Adds the configured arguments, environment variables and the path of forest.yaml to `command`.
+/// Adds the configured environment variables and the path of forest.yaml to `command`.
 ///
 /// # Errors
 /// Fails with `engine_env` if a variable cannot be resolved.
@@ -28,10 +28,8 @@ pub fn apply_launch_options(
     secrets: Option<&BTreeMap<String, Secret>>,
     signed_files: &EngineFiles,
 ) -> Result<ChildCommand, Fault> {
-    let options = &settings.engine.launch_options;
-    let command = command
-        .args(&options.args)
-        .with_launch_options(OperatorChildProcessOptions { env: resolve_env(settings, secrets)? });
+    let command =
+        command.with_launch_options(OperatorChildProcessOptions { env: resolve_env(settings, secrets)? });
     Ok(match signed_files.forest_yaml() {
         Some(path) => command.env("FOREST_CONFIG", StateFileKind::EngineFiles.path(settings).join(path)),
         None => command,
@@ -138,13 +136,11 @@ mod tests {
     }
 
     #[test]
-    fn configured_extra_arguments_and_files_are_part_of_the_server_launch_command() {
+    fn path_of_forest_yaml_is_part_of_the_server_launch_command() {
         let dir = tempfile::tempdir().unwrap();
         let files = serde_json::from_str(r#"{"a.lua": "", "config/forest.yaml": ""}"#).unwrap();
-        let settings = settings(dir.path(), "args: [--quiet]");
-        let command =
-            apply_launch_options(ChildCommand::new("/x").args(["run"]), &settings, None, &files).unwrap();
-        assert_eq!(command.args, ["run", "--quiet"]);
+        let settings = settings(dir.path(), "secrets: []");
+        let command = apply_launch_options(ChildCommand::new("/x"), &settings, None, &files).unwrap();
         let config = dir.path().join("state/files/config/forest.yaml");
         assert_eq!(command.env, [("FOREST_CONFIG".into(), config.into())]);
     }

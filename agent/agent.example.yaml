@@ -53,7 +53,7 @@ engine:
   # download: { url: "file:///mnt/forest/bin/nats-server", sha256: "…" }
   # Only for nimsforest: the standby nats-server, which runs before each start of NimsForest and on the nodes where
   # NimsForest is not active. Its minor version must match the server embedded in NimsForest (2.12.x for 2.12.3).
-  # Defaults to this path, or to witness.binary if that is set. It also accepts `download`, as the witness does.
+  # Defaults to this path. It also accepts `download`, as the engine does.
   # server: { binary: /opt/nimsforest/bin/nats-server }
 
 # Durability and size limits of the JetStream store. Run `forest-agent restart` to apply a change.
@@ -62,13 +62,9 @@ engine:
 # interval, which defaults to 1s.
 # jetstream: { sync: always, max_file_store: 75%, max_memory_store: 1GiB }
 
-# The witness: a small second nats-server that a forest with fewer than three nodes needs. Its binary defaults to the
-# engine's for kind nats-server, and otherwise to the standby server's. By default it listens on the hosts of `listen`.
-# Only the node that runs the witness fetches `download`: to `binary`, or for kind nimsforest by default to
-# /opt/nimsforest/bin/nats-server.
+# The witness: a small second nats-server that a forest with fewer than three nodes needs. Its binary is the
+# engine's for kind nats-server, and otherwise the standby server's. By default it listens on the hosts of `listen`.
 # witness:
-#   binary: /opt/nimsforest/bin/witness
-#   download: { url: "file:///mnt/forest/bin/nats-server", sha256: "…" }
 #   listen: { client: "127.0.0.1:4223", cluster: "[::]:6223" }
 
 listen: { client: "127.0.0.1:4222", cluster: "[::]:6222", monitor: "[::]:8222", health: "[::]:8223" }

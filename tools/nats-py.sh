@@ -25,8 +25,8 @@ node_id: grove-node-1
 address: 127.99.1.2
 registry: $dir/share/registry.json
 poll_interval: 500ms
-engine: { kind: nimsforest, binary: $dir/forest, data_dir: $dir/jetstream }
-witness: { binary: $server, listen: { client: "127.99.1.2:4223", cluster: "127.99.1.2:6223" } }
+engine: { kind: nimsforest, binary: $dir/forest, server: { binary: $server }, data_dir: $dir/jetstream }
+witness: { listen: { client: "127.99.1.2:4223", cluster: "127.99.1.2:6223" } }
 listen: { client: "127.99.1.2:4222", cluster: "[::]:26222", monitor: "[::]:28222", health: "127.99.1.2:8223" }
 firewall: { manage: false }
 state_dir: $dir/state

@@ -151,7 +151,7 @@ crate::config_sections! {
 
     /// The `engine.server` section, which configures the standby nats-server.
     StandbyServerSection {
-        /// Binary of the standby nats-server. Default: `/opt/nimsforest/bin/nats-server`, or `witness.binary` if that is set.
+        /// Binary of the standby nats-server. Default: `/opt/nimsforest/bin/nats-server`.
         binary: Option<PathBuf> as "path",
         /// Download source of the standby server's binary.
         #[serde(serialize_with = "serialize_flow_map")]
@@ -160,11 +160,6 @@ crate::config_sections! {
 
     /// The `witness` section of agent.yaml.
     WitnessSection {
-        /// The witness's nats-server binary. Default: the engine's binary, or the standby server's for NimsForest.
-        binary: Option<PathBuf> as "path",
-        /// Download source of the witness binary.
-        #[serde(serialize_with = "serialize_flow_map")]
-        download: Option<BinaryDownloadUrlAndDigest>,
         /// Listen addresses of the witness.
         listen: Option<AuxServerListenAddresses>,
     }
@@ -256,12 +251,11 @@ impl AgentYaml {
         }
     }
 
-    /// Sets the engine and the witness download.
+    /// Sets the engine, and the download source of its standby server.
     #[must_use]
-    pub fn with_binaries(self, engine: EngineSection, witness: Option<BinaryDownloadUrlAndDigest>) -> Self {
-        let witness =
-            witness.map(|download| WitnessSection { binary: None, download: Some(download), listen: None });
-        Self { engine: Some(engine), witness, ..self }
+    pub fn with_binaries(self, engine: EngineSection, standby: Option<BinaryDownloadUrlAndDigest>) -> Self {
+        let server = standby.map(|download| StandbyServerSection { binary: None, download: Some(download) });
+        Self { engine: Some(EngineSection { server, ..engine }), ..self }
     }
 
     /// Sets the `operator` section.

@@ -351,7 +351,7 @@ reasons! {
     /// No nats-server binary is available to run the witness.
     NoWitness = "no_witness",
         "install a current nats-server (https://github.com/nats-io/nats-server/releases), or set \
-         witness.binary";
+         engine.server.binary";
     /// The node is leaving the forest permanently, or is waiting for another node to finish leaving.
     Leaving = "leaving", "wait for the leave to finish; it continues in the background";
     /// The node cannot leave, because the remaining nodes would have no quorum.

@@ -17,13 +17,11 @@ pub(super) fn perform(
     let options = NodeServerOptions::resolve(settings, config, &variables)?;
     let engine = configured_engine(settings);
     if engine.properties().reads_generated_config {
-        // A separate binary for the other servers is downloaded only when one of them is needed.
-        let auxiliary = settings.witness_binary().path;
-        let auxiliary = if auxiliary.exists() { &auxiliary } else { &settings.engine.binary };
+        let binary = &settings.engine.binary;
         block_on(futures::future::try_join3(
-            nats_server::check_options(&options, &settings.engine.binary, ConfiguredServer::Engine),
-            nats_server::check_options(&options, auxiliary, ConfiguredServer::Ingress),
-            nats_server::check_options(&options, auxiliary, ConfiguredServer::Witness),
+            nats_server::check_options(&options, binary, ConfiguredServer::Engine),
+            nats_server::check_options(&options, binary, ConfiguredServer::Ingress),
+            nats_server::check_options(&options, binary, ConfiguredServer::Witness),
         ))??;
     }
     let store =

@@ -102,8 +102,7 @@ async fn start_rehearsal(
         limits: server_limits(settings, spec),
         user: rustix::process::geteuid().is_root().then_some(owner),
     };
-    let binary =
-        settings.standby_binary().map_or_else(|| settings.engine.binary.clone(), |binary| binary.path);
+    let binary = settings.auxiliary_binary().path;
     let server = TempNatsServer::start(&binary, &std::env::temp_dir(), options).await?;
     let mut clients = BTreeMap::new();
     for (account, _) in spec.all_accounts() {

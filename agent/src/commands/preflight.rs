@@ -43,10 +43,10 @@ pub(super) fn check_binary_versions(settings: &AgentSettings) -> Result<(), Faul
     if engine.download.is_none() {
         versions.require_supported(&engine.binary, program)?;
     }
-    for server in std::iter::once(settings.witness_binary()).chain(settings.standby_binary()) {
-        if server.download.is_none() && server.path != engine.binary {
-            versions.require_supported(&server.path, &NatsServerEngine)?;
-        }
+    if let Some(server) =
+        settings.standby_binary().filter(|server| server.download.is_none() && server.path != engine.binary)
+    {
+        versions.require_supported(&server.path, &NatsServerEngine)?;
     }
     Ok(())
 }

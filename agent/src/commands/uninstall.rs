@@ -197,8 +197,7 @@ async fn stop_orphaned_children(
 /// Deletes the binaries that the agent downloaded.
 fn delete_downloaded_binaries(settings: &AgentSettings, report: &mut UninstallReport) {
     let engine = &settings.engine;
-    let witness = settings.witness.configured_binary();
-    let server_binaries = engine.server.iter().chain(&witness).map(|binary| (&binary.path, &binary.download));
+    let server_binaries = engine.server.iter().map(|binary| (&binary.path, &binary.download));
     for (path, download) in std::iter::once((&engine.binary, &engine.download)).chain(server_binaries) {
         if download.is_some() {
             report.delete(path);

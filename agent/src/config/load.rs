@@ -82,7 +82,7 @@ mod tests {
     fn salvaged_config_keeps_its_valid_keys_and_has_defaults_for_the_rest() {
         let settings = salvage(
             "forest_id: grove\nnode_id: n1\ncolour: green\nstate_dir: /srv/state\npoll_interval: never\n\
-             share: { source: //h/s, username: u, mountpoint: /srv/share, size: 1 }\nwitness: { download: {} }\n\
+             share: { source: //h/s, username: u, mountpoint: /srv/share, size: 1 }\nengine: { download: {} }\n\
              firewall.manage: false\n",
         );
         assert_eq!(settings.state_dir, Path::new("/srv/state"));

@@ -84,30 +84,20 @@ impl BinaryPathAndDownloadSource {
     }
 }
 
-impl QuorumWitnessSettings {
-    /// Returns the witness's own binary, if one is configured.
-    #[must_use]
-    pub fn configured_binary(&self) -> Option<BinaryPathAndDownloadSource> {
-        BinaryPathAndDownloadSource::from_keys(self.binary.clone(), self.download.clone())
-    }
-}
-
 impl AgentSettings {
-    /// Returns the binary of the standby server, or `None` if the engine has no such server. Without `engine.server`, it
-    /// is the one that is configured for the witness, or else the default path.
+    /// Returns the binary of the standby server, or `None` if the engine has no such server.
     #[must_use]
     pub fn standby_binary(&self) -> Option<BinaryPathAndDownloadSource> {
-        let configured = self.engine.server.clone().or_else(|| self.witness.configured_binary());
+        let configured = self.engine.server.clone();
         let default =
             || BinaryPathAndDownloadSource { path: DEFAULT_NATS_SERVER_PATH.into(), download: None };
         (self.engine.kind == EngineKind::Nimsforest).then(|| configured.unwrap_or_else(default))
     }
 
-    /// Returns the binary of the witness: its own, or else that of the standby server or the engine.
+    /// Returns the binary of the witness and the ingress server: that of the standby server, or else the engine's.
     #[must_use]
-    pub fn witness_binary(&self) -> BinaryPathAndDownloadSource {
-        let own_or_standby = self.witness.configured_binary().or_else(|| self.standby_binary());
-        own_or_standby.unwrap_or_else(|| BinaryPathAndDownloadSource {
+    pub fn auxiliary_binary(&self) -> BinaryPathAndDownloadSource {
+        self.standby_binary().unwrap_or_else(|| BinaryPathAndDownloadSource {
             path: self.engine.binary.clone(),
             download: None,
         })
@@ -191,7 +181,7 @@ pub struct EngineSettings {
     pub binary: PathBuf,
     /// Download source of the engine, used if the binary is missing.
     pub download: Option<BinaryDownloadUrlAndDigest>,
-    /// Binary of the standby nats-server for NimsForest, or `None` to use the witness's binary.
+    /// Binary of the standby nats-server for NimsForest, or `None` for the default path.
     pub server: Option<BinaryPathAndDownloadSource>,
     /// The JetStream store directory.
     pub data_dir: PathBuf,
@@ -230,11 +220,6 @@ pub struct BinaryPathAndDownloadSource {
 /// `witness:` of agent.yaml. It applies only while this node runs the witness.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct QuorumWitnessSettings {
-    /// Path of a nats-server binary for the witness. Defaults to the engine's binary if that is nats-server, or else to
-    /// the standby server's.
-    pub binary: Option<PathBuf>,
-    /// Download source of the witness's nats-server, used if the binary is missing.
-    pub download: Option<BinaryDownloadUrlAndDigest>,
     /// Client and cluster listen addresses of the witness. Defaults to ports 4223 and 6223 on the hosts of `listen`.
     pub listen: Option<AuxServerListenAddresses>,
 }

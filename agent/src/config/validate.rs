@@ -56,11 +56,10 @@ pub(super) fn parse_settings(node: &YamlNode) -> Result<AgentSettings, ConfigPro
     }
     check_port_conflicts(&root, &settings)?;
     check_paths(&root, &settings)?;
-    check_witness_download(&root, &settings)?;
     check_standby_server(&root, &settings)?;
     check_server_is_configurable(&root, &settings)?;
     let server = settings.engine.server.as_ref().map(|server| &server.path);
-    let binaries = [Some(&settings.engine.binary), settings.witness.binary.as_ref(), server];
+    let binaries = [Some(&settings.engine.binary), server];
     if let Some(share) = &mut settings.share
         && binaries.into_iter().flatten().any(|binary| binary.starts_with(&share.mountpoint))
     {
@@ -132,31 +131,9 @@ fn parse_user(field: &ConfigField<'_>) -> Result<String, ConfigProblem> {
     }
 }
 
-/// Rejects a witness download that targets the engine's binary, because two downloads would keep overwriting each
-/// other.
-fn check_witness_download(root: &ConfigField<'_>, settings: &AgentSettings) -> Result<(), ConfigProblem> {
-    let engine = &settings.engine;
-    let witness = &settings.witness;
-    let has_own_binary = witness.binary.as_ref().is_some_and(|binary| *binary != engine.binary);
-    if witness.download.is_none()
-        || has_own_binary
-        || engine.kind == EngineKind::Nimsforest && witness.binary.is_none()
-    {
-        return Ok(());
-    }
-    let message = "the download would overwrite the engine's binary, which the witness also uses";
-    Err(root.problem_at(
-        "witness.download",
-        message,
-        "move witness.download to engine.download, or set a separate witness.binary",
-    ))
-}
-
-/// Validates `engine.server`. Only NimsForest has a standby server, and its download must not conflict with the
-/// witness's.
+/// Validates `engine.server`. Only NimsForest has a standby server.
 fn check_standby_server(root: &ConfigField<'_>, settings: &AgentSettings) -> Result<(), ConfigProblem> {
-    let Some(server) = &settings.engine.server else { return Ok(()) };
-    if settings.engine.kind == EngineKind::NatsServer {
+    if settings.engine.server.is_some() && settings.engine.kind == EngineKind::NatsServer {
         let message = "configures the standby server, which only `engine.kind: nimsforest` uses";
         return Err(root.problem_at(
             "engine.server",
@@ -164,22 +141,7 @@ fn check_standby_server(root: &ConfigField<'_>, settings: &AgentSettings) -> Res
             "remove engine.server, and set the nats-server path in engine.binary",
         ));
     }
-    match settings.witness.configured_binary() {
-        Some(witness)
-            if witness.path == server.path
-                && witness.download.is_some()
-                && server.download.is_some()
-                && witness.download != server.download =>
-        {
-            let message = "conflicts with witness.download, which downloads to the same path";
-            Err(root.problem_at(
-                "engine.server.download",
-                message,
-                "remove one of the two downloads; the witness and the standby server use the same binary",
-            ))
-        }
-        _ => Ok(()),
-    }
+    Ok(())
 }
 
 fn parse_ingress(table: &ConfigField<'_>) -> Result<IngressServerSettings, ConfigProblem> {
@@ -287,7 +249,6 @@ fn check_outside_data_dir(root: &ConfigField<'_>, settings: &AgentSettings) -> R
         ("engine.binary", Some(&engine.binary)),
         ("engine.server", engine.server.as_ref().map(|server| &server.path)),
         ("engine.env_file", engine.launch_options.env_file.as_ref()),
-        ("witness.binary", settings.witness.binary.as_ref()),
         ("share.password_file", settings.share.as_ref().map(|share| &share.password_file)),
     ];
     let is_inside = |path: &Path| path.starts_with(&engine.data_dir);

@@ -150,7 +150,6 @@ impl FileSubscriptions {
 fn step_input_paths(settings: &AgentSettings) -> Vec<PathBuf> {
     let engine = &settings.engine;
     let mut files = vec![settings.node_info.clone(), engine.binary.clone()];
-    files.extend(settings.witness.configured_binary().map(|binary| binary.path));
     files.extend(settings.standby_binary().map(|binary| binary.path));
     files.extend(engine.launch_options.env_file.clone());
     if settings.firewall.manage {

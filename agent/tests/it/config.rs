@@ -245,12 +245,6 @@ fn agent_config_rejects_invalid_firewall_and_quorum_witness_settings_and_wrong_v
     insta::assert_snapshot!(parse_error_with_ids("share: //host/share\n"), @"3:8: share: is a single value; expected a mapping of `key: value` lines");
     insta::assert_snapshot!(parse_error_with_ids("registry: [a, b]\n"), @"3:11: registry: is a list; expected a single value");
     insta::assert_snapshot!(parse_error_with_ids("share: { source: //host/share, username: 'u1,pass=hunter2' }\n"), @"3:42: share.username: the user name contains a comma or a percent sign, which cannot be passed as a mount option; give only the user name; the password belongs in share.password_file");
-    let download = format!("download: {{ url: \"https://x.example/n\", sha256: \"{}\" }}", "0".repeat(64));
-    insta::assert_snapshot!(parse_error_with_ids(&format!("witness:\n  {download}\n")), @"4:13: witness.download: the download would overwrite the engine's binary, which the witness also uses; move witness.download to engine.download, or set a separate witness.binary");
-    insta::assert_snapshot!(parse_error_with_ids(&format!("witness:\n  binary: /opt/nimsforest/bin/nats-server\n  {download}\n")), @"5:13: witness.download: the download would overwrite the engine's binary, which the witness also uses; move witness.download to engine.download, or set a separate witness.binary");
-    parse(&format!("forest_id: a\nnode_id: b\nengine: {{ kind: nimsforest }}\nwitness:\n  {download}\n"))
-        .expect("valid");
-    parse(&format!("forest_id: a\nnode_id: b\nwitness:\n  binary: /opt/w\n  {download}\n")).expect("valid");
     insta::assert_snapshot!(parse_error_with_ids("witness: { listen: { client: \"[::1]:4223\" } }\n"), @r#"3:20: witness.listen.cluster: missing; add `cluster: "[::]:6223"` under `witness.listen`"#);
     insta::assert_snapshot!(parse_error("- forest_id\n"), @"agent.yaml:1:1: the file is a list; expected a mapping of `key: value` lines");
 }
@@ -343,5 +337,5 @@ fn standby_server_and_witness_of_nimsforest_default_to_the_installed_nats_server
     let settings = parse(&format!("{IDS}engine: {{ kind: nimsforest }}\n")).unwrap();
     let standby = settings.standby_binary().unwrap();
     assert_eq!(standby.path, PathBuf::from("/opt/nimsforest/bin/nats-server"));
-    assert_eq!(settings.witness_binary(), standby);
+    assert_eq!(settings.auxiliary_binary(), standby);
 }

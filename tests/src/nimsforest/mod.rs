@@ -153,7 +153,7 @@ impl NimsforestFixture {
             .engine_kind("nimsforest")
             .host(&self.network.namespace(n), self.network.address(n))
             .registry(self.path("share/registry.json"))
-            .config(&format!("witness: {{ binary: {} }}", self.server.display()))
+            .engine_config(&format!("server: {{ binary: {} }}", self.server.display()))
     }
 
     /// Starts one more node of the test forest.

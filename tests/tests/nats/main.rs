@@ -28,7 +28,6 @@ mod standalone_store;
 mod state_format;
 mod stream_health;
 mod versions;
-mod witness_binary;
 
 /// Makes a test of a journey that is in this tier. Any other journey is only type-checked.
 macro_rules! journey_test {

@@ -98,35 +98,21 @@ fn agent_reports_an_outdated_nats_server_binary_and_recovers_when_it_is_replaced
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn agent_reports_an_outdated_quorum_witness_binary_and_recovers_when_it_is_replaced() {
-    let dir = tempfile::tempdir().unwrap();
-    let witness = dir.path().join("witness");
-    nats::write_unsupported(&witness);
-    let config = format!("witness: {{ binary: {} }}", witness.display());
-    let mut grove = node_builder("grove-node-1", &nats::server()).config(&config).start();
-
-    let check = grove.wait_for_reason("nats:jetstream", "engine_unsupported");
-    assert_explains_unsupported(&check["output"]);
-
-    install_real_engine(&witness);
-    grove.wait_until_healthy();
-    assert_eq!(grove.stop(), Some(0));
-}
-
-#[test]
-#[ignore = "needs nats-server: make test"]
-fn agent_check_refuses_an_outdated_nats_server_quorum_witness_or_nimsforest_binary() {
+fn agent_check_refuses_an_outdated_nats_server_standby_server_or_nimsforest_binary() {
     let dir = tempfile::tempdir().unwrap();
     let old = dir.path().join("nats-server");
     nats::write_unsupported(&old);
     let nimsforest = dir.path().join("forest");
     let build_info = format!("dep\tgithub.com/nats-io/nats-server/v2\tv{}\t", nats::UNSUPPORTED_VERSION);
     executables::write_script(&nimsforest, &format!("#!/bin/sh\n# {build_info}\n"));
-    let old_witness = format!("witness: {{ binary: {} }}", old.display());
+    let supported = dir.path().join("supported-forest");
+    let build_info = build_info.replace(nats::UNSUPPORTED_VERSION, nats::OLDEST_SUPPORTED_VERSION);
+    executables::write_script(&supported, &format!("#!/bin/sh\n# {build_info}\n"));
+    let old_standby = format!("server: {{ binary: {} }}", old.display());
 
     for builder in [
         node_builder("grove-node-1", &old),
-        node_builder("grove-node-1", &nats::server()).config(&old_witness),
+        node_builder("grove-node-1", &supported).engine_kind("nimsforest").engine_config(&old_standby),
         node_builder("grove-node-1", &nimsforest).engine_kind("nimsforest"),
     ] {
         let (code, report) = run_json(&builder.prepare(), &["check", "--json"]);

@@ -55,7 +55,10 @@ fn agent_parses_the_config_embedded_in_the_generated_cloud_init_user_data() {
     assert_eq!(settings.engine.kind.as_str(), "nimsforest");
     assert_eq!(settings.engine.launch_options.secrets, ["ANTHROPIC_API_KEY"]);
     assert_eq!(settings.engine.download.unwrap().url.as_str(), "file:///mnt/forest/bin/forest");
-    assert_eq!(settings.witness.download.unwrap().url.as_str(), "file:///mnt/forest/bin/nats-server");
+    assert_eq!(
+        settings.engine.server.unwrap().download.unwrap().url.as_str(),
+        "file:///mnt/forest/bin/nats-server"
+    );
     assert_eq!(settings.registry, Path::new("/mnt/forest/registry.json"));
     assert_eq!(settings.firewall.monitoring_from, FirewallAllowedSources::Peers(Vec::new()));
 }

@@ -34,15 +34,14 @@ pub(super) fn prepare(settings: &AgentSettings) -> anyhow::Result<()> {
     let server = settings.standby_binary().map(|server| server.path);
     if let Some(ingress_user) = ServiceUser::lookup(Some(ingress_name))? {
         // Most forests have no external clients, so a binary in a home directory is reported only when it is needed.
-        let binary = server.as_ref().or(settings.witness.binary.as_ref()).unwrap_or(&engine.binary);
+        let binary = server.as_ref().unwrap_or(&engine.binary);
         let dirs = ingress_user.inaccessible_ancestors(binary);
         for dir in dirs.iter().filter(|dir| !is_hidden_by_protect_home(dir)) {
             atomic_file::allow_traversal(dir)?;
         }
     }
     let Some(service_user) = ServiceUser::lookup(Some(name))? else { return Ok(()) };
-    let required_paths =
-        [Some(&engine.binary), settings.witness.binary.as_ref(), server.as_ref(), Some(&engine.data_dir)];
+    let required_paths = [Some(&engine.binary), server.as_ref(), Some(&engine.data_dir)];
     for dir in required_paths.into_iter().flatten().flat_map(|path| service_user.inaccessible_ancestors(path))
     {
         if is_hidden_by_protect_home(&dir) {
@@ -71,7 +70,7 @@ pub(super) fn writable_dirs(settings: &AgentSettings) -> Vec<PathBuf> {
         None => parent_of(&settings.registry),
     };
     let server = settings.standby_binary().map(|server| server.path);
-    let binaries = [Some(&settings.engine.binary), settings.witness.binary.as_ref(), server.as_ref()];
+    let binaries = [Some(&settings.engine.binary), server.as_ref()];
     let binaries = binaries.into_iter().flatten().map(|binary| parent_of(binary));
     let agent_dirs =
         [&settings.state_dir, &settings.runtime_dir, &settings.engine.data_dir].map(Clone::clone);

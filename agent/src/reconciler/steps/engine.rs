@@ -43,8 +43,6 @@ mod swap;
 #[derive(Clone)]
 pub struct EngineReconcileStep {
     settings: Arc<AgentSettings>,
-    /// The binary of the witness, which a restart of the engine also restarts if it is outdated.
-    witness_binary: AuxiliaryServerBinary,
     /// The binary of the standby server, if the engine has one.
     standby_binary: Option<AuxiliaryServerBinary>,
     embedded_version: EmbeddedNatsVersionResolver,
@@ -60,7 +58,6 @@ pub struct EngineReconcileStep {
 impl EngineReconcileStep {
     pub fn new(
         settings: Arc<AgentSettings>,
-        witness_binary: AuxiliaryServerBinary,
         standby_binary: Option<AuxiliaryServerBinary>,
         secrets_store: SecretsStore,
         supervisor_tx: DesiredRunSender,
@@ -71,7 +68,6 @@ impl EngineReconcileStep {
         let versions = versions.clone();
         Self {
             settings,
-            witness_binary,
             standby_binary,
             embedded_version,
             secrets_store,

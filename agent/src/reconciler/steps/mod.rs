@@ -128,9 +128,8 @@ fn build_steps(
     let ReconcileStepDeps { timeouts, registry_cache, search_path, versions, share_socket } = deps;
     let registrar = NodeRegistrar::new(Arc::clone(settings), timeouts);
     let secrets_store = SecretsStore::new(registrar.clone());
-    let auxiliary_binary = AuxiliaryServerBinary::new(settings, settings.witness_binary());
+    let auxiliary_binary = AuxiliaryServerBinary::new(settings, settings.auxiliary_binary());
     let standby_binary = settings.standby_binary().map(|binary| AuxiliaryServerBinary::new(settings, binary));
-    let ingress_binary = standby_binary.as_ref().unwrap_or(&auxiliary_binary).clone();
     let witness = QuorumWitnessReconcileStep::new(
         Arc::clone(settings),
         auxiliary_binary.clone(),
@@ -141,7 +140,6 @@ fn build_steps(
     );
     let engine = EngineReconcileStep::new(
         Arc::clone(settings),
-        auxiliary_binary,
         standby_binary,
         secrets_store.clone(),
         supervisor_tx.clone(),
@@ -150,7 +148,7 @@ fn build_steps(
     .with_restart_coordinator(restarts);
     let ingress = IngressServerReconcileStep::new(
         Arc::clone(settings),
-        ingress_binary,
+        auxiliary_binary,
         secrets_store.clone(),
         supervisor_tx.clone(),
         versions,

@@ -63,13 +63,51 @@ impl AuxiliaryServerBinary {
 fn adapt_fault(fault: Fault) -> Fault {
     match fault.reason {
         Reason::EngineMissing | Reason::EngineNotExecutable => Fault { reason: Reason::NoWitness, ..fault },
-        Reason::DownloadFailed => fault.with_remedy(
-            "check witness.download.url or engine.server.download.url, and that it is reachable from this \
-             machine",
-        ),
-        Reason::DownloadSha256 => fault.with_remedy(
-            "correct the url or sha256 in witness.download or engine.server.download so that they match",
-        ),
+        Reason::DownloadFailed => {
+            fault.with_remedy("check engine.server.download.url, and that it is reachable from this machine")
+        }
+        Reason::DownloadSha256 => {
+            fault.with_remedy("correct the url or sha256 in engine.server.download so that they match")
+        }
         _ => fault,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::path::Path;
+
+    use forest_core::binary::Sha256;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn standby_server_is_installed_only_if_its_download_has_the_configured_digest() {
+        const SCRIPT: &str = "#!/bin/sh\necho 'nats-server: v2.12.8'\n";
+        let dir = tempfile::tempdir().unwrap();
+        let source = dir.path().join("source");
+        let target = dir.path().join("nats-server");
+        fs::write(&source, SCRIPT).unwrap();
+        let binary_with = |digest: Sha256| {
+            let text = format!(
+                "forest_id: f\nnode_id: n\nengine:\n  kind: nimsforest\n  server:\n    binary: {}\n    \
+                 download: {{ url: 'file://{}', sha256: '{digest}' }}\n",
+                target.display(),
+                source.display()
+            );
+            let settings = AgentSettings::parse(&text, Path::new("agent.yaml")).unwrap();
+            AuxiliaryServerBinary::new(&settings, settings.auxiliary_binary())
+        };
+        let share = ObservedShare::default();
+
+        let fault = binary_with(Sha256([15; 32])).download_if_needed(&share).await.unwrap_err();
+        assert_eq!(fault.reason, Reason::DownloadSha256);
+        assert!(fault.remedy().contains("engine.server.download"), "{}", fault.remedy());
+        assert!(!target.exists());
+
+        let digest = Sha256::digest_reader(SCRIPT.as_bytes()).unwrap();
+        binary_with(digest).download_if_needed(&share).await.unwrap();
+        assert_eq!(fs::read_to_string(&target).unwrap(), SCRIPT);
     }
 }

@@ -1,6 +1,8 @@
 //! Creates a local node's directory, key and agent configuration.
 
-use forest_core::agent_yaml::{AgentYaml, EngineSection, FirewallSection, ListenSection, WitnessSection};
+use forest_core::agent_yaml::{
+    AgentYaml, EngineSection, FirewallSection, ListenSection, StandbyServerSection,
+};
 use forest_core::id::NodeId;
 use forest_core::node_key::{NODE_KEY_FILE, NodeKey, NodePublicKey};
 use forest_core::reason::Reason;
@@ -67,6 +69,10 @@ fn render_agent_yaml(
     let engine = EngineSection {
         binary: Some(dir.binary(NodeBinaryKind::Engine(binaries.engine_kind))),
         download: Some(binaries.engine.to_download(&cache.path_on_node())?),
+        server: binaries.witness.as_ref().map(|_| StandbyServerSection {
+            binary: Some(dir.binary(NodeBinaryKind::Witness)),
+            download: None,
+        }),
         data_dir: Some(dir.data()),
         ..EngineSection::new(binaries.engine_kind)
     };
@@ -75,11 +81,6 @@ fn render_agent_yaml(
         registry: Some(layout.registry()),
         poll_interval: Some("1s"),
         engine: Some(engine.with_secrets(&record.launch_options.secrets)),
-        witness: binaries.witness.as_ref().map(|_| WitnessSection {
-            binary: Some(dir.binary(NodeBinaryKind::Witness)),
-            download: None,
-            listen: None,
-        }),
         listen: Some(ListenSection {
             client: listen(4222),
             cluster: listen(6222),

@@ -28,8 +28,10 @@ fn on_ipv6_host(test: impl FnOnce() + Send) {
 
 /// Starts a node in the caller's network namespace, on unused ports, with `fault` injected into the fake NimsForest.
 fn start_nimsforest_node(fault: &str) -> (Node, [ReservedPort; 2]) {
-    let mut grove =
-        node_builder("grove-node-1", Path::new("/replaced/below")).engine_kind("nimsforest").prepare();
+    let mut grove = node_builder("grove-node-1", Path::new("/replaced/below"))
+        .engine_kind("nimsforest")
+        .engine_config(&format!("server: {{ binary: {} }}", nats::oldest_supported().display()))
+        .prepare();
     let engine = grove.path("forest");
     // NimsForest's monitoring port listens on all addresses, so each test needs its own ports.
     let ports = [ports::reserve_port(), ports::reserve_port()];
@@ -45,8 +47,7 @@ fn start_nimsforest_node(fault: &str) -> (Node, [ReservedPort; 2]) {
     let config = config.replace(&format!("{}:8222", grove.ip), &format!("[::]:{monitor}"));
     let config = config.replace(&format!("{}:6222", grove.ip), &format!("[::]:{cluster}"));
     let listen = format!("{{ client: \"{ip}:4223\", cluster: \"{ip}:6223\" }}", ip = grove.ip);
-    let witness = nats::oldest_supported().display().to_string();
-    let config = format!("{config}witness: {{ binary: {witness}, listen: {listen} }}\n");
+    let config = format!("{config}witness: {{ listen: {listen} }}\n");
     fs::write(grove.path("agent.yaml"), config).unwrap();
     grove.start();
     (grove, ports)

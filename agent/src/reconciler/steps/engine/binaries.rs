@@ -99,7 +99,6 @@ mod tests {
         let secrets_store = SecretsStore::new(registrar);
         let step = EngineReconcileStep::new(
             settings,
-            server.clone(),
             Some(server),
             secrets_store,
             supervisor_tx,

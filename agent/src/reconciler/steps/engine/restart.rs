@@ -150,7 +150,7 @@ impl EngineReconcileStep {
         let account = ServiceUser::lookup(self.settings.engine.user.as_deref()).ok()?;
         let user = account.map_or_else(|| rustix::process::geteuid().as_raw(), |account| account.uid);
         let is_current = |pid| {
-            !runs_different_binary(pid, &self.witness_binary.path)
+            !runs_different_binary(pid, &self.settings.auxiliary_binary().path)
                 && std::fs::metadata(format!("/proc/{pid}")).is_ok_and(|process| process.uid() == user)
                 && witness_restart_fault(&self.settings).is_none()
                 && !staged_path(&witness::config_path(&self.settings)).exists()

@@ -128,6 +128,21 @@ impl ClientCredentialStore {
         Ok(self.read_public_key(&user.name)?.is_some_and(|local| user.keys().any(|key| *key == local)))
     }
 
+    /// Copies a user's seed to a directory that no command deletes, and returns the path of the copy. Returns `None` if
+    /// this machine has no seed of that user.
+    ///
+    /// # Errors
+    /// Fails like [`Self::read_public_key`], or if the copy cannot be written.
+    pub(crate) fn preserve_seed(&self, name: &NatsUserName) -> Result<Option<PathBuf>, CliError> {
+        let Some(key) = self.read_public_key(name)? else { return Ok(None) };
+        // This is not another forest's directory, because the name of a forest contains no dot.
+        let dir = self.dir.with_extension("replaced");
+        let path = dir.join(format!("{name}.{key}.nk"));
+        atomic_file::create_private_dir(&dir)?;
+        atomic_file::replace(&path, &format!("{}\n", self.read_seed(name)?.expose()))?;
+        Ok(Some(path))
+    }
+
     /// Generates an nkey for a user, saves the seed, and returns the public key.
     pub(crate) fn generate_key(&self, name: &NatsUserName) -> Result<PublicNkey, CliError> {
         let key = KeyPair::new_user();
@@ -310,6 +325,25 @@ mod tests {
         assert!(!context.exists() && keyring.ca_path().exists());
         keyring.delete_all().unwrap();
         assert!(operator_context.exists() && !home.path().join("morpheus/clients/grove").exists());
+    }
+
+    #[test]
+    fn preserved_seed_outlasts_later_keys_and_a_teardown() {
+        let home = tempfile::tempdir().unwrap();
+        let env = EnvironmentVariables::from([("HOME", home.path().to_str().unwrap())]);
+        let keyring = ClientCredentialStore::for_forest(&"grove".parse().unwrap(), &env).unwrap();
+        let app: NatsUserName = "app".parse().unwrap();
+        assert_eq!(keyring.preserve_seed(&app).unwrap(), None);
+        keyring.generate_key(&app).unwrap();
+        let seed = fs::read(keyring.seed_path(&app)).unwrap();
+        let copy = keyring.preserve_seed(&app).unwrap().unwrap();
+
+        keyring.generate_key(&app).unwrap();
+        keyring.preserve_seed(&app).unwrap();
+        keyring.delete_all().unwrap();
+
+        assert_eq!(fs::read(&copy).unwrap(), seed);
+        assert_eq!(fs::metadata(&copy).unwrap().permissions().mode() & 0o777, 0o600);
     }
 
     #[test]

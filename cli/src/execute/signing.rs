@@ -284,6 +284,15 @@ impl Executor<'_> {
         for (name, (_, user)) in target.spec.users() {
             if user.has_generated_key() && !target.user_credentials.contains_key(name) {
                 let keyring = ClientCredentialStore::for_forest(&target.forest, self.cx.env)?;
+                // A teardown may have kept this seed for a restore, and no backup holds it.
+                if let Some(copy) = keyring.preserve_seed(name)? {
+                    self.cx.ui.print_warning(&format!(
+                        "user {name} gets a new key; if you recreate the forest from a backup that needs the \
+                         earlier one, copy {} to {}",
+                        copy.display(),
+                        keyring.seed_path(name).display()
+                    ));
+                }
                 target.user_credentials.insert(name.clone(), keyring.generate_credentials(name)?);
             }
         }

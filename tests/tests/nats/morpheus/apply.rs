@@ -27,7 +27,14 @@ fn apply_creates_a_forest_once_and_removes_a_user_only_with_prune() {
     let shop_seed = seed("shop").unwrap();
     cli.apply_expecting("unchanged", SPEC, &[]);
 
+    // This stands for a key that the teardown of an earlier forest has kept.
+    let clients_dir = cli.state.path().join("config/morpheus/clients");
+    fs::write(clients_dir.join("grove/app.nk"), &shop_seed).unwrap();
     cli.run_ok(&["user", "add", "grove", "app"]);
+    assert_ne!(seed("app").unwrap(), shop_seed);
+    let preserved = fs::read_dir(clients_dir.join("grove.replaced")).unwrap().next().unwrap().unwrap();
+    assert_eq!(fs::read(preserved.path()).unwrap(), shop_seed);
+
     let with_app = document();
     let exported = run_with_timeout(&mut cli.raw_command(&["export", "grove"])).stdout;
     cli.apply_expecting("unchanged", &String::from_utf8(exported).unwrap(), &[]);

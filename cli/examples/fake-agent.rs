@@ -4,6 +4,7 @@
 //! Environment variables inject faults. `FAKE_WARN` names a node on which one check never passes, and `FAKE_EXIT` names
 //! a node whose agent exits immediately. `FAKE_CPU` sets the load average that every node reports. If the file
 //! `stale-reports` in the node's state directory holds a number, that many health reports have a warning.
+//! `FAKE_UNREADABLE_STREAMS` makes the request for the streams fail.
 // The health report has more keys than `json!` can expand by default.
 #![recursion_limit = "256"]
 
@@ -21,6 +22,7 @@ use forest_core::registry::{
 };
 use forest_core::rpc;
 use forest_core::signed_document::{self, TrustedDocument};
+use forest_core::streams::{InventoryCompleteness, StreamInventory};
 use forest_core::yaml::raw;
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use serde_json::{Value, json};
@@ -83,14 +85,18 @@ async fn run() -> AnyResult<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Accepts any state, and exits without a result for every other request.
+/// Accepts any state, lists no streams, and exits without a result for every other request.
 fn serve_request() -> AnyResult<ExitCode> {
     write!(std::io::stdout(), "{}", rpc::GREETING)?;
     let request = serde_json::from_slice(&rpc::read_line(std::io::stdin().lock())?)?;
-    if !matches!(request, rpc::AnyAgentRequest::CheckState(_)) {
-        return Err("the fake agent only checks its state".into());
-    }
-    rpc::write_line(std::io::stdout(), &json!({"result": {"format_version": 1, "error": null}}))?;
+    let result = match request {
+        rpc::AnyAgentRequest::CheckState(_) => json!({"format_version": 1, "error": null}),
+        rpc::AnyAgentRequest::ListStreams(_) if std::env::var_os("FAKE_UNREADABLE_STREAMS").is_none() => {
+            json!(StreamInventory { completeness: InventoryCompleteness::Complete, ..<_>::default() })
+        }
+        _ => return Err("the fake agent does not serve this request".into()),
+    };
+    rpc::write_line(std::io::stdout(), &json!({"result": result}))?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -60,11 +60,17 @@ impl Executor<'_> {
         nodes.iter().for_each(|node| progress.finish_if_shown(node.as_str(), "recovered"));
         match forest.wait_for_replicas(&nodes, self.restart_timeout(), progress).await {
             // The streams cannot be read without ssh access, which starting a cloud server does not need.
-            Err(error) if error.reason != Reason::ReplicasBehind => {
+            Err(error) if matches!(error.reason, Reason::SshFailed | Reason::BinaryMissing) => {
                 self.cx
                     .ui
                     .print_warning(&format!("could not check that the replicas have caught up: {error}"));
                 Ok(())
+            }
+            Err(error) if error.reason != Reason::ReplicasBehind => {
+                let message = format!(
+                    "the nodes are running, but their streams cannot be read: {error}\nnext: morpheus doctor {id}"
+                );
+                Err(CliError::new(Reason::NotHealthy, message))
             }
             result => result,
         }

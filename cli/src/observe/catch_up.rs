@@ -72,7 +72,8 @@ impl LocatedForest<'_> {
                             timeout.as_secs()
                         ));
                     }
-
+                    // A busy agent can answer its health checks long before it lists the streams in time.
+                    Err(error) if error.reason == Reason::AgentUnreachable => result = Err(error.clone()),
                     Err(error) if response.is_silent() => return Break(Err(error.clone())),
                     Err(error) if node == reporter => result = Err(error.clone()),
                     Ok(None) | Err(_) => {}

@@ -200,6 +200,17 @@ fn repair_restarts_dead_agents_and_leaves_running_ones_alone() {
 }
 
 #[test]
+fn repair_and_start_fail_if_the_streams_cannot_be_read() {
+    let home = TempHome::new();
+    home.run_plant(&["--name", "grove"]).assert_exit_code(0);
+    for verb in ["repair", "start"] {
+        let mut command = home.command(&["node", verb, "grove", "--timeout", "1s", "--json"]);
+        let report = run_command(command.env("FAKE_UNREADABLE_STREAMS", "1")).assert_exit_code(4).json();
+        assert!(report["error"].to_string().contains("streams cannot be read"), "{report:#}");
+    }
+}
+
+#[test]
 fn repair_reports_only_warnings_that_last_and_gives_no_advice_on_the_load() {
     let home = TempHome::new();
     run_command(home.plant_command(&["--name", "grove"]).env("FAKE_CPU", "95")).assert_exit_code(0);

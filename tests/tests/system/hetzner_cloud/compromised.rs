@@ -18,11 +18,12 @@ use serde_json::json;
 use crate::common::cloud::{cloud_with_backing, healthy_cloud};
 
 /// A fake ssh that logs its arguments and its request. It responds like an agent, with the result in the file `result`.
+/// If the file `no-login` exists, the request for the streams fails like a refused login.
 const FAKE_SSH: &str = r#"#!/bin/sh
 printf '%s\n' "$*" >>"$HOME/ssh.log"
 case "$*" in *rpc*) ;; *) exit ;; esac
 echo forest-agent rpc ready
-head -n 1 >>"$HOME/ssh.log"
+case "$(head -n 1 | tee -a "$HOME/ssh.log")" in *list_streams*) [ -e "$HOME/no-login" ] && exit 255 ;; esac
 echo "{\"result\": $(cat "$HOME/result" || echo null)}"
 "#;
 /// File name of the attacker's binary on the share.
@@ -88,6 +89,8 @@ fn binary_injected_into_the_registry_by_a_compromised_node_is_not_installed_on_o
         binaries["engine"] = binaries["agent"].clone();
         binaries["engine_kind"] = json!("nimsforest");
     });
+    // Only an operator who cannot log in may finish a repair without reading the streams.
+    fs::write(cli.path("no-login"), "").unwrap();
     cli.run(&["node", "repair", "grove", "--yes", "--accept-data-loss"]).assert_exit_code(0);
     let create_request = cloud
         .api

@@ -2,6 +2,7 @@
 //! command.
 
 use clap::Args;
+use forest_core::reason::Reason;
 
 use crate::args::{DataSafetyArgs, TimeoutArg};
 use crate::commands::change::Change;
@@ -48,6 +49,19 @@ impl StartForestArgs {
             drift.leftovers.clear();
         }
         let mut report = change.run().await?;
+        let document = &change.executor.document;
+        if report.has_succeeded()
+            && change.executor.runs_nimsforest()
+            && document.suspends_nimsforest()
+            && let Some(record) = document.unfinished_operations().find(|record| record.suspends_nimsforest)
+        {
+            let message = format!(
+                "the nodes are running, but NimsForest stays stopped because `{}` is unfinished\nnext: resume with `{}`",
+                record.command,
+                record.resume_command(id.as_str())
+            );
+            report.fail(CliError::new(Reason::NotHealthy, message));
+        }
         if report.error.is_none() && !self.safety.dry_run {
             report.add_line(&format!("{id} is running{}", client_hint(&change.executor.forest).await));
         }

@@ -23,7 +23,7 @@ use crate::ui::progress::ProgressReporter;
 
 impl Executor<'_> {
     /// Returns whether the signed spec names NimsForest as the engine.
-    pub(super) fn runs_nimsforest(&self) -> bool {
+    pub(crate) fn runs_nimsforest(&self) -> bool {
         self.document.spec.engine.kind == Some(EngineKind::Nimsforest)
     }
 

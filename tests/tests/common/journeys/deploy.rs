@@ -224,11 +224,7 @@ pub(super) fn teardown_keeps_nimsforest_for_a_restore(journey: &mut Journey) {
 pub(super) fn killed_restore_keeps_nimsforest_stopped(journey: &mut Journey) {
     let forest = &journey.forest;
     deploy(forest, &script(1)).assert_exit_code(0);
-    forest.run_ok("backup create grove");
-    kill_at(forest, "backup restore grove --from latest --overwrite", KillStage::Signed);
-    wait_until("NimsForest is suspended", || {
-        forest.run("status grove").json().to_string().contains("nimsforest_suspended").then_some(())
-    });
+    suspend_by_killing_a_restore(forest);
     let publisher = start_external_publisher(forest);
     wait_for_more_payments(&publisher);
 
@@ -239,6 +235,24 @@ pub(super) fn killed_restore_keeps_nimsforest_stopped(journey: &mut Journey) {
 
     forest.run_ok("node repair grove --timeout 5m");
     wait_until_in_soil(forest, &publisher.stop().acknowledged);
+}
+
+pub(super) fn start_fails_while_nimsforest_is_suspended(journey: &mut Journey) {
+    let forest = &journey.forest;
+    suspend_by_killing_a_restore(forest);
+
+    let error = forest.run("node start grove --timeout 5m").assert_exit_code(4).json()["error"].to_string();
+    assert!(error.contains("NimsForest stays stopped") && error.contains("node repair grove"), "{error}");
+
+    forest.run_ok("node repair grove --timeout 5m");
+}
+
+fn suspend_by_killing_a_restore(forest: &JourneyForest) {
+    forest.run_ok("backup create grove");
+    kill_at(forest, "backup restore grove --from latest --overwrite", KillStage::Signed);
+    wait_until("NimsForest is suspended", || {
+        forest.run("status grove").json().to_string().contains("nimsforest_suspended").then_some(())
+    });
 }
 
 /// Returns a script that marks each order with `version`.

@@ -161,6 +161,7 @@ journeys! {
         commands::stop_and_start(1),
         power_loss::nimsforest_skips_no_task(1),
         deploy::backup_brings_the_application_back(1),
+        deploy::start_fails_while_nimsforest_is_suspended(1),
         deploy::files_that_do_not_work_are_rolled_back(1),
     }
 

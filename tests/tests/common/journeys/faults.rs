@@ -25,6 +25,8 @@ use crate::common::backup::add_large_messages;
 use crate::common::cli_host::kill_matching;
 
 const RESTORE: &str = "backup restore grove --from latest --overwrite";
+/// With more streams than this, an agent counts the consumers before it lists them. See its `runs_all_consumers`.
+const MAX_STREAMS_WITHOUT_COUNTING: usize = 32;
 
 /// The default duplicate window of a stream is two minutes, and a server does not load a stream above its limit.
 pub(super) fn limit_keeps_streams_from_loading(journey: &mut Journey) {
@@ -34,16 +36,29 @@ pub(super) fn limit_keeps_streams_from_loading(journey: &mut Journey) {
     journey.expect(Expectation::Broken(SINGLE_STREAM));
 }
 
+/// No server reports a consumer whose only replica has failed to load. In a forest with many streams, the agents list the
+/// consumers only after they have noticed that one is missing.
 pub(super) fn limit_stops_a_consumer_replica(journey: &mut Journey) {
+    let client = journey.forest.connect();
+    let tag = format!("node:{}", journey.forest.nodes().pop().unwrap().id);
+    client.request("STREAM.CREATE.PINNED", &json!({"name": "PINNED", "placement": {"tags": [tag]}}));
     let config =
         pull::Config { durable_name: Some("bulk".to_owned()), max_ack_pending: 20_000, ..<_>::default() };
-    journey.forest.connect().run(async |js| {
-        retry("create the consumer", || js.create_consumer_on_stream(config.clone(), REPLICATED_STREAM))
-            .await;
+    client.run(async |js| {
+        for stream in [REPLICATED_STREAM, "PINNED"] {
+            retry("create the consumer", || js.create_consumer_on_stream(config.clone(), stream)).await;
+        }
     });
+    for number in 0..MAX_STREAMS_WITHOUT_COUNTING {
+        let name = format!("IDLE_{number}");
+        client.request(&format!("STREAM.CREATE.{name}"), &json!({"name": name}));
+    }
+    // The meta leader stops listing a consumer that fails within seconds of its creation.
+    sleep_before_fault(Duration::from_secs(5));
     let since = Instant::now();
     restart_with_limit(&journey.forest, "max_ack_pending: 10000");
     journey.assert_reported("consumer_replica_down", &format!("{REPLICATED_STREAM} > bulk"), since);
+    journey.assert_reported("consumer_unavailable", "PINNED > bulk", since);
     journey.expect(Expectation::Degraded);
 }
 

@@ -34,8 +34,8 @@ pub mod nimsforest {
     };
 }
 pub mod node {
-    pub use crate::node::EngineProbeResult;
     pub use crate::node::nats_checks::{check_jetstream, check_server};
+    pub use crate::node::{EngineProbeResult, HealthCheckMeasurement};
 }
 pub mod share {
     pub use crate::host::share::dir::ShareDir;

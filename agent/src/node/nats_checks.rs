@@ -1,6 +1,6 @@
 //! Computes the `nats:server` and `nats:jetstream` checks from a probe of the engine. This module does no I/O.
 
-use forest_core::health::{HealthStatus, JetStreamUsageReport};
+use forest_core::health::JetStreamUsageReport;
 use forest_core::id::NodeId;
 use forest_core::nats_monitor::{Healthz, Jsz, Routez, Varz};
 use forest_core::reason::Reason;
@@ -8,43 +8,24 @@ use forest_core::streams::{StreamHealthReport, format_count};
 use forest_jetstream::client::PubSubRoundTripResult;
 use forest_jetstream::error::NatsServerRequestError;
 use forest_jetstream::liveness::{LivenessProbeResult, PortProbeResult};
-use serde_json::Value;
 
-/// The outcome of one health check of the NATS server.
-#[derive(Debug, Clone, PartialEq)]
-pub struct NatsHealthCheckResult {
-    pub status: HealthStatus,
-    /// Reason code, unless the status is `pass`.
-    pub reason: Option<Reason>,
-    /// The value that the health check measured, or `null` if there is none.
-    pub value: Value,
-    /// Message for the operator.
-    pub message: String,
-}
+use crate::fault::Fault;
+use crate::node::HealthCheckMeasurement;
 
-impl NatsHealthCheckResult {
-    fn pass(value: Value, message: String) -> Self {
-        Self { status: HealthStatus::Pass, reason: None, value, message }
-    }
-
-    fn fail(reason: Reason, message: String) -> Self {
-        Self { status: HealthStatus::Fail, reason: Some(reason), value: Value::Null, message }
-    }
-}
+/// The measured value and the message of a check that passes, or the fault with which it fails.
+pub type NatsHealthCheckResult = Result<(HealthCheckMeasurement, String), Fault>;
 
 /// Computes `nats:server`: whether the expected server responds on its monitoring and client ports. The value is the
 /// round-trip time in milliseconds.
 pub fn check_server(probe: &EngineProbeResult) -> NatsHealthCheckResult {
     let (health, varz) = match (&probe.healthz, &probe.varz) {
         (Ok(health), _) if health.is_starting() => return unhealthy(health),
-        (Err(err), _) | (_, Err(err)) => {
-            return NatsHealthCheckResult::fail(Reason::NatsUnreachable, err.to_string());
-        }
+        (Err(err), _) | (_, Err(err)) => return Err(Fault::new(Reason::NatsUnreachable, err.to_string())),
         (Ok(health), Ok(varz)) => (health, varz),
     };
     let wrong_server = |port: &str, name: &str| {
         let text = format!("the server on the {port} port is `{name}`, expected `{}`", probe.node);
-        NatsHealthCheckResult::fail(Reason::NatsWrongServer, text)
+        Err(Fault::new(Reason::NatsWrongServer, text))
     };
     if varz.server_name != probe.node.as_str() {
         return wrong_server("monitoring", &varz.server_name);
@@ -53,59 +34,50 @@ pub fn check_server(probe: &EngineProbeResult) -> NatsHealthCheckResult {
         return unhealthy(health);
     }
     if varz.max_connections < 0 {
-        let text = "the server rejects clients until it has caught up with its peers".to_owned();
-        return NatsHealthCheckResult::fail(Reason::NatsUnhealthy, text);
+        let text = "the server rejects clients until it has caught up with its peers";
+        return Err(Fault::new(Reason::NatsUnhealthy, text));
     }
     match &probe.round_trip {
-        Err(err) => NatsHealthCheckResult::fail(Reason::NatsNoRoundTrip, err.to_string()),
+        Err(err) => Err(Fault::new(Reason::NatsNoRoundTrip, err.to_string())),
         Ok(trip) if trip.server_name != probe.node.as_str() => wrong_server("client", &trip.server_name),
         Ok(trip) => {
             let micros = u32::try_from(trip.rtt.as_micros()).unwrap_or(u32::MAX);
             let text = format!("nats-server {} is responding on port {}", varz.version, varz.port);
-            NatsHealthCheckResult::pass((f64::from(micros) / 1000.0).into(), text)
+            Ok((HealthCheckMeasurement::Millis(f64::from(micros) / 1000.0), text))
         }
     }
 }
 
 fn unhealthy(health: &Healthz) -> NatsHealthCheckResult {
     let text = format!("/healthz reports {}: {}", health.status, health.error);
-    NatsHealthCheckResult::fail(Reason::NatsUnhealthy, text)
+    Err(Fault::new(Reason::NatsUnhealthy, text))
 }
 
-/// Computes `nats:jetstream`: whether streams can be used. The value is the size of the meta group, or `null` on a
+/// Computes `nats:jetstream`: whether streams can be used. The value is the size of the meta group, or absent on a
 /// standalone server.
 pub fn check_jetstream(probe: &EngineProbeResult) -> NatsHealthCheckResult {
-    let jsz = match &probe.jsz {
-        Ok(jsz) => jsz,
-        Err(err) => return NatsHealthCheckResult::fail(Reason::JetstreamApiUnreachable, err.to_string()),
-    };
+    let api_fault =
+        |err: &NatsServerRequestError| Fault::new(Reason::JetstreamApiUnreachable, err.to_string());
+    let jsz = probe.jsz.as_ref().map_err(api_fault)?;
     if jsz.disabled {
         // The monitoring port responds before JetStream has started.
         if let Some(health) = probe.healthz.as_ref().ok().filter(|health| health.is_starting()) {
             return unhealthy(health);
         }
-        return NatsHealthCheckResult::fail(Reason::JetstreamDisabled, "JetStream is not enabled".to_owned());
+        return Err(Fault::new(Reason::JetstreamDisabled, "JetStream is not enabled"));
     }
-    if let Some(meta) = &jsz.meta_cluster
-        && meta.leader.is_empty()
-    {
-        return NatsHealthCheckResult::fail(
-            Reason::JetstreamNoLeader,
-            "the meta group has no leader".to_owned(),
-        );
+    if jsz.meta_cluster.as_ref().is_some_and(|meta| meta.leader.is_empty()) {
+        return Err(Fault::new(Reason::JetstreamNoLeader, "the meta group has no leader"));
     }
-    if let Err(err) = &probe.api {
-        return NatsHealthCheckResult::fail(Reason::JetstreamApiUnreachable, err.to_string());
-    }
+    probe.api.as_ref().map_err(api_fault)?;
     match &jsz.meta_cluster {
-        None => NatsHealthCheckResult::pass(
-            Value::Null,
-            format!("standalone, no meta group; {}", format_usage(jsz)),
-        ),
+        None => {
+            Ok((HealthCheckMeasurement::Absent, format!("standalone, no meta group; {}", format_usage(jsz))))
+        }
         Some(meta) => {
             let text =
                 format!("meta leader {}, {} members; {}", meta.leader, meta.cluster_size, format_usage(jsz));
-            NatsHealthCheckResult::pass(meta.cluster_size.into(), text)
+            Ok((HealthCheckMeasurement::Count(meta.cluster_size), text))
         }
     }
 }
@@ -224,11 +196,10 @@ pub(crate) mod tests {
 
     #[test]
     fn healthy_standalone_server_passes_the_server_and_jetstream_health_checks() {
-        let server = check_server(&healthy_probe());
-        assert_eq!((server.status, server.value), (HealthStatus::Pass, Value::from(1.5)));
-        let jetstream = check_jetstream(&healthy_probe());
-        assert_eq!((jetstream.status, jetstream.value), (HealthStatus::Pass, Value::Null));
-        assert!(jetstream.message.starts_with("standalone"));
+        assert_eq!(check_server(&healthy_probe()).unwrap().0, HealthCheckMeasurement::Millis(1.5));
+        let (members, message) = check_jetstream(&healthy_probe()).unwrap();
+        assert_eq!(members, HealthCheckMeasurement::Absent);
+        assert!(message.starts_with("standalone"));
     }
 
     #[test]
@@ -241,7 +212,7 @@ pub(crate) mod tests {
                 replicas: Vec::new(),
             });
         });
-        assert_eq!(check_jetstream(&probe).value, Value::from(3));
+        assert_eq!(check_jetstream(&probe).unwrap().0, HealthCheckMeasurement::Count(3));
     }
 
     #[test]
@@ -264,13 +235,8 @@ pub(crate) mod tests {
             ),
         ];
         for (reason, probe) in cases {
-            let result = check_server(&probe);
-            assert_eq!(
-                (result.status, result.reason),
-                (HealthStatus::Fail, Some(reason)),
-                "{}",
-                result.message
-            );
+            let fault = check_server(&probe).unwrap_err();
+            assert_eq!(fault.reason, reason, "{fault}");
         }
     }
 
@@ -283,7 +249,7 @@ pub(crate) mod tests {
                 error: "failed to be ready for connections after 1ms: server, route".to_owned(),
             });
         });
-        assert_eq!(check_server(&probe).reason, Some(Reason::NatsUnhealthy));
+        assert_eq!(check_server(&probe).unwrap_err().reason, Reason::NatsUnhealthy);
     }
 
     #[test]
@@ -299,13 +265,8 @@ pub(crate) mod tests {
             ),
         ];
         for (reason, probe) in cases {
-            let result = check_jetstream(&probe);
-            assert_eq!(
-                (result.status, result.reason),
-                (HealthStatus::Fail, Some(reason)),
-                "{}",
-                result.message
-            );
+            let fault = check_jetstream(&probe).unwrap_err();
+            assert_eq!(fault.reason, reason, "{fault}");
         }
     }
 }

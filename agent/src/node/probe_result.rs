@@ -99,7 +99,7 @@ impl NodeHealthProbeResult {
 
     pub fn is_jetstream_healthy(&self) -> bool {
         let engine = self.engine.as_ref();
-        engine.is_some_and(|engine| check_jetstream(engine).reason.is_none())
+        engine.is_some_and(|engine| check_jetstream(engine).is_ok())
     }
 
     /// Returns whether the server accepts clients and follows a remote meta leader, but JetStream API requests fail.
@@ -144,6 +144,6 @@ impl NodeHealthProbeResult {
     /// Returns whether the `nats:server` check passes.
     pub fn is_engine_healthy(&self) -> bool {
         let engine = self.engine.as_ref();
-        engine.is_some_and(|engine| check_server(engine).reason.is_none())
+        engine.is_some_and(|engine| check_server(engine).is_ok())
     }
 }

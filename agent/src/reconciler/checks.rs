@@ -437,32 +437,15 @@ fn check_from_probe(
 ) -> HealthCheckResult {
     let engine_probe = inputs.probe.and_then(|probe| Some((probe.engine.as_ref()?, probe.finished_at)));
     match engine_probe {
-        Some((engine, at)) => {
-            let outcome = evaluate(engine);
-            let value = to_observed_value(&outcome);
-            match outcome.reason {
-                None => HealthCheckResult::pass(value, outcome.message, at),
-                Some(reason) => HealthCheckResult::from_fault(
-                    outcome.status,
-                    &Fault::new(reason, outcome.message),
-                    value,
-                    at,
-                ),
-            }
-        }
+        Some((engine, at)) => match evaluate(engine) {
+            Ok((value, message)) => HealthCheckResult::pass(value, message, at),
+            Err(fault) => HealthCheckResult::fail(&fault, HealthCheckMeasurement::Absent, at),
+        },
         None if inputs.engine.pid().is_none() => {
             let fault = Fault::new(Reason::NatsUnreachable, "the engine is not running");
             HealthCheckResult::fail(&fault, HealthCheckMeasurement::Absent, inputs.now)
         }
         None => HealthCheckResult::starting(),
-    }
-}
-
-fn to_observed_value(outcome: &NatsHealthCheckResult) -> HealthCheckMeasurement {
-    match (outcome.value.as_u64(), outcome.value.as_f64()) {
-        (Some(count), _) => HealthCheckMeasurement::Count(count),
-        (None, Some(ms)) => HealthCheckMeasurement::Millis(ms),
-        (None, None) => HealthCheckMeasurement::Absent,
     }
 }
 

@@ -8,16 +8,14 @@ use forest_agent::testing::engine::{
     CONFIG_FILE_NAME, JetStreamStoreOptions, NatsServerConfigInputs, NatsServerEngine, NatsServerRole,
     PortOwner, StoreOptionsSource, check_config, command, find_address_in_use, find_owner, shut_down,
 };
-use forest_agent::testing::node::{check_jetstream, check_server};
+use forest_agent::testing::node::{HealthCheckMeasurement, check_jetstream, check_server};
 use forest_agent::testing::supervisor::ChildCommand;
-use forest_core::health::HealthStatus;
 use forest_core::reason::Reason;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::NatsRequestErrorCause;
 use forest_tests::nats::server;
 use futures::StreamExt as _;
 use rustix::process::Signal;
-use serde_json::Value;
 
 use super::*;
 
@@ -56,8 +54,7 @@ fn start_with(server: &Path, fixture: &EngineFixture, config: &str) -> ChildGuar
 }
 
 fn is_healthy(observed: &EngineProbeResult) -> bool {
-    check_server(observed).status == HealthStatus::Pass
-        && check_jetstream(observed).status == HealthStatus::Pass
+    check_server(observed).is_ok() && check_jetstream(observed).is_ok()
 }
 
 #[tokio::test]
@@ -69,10 +66,10 @@ async fn nats_server_with_the_generated_config_passes_server_and_jetstream_healt
     check_config(&ChildCommand::new(&server), &write_config(&fixture, &fixture.store())).await.unwrap();
     let mut running = start(&server, &fixture);
     let observed = probe_until(&mut probe(), &target, is_healthy).await;
-    assert!(check_server(&observed).value.as_f64().unwrap() > 0.0);
-    let jetstream = check_jetstream(&observed);
-    assert_eq!(jetstream.value, Value::Null);
-    assert!(jetstream.message.contains("standalone") && jetstream.message.contains("of 64 MiB on disk"));
+    assert!(matches!(check_server(&observed), Ok((HealthCheckMeasurement::Millis(rtt), _)) if rtt > 0.0));
+    let (members, message) = check_jetstream(&observed).unwrap();
+    assert_eq!(members, HealthCheckMeasurement::Absent);
+    assert!(message.contains("standalone") && message.contains("of 64 MiB on disk"));
     assert!(fixture.store().join("jetstream").is_dir());
     assert!(running.is_running());
 }
@@ -133,7 +130,7 @@ async fn health_probe_reconnects_to_a_restarted_nats_server() {
     first.signal(Signal::KILL);
     first.wait_for_exit().await;
     let observed = probe.run(&target).await;
-    assert_eq!(check_server(&observed).reason, Some(Reason::NatsUnreachable));
+    assert_eq!(check_server(&observed).unwrap_err().reason, Reason::NatsUnreachable);
     let _second = start(&server, &fixture);
     probe_until(&mut probe, &target, is_healthy).await;
 }
@@ -148,8 +145,9 @@ async fn probe_reports_a_frozen_server_as_unreachable_until_it_resumes() {
     let running = start(&server, &fixture);
     probe_until(&mut probe, &target, is_healthy).await;
     running.signal(Signal::STOP);
-    let unreachable =
-        |observed: &EngineProbeResult| check_server(observed).reason == Some(Reason::NatsUnreachable);
+    let unreachable = |observed: &EngineProbeResult| {
+        check_server(observed).is_err_and(|fault| fault.reason == Reason::NatsUnreachable)
+    };
     probe_until(&mut probe, &target, unreachable).await;
     running.signal(Signal::CONT);
     probe_until(&mut probe, &target, is_healthy).await;
@@ -164,8 +162,8 @@ async fn health_check_reports_wrong_server_if_the_nats_server_name_is_not_the_no
     let mut target = fixture.target(Some(fixture.address(CLIENT_PORT)));
     target.node = "grove-node-2".parse().unwrap();
     let observed = probe_until(&mut probe(), &target, |observed| observed.varz.is_ok()).await;
-    let check = check_server(&observed);
-    assert_eq!(check.reason, Some(Reason::NatsWrongServer));
+    let check = check_server(&observed).unwrap_err();
+    assert_eq!(check.reason, Reason::NatsWrongServer);
     assert!(check.message.contains("grove-node-1") && check.message.contains("grove-node-2"));
 }
 
@@ -187,8 +185,8 @@ async fn jetstream_check_distinguishes_disabled_from_leaderless() {
         let mut probe = EngineHealthProber::new(Duration::from_millis(500)).unwrap();
         let target = fixture.target(Some(fixture.address(CLIENT_PORT)));
         let observed = probe_until(&mut probe, &target, |observed| {
-            check_server(observed).status == HealthStatus::Pass
-                && check_jetstream(observed).reason == Some(reason)
+            check_server(observed).is_ok()
+                && check_jetstream(observed).is_err_and(|fault| fault.reason == reason)
         })
         .await;
         assert!(observed.api.is_err());

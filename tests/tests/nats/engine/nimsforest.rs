@@ -5,7 +5,6 @@ use std::time::Instant;
 use forest_agent::testing::nimsforest::{NimsforestEngine, NimsforestPaths, command};
 use forest_agent::testing::node::{check_jetstream, check_server};
 use forest_agent::testing::supervisor::ChildCommand;
-use forest_core::health::HealthStatus;
 use forest_core::reason::Reason;
 use forest_tests::{fake_nimsforest, nats};
 use rustix::process::Signal;
@@ -40,10 +39,8 @@ pub(super) fn start(fixture: &EngineFixture, variables: &[(&str, &str)]) -> Chil
 async fn single_nimsforest_starts_and_the_health_probe_finds_its_random_client_port() {
     let fixture = EngineFixture::new();
     let mut running = start(&fixture, &[]);
-    let is_healthy = |observed: &EngineProbeResult| {
-        check_server(observed).status == HealthStatus::Pass
-            && check_jetstream(observed).status == HealthStatus::Pass
-    };
+    let is_healthy =
+        |observed: &EngineProbeResult| check_server(observed).is_ok() && check_jetstream(observed).is_ok();
     let observed = probe_until(&mut probe(), &fixture.target(None), is_healthy).await;
     assert_ne!(observed.varz.unwrap().port, CLIENT_PORT);
     running.signal(Signal::TERM);

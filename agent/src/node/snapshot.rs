@@ -321,10 +321,4 @@ impl HealthCheckResult {
             not_current: Vec::new(),
         }
     }
-
-    /// Caps the health check's status at `warn`.
-    pub fn cap_at_warn(mut self) -> Self {
-        self.status = self.status.min(HealthStatus::Warn);
-        self
-    }
 }

@@ -228,66 +228,37 @@ fn failed_step_fault(inputs: &HealthCheckInputs<'_>, step: ReconcileStepName) ->
 fn check_nats_server(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
     let base_result = check_from_probe(inputs, check_server);
     let base_result = nimsforest::check_monitor_port(inputs, &base_result).unwrap_or(base_result);
-    match inputs.probe.and_then(|probe| probe.proxy_error.as_ref()) {
-        Some(cause) if base_result.status == HealthStatus::Pass => {
-            let message = format!("cannot listen for clients on {cause}");
-            let fault = Fault::new(Reason::EnginePortTaken, message);
-            HealthCheckResult::warn(
-                &fault,
-                base_result.observed_value,
-                base_result.checked_at.unwrap_or(inputs.now),
-            )
-        }
-        _ => slow_server_warning(inputs, &base_result)
-            .or_else(|| certificates_warning(inputs, &base_result))
-            .or_else(|| ingress_warning(inputs, &base_result))
-            .unwrap_or(base_result),
+    let Some(probe) = inputs.probe.filter(|_| base_result.status == HealthStatus::Pass) else {
+        return base_result;
+    };
+    let observed_value = base_result.observed_value;
+    let warn = |fault: &Fault| HealthCheckResult::warn(fault, observed_value, probe.finished_at);
+    if let Some(cause) = &probe.proxy_error {
+        return warn(&Fault::new(Reason::EnginePortTaken, format!("cannot listen for clients on {cause}")));
+    }
+    if probe.is_server_slow {
+        let message = "the server keeps taking over a second to respond, which delays its clients and the streams that it leads";
+        return warn(&Fault::new(Reason::ServerSlow, message).mark_public());
+    }
+    // The server may have an outdated certificate or outdated pins.
+    if let Some(fault) = lasting_step_fault(inputs, ReconcileStepName::Certificates) {
+        return HealthCheckResult::warn(&fault, observed_value, inputs.now);
+    }
+    let ingress_fault = match inputs.observed.ingress.pid {
+        // The ingress server keeps serving while it reloads, as it does whenever a node joins.
+        Some(_) => lasting_step_fault(inputs, ReconcileStepName::Ingress),
+        None => step_fault(inputs, ReconcileStepName::Ingress),
+    };
+    match ingress_fault {
+        Some(fault) if is_pending_fault(inputs, &fault) => warn(&fault).in_progress(),
+        Some(fault) => warn(&fault),
+        None => base_result,
     }
 }
 
-/// Returns a warning if the server works but keeps responding late.
-fn slow_server_warning(
-    inputs: &HealthCheckInputs<'_>,
-    base_result: &HealthCheckResult,
-) -> Option<HealthCheckResult> {
-    let probe =
-        inputs.probe.filter(|probe| probe.is_server_slow && base_result.status == HealthStatus::Pass)?;
-    let message = "the server keeps taking over a second to respond, which delays its clients and the streams that it leads";
-    let fault = Fault::new(Reason::ServerSlow, message).mark_public();
-    Some(HealthCheckResult::warn(&fault, base_result.observed_value, probe.finished_at))
-}
-
-/// Returns a warning if the server is healthy but may have an outdated certificate or outdated pins.
-fn certificates_warning(
-    inputs: &HealthCheckInputs<'_>,
-    base_result: &HealthCheckResult,
-) -> Option<HealthCheckResult> {
-    let step = ReconcileStepName::Certificates;
-    if base_result.status != HealthStatus::Pass || inputs.machine.record(step)?.is_converging() {
-        return None;
-    }
-    Some(HealthCheckResult::warn(&step_fault(inputs, step)?, base_result.observed_value, inputs.now))
-}
-
-/// Returns a warning if the server is healthy but external clients cannot connect.
-fn ingress_warning(
-    inputs: &HealthCheckInputs<'_>,
-    base_result: &HealthCheckResult,
-) -> Option<HealthCheckResult> {
-    // The server keeps serving while it reloads, as it does whenever a node joins.
-    if inputs.observed.ingress.pid.is_some()
-        && inputs.machine.record(ReconcileStepName::Ingress)?.is_converging()
-    {
-        return None;
-    }
-    let fault = step_fault(inputs, ReconcileStepName::Ingress)
-        .filter(|_| base_result.status == HealthStatus::Pass)?;
-    let result = HealthCheckResult::warn(
-        &fault,
-        base_result.observed_value,
-        base_result.checked_at.unwrap_or(inputs.now),
-    );
-    Some(if is_pending_fault(inputs, &fault) { result.in_progress() } else { result })
+/// Returns the fault of a reconcile step, unless its first apply may still fix it.
+fn lasting_step_fault(inputs: &HealthCheckInputs<'_>, step: ReconcileStepName) -> Option<Fault> {
+    if inputs.machine.record(step)?.is_converging() { None } else { step_fault(inputs, step) }
 }
 
 /// Checks JetStream and the state of the meta group.
@@ -296,13 +267,17 @@ fn check_nats_jetstream(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
         let fault = Fault::new(Reason::EngineStarting, "the engine has started but has not been probed yet");
         return HealthCheckResult::warn(&fault, HealthCheckMeasurement::Absent, inputs.now).in_progress();
     }
-    let base_result = check_from_probe(inputs, check_jetstream).cap_at_warn_unless_starting();
+    let mut base_result = check_from_probe(inputs, check_jetstream);
+    // Only two health checks may fail. The exception is startup, when all checks fail until they have run.
+    if base_result.reason != Some(Reason::Starting) {
+        base_result.status = base_result.status.min(HealthStatus::Warn);
+    }
     let fault = match base_result.reason {
         // Without a leader, a fault that keeps the witness from running is the more direct cause.
         Some(Reason::JetstreamNoLeader) => witness_fault(inputs)
             .filter(|fault| fault.reason != Reason::WitnessDown)
             .or_else(|| quorum_lost_fault(inputs)),
-        None => leave_fault(inputs)
+        None => step_fault(inputs, ReconcileStepName::Leave)
             .or_else(|| inputs.observed.nimsforest.store_sync.fault(inputs.now))
             .or_else(|| nimsforest::under_replicated_fault(&inputs.observed.nimsforest))
             .or_else(|| not_member_fault(inputs))
@@ -319,26 +294,13 @@ fn check_nats_jetstream(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
         inputs.observed.cluster.view.meta_group.as_ref().filter(|_| base_result.status != HealthStatus::Fail);
     let members = group.and_then(|group| u64::try_from(group.members.len()).ok());
     let observed_value = members.map_or(base_result.observed_value, HealthCheckMeasurement::Count);
-    match fault {
-        Some(fault) => {
-            let has_lagging_members = fault.reason == Reason::MemberNotCurrent;
-            let not_current = if has_lagging_members {
-                members_not_current(&inputs.observed.cluster.view)
-            } else {
-                Vec::new()
-            };
-            let result =
-                HealthCheckResult::warn(&fault, observed_value, base_result.checked_at.unwrap_or(inputs.now));
-            HealthCheckResult { not_current, ..result }
-        }
-        None => HealthCheckResult { observed_value, ..base_result },
+    let Some(fault) = fault else { return HealthCheckResult { observed_value, ..base_result } };
+    let mut result =
+        HealthCheckResult::warn(&fault, observed_value, base_result.checked_at.unwrap_or(inputs.now));
+    if fault.reason == Reason::MemberNotCurrent {
+        result.not_current = members_not_current(&inputs.observed.cluster.view);
     }
-}
-
-/// Returns the fault of the reconcile step for leaving the forest, which is set while this node is involved in a node's
-/// departure.
-fn leave_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
-    step_fault(inputs, ReconcileStepName::Leave)
+    result
 }
 
 /// Returns a fault if too few members are reachable to elect a meta leader. Call this only when there is no leader.
@@ -487,10 +449,9 @@ fn check_peers(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
         warn(Reason::PeerNoRoute, format!("no route to {unrouted}{ignored_note}"))
     } else if let Some(ignored) = ignored {
         warn(Reason::PeersIgnored, ignored)
-    } else if peers.is_empty() {
-        HealthCheckResult::pass(observed_value, "no other nodes in this forest", probe.finished_at)
     } else {
         let text = match peers.len() {
+            0 => "no other nodes in this forest".to_owned(),
             1 => "the only peer is reachable".to_owned(),
             count => format!("all {count} peers are reachable"),
         };
@@ -595,53 +556,38 @@ fn blocking_step_fault(inputs: &HealthCheckInputs<'_>, blocker: ReconcileStepNam
 }
 
 fn check_share(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
-    let Some(record) = inputs.machine.record(ReconcileStepName::Share) else {
-        return HealthCheckResult::starting();
-    };
-    let latency =
-        inputs.observed.share.latency.map_or(HealthCheckMeasurement::Absent, |t| {
-            HealthCheckMeasurement::Millis(t.as_secs_f64() * 1e3)
-        });
-    let at = record.checked_at.unwrap_or(inputs.now);
     if inputs.settings.share.is_none() && !inputs.settings.has_built_in_share {
         // The registry check covers a plain directory. There is no share that could fail.
         return HealthCheckResult::pass(HealthCheckMeasurement::Absent, "no share configured", inputs.now);
     }
-    match &record.state {
-        ReconcileStepState::Unknown | ReconcileStepState::Blocked(_) => HealthCheckResult::starting(),
-        ReconcileStepState::InSync(detail) => HealthCheckResult::pass(latency, detail.clone(), at),
-        ReconcileStepState::Pending(fault) => {
-            HealthCheckResult::warn(fault, HealthCheckMeasurement::Absent, at).in_progress()
-        }
-        ReconcileStepState::Drifted(fault) => {
-            HealthCheckResult::warn(fault, HealthCheckMeasurement::Absent, at)
-        }
-    }
+    let step = ReconcileStepName::Share;
+    let latency = inputs.observed.share.latency.filter(|_| inputs.machine.is_in_sync(step));
+    check_from_step(
+        inputs,
+        step,
+        latency.map(|time| HealthCheckMeasurement::Millis(time.as_secs_f64() * 1e3)),
+    )
 }
 
 fn check_firewall(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
-    let Some(record) = inputs.machine.record(ReconcileStepName::Firewall) else {
-        return HealthCheckResult::starting();
-    };
-    let at = record.checked_at.unwrap_or(inputs.now);
-    let rules = inputs
-        .observed
-        .network
-        .firewall_rules
-        .map_or(HealthCheckMeasurement::Absent, HealthCheckMeasurement::Count);
-    match &record.state {
-        ReconcileStepState::Unknown | ReconcileStepState::Blocked(_) => HealthCheckResult::starting(),
-        ReconcileStepState::InSync(detail) => HealthCheckResult::pass(rules, detail.clone(), at),
-        ReconcileStepState::Pending(fault) => HealthCheckResult::warn(fault, rules, at).in_progress(),
-        ReconcileStepState::Drifted(fault) => HealthCheckResult::warn(fault, rules, at),
-    }
+    let rules = inputs.observed.network.firewall_rules.map(HealthCheckMeasurement::Count);
+    check_from_step(inputs, ReconcileStepName::Firewall, rules)
 }
 
-impl HealthCheckResult {
-    /// Caps a health check's status at a warning, because only two health checks may fail. The exception is startup,
-    /// when all checks fail until they have run.
-    fn cap_at_warn_unless_starting(self) -> Self {
-        if self.reason == Some(Reason::Starting) { self } else { self.cap_at_warn() }
+/// Reports the state of a reconcile step as a health check that has measured `value`.
+fn check_from_step(
+    inputs: &HealthCheckInputs<'_>,
+    step: ReconcileStepName,
+    value: Option<HealthCheckMeasurement>,
+) -> HealthCheckResult {
+    let Some(record) = inputs.machine.record(step) else { return HealthCheckResult::starting() };
+    let at = record.checked_at.unwrap_or(inputs.now);
+    let value = value.unwrap_or(HealthCheckMeasurement::Absent);
+    match &record.state {
+        ReconcileStepState::Unknown | ReconcileStepState::Blocked(_) => HealthCheckResult::starting(),
+        ReconcileStepState::InSync(detail) => HealthCheckResult::pass(value, detail.clone(), at),
+        ReconcileStepState::Pending(fault) => HealthCheckResult::warn(fault, value, at).in_progress(),
+        ReconcileStepState::Drifted(fault) => HealthCheckResult::warn(fault, value, at),
     }
 }
 

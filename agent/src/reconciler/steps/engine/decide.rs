@@ -287,26 +287,13 @@ fn decide_process(
     if let Some(restart) = &actual.restart {
         return ReconcileDecision::Waiting(restart.fault.clone());
     }
-    let nimsforest_drift = |message, action| {
-        ReconcileDecision::Pending(Fault::new(Reason::NimsforestPreparingStore, message), action)
-    };
-    match actual.swap.as_ref().map(|swap| swap::next_action(swap, state.last_replacement)) {
-        Some(swap::NimsforestStandbySwitchAction::Wait(fault)) => ReconcileDecision::Waiting(fault),
-        Some(swap::NimsforestStandbySwitchAction::SwitchToNimsforest(pid)) => {
-            let message = "NimsForest has not replaced the standby nats-server yet";
-            nimsforest_drift(message.to_owned(), EngineProcessAction::SwitchToNimsforest(pid))
-        }
-        Some(swap::NimsforestStandbySwitchAction::SwitchToStandby(pid, cause)) => nimsforest_drift(
-            format!("NimsForest must be restarted: {cause}"),
-            EngineProcessAction::SwitchToStandby(pid, cause),
-        ),
-        Some(swap::NimsforestStandbySwitchAction::DoNothing) | None => {
-            let active_spec = run.nimsforest_spec.as_ref().unwrap_or(spec);
-            let binary = active_spec.command.binary.display();
-            let file = active_spec.config_path.display();
-            ReconcileDecision::InSync(format!("set to run {binary} with config {file}"))
-        }
+    if let Some(decision) = actual.swap.and_then(|swap| swap::next_action(&swap, state.last_replacement)) {
+        return decision;
     }
+    let active_spec = run.nimsforest_spec.as_ref().unwrap_or(spec);
+    let binary = active_spec.command.binary.display();
+    let file = active_spec.config_path.display();
+    ReconcileDecision::InSync(format!("set to run {binary} with config {file}"))
 }
 
 fn restart_needed_fault(pid: u32) -> Fault {

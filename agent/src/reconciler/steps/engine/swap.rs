@@ -17,6 +17,7 @@ use forest_jetstream::system;
 use tokio::time::timeout;
 
 use super::EngineReconcileStep;
+use super::decide::EngineProcessAction;
 use super::desired::EngineRunSpec;
 use crate::fault::Fault;
 use crate::nimsforest::plan::single_replica_on;
@@ -24,6 +25,7 @@ use crate::nimsforest::{holding, streams};
 use crate::node::nimsforest::role::DesiredNimsforestRole;
 use crate::node::nimsforest::runs::NimsforestRunHistory;
 use crate::node::{ObservedClusterMember, SystemAccountEndpoint};
+use crate::reconciler::steps::ReconcileDecision;
 use crate::reconciler::steps::blocking::run_blocking;
 use crate::servers::engine::files;
 use crate::servers::engine::launch_spec::ServerLaunchSpec;
@@ -52,59 +54,42 @@ pub(super) struct NimsforestStandbySwitchInputs<'a> {
     now: Instant,
 }
 
-/// The next action when switching the engine between NimsForest and the standby nats-server.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum NimsforestStandbySwitchAction {
-    /// Do nothing, because NimsForest is running or a process is being started.
-    DoNothing,
-    /// NimsForest cannot replace the standby server yet.
-    Wait(Fault),
-    /// Prepare the store through this standby server, and then replace the server with NimsForest.
-    SwitchToNimsforest(u32),
-    /// Replace this NimsForest process with the standby server, because it failed to become operational.
-    SwitchToStandby(u32, String),
-}
-
 /// Returns the next action in switching between NimsForest and the standby nats-server. `last_replacement` is the pid
-/// and time of the last request to replace a process.
+/// and time of the last request to replace a process. Returns `None` if NimsForest runs or a process is being started.
 pub(super) fn next_action(
     inputs: &NimsforestStandbySwitchInputs<'_>,
     last_replacement: Option<(u32, Instant)>,
-) -> NimsforestStandbySwitchAction {
-    let (Some(pid), runs, now) = (inputs.pid, inputs.runs, inputs.now) else {
-        return NimsforestStandbySwitchAction::DoNothing;
-    };
+) -> Option<ReconcileDecision<EngineProcessAction>> {
+    let NimsforestStandbySwitchInputs { runs, now, .. } = *inputs;
+    let pid = inputs.pid?;
     if last_replacement.is_some_and(|(replaced_pid, requested_at)| {
         replaced_pid == pid && now.saturating_duration_since(requested_at) < REPLACE_RETRY_INTERVAL
     }) {
-        return NimsforestStandbySwitchAction::DoNothing;
+        return None;
     }
+    let fault = |message: &str| Fault::new(Reason::NimsforestPreparingStore, message);
     if runs.pid() == Some(pid) {
-        if let Some(line) = runs.partial_start_to_retry() {
-            return NimsforestStandbySwitchAction::SwitchToStandby(pid, line.to_owned());
-        }
-        return match runs.startup() {
-            Some(startup) if !startup.operational && runs.uptime(now) >= STARTUP_TIMEOUT => {
-                NimsforestStandbySwitchAction::SwitchToStandby(
-                    pid,
-                    format!("NimsForest is not fully operational after {} s", STARTUP_TIMEOUT.as_secs()),
-                )
-            }
-            _ => NimsforestStandbySwitchAction::DoNothing,
+        let cause = match runs.partial_start_to_retry() {
+            Some(line) => line.to_owned(),
+            None if runs.startup()?.operational || runs.uptime(now) < STARTUP_TIMEOUT => return None,
+            None => format!("NimsForest is not fully operational after {} s", STARTUP_TIMEOUT.as_secs()),
         };
+        let drift = fault(&format!("NimsForest must be restarted: {cause}"));
+        return Some(ReconcileDecision::Pending(drift, EngineProcessAction::SwitchToStandby(pid, cause)));
     }
-    let wait_with = |message: String| {
-        NimsforestStandbySwitchAction::Wait(Fault::new(Reason::NimsforestPreparingStore, message))
-    };
-    match runs.next_start_at() {
+    let wait_with = |message: &str| ReconcileDecision::Waiting(fault(message));
+    Some(match runs.next_start_at() {
         Some(retry_at) if retry_at > now => {
-            wait_with(format!("retrying NimsForest in {} s", (retry_at - now).as_secs() + 1))
+            wait_with(&format!("retrying NimsForest in {} s", (retry_at - now).as_secs() + 1))
         }
         _ if !inputs.is_jetstream_ready => {
-            wait_with("waiting for the standby nats-server to be ready before starting NimsForest".to_owned())
+            wait_with("waiting for the standby nats-server to be ready before starting NimsForest")
         }
-        _ => NimsforestStandbySwitchAction::SwitchToNimsforest(pid),
-    }
+        _ => ReconcileDecision::Pending(
+            fault("NimsForest has not replaced the standby nats-server yet"),
+            EngineProcessAction::SwitchToNimsforest(pid),
+        ),
+    })
 }
 
 impl EngineReconcileStep {
@@ -144,10 +129,12 @@ impl EngineReconcileStep {
         nimsforest_spec: &ServerLaunchSpec,
         observed: &ObservedClusterMember,
     ) -> Result<String, Fault> {
-        self.install_files(observed).await?;
+        let settings = self.settings.clone();
+        let signed_files = observed.share.engine_files();
         let downgrade_guard = self.downgrade_guard.clone();
         let spec = nimsforest_spec.clone();
         let watched_subjects = run_blocking(move || {
+            files::install(&settings, &signed_files)?;
             downgrade_guard.check_binary(&spec.command.binary)?;
             spec.command.service_user()?;
             spec.write()?;
@@ -217,13 +204,6 @@ impl EngineReconcileStep {
         result.map_err(|err| NatsServerRequestError::new("the move of NimsForest's streams", err.to_string()))
     }
 
-    /// Writes the signed files for the start of NimsForest that follows.
-    async fn install_files(&self, observed: &ObservedClusterMember) -> Result<(), Fault> {
-        let settings = self.settings.clone();
-        let signed = observed.share.engine_files();
-        run_blocking(move || files::install(&settings, &signed)).await
-    }
-
     /// Transfers meta leadership away from this node's server, so that the meta group keeps a leader during the switch.
     /// If that fails, the next process waits for an election.
     async fn transfer_meta_leadership(&self, observed: &ObservedClusterMember) {
@@ -284,34 +264,32 @@ mod tests {
     fn nimsforest_replaces_the_standby_nats_server_only_once_jetstream_is_ready() {
         let runs = NimsforestRunHistory::default();
         let now = Instant::now();
-        assert_eq!(
+        assert!(matches!(
             next_action(&inputs(&runs, now), None),
-            NimsforestStandbySwitchAction::SwitchToNimsforest(7)
-        );
-        assert_eq!(
-            next_action(&NimsforestStandbySwitchInputs { pid: None, ..inputs(&runs, now) }, None),
-            NimsforestStandbySwitchAction::DoNothing
+            Some(ReconcileDecision::Pending(_, EngineProcessAction::SwitchToNimsforest(7)))
+        ));
+        assert!(
+            next_action(&NimsforestStandbySwitchInputs { pid: None, ..inputs(&runs, now) }, None).is_none()
         );
         assert!(matches!(
             next_action(
                 &NimsforestStandbySwitchInputs { is_jetstream_ready: false, ..inputs(&runs, now) },
                 None
             ),
-            NimsforestStandbySwitchAction::Wait(_)
+            Some(ReconcileDecision::Waiting(_))
         ));
-        assert_eq!(
-            next_action(&inputs(&runs, now), Some((7, now))),
-            NimsforestStandbySwitchAction::DoNothing,
+        assert!(
+            next_action(&inputs(&runs, now), Some((7, now))).is_none(),
             "the replacement was already requested"
         );
-        assert_eq!(
+        assert!(matches!(
             next_action(&inputs(&runs, now + REPLACE_RETRY_INTERVAL), Some((7, now))),
-            NimsforestStandbySwitchAction::SwitchToNimsforest(7)
-        );
-        assert_eq!(
+            Some(ReconcileDecision::Pending(_, EngineProcessAction::SwitchToNimsforest(7)))
+        ));
+        assert!(matches!(
             next_action(&inputs(&runs, now), Some((6, now))),
-            NimsforestStandbySwitchAction::SwitchToNimsforest(7)
-        );
+            Some(ReconcileDecision::Pending(_, EngineProcessAction::SwitchToNimsforest(7)))
+        ));
     }
 
     #[test]
@@ -319,10 +297,10 @@ mod tests {
         let mut runs = NimsforestRunHistory::default();
         let now = Instant::now();
         runs.record_running(7, NimsforestStartupState::default(), now);
-        assert_eq!(next_action(&inputs(&runs, now), None), NimsforestStandbySwitchAction::DoNothing);
+        assert!(next_action(&inputs(&runs, now), None).is_none());
         assert!(matches!(
             next_action(&inputs(&runs, now + STARTUP_TIMEOUT), None),
-            NimsforestStandbySwitchAction::SwitchToStandby(7, _)
+            Some(ReconcileDecision::Pending(_, EngineProcessAction::SwitchToStandby(7, _)))
         ));
         let partial_start = || NimsforestStartupState {
             operational: true,
@@ -334,12 +312,12 @@ mod tests {
             runs.record_running(7, partial_start(), now);
             assert!(matches!(
                 next_action(&inputs(&runs, now), None),
-                NimsforestStandbySwitchAction::SwitchToStandby(7, _)
+                Some(ReconcileDecision::Pending(_, EngineProcessAction::SwitchToStandby(7, _)))
             ));
             runs.record_exit(Some(&exit), Fault::new(Reason::EngineExited, "exited"), now);
         }
-        assert!(matches!(next_action(&inputs(&runs, now), None), NimsforestStandbySwitchAction::Wait(_)));
+        assert!(matches!(next_action(&inputs(&runs, now), None), Some(ReconcileDecision::Waiting(_))));
         runs.record_running(7, partial_start(), now);
-        assert_eq!(next_action(&inputs(&runs, now), None), NimsforestStandbySwitchAction::DoNothing);
+        assert!(next_action(&inputs(&runs, now), None).is_none());
     }
 }

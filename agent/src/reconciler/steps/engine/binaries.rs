@@ -45,7 +45,7 @@ impl EngineReconcileStep {
         if observed.cluster.view.responding_pid == Some(pid) {
             return Ok(observed.cluster.view.version);
         }
-        let is_starting = !self.state().has_sent_request()
+        let is_starting = self.state().last_request.is_none()
             && observed.nimsforest.runs.uptime(Instant::now()) < VERSION_REPORT_TIMEOUT;
         if is_starting && self.embedded_version.version().is_none() {
             let message = "NimsForest is running but has not reported its embedded NATS server version yet";

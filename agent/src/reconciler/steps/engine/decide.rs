@@ -26,11 +26,11 @@ const MIN_RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 /// In-memory record of what the reconciler last did to the engine: run requests, reloads and replacements.
 #[derive(Clone, Default)]
 pub(super) struct EngineReconcileState {
-    last_request: Option<EngineRunOrStopRequest>,
+    pub(super) last_request: Option<EngineRunOrStopRequest>,
     /// Time of the last reload signal sent to the engine.
-    last_reload_at: Option<Instant>,
+    pub(super) last_reload_at: Option<Instant>,
     /// Pid and time of the last request to switch between NimsForest and the standby server.
-    last_replacement: Option<(u32, Instant)>,
+    pub(super) last_replacement: Option<(u32, Instant)>,
 }
 
 /// A request to the process supervisor to run or stop the engine.
@@ -43,32 +43,12 @@ pub(super) enum EngineRunOrStopRequest {
 }
 
 impl EngineReconcileState {
-    /// Returns whether this run of the agent has sent any request about the engine to the process supervisor.
-    pub(super) fn has_sent_request(&self) -> bool {
-        self.last_request.is_some()
-    }
-
     /// Returns the engine command and config last sent to the supervisor, unless the last request was to stop.
-    pub(super) fn requested_spec(&self) -> Option<ServerLaunchSpec> {
+    pub(super) fn requested_spec(&self) -> Option<&ServerLaunchSpec> {
         match &self.last_request {
-            Some(EngineRunOrStopRequest::Run(spec)) => Some((**spec).clone()),
+            Some(EngineRunOrStopRequest::Run(spec)) => Some(spec.as_ref()),
             _ => None,
         }
-    }
-
-    /// Records a request to the process supervisor to run or stop the engine.
-    pub(super) fn record_request(&mut self, request: EngineRunOrStopRequest) {
-        self.last_request = Some(request);
-    }
-
-    /// Records that a reload signal is being sent to the engine.
-    pub(super) fn record_reload_signal(&mut self, now: Instant) {
-        self.last_reload_at = Some(now);
-    }
-
-    /// Records a request to replace the engine process `pid`, switching between NimsForest and the standby server.
-    pub(super) fn record_replacement(&mut self, pid: u32, now: Instant) {
-        self.last_replacement = Some((pid, now));
     }
 }
 
@@ -179,9 +159,7 @@ pub(super) fn decide(
             ReconcileDecision::Pending(fault.clone(), EngineProcessAction::KeepRunning)
         }
         // Send an explicit stop, because the supervisor would otherwise restart the engine.
-        DesiredEngine::DoNotStart(fault)
-            if matches!(state.last_request, Some(EngineRunOrStopRequest::Run(_))) && child.pid.is_none() =>
-        {
+        DesiredEngine::DoNotStart(fault) if state.requested_spec().is_some() && child.pid.is_none() => {
             ReconcileDecision::Pending(fault.clone(), EngineProcessAction::KeepRunning)
         }
         DesiredEngine::DoNotStart(fault) => ReconcileDecision::Waiting(fault.clone()),
@@ -202,8 +180,7 @@ fn decide_run(
     let actual = &inputs.actual;
     let spec = &run.server_spec;
     let process_decision = decide_process(inputs, run, state, updates);
-    let is_requested =
-        matches!(&state.last_request, Some(EngineRunOrStopRequest::Run(request)) if **request == *spec);
+    let is_requested = state.requested_spec() == Some(spec);
     let drift = if run.releases_join_slot {
         "the engine has joined the meta group but has not released its join slot yet"
     } else if let Some(fault) = &actual.service_user_error {

@@ -120,17 +120,11 @@ pub(super) fn desired_engine(
         return Ok(DesiredEngine::DoNotStart(fault.clone()));
     }
     let membership = MembershipPlanWithInputs::collect(settings, observed)?;
-    let with_launch_options = |spec: ServerLaunchSpec| -> Result<ServerLaunchSpec, Fault> {
+    let with_launch_options = |mut spec: ServerLaunchSpec| -> Result<ServerLaunchSpec, Fault> {
         let secrets = observed.share.secrets.as_ref().map(|last_read| &last_read.env);
-        Ok(ServerLaunchSpec {
-            command: launch_options::apply_launch_options(
-                spec.command,
-                settings,
-                secrets,
-                &observed.share.engine_files(),
-            )?,
-            ..spec
-        })
+        let files = observed.share.engine_files();
+        spec.command = launch_options::apply_launch_options(spec.command, settings, secrets, &files)?;
+        Ok(spec)
     };
     let engine = configured_engine(settings);
     let server = match server {
@@ -153,8 +147,7 @@ pub(super) fn desired_engine(
         (NextClusterJoinAction::Run, Some((record, key))) => {
             let join_marker = membership.plan.phase.map(|phase| (record.bootstrap_id.clone(), phase));
             let mesh = &RouteMesh::new(settings, address, &observed.share);
-            let routes = RouteConfigInputs { address, key, mesh };
-            let spec = member_spec(settings, server, &membership, record, routes);
+            let spec = member_spec(settings, server, &membership, record, address, key, mesh);
             // The launch options apply to the engine only, and not to a standby server.
             let is_engine = !engine.properties().has_standby_server;
             let spec = if is_engine { with_launch_options(spec)? } else { spec };
@@ -186,20 +179,15 @@ fn leaving_since(settings: &AgentSettings, share: &ObservedShare) -> Option<Stri
     should_stop.then(|| leaving.since.clone())
 }
 
-/// The inputs for a cluster member's route configuration.
-struct RouteConfigInputs<'a> {
-    address: NodeAddress,
-    key: &'a NodeKey,
-    mesh: &'a RouteMesh,
-}
-
 /// Returns the launch spec of a cluster member.
 fn member_spec(
     settings: &AgentSettings,
     NatsServerBinary { binary, has_client_gate, options, pooling }: NatsServerBinary<'_>,
     membership: &MembershipPlanWithInputs,
     record: &SharedClusterRecord,
-    RouteConfigInputs { address, key, mesh }: RouteConfigInputs<'_>,
+    address: NodeAddress,
+    key: &NodeKey,
+    mesh: &RouteMesh,
 ) -> ServerLaunchSpec {
     let listen = settings.listen;
     let tls = ServerTlsFiles::of(settings, ConfiguredServer::Engine);

@@ -72,7 +72,7 @@ fn running_server_is_stopped_by_a_duplicate_node_id_but_not_by_an_unmet_start_co
     let state = &mut EngineReconcileState::default();
     let [do_not_start, id_conflict] =
         [DesiredEngine::DoNotStart(fault.clone()), DesiredEngine::IdConflict(fault)];
-    state.record_request(EngineRunOrStopRequest::Run(Box::new(launch_spec())));
+    state.last_request = Some(EngineRunOrStopRequest::Run(Box::new(launch_spec())));
     assert!(matches!(
         decide_with(&do_not_start, RUNNING, state, ObservedEngineState::default()),
         ReconcileDecision::Waiting(_)
@@ -89,7 +89,7 @@ fn running_server_is_stopped_by_a_duplicate_node_id_but_not_by_an_unmet_start_co
         ),
         "without a stop request the supervisor would restart the engine"
     );
-    state.record_request(EngineRunOrStopRequest::Stop);
+    state.last_request = Some(EngineRunOrStopRequest::Stop);
     for desired in [&do_not_start, &id_conflict] {
         assert!(matches!(
             decide_with(desired, exited, state, ObservedEngineState::default()),
@@ -103,7 +103,7 @@ fn running_server_is_stopped_by_a_duplicate_node_id_but_not_by_an_unmet_start_co
 fn running_nimsforest_is_not_flagged_for_restart_while_its_desired_command_is_unknown() {
     let spec = launch_spec();
     let state = &mut EngineReconcileState::default();
-    state.record_request(EngineRunOrStopRequest::Run(Box::new(spec.clone())));
+    state.last_request = Some(EngineRunOrStopRequest::Run(Box::new(spec.clone())));
     let DesiredEngine::Run(mut run) = desired_run(&spec) else { unreachable!() };
     assert!(run.spec_for(Some(&NimsforestEngine)).is_none() && run.spec_for(None).is_none());
     assert!(run.spec_for(Some(&NatsServerEngine)) == Some(&spec));
@@ -120,7 +120,7 @@ fn running_nimsforest_is_not_flagged_for_restart_while_its_desired_command_is_un
 #[test]
 fn server_is_not_restarted_if_its_binary_could_not_start_again() {
     let state = &mut EngineReconcileState::default();
-    state.record_request(EngineRunOrStopRequest::Run(Box::new(launch_spec())));
+    state.last_request = Some(EngineRunOrStopRequest::Run(Box::new(launch_spec())));
     let actual = |blocker: Option<Reason>| ObservedEngineState {
         is_config_written: true,
         launch_match: LaunchOptionsMatch::Matches(launch_digest()),

@@ -101,14 +101,6 @@ enum DesiredIngressServer {
     Run(Box<ServerLaunchSpec>, Box<ExternalClientSettings>),
 }
 
-/// The action to apply to the ingress server.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum IngressServerAction {
-    Stop,
-    /// Run the ingress server and make it load the desired configuration.
-    Run,
-}
-
 impl IngressServerReconcileStep {
     /// Creates the reconcile step for the ingress server. `binary` is the standby server's, or else the witness's.
     pub fn new(
@@ -186,7 +178,7 @@ impl IngressServerReconcileStep {
     fn compare(
         &self,
         observed: &IngressStepInputs,
-    ) -> Result<(DesiredIngressServer, ReconcileDecision<IngressServerAction>), Fault> {
+    ) -> Result<(DesiredIngressServer, ReconcileDecision<()>), Fault> {
         let desired = self.desired_state(observed)?;
         let decision = match &desired {
             DesiredIngressServer::Unknown => {
@@ -381,36 +373,20 @@ fn last_logged_error(log: &Path) -> Option<String> {
     text.lines().rev().find_map(extract_error)
 }
 
-fn decide_stop(
-    child: ObservedChildProcess,
-    is_stop_requested: bool,
-    cause: &str,
-) -> ReconcileDecision<IngressServerAction> {
+fn decide_stop(child: ObservedChildProcess, is_stop_requested: bool, cause: &str) -> ReconcileDecision<()> {
     if child.is_unsupervised() || is_stop_requested && child.stopped {
         return ReconcileDecision::InSync(cause.to_owned());
     }
-    ReconcileDecision::Pending(
-        Fault::new(Reason::IngressUnavailable, format!("stopping the external listener: {cause}")),
-        IngressServerAction::Stop,
-    )
+    ReconcileDecision::Pending(ingress_fault(&format!("stopping the external listener: {cause}")), ())
 }
 
-fn decide_run(
-    child: ObservedChildProcess,
-    is_configured: bool,
-    count: usize,
-) -> ReconcileDecision<IngressServerAction> {
-    match child.pid {
-        _ if !is_configured || child.stopped => ReconcileDecision::Pending(
-            ingress_fault("the external listener has not loaded the current users and configuration yet"),
-            IngressServerAction::Run,
-        ),
-        // The caller checks next whether the server responds.
-        _ => ReconcileDecision::InSync(format!(
-            "the external listener accepts {}",
-            format_count(count as u64, "user")
-        )),
+fn decide_run(child: ObservedChildProcess, is_configured: bool, count: usize) -> ReconcileDecision<()> {
+    if !is_configured || child.stopped {
+        let message = "the external listener has not loaded the current users and configuration yet";
+        return ReconcileDecision::Pending(ingress_fault(message), ());
     }
+    // The caller checks next whether the server responds.
+    ReconcileDecision::InSync(format!("the external listener accepts {}", format_count(count as u64, "user")))
 }
 
 /// The part of the observed state that the ingress step reads.
@@ -449,12 +425,13 @@ impl ReconcileStep for IngressServerReconcileStep {
             }
             _ => None,
         };
-        let (result, report) = match comparison {
+        let mut report = None;
+        let result: Result<ReconcileStepSyncStatus, Fault> = match comparison {
             Ok((DesiredIngressServer::Run(_, clients), ReconcileDecision::InSync(detail))) => {
                 let probe_result = self.probe_client_port(observed.ingress, &clients).await;
                 let port = self.settings.ingress_listen().client.port();
                 let certificate = clients.certificate.as_ref();
-                let report = probe_result.is_ok().then(|| IngressServerReport {
+                report = probe_result.is_ok().then(|| IngressServerReport {
                     port,
                     users_digest: clients.digest(),
                     supplied_certificate_not_after: certificate
@@ -462,23 +439,17 @@ impl ReconcileStep for IngressServerReconcileStep {
                     supplied_certificate_renewal: certificate
                         .map(|certificate| rfc3339(certificate.renewal_time())),
                 });
-                let result = probe_result.map(|()| ReconcileStepSyncStatus::InSync(detail));
-                (result, report)
+                probe_result.map(|()| ReconcileStepSyncStatus::InSync(detail))
             }
             Ok((DesiredIngressServer::Run(_, clients), ReconcileDecision::Waiting(fault))) => {
                 if self.try_take_turn(&observed.share, &clients).await {
-                    (
-                        Ok(ReconcileStepSyncStatus::Drifted(ingress_fault(
-                            "the external listener is restarting",
-                        ))),
-                        None,
-                    )
+                    Ok(ReconcileStepSyncStatus::Drifted(ingress_fault("the external listener is restarting")))
                 } else {
-                    (Err(fault), None)
+                    Err(fault)
                 }
             }
-            Ok((_, decision)) => (decision.into(), None),
-            Err(fault) => (Err(fault), None),
+            Ok((_, decision)) => decision.into(),
+            Err(fault) => Err(fault),
         };
         let config_progress = observed
             .share
@@ -531,33 +502,22 @@ mod tests {
     const RUNNING: ObservedChildProcess = ObservedChildProcess::RUNNING;
     const EXITED: ObservedChildProcess = ObservedChildProcess::EXITED;
 
-    fn action_of(decision: &ReconcileDecision<IngressServerAction>) -> Option<IngressServerAction> {
-        match decision {
-            ReconcileDecision::Pending(_, action) => Some(*action),
-            ReconcileDecision::InSync(_) | ReconcileDecision::Waiting(_) => None,
-        }
+    fn is_pending(decision: &ReconcileDecision<()>) -> bool {
+        matches!(decision, ReconcileDecision::Pending(..))
     }
 
     #[test]
     fn unneeded_server_for_external_clients_is_stopped_even_if_a_previous_agent_started_it() {
-        assert_eq!(action_of(&decide_stop(ObservedChildProcess::default(), false, "")), None);
-        assert_eq!(action_of(&decide_stop(RUNNING, false, "")), Some(IngressServerAction::Stop));
-        assert_eq!(
-            action_of(&decide_stop(RUNNING, true, "")),
-            Some(IngressServerAction::Stop),
-            "the server has not exited yet"
-        );
-        assert_eq!(action_of(&decide_stop(EXITED, true, "")), None);
+        assert!(!is_pending(&decide_stop(ObservedChildProcess::default(), false, "")));
+        assert!(is_pending(&decide_stop(RUNNING, false, "")));
+        assert!(is_pending(&decide_stop(RUNNING, true, "")), "the server has not exited yet");
+        assert!(!is_pending(&decide_stop(EXITED, true, "")));
     }
 
     #[test]
     fn server_for_external_clients_needs_no_action_once_running_with_its_config_loaded() {
-        assert_eq!(action_of(&decide_run(RUNNING, false, 1)), Some(IngressServerAction::Run));
-        assert_eq!(
-            action_of(&decide_run(EXITED, true, 1)),
-            Some(IngressServerAction::Run),
-            "a stopped server must be started again"
-        );
+        assert!(is_pending(&decide_run(RUNNING, false, 1)));
+        assert!(is_pending(&decide_run(EXITED, true, 1)), "a stopped server must be started again");
         assert!(matches!(decide_run(RUNNING, true, 1), ReconcileDecision::InSync(_)));
     }
 }

@@ -47,6 +47,8 @@ use decide::{
 mod decide;
 mod meta_request;
 
+const REMOVAL_CAUSE: &str = "the node was removed from the forest";
+
 /// The reconcile step that runs or retires the witness server on this node. It sends the desired run state to the
 /// reconciler, which forwards it to the supervisor.
 #[derive(Clone)]
@@ -65,6 +67,7 @@ pub struct QuorumWitnessReconcileStep {
 
 /// The result of comparing the witness's actual and desired state.
 struct QuorumWitnessCheckResult {
+    /// `None` on a removed node, whose only action is to stop its witness.
     membership: Option<MembershipPlanWithInputs>,
     decision: ReconcileDecision<QuorumWitnessAction>,
 }
@@ -102,7 +105,7 @@ impl QuorumWitnessReconcileStep {
             run_state: QuorumWitnessLaunchFacts::default(),
         };
         if observed.share.removed_at.is_some() {
-            let decision = decide_absent(&actual, "the node was removed from the forest");
+            let decision = decide_absent(&actual, REMOVAL_CAUSE);
             return Ok(QuorumWitnessCheckResult { membership: None, decision });
         }
         let membership = MembershipPlanWithInputs::collect(&self.settings, observed)?;
@@ -316,44 +319,43 @@ impl ReconcileStep for QuorumWitnessReconcileStep {
             ReconcileDecision::Waiting(fault) => return Err(fault),
         };
         let node = self.settings.node.clone();
-        match (action, comparison.membership) {
-            (QuorumWitnessAction::Stop(cause), _) => Ok(self.request_stop(&cause)),
-            (QuorumWitnessAction::DeleteStores, _) => {
+        let Some(membership) = comparison.membership else { return Ok(self.request_stop(REMOVAL_CAUSE)) };
+        match action {
+            QuorumWitnessAction::Stop(cause) => Ok(self.request_stop(&cause)),
+            QuorumWitnessAction::DeleteStores => {
                 let settings = Arc::clone(&self.settings);
                 run_blocking(move || witness::delete_stores(&settings)).await?;
                 Ok("deleted the stores of this node's previous witnesses".to_owned())
             }
-            (QuorumWitnessAction::Reload(assignment, pid), Some(membership)) => {
+            QuorumWitnessAction::Reload(assignment, pid) => {
                 let spec = self.launch_spec(&membership, &observed, &assignment)?;
                 ServerReloader::new(&self.settings, ConfiguredServer::Witness, pid)
                     .load_staged_config(spec)
                     .await?;
                 Ok(format!("reloaded the configuration of the witness (pid {pid})"))
             }
-            (QuorumWitnessAction::Restart(pid), _) => {
+            QuorumWitnessAction::Restart(pid) => {
                 self.control.send(ChildProcessControlRequest::Replace { pid });
                 Ok(format!("restarting the witness (pid {pid})"))
             }
-            (QuorumWitnessAction::MoveReplicas(name), _) => {
-                self.move_replicas_off_witness(&observed, &name).await
-            }
-            (QuorumWitnessAction::AssignToSelf, _) => {
+            QuorumWitnessAction::MoveReplicas(name) => self.move_replicas_off_witness(&observed, &name).await,
+            QuorumWitnessAction::AssignToSelf => {
                 self.update_secrets(&observed.share, move |secrets| secrets.assign_witness(&node)).await?;
                 Ok("assigned the witness to this node".to_owned())
             }
-            (QuorumWitnessAction::BootstrapWithWitness(bootstrap_peer), _) => {
+            QuorumWitnessAction::BootstrapWithWitness(bootstrap_peer) => {
                 self.update_secrets(&observed.share, move |secrets| {
                     secrets.fall_back_to_witness(&node, bootstrap_peer.as_deref())
                 })
                 .await?;
                 Ok("stopped waiting for a bootstrap peer; bootstrapping with a witness instead".to_owned())
             }
-            (QuorumWitnessAction::Retire(name), _) => {
+            QuorumWitnessAction::Retire(name) => {
                 let summary = format!("marked witness {name} as retiring");
                 self.update_secrets(&observed.share, move |secrets| secrets.retire_witness(&name)).await?;
                 Ok(summary)
             }
-            (QuorumWitnessAction::Unassign(name), _) => {
+            QuorumWitnessAction::Unassign(name) => {
                 let summary = format!("removed the assignment of witness {name}");
                 self.update_secrets(&observed.share, move |secrets| {
                     secrets.unassign_witness(&name).or_else(|| secrets.clear_leaving_witness(&name))
@@ -361,18 +363,12 @@ impl ReconcileStep for QuorumWitnessReconcileStep {
                 .await?;
                 Ok(summary)
             }
-            (QuorumWitnessAction::Run(assignment), Some(membership)) => {
+            QuorumWitnessAction::Run(assignment) => {
                 self.configure_and_run(&membership, &observed, &assignment).await
             }
-            (QuorumWitnessAction::SendMetaRequest(request, name), Some(membership)) => {
+            QuorumWitnessAction::SendMetaRequest(request, name) => {
                 self.send_meta_request(&membership, &observed, request, &name).await
             }
-            (
-                QuorumWitnessAction::Run(_)
-                | QuorumWitnessAction::Reload(..)
-                | QuorumWitnessAction::SendMetaRequest(..),
-                None,
-            ) => Ok("the witness needs no change".to_owned()),
         }
     }
 }

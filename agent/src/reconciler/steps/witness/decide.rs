@@ -78,12 +78,10 @@ pub(super) fn decide(
     plan: &QuorumWitnessPlan,
     actual: &ObservedQuorumWitnessState,
 ) -> ReconcileDecision<QuorumWitnessAction> {
-    let pending = |message: String, action| {
-        ReconcileDecision::Pending(Fault::new(Reason::WitnessDown, message), action)
-    };
     let unneeded = |assignment: &QuorumWitnessAssignment, action| {
         pending(format!("witness {} is no longer needed", assignment.name), action)
     };
+    let peer_remove = |name| QuorumWitnessAction::SendMetaRequest(WitnessStepDownOrRemoval::PeerRemove, name);
     match plan {
         QuorumWitnessPlan::NoChange => {
             ReconcileDecision::InSync("witness assignment not checked yet".to_owned())
@@ -93,17 +91,14 @@ pub(super) fn decide(
         QuorumWitnessPlan::Run(assignment) => decide_run(assignment, actual),
         QuorumWitnessPlan::PeerRemoveOrphan(name) => {
             let message = format!("previous witness {name} is still a member of the meta group");
-            pending(
-                message,
-                QuorumWitnessAction::SendMetaRequest(WitnessStepDownOrRemoval::PeerRemove, name.clone()),
-            )
+            pending(message, peer_remove(name.clone()))
         }
         QuorumWitnessPlan::AssignHere => pending(
-            "the forest has fewer than three nodes again and needs a witness".to_owned(),
+            "the forest has fewer than three nodes again and needs a witness",
             QuorumWitnessAction::AssignToSelf,
         ),
         QuorumWitnessPlan::BootstrapWithWitness(bootstrap_peer) => pending(
-            "no peer is available to bootstrap the meta group with".to_owned(),
+            "no peer is available to bootstrap the meta group with",
             QuorumWitnessAction::BootstrapWithWitness(bootstrap_peer.clone()),
         ),
         QuorumWitnessPlan::MarkRetiring(assignment) => {
@@ -117,13 +112,9 @@ pub(super) fn decide(
         QuorumWitnessPlan::PeerRemove(assignment) if !actual.streams_on_witness.is_empty() => {
             unneeded(assignment, QuorumWitnessAction::MoveReplicas(assignment.name.clone()))
         }
-        QuorumWitnessPlan::PeerRemove(assignment) => unneeded(
-            assignment,
-            QuorumWitnessAction::SendMetaRequest(
-                WitnessStepDownOrRemoval::PeerRemove,
-                assignment.name.clone(),
-            ),
-        ),
+        QuorumWitnessPlan::PeerRemove(assignment) => {
+            unneeded(assignment, peer_remove(assignment.name.clone()))
+        }
         // Delete the assignment first, because a witness whose store is gone must never be started again under that
         // name. The store is then deleted like that of any unneeded witness.
         QuorumWitnessPlan::Unassign(assignment) if actual.child.stopped => {
@@ -147,6 +138,13 @@ pub(super) fn decide_absent(
         (false, _) => QuorumWitnessAction::Stop(cause.to_owned()),
     };
     let message = "an unneeded witness on this node has not been cleaned up yet";
+    pending(message, action)
+}
+
+fn pending(
+    message: impl Into<String>,
+    action: QuorumWitnessAction,
+) -> ReconcileDecision<QuorumWitnessAction> {
     ReconcileDecision::Pending(Fault::new(Reason::WitnessDown, message), action)
 }
 
@@ -156,9 +154,6 @@ fn decide_run(
 ) -> ReconcileDecision<QuorumWitnessAction> {
     let name = &assignment.name;
     let run = &actual.run_state;
-    let pending = |message: String, action| {
-        ReconcileDecision::Pending(Fault::new(Reason::WitnessDown, message), action)
-    };
     if let Some(fault) = &run.binary_problem {
         return ReconcileDecision::Pending(fault.clone(), QuorumWitnessAction::Run(assignment.clone()));
     }

@@ -6,6 +6,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::blocking::run_blocking;
+use super::registry::NodeRegistrar;
 use super::secrets::SecretsStore;
 use super::server_binary::AuxiliaryServerBinary;
 use crate::config::AgentSettings;
@@ -56,32 +57,25 @@ pub struct EngineReconcileStep {
 }
 
 impl EngineReconcileStep {
+    /// Creates the step. `restarts` protects streams and consumers during the restarts that it decides on itself.
     pub fn new(
-        settings: Arc<AgentSettings>,
+        registrar: &NodeRegistrar,
         standby_binary: Option<AuxiliaryServerBinary>,
-        secrets_store: SecretsStore,
-        supervisor_tx: DesiredRunSender,
+        supervisor_tx: &DesiredRunSender,
         versions: &BinaryVersionCache,
+        restarts: Option<PlannedRestartCoordinator>,
     ) -> Self {
-        let downgrade_guard = StoreDowngradeGuard::for_engine(&settings, versions);
-        let embedded_version = EmbeddedNatsVersionResolver::new(&settings, versions);
-        let versions = versions.clone();
         Self {
-            settings,
+            settings: Arc::clone(&registrar.settings),
             standby_binary,
-            embedded_version,
-            secrets_store,
-            supervisor_tx,
-            downgrade_guard,
-            versions,
-            restarts: None,
+            embedded_version: EmbeddedNatsVersionResolver::new(&registrar.settings, versions),
+            secrets_store: SecretsStore::new(registrar.clone()),
+            supervisor_tx: supervisor_tx.clone(),
+            downgrade_guard: StoreDowngradeGuard::for_engine(&registrar.settings, versions),
+            versions: versions.clone(),
+            restarts,
             state: Arc::default(),
         }
-    }
-
-    /// Makes the step protect streams and consumers during the restarts that it decides on itself.
-    pub fn with_restart_coordinator(self, restarts: Option<PlannedRestartCoordinator>) -> Self {
-        Self { restarts, ..self }
     }
 
     async fn prepare_restart(&self) {

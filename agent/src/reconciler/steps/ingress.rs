@@ -25,7 +25,7 @@ use tokio_rustls::TlsConnector;
 
 use self::restart::PendingIngressRestart;
 use super::blocking::run_blocking;
-use super::secrets::SecretsStore;
+use super::registry::NodeRegistrar;
 use super::server_binary::AuxiliaryServerBinary;
 use super::server_launch::{AuxiliaryServerControl, validate_and_stage};
 use crate::config::AgentSettings;
@@ -56,7 +56,7 @@ use crate::servers::reload::ServerReloader;
 pub struct IngressServerReconcileStep {
     settings: Arc<AgentSettings>,
     binary: AuxiliaryServerBinary,
-    secrets_store: SecretsStore,
+    registrar: NodeRegistrar,
     control: AuxiliaryServerControl,
     versions: BinaryVersionCache,
     state: Arc<Mutex<IngressServerReconcileState>>,
@@ -104,16 +104,15 @@ enum DesiredIngressServer {
 impl IngressServerReconcileStep {
     /// Creates the reconcile step for the ingress server. `binary` is the standby server's, or else the witness's.
     pub fn new(
-        settings: Arc<AgentSettings>,
+        registrar: &NodeRegistrar,
         binary: AuxiliaryServerBinary,
-        secrets_store: SecretsStore,
-        supervisor_tx: DesiredRunSender,
+        supervisor_tx: &DesiredRunSender,
         versions: &BinaryVersionCache,
     ) -> Self {
-        let control = AuxiliaryServerControl::new(ChildProcessName::Ingress, supervisor_tx);
+        let settings = Arc::clone(&registrar.settings);
+        let control = AuxiliaryServerControl::new(ChildProcessName::Ingress, supervisor_tx.clone());
         let versions = versions.clone();
-        let state = Arc::default();
-        Self { settings, binary, secrets_store, control, versions, state }
+        Self { settings, binary, registrar: registrar.clone(), control, versions, state: Arc::default() }
     }
 
     fn state(&self) -> MutexGuard<'_, IngressServerReconcileState> {
@@ -470,8 +469,7 @@ impl ReconcileStep for IngressServerReconcileStep {
 
     async fn apply(self, observed: IngressStepInputs) -> Result<String, Fault> {
         let IngressStepInputs { addresses, share, engine, .. } = &observed;
-        if let Some(fault) = self.secrets_store.registrar.id_conflict(addresses.as_ref(), share, engine).await
-        {
+        if let Some(fault) = self.registrar.id_conflict(addresses.as_ref(), share, engine).await {
             self.control.request_stop(&fault.message);
             return Err(fault);
         }

@@ -77,25 +77,16 @@ struct PlannedNodeLeaveAction {
 impl NodeLeaveReconcileStep {
     /// Creates the reconcile step that handles nodes leaving the forest. A step that only checks needs no `streams`.
     #[must_use]
-    pub fn new(
-        settings: Arc<AgentSettings>,
-        registrar: NodeRegistrar,
-        secrets_store: SecretsStore,
-        streams: Option<StreamInventoryGatherer>,
-    ) -> Self {
-        let request_file = LeaveRequestFile::new(&settings);
-        let client = Arc::default();
-        let quorum_short_since = Arc::default();
-        let evacuator = Arc::new(Mutex::new(StreamEvacuator::new(streams)));
+    pub fn new(registrar: &NodeRegistrar, streams: Option<StreamInventoryGatherer>) -> Self {
         Self {
-            settings,
-            registrar,
-            secrets_store,
-            request_file,
-            client,
+            settings: Arc::clone(&registrar.settings),
+            registrar: registrar.clone(),
+            secrets_store: SecretsStore::new(registrar.clone()),
+            request_file: LeaveRequestFile::new(&registrar.settings),
+            client: Arc::default(),
             remover: PeerRemover::default(),
-            evacuator,
-            quorum_short_since,
+            evacuator: Arc::new(Mutex::new(StreamEvacuator::new(streams))),
+            quorum_short_since: Arc::default(),
         }
     }
 

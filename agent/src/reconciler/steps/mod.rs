@@ -95,66 +95,44 @@ pub fn for_daemon(
     streams: StreamInventoryGatherer,
     restarts: PlannedRestartCoordinator,
 ) -> (OrderedSteps, NodeRegistrar) {
-    let address = NodeAddressSelectionStep::new(settings, deps.registry_cache.registry().as_deref());
-    build_steps(
-        settings,
-        deps,
-        supervisor_tx,
-        address,
-        BinaryDownloadStep::new(settings),
-        Some(streams),
-        Some(restarts),
-    )
+    build_steps(settings, deps, supervisor_tx, Some((streams, restarts)))
 }
 
 /// Builds all reconcile steps for a command that checks only once. These steps do not wait, and assume that the share
 /// is mounted.
 pub fn for_one_shot_check(settings: &Arc<AgentSettings>, deps: ReconcileStepDeps<'_>) -> OrderedSteps {
-    let address = NodeAddressSelectionStep::one_shot(settings, deps.registry_cache.registry().as_deref());
     let closed_tx = tokio::sync::mpsc::unbounded_channel().0;
-    let binaries = BinaryDownloadStep::new(settings).assume_share_mounted();
-    build_steps(settings, deps, &closed_tx, address, binaries, None, None).0
+    build_steps(settings, deps, &closed_tx, None).0
 }
 
 fn build_steps(
     settings: &Arc<AgentSettings>,
     deps: ReconcileStepDeps<'_>,
     supervisor_tx: &DesiredRunSender,
-    address: NodeAddressSelectionStep,
-    binaries: BinaryDownloadStep,
-    streams: Option<StreamInventoryGatherer>,
-    restarts: Option<PlannedRestartCoordinator>,
+    daemon: Option<(StreamInventoryGatherer, PlannedRestartCoordinator)>,
 ) -> (OrderedSteps, NodeRegistrar) {
     let ReconcileStepDeps { timeouts, registry_cache, search_path, versions, share_socket } = deps;
+    let cached = registry_cache.registry();
+    let binaries = BinaryDownloadStep::new(settings);
+    let (address, binaries) = if daemon.is_some() {
+        (NodeAddressSelectionStep::new(settings, cached.as_deref()), binaries)
+    } else {
+        (NodeAddressSelectionStep::one_shot(settings, cached.as_deref()), binaries.assume_share_mounted())
+    };
+    let (streams, restarts) = daemon.unzip();
     let registrar = NodeRegistrar::new(Arc::clone(settings), timeouts);
-    let secrets_store = SecretsStore::new(registrar.clone());
     let auxiliary_binary = AuxiliaryServerBinary::new(settings, settings.auxiliary_binary());
     let standby_binary = settings.standby_binary().map(|binary| AuxiliaryServerBinary::new(settings, binary));
     let witness = QuorumWitnessReconcileStep::new(
-        Arc::clone(settings),
+        &registrar,
         auxiliary_binary.clone(),
-        secrets_store.clone(),
-        supervisor_tx.clone(),
+        supervisor_tx,
         versions,
         streams.clone(),
     );
-    let engine = EngineReconcileStep::new(
-        Arc::clone(settings),
-        standby_binary,
-        secrets_store.clone(),
-        supervisor_tx.clone(),
-        versions,
-    )
-    .with_restart_coordinator(restarts);
-    let ingress = IngressServerReconcileStep::new(
-        Arc::clone(settings),
-        auxiliary_binary,
-        secrets_store.clone(),
-        supervisor_tx.clone(),
-        versions,
-    );
-    let leave =
-        NodeLeaveReconcileStep::new(Arc::clone(settings), registrar.clone(), secrets_store.clone(), streams);
+    let engine = EngineReconcileStep::new(&registrar, standby_binary, supervisor_tx, versions, restarts);
+    let ingress = IngressServerReconcileStep::new(&registrar, auxiliary_binary, supervisor_tx, versions);
+    let leave = NodeLeaveReconcileStep::new(&registrar, streams);
     let firewall =
         FirewallReconcileStep::new(Arc::clone(settings), Arc::new(SystemFirewallTools::new(search_path)));
     let forest = settings.forest.clone();
@@ -169,7 +147,7 @@ fn build_steps(
         (ReconcileStepName::DataDir, Arc::new(DataDirReconcileStep::new(settings))),
         (ReconcileStepName::Binaries, Arc::new(binaries)),
         (ReconcileStepName::Document, Arc::new(SignedDocumentStore::new(registrar.clone()))),
-        (ReconcileStepName::Secrets, Arc::new(secrets_store)),
+        (ReconcileStepName::Secrets, Arc::new(SecretsStore::new(registrar.clone()))),
         (
             ReconcileStepName::Registry,
             Arc::new(RegistryEntryReconcileStep { registrar: registrar.clone(), cache: registry_cache }),

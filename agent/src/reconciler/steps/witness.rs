@@ -13,6 +13,7 @@ use forest_jetstream::peer_remove::PeerRemover;
 use tokio::sync::Mutex as AsyncMutex;
 
 use super::blocking::run_blocking;
+use super::registry::NodeRegistrar;
 use super::secrets::SecretsStore;
 use super::server_binary::AuxiliaryServerBinary;
 use super::server_launch::{AuxiliaryServerControl, validate_and_stage};
@@ -76,13 +77,14 @@ impl QuorumWitnessReconcileStep {
     /// Creates the reconcile step that manages the witness server. `binary` is the witness's binary.
     #[must_use]
     pub fn new(
-        settings: Arc<AgentSettings>,
+        registrar: &NodeRegistrar,
         binary: AuxiliaryServerBinary,
-        secrets_store: SecretsStore,
-        supervisor_tx: DesiredRunSender,
+        supervisor_tx: &DesiredRunSender,
         versions: &BinaryVersionCache,
         streams: Option<StreamInventoryGatherer>,
     ) -> Self {
+        let settings = Arc::clone(&registrar.settings);
+        let secrets_store = SecretsStore::new(registrar.clone());
         let client = Arc::default();
         let remover = PeerRemover::default();
         let admin_server = TempSystemAccountServerLauncher::new(
@@ -90,7 +92,7 @@ impl QuorumWitnessReconcileStep {
             binary.path.clone(),
             supervisor_tx.clone(),
         );
-        let control = AuxiliaryServerControl::new(ChildProcessName::Witness, supervisor_tx);
+        let control = AuxiliaryServerControl::new(ChildProcessName::Witness, supervisor_tx.clone());
         let versions = versions.clone();
         Self { settings, binary, secrets_store, control, admin_server, versions, client, remover, streams }
     }

@@ -73,7 +73,7 @@ mod tests {
     use super::*;
     use crate::config::{AgentSettings, BinaryPathAndDownloadSource};
     use crate::node::{ObservedChildProcess, ProbedClusterState};
-    use crate::reconciler::steps::{AuxiliaryServerBinary, NodeRegistrar, SecretsStore};
+    use crate::reconciler::steps::{AuxiliaryServerBinary, NodeRegistrar};
     use crate::servers::engine::version::BinaryVersionCache;
 
     /// In this test the embedded NATS server version cannot be read from the NimsForest binary, and no previous agent
@@ -96,14 +96,8 @@ mod tests {
         );
         let registrar = NodeRegistrar::new(Arc::clone(&settings), Default::default());
         let supervisor_tx = tokio::sync::mpsc::unbounded_channel().0;
-        let secrets_store = SecretsStore::new(registrar);
-        let step = EngineReconcileStep::new(
-            settings,
-            Some(server),
-            secrets_store,
-            supervisor_tx,
-            &BinaryVersionCache::default(),
-        );
+        let versions = BinaryVersionCache::default();
+        let step = EngineReconcileStep::new(&registrar, Some(server), &supervisor_tx, &versions, None);
         let observed_with = |responding_pid, version| {
             let mut observed = ObservedClusterMember::default();
             observed.engine.process = ObservedChildProcess::RUNNING;

@@ -63,10 +63,11 @@ impl BinaryDownloadStep {
         Self { share: None, ..self }
     }
 
-    fn is_installed(&self) -> bool {
+    /// Returns what is wrong with the installed binary, if anything. Blocks while a changed file is hashed.
+    fn problem(&self) -> Option<Fault> {
         let sha256 = self.download.as_ref().map(|download| download.sha256);
         let mut inspector = self.inspector.lock().unwrap_or_else(PoisonError::into_inner);
-        inspector.inspect(&self.binary, sha256).fault(&self.binary).is_none()
+        inspector.inspect(&self.binary, sha256).fault(&self.binary)
     }
 
     /// Checks that the server binary is installed and valid, and returns the result with the file's identity. Blocks
@@ -75,11 +76,8 @@ impl BinaryDownloadStep {
         &self,
         is_share_available: bool,
     ) -> (Result<ReconcileStepSyncStatus, Fault>, Option<FileIdentity>) {
-        let sha256 = self.download.as_ref().map(|download| download.sha256);
-        let state =
-            self.inspector.lock().unwrap_or_else(PoisonError::into_inner).inspect(&self.binary, sha256);
         let unavailable_share = self.share.as_ref().filter(|_| !is_share_available);
-        let result = match state.fault(&self.binary) {
+        let result = match self.problem() {
             None => Ok(ReconcileStepSyncStatus::InSync(self.binary.display().to_string())),
             Some(fault) if let Some(share) = unavailable_share => {
                 Err(fault.with_remedy(share_unavailable_remedy(share)))
@@ -111,7 +109,7 @@ impl ReconcileStep for BinaryDownloadStep {
 
     async fn apply(self, _: bool) -> Result<String, Fault> {
         let step = self.clone();
-        match (run_blocking(move || Ok(step.is_installed())).await?, self.download) {
+        match (run_blocking(move || Ok(step.problem().is_none())).await?, self.download) {
             (false, Some(download)) => {
                 download_binary(&self.copy_worker, download, self.binary.clone()).await?;
                 Ok(format!("downloaded {}", self.binary.display()))

@@ -115,25 +115,19 @@ impl CertificatesReconcileStep {
         }
         let report = (!files.is_empty()).then(|| certificate.report(root));
         let version = document.version();
-        let (status, updates) = if is_loaded {
+        let mut updates = Vec::new();
+        let status = if is_loaded {
             let detail = format!("up to date with version {} of the signed document", version.counter);
-            (
-                ReconcileStepSyncStatus::InSync(detail),
-                vec![
-                    ObservedStateUpdate::Certificate(report),
-                    ObservedStateUpdate::CertificatesApplied(Some(version)),
-                ],
-            )
+            updates.push(ObservedStateUpdate::Certificate(report));
+            updates.push(ObservedStateUpdate::CertificatesApplied(Some(version)));
+            ReconcileStepSyncStatus::InSync(detail)
         } else {
             // The counter makes each document a new stage, which the backoff of an earlier one does not delay.
             let message = format!(
                 "a server has not loaded the certificate and trusted keys for version {} yet",
                 version.counter
             );
-            (
-                ReconcileStepSyncStatus::Drifted(Fault::new(Reason::EngineReloadUnconfirmed, message)),
-                Vec::new(),
-            )
+            ReconcileStepSyncStatus::Drifted(Fault::new(Reason::EngineReloadUnconfirmed, message))
         };
         let outcome =
             ReconcileStepCheckOutcome::new(Ok(status), vec![ObservedStateUpdate::CertificatesApplied(None)]);

@@ -101,8 +101,7 @@ impl NodeLeaveReconcileStep {
                 None => PendingNodeLeaveWork::Nothing("the node has left the forest"),
             };
         }
-        let record =
-            observed.share.secrets.as_ref().and_then(|last_read| last_read.secrets.record().cloned());
+        let record = observed.share.cluster_record().cloned();
         let (Some(record), Some(last_read)) = (record, &observed.share.registry) else {
             return PendingNodeLeaveWork::Nothing(
                 "nothing to do: the registry or the cluster record has not been read yet",
@@ -137,14 +136,13 @@ impl NodeLeaveReconcileStep {
     }
 
     fn compare(&self, observed: &ObservedClusterMember) -> Result<ReconcileStepSyncStatus, Fault> {
+        let pending = |message: &str| Ok(ReconcileStepSyncStatus::Drifted(leaving_fault(message)));
         let (action, record) = match self.pending_work(observed) {
             PendingNodeLeaveWork::Nothing(cause) => {
                 return Ok(ReconcileStepSyncStatus::InSync(cause.to_owned()));
             }
             PendingNodeLeaveWork::Finish(_) => {
-                return Ok(ReconcileStepSyncStatus::Drifted(leaving_fault(
-                    "the node has left the forest; its store has not been moved aside yet",
-                )));
+                return pending("the node has left the forest; its store has not been moved aside yet");
             }
             PendingNodeLeaveWork::FinishAfterEngineStops => {
                 return Err(leaving_fault("the node has left the forest; waiting for its engine to stop"));
@@ -153,7 +151,6 @@ impl NodeLeaveReconcileStep {
         };
         let node =
             record.leaving.as_ref().map_or(self.settings.node.as_str(), |leaving| leaving.node.as_str());
-        let pending = |message: &str| Ok(ReconcileStepSyncStatus::Drifted(leaving_fault(message)));
         match action {
             NodeLeaveAction::Nothing => Ok(ReconcileStepSyncStatus::InSync(match &record.leaving {
                 Some(leaving) => format!("{} is leaving the forest", leaving.node),

@@ -80,23 +80,17 @@ pub struct AppliedNodeRegistration {
 impl NodeRegistrar {
     /// Creates this node's registry client. All its reads share one I/O worker, so a hung share blocks only one thread.
     pub fn new(settings: Arc<AgentSettings>, timeouts: RegistryTimeouts) -> Self {
-        let queue = Arc::new(RegistryUpdateQueue::new(queue_lock::lock_path(&settings)));
-        let instance = super::instance_digest(&settings.state_dir).into();
-        let read_worker = Arc::new(IoWorker::new("registry-read"));
-        let update_worker = Arc::new(IoWorker::new("registry-update"));
-        let duplicate_detector = Arc::default();
-        let was_in_sync = Arc::default();
         Self {
             removal_delay: NodeRemovalDelay::default(),
             built_in_share: BuiltInShare::new(Arc::clone(&settings)),
+            instance: super::instance_digest(&settings.state_dir).into(),
+            queue: Arc::new(RegistryUpdateQueue::new(queue_lock::lock_path(&settings))),
             settings,
-            instance,
             timeouts,
-            queue,
-            read_worker,
-            update_worker,
-            duplicate_detector,
-            was_in_sync,
+            read_worker: Arc::new(IoWorker::new("registry-read")),
+            update_worker: Arc::new(IoWorker::new("registry-update")),
+            duplicate_detector: Arc::default(),
+            was_in_sync: Arc::default(),
             verified: Arc::default(),
         }
     }
@@ -415,22 +409,8 @@ impl ReconcileStep for RegistryEntryReconcileStep {
         let mut updates = vec![ObservedStateUpdate::QuarantinedFiles(corrupt_copies)];
         let snapshot = match snapshot {
             Ok(snapshot) => snapshot,
-            // The cluster record is written before a new registry is created.
-            Err(DocumentReadError::Missing(_))
-                if share.secrets.is_none() && registrar.settings.share.is_none() =>
-            {
-                let message = "waiting for the cluster record before creating the registry";
-                return ReconcileStepCheckOutcome::new(
-                    Err(Fault::new(Reason::SecretsMissing, message)),
-                    updates,
-                );
-            }
             Err(err) => {
-                let result = match check_from_read_error(&registrar, &err) {
-                    // The secrets come first, and an apply would only report that they are missing.
-                    Ok(ReconcileStepSyncStatus::Drifted(fault)) if share.secrets.is_none() => Err(fault),
-                    result => result,
-                };
+                let result = check_from_read_error(&registrar.settings, &err, share.secrets.is_some());
                 return ReconcileStepCheckOutcome::new(result, updates);
             }
         };
@@ -589,20 +569,24 @@ async fn check_entry(
 /// Maps a registry read error to a reconcile check result. A missing or corrupt registry counts as drift, because the
 /// update algorithm knows when to create a new one and when to restore the last good copy.
 fn check_from_read_error(
-    registrar: &NodeRegistrar,
+    settings: &AgentSettings,
     err: &DocumentReadError,
+    is_bootstrapped: bool,
 ) -> Result<ReconcileStepSyncStatus, Fault> {
-    let fault = read_fault(&registrar.settings, err);
-    match err {
-        DocumentReadError::Unreadable(_) => Err(fault),
-        DocumentReadError::Missing(_) if registrar.settings.share.is_none() => {
-            Ok(ReconcileStepSyncStatus::Drifted(
-                fault.with_remedy("wait for the agent to create the registry or restore its last good copy"),
-            ))
-        }
-        DocumentReadError::Missing(_) | DocumentReadError::Corrupt { .. } => {
-            Ok(ReconcileStepSyncStatus::Drifted(fault))
-        }
+    let fault = read_fault(settings, err);
+    let may_create = matches!(err, DocumentReadError::Missing(_)) && settings.share.is_none();
+    if may_create && !is_bootstrapped {
+        // The cluster record is written before a new registry is created.
+        let message = "waiting for the cluster record before creating the registry";
+        Err(Fault::new(Reason::SecretsMissing, message))
+    } else if may_create {
+        let remedy = "wait for the agent to create the registry or restore its last good copy";
+        Ok(ReconcileStepSyncStatus::Drifted(fault.with_remedy(remedy)))
+    } else if !is_bootstrapped || matches!(err, DocumentReadError::Unreadable(_)) {
+        // An apply would only report that the secrets are missing, or that it cannot read the file either.
+        Err(fault)
+    } else {
+        Ok(ReconcileStepSyncStatus::Drifted(fault))
     }
 }
 

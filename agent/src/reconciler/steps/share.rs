@@ -158,13 +158,7 @@ async fn check_mounted(share: Arc<ShareMountStep>, relative_dir: PathBuf) -> Rec
                 status.mount.source,
                 status.mount.mountpoint.display()
             );
-            ReconcileStepCheckOutcome::new(
-                Ok(ReconcileStepSyncStatus::InSync(detail)),
-                vec![ObservedStateUpdate::ShareDir(
-                    Arc::new(OpenedShare::Directory(dir)),
-                    Some(status.latency),
-                )],
-            )
+            available(detail, OpenedShare::Directory(dir), Some(status.latency))
         }
         Err(fault) => unavailable(Err(fault)),
     }
@@ -183,16 +177,14 @@ async fn check_built_in(share: BuiltInShare, io_worker: Arc<IoWorker>) -> Reconc
                 Fault::new(reason, failure.to_string()).with_public_message(reason.meaning().trim())
             }),
         };
-    let update = match status {
-        Ok(_) => ObservedStateUpdate::ShareDir(Arc::new(OpenedShare::BuiltIn), Some(started_at.elapsed())),
-        Err(_) => ObservedStateUpdate::ShareDirUnavailable,
+    let outcome = match status {
+        Ok(detail) => available(detail, OpenedShare::BuiltIn, Some(started_at.elapsed())),
+        Err(fault) => unavailable(Err(fault)),
     };
-    ReconcileStepCheckOutcome::new(status.map(ReconcileStepSyncStatus::InSync), vec![update]).with_persist(
-        move || {
-            share.delete_earlier_generations();
-            Ok(Vec::new())
-        },
-    )
+    outcome.with_persist(move || {
+        share.delete_earlier_generations();
+        Ok(Vec::new())
+    })
 }
 
 async fn check_local(path: PathBuf, io_worker: Arc<IoWorker>) -> ReconcileStepCheckOutcome {
@@ -204,10 +196,7 @@ async fn check_local(path: PathBuf, io_worker: Arc<IoWorker>) -> ReconcileStepCh
         _ => ShareDir::open_local(&path).map(Some),
     };
     match io_worker.run(&operation, LOCAL_DIR_TIMEOUT, open).await {
-        Ok(Ok(Some(dir))) => ReconcileStepCheckOutcome::new(
-            Ok(ReconcileStepSyncStatus::InSync(display_path)),
-            vec![ObservedStateUpdate::ShareDir(Arc::new(OpenedShare::Directory(dir)), None)],
-        ),
+        Ok(Ok(Some(dir))) => available(display_path, OpenedShare::Directory(dir), None),
         Ok(Ok(None)) => {
             let fault =
                 Fault::new(Reason::RegistryMissing, format!("directory {display_path} does not exist yet"));
@@ -217,6 +206,12 @@ async fn check_local(path: PathBuf, io_worker: Arc<IoWorker>) -> ReconcileStepCh
         Ok(Err(err)) => unavailable(Err(unreadable_fault(&err))),
         Err(err) => unavailable(Err(hung_fault(&err))),
     }
+}
+
+/// Returns the outcome of a check that has opened `dir`.
+fn available(detail: String, dir: OpenedShare, latency: Option<Duration>) -> ReconcileStepCheckOutcome {
+    let update = ObservedStateUpdate::ShareDir(Arc::new(dir), latency);
+    ReconcileStepCheckOutcome::new(Ok(ReconcileStepSyncStatus::InSync(detail)), vec![update])
 }
 
 /// Returns the outcome of a check that could not open the directory.

@@ -21,7 +21,7 @@ use crate::reconciler::kernel_events::HostChange;
 use crate::reconciler::peer_changes::PendingPeerChanges;
 use crate::reconciler::publish::{NodeStatusPublisher, ReconcilerOutputs};
 use crate::reconciler::registry_watcher::RegistryChangeReceiver;
-use crate::reconciler::schedule::{PeriodicPassSchedule, PeriodicWork, UnchangedStepInputs};
+use crate::reconciler::schedule::{PeriodicPassSchedule, PeriodicWork};
 use crate::reconciler::server_monitor::RunningServerMonitor;
 use crate::reconciler::shutdown::{AgentStopOrReload, ShutdownRequests};
 use crate::reconciler::step_runner::{FinishedStepJob, ReconcileStepRunner, ShareAccess};
@@ -268,15 +268,15 @@ impl Reconciler {
         let is_registry_unchanged = self.observed.share.quarantined_files.is_empty()
             && registry_changes.is_watcher_healthy(now)
             && !self.steps.machine().is_in_pass();
-        let unchanged = if is_registry_unchanged && is_host_unchanged {
-            UnchangedStepInputs::All
+        let minimum = if is_registry_unchanged && is_host_unchanged {
+            PeriodicWork::Confirm
         } else if is_registry_unchanged && (self.settings.share.is_some() || self.settings.has_built_in_share)
         {
-            UnchangedStepInputs::Share
+            PeriodicWork::Pass(ShareAccess::Skip)
         } else {
-            UnchangedStepInputs::Nothing
+            PeriodicWork::Pass(ShareAccess::Read)
         };
-        let work = self.schedule.next_work(unchanged, now);
+        let work = self.schedule.next_work(minimum, now);
         if work != PeriodicWork::Pass(ShareAccess::Read) {
             self.observed.share.confirmed_at = Some(now);
             self.publisher.publish_share_confirmation(now);

@@ -18,20 +18,15 @@ impl CpuHistory {
     /// Records a CPU usage sample at `now`, in percent of one core. `None` means that the engine did not respond, and
     /// counts as 0.
     pub fn record(&mut self, cpu_percent: Option<f64>, now: Instant) {
-        let mut minute_start = *self.minute_start.get_or_insert(now);
-        if self.peaks.is_empty() {
-            self.peaks.push_back(0);
-        }
         // Start again after a gap of more than an hour, such as a suspend.
-        if now.saturating_duration_since(minute_start) > MINUTE * 60 {
-            *self = Self { peaks: [0].into(), minute_start: Some(now) };
-            minute_start = now;
+        if self.minute_start.is_none_or(|start| now.saturating_duration_since(start) > MINUTE * 60) {
+            *self = Self { peaks: [0].into(), minute_start: None };
         }
-        while now.saturating_duration_since(minute_start) >= MINUTE {
-            minute_start += MINUTE;
+        let minute_start = self.minute_start.get_or_insert(now);
+        while now.saturating_duration_since(*minute_start) >= MINUTE {
+            *minute_start += MINUTE;
             self.peaks.push_back(0);
         }
-        self.minute_start = Some(minute_start);
         while self.peaks.len() > MAX_MINUTES {
             self.peaks.pop_front();
         }

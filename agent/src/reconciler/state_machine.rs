@@ -53,9 +53,10 @@ pub enum ReconcileAction {
     Apply(ReconcileStepName),
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum ReconcileStepState {
     /// The reconcile step has not been checked yet.
+    #[default]
     Unknown,
     /// The reconcile step is in sync. The string describes the state.
     InSync(String),
@@ -69,7 +70,7 @@ pub enum ReconcileStepState {
     Blocked(ReconcileStepName),
 }
 
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct TrackedReconcileStep {
     pub state: ReconcileStepState,
     /// Time at which the reconcile step's state was last determined.
@@ -94,13 +95,17 @@ impl TrackedReconcileStep {
         matches!(self.state, ReconcileStepState::Pending(_)) && self.failures <= 1
     }
 
+    fn reset_backoff(&mut self) {
+        self.failures = 0;
+        self.retry_at = None;
+    }
+
     /// Records a stage (a drift message or apply result) of a reconcile step. A new stage counts as progress and resets
     /// the backoff, so that only a step that repeats itself is delayed.
     fn record_stage(&mut self, stage: &str) {
         if self.stages.len() < MAX_STAGES && self.stages.iter().all(|known| known != stage) {
             self.stages.push(stage.to_owned());
-            self.failures = 0;
-            self.retry_at = None;
+            self.reset_backoff();
         }
     }
 }
@@ -117,18 +122,7 @@ impl ReconcileStateMachine {
     /// Creates a state machine for `steps`, which are checked in the given order. A failed apply is retried after
     /// `initial_retry_delay`, and the delay doubles up to [`MAX_RETRY_DELAY`].
     pub fn new(steps: &[ReconcileStepName], initial_retry_delay: Duration) -> Self {
-        let record = TrackedReconcileStep {
-            state: ReconcileStepState::Unknown,
-            checked_at: None,
-            is_applying: false,
-            is_checking_out_of_turn: false,
-            is_check_requested: false,
-            apply_failed: false,
-            failures: 0,
-            stages: Vec::new(),
-            retry_at: None,
-        };
-        let records = steps.iter().map(|step| (*step, record.clone())).collect();
+        let records = steps.iter().map(|step| (*step, TrackedReconcileStep::default())).collect();
         Self { records, cursor: None, pass_requested: false, initial_retry_delay }
     }
 
@@ -177,9 +171,7 @@ impl ReconcileStateMachine {
     /// Lets the next check that finds drift apply `step`, regardless of earlier failures.
     pub fn reset_backoff(&mut self, step: ReconcileStepName) {
         if let Some(index) = self.index(step) {
-            let record = &mut self.records[index].1;
-            record.failures = 0;
-            record.retry_at = None;
+            self.records[index].1.reset_backoff();
         }
     }
 
@@ -228,9 +220,8 @@ impl ReconcileStateMachine {
             Ok(ReconcileStepSyncStatus::InSync(detail)) => {
                 record.state = ReconcileStepState::InSync(detail);
                 record.apply_failed = false;
-                record.failures = 0;
                 record.stages.clear();
-                record.retry_at = None;
+                record.reset_backoff();
             }
             Ok(ReconcileStepSyncStatus::Drifted(fault)) => {
                 if !record.apply_failed {
@@ -311,8 +302,7 @@ impl ReconcileStateMachine {
             record.state = ReconcileStepState::Blocked(blocker);
             // Reset the backoff, so that the step is tried as soon as it is unblocked.
             record.apply_failed = false;
-            record.failures = 0;
-            record.retry_at = None;
+            record.reset_backoff();
             record.checked_at = Some(now);
             index += 1;
         }

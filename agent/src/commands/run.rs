@@ -27,7 +27,7 @@ use crate::data::stream_inventory::{StreamHealthReceiver, StreamInventoryGathere
 use crate::fault::{Fault, SUDO_REMEDY, format_chain};
 use crate::health::fanout::NatsHealthReportExchange;
 use crate::health::notifier::Notifier;
-use crate::health::{HealthServer, TlsAcceptorCache};
+use crate::health::{self, TlsAcceptorCache};
 use crate::host::atomic_file::{allow_traversal, create_trusted_dir};
 use crate::host::signals::{BlockedSignals, SignalListener, StopOrReloadSignal, exec_replace};
 use crate::host::state_file::{StateFileKind, format};
@@ -217,14 +217,9 @@ async fn serve(
         stop: stop.clone(),
     };
     let scheduler_task = start_shared_work(scheduler, &mut tasks);
-    let server = HealthServer::start(
-        settings.listen.health,
-        snapshot_rx.clone(),
-        forest_health.clone(),
-        streams.clone(),
-        health_port_tls(&settings, observed_rx.clone()),
-        stop.clone(),
-    );
+    let router = health::router(snapshot_rx.clone(), forest_health.clone(), streams.clone());
+    let tls = health_port_tls(&settings, observed_rx.clone());
+    tasks.spawn(health::serve(settings.listen.health, router, tls));
     let (engine_pid_tx, engine_pid_rx) = watch::channel(None);
     let (probe_tx, probe_results) = mpsc::channel(4);
 
@@ -286,7 +281,6 @@ async fn serve(
     stream_task.abort();
     tasks.abort_all();
     stop.cancel();
-    server.wait_until_stopped().await;
     // These tasks exit by themselves after the cancellation.
     let _ = tokio::join!(event_log_task, scheduler_task);
     if let Some(proxy) = proxy {

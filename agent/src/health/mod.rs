@@ -22,7 +22,7 @@ mod tls;
 
 pub use accept::{listen, serve_plain_http};
 pub use report::{HttpCallerTrustLevel, build_report, redact_peer_report};
-pub use server::HealthServer;
+pub use server::{router, serve};
 pub use tls::TlsAcceptorCache;
 
 #[cfg(test)]

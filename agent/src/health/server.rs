@@ -30,7 +30,6 @@ use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::json;
 use tokio::sync::{Semaphore, watch};
-use tokio_util::sync::CancellationToken;
 
 use crate::agent_client::{ForestHealthSource, NodeHealth};
 use crate::data::stream_inventory::StreamInventoryGatherer;
@@ -67,42 +66,10 @@ const MAX_CONCURRENT_SCRAPES: usize = 3;
 /// Time without a reconciler heartbeat after which `/livez` fails. An idle node has one at least every ten seconds.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The running HTTP server for the health endpoints.
-#[derive(Debug)]
-pub struct HealthServer {
-    task: tokio::task::JoinHandle<()>,
-}
-
-impl HealthServer {
-    /// Serves HTTP on `address` until `stop` is cancelled. If the port is in use, binding is retried indefinitely,
-    /// because the agent must not exit over a problem in its environment.
-    pub fn start(
-        address: SocketAddr,
-        snapshots: SnapshotReceiver,
-        forest: Arc<dyn ForestHealthSource>,
-        streams: StreamInventoryGatherer,
-        tls: TlsAcceptorCache,
-        stop: CancellationToken,
-    ) -> Self {
-        let task = tokio::spawn(async move {
-            tokio::select! {
-                () = serve(address, router(snapshots, forest, streams), tls) => {}
-                () = stop.cancelled() => {}
-            }
-        });
-        Self { task }
-    }
-
-    pub async fn wait_until_stopped(self) {
-        if let Err(err) = self.task.await {
-            tracing::warn!(%err, "the health server task failed");
-        }
-    }
-}
-
-/// Serves the health endpoints forever, retrying with backoff while the port cannot be bound.
+/// Serves the health endpoints forever, retrying with backoff while the port cannot be bound, because the agent
+/// must not exit over a problem in its environment.
 #[expect(clippy::disallowed_methods, reason = "the delay is an exponential backoff")]
-async fn serve(address: SocketAddr, app: Router, tls: TlsAcceptorCache) {
+pub async fn serve(address: SocketAddr, app: Router, tls: TlsAcceptorCache) {
     let backoff = ExponentialBuilder::default()
         .with_max_delay(Duration::from_secs(30))
         .with_jitter()

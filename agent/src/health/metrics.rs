@@ -7,8 +7,7 @@ use std::sync::atomic::AtomicU64;
 
 use forest_core::diagnosis::Problem;
 use forest_core::health::{
-    EngineLoad, HealthCheckName, HealthReport, HealthStatus, JetStreamUsageReport, NimsforestRole,
-    PeerConnectivityReport,
+    EngineLoad, HealthCheckName, HealthReport, NimsforestRole, PeerConnectivityReport,
 };
 use forest_core::streams::{InventoryCompleteness, StreamHealthReport};
 use jiff::Timestamp;
@@ -93,7 +92,7 @@ fn register_agent_metrics(registry: &mut Registry, report: &HealthReport) {
         roles.get_or_create(&[("role", role.as_str())]).set(i64::from(role == report.role));
     }
     registry.register("role", "1 for this node's current NimsForest role, 0 for the other roles", roles);
-    let status = Some(status_value(report.status));
+    let status = Some(f64::from(report.status as u8));
     register_gauge(registry, "health_status", "Overall health of this node: 0 pass, 1 warn, 2 fail", status);
 }
 
@@ -189,29 +188,18 @@ fn register_jetstream_metrics(registry: &mut Registry, report: &HealthReport) {
         is_leader,
     );
     let Some(jetstream) = &report.jetstream else { return };
-    let JetStreamUsageReport {
-        storage_bytes,
-        storage_limit_bytes,
-        memory_bytes,
-        memory_limit_bytes,
-        streams,
-        consumers,
-        messages,
-        stream_health,
-        ..
-    } = jetstream;
     for (name, help, value) in [
-        ("storage_bytes", "JetStream file storage in use", storage_bytes),
-        ("storage_limit_bytes", "JetStream file storage limit", storage_limit_bytes),
-        ("memory_bytes", "JetStream memory storage in use", memory_bytes),
-        ("memory_limit_bytes", "JetStream memory storage limit", memory_limit_bytes),
-        ("streams", "Streams with a replica on this node", streams),
-        ("consumers", "Consumers of the streams on this node", consumers),
-        ("messages", "Messages in the streams on this node", messages),
+        ("storage_bytes", "JetStream file storage in use", jetstream.storage_bytes),
+        ("storage_limit_bytes", "JetStream file storage limit", jetstream.storage_limit_bytes),
+        ("memory_bytes", "JetStream memory storage in use", jetstream.memory_bytes),
+        ("memory_limit_bytes", "JetStream memory storage limit", jetstream.memory_limit_bytes),
+        ("streams", "Streams with a replica on this node", jetstream.streams),
+        ("consumers", "Consumers of the streams on this node", jetstream.consumers),
+        ("messages", "Messages in the streams on this node", jetstream.messages),
     ] {
-        register_gauge(registry, &format!("jetstream_{name}"), help, Some(count_to_f64(*value)));
+        register_gauge(registry, &format!("jetstream_{name}"), help, Some(count_to_f64(value)));
     }
-    if let Some(health) = stream_health {
+    if let Some(health) = &jetstream.stream_health {
         register_stream_metrics(registry, health);
     }
 }
@@ -309,10 +297,6 @@ fn register_host_metrics(registry: &mut Registry, report: &HealthReport) {
 
 fn observed_value(report: &HealthReport, check: HealthCheckName) -> Option<f64> {
     report.checks[check].observed_value.as_f64()
-}
-
-fn status_value(status: HealthStatus) -> f64 {
-    f64::from(status as u8)
 }
 
 #[expect(clippy::cast_precision_loss, reason = "these counts are far below 2^53")]

@@ -57,6 +57,7 @@ pub fn build_report(
     let checks = build_checks(snapshot, trust, now, wall_clock);
     let client_listen = snapshot.agent.client_listen;
     let background = snapshot.background.borrow().clone();
+    let cluster = &snapshot.cluster;
     let report = HealthReport {
         status: checks.overall_status(),
         version: "1".to_owned(),
@@ -69,33 +70,27 @@ pub fn build_report(
         step: snapshot.step.clone(),
         engine: build_engine_report(snapshot, wall_clock),
         role: snapshot.role,
-        nimsforest_start: snapshot
-            .cluster
+        nimsforest_start: cluster
             .nimsforest_start
             .clone()
             .filter(|_| snapshot.role == NimsforestRole::Active),
-        oldest_held_message_seconds: snapshot
-            .cluster
+        oldest_held_message_seconds: cluster
             .oldest_held_at
             .map(|stored_at| now.saturating_duration_since(stored_at).as_secs()),
         load: snapshot.engine.load,
         cpu_history: snapshot.engine.cpu_history.peaks(),
-        applied_document: snapshot.cluster.applied_document.clone(),
-        signed_document: snapshot
-            .cluster
-            .signed_document
-            .as_ref()
-            .map(|accepted| accepted.content().version()),
-        stored_document: snapshot.cluster.signed_document.as_ref().and_then(AcceptedDocument::stored_summary),
-        admission: snapshot.cluster.signed_document.as_ref().map(AcceptedDocument::admission_policy),
-        server_config: snapshot.cluster.server_config,
+        applied_document: cluster.applied_document.clone(),
+        signed_document: cluster.signed_document.as_ref().map(|accepted| accepted.content().version()),
+        stored_document: cluster.signed_document.as_ref().and_then(AcceptedDocument::stored_summary),
+        admission: cluster.signed_document.as_ref().map(AcceptedDocument::admission_policy),
+        server_config: cluster.server_config,
         gate: snapshot.gate.borrow().as_ref().map(|record| record.state()),
         binaries: build_binaries(snapshot),
         routes_encrypted: snapshot.engine.properties.secures_routes,
-        leader: snapshot.cluster.leader.clone(),
-        founder: snapshot.cluster.is_founder,
-        witness: snapshot.cluster.runs_witness,
-        jetstream: snapshot.cluster.jetstream.as_deref().cloned(),
+        leader: cluster.leader.clone(),
+        founder: cluster.is_founder,
+        witness: cluster.runs_witness,
+        jetstream: cluster.jetstream.as_deref().cloned(),
         backup: background.backup.map(|status| status.report(wall_clock)),
         verification: background.verification,
         notifications: background.notifications,

@@ -8,14 +8,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::body::Body;
-use axum::extract::{ConnectInfo, FromRef, Request, State};
+use axum::extract::{ConnectInfo, Request, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Extension, Json, Router, middleware};
 use backon::{BackoffBuilder, ExponentialBuilder};
 use forest_core::diagnosis::{ForestState, diagnose};
-use forest_core::health::{CONTENT_TYPE, HealthReport, HealthStatus};
+use forest_core::health::{CONTENT_TYPE, HealthStatus};
 use forest_core::id::NodeId;
 use forest_core::output::{
     AgentEventLogEntry, AgentEventsResponse, AgentIdentity, ErrorOutput, ForestHealthResponse,
@@ -53,12 +53,6 @@ struct HealthHandlerState {
     report_cache: Arc<HealthReportCache>,
     streams: StreamInventoryGatherer,
     scrapes: Arc<Semaphore>,
-}
-
-impl FromRef<HealthHandlerState> for SnapshotReceiver {
-    fn from_ref(state: &HealthHandlerState) -> Self {
-        state.snapshots.clone()
-    }
 }
 
 /// Number of scrapes whose data may be in memory at once. It allows for a pair of Prometheus servers and a person.
@@ -138,16 +132,6 @@ fn is_trusted_host_header(host: &str) -> bool {
     let name = name.trim_matches(['[', ']']);
     // An empty host is safe, because browsers always send the header.
     name.is_empty() || name.eq_ignore_ascii_case("localhost") || name.parse::<IpAddr>().is_ok()
-}
-
-fn current_report(
-    snapshots: &SnapshotReceiver,
-    caller: &HttpCaller,
-) -> (Arc<NodeStatusSnapshot>, HealthReport) {
-    let snapshot = Arc::clone(&snapshots.borrow());
-    let trust = caller.trust(&snapshot);
-    let report = build_report(&snapshot, trust, Instant::now(), Timestamp::now());
-    (snapshot, report)
 }
 
 async fn get_health(State(state): State<HealthHandlerState>, caller: HttpCaller) -> Response {
@@ -244,10 +228,10 @@ async fn get_targets(
 /// node can check before it replaces a registry entry. It also echoes the caller's source address, which the firewall
 /// may be blocking.
 async fn get_livez(
-    State(snapshots): State<SnapshotReceiver>,
+    State(state): State<HealthHandlerState>,
     ConnectInfo(caller): ConnectInfo<SocketAddr>,
 ) -> Response {
-    let snapshot = Arc::clone(&snapshots.borrow());
+    let snapshot = Arc::clone(&state.snapshots.borrow());
     let status = HttpProbeStatus::pass_if(snapshot.last_heartbeat.elapsed() <= HEARTBEAT_TIMEOUT);
     let identity = AgentIdentity {
         forest_id: snapshot.agent.forest.clone(),
@@ -262,8 +246,9 @@ async fn get_livez(
 
 /// `GET /readyz`: succeeds if the process, server and JetStream checks all pass. A full store does not count,
 /// because consumers must still reach the node to drain it. Nor does a slow server, because all may be slow at once.
-async fn get_readyz(State(snapshots): State<SnapshotReceiver>, caller: HttpCaller) -> Response {
-    let (_, report) = current_report(&snapshots, &caller);
+async fn get_readyz(State(state): State<HealthHandlerState>, caller: HttpCaller) -> Response {
+    let snapshot = Arc::clone(&state.snapshots.borrow());
+    let report = build_report(&snapshot, caller.trust(&snapshot), Instant::now(), Timestamp::now());
     let missing: Vec<_> = ReadinessResponse::REQUIRED_CHECKS
         .into_iter()
         .map(|name| (name, &report.checks[name]))
@@ -379,10 +364,10 @@ async fn get_forest(
 
 /// `GET /events`: the recent events.
 async fn get_events(
-    State(snapshots): State<SnapshotReceiver>,
+    State(state): State<HealthHandlerState>,
     caller: HttpCaller,
 ) -> Json<AgentEventsResponse> {
-    let snapshot = Arc::clone(&snapshots.borrow());
+    let snapshot = Arc::clone(&state.snapshots.borrow());
     let trust = caller.trust(&snapshot);
     Json(AgentEventsResponse { events: redact_events(trust, snapshot.events.all()) })
 }

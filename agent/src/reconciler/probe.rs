@@ -186,7 +186,7 @@ impl NodeServerProber {
     fn new() -> Result<Self, reqwest::Error> {
         let engine = EngineHealthProber::new(REQUEST_TIMEOUT)?;
         Ok(Self {
-            monitor: engine.monitor().clone(),
+            monitor: engine.monitor.clone(),
             engine,
             leader_search: PeerLeaderSearch::default(),
             member_lag: MemberLagTracker::default(),
@@ -213,8 +213,8 @@ impl NodeServerProber {
         pid: Option<u32>,
         mut baseline: Option<EngineProbeResult>,
     ) -> Option<EngineProbeResult> {
-        if self.engine.pid() != pid {
-            self.engine.set_pid(pid);
+        if self.engine.pid != pid {
+            self.engine.pid = pid;
             self.stalls = ServerStallMonitor::default();
             baseline = None;
         }

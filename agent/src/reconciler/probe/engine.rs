@@ -26,12 +26,12 @@ pub struct EngineProbeAddresses {
 /// Probes one engine repeatedly and reuses its connections.
 #[derive(Debug)]
 pub struct EngineHealthProber {
-    monitor: MonitoringClient,
+    pub(super) monitor: MonitoringClient,
     nats_client: CachedNatsClient,
     /// Last known client address of the engine.
     client_address: Option<SocketAddr>,
     /// Pid of the probed process.
-    pid: Option<u32>,
+    pub pid: Option<u32>,
     /// Cached pid and client port of a process whose `/varz` reports port 0.
     discovered_port: Option<(u32, u16)>,
 }
@@ -43,19 +43,6 @@ impl EngineHealthProber {
         let monitor = MonitoringClient::new(request_timeout)?;
         let nats_client = CachedNatsClient::default();
         Ok(Self { monitor, nats_client, client_address: None, pid: None, discovered_port: None })
-    }
-
-    /// Sets the pid of the engine process that the next health probe checks.
-    pub fn set_pid(&mut self, pid: Option<u32>) {
-        self.pid = pid;
-    }
-
-    pub(super) fn pid(&self) -> Option<u32> {
-        self.pid
-    }
-
-    pub(super) fn monitor(&self) -> &MonitoringClient {
-        &self.monitor
     }
 
     pub(super) fn connected_client(&self) -> Option<&NatsClient> {
@@ -86,9 +73,7 @@ impl EngineHealthProber {
             (Err(err), _) => {
                 result.healthz = Err(err.clone());
                 result.routez = Err(err.clone());
-                let client_address = self.client_address.map(dial_address);
-                result.port_status =
-                    liveness::probe_ports(dial_address(target.monitor), client_address, timeout).await;
+                result.port_status = self.probe_ports(target).await;
             }
         }
         result
@@ -103,7 +88,9 @@ impl EngineHealthProber {
         let healthz = self.monitor.healthz(monitor_address).await;
         let varz = async {
             match &healthz {
-                Ok(health) if health.is_starting() => Err(starting_error(&health.error)),
+                Ok(health) if health.is_starting() => {
+                    Err(NatsServerRequestError::new("/healthz", health.error.as_str()))
+                }
                 Ok(_) => self.monitor.varz(monitor_address).await,
                 Err(err) => Err(err.clone()),
             }
@@ -112,18 +99,10 @@ impl EngineHealthProber {
         let address_if_responding = || healthz.as_ref().map(|_| monitor_address).map_err(Clone::clone);
         let jsz = async { self.monitor.jsz(address_if_responding()?).await };
         let routez = async { self.monitor.routez(address_if_responding()?).await };
-        let client = target.client.or(self.client_address).map(dial_address);
         let port_status = async {
             match &healthz {
                 Ok(_) => PortProbeResult::Responding,
-                Err(_) => {
-                    liveness::probe_ports(
-                        dial_address(monitor_address),
-                        client,
-                        self.monitor.request_timeout(),
-                    )
-                    .await
-                }
+                Err(_) => self.probe_ports(target).await,
             }
         };
         let (mut varz, jsz, routez, port_status) = tokio::join!(varz, jsz, routez, port_status);
@@ -155,6 +134,12 @@ impl EngineHealthProber {
         }
     }
 
+    /// Finds out whether the engine's ports respond at all, after a request has failed.
+    async fn probe_ports(&self, target: &EngineProbeAddresses) -> PortProbeResult {
+        let client = target.client.or(self.client_address).map(dial_address);
+        liveness::probe_ports(dial_address(target.monitor), client, self.monitor.request_timeout()).await
+    }
+
     /// Finds the client port among the process's sockets, for when `/varz` reports 0.
     async fn discover_client_port(&mut self, target: &EngineProbeAddresses) -> Option<u16> {
         let pid = self.pid?;
@@ -181,7 +166,10 @@ impl EngineHealthProber {
             Ok::<_, NatsServerRequestError>((client.round_trip(request_timeout).await?, client))
         };
         match request.await {
-            Ok((round_trip, _)) if !has_leader => (Ok(round_trip), Err(no_leader_error())),
+            Ok((round_trip, _)) if !has_leader => {
+                let cause = "probe skipped because /jsz reports no meta leader";
+                (Ok(round_trip), Err(NatsServerRequestError::new("$JS.API", cause)))
+            }
             Ok((round_trip, client)) => (Ok(round_trip), client.check_api_ready(request_timeout).await),
             Err(err) => (Err(err.clone()), Err(err)),
         }
@@ -199,14 +187,6 @@ fn resolve_client_address(
         let host = varz.host.parse().unwrap_or(target.monitor.ip());
         SocketAddr::new(host, varz.port)
     }))
-}
-
-fn starting_error(error: &str) -> NatsServerRequestError {
-    NatsServerRequestError::new("/healthz", error)
-}
-
-fn no_leader_error() -> NatsServerRequestError {
-    NatsServerRequestError::new("$JS.API", "probe skipped because /jsz reports no meta leader")
 }
 
 fn skipped_error() -> NatsServerRequestError {

@@ -46,8 +46,7 @@ pub mod share {
 pub mod supervisor {
     pub use crate::servers::supervisor::{
         ChildCommand, ChildProcessControlRequest, ChildProcessPhase, ChildProcessStatus,
-        ChildProcessSupervisorHandle, OperatorChildProcessOptions, SpawnErrorKind, SupervisorFactory,
-        SupervisorLimits,
+        ChildProcessSupervisorHandle, SpawnErrorKind, SupervisorFactory, SupervisorLimits,
     };
 }
 

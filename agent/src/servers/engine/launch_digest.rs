@@ -41,7 +41,7 @@ impl EngineLaunchConfigHash {
             command.binary,
             command.args
         );
-        text.extend(command.launch_options.digest());
+        text.extend(command.operator_env_digest());
         Self { file: AgentStateFile::new(settings), digest: Sha256::digest(text).to_string() }
     }
 

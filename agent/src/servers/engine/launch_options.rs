@@ -13,7 +13,7 @@ use crate::fault::Fault;
 use crate::host::atomic_file::read_secret_file;
 use crate::host::state_file::StateFileKind;
 use crate::servers::engine::EngineProperties;
-use crate::servers::supervisor::{ChildCommand, OperatorChildProcessOptions};
+use crate::servers::supervisor::ChildCommand;
 
 /// Maximum size of the engine's environment variable file, in bytes.
 const MAX_ENV_FILE_BYTES: usize = 64 << 10;
@@ -23,13 +23,12 @@ const MAX_ENV_FILE_BYTES: usize = 64 << 10;
 /// # Errors
 /// Fails with `engine_env` if a variable cannot be resolved.
 pub fn apply_launch_options(
-    command: ChildCommand,
+    mut command: ChildCommand,
     settings: &AgentSettings,
     secrets: Option<&BTreeMap<String, Secret>>,
     signed_files: &EngineFiles,
 ) -> Result<ChildCommand, Fault> {
-    let command =
-        command.with_launch_options(OperatorChildProcessOptions { env: resolve_env(settings, secrets)? });
+    command.operator_env = resolve_env(settings, secrets)?.into_boxed_slice();
     Ok(match signed_files.forest_yaml() {
         Some(path) => command.env("FOREST_CONFIG", StateFileKind::EngineFiles.path(settings).join(path)),
         None => command,

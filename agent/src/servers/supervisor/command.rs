@@ -14,28 +14,6 @@ use crate::host::service_user::ServiceUser;
 /// The only variables that child processes inherit from the agent's environment.
 const INHERITED_ENV_VARS: [&str; 4] = ["PATH", "HOME", "TZ", "LANG"];
 
-/// Launch options that the operator sets for a child process, in addition to what it needs in order to run.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct OperatorChildProcessOptions {
-    /// Environment variables as (name, value) pairs. The values are never displayed or interpreted as paths.
-    pub env: Vec<(String, Secret)>,
-}
-
-impl OperatorChildProcessOptions {
-    /// Returns a digest (64 hex digits) of all the launch options, or `None` if no option is set.
-    pub fn digest(&self) -> Option<String> {
-        if *self == Self::default() {
-            return None;
-        }
-        let mut sha = Sha256::new();
-        for text in self.env.iter().flat_map(|(name, value)| [name.as_str(), value.expose()]) {
-            sha.update(text.len().to_le_bytes());
-            sha.update(text);
-        }
-        Some(const_hex::encode(sha.finalize()))
-    }
-}
-
 /// A command line with its environment, working directory and user. `Debug` omits the environment values because they
 /// may be secrets.
 #[derive(Clone, PartialEq, Eq)]
@@ -45,8 +23,8 @@ pub struct ChildCommand {
     pub args: Vec<OsString>,
     /// Environment variables in addition to the few inherited ones.
     pub env: Vec<(OsString, OsString)>,
-    /// Launch options set by the operator.
-    pub launch_options: Box<OperatorChildProcessOptions>,
+    /// The variables that the operator sets. Their values are never displayed or interpreted as paths.
+    pub operator_env: Box<[(String, Secret)]>,
     /// The working directory.
     pub cwd: PathBuf,
     /// User to run as, or `None` for the agent's own user. It is not part of the command's hash, and a change takes
@@ -65,7 +43,7 @@ impl ChildCommand {
             binary: binary.into(),
             args: Vec::new(),
             env: Vec::new(),
-            launch_options: Box::default(),
+            operator_env: Box::default(),
             cwd: PathBuf::from("/"),
             user: None,
             store_dir: None,
@@ -85,12 +63,6 @@ impl ChildCommand {
 
     pub fn cwd(mut self, cwd: impl Into<PathBuf>) -> Self {
         self.cwd = cwd.into();
-        self
-    }
-
-    /// Sets the operator's launch options.
-    pub fn with_launch_options(mut self, options: OperatorChildProcessOptions) -> Self {
-        self.launch_options = Box::new(options);
         self
     }
 
@@ -125,6 +97,12 @@ impl ChildCommand {
         Ok(user)
     }
 
+    /// Returns a digest (64 hex digits) of the operator's variables, or `None` if there are none.
+    pub fn operator_env_digest(&self) -> Option<String> {
+        let texts = self.operator_env.iter().flat_map(|(name, value)| [name.as_str(), value.expose()]);
+        (!self.operator_env.is_empty()).then(|| digest_parts(Sha256::new(), texts.map(OsStr::new)))
+    }
+
     /// Returns a digest (64 hex digits) of the whole child process command except its user and store directory.
     pub fn digest(&self) -> String {
         let names_and_values = self.env.iter().flat_map(|(name, value)| [name, value]);
@@ -132,19 +110,24 @@ impl ChildCommand {
         parts.extend(self.args.iter().map(OsString::as_os_str));
         let mut sha = Sha256::new();
         sha.update(self.args.len().to_le_bytes());
-        let options = self.launch_options.digest().map(OsString::from);
+        let options = self.operator_env_digest().map(OsString::from);
         let rest = names_and_values.chain(&options).map(OsString::as_os_str);
-        for part in parts.into_iter().chain(rest) {
-            sha.update(part.len().to_le_bytes());
-            sha.update(part.as_bytes());
-        }
-        const_hex::encode(sha.finalize())
+        digest_parts(sha, parts.into_iter().chain(rest))
     }
+}
+
+/// Finishes `sha` with `parts`. Their lengths are included, so that moving a boundary changes the digest.
+fn digest_parts<'a>(mut sha: Sha256, parts: impl Iterator<Item = &'a OsStr>) -> String {
+    for part in parts {
+        sha.update(part.len().to_le_bytes());
+        sha.update(part.as_bytes());
+    }
+    const_hex::encode(sha.finalize())
 }
 
 impl fmt::Debug for ChildCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let option_names = self.launch_options.env.iter().map(|(name, _)| OsStr::new(name));
+        let option_names = self.operator_env.iter().map(|(name, _)| OsStr::new(name));
         let names: Vec<_> = self.env.iter().map(|(name, _)| name.as_os_str()).chain(option_names).collect();
         f.debug_struct("ChildCommand")
             .field("binary", &self.binary)
@@ -167,8 +150,8 @@ pub fn inherited_env(vars: impl IntoIterator<Item = (OsString, OsString)>) -> Ve
 mod tests {
     use super::*;
 
-    fn launch_options(name: &str, value: &str) -> OperatorChildProcessOptions {
-        OperatorChildProcessOptions { env: vec![(name.to_owned(), value.into())] }
+    fn with_operator_env(command: ChildCommand, name: &str, value: &str) -> ChildCommand {
+        ChildCommand { operator_env: Box::new([(name.to_owned(), Secret::from(value))]), ..command }
     }
 
     #[test]
@@ -179,8 +162,8 @@ mod tests {
             ChildCommand::new("/bin/a").args(["b", "c", "D"]).env("e", ""),
             base().cwd("/tmp"),
             base().env("F", ""),
-            base().with_launch_options(launch_options("F", "")),
-            base().with_launch_options(launch_options("F", "g")),
+            with_operator_env(base(), "F", ""),
+            with_operator_env(base(), "F", "g"),
             ChildCommand::new("/bin/A").args(["b", "c"]).env("D", "e"),
         ];
         assert_eq!(base().digest(), base().digest());
@@ -193,9 +176,7 @@ mod tests {
 
     #[test]
     fn debug_output_of_a_child_command_hides_environment_variable_values() {
-        let command = ChildCommand::new("/bin/a")
-            .env("TOKEN", "s3cret")
-            .with_launch_options(launch_options("KEY", "s3cret"));
+        let command = with_operator_env(ChildCommand::new("/bin/a").env("TOKEN", "s3cret"), "KEY", "s3cret");
         let output = format!("{command:?}");
         assert!(output.contains("TOKEN") && output.contains("KEY") && !output.contains("s3cret"), "{output}");
     }

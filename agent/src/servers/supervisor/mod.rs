@@ -34,7 +34,7 @@ use std::sync::Arc;
 
 use forest_core::reason::Reason;
 
-pub use self::command::{ChildCommand, OperatorChildProcessOptions, inherited_env};
+pub use self::command::{ChildCommand, inherited_env};
 pub use self::handle::ChildProcessSupervisorHandle;
 pub use self::limits::SupervisorLimits;
 pub use self::log::{ChildLogFilter, ChildLogLineRetentionClass, Redactor, RetainedLogLine, RetainedRunLog};

@@ -190,7 +190,7 @@ impl SpawnerThread {
             .env_clear()
             .envs(self.base_env.iter().cloned())
             // The operator's variables come before those that the agent sets below, so they cannot override them.
-            .envs(command.launch_options.env.iter().map(|(name, value)| (name, value.expose())))
+            .envs(command.operator_env.iter().map(|(name, value)| (name, value.expose())))
             .envs(user.into_iter().flat_map(|user| HOME_ENV_VARS.map(|name| (name, &user.home))))
             .envs(command.env.iter().cloned())
             .env(env_marker::ENV_VAR, &request.token)

@@ -179,7 +179,7 @@ impl SupervisorTask {
         if let ChildProcessControlRequest::Run(command)
         | ChildProcessControlRequest::RunOnce { command, .. } = &desired
         {
-            self.deps.redactor.add_secrets(command.launch_options.env.iter().map(|(_, value)| value));
+            self.deps.redactor.add_secrets(command.operator_env.iter().map(|(_, value)| value));
         }
         match desired {
             ChildProcessControlRequest::Run(command) => {

@@ -4,8 +4,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use forest_agent::testing::supervisor::{
-    ChildProcessControlRequest, ChildProcessPhase, ChildProcessStatus, OperatorChildProcessOptions,
-    SpawnErrorKind,
+    ChildProcessControlRequest, ChildProcessPhase, ChildProcessStatus, SpawnErrorKind,
 };
 use forest_core::testing::write_script;
 
@@ -184,7 +183,9 @@ async fn configured_env_values_are_redacted_from_child_logs_in_one_off_and_regul
     let handle = fixture.supervise();
     let command_with_key = |value: &str| {
         let env = vec![("KEY".to_owned(), value.into())];
-        fixture.command().with_launch_options(OperatorChildProcessOptions { env })
+        let mut command = fixture.command();
+        command.operator_env = env.into_boxed_slice();
+        command
     };
     let run_once = |replace_pid, value| ChildProcessControlRequest::RunOnce {
         replace_pid,

@@ -49,7 +49,7 @@ pub fn watched_subjects(command: &ChildCommand) -> Vec<String> {
 /// Returns the paths of which NimsForest uses the first that exists.
 fn config_paths(command: &ChildCommand) -> impl Iterator<Item = &Path> {
     let from_agent = command.env.iter().find(|(name, _)| name == CONFIG_VARIABLE);
-    let from_operator = command.launch_options.env.iter().find(|(name, _)| name == CONFIG_VARIABLE);
+    let from_operator = command.operator_env.iter().find(|(name, _)| name == CONFIG_VARIABLE);
     let named = from_agent
         .map(|(_, path)| Path::new(path))
         .or(from_operator.map(|(_, path)| Path::new(path.expose())));

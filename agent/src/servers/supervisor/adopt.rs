@@ -10,7 +10,8 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
-use forest_core::platform::proc::{ProcessStat, boot_id, stat};
+use forest_core::platform::proc::{boot_id, stat};
+use rustix::process::Signal;
 
 use super::env_marker;
 use super::pid_records::{ChildPidFileEntry, PidWithStartTime};
@@ -23,27 +24,20 @@ const LEFTOVER_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// is under load.
 const MAX_EXEC_POLLS: u32 = 500;
 
-/// A child process that was already running when the supervisor started.
+/// A running process that has one of this agent's marker tokens, which identify its children, in its environment.
 #[derive(Debug)]
-pub(super) struct AdoptedProcess {
+pub(super) struct AgentTaggedProcess {
     pub(super) id: PidWithStartTime,
     pub(super) fd: OwnedFd,
     pub(super) token: String,
     /// Hash of the child process's command, or `None` if no pid record has it.
     pub(super) command: Option<String>,
-}
-
-/// A process that has one of this agent's marker tokens, which identify its children, in its environment.
-struct AgentTaggedProcess {
-    id: PidWithStartTime,
-    fd: OwnedFd,
-    stat: ProcessStat,
-    token: String,
+    group: i32,
 }
 
 /// Returns the running child whose environment marker token has `prefix`, if there is one, and kills the processes left
 /// from its other runs. Blocks, usually for a few milliseconds.
-pub(super) fn adopt(record: Option<&ChildPidFileEntry>, prefix: &str) -> Option<AdoptedProcess> {
+pub(super) fn adopt(record: Option<&ChildPidFileEntry>, prefix: &str) -> Option<AgentTaggedProcess> {
     // A child that has never run needs only one scan of `/proc`, which all agents of a local forest read at once.
     if record.is_none() && marked_processes(prefix).is_empty() {
         return None;
@@ -69,7 +63,7 @@ pub(super) fn kill_leftovers(token: &str) {
 
 /// The state of a child process according to its pid record.
 enum PidFileProcessState<'a> {
-    Running(AdoptedProcess),
+    Running(AgentTaggedProcess),
     /// The recorded child has exited. Any process that still has this token in its environment is a leftover.
     Exited(&'a str),
     /// The child process's pid record is inconclusive, for example because it is from another boot or has no pid yet.
@@ -95,11 +89,12 @@ fn check_record(record: &ChildPidFileEntry) -> PidFileProcessState<'_> {
         return PidFileProcessState::Exited(&record.token);
     }
     fd.map_or(PidFileProcessState::Unknown, |fd| {
-        PidFileProcessState::Running(AdoptedProcess {
+        PidFileProcessState::Running(AgentTaggedProcess {
             id,
             fd,
             token: record.token.clone(),
             command: Some(record.command.clone()),
+            group: stat.group,
         })
     })
 }
@@ -110,18 +105,13 @@ fn find_by_token(
     record: Option<&ChildPidFileEntry>,
     prefix: &str,
     accepts: impl Fn(&str) -> bool,
-) -> Option<AdoptedProcess> {
+) -> Option<AgentTaggedProcess> {
     let leaders = marked_processes(prefix)
         .into_iter()
-        .filter(|candidate| candidate.stat.group == candidate.id.pid && accepts(&candidate.token));
-    let leader = leaders.min_by_key(|candidate| candidate.stat.start_time)?;
+        .filter(|candidate| candidate.group == candidate.id.pid && accepts(&candidate.token));
+    let leader = leaders.min_by_key(|candidate| candidate.id.start_time)?;
     let record = record.filter(|record| record.token == leader.token);
-    Some(AdoptedProcess {
-        id: leader.id,
-        fd: leader.fd,
-        token: leader.token,
-        command: record.map(|record| record.command.clone()),
-    })
+    Some(AgentTaggedProcess { command: record.map(|record| record.command.clone()), ..leader })
 }
 
 /// Kills the processes with an unwanted marker token in their environment. Repeats until none is left, because a dying
@@ -136,7 +126,7 @@ fn kill_matching(prefix: &str, should_kill: impl Fn(&str) -> bool) {
         }
         for candidate in &leftovers {
             tracing::warn!(pid = candidate.id.pid, "killing leftover process of an exited child");
-            if let Err(err) = process::kill(&candidate.fd) {
+            if let Err(err) = process::send_signal(&candidate.fd, Signal::KILL) {
                 tracing::warn!(pid = candidate.id.pid, %err, "failed to kill leftover process");
             }
         }
@@ -165,7 +155,7 @@ fn marked_process(pid: i32, prefix: &str) -> Option<AgentTaggedProcess> {
     let token = env_marker::find(&read_environ(pid)?, prefix)?;
     let start_time = stat.start_time;
     let id = PidWithStartTime { pid, start_time };
-    Some(AgentTaggedProcess { id, fd, stat, token })
+    Some(AgentTaggedProcess { id, fd, token, command: None, group: stat.group })
 }
 
 /// Reads the environment of a process. Retries an empty result, because the environment is empty during an exec.

@@ -48,18 +48,14 @@ struct PidRecordsFile {
 impl PidRecordStore {
     /// Reads the pid records at `path`. An unreadable or damaged file is logged and treated as empty.
     pub(super) fn open(path: PathBuf) -> Self {
-        let children = match std::fs::read(&path) {
-            Ok(bytes) => parse(&bytes).unwrap_or_else(|err| {
-                tracing::warn!(path = %path.display(), %err, "corrupt pid records; scanning /proc instead");
-                BTreeMap::new()
-            }),
-            Err(err) if err.kind() == std::io::ErrorKind::NotFound => BTreeMap::new(),
-            Err(err) => {
-                tracing::warn!(path = %path.display(), %err, "failed to read pid records; scanning /proc instead");
-                BTreeMap::new()
-            }
-        };
-        Self { path, children: Mutex::new(children) }
+        let file =
+            std::fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice::<PidRecordsFile>(&bytes)?));
+        if let Err(err) = &file
+            && err.kind() != std::io::ErrorKind::NotFound
+        {
+            tracing::warn!(path = %path.display(), %err, "failed to read pid records; scanning /proc instead");
+        }
+        Self { path, children: Mutex::new(file.unwrap_or_default().children) }
     }
 
     pub(super) fn get(&self, name: &str) -> Option<ChildPidFileEntry> {
@@ -88,10 +84,6 @@ impl PidRecordStore {
         let contents = serde_json::to_vec_pretty(&contents).unwrap_or_default();
         atomic_file::write_atomic(&self.path, &contents, 0o600)
     }
-}
-
-fn parse(bytes: &[u8]) -> serde_json::Result<BTreeMap<String, ChildPidFileEntry>> {
-    serde_json::from_slice::<PidRecordsFile>(bytes).map(|contents| contents.children)
 }
 
 #[cfg(test)]

@@ -29,9 +29,9 @@ pub(super) fn open_pidfd(pid: i32) -> io::Result<OwnedFd> {
     Ok(pidfd_open(pid, PidfdFlags::NONBLOCK)?)
 }
 
-/// Sends SIGKILL through a pidfd. Succeeds if the process has already exited.
-pub(super) fn kill(fd: impl AsFd) -> io::Result<()> {
-    match pidfd_send_signal(fd, Signal::KILL) {
+/// Sends `signal` through a pidfd. Succeeds if the process has already exited.
+pub(super) fn send_signal(fd: impl AsFd, signal: Signal) -> io::Result<()> {
+    match pidfd_send_signal(fd, signal) {
         Ok(()) | Err(rustix::io::Errno::SRCH) => Ok(()),
         Err(err) => Err(err.into()),
     }
@@ -84,17 +84,14 @@ impl ChildProcess {
 
     /// Sends SIGTERM to the process but not to its group.
     pub(super) fn terminate(&self) -> io::Result<()> {
-        match pidfd_send_signal(self.fd.get_ref(), Signal::TERM) {
-            Ok(()) | Err(rustix::io::Errno::SRCH) => Ok(()),
-            Err(err) => Err(err.into()),
-        }
+        send_signal(self.fd.get_ref(), Signal::TERM)
     }
 
     /// Kills the process, and also its group if it is a child of this process. Only then is it certain that the pid,
     /// and so the group id, has not been reused. The leftovers of an adopted process are found by the marker token in
     /// their environment.
     pub(super) fn kill(&self) -> io::Result<()> {
-        kill(self.fd.get_ref())?;
+        send_signal(self.fd.get_ref(), Signal::KILL)?;
         self.kill_group();
         Ok(())
     }

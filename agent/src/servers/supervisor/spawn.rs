@@ -14,6 +14,7 @@ use std::sync::{Arc, mpsc};
 
 use forest_core::platform::proc::{boot_id, stat};
 use forest_core::reason::Reason;
+use rustix::io::Errno;
 use tokio::sync::oneshot;
 
 use super::command::ChildCommand;
@@ -33,15 +34,8 @@ const HOME_ENV_VARS: [&str; 2] = ["HOME", "TMPDIR"];
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SpawnErrorKind {
     Missing,
-    /// The path of the binary is not a regular file, for example a directory.
-    NotAFile,
     /// The binary has no execute permission.
     NotExecutable,
-    /// The file is not a valid executable for this machine.
-    WrongFormat,
-    /// The interpreter or dynamic loader that the binary names does not exist.
-    InterpreterMissing,
-    WorkingDirectory,
     /// The pre-start hook or the setup of the service user refused the start.
     Rejected(Reason),
     /// Any other failure to spawn a process, such as running out of memory or processes.
@@ -55,6 +49,12 @@ pub struct SpawnError {
     pub kind: SpawnErrorKind,
     /// Human-readable message that names the file and the cause.
     pub message: String,
+}
+
+impl SpawnError {
+    pub(super) fn other(message: impl Into<String>) -> Self {
+        Self { kind: SpawnErrorKind::Other, message: message.into() }
+    }
 }
 
 pub(super) struct SpawnRequest {
@@ -175,9 +175,8 @@ impl SpawnerThread {
         user: Option<&ServiceUser>,
     ) -> Result<SpawnedProcess, SpawnError> {
         let command = &request.command;
-        let log = log::open_or_create(&request.log_path).map_err(|err| SpawnError {
-            kind: SpawnErrorKind::Other,
-            message: format!("cannot open log file {}: {err}", request.log_path.display()),
+        let log = log::open_or_create(&request.log_path).map_err(|err| {
+            SpawnError::other(format!("cannot open log file {}: {err}", request.log_path.display()))
         })?;
         let stderr_log = log.try_clone().map_err(|err| to_spawn_error(command, &err))?;
         // The child also holds the lock until its exec. Failing to take it matters only if the agent is killed during
@@ -263,39 +262,30 @@ fn into_pidfd(mut child: std::process::Child) -> io::Result<SpawnedProcess> {
     }
 }
 
-fn to_spawn_error(command: &ChildCommand, err: &io::Error) -> SpawnError {
-    let kind = classify_spawn_error(command, err);
-    let binary = command.binary.display();
-    let message = match kind {
-        SpawnErrorKind::Missing => format!("{binary} does not exist"),
-        SpawnErrorKind::NotAFile => format!("{binary} is not a file"),
-        SpawnErrorKind::NotExecutable => format!("{binary} is not executable; run chmod +x {binary}"),
-        SpawnErrorKind::WrongFormat => format!("{binary} is not a valid executable for this machine"),
-        SpawnErrorKind::InterpreterMissing => format!("the interpreter of {binary} does not exist"),
-        SpawnErrorKind::WorkingDirectory => {
-            format!("cannot enter working directory {}: {err}", command.cwd.display())
-        }
-        _ => format!("cannot start {binary}: {err}"),
-    };
-    SpawnError { kind, message }
-}
-
-/// Classifies a spawn error. The errno alone does not show whether it concerns the binary, its interpreter or the
+/// Describes a spawn error. The errno alone does not show whether it concerns the binary, its interpreter or the
 /// working directory.
-fn classify_spawn_error(command: &ChildCommand, err: &io::Error) -> SpawnErrorKind {
-    use rustix::io::Errno;
-
-    if !command.cwd.is_dir() {
-        return SpawnErrorKind::WorkingDirectory;
-    }
-    let metadata = std::fs::metadata(&command.binary);
-    let mode = metadata.as_ref().map_or(0, |metadata| metadata.permissions().mode());
-    match (Errno::from_io_error(err), metadata) {
-        (Some(Errno::NOENT), Ok(_)) => SpawnErrorKind::InterpreterMissing,
-        (Some(Errno::NOENT | Errno::NOTDIR), _) => SpawnErrorKind::Missing,
-        (Some(Errno::ACCESS), Ok(metadata)) if !metadata.is_file() => SpawnErrorKind::NotAFile,
-        (Some(Errno::ACCESS), Ok(_)) if mode & 0o111 == 0 => SpawnErrorKind::NotExecutable,
-        (Some(Errno::NOEXEC), _) => SpawnErrorKind::WrongFormat,
-        _ => SpawnErrorKind::Other,
+fn to_spawn_error(command: &ChildCommand, err: &io::Error) -> SpawnError {
+    let binary = command.binary.display();
+    match (Errno::from_io_error(err), std::fs::metadata(&command.binary)) {
+        _ if !command.cwd.is_dir() => {
+            SpawnError::other(format!("cannot enter working directory {}: {err}", command.cwd.display()))
+        }
+        (Some(Errno::NOENT), Ok(_)) => {
+            SpawnError::other(format!("the interpreter of {binary} does not exist"))
+        }
+        (Some(Errno::NOENT | Errno::NOTDIR), _) => {
+            SpawnError { kind: SpawnErrorKind::Missing, message: format!("{binary} does not exist") }
+        }
+        (Some(Errno::ACCESS), Ok(metadata)) if !metadata.is_file() => {
+            SpawnError::other(format!("{binary} is not a file"))
+        }
+        (Some(Errno::ACCESS), Ok(metadata)) if metadata.permissions().mode() & 0o111 == 0 => SpawnError {
+            kind: SpawnErrorKind::NotExecutable,
+            message: format!("{binary} is not executable; run chmod +x {binary}"),
+        },
+        (Some(Errno::NOEXEC), _) => {
+            SpawnError::other(format!("{binary} is not a valid executable for this machine"))
+        }
+        _ => SpawnError::other(format!("cannot start {binary}: {err}")),
     }
 }

@@ -14,7 +14,7 @@ use jiff::Timestamp;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-use super::adopt::{self, AdoptedProcess};
+use super::adopt::{self, AgentTaggedProcess};
 use super::command::ChildCommand;
 use super::env_marker;
 use super::limits::SupervisorLimits;
@@ -22,7 +22,7 @@ use super::log::{ChildProcessLogSummary, LogTailerHandle, Redactor};
 use super::pid_records::{ChildPidFileEntry, PidRecordStore};
 use super::process::{ChildProcess, ProcessExit};
 use super::request::{ChildProcessControlRequest, SupervisorMessage};
-use super::spawn::{PreStartHook, ProcessSpawner, SpawnError, SpawnErrorKind, SpawnRequest, SpawnedProcess};
+use super::spawn::{PreStartHook, ProcessSpawner, SpawnError, SpawnRequest, SpawnedProcess};
 use super::spawn_lock;
 use super::state_machine::{
     DesiredChildState, SupervisorAction, SupervisorEvent, SupervisorEventTimeAndJitter, SupervisorPhase,
@@ -73,11 +73,8 @@ pub(super) struct SupervisorTask {
     one_off_command: Option<ChildCommand>,
     running: Option<RunningChild>,
     pending: Option<PendingSpawn>,
-    last_exit: Option<LastEngineExit>,
-    last_crash: Option<LastEngineExit>,
-    last_one_off_pid: Option<u32>,
-    exit_log_tail: Vec<String>,
-    spawn_error: Option<SpawnError>,
+    /// The parts of the status that describe earlier processes. The others are derived when it is published.
+    history: ChildProcessStatus,
     status: watch::Sender<ChildProcessStatus>,
     shutdown_tx: Option<oneshot::Sender<()>>,
 }
@@ -92,11 +89,7 @@ impl SupervisorTask {
             one_off_command: None,
             running: None,
             pending: None,
-            last_exit: None,
-            last_crash: None,
-            last_one_off_pid: None,
-            exit_log_tail: Vec::new(),
-            spawn_error: None,
+            history: ChildProcessStatus::default(),
             status,
             shutdown_tx: None,
         }
@@ -127,7 +120,7 @@ impl SupervisorTask {
                 exit = wait_for_exit(self.running.as_ref()) => self.handle_exit(exit).await,
                 result = wait_for_spawn(self.pending.as_mut()) => self.handle_spawn_result(result).await,
                 () = sleep_until_deadline(self.started_at.0, deadline) => self.handle_event(SupervisorEvent::Tick),
-                () = wait_for_log_change(&mut log) => {}
+                Ok(()) = log.changed() => {}
             }
         };
         self.finish().await;
@@ -151,13 +144,9 @@ impl SupervisorTask {
             process: Some(adopted.id),
         });
         self.save_record(record).await;
-        let Some(AdoptedProcess { id, fd, token, command: command_digest }) = adopted else {
+        let Some(AgentTaggedProcess { id, fd, token, command: command_digest, .. }) = adopted else {
             // The child process may have exited while no agent was running.
-            self.last_crash = was_running.then(|| LastEngineExit {
-                code: None,
-                signal: None,
-                time: rfc3339(Timestamp::now()),
-            });
+            self.history.last_crash = was_running.then(|| exited_now(ProcessExit::default()));
             self.deps.log.drain_after_exit().await;
             return;
         };
@@ -228,7 +217,7 @@ impl SupervisorTask {
         match process_result {
             Ok(Ok(process)) => {
                 tracing::info!(child = self.deps.name, pid = process.pid(), "child process started");
-                self.spawn_error = None;
+                self.history.spawn_error = None;
                 self.running = Some(RunningChild {
                     process,
                     token,
@@ -244,7 +233,7 @@ impl SupervisorTask {
             }
             Err(err) => {
                 tracing::warn!(child = self.deps.name, %err, "failed to start child process");
-                self.spawn_error = Some(err);
+                self.history.spawn_error = Some(err);
                 self.handle_event(SupervisorEvent::SpawnFailed);
             }
         }
@@ -254,7 +243,7 @@ impl SupervisorTask {
     async fn kill_unwatchable(&mut self, token: String, err: &std::io::Error) {
         let message = format!("failed to monitor the child process: {err}");
         tracing::warn!(child = self.deps.name, message);
-        self.spawn_error = Some(SpawnError { kind: SpawnErrorKind::Other, message });
+        self.history.spawn_error = Some(SpawnError::other(message));
         run_blocking(move || adopt::kill_leftovers(&token)).await;
         self.save_record(None).await;
         self.deps.log.drain_after_exit().await;
@@ -277,7 +266,7 @@ impl SupervisorTask {
             }
             _ => {
                 tracing::warn!(child, pid, code, signal, "child process exited unexpectedly");
-                self.last_crash = Some(LastEngineExit { code, signal, time: rfc3339(Timestamp::now()) });
+                self.history.last_crash = Some(exited_now(exit));
             }
         }
         run_blocking(move || {
@@ -289,10 +278,9 @@ impl SupervisorTask {
         .await;
         self.save_record(None).await;
         self.deps.log.drain_after_exit().await;
-        self.exit_log_tail = self.deps.log.state().borrow().tail.clone();
-        let time = rfc3339(Timestamp::now());
-        self.last_exit = Some(LastEngineExit { code, signal, time });
-        self.last_one_off_pid = if is_one_off { Some(pid) } else { self.last_one_off_pid };
+        self.history.exit_log_tail = self.deps.log.state().borrow().tail.clone();
+        self.history.last_exit = Some(exited_now(exit));
+        self.history.last_one_off_pid = if is_one_off { Some(pid) } else { self.history.last_one_off_pid };
         let next_digest = self.one_off_command.as_ref().or(self.command.as_ref()).map(ChildCommand::digest);
         let planned = self.one_off_command.is_some();
         let is_same_command = next_digest.is_none() || next_digest == command_digest;
@@ -306,9 +294,7 @@ impl SupervisorTask {
     fn handle_event(&mut self, event: SupervisorEvent) {
         let now = SupervisorEventTimeAndJitter { at: self.started_at.0.elapsed(), jitter: rand::random() };
         let was_crash_looping = self.state.crash_loop;
-        let state = std::mem::take(&mut self.state);
-        let (state, actions) = step(state, event, now, &self.deps.limits);
-        self.state = state;
+        let actions = step(&mut self.state, event, now, &self.deps.limits);
         if self.state.crash_loop && !was_crash_looping {
             tracing::warn!(
                 child = self.deps.name,
@@ -381,18 +367,14 @@ impl SupervisorTask {
         let status = ChildProcessStatus {
             phase: self.phase(),
             restarts: self.state.restarts,
-            last_exit: self.last_exit.clone(),
-            last_crash: self.last_crash.clone(),
-            last_one_off_pid: self.last_one_off_pid,
             crash_loop: self.state.crash_loop,
             ignores_sigterm: self.state.ignores_sigterm,
-            spawn_error: self.spawn_error.clone(),
             adopted: running.is_some_and(|running| running.adopted),
             pending_change: running.is_some_and(changed),
             log_tail: log.tail.clone(),
             run_log: log.run_log.clone(),
-            exit_log_tail: self.exit_log_tail.clone(),
             log_flood: log.is_flooding,
+            ..self.history.clone()
         };
         self.status.send_if_modified(|last| {
             let changed = *last != status;
@@ -425,6 +407,10 @@ impl SupervisorTask {
     }
 }
 
+fn exited_now(exit: ProcessExit) -> LastEngineExit {
+    LastEngineExit { code: exit.code, signal: exit.signal, time: rfc3339(Timestamp::now()) }
+}
+
 /// Runs `work` on a blocking thread. Returns `None` if the runtime is shutting down or `work` panics.
 async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
     tokio::task::spawn_blocking(work).await.ok()
@@ -441,23 +427,13 @@ async fn wait_for_spawn(pending: Option<&mut PendingSpawn>) -> Result<SpawnedPro
     let Some(pending) = pending else {
         return std::future::pending().await;
     };
-    (&mut pending.result).await.unwrap_or_else(|_| {
-        Err(SpawnError {
-            kind: SpawnErrorKind::Other,
-            message: "the process spawner thread has exited".to_owned(),
-        })
-    })
+    let result = (&mut pending.result).await;
+    result.unwrap_or_else(|_| Err(SpawnError::other("the process spawner thread has exited")))
 }
 
 async fn sleep_until_deadline(started_at: Instant, deadline: Option<Duration>) {
     match deadline {
         Some(deadline) => tokio::time::sleep_until(started_at + deadline).await,
         None => std::future::pending().await,
-    }
-}
-
-async fn wait_for_log_change(log: &mut watch::Receiver<ChildProcessLogSummary>) {
-    if log.changed().await.is_err() {
-        std::future::pending::<()>().await;
     }
 }

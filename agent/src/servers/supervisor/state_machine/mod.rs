@@ -133,19 +133,19 @@ pub(super) enum SupervisorAction {
     Kill,
 }
 
-/// Applies `event` to the supervisor's state machine at `now`, and returns the new state and the actions to take. An
+/// Applies `event` to the supervisor's state machine at `now`, and returns the actions to take. An
 /// event that does not apply to the current phase is ignored.
 pub(super) fn step(
-    mut state: SupervisorState,
+    state: &mut SupervisorState,
     event: SupervisorEvent,
     now: SupervisorEventTimeAndJitter,
     limits: &SupervisorLimits,
-) -> (SupervisorState, Vec<SupervisorAction>) {
+) -> Vec<SupervisorAction> {
     state.reset_failures_if_stable(now.at, limits);
     let mut actions = Vec::new();
     actions.extend(state.apply(event, now, limits));
     actions.extend(state.handle_timers(now.at, limits));
-    (state, actions)
+    actions
 }
 
 impl SupervisorState {
@@ -173,6 +173,8 @@ impl SupervisorState {
         now: SupervisorEventTimeAndJitter,
         limits: &SupervisorLimits,
     ) -> Option<SupervisorAction> {
+        let should_run = self.desired == Some(DesiredChildState::Run);
+        let is_planned_restart = self.exit_expected && should_run;
         match (event, self.phase) {
             (SupervisorEvent::SetDesired(desired), _) => {
                 self.desired = Some(desired);
@@ -191,14 +193,7 @@ impl SupervisorState {
                 self.exit_expected = true;
                 None
             }
-            (SupervisorEvent::Exited, SupervisorPhase::Running { .. } | SupervisorPhase::Stopping { .. })
-                if self.exit_expected && self.desired == Some(DesiredChildState::Run) =>
-            {
-                self.healthy_since = None;
-                self.phase = SupervisorPhase::Stopped;
-                self.move_towards_desired(now.at)
-            }
-            (SupervisorEvent::Exited, SupervisorPhase::Running { .. }) => {
+            (SupervisorEvent::Exited, SupervisorPhase::Running { .. }) if !is_planned_restart => {
                 self.handle_unexpected_exit(now, limits);
                 self.move_towards_desired(now.at)
             }
@@ -219,13 +214,13 @@ impl SupervisorState {
                 Some(SupervisorAction::Terminate)
             }
             (SupervisorEvent::Exited, SupervisorPhase::Stopping { .. })
-                if self.replaced && self.desired == Some(DesiredChildState::Run) =>
+                if self.replaced && should_run && !is_planned_restart =>
             {
                 self.record_exit(now.at, limits);
                 self.back_off(now, limits);
                 None
             }
-            (SupervisorEvent::Exited, SupervisorPhase::Stopping { .. }) => {
+            (SupervisorEvent::Exited, SupervisorPhase::Running { .. } | SupervisorPhase::Stopping { .. }) => {
                 self.healthy_since = None;
                 self.phase = SupervisorPhase::Stopped;
                 self.move_towards_desired(now.at)

@@ -62,10 +62,8 @@ impl SupervisorTestModel {
     fn handle_event(&mut self, event: SupervisorEvent, jitter: f64) {
         let previous_phase = self.state.phase;
         let was_stable = self.state.is_stable(self.now, &self.limits);
-        let state = std::mem::take(&mut self.state);
         let now = SupervisorEventTimeAndJitter { at: self.now, jitter };
-        let (state, actions) = step(state, event, now, &self.limits);
-        self.state = state;
+        let actions = step(&mut self.state, event, now, &self.limits);
         for action in actions {
             self.apply_action(action);
         }

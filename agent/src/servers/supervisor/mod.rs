@@ -47,6 +47,7 @@ use self::pid_records::PidRecordStore;
 use self::spawn::ProcessSpawner;
 use self::task::SupervisorDeps;
 use crate::fault::{Fault, format_chain};
+use crate::host::atomic_file::{FileError, create_private_dir};
 use crate::host::state_file::StateFileKind;
 
 /// Resources shared by all child processes of one agent. Created once. The spawner thread and the log thread run as
@@ -69,12 +70,10 @@ impl SupervisorFactory {
     /// # Errors
     /// Fails with `state_dir` if the log directory or the instance id cannot be created, or a thread cannot be started.
     pub fn open(state_dir: &Path, runtime_dir: &Path, env: Vec<(OsString, OsString)>) -> Result<Self, Fault> {
-        log::create_dir(state_dir).map_err(|err| {
-            let dir = state_dir.join(StateFileKind::Logs.name());
-            Fault::new(Reason::StateDir, format!("cannot create log directory {}: {err}", dir.display()))
-        })?;
-        let instance = crate::host::instance_id::load_or_create(state_dir, true);
-        let instance = instance.map_err(|err| Fault::new(Reason::StateDir, format_chain(&err)))?;
+        let to_fault = |err: FileError| Fault::new(Reason::StateDir, format_chain(&err));
+        // A child process's output may contain secrets.
+        create_private_dir(&state_dir.join(StateFileKind::Logs.name())).map_err(to_fault)?;
+        let instance = crate::host::instance_id::load_or_create(state_dir, true).map_err(to_fault)?;
         let records = Arc::new(PidRecordStore::open(runtime_dir.join(StateFileKind::PidRecords.name())));
         let spawn_lock_path = runtime_dir.join(StateFileKind::PidRecords.name()).with_extension("lock");
         let spawner = ProcessSpawner::start(Arc::clone(&records), spawn_lock_path.clone(), env);

@@ -7,7 +7,7 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
@@ -19,11 +19,11 @@ use crate::host::engine_dir::if_exists;
 /// An open log file and its read offset.
 #[derive(Debug)]
 pub(super) struct LogFileReadCursor {
-    path: PathBuf,
+    pub(super) path: PathBuf,
     file: File,
-    offset: u64,
+    pub(super) offset: u64,
     /// The significant lines that were saved with the position at which reading resumed.
-    saved_lines: Option<RetainedRunLog>,
+    pub(super) saved_lines: Option<RetainedRunLog>,
 }
 
 /// The read position in a log file, persisted next to that file.
@@ -46,15 +46,9 @@ impl LogReadPosition {
 
     pub(super) fn save(&self, path: &Path) -> Result<(), FileError> {
         let text = serde_json::to_vec(self).unwrap_or_default();
-        let path = position_path(path);
+        create_parent_dir(path)?;
         // Not synced: that would cost one fsync per second, and a lost position only affects a few forwarded lines.
-        match atomic_file::write_atomic_unsynced(&path, &text, 0o600) {
-            Err(err) if err.source.kind() == io::ErrorKind::NotFound => {
-                create_parent_dir(&path)?;
-                atomic_file::write_atomic_unsynced(&path, &text, 0o600)
-            }
-            result => result,
-        }
+        atomic_file::write_atomic_unsynced(&position_path(path), &text, 0o600)
     }
 }
 
@@ -78,31 +72,12 @@ impl LogFileReadCursor {
         Ok(Self { path: path.to_owned(), file, offset, saved_lines })
     }
 
-    /// Returns the significant lines that the previous agent saved, if it saved a position for this file.
-    pub(super) fn take_saved_lines(&mut self) -> Option<RetainedRunLog> {
-        self.saved_lines.take()
-    }
-
-    pub(super) fn path(&self) -> &Path {
-        &self.path
-    }
-
     pub(super) fn len(&self) -> io::Result<u64> {
         Ok(self.file.metadata()?.len())
     }
 
-    pub(super) fn offset(&self) -> u64 {
-        self.offset
-    }
-
-    pub(super) fn set_offset(&mut self, offset: u64) {
-        self.offset = offset;
-    }
-
     /// Reads the log file from the current offset and advances it. Returns 0 at the end of the file.
     pub(super) fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        use std::os::unix::fs::FileExt;
-
         let read = self.file.read_at(buffer, self.offset)?;
         self.offset += read as u64;
         Ok(read)
@@ -176,13 +151,8 @@ pub(in crate::servers::supervisor) fn open_or_create(path: &Path) -> io::Result<
 
 /// Opens `path`, and recreates its directory if that was deleted.
 fn open_creating_dir(path: &Path, options: &OpenOptions) -> io::Result<File> {
-    match options.open(path) {
-        Err(err) if err.kind() == io::ErrorKind::NotFound => {
-            create_parent_dir(path).map_err(io::Error::other)?;
-            options.open(path)
-        }
-        result => result,
-    }
+    create_parent_dir(path).map_err(|err| err.source)?;
+    options.open(path)
 }
 
 /// Creates the log file's parent directory for its owner only, because a child process's output may contain secrets.

@@ -15,7 +15,6 @@ mod tailer;
 mod tests;
 mod thread;
 
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 
@@ -60,14 +59,6 @@ pub(super) fn path(state_dir: &Path, name: &str) -> PathBuf {
     state_dir.join(StateFileKind::Logs.name()).join(format!("{name}.log"))
 }
 
-/// Creates the log directory for its owner only, because a child process's output may contain secrets.
-pub(super) fn create_dir(state_dir: &Path) -> io::Result<()> {
-    use std::os::unix::fs::DirBuilderExt;
-
-    let mut builder = std::fs::DirBuilder::new();
-    builder.recursive(true).mode(0o700).create(state_dir.join(StateFileKind::Logs.name()))
-}
-
 /// Handle of a tailed log. Dropping it polls the file once more, saves the position and stops tailing.
 pub(super) struct LogTailerHandle {
     id: u64,
@@ -107,7 +98,7 @@ impl LogTailerHandle {
     async fn request(&self, request: LogSyncOrCloseRequest) {
         let (done_tx, done_rx) = oneshot::channel();
         if self.commands.send(LogTailerThreadCommand::Request(self.id, request, done_tx)).is_ok() {
-            // There is no response if the log cannot be opened. That error has already been logged.
+            // This fails only if the log thread has exited.
             let _ = done_rx.await;
         }
     }

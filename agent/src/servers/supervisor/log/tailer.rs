@@ -136,7 +136,7 @@ impl LogTailer {
             splitter: LineSplitter::new(limits.max_line_bytes),
             outputs,
             flood_detector: LogFloodDetector::new(limits.flood_bytes_per_second, limits.flood_hold_time, now),
-            last_len: file.offset(),
+            last_len: file.offset,
             new_bytes: 0,
             last_save: (None, now),
             limits,
@@ -148,10 +148,10 @@ impl LogTailer {
     /// Fills the buffer of recent log lines from the lines before the current offset, without forwarding them, and
     /// restores the significant lines that the previous agent saved.
     pub(super) fn refill_tail(&mut self) -> io::Result<()> {
-        self.outputs.run_log = self.file.take_saved_lines().unwrap_or_default();
-        let end = self.file.offset();
+        self.outputs.run_log = self.file.saved_lines.take().unwrap_or_default();
+        let end = self.file.offset;
         let start = end.saturating_sub(READ_CHUNK_BYTES as u64);
-        self.file.set_offset(start);
+        self.file.offset = start;
         if start > 0 {
             self.splitter.skip();
         }
@@ -159,7 +159,7 @@ impl LogTailer {
         let read = self.file.read(&mut earlier_bytes)?;
         self.splitter.feed(&earlier_bytes[..read], |line| self.outputs.restore_to_tail(line));
         self.splitter.finish(|line| self.outputs.restore_to_tail(line));
-        self.file.set_offset(end);
+        self.file.offset = end;
         Ok(())
     }
 
@@ -185,7 +185,7 @@ impl LogTailer {
     pub(super) fn is_settled(&self) -> bool {
         self.outputs.recurring_line.is_none()
             && !self.state.borrow().is_flooding
-            && self.file.len().is_ok_and(|len| len == self.file.offset())
+            && self.file.len().is_ok_and(|len| len == self.file.offset)
     }
 
     /// Reads the remaining output of a child process that has exited, including an unterminated last line, and
@@ -206,16 +206,16 @@ impl LogTailer {
     pub(super) fn save_position(&mut self) -> io::Result<()> {
         let position = self.file.position(self.splitter.pending_bytes(), &self.outputs.run_log)?;
         if self.last_save.0.as_ref() != Some(&position) {
-            position.save(self.file.path()).map_err(io::Error::other)?;
+            position.save(&self.file.path).map_err(io::Error::other)?;
         }
         self.last_save = (Some(position), Instant::now());
         Ok(())
     }
 
     fn rewind_if_truncated(&mut self, len: u64) {
-        if len < self.file.offset() {
+        if len < self.file.offset {
             // Another process truncated the file, so all of its contents are new.
-            self.file.set_offset(0);
+            self.file.offset = 0;
             self.splitter.finish(|line| self.outputs.forward(line));
             self.last_len = 0;
         }
@@ -227,26 +227,26 @@ impl LogTailer {
     }
 
     fn skip_if_behind(&mut self, len: u64) {
-        if len.saturating_sub(self.file.offset()) > self.limits.max_backlog_bytes {
+        if len.saturating_sub(self.file.offset) > self.limits.max_backlog_bytes {
             self.skip_to(len - READ_CHUNK_BYTES as u64);
         }
     }
 
     fn skip_to(&mut self, offset: u64) {
-        let skipped = offset.saturating_sub(self.file.offset());
+        let skipped = offset.saturating_sub(self.file.offset);
         if skipped > 0 {
             self.outputs.rate_limiter.record_skipped(skipped);
             self.splitter.skip();
-            self.file.set_offset(offset);
+            self.file.offset = offset;
         }
     }
 
     /// Reads to the end of the log file, up to the backlog limit. The next poll reads the rest.
     fn read_new_output(&mut self) -> io::Result<()> {
-        let limit = self.file.offset() + self.limits.max_backlog_bytes;
+        let limit = self.file.offset + self.limits.max_backlog_bytes;
         // On the stack, one buffer serves the logs of all children.
         let mut buffer = [0; 16 << 10];
-        while self.file.offset() < limit {
+        while self.file.offset < limit {
             let read = self.file.read(&mut buffer)?;
             if read == 0 {
                 break;
@@ -263,11 +263,11 @@ impl LogTailer {
         for _ in 0..MAX_COPY_ATTEMPTS {
             copied = self.file.copy_for_rotation(self.limits.max_file_bytes);
             self.catch_up()?;
-            if !copied.as_ref().is_ok_and(|end| *end < self.file.offset()) {
+            if !copied.as_ref().is_ok_and(|end| *end < self.file.offset) {
                 break;
             }
         }
-        let is_copy_incomplete = copied.as_ref().is_ok_and(|end| *end < self.file.offset());
+        let is_copy_incomplete = copied.as_ref().is_ok_and(|end| *end < self.file.offset);
         if is_copy_incomplete && self.file.len()? < 2 * self.limits.max_file_bytes {
             return Ok(());
         }
@@ -287,7 +287,7 @@ impl LogTailer {
     fn catch_up(&mut self) -> io::Result<()> {
         for _ in 0..MAX_CATCH_UP_ATTEMPTS {
             let len = self.file.len()?;
-            if len == self.file.offset() {
+            if len == self.file.offset {
                 break;
             }
             self.skip_if_behind(len);
@@ -298,7 +298,7 @@ impl LogTailer {
 
     fn publish(&mut self, new_bytes: u64) -> io::Result<()> {
         let now = Instant::now();
-        self.outputs.report_suppressed(now, self.file.path());
+        self.outputs.report_suppressed(now, &self.file.path);
         let flood = self.flood_detector.record(new_bytes, now);
         let hold_time = self.limits.flood_hold_time;
         let expired =
@@ -308,10 +308,8 @@ impl LogTailer {
             if changed {
                 state.tail = self.outputs.tail.iter().cloned().collect();
                 state.run_log.clone_from(&self.outputs.run_log);
-                state
-                    .run_log
-                    .lines
-                    .extend(self.outputs.recurring_line.as_ref().map(|(line, _)| line.clone()));
+                let recurring = self.outputs.recurring_line.as_ref();
+                state.run_log.lines.extend(recurring.map(|(line, _)| line.clone()));
             }
             let was_flooding = std::mem::replace(&mut state.is_flooding, flood);
             changed || was_flooding != flood

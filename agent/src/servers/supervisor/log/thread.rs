@@ -34,8 +34,7 @@ pub(in crate::servers::supervisor) struct LogThread {
 
 pub(super) enum LogTailerThreadCommand {
     Tail(u64, Box<TailedLog>),
-    /// A request to the log tailing thread that is acknowledged when it is done. If the log cannot be opened, the error
-    /// is logged and no acknowledgement is sent.
+    /// A request to the log tailing thread that is acknowledged when it is done. A failure is only logged.
     Request(u64, LogSyncOrCloseRequest, oneshot::Sender<()>),
 }
 
@@ -93,29 +92,22 @@ fn run_log_thread(inbox: &mpsc::Receiver<LogTailerThreadCommand>) {
     let mut logs = BTreeMap::new();
     loop {
         let next_poll = logs.values().map(|log: &TailedLog| log.next_poll).min();
-        let command = match next_poll {
-            Some(next_poll) => inbox.recv_timeout(next_poll.saturating_duration_since(Instant::now())),
-            None => inbox.recv().map_err(|_| RecvTimeoutError::Disconnected),
-        };
-        match command {
+        let timeout = next_poll.map_or(Duration::MAX, |time| time.saturating_duration_since(Instant::now()));
+        match inbox.recv_timeout(timeout) {
             Ok(LogTailerThreadCommand::Tail(id, log)) => drop(logs.insert(id, *log)),
-            Ok(LogTailerThreadCommand::Request(id, LogSyncOrCloseRequest::Close, done_tx)) => {
-                if let Some(mut log) = logs.remove(&id) {
-                    log.close();
+            Ok(LogTailerThreadCommand::Request(id, request, done_tx)) => {
+                if let Some(log) = logs.get_mut(&id) {
+                    log.handle_request(&request);
                 }
-                // The requester may no longer be waiting, here and below.
+                if matches!(request, LogSyncOrCloseRequest::Close) {
+                    logs.remove(&id);
+                }
+                // The requester may no longer be waiting.
                 let _ = done_tx.send(());
             }
-            Ok(LogTailerThreadCommand::Request(id, request, done_tx)) => {
-                if logs.get_mut(&id).is_some_and(|log| log.handle_request(&request)) {
-                    let _ = done_tx.send(());
-                }
-            }
             Err(RecvTimeoutError::Timeout) => {}
-            Err(RecvTimeoutError::Disconnected) => {
-                logs.values_mut().for_each(TailedLog::close);
-                return;
-            }
+            // Each log holds a sender, so all of them have been closed.
+            Err(RecvTimeoutError::Disconnected) => return,
         }
         let now = Instant::now();
         logs.values_mut().filter(|log| log.next_poll <= now).for_each(TailedLog::poll);
@@ -160,22 +152,18 @@ impl TailedLog {
         self.next_poll = next_aligned_tick(interval, now);
     }
 
-    /// Handles a request to sync or close a tailed log, and returns whether the log is open. The requester must not
-    /// wait for a log that cannot be opened.
-    fn handle_request(&mut self, request: &LogSyncOrCloseRequest) -> bool {
+    fn handle_request(&mut self, request: &LogSyncOrCloseRequest) {
         match request {
             LogSyncOrCloseRequest::ChildExited => self.with_tailer(LogTailer::drain_after_exit),
-            _ => self.with_tailer(|tailer| tailer.poll().map(drop)),
+            LogSyncOrCloseRequest::Sync => self.with_tailer(LogTailer::poll).map(drop),
+            LogSyncOrCloseRequest::Close => {
+                self.with_tailer(LogTailer::poll);
+                self.with_tailer(LogTailer::save_position)
+            }
         };
         // Output is likely soon, from this child or its replacement.
         self.last_activity = Instant::now();
         self.next_poll = self.last_activity + self.limits.poll_interval;
-        self.tailer.is_some()
-    }
-
-    fn close(&mut self) {
-        self.with_tailer(LogTailer::poll);
-        self.with_tailer(LogTailer::save_position);
     }
 
     /// Runs `work` on the tailer, opening the log first if necessary. A panic is caught, so that it affects only this
@@ -185,16 +173,12 @@ impl TailedLog {
             Some(tailer) => work(tailer),
             None => self.open().and_then(|tailer| work(self.tailer.insert(tailer))),
         }));
-        match result.unwrap_or_else(|_| Err(io::Error::other("the log tailer panicked"))) {
-            Ok(value) => {
-                self.error_logged = false;
-                Some(value)
-            }
-            Err(err) => {
-                log_error_once(&self.path, &err, &mut self.error_logged);
-                None
-            }
+        let result = result.unwrap_or_else(|_| Err(io::Error::other("the log tailer panicked")));
+        match &result {
+            Ok(_) => self.error_logged = false,
+            Err(err) => log_error_once(&self.path, err, &mut self.error_logged),
         }
+        result.ok()
     }
 
     fn open(&mut self) -> io::Result<LogTailer> {

@@ -33,7 +33,7 @@ use crate::control::ControlRequest;
 use crate::fault::{Fault, SUDO_REMEDY, format_chain};
 use crate::host::atomic_file;
 use crate::host::state_file::{StateFileKind, format};
-use crate::servers::engine::binary::{BinaryInspectionResult, BinaryInspector};
+use crate::servers::engine::binary::{BinaryInspector, check_executable};
 use crate::servers::engine::download::{DownloadLimits, copy, fetch_http, file_path};
 use crate::servers::engine::require_configured_engine;
 use crate::servers::engine::store::downgrade_guard::StoreDowngradeGuard;
@@ -216,11 +216,7 @@ impl NodeBinariesUpgradeCommand<'_> {
     ) -> Result<(), AgentCliCommandError> {
         let contents = fs::read(&candidate).map_err(|err| file_error("read", &candidate, &err))?;
         require_configured_engine(self.settings, &display_url, &contents)?;
-        if let Some(fault) =
-            BinaryInspector::default().inspect(&candidate, None).fault(Path::new(&display_url))
-        {
-            return Err(fault.into());
-        }
+        check_executable(&candidate, &display_url)?;
         // The downgrade guard still refuses a version that cannot read every stream.
         let downgrade = request.restart.allow_downgrade || request.restart.is_rollback;
         let dry_run = request.dry_run;
@@ -402,9 +398,7 @@ async fn has_digest(
 ) -> Result<bool, AgentCliCommandError> {
     let path = path.to_owned();
     let sha256 = download.sha256;
-    let task = spawn_blocking(move || {
-        BinaryInspector::default().inspect(&path, Some(sha256)) == BinaryInspectionResult::Present
-    });
+    let task = spawn_blocking(move || BinaryInspector::default().inspect(&path, Some(sha256)).is_ok());
     task.await.map_err(|err| agent_update_error(&err.to_string()))
 }
 

@@ -16,8 +16,8 @@ use tempfile::NamedTempFile;
 /// Identity of this process, which is embedded in the names of its temporary files.
 static CURRENT_PROCESS: LazyLock<ProcessIdentity> = LazyLock::new(|| ProcessIdentity::current("files"));
 
-/// Device, inode and ctime in nanoseconds. The value changes whenever a file is replaced or modified.
-pub type FileIdentity = (u64, u64, i128);
+/// Device, inode, size and ctime in nanoseconds. The value changes whenever a file is replaced or modified.
+pub type FileIdentity = (u64, u64, u64, i128);
 
 /// Returns the identity of the file at `path`, or `None` if its metadata cannot be read.
 pub fn file_identity(path: &Path) -> Option<FileIdentity> {
@@ -32,7 +32,7 @@ pub fn device_and_inode(path: &Path) -> Option<(u64, u64)> {
 /// Returns the identity of a file from its metadata.
 pub fn identity_from_metadata(meta: &fs::Metadata) -> FileIdentity {
     let ctime_ns = i128::from(meta.ctime()) * 1_000_000_000 + i128::from(meta.ctime_nsec());
-    (meta.dev(), meta.ino(), ctime_ns)
+    (meta.dev(), meta.ino(), meta.size(), ctime_ns)
 }
 
 /// A failed file operation, with the action and the path.

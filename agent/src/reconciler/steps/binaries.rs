@@ -67,7 +67,7 @@ impl BinaryDownloadStep {
     fn problem(&self) -> Option<Fault> {
         let sha256 = self.download.as_ref().map(|download| download.sha256);
         let mut inspector = self.inspector.lock().unwrap_or_else(PoisonError::into_inner);
-        inspector.inspect(&self.binary, sha256).fault(&self.binary)
+        inspector.inspect(&self.binary, sha256).err()
     }
 
     /// Checks that the server binary is installed and valid, and returns the result with the file's identity. Blocks

@@ -1,9 +1,9 @@
 //! Checks that the engine binary exists and can run on this host.
 
 use std::collections::BTreeMap;
+use std::env::consts::ARCH;
 use std::fs::{self, File, Metadata};
 use std::io::{self, Read};
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -12,81 +12,49 @@ use forest_core::reason::Reason;
 use rustix::fs::Access;
 
 use crate::fault::Fault;
+use crate::host::atomic_file::{FileIdentity, identity_from_metadata};
 
-/// Result of inspecting a binary.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum BinaryInspectionResult {
-    Present,
-    /// The binary's path does not exist.
-    Missing,
-    /// The binary's path is not a regular file. The string describes it, for example as a directory.
-    NotAFile(&'static str),
-    /// Executing the binary is not permitted, because of the file mode or a `noexec` mount.
-    NotExecutable,
-    /// The binary is neither an ELF file nor a script.
-    UnknownFormat,
-    /// The binary is an ELF file for another architecture, which the string names.
-    WrongArchitecture(String),
-    /// The binary has this SHA-256, which differs from the configured one.
-    DigestMismatch(Sha256),
-    Unreadable(String),
+/// Checks that the file at `path` can run on this host. The error calls it `name`.
+///
+/// # Errors
+/// Fails with `engine_missing` or `engine_not_executable`.
+pub fn check_executable(path: &Path, name: &str) -> Result<(), Fault> {
+    let unusable =
+        |problem: &str| Err(Fault::new(Reason::EngineNotExecutable, format!("{name} is {problem}")));
+    let metadata = fs::metadata(path).map_err(|err| read_fault(name, &err))?;
+    if metadata.is_dir() {
+        return unusable("a directory, not a file");
+    }
+    if !metadata.is_file() {
+        return unusable("a device, socket or pipe, not a file");
+    }
+    // This also detects a `noexec` mount.
+    if rustix::fs::access(path, Access::EXEC_OK).is_err() {
+        return unusable("not executable");
+    }
+    let mut header = Vec::with_capacity(HEADER_BYTES);
+    let read = File::open(path).and_then(|file| file.take(HEADER_BYTES as u64).read_to_end(&mut header));
+    read.map_err(|err| read_fault(name, &err))?;
+    match detect_format(&header) {
+        ExecutableFormat::Unknown => unusable("neither an executable (ELF) nor a script; is it an archive?"),
+        ExecutableFormat::Elf(machine) if architecture_name(machine) != ARCH => {
+            unusable(&format!("built for {}, but this machine is {ARCH}", architecture_name(machine)))
+        }
+        ExecutableFormat::Elf(_) | ExecutableFormat::Script => Ok(()),
+    }
 }
 
-impl BinaryInspectionResult {
-    /// Returns the fault for the binary at `path`, or `None` if it can run.
-    pub fn fault(&self, path: &Path) -> Option<Fault> {
-        let path = path.display();
-        let (reason, message) = match self {
-            Self::Present => return None,
-            Self::Missing => (Reason::EngineMissing, format!("{path} does not exist")),
-            Self::NotAFile(file_type) => {
-                (Reason::EngineNotExecutable, format!("{path} is {file_type}, not a file"))
-            }
-            Self::NotExecutable => (Reason::EngineNotExecutable, format!("{path} is not executable")),
-            Self::UnknownFormat => (
-                Reason::EngineNotExecutable,
-                format!("{path} is neither an executable (ELF) nor a script; is it an archive?"),
-            ),
-            Self::WrongArchitecture(actual) => (
-                Reason::EngineNotExecutable,
-                format!("{path} is built for {actual}, but this machine is {}", std::env::consts::ARCH),
-            ),
-            Self::DigestMismatch(actual) => (
-                Reason::DownloadSha256,
-                format!("{path} has sha256 {actual}, which does not match the configured digest"),
-            ),
-            Self::Unreadable(error) => {
-                (Reason::EngineNotExecutable, format!("failed to read {path}: {error}"))
-            }
-        };
-        Some(Fault::new(reason, message))
+fn read_fault(name: &str, err: &io::Error) -> Fault {
+    match err.kind() {
+        io::ErrorKind::NotFound => Fault::new(Reason::EngineMissing, format!("{name} does not exist")),
+        _ => Fault::new(Reason::EngineNotExecutable, format!("failed to read {name}: {err}")),
     }
 }
 
 /// Inspects binaries and caches each SHA-256 until the file changes.
 #[derive(Debug, Default)]
 pub struct BinaryInspector {
-    cached_digest: Option<(FileFingerprint, Sha256)>,
-}
-
-/// File metadata that changes whenever the file is replaced or modified.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct FileFingerprint {
-    dev: u64,
-    ino: u64,
-    size: u64,
-    ctime: (i64, i64),
-}
-
-impl FileFingerprint {
-    pub(super) fn from_metadata(metadata: &Metadata) -> Self {
-        Self {
-            dev: metadata.dev(),
-            ino: metadata.ino(),
-            size: metadata.size(),
-            ctime: (metadata.ctime(), metadata.ctime_nsec()),
-        }
-    }
+    cached_digest: Option<(FileIdentity, Sha256)>,
 }
 
 impl BinaryInspector {
@@ -100,50 +68,26 @@ impl BinaryInspector {
 
     /// Inspects the binary at `path` and compares its SHA-256 with `expected`, if given. Blocks while a changed file is
     /// hashed.
-    pub fn inspect(&mut self, path: &Path, expected: Option<Sha256>) -> BinaryInspectionResult {
-        match self.try_inspect(path, expected) {
-            Ok(state) => state,
-            Err(err) if err.kind() == io::ErrorKind::NotFound => BinaryInspectionResult::Missing,
-            Err(err) => BinaryInspectionResult::Unreadable(err.to_string()),
+    ///
+    /// # Errors
+    /// Fails like [`check_executable`], and with `download_sha256` if the digest differs.
+    pub fn inspect(&mut self, path: &Path, expected: Option<Sha256>) -> Result<(), Fault> {
+        let name = path.to_string_lossy();
+        check_executable(path, &name)?;
+        let Some(expected) = expected else { return Ok(()) };
+        let actual = self.digest(path).map_err(|err| read_fault(&name, &err))?;
+        if actual == expected {
+            return Ok(());
         }
-    }
-
-    fn try_inspect(&mut self, path: &Path, expected: Option<Sha256>) -> io::Result<BinaryInspectionResult> {
-        let metadata = fs::metadata(path)?;
-        if metadata.is_dir() {
-            return Ok(BinaryInspectionResult::NotAFile("a directory"));
-        }
-        if !metadata.is_file() {
-            return Ok(BinaryInspectionResult::NotAFile("a device, socket or pipe"));
-        }
-        if rustix::fs::access(path, Access::EXEC_OK).is_err() {
-            return Ok(BinaryInspectionResult::NotExecutable);
-        }
-        let mut header = Vec::with_capacity(HEADER_BYTES);
-        File::open(path)?.take(HEADER_BYTES as u64).read_to_end(&mut header)?;
-        match detect_format(&header) {
-            ExecutableFormat::Unknown => return Ok(BinaryInspectionResult::UnknownFormat),
-            ExecutableFormat::Elf(machine) if Some(machine) != NATIVE_ELF_MACHINE => {
-                return Ok(BinaryInspectionResult::WrongArchitecture(architecture_name(machine)));
-            }
-            ExecutableFormat::Elf(_) | ExecutableFormat::Script => {}
-        }
-        let Some(expected) = expected else {
-            return Ok(BinaryInspectionResult::Present);
-        };
-        let actual = self.digest(path)?;
-        Ok(if actual == expected {
-            BinaryInspectionResult::Present
-        } else {
-            BinaryInspectionResult::DigestMismatch(actual)
-        })
+        let message = format!("{name} has sha256 {actual}, which does not match the configured digest");
+        Err(Fault::new(Reason::DownloadSha256, message))
     }
 
     /// Returns the SHA-256 of the regular file at `path`. Blocks while a changed file is hashed.
     pub fn digest(&mut self, path: &Path) -> io::Result<Sha256> {
         let metadata =
             Some(fs::metadata(path)?).filter(Metadata::is_file).ok_or(io::ErrorKind::InvalidInput)?;
-        let fingerprint = FileFingerprint::from_metadata(&metadata);
+        let fingerprint = identity_from_metadata(&metadata);
         if let Some((cached_fingerprint, digest)) = &self.cached_digest
             && *cached_fingerprint == fingerprint
         {
@@ -157,15 +101,6 @@ impl BinaryInspector {
 
 /// Number of leading bytes needed to identify an executable's format and architecture.
 const HEADER_BYTES: usize = 20;
-
-/// ELF `e_machine` value of this host, or `None` on an unsupported architecture, where no ELF file matches.
-const NATIVE_ELF_MACHINE: Option<u16> = if cfg!(target_arch = "x86_64") {
-    Some(62)
-} else if cfg!(target_arch = "aarch64") {
-    Some(183)
-} else {
-    None
-};
 
 #[derive(Debug, PartialEq, Eq)]
 enum ExecutableFormat {
@@ -190,6 +125,7 @@ fn detect_format(header: &[u8]) -> ExecutableFormat {
     }
 }
 
+/// Returns the name of an ELF `e_machine` value, spelled like [`ARCH`].
 fn architecture_name(machine: u16) -> String {
     match machine {
         3 => "x86".to_owned(),
@@ -214,55 +150,33 @@ mod tests {
         header
     }
 
-    fn inspect_content(content: &[u8], mode: u32, expected: Option<Sha256>) -> BinaryInspectionResult {
+    fn inspect_content(content: &[u8], mode: u32) -> Result<(), Fault> {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("engine");
         fs::write(&path, content).unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
-        BinaryInspector::default().inspect(&path, expected)
+        check_executable(&path, "engine")
     }
 
     #[test]
     fn server_binary_check_classifies_missing_invalid_and_runnable_files() {
-        let mut inspector = BinaryInspector::default();
-        assert_eq!(inspector.inspect(Path::new("/nowhere"), None), BinaryInspectionResult::Missing);
-        assert_eq!(inspector.inspect(Path::new("/"), None), BinaryInspectionResult::NotAFile("a directory"));
-        assert!(matches!(
-            inspector.inspect(Path::new("/dev/null"), None),
-            BinaryInspectionResult::NotAFile(_)
-        ));
-        assert_eq!(
-            inspector.inspect(&std::env::current_exe().unwrap(), None),
-            BinaryInspectionResult::Present
-        );
-        assert_eq!(inspect_content(b"#!/bin/sh\n", 0o644, None), BinaryInspectionResult::NotExecutable);
-        assert_eq!(inspect_content(b"#!/bin/sh\n", 0o755, None), BinaryInspectionResult::Present);
-        assert_eq!(
-            inspect_content(b"\x1f\x8b a tarball", 0o755, None),
-            BinaryInspectionResult::UnknownFormat
-        );
-        assert_eq!(inspect_content(b"", 0o755, None), BinaryInspectionResult::UnknownFormat);
-        assert_eq!(
-            inspect_content(&elf(8), 0o755, None),
-            BinaryInspectionResult::WrongArchitecture("ELF machine type 8".to_owned())
-        );
-    }
-
-    #[test]
-    fn every_error_about_an_unusable_server_binary_names_its_path() {
-        for state in [
-            BinaryInspectionResult::Missing,
-            BinaryInspectionResult::NotAFile("a directory"),
-            BinaryInspectionResult::NotExecutable,
-            BinaryInspectionResult::UnknownFormat,
-            BinaryInspectionResult::WrongArchitecture("arm".to_owned()),
-            BinaryInspectionResult::DigestMismatch(Sha256([7; 32])),
-            BinaryInspectionResult::Unreadable("input/output error".to_owned()),
+        let inspect = |path: &str| BinaryInspector::default().inspect(Path::new(path), None);
+        assert_eq!(inspect("/nowhere"), Err(Fault::new(Reason::EngineMissing, "/nowhere does not exist")));
+        assert_eq!(inspect("/proc/self/exe"), Ok(()));
+        assert_eq!(inspect_content(b"#!/bin/sh\n", 0o755), Ok(()));
+        for (result, message) in [
+            (inspect("/"), "/ is a directory"),
+            (inspect("/dev/null"), "/dev/null is a device"),
+            (inspect("/dev/null/engine"), "failed to read /dev/null/engine"),
+            (inspect_content(b"#!/bin/sh\n", 0o644), "engine is not executable"),
+            (inspect_content(b"\x1f\x8b a tarball", 0o755), "engine is neither"),
+            (inspect_content(b"", 0o755), "engine is neither"),
+            (inspect_content(&elf(8), 0o755), "engine is built for ELF machine type 8"),
         ] {
-            let fault = state.fault(Path::new("/opt/forest")).unwrap();
-            assert!(fault.message.contains("/opt/forest"), "{fault}");
+            let fault = result.unwrap_err();
+            assert_eq!(fault.reason, Reason::EngineNotExecutable);
+            assert!(fault.message.starts_with(message), "{fault}");
         }
-        assert_eq!(BinaryInspectionResult::Present.fault(Path::new("/opt/forest")), None);
     }
 
     #[test]
@@ -274,11 +188,10 @@ mod tests {
             fs::write(&path, content).unwrap();
             fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
             let digest = Sha256::digest(content);
-            assert_eq!(inspector.inspect(&path, Some(digest)), BinaryInspectionResult::Present);
-            assert_eq!(
-                inspector.inspect(&path, Some(Sha256([0; 32]))),
-                BinaryInspectionResult::DigestMismatch(digest)
-            );
+            assert_eq!(inspector.inspect(&path, Some(digest)), Ok(()));
+            let fault = inspector.inspect(&path, Some(Sha256([0; 32]))).unwrap_err();
+            assert_eq!(fault.reason, Reason::DownloadSha256);
+            assert!(fault.message.contains(&format!("engine has sha256 {digest}")), "{fault}");
         }
     }
 

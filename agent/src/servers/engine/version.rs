@@ -9,14 +9,14 @@ use std::sync::{Arc, Mutex, PoisonError};
 use forest_core::version::NatsVersion;
 
 use crate::fault::Fault;
+use crate::host::atomic_file::{FileIdentity, file_identity};
 use crate::servers::engine::Engine;
-use crate::servers::engine::binary::FileFingerprint;
 
 /// Cache of binary versions. An entry is valid until its file changes. Clones share the cache.
 #[derive(Debug, Clone, Default)]
 pub struct BinaryVersionCache(Arc<Mutex<HashMap<PathBuf, CachedVersion>>>);
 
-type CachedVersion = (FileFingerprint, Option<NatsVersion>);
+type CachedVersion = (FileIdentity, Option<NatsVersion>);
 
 impl BinaryVersionCache {
     /// Returns the version of `binary`, which contains `program`. Returns `None` if the file is missing or reports no
@@ -25,8 +25,7 @@ impl BinaryVersionCache {
     /// # Errors
     /// Fails with `engine_not_executable` if `--version` times out, or if the file is open for writing.
     pub fn version_of(&self, binary: &Path, program: &dyn Engine) -> Result<Option<NatsVersion>, Fault> {
-        let Ok(metadata) = std::fs::metadata(binary) else { return Ok(None) };
-        let fingerprint = FileFingerprint::from_metadata(&metadata);
+        let Some(fingerprint) = file_identity(binary) else { return Ok(None) };
         let mut cache = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((cached_fingerprint, version)) = cache.get(binary)
             && *cached_fingerprint == fingerprint

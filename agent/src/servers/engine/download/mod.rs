@@ -5,6 +5,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use bytes::Bytes;
 use forest_core::binary::{Sha256Hasher, redact_url};
 use forest_core::http::{self, ProxyPolicy, TrustRoots};
 use forest_core::reason::Reason;
@@ -49,7 +50,7 @@ pub async fn fetch_http(
     target: &Path,
     limits: DownloadLimits,
 ) -> Result<(), Fault> {
-    let response = send_request(&download.url, limits).await?;
+    let mut response = send_request(&download.url, limits).await?;
     let content_length = response.content_length().unwrap_or(0);
     if content_length > limits.max_bytes {
         return Err(too_large_fault(&download.url, limits.max_bytes));
@@ -62,15 +63,17 @@ pub async fn fetch_http(
         let target = target.to_owned();
         tokio::task::spawn_blocking(move || write_chunks(chunk_rx, &download, &target, limits.max_bytes))
     };
-    let send_result = send_chunks(response, &download.url, &chunk_tx).await;
-    drop(chunk_tx);
-    let write_outcome = writer.await.map_err(|err| {
+    loop {
+        let chunk = response.chunk().await;
+        let is_last = !matches!(chunk, Ok(Some(_)));
+        // A failed writer closes the channel.
+        if chunk_tx.send(chunk).await.is_err() || is_last {
+            break;
+        }
+    }
+    writer.await.map_err(|err| {
         download_fault(&download.url, format!("the task that saves the download failed: {err}"))
-    })?;
-    // A failed writer closes the channel, so its error is the root cause.
-    let is_installed = write_outcome?;
-    send_result?;
-    if is_installed { Ok(()) } else { Err(download_fault(&download.url, "the download ended early")) }
+    })?
 }
 
 /// Copies `source`, opened from the file URL of `download`, to `target` with mode 0755, and verifies its digest. This
@@ -124,40 +127,21 @@ fn build_client(limits: DownloadLimits) -> Result<Client, reqwest::Error> {
         .build()
 }
 
-/// A chunk of the downloaded file, or `None` as the end marker.
-type ChunkMessage = Option<Vec<u8>>;
-
-async fn send_chunks(
-    mut response: Response,
-    url: &Url,
-    chunk_tx: &mpsc::Sender<ChunkMessage>,
-) -> Result<(), Fault> {
-    loop {
-        let chunk =
-            response.chunk().await.map_err(|err| download_fault(url, format_chain(&err.without_url())))?;
-        let is_last = chunk.is_none();
-        let is_closed = chunk_tx.send(chunk.map(|chunk| chunk.to_vec())).await.is_err();
-        if is_last || is_closed {
-            return Ok(());
-        }
-    }
-}
-
-/// Returns whether the file was installed, which it is not if the channel closes before the last chunk.
+/// Installs the file once the end marker `None` has arrived.
 fn write_chunks(
-    mut chunk_rx: mpsc::Receiver<ChunkMessage>,
+    mut chunk_rx: mpsc::Receiver<reqwest::Result<Option<Bytes>>>,
     download: &BinaryDownloadUrlAndDigest,
     target: &Path,
     max_bytes: u64,
-) -> Result<bool, Fault> {
+) -> Result<(), Fault> {
     let mut sink = DownloadSink::create(download, target, max_bytes)?;
     while let Some(chunk) = chunk_rx.blocking_recv() {
-        match chunk {
+        match chunk.map_err(|err| download_fault(&download.url, format_chain(&err.without_url())))? {
             Some(bytes) => sink.write_chunk(&bytes)?,
-            None => return sink.finish().map(|()| true),
+            None => return sink.finish(),
         }
     }
-    Ok(false)
+    Err(download_fault(&download.url, "the download ended early"))
 }
 
 /// Destination of a download. It enforces the size limit, hashes the data and writes it.

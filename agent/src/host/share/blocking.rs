@@ -79,6 +79,12 @@ pub(super) fn mount(
     Ok(())
 }
 
+pub(super) fn detach(mounter: &dyn MountSyscalls, mountpoint: &Path) -> Result<(), Fault> {
+    mounter.detach(mountpoint).map_err(|errno| {
+        Fault::new(Reason::ShareMountFailed, format!("failed to detach {}: {errno}", mountpoint.display()))
+    })
+}
+
 fn current_mount(mounter: &dyn MountSyscalls, mountpoint: &Path) -> Result<Option<MountinfoEntry>, Fault> {
     match mounter.mount_at(mountpoint) {
         Ok(mount) => Ok(Some(mount)),

@@ -7,7 +7,6 @@
 use std::fs;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use forest_core::reason::Reason;
@@ -17,6 +16,7 @@ use rustix::io::Errno;
 use super::errno;
 use super::mountinfo::{self, MountinfoEntry};
 use crate::fault::Fault;
+use crate::host::atomic_file::create_private_dir;
 
 const OPEN_DIR_FLAGS: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 
@@ -38,20 +38,16 @@ pub enum ShareDirError {
 
 impl ShareDirError {
     pub fn into_fault(self) -> Fault {
-        let reason = match &self {
-            Self::NotMounted { .. } => Reason::ShareNotMounted,
-            Self::Io { source, .. } => match *source {
-                Errno::ACCESS | Errno::PERM => Reason::SharePermission,
-                Errno::NOENT | Errno::NOTDIR => Reason::ShareNotFound,
-                errno if errno::is_dead(errno) => Reason::ShareDead,
-                _ => Reason::ShareMountFailed,
-            },
+        let Self::Io { source, .. } = self else {
+            return Fault::new(Reason::ShareNotMounted, self.to_string());
         };
-        let message = match &self {
-            Self::NotMounted { .. } => self.to_string(),
-            Self::Io { source, .. } => format!("{self}: {}", errno::name(*source)),
+        let reason = match source {
+            Errno::ACCESS | Errno::PERM => Reason::SharePermission,
+            Errno::NOENT | Errno::NOTDIR => Reason::ShareNotFound,
+            errno if errno::is_dead(errno) => Reason::ShareDead,
+            _ => Reason::ShareMountFailed,
         };
-        Fault::new(reason, message)
+        Fault::new(reason, format!("{self}: {}", errno::name(source)))
     }
 }
 
@@ -155,11 +151,7 @@ pub fn mount_at(mountpoint: &Path) -> Result<MountinfoEntry, ShareDirError> {
 
 /// Creates `path` with mode 0700 if it is missing.
 pub fn create(path: &Path) -> Result<(), ShareDirError> {
-    fs::DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(path)
-        .map_err(|err| io_error("create the directory", path, to_errno(&err)))
+    create_private_dir(path).map_err(|err| io_error(err.action, path, to_errno(&err.source)))
 }
 
 /// Resolves symlinks, because mountinfo lists only canonical paths. This accesses the file systems along the path, but

@@ -10,7 +10,7 @@ use super::mountinfo::MountinfoEntry;
 use crate::config::ShareSettings;
 use crate::fault::Fault;
 
-/// Returns the reason code for a failed `mount(2)` of a CIFS share.
+/// Returns the fault for a `mount(2)` of `share` from `address` that failed with `errno`.
 ///
 /// cifs translates the server's NT status to an errno:
 ///
@@ -21,16 +21,32 @@ use crate::fault::Fault;
 /// - `EOPNOTSUPP`: `seal` was requested, but the server does not support encryption.
 ///
 /// `EPERM` comes from the kernel itself, before anything is sent.
-pub fn mount_reason(errno: Errno) -> Reason {
+pub fn mount_fault(share: &ShareSettings, address: SocketAddr, errno: Errno) -> Fault {
+    let source = cifs::mount_source(share);
+    let mountpoint = share.mountpoint.display();
+    let attempt = format!("mount {source} at {mountpoint} from {address} as user {}", share.username);
+    let fault =
+        |reason, cause: &str| Fault::new(reason, format!("failed to {attempt}: {cause} ({})", name(errno)));
     match errno {
-        Errno::NODEV => Reason::ShareNoCifs,
+        Errno::NODEV => fault(Reason::ShareNoCifs, "the kernel does not support CIFS"),
         Errno::ACCESS | Errno::KEYREJECTED | Errno::KEYEXPIRED | Errno::KEYREVOKED | Errno::NOKEY => {
-            Reason::ShareWrongPassword
+            let file = share.password_file.display();
+            let remedy =
+                format!("put the correct password in {file}, and check that SMB is enabled for the user");
+            fault(Reason::ShareWrongPassword, "the server rejected the user name or password")
+                .with_remedy(remedy)
         }
-        Errno::NOENT | Errno::NXIO | Errno::NOTDIR | Errno::REMOTE => Reason::ShareNotFound,
-        Errno::PERM => Reason::SharePermission,
-        Errno::AGAIN => Reason::ShareConnectionLimit,
-        Errno::OPNOTSUPP => Reason::ShareNoEncryption,
+        Errno::NOENT | Errno::NXIO | Errno::NOTDIR | Errno::REMOTE => {
+            fault(Reason::ShareNotFound, "the share or directory does not exist on the server")
+        }
+        Errno::PERM => fault(Reason::SharePermission, "this process is not permitted to mount"),
+        Errno::AGAIN => {
+            fault(Reason::ShareConnectionLimit, "the user has reached the server's connection limit")
+        }
+        Errno::OPNOTSUPP => fault(
+            Reason::ShareNoEncryption,
+            "the server does not support the encryption that `seal` in share.options requires",
+        ),
         Errno::CONNREFUSED
         | Errno::CONNRESET
         | Errno::CONNABORTED
@@ -39,54 +55,15 @@ pub fn mount_reason(errno: Errno) -> Reason {
         | Errno::NETDOWN
         | Errno::NETUNREACH
         | Errno::NOTCONN
-        | Errno::TIMEDOUT => Reason::ShareUnreachable,
-        _ => Reason::ShareMountFailed,
-    }
-}
-
-/// Returns the fault for a `mount(2)` of `share` from `address` that failed with `errno`.
-pub fn mount_fault(share: &ShareSettings, address: SocketAddr, errno: Errno) -> Fault {
-    let reason = mount_reason(errno);
-    let (cause, remedy) = cause_and_remedy(reason, errno, share);
-    let message = format!(
-        "failed to mount {} at {} from {address} as user {}: {cause} ({})",
-        cifs::mount_source(share),
-        share.mountpoint.display(),
-        share.username,
-        name(errno)
-    );
-    let fault = Fault::new(reason, message);
-    match remedy {
-        Some(remedy) => fault.with_remedy(remedy),
-        None => fault,
-    }
-}
-
-/// Returns the cause of a failed mount, plus a specific remedy if the reason's default one is not enough.
-fn cause_and_remedy(reason: Reason, errno: Errno, share: &ShareSettings) -> (&'static str, Option<String>) {
-    match reason {
-        Reason::ShareNoCifs => ("the kernel does not support CIFS", None),
-        Reason::ShareWrongPassword => {
-            let file = share.password_file.display();
-            let remedy =
-                format!("put the correct password in {file}, and check that SMB is enabled for the user");
-            ("the server rejected the user name or password", Some(remedy))
-        }
-        Reason::ShareNotFound => ("the share or directory does not exist on the server", None),
-        Reason::SharePermission => ("this process is not permitted to mount", None),
-        Reason::ShareConnectionLimit => ("the user has reached the server's connection limit", None),
-        Reason::ShareNoEncryption => {
-            ("the server does not support the encryption that `seal` in share.options requires", None)
-        }
-        Reason::ShareUnreachable => ("the connection to the server failed", None),
-        _ if errno == Errno::INVAL => {
+        | Errno::TIMEDOUT => fault(Reason::ShareUnreachable, "the connection to the server failed"),
+        Errno::INVAL => {
             let options = share.options.join(", ");
             let remedy = format!(
                 "run `dmesg` to see which of the mount options [{options}] was rejected (closetimeo needs Linux 6.0)"
             );
-            ("the kernel rejected a mount option", Some(remedy))
+            fault(Reason::ShareMountFailed, "the kernel rejected a mount option").with_remedy(remedy)
         }
-        _ => ("unexpected error from the kernel", None),
+        _ => fault(Reason::ShareMountFailed, "unexpected error from the kernel"),
     }
 }
 

@@ -112,11 +112,11 @@ impl ShareMountStep {
 
     /// Returns whether the agent's own mount of the share is present. Reads only the mount table, never the share.
     async fn is_mounted(&self) -> bool {
-        let mounter = Arc::clone(&self.mounter);
-        let mountpoint = self.share.mountpoint.clone();
-        let job = move || mounter.mount_at(&mountpoint);
-        let mounted = self.mount_worker.run("reading the mount table", self.timeouts.connect, job).await;
-        matches!(mounted, Ok(Ok(mount)) if self.is_configured_share(&mount))
+        let description = "reading the mount table";
+        let lookup = self.run_on(&self.mount_worker, description, self.timeouts.connect, |mounter, share| {
+            Ok(mounter.mount_at(&share.mountpoint).ok())
+        });
+        matches!(lookup.await, Ok(Some(mount)) if self.is_configured_share(&mount))
     }
 
     /// Detaches the agent's own mount of the share, dead or not, and removes its directory. Returns whether the mount
@@ -128,18 +128,13 @@ impl ShareMountStep {
         if !self.is_mounted().await {
             return Ok(false);
         }
-        let mounter = Arc::clone(&self.mounter);
-        let mountpoint = self.share.mountpoint.clone();
-        let job = move || mounter.detach(&mountpoint).map(|()| std::fs::remove_dir(&mountpoint));
-        let result = self.mount_worker.run("detaching the share", self.timeouts.mount, job).await;
-        match result.map_err(|err| self.worker_fault(&err))? {
+        self.run_on(&self.mount_worker, "detaching the share", self.timeouts.mount, |mounter, share| {
+            blocking::detach(mounter, &share.mountpoint)?;
             // A failure to remove the directory is ignored, because it may not be empty.
-            Ok(_) => Ok(true),
-            Err(errno) => {
-                let message = format!("failed to detach {}: {errno}", self.share.mountpoint.display());
-                Err(Fault::new(Reason::ShareMountFailed, message))
-            }
-        }
+            let _ = std::fs::remove_dir(&share.mountpoint);
+            Ok(true)
+        })
+        .await
     }
 
     /// Detaches every CIFS mount at the mountpoint, dead or not, including those that the agent did not create.
@@ -147,21 +142,13 @@ impl ShareMountStep {
     /// # Errors
     /// Fails with `share_mount_failed` and the kernel's error if an unmount fails.
     pub async fn detach_all(&self) -> Result<(), Fault> {
-        let mounter = Arc::clone(&self.mounter);
-        let mountpoint = self.share.mountpoint.clone();
-        let job = move || {
-            while let Ok(mount) = mounter.mount_at(&mountpoint)
-                && is_cifs(&mount)
-            {
-                mounter.detach(&mountpoint)?;
+        self.run_on(&self.mount_worker, "detaching the share", self.timeouts.mount, |mounter, share| {
+            while mounter.mount_at(&share.mountpoint).is_ok_and(|mount| is_cifs(&mount)) {
+                blocking::detach(mounter, &share.mountpoint)?;
             }
             Ok(())
-        };
-        let result = self.mount_worker.run("detaching the share", self.timeouts.mount, job).await;
-        result.map_err(|err| self.worker_fault(&err))?.map_err(|errno: Errno| {
-            let message = format!("failed to detach {}: {errno}", self.share.mountpoint.display());
-            Fault::new(Reason::ShareMountFailed, message)
         })
+        .await
     }
 
     /// Checks that at least one of the SMB server's addresses accepts a connection.
@@ -180,7 +167,7 @@ impl ShareMountStep {
     /// reachable. Then checks the share again. Any other mount is left alone.
     ///
     /// # Errors
-    /// Each kind of failure has its own reason code (see [`errno::mount_reason`]).
+    /// Each kind of failure has its own reason code (see [`errno::mount_fault`]).
     pub async fn apply(&self) -> Result<ShareProbeResult, Fault> {
         let dead_mount = match self.observe_mount().await? {
             ShareMountState::Alive(probe) => return Ok(probe),
@@ -203,23 +190,16 @@ impl ShareMountStep {
     /// Returns the first failure.
     pub async fn preflight(&self) -> Result<(), Fault> {
         self.read_password().await?;
-        let mounter = Arc::clone(&self.mounter);
-        let has_cifs = self
-            .mount_worker
-            .run("checking for CIFS support", self.timeouts.probe, move || mounter.has_cifs())
-            .await;
-        let has_cifs = has_cifs.map_err(|err| self.worker_fault(&err))?;
-        let mut failures = Vec::new();
-        for address in self.resolve_addresses().await? {
-            if !has_cifs {
-                return Err(errno::mount_fault(&self.share, address, Errno::NODEV));
-            }
-            match self.connect(address).await {
-                Ok(()) => return Ok(()),
-                Err(cause) => failures.push(cause.to_string()),
-            }
+        let description = "checking for CIFS support";
+        let has_cifs = self.run_on(&self.mount_worker, description, self.timeouts.probe, |mounter, _| {
+            Ok(mounter.has_cifs())
+        });
+        if !has_cifs.await?
+            && let Some(address) = self.resolve_addresses().await?.first()
+        {
+            return Err(errno::mount_fault(&self.share, *address, Errno::NODEV));
         }
-        Err(self.unreachable_fault(&failures))
+        self.check_reachable().await
     }
 
     /// Opens the directory `subdir` under the share's root as a descriptor with a verified mount. An empty path opens
@@ -228,34 +208,24 @@ impl ShareMountStep {
     /// # Errors
     /// Fails if nothing is mounted, the share hangs or the directory cannot be opened.
     pub async fn open(&self, subdir: &Path) -> Result<ShareDir, Fault> {
-        let mountpoint = self.share.mountpoint.clone();
-        let description = format!("opening {}", mountpoint.join(subdir).display());
+        let description = format!("opening {}", self.share.mountpoint.join(subdir).display());
         let subdir = subdir.to_owned();
-        let open = move || {
-            let root = ShareDir::open_mountpoint(&mountpoint)?;
+        self.run_on(&self.probe_worker, &description, self.timeouts.probe, move |_, share| {
+            let root = ShareDir::open_mountpoint(&share.mountpoint).map_err(ShareDirError::into_fault)?;
             if subdir.as_os_str().is_empty() {
                 return Ok(root);
             }
-            root.open_subdir(&subdir)
-        };
-        let result: Result<_, ShareDirError> = self
-            .probe_worker
-            .run(&description, self.timeouts.probe, open)
-            .await
-            .map_err(|err| self.worker_fault(&err))?;
-        result.map_err(ShareDirError::into_fault)
+            root.open_subdir(&subdir).map_err(ShareDirError::into_fault)
+        })
+        .await
     }
 
     async fn observe_mount(&self) -> Result<ShareMountState, Fault> {
-        let mounter = Arc::clone(&self.mounter);
-        let share = Arc::clone(&self.share);
         let description = format!("probing {}", self.share.mountpoint.display());
-        self.probe_worker
-            .run(&description, self.timeouts.probe, move || {
-                blocking::probe_mount(mounter.as_ref(), &share.mountpoint)
-            })
-            .await
-            .map_err(|err| self.worker_fault(&err))?
+        self.run_on(&self.probe_worker, &description, self.timeouts.probe, |mounter, share| {
+            blocking::probe_mount(mounter, &share.mountpoint)
+        })
+        .await
     }
 
     /// Tries to mount the share from each address of the SMB server in turn. `dead_mount` is the agent's own mount,
@@ -268,7 +238,14 @@ impl ShareMountStep {
                 failures.push(cause.to_string());
                 continue;
             }
-            match self.mount_from(address, &password, dead_mount.clone()).await {
+            let request = CifsMountArgs::new(&self.share, address, &password)?;
+            let description = format!("mounting {} at {}", request.source, request.target.display());
+            let dead_mount = dead_mount.clone();
+            let attempt =
+                self.run_on(&self.mount_worker, &description, self.timeouts.mount, move |mounter, share| {
+                    blocking::mount(mounter, share, address, &request, dead_mount.as_ref())
+                });
+            match attempt.await {
                 Err(fault) if fault.reason == Reason::ShareUnreachable => failures.push(fault.message),
                 result => return result,
             }
@@ -276,30 +253,11 @@ impl ShareMountStep {
         Err(self.unreachable_fault(&failures))
     }
 
-    async fn mount_from(
-        &self,
-        address: SocketAddr,
-        password: &Secret,
-        dead_mount: Option<MountinfoEntry>,
-    ) -> Result<(), Fault> {
-        let request = CifsMountArgs::new(&self.share, address, password)?;
-        let mounter = Arc::clone(&self.mounter);
-        let share = Arc::clone(&self.share);
-        let description = format!("mounting {} at {}", request.source, share.mountpoint.display());
-        let job = move || blocking::mount(mounter.as_ref(), &share, address, &request, dead_mount.as_ref());
-        self.mount_worker
-            .run(&description, self.timeouts.mount, job)
-            .await
-            .map_err(|err| self.worker_fault(&err))?
-    }
-
     async fn read_password(&self) -> Result<Secret, Fault> {
         let path = self.share.password_file.clone();
         let description = format!("reading {}", path.display());
-        self.mount_worker
-            .run(&description, self.timeouts.probe, move || password::read(&path))
+        self.run_on(&self.mount_worker, &description, self.timeouts.probe, move |_, _| password::read(&path))
             .await
-            .map_err(|err| self.worker_fault(&err))?
     }
 
     async fn resolve_addresses(&self) -> Result<Vec<SocketAddr>, Fault> {
@@ -319,13 +277,21 @@ impl ShareMountStep {
         }
     }
 
-    fn worker_fault(&self, err: &IoWorkerError) -> Fault {
-        let reason = match err {
-            IoWorkerError::Hung { .. } => Reason::ShareHung,
-            IoWorkerError::Panicked { .. } | IoWorkerError::SpawnFailed { .. } => Reason::ShareMountFailed,
-        };
-        let message = format!("{}: {}", cifs::mount_source(&self.share), format_chain(err));
-        Fault::new(reason, message)
+    /// Runs `job` on `worker`, and waits for at most `max_wait`.
+    async fn run_on<T: Send + 'static>(
+        &self,
+        worker: &IoWorker,
+        description: &str,
+        max_wait: Duration,
+        job: impl FnOnce(&dyn MountSyscalls, &ShareSettings) -> Result<T, Fault> + Send + 'static,
+    ) -> Result<T, Fault> {
+        let mounter = Arc::clone(&self.mounter);
+        let share = Arc::clone(&self.share);
+        worker.run(description, max_wait, move || job(mounter.as_ref(), &share)).await.map_err(|err| {
+            let is_hung = matches!(err, IoWorkerError::Hung { .. });
+            let reason = if is_hung { Reason::ShareHung } else { Reason::ShareMountFailed };
+            Fault::new(reason, format!("{}: {}", cifs::mount_source(&self.share), format_chain(&err)))
+        })?
     }
 
     /// Returns whether `mount` is the configured share.

@@ -51,14 +51,9 @@ pub async fn request_mount(socket: &Path) -> Result<String, Fault> {
     };
     match serde_json::from_slice(&text) {
         Ok(MountHelperResponse::Mounted(description)) => Ok(description),
-        Ok(MountHelperResponse::Failed {
-            reason,
-            message,
-            advice: remedy_override,
-            public: public_override,
-        }) => {
+        Ok(MountHelperResponse::Failed { reason, message, advice, public }) => {
             let reason = reason.known().unwrap_or(Reason::ShareMountFailed);
-            Err(Fault { reason, message, remedy_override, public_override })
+            Err(Fault { reason, message, remedy_override: advice, public_override: public })
         }
         Err(err) => Err(helper_fault(format!("invalid response: {err}"))),
     }

@@ -84,24 +84,16 @@ fn unescape(field: &[u8]) -> Vec<u8> {
     let mut unescaped = Vec::with_capacity(field.len());
     let mut rest = field;
     while let Some((&first, tail)) = rest.split_first() {
-        let (byte, tail) = match tail.split_first_chunk::<3>() {
-            Some((digits, after)) if first == b'\\' => match parse_octal(*digits) {
-                Some(byte) => (byte, after),
-                None => (first, tail),
-            },
+        let (byte, tail) = match rest {
+            [b'\\', b'0'..=b'3', b'0'..=b'7', b'0'..=b'7', after @ ..] => {
+                (tail[..3].iter().fold(0_u8, |value, digit| value * 8 + (digit - b'0')), after)
+            }
             _ => (first, tail),
         };
         unescaped.push(byte);
         rest = tail;
     }
     unescaped
-}
-
-fn parse_octal(digits: [u8; 3]) -> Option<u8> {
-    digits.iter().try_fold(0_u8, |value, digit| match digit {
-        b'0'..=b'7' => value.checked_mul(8)?.checked_add(digit - b'0'),
-        _ => None,
-    })
 }
 
 #[cfg(test)]

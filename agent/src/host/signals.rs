@@ -58,10 +58,28 @@ impl BlockedSignals {
     pub fn listen(&self, requests: mpsc::UnboundedSender<StopOrReloadSignal>) -> io::Result<SignalListener> {
         let flags = SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC;
         let queue = AsyncFd::new(SignalFd::with_flags(&self.mask, flags)?)?;
-        let mut handlers = SignalHandlers::install()?;
+        // These handlers receive the signals that arrive while a child process is being spawned.
+        let mut terminate = signal(SignalKind::terminate())?;
+        let mut interrupt = signal(SignalKind::interrupt())?;
+        let mut hangup = signal(SignalKind::hangup())?;
         let stop = Arc::clone(&self.stop_requested);
         Ok(SignalListener(tokio::spawn(async move {
-            let Err(err) = forward_signals(&queue, &mut handlers, &stop, &requests).await;
+            let err = loop {
+                let request = tokio::select! {
+                    request = next_request(&queue) => match request {
+                        Ok(request) => request,
+                        Err(err) => break err,
+                    },
+                    _ = terminate.recv() => StopOrReloadSignal::Stop,
+                    _ = interrupt.recv() => StopOrReloadSignal::Stop,
+                    _ = hangup.recv() => StopOrReloadSignal::Reload,
+                };
+                if request == StopOrReloadSignal::Stop {
+                    stop.store(true, Ordering::Release);
+                }
+                // Sending fails once the reconciler has exited. A stop request is still recorded above.
+                let _ = requests.send(request);
+            };
             tracing::error!(%err, "failed to read signals; SIGTERM, SIGINT and SIGHUP are no longer handled");
         })))
     }
@@ -98,29 +116,6 @@ pub fn with_signals_unblocked<T>(start: impl FnOnce() -> T) -> io::Result<T> {
     Ok(result)
 }
 
-/// Handlers for signals that arrive while a child process is being spawned.
-struct SignalHandlers {
-    term: tokio::signal::unix::Signal,
-    int: tokio::signal::unix::Signal,
-    hup: tokio::signal::unix::Signal,
-}
-
-impl SignalHandlers {
-    fn install() -> io::Result<Self> {
-        let [term, int, hup] = [SignalKind::terminate(), SignalKind::interrupt(), SignalKind::hangup()];
-        Ok(Self { term: signal(term)?, int: signal(int)?, hup: signal(hup)? })
-    }
-
-    /// Waits for the next signal. Cancel safe, because each `recv` is.
-    async fn next_request(&mut self) -> StopOrReloadSignal {
-        tokio::select! {
-            _ = self.term.recv() => StopOrReloadSignal::Stop,
-            _ = self.int.recv() => StopOrReloadSignal::Stop,
-            _ = self.hup.recv() => StopOrReloadSignal::Reload,
-        }
-    }
-}
-
 async fn next_request(queue: &AsyncFd<SignalFd>) -> io::Result<StopOrReloadSignal> {
     loop {
         let mut ready = queue.readable().await?;
@@ -135,25 +130,6 @@ async fn next_request(queue: &AsyncFd<SignalFd>) -> io::Result<StopOrReloadSigna
     }
 }
 
-async fn forward_signals(
-    queue: &AsyncFd<SignalFd>,
-    handlers: &mut SignalHandlers,
-    stop: &AtomicBool,
-    requests: &mpsc::UnboundedSender<StopOrReloadSignal>,
-) -> io::Result<Infallible> {
-    loop {
-        let request = tokio::select! {
-            request = next_request(queue) => request?,
-            request = handlers.next_request() => request,
-        };
-        if request == StopOrReloadSignal::Stop {
-            stop.store(true, Ordering::Release);
-        }
-        // Sending fails once the reconciler has exited. A stop request is still recorded above.
-        let _ = requests.send(request);
-    }
-}
-
 /// Replaces this process with `binary`, with the signals still blocked and `stdin` as its standard input. Returns only
 /// on failure.
 pub fn exec_replace(binary: &Path, args: impl IntoIterator<Item = OsString>, stdin: OwnedFd) -> io::Error {
@@ -164,8 +140,6 @@ pub fn exec_replace(binary: &Path, args: impl IntoIterator<Item = OsString>, std
         rustix::stdio::dup2_stdin(stdin)?;
         Ok(nix::unistd::execv(&binary, &args)?)
     };
-    match run() {
-        Ok(never) => match never {},
-        Err(err) => err,
-    }
+    let Err(err) = run();
+    err
 }

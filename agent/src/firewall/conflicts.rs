@@ -8,15 +8,14 @@ use std::net::IpAddr;
 use serde_json::Value;
 
 use super::policy::{CLIENTS_RULE, FirewallPolicy, PortAllowedSources};
-use super::simulate::{NftBaseChain, NftRuleset, PossibleFirewallVerdicts, SimulatedPacket};
+use super::simulate::{NftRuleset, PossibleFirewallVerdicts, SimulatedPacket};
 use super::table;
 
 /// A third-party nftables chain that drops traffic which the agent's firewall policy allows.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConflictingNftChain {
-    pub family: String,
-    pub table: String,
-    pub chain: String,
+    /// The names of the chain and its table, as a phrase for messages.
+    pub description: String,
     /// The TCP ports that the third-party nftables chain blocks.
     pub ports: BTreeSet<u16>,
 }
@@ -39,23 +38,16 @@ pub fn find_blocking_chain(
         .input_chains()
         .iter()
         .filter(|chain| chain.table != own_table || chain.family != table::TABLE_FAMILY);
-    let chains = foreign.map(|chain| blocked_ports_of(&ruleset, chain, &packets));
-    Ok(chains.into_iter().find(|chain| !chain.ports.is_empty()))
-}
-
-fn blocked_ports_of(
-    ruleset: &NftRuleset<'_>,
-    chain: &NftBaseChain<'_>,
-    packets: &[SimulatedPacket],
-) -> ConflictingNftChain {
-    let dropped =
-        packets.iter().filter(|packet| ruleset.evaluate(chain, packet) == PossibleFirewallVerdicts::DROPPED);
-    ConflictingNftChain {
-        family: chain.family.to_owned(),
-        table: chain.table.to_owned(),
-        chain: chain.name.to_owned(),
-        ports: dropped.map(|packet| packet.port).collect(),
-    }
+    let mut chains = foreign.map(|chain| {
+        let dropped = packets
+            .iter()
+            .filter(|packet| ruleset.evaluate(chain, packet) == PossibleFirewallVerdicts::DROPPED);
+        ConflictingNftChain {
+            description: format!("chain {} in table {} {}", chain.name, chain.family, chain.table),
+            ports: dropped.map(|packet| packet.port).collect(),
+        }
+    });
+    Ok(chains.find(|chain| !chain.ports.is_empty()))
 }
 
 /// Returns the simulated packets that the firewall must accept: from each peer on the ports that peers use, and from an

@@ -82,23 +82,9 @@ impl FirewallPolicy {
         let engine = engine_port.filter(|_| !EngineProperties::of(settings).has_fixed_client_port);
         let engine = engine.map(|port| SocketAddr::new(listen.client.ip(), port));
         let clients = [Some(listen.client), Some(witness.client), engine].into_iter().flatten();
-        let (closed, open): (Vec<_>, Vec<_>) = clients.partition(|addr| addr.ip().is_loopback());
-        let port = SocketAddr::port;
-        let ports = |list: &[SocketAddr]| list.iter().map(port).collect();
-        let rules = [
-            (
-                ROUTES_RULE,
-                [listen.cluster, witness.cluster].iter().map(port).collect(),
-                PortAllowedSources::PeersAndNetworks(Vec::new()),
-            ),
-            (MONITORING_RULE, ports(&monitoring_addrs), monitoring_sources),
-            // If the monitoring rule above includes the health port, that rule takes precedence.
-            ("health", ports(&[listen.health]), PortAllowedSources::Any),
-            (CLIENTS_RULE, ports(&closed), PortAllowedSources::LoopbackOnly),
-            (CLIENTS_RULE, ports(&open), PortAllowedSources::Any),
-        ];
-        Self {
-            rules: dedup_ports(rules),
+        let (closed, open): (Vec<SocketAddr>, _) = clients.partition(|addr| addr.ip().is_loopback());
+        let mut policy = Self {
+            rules: Vec::new(),
             peers: registry
                 .map(|registry| peer_addresses(&registry.peer_set(&settings.forest, &settings.node)))
                 .unwrap_or_default(),
@@ -107,7 +93,15 @@ impl FirewallPolicy {
             restricts_outgoing_routes: !EngineProperties::of(settings).secures_routes,
             local_users: None,
             keeps_local_user_rules: false,
-        }
+        };
+        let routes = [listen.cluster.port(), witness.cluster.port()];
+        policy.add_rule(ROUTES_RULE, routes, PortAllowedSources::PeersAndNetworks(Vec::new()));
+        policy.add_rule(MONITORING_RULE, monitoring_addrs.iter().map(SocketAddr::port), monitoring_sources);
+        // If the monitoring rule above includes the health port, that rule takes precedence.
+        policy.add_rule("health", [listen.health.port()], PortAllowedSources::Any);
+        policy.add_rule(CLIENTS_RULE, closed.iter().map(SocketAddr::port), PortAllowedSources::LoopbackOnly);
+        policy.add_rule(CLIENTS_RULE, open.iter().map(SocketAddr::port), PortAllowedSources::Any);
+        policy
     }
 
     /// Keeps routes on the network of the node's registered address, if the engine may advertise another one.
@@ -165,13 +159,13 @@ impl FirewallPolicy {
         let sources = clients.from.as_ref().map_or(PortAllowedSources::Any, |from| {
             PortAllowedSources::PeersAndNetworks(from.iter().filter_map(network).collect())
         });
-        let rules = [
-            (ROUTES_RULE, ingress.cluster.port(), PortAllowedSources::PeersAndNetworks(Vec::new())),
-            (CLIENTS_RULE, ingress.client.port(), sources.clone()),
-        ];
-        let listeners = clients.listeners.values().map(|port| (CLIENTS_RULE, *port, sources.clone()));
-        for (name, port, sources) in rules.into_iter().chain(listeners) {
-            self.add_unless_covered(name, port, sources);
+        self.add_rule(
+            ROUTES_RULE,
+            [ingress.cluster.port()],
+            PortAllowedSources::PeersAndNetworks(Vec::new()),
+        );
+        for port in [ingress.client.port()].into_iter().chain(clients.listeners.values().copied()) {
+            self.add_rule(CLIENTS_RULE, [port], sources.clone());
         }
         self
     }
@@ -184,13 +178,21 @@ impl FirewallPolicy {
             true => PortAllowedSources::Any,
             false => PortAllowedSources::PeersAndNetworks(networks.collect()),
         };
-        self.add_unless_covered(CLIENTS_RULE, application.port, sources);
+        self.add_rule(CLIENTS_RULE, [application.port], sources);
         self
     }
 
-    fn add_unless_covered(&mut self, name: &'static str, port: u16, sources: PortAllowedSources) {
-        if !self.rules.iter().any(|rule| rule.ports.contains(&port)) {
-            self.rules.push(FirewallPortRule { name, ports: [port].into(), sources });
+    /// Adds a rule for the `ports` that no earlier rule covers, because servers on different addresses may share a port.
+    fn add_rule(
+        &mut self,
+        name: &'static str,
+        ports: impl IntoIterator<Item = u16>,
+        sources: PortAllowedSources,
+    ) {
+        let is_free = |port: &u16| !self.rules.iter().any(|rule| rule.ports.contains(port));
+        let ports: BTreeSet<u16> = ports.into_iter().filter(is_free).collect();
+        if !ports.is_empty() {
+            self.rules.push(FirewallPortRule { name, ports, sources });
         }
     }
 
@@ -199,18 +201,6 @@ impl FirewallPolicy {
     pub fn ports(&self) -> BTreeSet<u16> {
         self.rules.iter().flat_map(|rule| rule.ports.iter().copied()).collect()
     }
-}
-
-/// Assigns each port to the first firewall rule that lists it, because servers on different addresses may share a port.
-fn dedup_ports<const N: usize>(
-    rules: [(&'static str, BTreeSet<u16>, PortAllowedSources); N],
-) -> Vec<FirewallPortRule> {
-    let mut taken = BTreeSet::new();
-    let keep_unassigned = |(name, mut ports, sources): (_, BTreeSet<u16>, _)| {
-        ports.retain(|port| taken.insert(*port));
-        (!ports.is_empty()).then_some(FirewallPortRule { name, ports, sources })
-    };
-    rules.into_iter().filter_map(keep_unassigned).collect()
 }
 
 /// Returns the allowed source addresses of the other nodes: each node's primary address, plus additional addresses up

@@ -128,7 +128,7 @@ impl NftablesAndUfwRuleManager {
         if let Some(installed) = observed.as_ref().filter(|_| policy.keeps_local_user_rules) {
             desired.keep_local_user_rules(installed);
         }
-        let mismatch = self.listing_mismatch();
+        let mismatch = self.listing_mismatch.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let confirmed =
             |actual: &NftTable| mismatch.as_ref().is_some_and(|mismatch| mismatch.confirms(&desired, actual));
         let same = |actual: &NftTable| *actual == desired || confirmed(actual);
@@ -161,16 +161,12 @@ impl NftablesAndUfwRuleManager {
     async fn apply_table(&self, policy: &FirewallPolicy) -> Result<FirewallDiff, Fault> {
         let diff = self.compare(policy).await?;
         if !diff.table_in_sync {
-            self.nft(&["-j", "-f", "-"], diff.desired.replace_transaction()).await?;
+            self.tools.run("nft", &["-j", "-f", "-"], diff.desired.replace_transaction()).await?;
             let listed = self.read_table().await?;
-            let mismatch = listed.and_then(|listed| {
-                NftTableReadbackMismatch::detect(
-                    self.listing_mismatch().as_ref(),
-                    diff.desired.clone(),
-                    listed,
-                )
+            let mut mismatch = self.listing_mismatch.lock().unwrap_or_else(PoisonError::into_inner);
+            *mismatch = listed.and_then(|listed| {
+                NftTableReadbackMismatch::detect(mismatch.as_ref(), diff.desired.clone(), listed)
             });
-            *self.listing_mismatch.lock().unwrap_or_else(PoisonError::into_inner) = mismatch;
         }
         Ok(diff)
     }
@@ -179,7 +175,7 @@ impl NftablesAndUfwRuleManager {
     pub async fn remove_rules(&self) -> Result<bool, Fault> {
         let table_exists = self.read_table().await?.is_some();
         if table_exists {
-            self.nft(&["-j", "-f", "-"], table::delete_transaction(&self.tag)).await?;
+            self.tools.run("nft", &["-j", "-f", "-"], table::delete_transaction(&self.tag)).await?;
         }
         let plan = self.read_ufw()?.1.plan(&BTreeSet::new());
         for command in plan.commands(&self.tag) {
@@ -204,23 +200,13 @@ impl NftablesAndUfwRuleManager {
         own_ip: Option<IpAddr>,
     ) -> Result<(), Fault> {
         // `-s` omits counters, and `-t` omits the elements of sets, which can be large in third-party tables.
-        let listing = self.nft(&["-j", "-s", "-t", "list", "ruleset"], String::new()).await?;
-        let Some(conflict) = conflicts::find_blocking_chain(&listing, &self.tag, policy, own_ip)
-            .map_err(|err| parse_fault(&err))?
-        else {
-            return Ok(());
-        };
+        let listing = self.tools.run("nft", &["-j", "-s", "-t", "list", "ruleset"], String::new()).await?;
+        let conflict = conflicts::find_blocking_chain(&listing, &self.tag, policy, own_ip);
+        let Some(conflict) = conflict.map_err(|err| parse_fault(&err))? else { return Ok(()) };
         let ports: Vec<_> = conflict.ports.iter().map(ToString::to_string).collect();
-        let conflicts::ConflictingNftChain { family, table, chain, .. } = conflict;
-        let message = format!(
-            "third-party chain {chain} in table {family} {table} drops inbound traffic to TCP {}",
-            ports.join(", ")
-        );
+        let message =
+            format!("third-party {} drops inbound traffic to TCP {}", conflict.description, ports.join(", "));
         Err(Fault::new(Reason::FirewallBlockedByOther, message))
-    }
-
-    fn listing_mismatch(&self) -> Option<NftTableReadbackMismatch> {
-        self.listing_mismatch.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     async fn read_table(&self) -> Result<Option<NftTable>, Fault> {
@@ -230,10 +216,6 @@ impl NftablesAndUfwRuleManager {
             Err(err) if err.is_not_found() => Ok(None),
             Err(err) => Err(err.into()),
         }
-    }
-
-    async fn nft(&self, args: &[&str], input: String) -> Result<String, Fault> {
-        Ok(self.tools.run("nft", args, input).await?)
     }
 
     /// Returns whether ufw is active, and its current rules.

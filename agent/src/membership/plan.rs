@@ -385,13 +385,9 @@ fn plan_join(inputs: &MembershipPlanInputs<'_>, record: &SharedClusterRecord) ->
         return NextClusterJoinAction::Run;
     }
     let (expired, active): (Vec<_>, Vec<_>) = record.join_slots.iter().cloned().partition(is_expired);
+    let voters = expected_voter_count(inputs.nodes.len(), inputs.store == JetStreamStoreContentKind::Empty);
     match active.first() {
-        Some(slot)
-            if !may_join(
-                expected_voter_count(inputs.nodes.len(), inputs.store == JetStreamStoreContentKind::Empty),
-                &active,
-            ) =>
-        {
+        Some(slot) if !may_join(voters, &active) => {
             NextClusterJoinAction::Wait(ClusterJoinWaitReason::JoinSlotHeld(slot.node.clone()))
         }
         _ => NextClusterJoinAction::AcquireJoinSlot(expired.into_iter().map(|slot| slot.node).collect()),
@@ -553,17 +549,12 @@ fn plan_leaving_witness(
     assignment: QuorumWitnessAssignment,
     remaining: &BTreeSet<String>,
 ) -> QuorumWitnessPlan {
-    let Some(group) = inputs.group.filter(|_| inputs.is_fresh) else {
-        let exists = inputs.witness.running || inputs.witness.has_store;
-        return if exists { QuorumWitnessPlan::Run(assignment) } else { QuorumWitnessPlan::NoChange };
-    };
-    if can_remove_witness(remaining, record, group, &assignment.name) {
-        return plan_witness_retirement(assignment, group, inputs.witness);
-    }
-    if inputs.witness.running || inputs.witness.has_store {
-        QuorumWitnessPlan::Run(assignment)
-    } else {
-        QuorumWitnessPlan::NoChange
+    match inputs.group.filter(|_| inputs.is_fresh) {
+        Some(group) if can_remove_witness(remaining, record, group, &assignment.name) => {
+            plan_witness_retirement(assignment, group, inputs.witness)
+        }
+        _ if inputs.witness.running || inputs.witness.has_store => QuorumWitnessPlan::Run(assignment),
+        _ => QuorumWitnessPlan::NoChange,
     }
 }
 

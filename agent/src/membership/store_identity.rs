@@ -145,21 +145,10 @@ impl NodeStoreIdentityChecker {
     /// inspected.
     pub fn check(&self) -> Result<bool, Fault> {
         let record = self.record_file.read();
-        let mismatch = match self.verify(record.as_ref())? {
-            Ok(is_recorded) => return Ok(is_recorded),
-            Err(mismatch) => mismatch,
-        };
-        Err(self.mismatch_fault(&mismatch, record.as_ref()))
-    }
-
-    fn verify(
-        &self,
-        record: Option<&ExpectedStoreIdentity>,
-    ) -> Result<Result<bool, StoreIdentityMismatch>, Fault> {
         let store_marker = self.read_marker()?;
         let store = store::classify(&self.data_dir)?;
-        Ok(verify_store(&NodeStoreIdentityEvidence {
-            record,
+        let evidence = NodeStoreIdentityEvidence {
+            record: record.as_ref(),
             marker: store_marker.as_ref(),
             store,
             local_ids: (self.forest.as_str(), self.node.as_str()),
@@ -169,7 +158,8 @@ impl NodeStoreIdentityChecker {
                 .is_some_and(|marker| marker.phase == MetaGroupJoinPhase::Member),
             listed_in_meta_group: store == JetStreamStoreContentKind::Empty || self.is_listed_in_meta_group(),
             on_separate_volume: separate_volume(&self.data_dir).is_some(),
-        }))
+        };
+        verify_store(&evidence).map_err(|mismatch| self.mismatch_fault(&mismatch, record.as_ref()))
     }
 
     /// Counts an engine start in the store's identity marker file and in `store.json`. Both are durable when this
@@ -241,15 +231,10 @@ impl NodeStoreIdentityChecker {
         self.record_file.write(&ExpectedStoreIdentity { loss_accepted_at: None, ..record })
     }
 
-    /// Deletes `store.json`, the node's record of which store it uses, after the store was removed on purpose.
-    fn delete_record(&self) -> Result<(), Fault> {
-        self.record_file.remove()
-    }
-
     /// Moves the store of a node that has left aside, and returns its new path if there was one. A returning node needs
     /// an empty store, because the meta group no longer knows this one.
     pub fn retire_store(&self) -> Result<Option<PathBuf>, Fault> {
-        self.delete_record()?;
+        self.record_file.remove()?;
         let moved_to = store::move_aside(&self.data_dir, "left")?;
         self.join_marker.remove()?;
         Ok(moved_to)
@@ -365,13 +350,10 @@ fn separate_volume(dir: &Path) -> Option<StoreFilesystemMount> {
     }
     let mounts = mountinfo::parse(&std::fs::read("/proc/self/mountinfo").unwrap_or_default());
     let mount = existing_ancestor.ancestors().find_map(|path| mountinfo::topmost(&mounts, path));
-    Some(mount.map_or_else(
-        || StoreFilesystemMount {
-            mountpoint: existing_ancestor.clone(),
-            source: "a separate file system".to_owned(),
-        },
-        |mount| StoreFilesystemMount { mountpoint: mount.mountpoint.clone(), source: mount.source.clone() },
-    ))
+    Some(StoreFilesystemMount {
+        mountpoint: mount.map_or(&existing_ancestor, |mount| &mount.mountpoint).clone(),
+        source: mount.map_or("a separate file system", |mount| mount.source.as_str()).to_owned(),
+    })
 }
 
 #[cfg(test)]

@@ -24,7 +24,7 @@ use forest_jetstream::monitor::MonitoringClient;
 use forest_jetstream::mover::{
     MoveStatus, ReplicaCountGoal, ReplicaGoal, ReplicaGoals, ReplicaMover, ReplicaMoverOptions, format_causes,
 };
-use forest_jetstream::system::{self, MetaGroup};
+use forest_jetstream::system;
 
 use super::assess;
 use crate::config::AgentSettings;
@@ -250,25 +250,10 @@ impl StreamEvacuator {
         if local.tags.iter().any(|tag| tag.starts_with(NODE_TAG_PREFIX)) {
             return Err(leave_fault("waiting for the engine to drop its placement tag"));
         }
-        observed
-            .cluster
-            .view
-            .meta_group
-            .as_ref()
-            .map(drop)
-            .ok_or_else(|| leave_fault("waiting for a meta leader"))
-    }
-
-    async fn meta_group(
-        &mut self,
-        settings: &AgentSettings,
-        observed: &ObservedClusterMember,
-    ) -> Result<MetaGroup, Fault> {
-        let nats = self.system_client(settings, observed).await?;
-        let group = system::fetch_meta_group(&nats, REQUEST_TIMEOUT)
-            .await
-            .map_err(|err| leave_fault(err.to_string()))?;
-        group.ok_or_else(|| Fault::new(Reason::Leaving, "the meta group currently has no leader"))
+        if observed.cluster.view.meta_group.is_none() {
+            return Err(leave_fault("waiting for a meta leader"));
+        }
+        Ok(())
     }
 
     async fn system_client(
@@ -295,14 +280,14 @@ impl StreamEvacuator {
         settings: &AgentSettings,
         observed: &ObservedClusterMember,
     ) -> Result<(), Fault> {
-        let group = self.meta_group(settings, observed).await?;
+        let to_fault = |err: NatsServerRequestError| leave_fault(err.to_string());
+        let nats = self.system_client(settings, observed).await?;
+        let group = system::fetch_meta_group(&nats, REQUEST_TIMEOUT).await.map_err(to_fault)?;
+        let group = group.ok_or_else(|| leave_fault("the meta group currently has no leader"))?;
         if group.leader != settings.node.as_str() {
             return Ok(());
         }
-        let nats = self.system_client(settings, observed).await?;
-        system::step_down_meta_leader(&nats, REQUEST_TIMEOUT)
-            .await
-            .map_err(|err| leave_fault(err.to_string()))
+        system::step_down_meta_leader(&nats, REQUEST_TIMEOUT).await.map_err(to_fault)
     }
 
     /// Returns the names of all streams, or `None` if the server cannot be queried.
@@ -346,19 +331,17 @@ impl EvacuationAttempt {
         }
         // A stream that was created just before the tag was dropped may not have been listed yet, so look twice.
         let was_idle = std::mem::replace(&mut self.was_idle, self.pending.is_empty());
-        Ok(match (self.pending.is_empty(), was_idle) {
-            (true, true) if self.awaits_release(context.settings).await => StreamEvacuationProgress::Pending(
-                "waiting for the server to delete the replicas that have moved".to_owned(),
-            ),
-            (true, true) => StreamEvacuationProgress::Complete,
-            (true, false) => {
-                StreamEvacuationProgress::Pending("confirming that no stream is left".to_owned())
-            }
-            (false, _) => StreamEvacuationProgress::Pending(format!(
-                "streams still to be moved: {}",
-                format_list(self.pending.keys().cloned())
-            )),
-        })
+        let awaited = if !self.pending.is_empty() {
+            let names: Vec<_> = self.pending.keys().cloned().collect();
+            format!("streams still to be moved: {}", format_name_list(&names))
+        } else if !was_idle {
+            "confirming that no stream is left".to_owned()
+        } else if self.awaits_release(context.settings).await {
+            "waiting for the server to delete the replicas that have moved".to_owned()
+        } else {
+            return Ok(StreamEvacuationProgress::Complete);
+        };
+        Ok(StreamEvacuationProgress::Pending(awaited))
     }
 
     /// Returns whether NimsForest has yet to restart a remaining server, in a forest that has state in memory. That
@@ -553,13 +536,9 @@ fn total_failure(inventory: &StreamInventory, node: &str, cause: &str) -> Stream
     let message = if lost.is_empty() {
         format!("no stream can be moved: {cause}")
     } else {
-        format!("no stream can be moved: {cause}; no other node runs {}", format_list(lost.iter().cloned()))
+        format!("no stream can be moved: {cause}; no other node runs {}", format_name_list(&lost))
     };
     StreamEvacuationProgress::Failed { message, lost }
-}
-
-fn format_list(items: impl Iterator<Item = String>) -> String {
-    format_name_list(&items.collect::<Vec<_>>())
 }
 
 fn insert_sorted(list: &mut Vec<String>, name: &String) {

@@ -155,13 +155,10 @@ fn plan_own_leave(inputs: &NodeLeaveInputs<'_>, leaving: &LeavingNode) -> NodeLe
     match leaving.stage {
         NodeLeaveStage::Moving if inputs.is_fresh => plan_moving_stage(inputs, leaving, &remaining),
         NodeLeaveStage::Moving => NodeLeaveAction::Wait(NodeLeaveWaitReason::FreshRegistry),
-        NodeLeaveStage::Stopping if inputs.engine_running => {
+        NodeLeaveStage::Stopping | NodeLeaveStage::Stopped if inputs.engine_running => {
             NodeLeaveAction::Wait(NodeLeaveWaitReason::EngineStop)
         }
         NodeLeaveStage::Stopping => NodeLeaveAction::RecordStopped,
-        NodeLeaveStage::Stopped if inputs.engine_running => {
-            NodeLeaveAction::Wait(NodeLeaveWaitReason::EngineStop)
-        }
         // A forced leave may leave no node that is able to remove this one, so it writes its own tombstone.
         NodeLeaveStage::Stopped
             if inputs.is_fresh && inputs.is_registered && must_write_own_tombstone(inputs, &remaining) =>
@@ -185,25 +182,15 @@ fn plan_moving_stage(
     remaining: &BTreeSet<String>,
 ) -> NodeLeaveAction {
     let force = inputs.requested_force == Some(true);
-    let Some(group) = inputs.group else {
-        return if force {
-            NodeLeaveAction::Evacuate
-        } else {
-            NodeLeaveAction::Wait(NodeLeaveWaitReason::MetaLeader)
-        };
-    };
-    if force && check_refusal(inputs, remaining).is_some() {
+    if force && (inputs.group.is_none() || check_refusal(inputs, remaining).is_some()) {
         return NodeLeaveAction::Evacuate;
     }
+    let Some(group) = inputs.group else { return NodeLeaveAction::Wait(NodeLeaveWaitReason::MetaLeader) };
     if !has_enough_voters(inputs.record, group, remaining) {
         return NodeLeaveAction::Wait(NodeLeaveWaitReason::ReplacementWitness);
     }
-    if let Some(assignment) = &leaving.witness {
-        return NodeLeaveAction::Wait(NodeLeaveWaitReason::LocalWitnessRemoval(assignment.name.clone()));
-    }
-    if let Some(assignment) =
-        inputs.record.witness.as_ref().filter(|assignment| assignment.node == leaving.node)
-    {
+    let hosted = inputs.record.witness.as_ref().filter(|assignment| assignment.node == leaving.node);
+    if let Some(assignment) = leaving.witness.as_ref().or(hosted) {
         return NodeLeaveAction::Wait(NodeLeaveWaitReason::LocalWitnessRemoval(assignment.name.clone()));
     }
     NodeLeaveAction::Evacuate
@@ -261,20 +248,12 @@ fn is_removal_coordinator(
     group: &MetaGroup,
     remaining: &BTreeSet<String>,
 ) -> bool {
-    if remaining.contains(&group.leader) {
-        return group.leader == local_node;
-    }
-    match record
-        .witness
-        .as_ref()
-        .filter(|assignment| assignment.name == group.leader && remaining.contains(&assignment.node))
-    {
-        Some(assignment) => assignment.node == local_node,
-        None => remaining
-            .iter()
-            .find(|node| group.has_current_member(node))
-            .is_some_and(|first| first == local_node),
-    }
+    let leading_witness = record.witness.as_ref().filter(|assignment| assignment.name == group.leader);
+    remaining
+        .get(&group.leader)
+        .or_else(|| remaining.get(&leading_witness?.node))
+        .or_else(|| remaining.iter().find(|node| group.has_current_member(node)))
+        .is_some_and(|coordinator| coordinator == local_node)
 }
 
 #[cfg(test)]

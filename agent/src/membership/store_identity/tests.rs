@@ -206,7 +206,7 @@ fn vanished_jetstream_store_is_reported_missing_and_replaced_once_the_loss_is_ac
     let fault = identity.check().unwrap_err();
     assert_eq!(fault.reason, Reason::StoreMismatch);
     assert!(fault.remedy().contains(&dir.path().join("state/store.json").display().to_string()));
-    identity.delete_record().unwrap();
+    identity.record_file.remove().unwrap();
     assert_eq!(identity.check(), Ok(false));
 }
 

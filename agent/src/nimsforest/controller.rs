@@ -35,7 +35,7 @@ use super::port_discovery::run_port_discovery;
 use super::shutdown::ShutdownHandover;
 use super::stop_preparation::NimsforestStopPreparation;
 use super::streams::{self, DECOMPOSER, HUMUS, NimsforestStreamAndConsumerState};
-use super::watchdog::run_watchdog;
+use super::watchdog::{run_watchdog, wait_for};
 use crate::config::AgentSettings;
 use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::membership::planned_restart::PlannedRestartCoordinator;
@@ -177,11 +177,13 @@ pub async fn run_failover_controller(
     let control_loop = async {
         loop {
             let current = observed.borrow().clone();
+            let pid = current.engine.pid();
+            let mut updates = observed.clone();
             let previous_action = controller.last_action.clone();
             tokio::select! {
                 () = controller.reconcile(&current, &observed) => {}
                 // Abandon the iteration if the engine exits, because each remaining request would time out.
-                () = wait_for_engine_change(observed.clone(), current.engine.pid()) => {}
+                () = wait_for(&mut updates, |latest| latest.engine.pid() != pid) => {}
             }
             // These actions lie between a lease's expiry and the start, and have taken effect when they return.
             let is_next_action_due = matches!(
@@ -195,7 +197,7 @@ pub async fn run_failover_controller(
             if !is_next_action_due || controller.last_action == previous_action {
                 sleep(controller.poll_delay()).await;
             }
-            if observed.borrow().engine.pid() != current.engine.pid() {
+            if observed.borrow().engine.pid() != pid {
                 // The next server has another client port.
                 controller.mover = None;
                 controller.move_awaited_since = None;
@@ -203,14 +205,6 @@ pub async fn run_failover_controller(
         }
     };
     tokio::join!(renewal, fence, port_discovery, announcement, watchdog, handover, control_loop);
-}
-
-/// Waits until the engine's pid differs from `pid`.
-async fn wait_for_engine_change(mut observed: watch::Receiver<ObservedNodeState>, pid: Option<u32>) {
-    if observed.wait_for(|observed| observed.engine.pid() != pid).await.is_err() {
-        // The agent is shutting down.
-        std::future::pending::<()>().await;
-    }
 }
 
 fn running_process(settings: &AgentSettings, observed: &ObservedNodeState) -> RunningEngineKind {
@@ -294,10 +288,9 @@ impl NimsforestFailoverController {
         };
         // The first lease goes to the founder, which may already be running NimsForest.
         let no_lease_yet = tracker.last_lease().is_none() && tracker.held().is_none();
-        let first_holder = no_lease_yet.then(|| record.founder.clone());
-        let promote_target = match first_holder {
-            Some(founder) => Some(founder),
-            None => self.active_promote_request(&lease_stream, holds_lease).await,
+        let promote_target = match no_lease_yet {
+            true => Some(record.founder.clone()),
+            false => self.active_promote_request(&lease_stream, holds_lease).await,
         };
         if promote_target.as_deref() == Some(&local_node)
             && holds_lease
@@ -368,11 +361,8 @@ impl NimsforestFailoverController {
     ) -> Option<String> {
         let (node, sequence) = lease_stream.read_promote_request().await.ok().flatten()?;
         let now = SystemClock.boottime();
-        let (_, since) = *self.last_promote_request.insert(
-            self.last_promote_request
-                .filter(|(known_sequence, _)| *known_sequence == sequence)
-                .unwrap_or((sequence, now)),
-        );
+        self.last_promote_request.take_if(|(known_sequence, _)| *known_sequence != sequence);
+        let (_, since) = *self.last_promote_request.get_or_insert((sequence, now));
         if now.saturating_sub(since) < PROMOTE_REQUEST_TTL {
             return Some(node);
         }
@@ -653,18 +643,13 @@ impl NimsforestFailoverController {
             NimsforestFailoverAction::Stop(
                 NimsforestStopReason::Switchover(_) | NimsforestStopReason::ReplicaChange,
             ) => {
-                if let Some(pid) = nimsforest_pid(observed) {
-                    // No other node is waiting for the lease, so the server gets more time to flush its state.
-                    let restarts_here =
-                        *action == NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaChange);
-                    let kill_delay = if restarts_here { STORE_CLOSE_TIMEOUT } else { KILL_DELAY };
-                    fence::stop_nimsforest_when_idle(
-                        &self.supervisor_tx,
-                        &observed.nimsforest.relay,
-                        pid,
-                        kill_delay,
-                    );
-                }
+                let Some(pid) = nimsforest_pid(observed) else { return Ok(()) };
+                // No other node is waiting for the lease, so the server gets more time to flush its state.
+                let restarts_here =
+                    *action == NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaChange);
+                let kill_delay = if restarts_here { STORE_CLOSE_TIMEOUT } else { KILL_DELAY };
+                let relay = &observed.nimsforest.relay;
+                fence::stop_nimsforest_when_idle(&self.supervisor_tx, relay, pid, kill_delay);
                 Ok(())
             }
             NimsforestFailoverAction::CreateStreams(replicas) => {

@@ -9,6 +9,7 @@ use forest_jetstream::monitor::{MonitoringClient, dial_address};
 use tokio::sync::watch;
 
 use super::fence::nimsforest_pid;
+use super::watchdog::wait_for;
 use crate::config::AgentSettings;
 use crate::membership::client_gate::varz_once_listening;
 use crate::node::nimsforest::role::NimsforestFailoverStatus;
@@ -34,16 +35,11 @@ pub(super) async fn run_port_discovery(
             if let Some(pid) = pid {
                 publish(Some(ClientProxyTarget { pid, address: wait_for_address(settings, pid).await }));
             }
-            std::future::pending::<bool>().await
+            std::future::pending::<()>().await;
         };
-        let process_changed =
-            async { observed.wait_for(|observed| nimsforest_pid(observed) != pid).await.is_ok() };
-        let is_agent_running = tokio::select! {
-            is_running = discover => is_running,
-            is_running = process_changed => is_running,
-        };
-        if !is_agent_running {
-            return;
+        tokio::select! {
+            () = discover => {}
+            () = wait_for(&mut observed, |observed| nimsforest_pid(observed) != pid) => {}
         }
     }
 }

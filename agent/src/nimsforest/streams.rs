@@ -15,6 +15,7 @@ use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::{NatsApiErrorKind, NatsServerRequestError};
 use forest_jetstream::hedge::hedge_request;
 use forest_jetstream::sequence_gap::close_gap;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
@@ -109,16 +110,9 @@ pub async fn fetch_stream(
     nats: &NatsClient,
     name: &str,
 ) -> Result<Option<StreamStatus>, NatsServerRequestError> {
-    let response = request_optional(
-        nats,
-        &format!("STREAM.INFO.{name}"),
-        &Value::Null,
-        NatsApiErrorKind::StreamNotFound,
-    )
-    .await?;
-    response
-        .map(|info| nats.parse_response::<StreamInfo>("STREAM.INFO", info).map(StreamStatus::from))
-        .transpose()
+    let subject = format!("STREAM.INFO.{name}");
+    let info = request_optional::<StreamInfo>(nats, &subject, &Value::Null, NatsApiErrorKind::StreamNotFound);
+    Ok(info.await?.map(StreamStatus::from))
 }
 
 /// Returns the names of NimsForest's consumers on `RIVER`. It gets the names from the meta leader, because the full
@@ -131,9 +125,9 @@ pub async fn fetch_observer_names(nats: &NatsClient) -> Result<Vec<String>, Nats
     let mut names: Vec<String> = Vec::new();
     loop {
         let body = json!({"offset": names.len()});
-        let response = request_optional(nats, &subject, &body, NatsApiErrorKind::StreamNotFound).await?;
-        let Some(response) = response else { break };
-        if nats.parse_response::<JetStreamListPage<_>>(&subject, response)?.append_to(&mut names) {
+        let page: Option<JetStreamListPage<String>> =
+            request_optional(nats, &subject, &body, NatsApiErrorKind::StreamNotFound).await?;
+        if page.is_none_or(|page| page.append_to(&mut names)) {
             break;
         }
     }
@@ -147,9 +141,7 @@ pub(super) async fn fetch_observers(nats: &NatsClient) -> Result<Vec<ConsumerInf
     for name in fetch_observer_names(nats).await? {
         let subject = format!("CONSUMER.INFO.{RIVER}.{name}");
         let not_found = NatsApiErrorKind::ConsumerNotFound;
-        if let Some(response) = request_optional(nats, &subject, &Value::Null, not_found).await? {
-            observers.push(nats.parse_response(&subject, response)?);
-        }
+        observers.extend(request_optional::<ConsumerInfo>(nats, &subject, &Value::Null, not_found).await?);
     }
     Ok(observers)
 }
@@ -158,15 +150,13 @@ pub(super) async fn fetch_decomposer(
     nats: &NatsClient,
 ) -> Result<Option<NimsforestDecomposerConsumerState>, NatsServerRequestError> {
     let subject = format!("CONSUMER.INFO.{HUMUS}.{DECOMPOSER}");
+    let not_found = NatsApiErrorKind::ConsumerNotFound;
     // An error is expected if the stream does not exist, and means that there is no consumer.
-    let response =
-        match request_optional(nats, &subject, &Value::Null, NatsApiErrorKind::ConsumerNotFound).await {
-            Err(err) if fetch_stream(nats, HUMUS).await?.is_some() => return Err(err),
-            Err(_) => None,
-            Ok(response) => response,
-        };
-    let Some(response) = response else { return Ok(None) };
-    let consumer: ConsumerInfo = nats.parse_response(&subject, response)?;
+    let consumer = match request_optional::<ConsumerInfo>(nats, &subject, &Value::Null, not_found).await {
+        Ok(Some(consumer)) => consumer,
+        Err(err) if fetch_stream(nats, HUMUS).await?.is_some() => return Err(err),
+        Ok(None) | Err(_) => return Ok(None),
+    };
     let leader = consumer.cluster.map(|group| group.leader).filter(|leader| !leader.is_empty());
     Ok(Some(NimsforestDecomposerConsumerState { leader, bound: consumer.push_bound }))
 }
@@ -193,9 +183,7 @@ pub async fn delete_observers(nats: &NatsClient) -> Result<Vec<String>, NatsServ
             Ok(remaining) => {
                 let delete = |name: &String| format!("CONSUMER.DELETE.{RIVER}.{name}");
                 let subjects: Vec<_> = remaining.iter().map(delete).collect();
-                let deletions = subjects.iter().map(|subject| {
-                    request_optional(nats, subject, &Value::Null, NatsApiErrorKind::ConsumerNotFound)
-                });
+                let deletions = subjects.iter().map(|subject| request(nats, subject, &Value::Null));
                 // No response arrives for a consumer whose leader is down.
                 let _ = timeout(DELETE_RESPONSE_TIMEOUT, futures::future::join_all(deletions)).await;
                 deleted_names.extend(
@@ -263,16 +251,16 @@ pub(super) fn stream_configs(replicas: usize) -> [(&'static str, Value); 4] {
     [(RIVER, river), (HUMUS, humus), (SOIL, soil), (HELD, holding_stream_config(replicas))]
 }
 
-/// Sends a JetStream API request. Returns `None` if the server responds with the error `not_found`.
-async fn request_optional(
+/// Sends a JetStream API request and parses the response. Returns `None` if the server reports the error `not_found`.
+async fn request_optional<T: DeserializeOwned>(
     nats: &NatsClient,
     subject: &str,
     body: &Value,
     not_found: NatsApiErrorKind,
-) -> Result<Option<Value>, NatsServerRequestError> {
+) -> Result<Option<T>, NatsServerRequestError> {
     match request(nats, subject, body).await {
         Err(err) if err.is(not_found) => Ok(None),
-        result => result.map(Some),
+        result => nats.parse_response(subject, result?).map(Some),
     }
 }
 

@@ -62,7 +62,7 @@ pub(super) async fn run_watchdog(
 }
 
 /// Waits until `condition` holds. It never returns once the agent is shutting down.
-async fn wait_for(
+pub(super) async fn wait_for(
     observed: &mut watch::Receiver<ObservedNodeState>,
     condition: impl FnMut(&ObservedNodeState) -> bool,
 ) {

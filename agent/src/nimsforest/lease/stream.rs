@@ -4,7 +4,7 @@
 use std::error::Error;
 use std::time::{Duration, Instant};
 
-use async_nats::jetstream::context::ContextBuilder;
+use async_nats::jetstream::context::{ContextBuilder, PublishError};
 use async_nats::jetstream::message::PublishMessage;
 use async_nats::jetstream::stream::LastRawMessageErrorKind;
 use async_nats::jetstream::{self, Context};
@@ -54,12 +54,8 @@ impl<'a> NimsforestSwitchoverRequest<'a> {
     /// Withdraws the request to move NimsForest to a node, unless one for another node has replaced it. If that fails,
     /// the request expires on its own.
     pub async fn withdraw(self) {
-        if self
-            .lease_stream
-            .read_promote_request()
-            .await
-            .is_ok_and(|request| request.is_some_and(|(node, _)| node == self.node))
-        {
+        let request = self.lease_stream.read_promote_request().await;
+        if matches!(request, Ok(Some((node, _))) if node == self.node) {
             let _ = self.lease_stream.publish_promote_request("").await;
         }
     }
@@ -121,13 +117,8 @@ impl LeaderLeaseStreamClient {
         let content = serde_json::to_vec(lease).map_err(|err| request_error(LEASE_SUBJECT, err))?;
         let message =
             PublishMessage::build().payload(content.into()).expected_last_subject_sequence(expected_sequence);
-        let publish = self.jetstream.send_publish(LEASE_SUBJECT, message).await;
-        let result = match publish {
-            Ok(result) => result.await,
-            Err(err) => Err(err),
-        };
-        match result {
-            Ok(ack) => Ok(Some(ack.sequence)),
+        match self.publish(LEASE_SUBJECT, message).await {
+            Ok(sequence) => Ok(Some(sequence)),
             Err(err) => match err.source().and_then(|source| source.downcast_ref()).map(api_error_kind) {
                 Some(NatsApiErrorKind::WrongLastSequence) => Ok(None),
                 _ => Err(request_error(LEASE_SUBJECT, err)),
@@ -150,12 +141,14 @@ impl LeaderLeaseStreamClient {
     /// # Errors
     /// Fails if the publish times out or is rejected.
     pub async fn publish_promote_request(&self, node: &str) -> Result<(), NatsServerRequestError> {
-        let publish = self.jetstream.publish(PROMOTE_SUBJECT, node.to_owned().into()).await;
-        publish
-            .map_err(|err| request_error(PROMOTE_SUBJECT, err))?
-            .await
-            .map(drop)
-            .map_err(|err| request_error(PROMOTE_SUBJECT, err))
+        let message = PublishMessage::build().payload(node.to_owned().into());
+        let result = self.publish(PROMOTE_SUBJECT, message).await;
+        result.map(drop).map_err(|err| request_error(PROMOTE_SUBJECT, err))
+    }
+
+    /// Publishes `message`, waits for the acknowledgement and returns its sequence number.
+    async fn publish(&self, subject: &'static str, message: PublishMessage) -> Result<u64, PublishError> {
+        Ok(self.jetstream.send_publish(subject, message).await?.await?.sequence)
     }
 
     async fn last_message(

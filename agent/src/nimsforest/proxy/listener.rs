@@ -101,12 +101,8 @@ impl ProxyListener {
                 Ok(listener) => return listener,
                 Err(err) => {
                     let cause: Arc<str> = format!("{} (listen.client): {err}", self.listen).into();
-                    let changed = self.error_tx.send_if_modified(|error| {
-                        let changed = error.as_ref() != Some(&cause);
-                        *error = Some(Arc::clone(&cause));
-                        changed
-                    });
-                    if changed {
+                    if self.error_tx.borrow().as_ref() != Some(&cause) {
+                        self.error_tx.send_replace(Some(Arc::clone(&cause)));
                         tracing::warn!(error = %cause, "failed to bind the client port; retrying");
                     }
                 }

@@ -10,7 +10,7 @@ use forest_core::reason::Reason;
 use forest_core::server_config::ConfiguredServer;
 use forest_core::wait::Poller;
 use forest_jetstream::monitor::MonitoringClient;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use tokio::sync::{Mutex, MutexGuard};
 
 use crate::config::AgentSettings;
@@ -171,11 +171,7 @@ async fn reload_server(pid: u32, log: &Path, monitor: Option<SocketAddr>) -> Res
     let previous_load_time = load_time().await;
     let log_cursor = LogCursor::at_end(pid, log).await;
     let unconfirmed = |message: String| Fault::new(Reason::EngineReloadUnconfirmed, message);
-    let target = i32::try_from(pid)
-        .ok()
-        .and_then(Pid::from_raw)
-        .ok_or_else(|| unconfirmed(format!("invalid pid {pid}")))?;
-    kill_process(target, Signal::HUP)
+    lame_duck::send_signal(pid, Signal::HUP)
         .map_err(|err| unconfirmed(format!("failed to send SIGHUP to pid {pid}: {err}")))?;
     let has_reloaded = || async {
         match &previous_load_time {

@@ -21,7 +21,7 @@ pub(super) async fn validate_and_stage(
 ) -> Result<(), Fault> {
     let spec_to_write = spec.clone();
     let draft = run_blocking(move || spec_to_write.write_draft()).await?;
-    nats_server::check_config(&spec.command, draft.path())
+    nats_server::check_config(&spec.command, &draft)
         .await
         .map_err(|fault| share.server_options(settings).unwrap_or_default().redact(fault))?;
     let spec_to_write = spec.clone();

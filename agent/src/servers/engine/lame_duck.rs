@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use forest_core::platform::proc::stat;
 use forest_core::wait::Poller;
+use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::servers::engine::log_cursor::LogCursor;
@@ -33,9 +34,6 @@ const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_millis(1500);
 /// has transferred its leaderships, and waits for it to exit. Returns `false` if it is still running or could not be
 /// signalled.
 pub async fn shut_down(pid: u32, log: &Path) -> bool {
-    let Some(target) = i32::try_from(pid).ok().and_then(Pid::from_raw) else {
-        return false;
-    };
     let cursor = LogCursor::at_end(pid, log).await;
     let poller = Poller::new(EXIT_TIMEOUT, POLL_INTERVAL);
     let mut signalled_at = None::<Instant>;
@@ -68,7 +66,7 @@ pub async fn shut_down(pid: u32, log: &Path) -> bool {
             _ => None,
         };
         if let Some(signal) = signal {
-            if let Err(err) = kill_process(target, signal) {
+            if let Err(err) = send_signal(pid, signal) {
                 tracing::warn!(pid, %err, "failed to signal the engine during lame duck shutdown");
                 return false;
             }
@@ -87,9 +85,8 @@ pub async fn shut_down(pid: u32, log: &Path) -> bool {
 /// Drains the server `pid`, which has no JetStream: it refuses new clients, tells the connected ones to move, and serves
 /// them for `timeout` before it is told to exit. A server without clients exits at once.
 pub async fn drain(pid: u32, timeout: Duration) {
-    let Some(target) = i32::try_from(pid).ok().and_then(Pid::from_raw) else { return };
     let signal = |signal| {
-        if let Err(err) = kill_process(target, signal) {
+        if let Err(err) = send_signal(pid, signal) {
             tracing::warn!(pid, %err, "failed to signal the server while draining it");
         }
     };
@@ -105,6 +102,11 @@ pub async fn drain(pid: u32, timeout: Duration) {
 fn has_transferred_leadership(log_output: &str, elapsed: Duration) -> bool {
     log_output.lines().any(|line| strip_message(line, SHUTDOWN_DONE_LOG_LINE) == Some(""))
         || (elapsed >= LEADER_TRANSFER_TIMEOUT && !has_message(log_output, SHUTDOWN_STARTED_LOG_LINE))
+}
+
+/// Sends `signal` to the process `pid`.
+pub(crate) fn send_signal(pid: u32, signal: Signal) -> Result<(), Errno> {
+    kill_process(i32::try_from(pid).ok().and_then(Pid::from_raw).ok_or(Errno::INVAL)?, signal)
 }
 
 /// Returns whether the process `pid` exists and is not a zombie.

@@ -2,7 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
+use forest_core::reason::Reason;
 use forest_core::secret::Secret;
+use tempfile::TempPath;
 
 use super::config_files::{is_written_for_user, write_for_user};
 use crate::fault::Fault;
@@ -70,12 +72,12 @@ impl ServerLaunchSpec {
     }
 
     /// Writes the config to a draft file next to the real one, so that it can be validated first. The additional files
-    /// are written in place.
-    pub fn write_draft(&self) -> Result<DraftServerConfigFile, Fault> {
+    /// are written in place. Dropping the result deletes the draft.
+    pub fn write_draft(&self) -> Result<TempPath, Fault> {
         self.write_extra_files()?;
-        let draft = DraftServerConfigFile(self.config_path.with_added_extension("new"));
-        self.write_if_changed(&draft.0, self.config.text())?;
-        Ok(draft)
+        let draft = self.config_path.with_added_extension("new");
+        self.write_if_changed(&draft, self.config.text())?;
+        TempPath::try_from_path(draft).map_err(|err| Fault::new(Reason::StateDir, err.to_string()))
     }
 
     fn write_extra_files(&self) -> Result<(), Fault> {
@@ -88,22 +90,5 @@ impl ServerLaunchSpec {
         } else {
             write_for_user(self.command.user.as_deref(), file, text)
         }
-    }
-}
-
-/// A draft config file, which is deleted on drop.
-#[derive(Debug)]
-pub struct DraftServerConfigFile(PathBuf);
-
-impl DraftServerConfigFile {
-    pub fn path(&self) -> &Path {
-        &self.0
-    }
-}
-
-impl Drop for DraftServerConfigFile {
-    fn drop(&mut self) {
-        // If the removal fails, the next draft overwrites the file.
-        let _ = std::fs::remove_file(&self.0);
     }
 }

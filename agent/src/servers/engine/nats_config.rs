@@ -206,34 +206,31 @@ impl NatsServerConfigInputs<'_> {
             });
         }
         if let Some(cluster) = &self.cluster {
-            let is_ingress =
-                if let NatsServerRole::Ingress { clients, certificate, limits, rules, monitor } = self.role {
-                    if let Some(monitor) = monitor {
-                        text.value("http", &quote(monitor.to_string().as_bytes()));
-                    }
-                    text.value("max_connections", &limits.max_connections.to_string());
-                    text.value("max_pending", &limits.max_pending_bytes.to_string());
-                    accounts::render_external(&mut text, options, clients, rules, cluster.name);
-                    render_client_tls(&mut text, clients, certificate);
-                    protocols::render_listeners(
-                        &mut text,
-                        clients,
-                        self.client_listen.ip(),
-                        certificate,
-                        cluster,
-                    );
-                    true
-                } else {
-                    let port = self.client_listen.port();
-                    let login = match cluster.tls {
-                        Some(tls) => include_directive(&tls.login),
-                        None => agent_login_option(cluster.key, SYSTEM_ACCOUNT, port),
-                    };
-                    accounts::render_local(&mut text, options, &login, cluster.key, port);
-                    false
+            if let NatsServerRole::Ingress { clients, certificate, limits, rules, monitor } = self.role {
+                if let Some(monitor) = monitor {
+                    text.value("http", &quote(monitor.to_string().as_bytes()));
+                }
+                text.value("max_connections", &limits.max_connections.to_string());
+                text.value("max_pending", &limits.max_pending_bytes.to_string());
+                accounts::render_external(&mut text, options, clients, rules, cluster.name);
+                render_client_tls(&mut text, clients, certificate);
+                protocols::render_listeners(
+                    &mut text,
+                    clients,
+                    self.client_listen.ip(),
+                    certificate,
+                    cluster,
+                );
+            } else {
+                let port = self.client_listen.port();
+                let login = match cluster.tls {
+                    Some(tls) => include_directive(&tls.login),
+                    None => agent_login_option(cluster.key, SYSTEM_ACCOUNT, port),
                 };
+                accounts::render_local(&mut text, options, &login, cluster.key, port);
+            }
             text.block("cluster", |block| {
-                if is_ingress {
+                if matches!(self.role, NatsServerRole::Ingress { .. }) {
                     // Do not advertise client URLs. The other servers' clients cannot log in here, and external clients
                     // cannot log in there.
                     block.value("no_advertise", "true");

@@ -1,9 +1,9 @@
 //! Runs a nats-server binary with `--version`. No process is left behind, even if the binary ignores the option.
 
-use std::io::{self, BufReader, Read as _};
+use std::io::{self, BufRead as _, BufReader, Read as _};
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{ChildStdout, Command, Stdio};
 use std::sync::mpsc;
 use std::time::Duration;
 
@@ -36,12 +36,10 @@ pub(super) fn query_version(binary: &Path) -> Result<Option<NatsVersion>, Fault>
         // Any other spawn failure is reported later, when the server is started.
         _ => return Ok(None),
     };
-    let line = child
-        .stdout
-        .take()
-        .map(|stdout| read_first_line(BufReader::new(stdout.take(MAX_VERSION_LINE_BYTES))));
-    let line = line.map(|line| line.recv_timeout(VERSION_TIMEOUT));
-    kill_group(&mut child);
+    let line = child.stdout.take().map(read_first_line);
+    // Kill the whole process group, because the child may have ignored `--version` and started a server.
+    let _ = kill_process_group(Pid::from_child(&child), Signal::KILL);
+    let _ = child.wait();
     match line {
         Some(Ok(line)) => Ok(NatsVersion::from_version_output(&line)),
         Some(Err(mpsc::RecvTimeoutError::Timeout)) => {
@@ -58,21 +56,13 @@ pub(super) fn query_version(binary: &Path) -> Result<Option<NatsVersion>, Fault>
 
 /// Reads the first line of a child's output on a separate thread, because pipe reads have no timeout. The thread ends
 /// at the latest when the last writer closes the pipe.
-fn read_first_line(mut reader: impl io::BufRead + Send + 'static) -> mpsc::Receiver<String> {
+fn read_first_line(stdout: ChildStdout) -> Result<String, mpsc::RecvTimeoutError> {
     let (sender, receiver) = mpsc::channel();
     std::thread::spawn(move || {
         let mut text = Vec::new();
-        let _ = reader.read_until(b'\n', &mut text);
+        let _ = BufReader::new(stdout.take(MAX_VERSION_LINE_BYTES)).read_until(b'\n', &mut text);
         // Sending fails if the caller has timed out.
         let _ = sender.send(String::from_utf8_lossy(&text).into_owned());
     });
-    receiver
-}
-
-/// Kills the child's whole process group, because it may have ignored `--version` and started a server.
-fn kill_group(child: &mut Child) {
-    if let Some(group) = Pid::from_raw(child.id().cast_signed()) {
-        let _ = kill_process_group(group, Signal::KILL);
-    }
-    let _ = child.wait();
+    receiver.recv_timeout(VERSION_TIMEOUT)
 }

@@ -69,23 +69,23 @@ fn is_undecodable(message: &str) -> bool {
     UNDECODABLE_PREFIXES.iter().any(|prefix| message.starts_with(prefix))
 }
 
-/// Classifies a log line by how long it stays relevant. Returns `None` if no pattern of NimsForest matches.
-fn classify_known_line(line: &str) -> Option<ChildLogLineRetentionClass> {
+/// Classifies a log line of any child process by how long it stays relevant.
+pub fn classify_line(line: &str) -> ChildLogLineRetentionClass {
     let message = message_of(line);
     let prefixes =
         [WARNING_PREFIX, VERSION_PREFIX, API_ERROR_PREFIX, WEBHOOK_ADDRESS_PREFIX, WEBHOOK_ERROR_PREFIX];
     if is_undecodable(message) || is_script_error(message) {
-        Some(ChildLogLineRetentionClass::Recurring)
+        ChildLogLineRetentionClass::Recurring
     } else if message.starts_with(SKIPPED_COMPONENT_PREFIX) {
-        Some(ChildLogLineRetentionClass::Warning)
+        ChildLogLineRetentionClass::Warning
     } else if prefixes.iter().any(|prefix| message.starts_with(prefix))
         || has_message(line, API_ADDRESS_PATTERN)
         // A later version may log this line in another format, and would otherwise be restarted without end.
         || line.contains(OPERATIONAL_PATTERN)
     {
-        Some(ChildLogLineRetentionClass::Significant)
+        ChildLogLineRetentionClass::Significant
     } else {
-        None
+        ChildLogLineRetentionClass::Ordinary
     }
 }
 
@@ -181,11 +181,6 @@ pub fn untested_version_fault(evidence: &str) -> Fault {
     let summary = "this version of NimsForest is untested";
     let message = format!("{summary}: {evidence}, and the agent was tested only with commit {TESTED_COMMIT}");
     Fault::new(Reason::NimsforestUntestedVersion, message).with_public_message(summary)
-}
-
-/// Classifies a log line of any child process as relevant for the whole run or as transient.
-pub fn classify_line(line: &str) -> ChildLogLineRetentionClass {
-    classify_known_line(line).unwrap_or(ChildLogLineRetentionClass::Ordinary)
 }
 
 #[cfg(test)]

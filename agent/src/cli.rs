@@ -26,6 +26,9 @@ pub struct AgentCli {
     /// The subcommand to run.
     #[command(subcommand)]
     pub command: AgentCliSubcommand,
+    /// Options shared by all commands.
+    #[command(flatten)]
+    pub common: CommonArgs,
 }
 
 /// The subcommands of forest-agent.
@@ -33,50 +36,41 @@ pub struct AgentCli {
 pub enum AgentCliSubcommand {
     /// Run the daemon: reconcile this node, supervise the engine and serve /health
     #[command(after_help = "Examples:\n  forest-agent run\n  forest-agent run --config ./agent.yaml")]
-    Run(CommonArgs),
+    Run,
     /// Install the systemd units, then enable and start the agent
     #[command(after_help = "Examples:\n  \
         forest-agent install\n  \
         forest-agent install --config /srv/agent.yaml")]
-    Install(CommonArgs),
+    Install,
     /// Remove the units, firewall rules, mount and downloaded binaries; keep the node's data
     #[command(after_help = "Examples:\n  forest-agent uninstall\n  forest-agent uninstall --data")]
     Uninstall {
         /// Also delete the node's data: its streams, state and identity
         #[arg(long)]
         data: bool,
-        /// Options shared by all commands.
-        #[command(flatten)]
-        common: CommonArgs,
     },
     /// Run the mount helper on the socket passed as standard input (started by forest-share.service)
     #[command(hide = true)]
     #[command(after_help = "Examples:\n  forest-agent mount --config /etc/morpheus/agent.yaml")]
-    Mount(CommonArgs),
+    Mount,
     /// Add or update this node's entry in the registry
     #[command(after_help = "Examples:\n  forest-agent register --dry-run\n  forest-agent register")]
     Register {
         /// Show what would change, without writing anything
         #[arg(long)]
         dry_run: bool,
-        /// Options shared by all commands.
-        #[command(flatten)]
-        common: CommonArgs,
     },
     /// Dry-run every step of `run`: show what would change, and what would fail and why
     #[command(after_help = "Examples:\n  \
         forest-agent check\n  \
         forest-agent check --config ./agent.yaml --json")]
-    Check(CommonArgs),
+    Check,
     /// Check that this binary can read the node's state; upgrades run this on the new binary
     #[command(hide = true)]
     #[command(after_help = "Examples:\n  forest-agent check-state /var/lib/forest-agent")]
     CheckState {
         /// The state directory; by default the one in agent.yaml
         state_dir: Option<PathBuf>,
-        /// Options shared by all commands.
-        #[command(flatten)]
-        common: CommonArgs,
     },
     /// Remove this node from the forest: evacuate its streams, stop the engine and deregister
     #[command(after_help = "Examples:\n  forest-agent leave --dry-run\n  forest-agent leave")]
@@ -87,9 +81,6 @@ pub enum AgentCliSubcommand {
         /// Options of the safety check.
         #[command(flatten)]
         safety: DataSafetyArgs,
-        /// Options shared by all commands.
-        #[command(flatten)]
-        common: CommonArgs,
     },
     /// Rejoin the forest with an empty store, after this node left or was removed
     #[command(after_help = "Examples:\n  forest-agent rejoin && forest-agent status --wait 6m")]
@@ -97,27 +88,17 @@ pub enum AgentCliSubcommand {
         /// Keep the store, because the removal was forged and the node never left the meta group
         #[arg(long)]
         keep_store: bool,
-        /// Options shared by all commands.
-        #[command(flatten)]
-        common: CommonArgs,
     },
     /// Switch the share to another account, read from standard input as JSON (source, username, password)
     #[command(after_help = "Examples:\n  forest-agent remount < account.json")]
-    Remount(CommonArgs),
+    Remount,
     /// Show the operator keys that this node pins, or replace them
     #[command(after_help = "Examples:\n  forest-agent pin\n  forest-agent pin --json")]
-    Pin {
-        /// The new pins.
-        #[command(flatten)]
-        args: PinArgs,
-        /// Options shared by all commands.
-        #[command(flatten)]
-        common: CommonArgs,
-    },
+    Pin(PinArgs),
     /// Serve one request of morpheus on standard input and output
     #[command(hide = true)]
     #[command(after_help = "Examples:\n  forest-agent rpc < request.json")]
-    Rpc(CommonArgs),
+    Rpc,
     /// Restart the engine with the current configuration, after moving its memory streams and draining its clients
     #[command(after_help = "Examples:\n  forest-agent restart\n  forest-agent restart --wait 5m")]
     Restart {
@@ -133,9 +114,6 @@ pub enum AgentCliSubcommand {
         /// Options of the safety check.
         #[command(flatten)]
         safety: DataSafetyArgs,
-        /// Options shared by all commands.
-        #[command(flatten)]
-        common: CommonArgs,
     },
     /// Move NimsForest to this standby node without losing acknowledged messages
     #[command(after_help = "Examples:\n  forest-agent promote\n  forest-agent promote --wait 5m")]
@@ -143,9 +121,6 @@ pub enum AgentCliSubcommand {
         /// Maximum time to wait for NimsForest to run on this node
         #[arg(long, value_name = "DURATION", value_parser = time::parse_duration, default_value = "180s")]
         wait: Duration,
-        /// Options shared by all commands.
-        #[command(flatten)]
-        common: CommonArgs,
     },
     /// Remove a permanently dead node from the JetStream meta group and the registry
     #[command(after_help = "Examples:\n  \
@@ -163,59 +138,32 @@ pub enum AgentCliSubcommand {
         /// Options of the safety check.
         #[command(flatten)]
         safety: DataSafetyArgs,
-        /// Options shared by all commands.
-        #[command(flatten)]
-        common: CommonArgs,
     },
     /// Download, verify and switch to a new agent or engine binary; only an engine upgrade restarts the engine
     #[command(after_help = "Examples:\n  \
         forest-agent upgrade --agent file:///mnt/forest/bin/forest-agent --agent-sha256 HEX\n  \
         forest-agent upgrade --engine https://example.org/nats-server --engine-sha256 HEX --dry-run")]
-    Upgrade {
-        /// The new binaries and the upgrade options.
-        #[command(flatten)]
-        args: Box<UpgradeArgs>,
-        /// Options shared by all commands.
-        #[command(flatten)]
-        common: CommonArgs,
-    },
+    Upgrade(Box<UpgradeArgs>),
     /// Show this node's health report (/health)
     #[command(after_help = "Examples:\n  forest-agent status\n  forest-agent status --wait 2m")]
     Status {
         /// Wait for all checks to pass; give up after this long without progress (for example 60s or 2m)
         #[arg(long, value_name = "DURATION", value_parser = time::parse_duration)]
         wait: Option<Duration>,
-        /// Options shared by all commands.
-        #[command(flatten)]
-        common: CommonArgs,
     },
     /// List the streams of the whole forest and the state of their replicas (/streams)
     #[command(after_help = "Examples:\n  forest-agent streams\n  forest-agent streams --json")]
-    Streams(CommonArgs),
+    Streams,
     /// Compare the contents of each stream's replicas in the whole forest, and optionally repair them
     #[command(
         after_help = "Examples:\n  forest-agent verify\n  forest-agent verify --stream ORDERS --repair"
     )]
-    Verify {
-        /// The streams and the repair options.
-        #[command(flatten)]
-        args: VerifyArgs,
-        /// Options shared by all commands.
-        #[command(flatten)]
-        common: CommonArgs,
-    },
+    Verify(VerifyArgs),
     /// Even out the stream replicas and the leaders among all nodes of the forest
     #[command(
         after_help = "Examples:\n  forest-agent rebalance --dry-run\n  forest-agent rebalance --leaders-only"
     )]
-    Rebalance {
-        /// The limits of what moves.
-        #[command(flatten)]
-        args: RebalanceArgs,
-        /// Options shared by all commands.
-        #[command(flatten)]
-        common: CommonArgs,
-    },
+    Rebalance(RebalanceArgs),
     /// Back up the forest's streams from this node
     #[command(subcommand)]
     Backup(BackupSubcommand),
@@ -224,9 +172,6 @@ pub enum AgentCliSubcommand {
     Completions {
         /// The shell to print the script for
         shell: Shell,
-        /// Options shared by all commands.
-        #[command(flatten)]
-        common: CommonArgs,
     },
 }
 
@@ -316,14 +261,7 @@ pub enum BackupSubcommand {
     #[command(
         after_help = "Examples:\n  forest-agent backup create\n  forest-agent backup create --stream ORDERS"
     )]
-    Create {
-        /// The contents of the backup.
-        #[command(flatten)]
-        args: CreateBackupArgs,
-        /// Options shared by all commands.
-        #[command(flatten)]
-        common: CommonArgs,
-    },
+    Create(CreateBackupArgs),
 }
 
 /// Arguments of `forest-agent backup create`.
@@ -349,6 +287,7 @@ pub struct CommonArgs {
     /// Path of agent.yaml
     #[arg(
         long,
+        global = true,
         value_name = "FILE",
         env = "FOREST_AGENT_CONFIG",
         default_value = DEFAULT_CONFIG_PATH,
@@ -356,7 +295,7 @@ pub struct CommonArgs {
     )]
     pub config: PathBuf,
     /// Print JSON to stdout
-    #[arg(long, help_heading = GLOBAL_HEADING)]
+    #[arg(long, global = true, help_heading = GLOBAL_HEADING)]
     pub json: bool,
 }
 
@@ -398,38 +337,7 @@ impl AgentCliSubcommand {
     /// Returns whether the command must be refused if the node's state has an unknown format. Only commands that cannot
     /// change the state are exempt, so that an operator can still diagnose the node.
     pub fn needs_readable_state(&self) -> bool {
-        !matches!(
-            self,
-            Self::Check(_) | Self::Streams(_) | Self::Status { .. } | Self::Register { dry_run: true, .. }
-        )
-    }
-
-    /// Returns the options that all commands share.
-    pub fn common(&self) -> &CommonArgs {
-        match self {
-            Self::Run(common)
-            | Self::Install(common)
-            | Self::Mount(common)
-            | Self::Rpc(common)
-            | Self::Pin { common, .. }
-            | Self::Check(common)
-            | Self::Streams(common)
-            | Self::Remount(common) => common,
-            Self::Register { common, .. }
-            | Self::CheckState { common, .. }
-            | Self::Uninstall { common, .. }
-            | Self::Leave { common, .. }
-            | Self::Rejoin { common, .. }
-            | Self::Restart { common, .. }
-            | Self::Promote { common, .. }
-            | Self::Backup(BackupSubcommand::Create { common, .. })
-            | Self::Rebalance { common, .. }
-            | Self::Verify { common, .. }
-            | Self::Forget { common, .. }
-            | Self::Upgrade { common, .. }
-            | Self::Status { common, .. }
-            | Self::Completions { common, .. } => common,
-        }
+        !matches!(self, Self::Check | Self::Streams | Self::Status { .. } | Self::Register { dry_run: true })
     }
 }
 
@@ -445,10 +353,16 @@ mod tests {
     }
 
     #[test]
+    fn nested_command_takes_the_global_options() {
+        let cli = AgentCli::parse_from(["forest-agent", "backup", "create", "--json", "--config", "a.yaml"]);
+        assert_eq!((cli.common.json, cli.common.config), (true, PathBuf::from("a.yaml")));
+    }
+
+    #[test]
     fn upgrade_command_requires_a_supported_download_url_together_with_a_valid_sha256() {
         let parse_engine =
             |args: &[&str]| match AgentCli::try_parse_from([&["forest-agent", "upgrade"], args].concat()) {
-                Ok(AgentCli { command: AgentCliSubcommand::Upgrade { args, .. } }) => Ok(args.engine()),
+                Ok(AgentCli { command: AgentCliSubcommand::Upgrade(args), .. }) => Ok(args.engine()),
                 Ok(_) => Ok(None),
                 Err(err) => Err(err.kind()),
             };
@@ -471,7 +385,7 @@ mod tests {
     #[test]
     fn status_command_wait_option_parses_durations_and_plain_seconds() {
         let wait = |text: &str| match AgentCli::try_parse_from(["forest-agent", "status", "--wait", text]) {
-            Ok(AgentCli { command: AgentCliSubcommand::Status { wait, .. } }) => wait,
+            Ok(AgentCli { command: AgentCliSubcommand::Status { wait }, .. }) => wait,
             _ => None,
         };
         assert_eq!(wait("60s"), Some(Duration::from_secs(60)));

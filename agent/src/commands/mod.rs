@@ -157,29 +157,22 @@ impl ProcessEnv {
 /// Runs a command and returns its exit code.
 #[must_use]
 pub fn run(cli: &AgentCli, environment: &ProcessEnv) -> ExitCode {
-    let common = cli.command.common();
-    if let AgentCliSubcommand::Completions { shell, .. } = &cli.command {
-        return output::final_exit_code(print_completions(*shell, common.json));
-    }
-    if let AgentCliSubcommand::Mount(common) = &cli.command {
-        return report_result(mount::run(common, environment), common.json);
-    }
-    // Not every request needs an agent.yaml.
-    if let AgentCliSubcommand::Rpc(common) = &cli.command {
-        return rpc::run(&common.config, environment);
-    }
-    // A new binary is checked before it is installed, when agent.yaml may not suit it yet.
-    if let AgentCliSubcommand::CheckState { state_dir: Some(state_dir), .. } = &cli.command {
-        return report_result(check_state::run(state_dir, common.json), common.json);
-    }
-    let loaded = match &cli.command {
-        AgentCliSubcommand::Uninstall { data, .. } => uninstall::load_settings(&common.config, *data),
-        _ => AgentSettings::load(&common.config),
+    report_result(dispatch(cli, environment), cli.common.json)
+}
+
+fn dispatch(cli: &AgentCli, environment: &ProcessEnv) -> CommandResult {
+    let common = &cli.common;
+    let settings = match &cli.command {
+        AgentCliSubcommand::Completions { shell } => return Ok(print_completions(*shell, common.json)),
+        AgentCliSubcommand::Mount => return mount::run(common, environment),
+        // Not every request needs an agent.yaml.
+        AgentCliSubcommand::Rpc => return Ok(rpc::run(&common.config, environment)),
+        // A new binary is checked before it is installed, when agent.yaml may not suit it yet.
+        AgentCliSubcommand::CheckState { state_dir: Some(dir) } => return check_state::run(dir, common.json),
+        AgentCliSubcommand::Uninstall { data } => uninstall::load_settings(&common.config, *data)?,
+        _ => AgentSettings::load(&common.config)?,
     };
-    let settings = match loaded {
-        Ok(settings) => environment.complete_settings(settings),
-        Err(err) => return report_result(Err(err.into()), common.json),
-    };
+    let settings = Arc::new(environment.complete_settings(settings));
     // JSON is read by programs, whose users may be on another machine.
     if !common.json {
         let is_root = rustix::process::geteuid().is_root();
@@ -192,69 +185,54 @@ pub fn run(cli: &AgentCli, environment: &ProcessEnv) -> ExitCode {
         let registry = RegistryCache::new(&settings).registry();
         output::set_suggestion_context(context.with_registry(registry.as_deref()));
     }
-    if cli.command.needs_readable_state()
-        && let Err(failure) = require_readable_state(&settings.state_dir)
-    {
-        return report_result(Err(failure), common.json);
+    if cli.command.needs_readable_state() {
+        require_readable_state(&settings.state_dir)?;
     }
-    let settings = Arc::new(settings);
-    let result = match &cli.command {
-        AgentCliSubcommand::Run(common) => run::run(&settings, common, environment),
-        command => run_one_shot(command, &settings, environment),
-    };
-    report_result(result, common.json)
+    match cli.command {
+        AgentCliSubcommand::Run => run::run(&settings, common, environment),
+        _ => run_one_shot(cli, &settings, environment),
+    }
 }
 
 /// Runs a command that needs the settings and exits when it is done.
 ///
 /// If this were inlined, the futures of all these commands would occupy the daemon's stack for as long as it runs.
 #[inline(never)]
-fn run_one_shot(
-    command: &AgentCliSubcommand,
-    settings: &Arc<AgentSettings>,
-    environment: &ProcessEnv,
-) -> CommandResult {
-    match command {
-        AgentCliSubcommand::Install(common) => install::run(settings, common, environment),
-        AgentCliSubcommand::Uninstall { data, common } => {
-            uninstall::run(settings, common, environment, *data)
-        }
-        AgentCliSubcommand::Rejoin { keep_store, common } => rejoin::run(settings, common, *keep_store),
+fn run_one_shot(cli: &AgentCli, settings: &Arc<AgentSettings>, environment: &ProcessEnv) -> CommandResult {
+    let common = &cli.common;
+    match &cli.command {
+        AgentCliSubcommand::Install => install::run(settings, common, environment),
+        AgentCliSubcommand::Uninstall { data } => uninstall::run(settings, common, environment, *data),
+        AgentCliSubcommand::Rejoin { keep_store } => rejoin::run(settings, common, *keep_store),
         // The caller handles these commands.
-        AgentCliSubcommand::Run(_)
+        AgentCliSubcommand::Run
         | AgentCliSubcommand::Completions { .. }
-        | AgentCliSubcommand::Mount(_)
-        | AgentCliSubcommand::Rpc(_) => Ok(ExitCode::SUCCESS),
-        AgentCliSubcommand::Register { dry_run, common } => {
-            register::run(settings, common, environment, *dry_run)
-        }
-        AgentCliSubcommand::Check(common) => check::run(settings, common, environment),
-        AgentCliSubcommand::CheckState { common, .. } => check_state::run(&settings.state_dir, common.json),
-        AgentCliSubcommand::Forget { node, rescue, compromised, safety, common } => {
+        | AgentCliSubcommand::Mount
+        | AgentCliSubcommand::Rpc => Ok(ExitCode::SUCCESS),
+        AgentCliSubcommand::Register { dry_run } => register::run(settings, common, environment, *dry_run),
+        AgentCliSubcommand::Check => check::run(settings, common, environment),
+        AgentCliSubcommand::CheckState { .. } => check_state::run(&settings.state_dir, common.json),
+        AgentCliSubcommand::Forget { node, rescue, compromised, safety } => {
             let options =
                 forget::ForgetOptions { rescue: *rescue, compromised: *compromised, safety: *safety };
             forget::run(settings, common, environment, node, options)
         }
-        AgentCliSubcommand::Restart { wait, accept_empty_store: true, safety, common, .. } => {
+        AgentCliSubcommand::Restart { wait, accept_empty_store: true, safety, .. } => {
             restart::accept_empty_store(settings, common, *wait, *safety)
         }
-        AgentCliSubcommand::Restart { wait, downgrade, safety, common, .. } => {
+        AgentCliSubcommand::Restart { wait, downgrade, safety, .. } => {
             restart::run(settings, common, safety.restart_options(*wait, *downgrade), safety.dry_run)
         }
-        AgentCliSubcommand::Promote { wait, common } => {
-            promote::run(settings, common, Promote { wait: *wait })
-        }
-        AgentCliSubcommand::Pin { args, common } => pin::run(settings, common, args),
-        AgentCliSubcommand::Remount(common) => remount::run(settings, common),
-        AgentCliSubcommand::Leave { force, safety, common } => leave::run(settings, common, *force, *safety),
-        AgentCliSubcommand::Upgrade { args, common } => upgrade::run(settings, common, environment, args),
-        AgentCliSubcommand::Backup(BackupSubcommand::Create { args, common }) => {
-            backup::create(settings, common, args)
-        }
-        AgentCliSubcommand::Streams(common) => streams::run(settings, common),
-        AgentCliSubcommand::Rebalance { args, common } => rebalance::run(settings, common, args),
-        AgentCliSubcommand::Verify { args, common } => verify::run(settings, common, args),
-        AgentCliSubcommand::Status { wait, common } => status::run(settings, common, environment, *wait),
+        AgentCliSubcommand::Promote { wait } => promote::run(settings, common, Promote { wait: *wait }),
+        AgentCliSubcommand::Pin(args) => pin::run(settings, common, args),
+        AgentCliSubcommand::Remount => remount::run(settings, common),
+        AgentCliSubcommand::Leave { force, safety } => leave::run(settings, common, *force, *safety),
+        AgentCliSubcommand::Upgrade(args) => upgrade::run(settings, common, environment, args),
+        AgentCliSubcommand::Backup(BackupSubcommand::Create(args)) => backup::create(settings, common, args),
+        AgentCliSubcommand::Streams => streams::run(settings, common),
+        AgentCliSubcommand::Rebalance(args) => rebalance::run(settings, common, args),
+        AgentCliSubcommand::Verify(args) => verify::run(settings, common, args),
+        AgentCliSubcommand::Status { wait } => status::run(settings, common, environment, *wait),
     }
 }
 

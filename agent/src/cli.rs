@@ -126,19 +126,7 @@ pub enum AgentCliSubcommand {
     #[command(after_help = "Examples:\n  \
         forest-agent forget grove-node-3\n  \
         forest-agent forget grove-node-2 --rescue --accept-data-loss")]
-    Forget {
-        /// Id of the dead node
-        node: NodeId,
-        /// Restore the quorum that was lost with the node; use only if the node will never return
-        #[arg(long)]
-        rescue: bool,
-        /// Remove the node even if it responds or has no registry entry, because it is compromised
-        #[arg(long)]
-        compromised: bool,
-        /// Options of the safety check.
-        #[command(flatten)]
-        safety: DataSafetyArgs,
-    },
+    Forget(ForgetArgs),
     /// Download, verify and switch to a new agent or engine binary; only an engine upgrade restarts the engine
     #[command(after_help = "Examples:\n  \
         forest-agent upgrade --agent file:///mnt/forest/bin/forest-agent --agent-sha256 HEX\n  \
@@ -173,6 +161,22 @@ pub enum AgentCliSubcommand {
         /// The shell to print the script for
         shell: Shell,
     },
+}
+
+/// Arguments of `forget`.
+#[derive(Debug, Args)]
+pub struct ForgetArgs {
+    /// Id of the dead node
+    pub node: NodeId,
+    /// Restore the quorum that was lost with the node; use only if the node will never return
+    #[arg(long)]
+    pub rescue: bool,
+    /// Remove the node even if it responds or has no registry entry, because it is compromised
+    #[arg(long)]
+    pub compromised: bool,
+    /// Options of the safety check.
+    #[command(flatten)]
+    pub safety: DataSafetyArgs,
 }
 
 /// Arguments of `pin`.

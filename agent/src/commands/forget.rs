@@ -31,7 +31,7 @@ use super::data_guard::NodeDataGuard;
 use super::output::print_output;
 use super::{AgentCliCommandError, CommandResult, ProcessEnv, block_on, daemon_report, register};
 use crate::agent_client::{self, AgentClusterObserver};
-use crate::cli::{CommonArgs, DataSafetyArgs};
+use crate::cli::{CommonArgs, ForgetArgs};
 use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::host::atomic_file::create_trusted_dir;
@@ -50,56 +50,50 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(300);
 const STREAM_SCALE_DOWN_TIMEOUT: Duration = Duration::from_secs(20);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The options of `forest-agent forget`.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct ForgetOptions {
-    pub(super) rescue: bool,
-    pub(super) compromised: bool,
-    pub(super) safety: DataSafetyArgs,
-}
-
 pub(super) fn run(
     settings: &Arc<AgentSettings>,
     common: &CommonArgs,
     environment: &ProcessEnv,
-    node: &NodeId,
-    options: ForgetOptions,
+    args: &ForgetArgs,
 ) -> CommandResult {
-    let output = match forget_nodes(settings, environment, std::slice::from_ref(node), options)? {
-        ControlFlow::Continue(output) => output,
+    let request = Forget {
+        nodes: vec![args.node.clone()],
+        accept_data_loss: args.safety.accept_data_loss,
+        rescue: args.rescue,
+        compromised: args.compromised,
+    };
+    let removal = match perform(settings, environment, &request, args.safety.dry_run)? {
+        ControlFlow::Continue(removal) => removal,
         ControlFlow::Break(guard) => return Ok(guard.print_dry_run(common.json)),
     };
-    let text = output.to_text(settings, node);
-    print_output(common, &output.into_output(settings, node), || text);
+    let output = ForgetOutput {
+        forest_id: settings.forest.clone(),
+        node_id: args.node.clone(),
+        status: ForgetOutcome::Forgotten,
+        rescued: removal.rescued,
+        scaled_down: removal.scaled_down,
+        leaderless: removal.leaderless_streams,
+        error: (),
+    };
+    print_output(common, &output, || render(&output, removal.already_removed));
     Ok(ExitCode::SUCCESS)
 }
 
-/// Removes the nodes of `request`.
+/// Removes the nodes of `request`. A dry run breaks off with the plan.
 pub(super) fn perform(
     settings: &Arc<AgentSettings>,
     environment: &ProcessEnv,
     request: &Forget,
-) -> Result<(), AgentCliCommandError> {
-    let safety = DataSafetyArgs { dry_run: false, accept_data_loss: request.accept_data_loss };
-    let options = ForgetOptions { rescue: request.rescue, compromised: request.compromised, safety };
-    forget_nodes(settings, environment, &request.nodes, options).map(drop)
-}
-
-fn forget_nodes(
-    settings: &Arc<AgentSettings>,
-    environment: &ProcessEnv,
-    nodes: &[NodeId],
-    ForgetOptions { rescue, compromised, safety }: ForgetOptions,
+    dry_run: bool,
 ) -> Result<ControlFlow<NodeDataGuard, ForgetDeadNodeOutput>, AgentCliCommandError> {
     create_trusted_dir(&settings.runtime_dir)?;
     // The request of a killed morpheus keeps running. Two removals would each claim some streams and wait for the rest.
     let _lock = block_on(super::upgrade::acquire_upgrade_lock(settings, REMOVAL_TIMEOUT))??;
     let registrar = NodeRegistrar::new(Arc::clone(settings), environment.registry_timeouts.clone());
     let cluster_records = SecretsStore::new(registrar.clone());
-    let names = nodes.iter().map(ToString::to_string).collect();
-    let command =
-        ForgetDeadNodeCommand { settings, registrar, cluster_records, names, rescue, compromised, safety };
-    block_on(command.run(nodes.to_vec()))?
+    let names = request.nodes.iter().map(ToString::to_string).collect();
+    let command = ForgetDeadNodeCommand { settings, registrar, cluster_records, names, request, dry_run };
+    block_on(command.run())?
 }
 
 struct ForgetDeadNodeCommand<'a> {
@@ -108,71 +102,49 @@ struct ForgetDeadNodeCommand<'a> {
     cluster_records: SecretsStore,
     /// The names of the dead nodes.
     names: Vec<String>,
-    rescue: bool,
-    compromised: bool,
-    safety: DataSafetyArgs,
+    request: &'a Forget,
+    dry_run: bool,
 }
 
 /// Result of `forest-agent forget`, which removes a dead node.
 #[derive(Default)]
-struct ForgetDeadNodeOutput {
+pub(super) struct ForgetDeadNodeOutput {
     already_removed: bool,
     rescued: bool,
     scaled_down: BTreeSet<String>,
     leaderless_streams: Vec<String>,
 }
 
-impl ForgetDeadNodeOutput {
-    fn into_output(self, settings: &AgentSettings, node: &NodeId) -> ForgetOutput {
-        ForgetOutput {
-            forest_id: settings.forest.clone(),
-            node_id: node.clone(),
-            status: ForgetOutcome::Forgotten,
-            rescued: self.rescued,
-            scaled_down: self.scaled_down,
-            leaderless: self.leaderless_streams,
-            error: (),
-        }
+fn render(output: &ForgetOutput, already_removed: bool) -> String {
+    let ForgetOutput { forest_id: forest, node_id: node, .. } = output;
+    if already_removed {
+        return format!("{node} has already been removed from forest {forest}");
     }
-
-    fn to_text(&self, settings: &AgentSettings, node: &NodeId) -> String {
-        let forest = &settings.forest;
-        if self.already_removed {
-            return format!("{node} has already been removed from forest {forest}");
-        }
-        let rescued = if self.rescued { "restored the quorum; " } else { "" };
-        let leaderless = match &self.leaderless_streams[..] {
-            [] => String::new(),
-            streams => format!(
-                "\nstreams without a leader: {}. Their only replica was on that node, or too few replicas remain to elect a \
-                 leader. The files of the remaining replicas are unchanged",
-                streams.join(", ")
-            ),
-        };
-        let scaled_down = match self.scaled_down.len() {
-            0 => String::new(),
-            _ => {
-                let streams = self.scaled_down.iter().cloned().collect::<Vec<_>>().join(", ");
-                format!("\nstreams scaled down to fit the remaining nodes: {streams}")
-            }
-        };
-        format!(
-            "{rescued}removed {node} from the meta group and from forest {forest}{scaled_down}{leaderless}"
-        )
+    let rescued = if output.rescued { "restored the quorum; " } else { "" };
+    let mut lines = vec![format!("{rescued}removed {node} from the meta group and from forest {forest}")];
+    if !output.scaled_down.is_empty() {
+        let streams = output.scaled_down.iter().cloned().collect::<Vec<_>>().join(", ");
+        lines.push(format!("streams scaled down to fit the remaining nodes: {streams}"));
     }
+    if !output.leaderless.is_empty() {
+        lines.push(format!(
+            "streams without a leader: {}. Their only replica was on that node, or too few replicas remain to elect a \
+             leader. The files of the remaining replicas are unchanged",
+            output.leaderless.join(", ")
+        ));
+    }
+    lines.join("\n")
 }
 
 impl ForgetDeadNodeCommand<'_> {
-    /// Removes `nodes`. A dry run breaks off with the plan once all preconditions have been checked.
-    async fn run(
-        mut self,
-        mut nodes: Vec<NodeId>,
-    ) -> Result<ControlFlow<NodeDataGuard, ForgetDeadNodeOutput>, AgentCliCommandError> {
+    /// Removes the nodes. A dry run breaks off with the plan once all preconditions have been checked.
+    async fn run(mut self) -> Result<ControlFlow<NodeDataGuard, ForgetDeadNodeOutput>, AgentCliCommandError> {
+        let Forget { mut nodes, accept_data_loss, rescue, compromised } = self.request.clone();
         let dir = self.registrar.open_dir().await.map_err(register::to_command_error)?;
         let (registry, record) = self.read_cluster_state(&dir).await?;
         // A revoked node counts as removed although it may still be in the meta group.
-        nodes.retain(|node| self.compromised || self.rescue || !self.is_removed(node, &registry, &record));
-        if nodes.is_empty() && !self.rescue {
+        nodes.retain(|node| compromised || rescue || !self.is_removed(node, &registry, &record));
+        if nodes.is_empty() && !rescue {
             let output = ForgetDeadNodeOutput { already_removed: true, ..ForgetDeadNodeOutput::default() };
             return Ok(ControlFlow::Continue(output));
         }
@@ -200,8 +172,8 @@ impl ForgetDeadNodeCommand<'_> {
         let mut leader = rescue::wait_for_lasting_meta_leader(self.settings, &self.names).await?;
         // A compromised node can have taken the witness's vote as well as its own, which leaves exactly half of them.
         if leader.is_none()
-            && self.compromised
-            && !self.safety.dry_run
+            && compromised
+            && !self.dry_run
             && rescue::is_lossless_quorum(self.settings, quorum_needed).await
         {
             if let Err(fault) = rescue::restore_quorum(self.settings, quorum_needed).await {
@@ -209,7 +181,7 @@ impl ForgetDeadNodeCommand<'_> {
             }
             leader = rescue::wait_for_meta_leader(self.settings, &self.names).await?;
         }
-        if leader.is_none() && !self.rescue && !self.safety.dry_run {
+        if leader.is_none() && !rescue && !self.dry_run {
             let message = format!("cannot peer-remove {listed}: the meta group has no leader");
             let engine = EngineProperties::of(self.settings);
             let remedy = if engine.has_system_user {
@@ -224,10 +196,10 @@ impl ForgetDeadNodeCommand<'_> {
         let mut strays = self.find_stray_voters(&registry, &record).await?;
         let operation = ServerOperation::Remove { nodes: [self.names.clone(), strays.clone()].concat() };
         let guard = NodeDataGuard::check(self.settings, &operation).await;
-        if self.safety.dry_run {
+        if self.dry_run {
             return Ok(ControlFlow::Break(guard));
         }
-        guard.approve(self.safety.accept_data_loss)?;
+        guard.approve(accept_data_loss)?;
         // The rescue comes first. If it fails, the node must remain a member so that the operator can bring it back.
         let rescued = leader.is_none();
         if rescued {
@@ -240,7 +212,7 @@ impl ForgetDeadNodeCommand<'_> {
         }
         let mut mover = None;
         if let Err(err) = self.prepare_streams(&mut mover).await
-            && !self.safety.accept_data_loss
+            && !accept_data_loss
         {
             let message = format!("{listed} was not removed, because consumers could be reset: {err}");
             return Err(Fault::new(Reason::DataAtRisk, message).into());
@@ -264,7 +236,9 @@ impl ForgetDeadNodeCommand<'_> {
     /// Returns whether another node's departure is taken over. A revocation permits a rescue whenever data may be lost,
     /// which is no reason to interrupt another node.
     fn takes_over_departure(&self) -> bool {
-        self.rescue && !self.compromised && EngineProperties::of(self.settings).has_system_user
+        self.request.rescue
+            && !self.request.compromised
+            && EngineProperties::of(self.settings).has_system_user
     }
 
     /// Removes the witnesses that an unfinished departure leaves behind: the leaving node's own, and a replacement on a
@@ -290,7 +264,7 @@ impl ForgetDeadNodeCommand<'_> {
         registry: &Registry,
         record: &SharedClusterRecord,
     ) -> Result<Vec<String>, Fault> {
-        if !self.compromised {
+        if !self.request.compromised {
             return Ok(Vec::new());
         }
         let entries = registry.entries(&self.settings.forest).into_iter();
@@ -309,7 +283,9 @@ impl ForgetDeadNodeCommand<'_> {
         };
         let (routez, voters) = read.await.unwrap_or_default();
         let runs = |node: &str| {
-            self.compromised || node == self.settings.node.as_str() || routez.server_id(node).is_some()
+            self.request.compromised
+                || node == self.settings.node.as_str()
+                || routez.server_id(node).is_some()
         };
         let entries = registry.entries(&self.settings.forest);
         let survivors =
@@ -398,14 +374,10 @@ impl ForgetDeadNodeCommand<'_> {
         Ok((registry, record))
     }
 
-    fn registry_entry(&self, node: &NodeId, registry: &Registry) -> Option<RegistryNodeEntry> {
-        registry.entry(&self.settings.forest, node)
-    }
-
     fn is_removed(&self, node: &NodeId, registry: &Registry, record: &SharedClusterRecord) -> bool {
         let is_leaving = record.leaving.as_ref().is_some_and(|leaving| leaving.node == node.as_str());
         let has_tombstone = registry.tombstone(&self.settings.forest, node).is_some();
-        has_tombstone && !is_leaving && self.registry_entry(node, registry).is_none()
+        has_tombstone && !is_leaving && registry.entry(&self.settings.forest, node).is_none()
     }
 
     /// Fails if the supposedly dead node must not be removed from the forest now.
@@ -431,10 +403,10 @@ impl ForgetDeadNodeCommand<'_> {
             );
             return Err(AgentCliCommandError::new(Reason::Busy, error));
         }
-        if self.compromised || self.is_removed(node, registry, record) {
+        if self.request.compromised || self.is_removed(node, registry, record) {
             return Ok(());
         }
-        let Some(entry) = self.registry_entry(node, registry) else {
+        let Some(entry) = registry.entry(&self.settings.forest, node) else {
             if record.leaving.as_ref().is_some_and(|leaving| self.names.contains(&leaving.node)) {
                 return Ok(());
             }
@@ -447,14 +419,9 @@ impl ForgetDeadNodeCommand<'_> {
             );
             return Err(Fault::new(Reason::NodeUnknown, message).into());
         };
-        match self.find_live_process(&entry).await {
-            Some(process) => Err(Fault::new(
-                Reason::NodeAlive,
-                format!("{node} is not dead: its {process} responds at {}", entry.ip),
-            )
-            .into()),
-            None => Ok(()),
-        }
+        let Some(process) = self.find_live_process(&entry).await else { return Ok(()) };
+        let message = format!("{node} is not dead: its {process} responds at {}", entry.ip);
+        Err(Fault::new(Reason::NodeAlive, message).into())
     }
 
     /// Returns which of the supposedly dead node's processes still responds, if any: its agent or its server.

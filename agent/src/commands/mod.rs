@@ -212,11 +212,7 @@ fn run_one_shot(cli: &AgentCli, settings: &Arc<AgentSettings>, environment: &Pro
         AgentCliSubcommand::Register { dry_run } => register::run(settings, common, environment, *dry_run),
         AgentCliSubcommand::Check => check::run(settings, common, environment),
         AgentCliSubcommand::CheckState { .. } => check_state::run(&settings.state_dir, common.json),
-        AgentCliSubcommand::Forget { node, rescue, compromised, safety } => {
-            let options =
-                forget::ForgetOptions { rescue: *rescue, compromised: *compromised, safety: *safety };
-            forget::run(settings, common, environment, node, options)
-        }
+        AgentCliSubcommand::Forget(args) => forget::run(settings, common, environment, args),
         AgentCliSubcommand::Restart { wait, accept_empty_store: true, safety, .. } => {
             restart::accept_empty_store(settings, common, *wait, *safety)
         }

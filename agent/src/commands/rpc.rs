@@ -112,7 +112,9 @@ fn serve(config: &Path, environment: &ProcessEnv) -> Result<(), AgentCliCommandE
         Request::Reboot(request) => reply(request, reboot()),
         Request::TestNotifications(request) => reply(request, notify::perform(&*settings()?)),
         Request::Leave(request) => reply(request, leave::perform(&*settings()?, *request)),
-        Request::Forget(request) => reply(request, forget::perform(&settings()?, environment, request)),
+        Request::Forget(request) => {
+            reply(request, forget::perform(&settings()?, environment, request, false).map(drop))
+        }
         Request::VerifyStreams(request) => reply(request, verify::perform(&*settings()?, request, false)),
         Request::CloseSequenceGap(request) => reply(request, close_sequence_gap(&*settings()?, request)),
         Request::PlanDeclarations(request) => reply(request, declarations::plan(&unchecked()?, request)),

@@ -48,17 +48,8 @@ pub(super) fn create(
         BackupMode::Manual { full: args.full }
     };
     let document = require_document(settings)?;
-    let key = &node_key::load(settings)?;
-    let request = BackupRequest {
-        settings,
-        document: &document,
-        reread_document: steps::accepted_document,
-        key,
-        logins: steps::account_logins(settings),
-        streams: &args.stream,
-        progress: &|_| {},
-        cancel: &cancel,
-    };
+    let request =
+        BackupRequest { progress: &|_| {}, ..backup_request(settings, &document, &args.stream, &cancel)? };
     let manifest = run_cancellable(&cancel, request.write_to_target(&mode))?;
     let backup = manifest.map(|manifest| manifest.backup);
     if let Some(backup) = backup.as_ref().filter(|backup| !backup.scheduled) {
@@ -82,6 +73,25 @@ pub(super) fn create(
     Ok(ExitCode::FAILURE)
 }
 
+/// Returns the inputs of a backup that reports its progress to the rpc caller.
+fn backup_request<'a>(
+    settings: &'a AgentSettings,
+    document: &'a TrustedDocument,
+    streams: &'a [String],
+    cancel: &'a CancellationToken,
+) -> Result<BackupRequest<'a>, Fault> {
+    Ok(BackupRequest {
+        settings,
+        document,
+        reread_document: steps::accepted_document,
+        key: node_key::load(settings)?,
+        logins: steps::account_logins(settings),
+        streams,
+        progress: &send_progress,
+        cancel,
+    })
+}
+
 /// Tests a bucket in the way that a backup would use it.
 pub(super) fn check_bucket(
     settings: &AgentSettings,
@@ -101,17 +111,7 @@ pub(super) fn to_target(
     caller: &RpcCaller,
 ) -> Result<BackupManifest, AgentCliCommandError> {
     let document = &require_document(settings)?;
-    let key = &node_key::load(settings)?;
-    let backup = BackupRequest {
-        settings,
-        document,
-        reread_document: steps::accepted_document,
-        key,
-        logins: steps::account_logins(settings),
-        streams: &request.streams,
-        progress: &send_progress,
-        cancel: &caller.cancel,
-    };
+    let backup = backup_request(settings, document, &request.streams, &caller.cancel)?;
     let mode = if request.ends_restore {
         BackupMode::AfterRestore
     } else {
@@ -129,20 +129,10 @@ pub(super) fn to_caller(
     caller: &RpcCaller,
 ) -> Result<BackupManifest, AgentCliCommandError> {
     let document = &require_document(settings)?;
-    let key = &node_key::load(settings)?;
+    let backup = backup_request(settings, document, &request.streams, &caller.cancel)?;
     let recipients = document.content().backup_recipients().map_err(Fault::from)?;
     let recipients: Vec<_> = recipients.iter().map(ToString::to_string).collect();
     let reusable = if recipients == request.recipients { &request.reusable[..] } else { &[] };
-    let backup = BackupRequest {
-        settings,
-        document,
-        reread_document: steps::accepted_document,
-        key,
-        logins: steps::account_logins(settings),
-        streams: &request.streams,
-        progress: &send_progress,
-        cancel: &caller.cancel,
-    };
     let destination = BackupDestination {
         id: &request.id,
         reusable,
@@ -244,18 +234,7 @@ async fn take_safety_backup(
             format!("no stream was replaced, because the live streams could not be backed up first: {cause}");
         Fault::new(Reason::SafetyBackupFailed, message)
     };
-    let key = &node_key::load(settings)?;
-    let logins = steps::account_logins(settings);
-    let request = BackupRequest {
-        settings,
-        document,
-        reread_document: steps::accepted_document,
-        key,
-        logins,
-        streams,
-        progress: &send_progress,
-        cancel,
-    };
+    let request = backup_request(settings, document, streams, cancel)?;
     let backup = match request.write_to_target(&BackupMode::BeforeRestore(restored.clone())).await {
         Err(fault) if !cancel.is_cancelled() => return Err(failure(fault.message)),
         result => result?.ok_or_else(interrupted_fault)?.backup,

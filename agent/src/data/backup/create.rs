@@ -54,7 +54,7 @@ pub struct BackupRequest<'a> {
     pub document: &'a TrustedDocument,
     /// Returns the document that this node follows by now.
     pub reread_document: fn(&AgentSettings) -> Option<TrustedDocument>,
-    pub key: &'a NodeKey,
+    pub key: NodeKey,
     pub logins: Option<AccountLogins>,
     /// The streams to back up, or none for all.
     pub streams: &'a [String],
@@ -132,17 +132,12 @@ impl BackupRequest<'_> {
             let id = &manifest.backup.id;
             // A restore may have begun during the backup.
             let newest = (self.reread_document)(self.settings);
-            match repository.apply_retention(
-                newest.as_ref().unwrap_or(self.document).content(),
-                id,
-                schedule.keep,
-            ) {
+            let newest = newest.as_ref().unwrap_or(self.document).content();
+            match repository.apply_retention(newest, id, schedule.keep) {
+                Ok(_) => {}
                 // Retention is then left to the operator.
                 Err(err) if err.reason == Reason::BackupDenied && content.bucket_credentials.is_some() => {}
-                result => {
-                    _ = result
-                        .map_err(|err| Fault::new(err.reason, format!("took backup {id}, but {err}")))?;
-                }
+                Err(err) => return Err(Fault::new(err.reason, format!("took backup {id}, but {err}"))),
             }
         }
         Ok(Some(manifest))
@@ -209,7 +204,7 @@ impl BackupRequest<'_> {
             streams,
             signature: None,
         };
-        manifest.sign(self.document.content(), self.key);
+        manifest.sign(self.document.content(), &self.key);
         Ok(manifest)
     }
 

@@ -64,13 +64,6 @@ pub struct ConsumerBackupRecord {
     pub(crate) repeated: u64,
 }
 
-impl ConsumerBackupRecord {
-    /// Returns whether the consumer keeps its state in memory even if its stream uses files.
-    pub(crate) fn has_memory_storage(&self) -> bool {
-        self.config.mem_storage
-    }
-}
-
 impl StreamBackupRecord {
     /// Returns the content of `backup.json`, which is the body of a restore request.
     pub fn metadata_file(&self) -> Vec<u8> {

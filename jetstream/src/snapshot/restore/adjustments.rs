@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use forest_core::nats_monitor::{StreamConfig, StreamOrigin, StreamPlacement};
+use forest_core::nats_monitor::{StreamConfig, StreamPlacement};
 use forest_core::streams::tags_match;
 use serde_json::json;
 
@@ -29,82 +29,17 @@ pub(crate) struct RestoreTarget {
     pub max_payload_bytes: u64,
 }
 
-/// A way in which the restore of a stream differs from a plain one, or a consequence that the operator must know.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum RestoreAdjustment {
-    /// A source gets `opt_start_seq`, which replaces its `opt_start_time`.
-    StartSourceAt {
-        /// The source's index in the configuration.
-        index: usize,
-        /// The name of its origin.
-        origin: String,
-        /// The origin's first sequence that has not been read.
-        sequence: u64,
-    },
-    /// This placement is removed.
-    RemovePlacement(StreamPlacement),
-    /// `max_msg_size` is raised to that of an origin.
-    RaiseMaxMsgSize {
-        /// The name of the origin.
-        origin: String,
-        /// The old limit in bytes.
-        from: i64,
-        /// The new limit in bytes.
-        to: i64,
-    },
-    /// The stream has a message of this many bytes, which is more than the servers' `max_payload`.
-    ExceedsMaxPayload(u64),
-    /// The server may read some messages of an origin a second time, and no setting prevents it.
-    SourceMayRepeat {
-        /// The name of the origin.
-        origin: String,
-        /// The origin's sequence of the first such message.
-        first_seq: u64,
-        /// The origin's sequence of the last one.
-        last_seq: u64,
-    },
-}
-
-impl RestoreAdjustment {
-    /// Describes a lasting change to the stream's configuration. Returns `None` for any other adjustment.
-    pub(crate) fn describe_config_change(&self) -> Option<String> {
-        match self {
-            Self::StartSourceAt { origin, sequence, .. } => Some(format!(
-                "source {origin} now starts at opt_start_seq {sequence}, so that its messages are not copied twice"
-            )),
-            Self::RemovePlacement(placement) => {
-                Some(format!("placement {} was removed, because no node matches it", json!(placement)))
-            }
-            Self::RaiseMaxMsgSize { origin, from, to } => Some(format!(
-                "max_msg_size was raised from {from} to {to}, because it must not be below that of origin {origin}"
-            )),
-            Self::ExceedsMaxPayload(_) | Self::SourceMayRepeat { .. } => None,
-        }
-    }
-
-    /// Describes a consequence that the operator may have to act on, if there is one.
-    pub(crate) fn describe_warning(&self) -> Option<String> {
-        match self {
-            Self::ExceedsMaxPayload(message_bytes) => Some(format!(
-                "its largest message has {message_bytes} bytes; clients can read it, but the forest's max_payload \
-                 is too low to publish it"
-            )),
-            Self::SourceMayRepeat { origin, first_seq, last_seq } => Some(format!(
-                "it may receive messages {first_seq} to {last_seq} of {origin} again, as after a restart of the old \
-                 server, because it still holds an older message while newer ones were consumed"
-            )),
-            _ => None,
-        }
-    }
-}
-
 /// The planned restore of one stream.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Default)]
 pub(crate) struct StreamRestorePlan {
     /// The stream name.
     pub name: String,
-    /// The differences from a plain restore.
-    pub adjustments: Vec<RestoreAdjustment>,
+    /// The configuration that the stream has after its restore.
+    pub config: StreamConfig,
+    /// Describes each lasting change to the configuration.
+    pub config_changes: Vec<String>,
+    /// Describes each consequence that the operator may have to act on.
+    pub warnings: Vec<String>,
 }
 
 /// Plans the restore of `streams`, which are keyed by name. The plans are in the order in which to restore the streams.
@@ -115,49 +50,40 @@ pub(crate) fn plan_restores(
     let mut max_msg_sizes: BTreeMap<&str, i64> = BTreeMap::new();
     let mut plans = Vec::new();
     for (name, stream) in order_origins_first(streams) {
-        let config = &stream.config;
-        let mut adjustments: Vec<_> = stream
-            .sources
-            .iter()
-            .flat_map(|(index, progress)| plan_source(*index, &config.sources[*index], progress, target))
-            .collect();
+        let mut plan =
+            StreamRestorePlan { name: name.to_owned(), config: stream.config.clone(), ..Default::default() };
+        for (index, progress) in &stream.sources {
+            plan_source(&mut plan, *index, progress, target);
+        }
         let unsatisfiable =
-            config.placement.clone().filter(|placement| !is_placement_satisfiable(placement, target));
-        adjustments.extend(unsatisfiable.map(RestoreAdjustment::RemovePlacement));
-        let mut limit = config.max_msg_size;
+            plan.config.placement.take_if(|placement| !is_placement_satisfiable(placement, target));
+        if let Some(placement) = unsatisfiable {
+            let change = format!("placement {} was removed, because no node matches it", json!(placement));
+            plan.config_changes.push(change);
+        }
+        let limit = plan.config.max_msg_size;
         if limit > 0 {
             let origin_limits = stream
                 .local_origins()
                 .filter_map(|origin| Some((*max_msg_sizes.get(origin.as_str())?, origin)));
             if let Some((to, origin)) = origin_limits.max().filter(|(size, _)| *size > limit) {
-                adjustments.push(RestoreAdjustment::RaiseMaxMsgSize { origin, from: limit, to });
-                limit = to;
+                plan.config.max_msg_size = to;
+                plan.config_changes.push(format!(
+                    "max_msg_size was raised from {limit} to {to}, because it must not be below that of origin {origin}"
+                ));
             }
-            max_msg_sizes.insert(name, limit);
+            max_msg_sizes.insert(name, plan.config.max_msg_size);
         }
         if stream.largest_message_bytes > target.max_payload_bytes {
-            adjustments.push(RestoreAdjustment::ExceedsMaxPayload(stream.largest_message_bytes));
+            plan.warnings.push(format!(
+                "its largest message has {} bytes; clients can read it, but the forest's max_payload is too low \
+                 to publish it",
+                stream.largest_message_bytes
+            ));
         }
-        plans.push(StreamRestorePlan { name: name.to_owned(), adjustments });
+        plans.push(plan);
     }
     plans
-}
-
-/// Returns the configuration that a stream has after its restore.
-pub(crate) fn final_config(original: &StreamConfig, adjustments: &[RestoreAdjustment]) -> StreamConfig {
-    let mut config = original.clone();
-    for adjustment in adjustments {
-        match adjustment {
-            RestoreAdjustment::StartSourceAt { index, sequence, .. } => {
-                config.sources[*index].opt_start_time = None;
-                config.sources[*index].opt_start_seq = Some(*sequence);
-            }
-            RestoreAdjustment::RemovePlacement(_) => config.placement = None,
-            RestoreAdjustment::RaiseMaxMsgSize { to, .. } => config.max_msg_size = *to,
-            _ => {}
-        }
-    }
-    config
 }
 
 /// Sorts the streams so that each follows its origins, because a stream that finds no origin retries only after ten
@@ -194,28 +120,27 @@ fn is_placement_satisfiable(placement: &StreamPlacement, target: &RestoreTarget)
         && target.server_tags.iter().any(|tags| tags_match(&placement.tags, tags))
 }
 
+/// Makes the source at `index` resume where it stopped, and warns if no setting can keep it from repeating messages.
 fn plan_source(
+    plan: &mut StreamRestorePlan,
     index: usize,
-    source: &StreamOrigin,
     progress: &SourceProgress,
     target: &RestoreTarget,
-) -> Vec<RestoreAdjustment> {
-    let origin = source.name.clone();
+) {
+    let source = &mut plan.config.sources[index];
+    let origin = &source.name;
     let configured_start = source.opt_start_seq.unwrap_or_default();
     let last_sourced = progress.recorded_seq.or(progress.newest_message.map(|message| message.origin_seq));
-    let Some(last_seq) = last_sourced.map(|seq| seq.min(progress.origin_last_seq)) else {
-        return Vec::new();
-    };
+    let Some(last_seq) = last_sourced.map(|seq| seq.min(progress.origin_last_seq)) else { return };
     let next_seq = last_seq.saturating_add(1);
-    let mut adjustments = Vec::new();
     // An older server finds the position by itself. Setting `opt_start_seq` needlessly would make it refill an emptied
     // work queue at each restart.
     if target.restarts_sourcing && next_seq > configured_start.max(1) {
-        adjustments.push(RestoreAdjustment::StartSourceAt {
-            index,
-            origin: origin.clone(),
-            sequence: next_seq,
-        });
+        source.opt_start_time = None;
+        source.opt_start_seq = Some(next_seq);
+        plan.config_changes.push(format!(
+            "source {origin} now starts at opt_start_seq {next_seq}, so that its messages are not copied twice"
+        ));
     }
     if let Some(message) = progress.newest_message
         && !message.identifies_origin
@@ -223,9 +148,11 @@ fn plan_source(
         && last_seq > message.origin_seq
     {
         let first_seq = message.origin_seq + 1;
-        adjustments.push(RestoreAdjustment::SourceMayRepeat { origin, first_seq, last_seq });
+        plan.warnings.push(format!(
+            "it may receive messages {first_seq} to {last_seq} of {origin} again, as after a restart of the old \
+             server, because it still holds an older message while newer ones were consumed"
+        ));
     }
-    adjustments
 }
 
 #[cfg(test)]

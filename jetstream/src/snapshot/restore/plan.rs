@@ -15,7 +15,7 @@ use forest_core::version::NatsVersion;
 use jiff::{SignedDuration, Timestamp};
 
 use super::account_limits::AccountLimits;
-use super::adjustments::{RestoreAdjustment, RestoreTarget, final_config, plan_restores};
+use super::adjustments::{RestoreTarget, StreamRestorePlan, plan_restores};
 use super::marker::{is_being_restored, mark_restored, restored_from};
 use super::send::select_format;
 use super::sourcing_consumers::acknowledge_sourced_messages;
@@ -86,7 +86,7 @@ impl StreamRestoreStep {
         }
         // The storage cannot be changed back afterwards without losing the position at the next restart.
         for consumer in &mut restored.consumers {
-            if format == SnapshotFormat::StoreFiles && consumer.has_memory_storage() {
+            if format == SnapshotFormat::StoreFiles {
                 consumer.config.mem_storage = false;
             }
         }
@@ -115,13 +115,13 @@ pub(crate) fn plan_backup_restore(
     let mut steps = Vec::new();
     for adjusted in plan_restores(&facts, target) {
         let record = planner.records[adjusted.name.as_str()];
-        let config = final_config(&record.config, &adjusted.adjustments);
+        let config = adjusted.config.clone();
         let mut step =
             StreamRestoreStep::new(record, config, target.server_tags.len(), target.max_payload_bytes);
         for reader in planner.records.values() {
             acknowledge_sourced_messages(&mut step.restored, reader);
         }
-        let planned = planner.describe(record, &step.restored, &adjusted.adjustments);
+        let planned = planner.describe(record, &step.restored, adjusted);
         if planned.action != StreamRestoreAction::Keep {
             step.delete_first = planner.streams_in_the_way(record);
             step.delete_first.retain(|name| deleted.insert(name.clone()));
@@ -280,6 +280,8 @@ impl BackupRestorePlanner<'_> {
             )];
         }
         let mut blockers = Vec::new();
+        let unrestored_readers =
+            self.readers_of(record).into_iter().filter(|reader| !self.records.contains_key(reader));
         if self.action(record) == StreamRestoreAction::Replace {
             if !self.overwrite {
                 blockers.push(
@@ -287,18 +289,14 @@ impl BackupRestorePlanner<'_> {
                         .to_owned(),
                 );
             }
-            for reader in
-                self.readers_of(record).into_iter().filter(|reader| !self.records.contains_key(reader))
-            {
+            for reader in unrestored_readers {
                 blockers.push(format!(
                     "is an origin of {reader}, which would skip or repeat messages; restore {reader} too, or delete it"
                 ));
             }
         } else if !self.overwrite {
             // The reader may hold the only copy of newer messages, so the operator can choose to keep it.
-            for reader in
-                self.readers_of(record).into_iter().filter(|reader| !self.records.contains_key(reader))
-            {
+            for reader in unrestored_readers {
                 blockers.push(format!(
                     "is an origin of {reader}, which may skip or repeat messages; restore {reader} too, or accept that \
                      with --overwrite"
@@ -319,7 +317,7 @@ impl BackupRestorePlanner<'_> {
         &self,
         record: &StreamBackupRecord,
         restored: &StreamBackupRecord,
-        adjustments: &[RestoreAdjustment],
+        adjusted: StreamRestorePlan,
     ) -> PlannedStreamRestore {
         let consumers = record.consumers.iter().map(|consumer| ConsumerRedelivery {
             name: consumer.name.clone(),
@@ -334,11 +332,8 @@ impl BackupRestorePlanner<'_> {
             replicas: restored.config.num_replicas,
             consumers: consumers.collect(),
             live_differences: self.compare_with_live_stream(record, restored),
-            config_changes: adjustments
-                .iter()
-                .filter_map(RestoreAdjustment::describe_config_change)
-                .collect(),
-            warnings: adjustments.iter().filter_map(RestoreAdjustment::describe_warning).collect(),
+            config_changes: adjusted.config_changes,
+            warnings: adjusted.warnings,
         };
         let desired = record.config.num_replicas.min(record.config.replica_setting().desired_for_stream());
         if planned.replicas < desired {
@@ -353,7 +348,7 @@ impl BackupRestorePlanner<'_> {
             planned.config_changes.push(change.to_owned());
         }
         for (original, consumer) in record.consumers.iter().zip(&restored.consumers) {
-            if original.has_memory_storage() && !consumer.has_memory_storage() {
+            if original.config.mem_storage && !consumer.config.mem_storage {
                 planned
                     .config_changes
                     .push(format!("consumer {} gets file storage, which keeps its position", consumer.name));

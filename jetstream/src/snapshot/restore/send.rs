@@ -16,7 +16,6 @@ use crate::snapshot::format::frames::{
 use crate::snapshot::format::store_files::{self, record_bytes};
 use crate::snapshot::format::{SnapshotMessage, SnapshotWriter, archive};
 use crate::snapshot::progress::TransferMeter;
-use crate::snapshot::record::ConsumerBackupRecord;
 use crate::snapshot::record::SnapshotFormat;
 use crate::snapshot::{ProgressCallback, SnapshotError, SnapshotSource, StreamBackupRecord};
 
@@ -27,7 +26,7 @@ const SYNCED_FRAME_MESSAGES: u64 = 32;
 
 /// Returns the format in which to send the snapshot `record` to a server with `max_payload_bytes`.
 pub(crate) fn select_format(record: &StreamBackupRecord, max_payload_bytes: u64) -> SnapshotFormat {
-    let has_memory_consumer = record.consumers.iter().any(ConsumerBackupRecord::has_memory_storage);
+    let has_memory_consumer = record.consumers.iter().any(|consumer| consumer.config.mem_storage);
     let fits = record.largest_message_bytes <= max_payload_bytes;
     if !record.ignores_ttls() && (record.is_in_memory() || (has_memory_consumer && fits)) {
         record.format

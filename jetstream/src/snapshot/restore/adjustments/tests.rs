@@ -23,8 +23,11 @@ fn plan(configs: &[(&str, Value)]) -> Vec<StreamRestorePlan> {
     )
 }
 
-fn start_at(sequence: u64) -> RestoreAdjustment {
-    RestoreAdjustment::StartSourceAt { index: 0, origin: "origin".to_owned(), sequence }
+fn plan_with_source(source: &Value, progress: &SourceProgress, target: &RestoreTarget) -> StreamRestorePlan {
+    let config = from_value(json!({"sources": [source]})).unwrap();
+    let mut plan = StreamRestorePlan { config, ..Default::default() };
+    plan_source(&mut plan, 0, progress, target);
+    plan
 }
 
 #[test]
@@ -42,19 +45,24 @@ fn origins_are_restored_before_their_mirrors_and_sourcing_streams_even_with_cycl
 
 #[test]
 fn source_resumes_after_the_best_known_position() {
-    let source = from_value(json!({"name": "origin"})).unwrap();
+    let source = json!({"name": "origin"});
     let message = SourcedMessage { origin_seq: 2, identifies_origin: true, precedes_consumed_messages: true };
     let unread = SourceProgress { origin_last_seq: 9, ..Default::default() };
     let by_header = SourceProgress { newest_message: Some(message), ..unread };
     let by_record = SourceProgress { recorded_seq: Some(5), ..by_header };
-    assert_eq!(plan_source(0, &source, &unread, &target()), []);
-    for (progress, sequence) in [(by_header, 3), (by_record, 6)] {
-        assert_eq!(plan_source(0, &source, &progress, &target()), [start_at(sequence)]);
-    }
     let older_server = RestoreTarget { restarts_sourcing: false, ..target() };
-    assert_eq!(plan_source(0, &source, &by_record, &older_server), []);
-    let starts_later = from_value(json!({"name": "origin", "opt_start_seq": 20})).unwrap();
-    assert_eq!(plan_source(0, &starts_later, &by_record, &target()), []);
+    let starts_later = json!({"name": "origin", "opt_start_seq": 20});
+    for (source, progress, target, start, changes) in [
+        (&source, unread, target(), None, 0),
+        (&source, by_header, target(), Some(3), 1),
+        (&source, by_record, target(), Some(6), 1),
+        (&source, by_record, older_server, None, 0),
+        (&starts_later, by_record, target(), Some(20), 0),
+    ] {
+        let plan = plan_with_source(source, &progress, &target);
+        assert_eq!(plan.config.sources[0].opt_start_seq, start);
+        assert_eq!((plan.config_changes.len(), plan.warnings.len()), (changes, 0));
+    }
 }
 
 #[test]
@@ -63,12 +71,9 @@ fn work_queue_that_an_older_server_consumed_out_of_order_gets_a_warning() {
         SourcedMessage { origin_seq: 1, identifies_origin: false, precedes_consumed_messages: true };
     let progress =
         SourceProgress { recorded_seq: Some(6), newest_message: Some(message), origin_last_seq: 6 };
-    let warning =
-        RestoreAdjustment::SourceMayRepeat { origin: "origin".to_owned(), first_seq: 2, last_seq: 6 };
-    assert_eq!(
-        plan_source(0, &from_value(json!({"name": "origin"})).unwrap(), &progress, &target()),
-        [start_at(7), warning]
-    );
+    let plan = plan_with_source(&json!({"name": "origin"}), &progress, &target());
+    assert_eq!(plan.config.sources[0].opt_start_seq, Some(7));
+    assert!(plan.warnings[0].contains("messages 2 to 6 of origin again"), "{plan:?}");
 }
 
 #[test]
@@ -78,8 +83,9 @@ fn max_msg_size_is_raised_along_a_chain_of_origins() {
         ("b", json!({"max_msg_size": 100, "mirror": {"name": "a"}})),
         ("c", json!({"max_msg_size": 100, "sources": [{"name": "b"}]})),
     ]);
-    let raised = RestoreAdjustment::RaiseMaxMsgSize { origin: "b".to_owned(), from: 100, to: 900 };
-    assert_eq!(plans[2].adjustments, [raised]);
+    assert_eq!(plans[2].config.max_msg_size, 900);
+    let change = "max_msg_size was raised from 100 to 900, because it must not be below that of origin b";
+    assert_eq!(plans[2].config_changes, [change]);
 }
 
 #[test]

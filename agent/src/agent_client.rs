@@ -2,7 +2,7 @@
 //! their registry entries.
 
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -117,14 +117,10 @@ impl ClusterObserver for AgentClusterObserver {
 #[must_use]
 pub fn local_address(listen: SocketAddr) -> SocketAddr {
     // An agent on `[::]` accepts both families. The IPv4 loopback always exists, but the IPv6 one may not.
-    if listen.ip() == Ipv6Addr::UNSPECIFIED && !can_bind(Ipv6Addr::LOCALHOST) {
+    if listen.ip() == Ipv6Addr::UNSPECIFIED && UdpSocket::bind((Ipv6Addr::LOCALHOST, 0)).is_err() {
         return (Ipv4Addr::LOCALHOST, listen.port()).into();
     }
     dial_address(listen)
-}
-
-fn can_bind(ip: Ipv6Addr) -> bool {
-    std::net::UdpSocket::bind((ip, 0)).is_ok()
 }
 
 /// Sends a GET request and retries once after a timeout. A stopped agent refuses the connection, whereas a busy one is
@@ -148,31 +144,24 @@ async fn get_once<T: serde::de::DeserializeOwned>(
     let (scheme, roots) =
         address.key.clone().map_or(("http", TrustRoots::Empty), |key| ("https", TrustRoots::Node(key)));
     let url = format!("{scheme}://{}/{path}", address.address);
+    let failure = |cause: String| AgentRequestError { url: url.clone(), cause, is_timeout: false };
     let to_error = |err: &reqwest::Error| AgentRequestError {
-        url: url.clone(),
-        cause: root_cause(err, timeout),
         is_timeout: err.is_timeout(),
+        ..failure(root_cause(err, timeout))
     };
     let client = http::client_builder(ProxyPolicy::Direct, roots)
         .timeout(timeout)
         .build()
         .map_err(|err| to_error(&err))?;
     let response = client.get(&url).send().await.map_err(|err| to_error(&err))?;
-    let foreign_response = |detail: String| AgentRequestError {
-        url: url.clone(),
-        cause: format!("the response is not from a forest-agent ({detail})"),
-        is_timeout: false,
-    };
+    let foreign_response =
+        |detail: String| failure(format!("the response is not from a forest-agent ({detail})"));
     let body = http::read_body(response, max_bytes).await.map_err(|err| match err {
         BodyReadError::Transport(err) => to_error(&err),
         BodyReadError::TooLarge { .. } => foreign_response(format!("larger than {} MiB", max_bytes >> 20)),
     })?;
     serde_json::from_slice(&body).map_err(|err| match serde_json::from_slice::<ErrorOutput>(&body) {
-        Ok(refusal) => AgentRequestError {
-            url: url.clone(),
-            cause: refusal.error.message.replace(char::is_control, "?"),
-            is_timeout: false,
-        },
+        Ok(refusal) => failure(refusal.error.message.replace(char::is_control, "?")),
         Err(_) => foreign_response(err.to_string()),
     })
 }

@@ -26,12 +26,10 @@ pub struct LoggingEnvVars {
 
 /// Initializes logging for the process. Further calls have no effect.
 pub fn init(env: &LoggingEnvVars) {
-    let parsed = env.filter.as_deref().map(str::parse::<Targets>).transpose();
-    let (filter, parse_error) = match parsed {
-        Ok(filter) => (filter, None),
-        Err(err) => (None, Some(err)),
+    let (filter, parse_error) = match env.filter.as_deref().map(str::parse::<Targets>).transpose() {
+        Ok(filter) => (filter.unwrap_or_else(default_filter), None),
+        Err(err) => (default_filter(), Some(err)),
     };
-    let filter = filter.unwrap_or_else(default_filter);
     let registry = tracing_subscriber::registry().with(filter);
     let journald =
         if is_stderr_journal(env.journal_stream.as_deref()) { JournalLayer::new().ok() } else { None };

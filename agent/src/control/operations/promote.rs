@@ -47,8 +47,16 @@ impl ControlOperation {
         if nodes < MIN_NODES_FOR_FAILOVER && report.role != NimsforestRole::Active {
             return Err(too_few_nodes_fault());
         }
-        let (lease_stream, holder) =
-            self.wait_until_promotable(start + CATCH_UP_TIMEOUT.min(timeout)).await?;
+        let catch_up_deadline = start + CATCH_UP_TIMEOUT.min(timeout);
+        let (lease_stream, holder) = loop {
+            let fault = match check_promotable(&settings).await {
+                Ok(promotable) => break promotable,
+                Err(fault) => fault,
+            };
+            if fault.reason == Reason::NotSupported || !self.wait_for_snapshot(catch_up_deadline).await {
+                return Err(fault);
+            }
+        };
         if let Some(holder) = holder {
             // The switchover restarts the holder's server. The `engine` step prepares the restart of this node's.
             self.prepare_restart(&holder, timeout).await.map_err(|fault| {
@@ -75,23 +83,6 @@ impl ControlOperation {
             if !self.wait_for_snapshot(start + timeout).await {
                 request.withdraw().await;
                 return Err(timeout_fault(&settings, &lease_stream, timeout, cause).await);
-            }
-        }
-    }
-
-    /// Repeats [`check_promotable`] until it succeeds, can never succeed, or `deadline` has passed.
-    async fn wait_until_promotable(
-        &mut self,
-        deadline: Instant,
-    ) -> Result<(LeaderLeaseStreamClient, Option<String>), Fault> {
-        loop {
-            match check_promotable(&self.daemon.settings).await {
-                Ok(promotable) => return Ok(promotable),
-                Err(fault) => {
-                    if fault.reason == Reason::NotSupported || !self.wait_for_snapshot(deadline).await {
-                        return Err(fault);
-                    }
-                }
             }
         }
     }

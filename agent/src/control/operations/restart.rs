@@ -156,7 +156,7 @@ impl ControlOperation {
             let has_role = !must_be_active || report.role == NimsforestRole::Active;
             healthy_since = (is_restarted && has_role && is_engine_healthy(&report)).then_some((pid, since));
             if healthy_since.is_some() && since.elapsed() >= stabilization_delay {
-                self.move_leadership_to_newest().await?;
+                self.move_leadership_to_newest().await;
                 return Ok(report);
             }
             let previous_rank = cause.as_ref().map(|(rank, _)| *rank);
@@ -184,22 +184,18 @@ impl ControlOperation {
 
     /// Moves meta leadership off an older server, so that an upgraded one leads while versions are mixed. A failed
     /// transfer is only reported.
-    async fn move_leadership_to_newest(&mut self) -> Result<(), Fault> {
-        let Some(key) = self.daemon.observed.borrow().share.node_key().cloned() else { return Ok(()) };
-        match leader_transfer::transfer_from_older_leader(&self.daemon.settings, &key).await {
-            Ok(None) => {}
-            Ok(Some(old_leader)) => {
-                self.note(format!(
-                    "moved meta leadership off {old_leader}, which runs an older server version"
-                ));
+    async fn move_leadership_to_newest(&mut self) {
+        let Some(key) = self.daemon.observed.borrow().share.node_key().cloned() else { return };
+        let note = match leader_transfer::transfer_from_older_leader(&self.daemon.settings, &key).await {
+            Ok(None) => return,
+            Ok(Some(leader)) => {
+                format!("moved meta leadership off {leader}, which runs an older server version")
             }
             Err(err) => {
-                self.note(format!(
-                    "failed to ensure that the meta leader runs the newest server version: {err}"
-                ));
+                format!("failed to ensure that the meta leader runs the newest server version: {err}")
             }
-        }
-        Ok(())
+        };
+        self.note(note);
     }
 }
 

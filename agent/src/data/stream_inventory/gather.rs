@@ -173,10 +173,6 @@ impl StreamInventoryGatherer {
         {}
     }
 
-    pub(super) fn is_nimsforest_suspended(&self) -> bool {
-        self.observed.borrow().share.suspends_nimsforest()
-    }
-
     /// Returns the witnesses on which the meta leader could place a replica, because the engine has no placement tags.
     pub fn eligible_witnesses(&self) -> Vec<String> {
         if EngineProperties::of(&self.settings).has_placement_tags {

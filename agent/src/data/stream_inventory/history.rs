@@ -11,7 +11,7 @@ use serde_json::json;
 use tokio::time::timeout;
 
 use super::StreamInventoryGatherer;
-use crate::host::state_file::{AgentStateFile, AgentStateFileContents, PersistedValue, StateFileKind};
+use crate::host::state_file::{AgentStateFileContents, StateFileKind};
 
 /// Time that one inventory may spend on reading messages. The others are read after the next one.
 const MESSAGE_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -21,10 +21,6 @@ impl AgentStateFileContents for StreamHistory {
 }
 
 impl StreamInventoryGatherer {
-    pub(super) async fn load_history(&self) -> PersistedValue<StreamHistory> {
-        PersistedValue::load(AgentStateFile::new(&self.settings)).await
-    }
-
     /// Returns the counter of the operator's last acknowledgement of `loss`.
     pub fn acknowledgement(&self, loss: AcknowledgedLoss) -> u64 {
         self.observed.borrow().share.acknowledgement(loss)

@@ -23,9 +23,9 @@ use tokio::time::{sleep, timeout};
 
 use super::StreamInventoryGatherer;
 use super::backup_search::BackupSearch;
-use super::stalled_origins::StalledOriginGuard;
+use super::stalled_origins::{find_stalled, restart_stalled};
 use super::suspect_leaders::SuspectLeaderGuard;
-use crate::host::state_file::PersistedValue;
+use crate::host::state_file::{AgentStateFile, PersistedValue};
 use crate::node::NodeStatusSnapshot;
 
 /// Number of nodes of a forest that monitor its streams.
@@ -116,7 +116,7 @@ impl StreamMonitor {
         }
         self.history.save();
         // A suspended NimsForest is not expected to have consumers.
-        inventory.nimsforest_node.take_if(|_| self.gatherer.is_nimsforest_suspended());
+        inventory.nimsforest_node.take_if(|_| self.gatherer.observed.borrow().share.suspends_nimsforest());
         let mut settings = inventory.streams.iter().filter_map(|stream| stream.settings.as_ref());
         let is_self_contained = settings.all(|settings| settings.external_origins.is_empty());
         self.idle_interval = if is_self_contained { IDLE_GATHER_INTERVAL } else { EXTERNAL_ORIGIN_INTERVAL };
@@ -198,12 +198,11 @@ pub async fn run_stream_monitor(
         drift: Vec::new(),
         backups: BackupSearch::default(),
         idle_interval: IDLE_GATHER_INTERVAL,
-        history: gatherer.load_history().await,
+        history: PersistedValue::load(AgentStateFile::new(&gatherer.settings)).await,
         events,
         causes: BTreeMap::new(),
     };
     let mut suspects = SuspectLeaderGuard::default();
-    let mut stalls = StalledOriginGuard::default();
     let mut requests = gatherer.health_requests.subscribe();
     loop {
         let callers = gatherer.health_requests.send_replace(Vec::new());
@@ -218,7 +217,7 @@ pub async fn run_stream_monitor(
                 _ => pause_after(started_at.elapsed()),
             };
             suspects.observe(&inventory);
-            stalls.observe(&inventory);
+            let stalled = find_stalled(&inventory);
             let mut report = monitor.assess(inventory, responses).await;
             interval = monitor.interval_after(&report).saturating_sub(pause);
             for caller in callers {
@@ -228,7 +227,7 @@ pub async fn run_stream_monitor(
             report.problems.iter_mut().for_each(StreamProblem::abridge);
             publish(&health, Some(report));
             suspects.transfer_leadership(&gatherer).await;
-            stalls.restart_stalled(&gatherer).await;
+            restart_stalled(&gatherer, stalled).await;
             sleep(MIN_REQUEST_PAUSE).await;
             let _ = timeout(
                 pause.saturating_sub(MIN_REQUEST_PAUSE),

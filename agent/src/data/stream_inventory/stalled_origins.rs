@@ -11,37 +11,27 @@ use forest_jetstream::error::NatsServerRequestError;
 
 use super::StreamInventoryGatherer;
 
-/// Replaces the leaders of stalled streams where that is possible and safe. Health reports the others as
-/// `stream_source_stalled`.
-#[derive(Debug, Default)]
-pub(super) struct StalledOriginGuard {
-    /// The replicated streams that were stalled in the last inventory, each with its leader.
-    stalled: Vec<(String, String)>,
+/// Returns the replicated streams that are stalled, each with its leader.
+pub(super) fn find_stalled(inventory: &StreamInventory) -> Vec<(String, String)> {
+    let stalled = inventory.streams.iter().filter(|stream| {
+        stream.replication.replicas.len() > 1
+            && stream.suspect_replicas().is_empty()
+            && inventory.has_stalled_origin(stream)
+    });
+    stalled.filter_map(|stream| Some((stream.name.clone(), stream.replication.leader.clone()?))).collect()
 }
 
-impl StalledOriginGuard {
-    pub(super) fn observe(&mut self, inventory: &StreamInventory) {
-        let stalled = inventory.streams.iter().filter(|stream| {
-            stream.replication.replicas.len() > 1
-                && stream.suspect_replicas().is_empty()
-                && inventory.has_stalled_origin(stream)
-        });
-        self.stalled = stalled
-            .filter_map(|stream| Some((stream.name.clone(), stream.replication.leader.clone()?)))
-            .collect();
+/// Replaces the leaders of the `stalled` streams where that is possible and safe. Health reports the others as
+/// `stream_source_stalled`. A failure ends the pass, so that timeouts cannot add up.
+pub(super) async fn restart_stalled(gatherer: &StreamInventoryGatherer, stalled: Vec<(String, String)>) {
+    if stalled.is_empty() {
+        return;
     }
-
-    /// Restarts the stalled streams of the last inventory. A failure ends the pass, so that timeouts cannot add up.
-    pub(super) async fn restart_stalled(&mut self, gatherer: &StreamInventoryGatherer) {
-        if self.stalled.is_empty() {
+    let Ok(nats) = gatherer.connect().await else { return };
+    for (stream, leader) in stalled {
+        if let Err(err) = replace_leader(&nats, &stream, &leader).await {
+            tracing::debug!(?stream, "failed to restart the origins of a stream: {err}");
             return;
-        }
-        let Ok(nats) = gatherer.connect().await else { return };
-        for (stream, leader) in std::mem::take(&mut self.stalled) {
-            if let Err(err) = replace_leader(&nats, &stream, &leader).await {
-                tracing::debug!(?stream, "failed to restart the origins of a stream: {err}");
-                return;
-            }
         }
     }
 }

@@ -1,8 +1,6 @@
 //! `forest-agent pin`: shows or replaces the `operator` section of agent.yaml. It needs root on the node and no signature,
 //! which is why root access is enough to recover from a lost operator key. The command is safe to run again.
 
-use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -87,8 +85,7 @@ async fn apply(
         );
         AgentCliCommandError::new(Reason::NotSupported, error)
     })?;
-    let mode = fs::metadata(config).map_or(0o600, |meta| meta.permissions().mode() & 0o7777);
-    atomic_file::write_atomic(config, edited.as_bytes(), mode)?;
+    upgrade::rewrite_config(config, &edited)?;
     match call_daemon::<()>(settings, ControlRequest::Reload).await {
         // A stopped agent reads the file when it starts.
         Err(fault) if fault.reason != Reason::NoAgent => Err(fault.into()),

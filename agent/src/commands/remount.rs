@@ -4,7 +4,6 @@
 
 use std::fs;
 use std::io::Read as _;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -110,13 +109,8 @@ impl RemountShareCommand<'_> {
         print_diagnostic(&format!("testing access to {} as user {}", account.source, account.username));
         self.test_account(&new, &account.password).await?;
         // Write the password first, so that after a crash both the old and the new `agent.yaml` name a working account.
-        atomic_file::write_atomic(
-            &password_file,
-            format!("{}\n", account.password.expose()).as_bytes(),
-            0o600,
-        )?;
-        let mode = fs::metadata(self.config).map_or(0o600, |meta| meta.permissions().mode() & 0o7777);
-        atomic_file::write_atomic(self.config, edited_yaml.as_bytes(), mode)?;
+        write_password(&password_file, &account.password)?;
+        upgrade::rewrite_config(self.config, &edited_yaml)?;
         print_diagnostic("remounting the share");
         replace_mount(&new).await?;
         call_daemon::<()>(self.settings, ControlRequest::Reload).await?;
@@ -163,7 +157,7 @@ impl RemountShareCommand<'_> {
         let temp_path = |name: &str| self.settings.runtime_dir.join(name);
         let mountpoint = temp_path("share.trial");
         let password_file = temp_path("share.trial.password");
-        atomic_file::write_atomic(&password_file, format!("{}\n", password.expose()).as_bytes(), 0o600)?;
+        write_password(&password_file, password)?;
         let share = ShareSettings {
             mountpoint: mountpoint.clone(),
             password_file: password_file.clone(),
@@ -253,6 +247,10 @@ fn rewrite_share_account(text: &str, account: &Remount, password_file: &Path) ->
         }
     }
     lines.join("\n") + "\n"
+}
+
+fn write_password(path: &Path, password: &Secret) -> Result<(), atomic_file::FileError> {
+    atomic_file::write_atomic(path, format!("{}\n", password.expose()).as_bytes(), 0o600)
 }
 
 fn bracket_ipv6(host: &str) -> String {

@@ -39,6 +39,8 @@ use crate::servers::engine::require_configured_engine;
 use crate::servers::engine::store::downgrade_guard::StoreDowngradeGuard;
 use crate::servers::engine::version::BinaryVersionCache;
 
+/// The extension under which a replaced agent binary is kept.
+const PREVIOUS_EXTENSION: &str = "before";
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Timeout for a binary to print its version.
 const VERSION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -128,6 +130,12 @@ pub(super) async fn acquire_upgrade_lock(
     }
 }
 
+/// Replaces the text of agent.yaml, and keeps its mode. The caller must hold the upgrade lock.
+pub(super) fn rewrite_config(config: &Path, text: &str) -> Result<(), atomic_file::FileError> {
+    let mode = fs::metadata(config).map_or(0o600, |meta| meta.permissions().mode() & 0o7777);
+    atomic_file::write_atomic(config, text.as_bytes(), mode)
+}
+
 struct NodeBinariesUpgradeCommand<'a> {
     settings: &'a AgentSettings,
     config: &'a Path,
@@ -142,7 +150,11 @@ impl NodeBinariesUpgradeCommand<'_> {
             self.config_with_download(engine)?;
         }
         if let Some(agent) = &request.agent {
-            self.check_agent(agent).await?;
+            let target = self.executable_path()?;
+            if !has_digest(&target, agent).await? {
+                // The next upgrade overwrites a file that cannot be removed.
+                let _ = fs::remove_file(self.stage_agent(agent, &target).await?);
+            }
         }
         Ok(())
     }
@@ -158,13 +170,15 @@ impl NodeBinariesUpgradeCommand<'_> {
         }
         let mut needs_reload = agent.is_some() && self.daemon_executable()? != self.executable_path()?;
         if let Some(engine) = engine {
-            self.save_engine_download(engine)?;
+            if let Some(text) = self.config_with_download(engine)? {
+                rewrite_config(self.config, &text)?;
+            }
             // A daemon that still wants the binary of a failed upgrade would install it over this one.
             needs_reload |= self.settings.engine.download.as_ref() != Some(engine);
             needs_reload |= !has_digest(&self.settings.engine.binary, engine).await?;
         }
         if needs_reload {
-            self.reload_or_roll_back(replaced.as_ref()).await?;
+            self.reload_or_roll_back(replaced.as_deref()).await?;
         }
         let engine = engine.as_ref().map(|engine| engine.sha256);
         let finish = ControlRequest::FinishUpgrade { engine, restart: request.restart };
@@ -246,18 +260,18 @@ impl NodeBinariesUpgradeCommand<'_> {
         Ok(fs::read_link(format!("/proc/{pid}/exe")).unwrap_or_default())
     }
 
-    /// Tests a new agent binary and installs it in place of the current binary. The old binary is kept next to it, at
-    /// the path in the result. Returns `None` if the new binary is already installed and there is nothing to roll back.
+    /// Tests a new agent binary and installs it in place of the current binary, whose path it returns. The old binary is
+    /// kept next to it. Returns `None` if the new binary is already installed and there is nothing to roll back.
     async fn replace_agent(
         &self,
         download: &BinaryDownloadUrlAndDigest,
-    ) -> Result<Option<ReplacedBinaryAndBackupPaths>, AgentCliCommandError> {
+    ) -> Result<Option<PathBuf>, AgentCliCommandError> {
         let target = self.executable_path()?;
-        let backup = target.with_added_extension("before");
+        let backup = target.with_added_extension(PREVIOUS_EXTENSION);
         if has_digest(&target, download).await? {
             // An interrupted upgrade may have installed it.
             let was_interrupted = self.daemon_executable()? != target && backup.exists();
-            return Ok(was_interrupted.then_some(ReplacedBinaryAndBackupPaths { target, backup }));
+            return Ok(was_interrupted.then_some(target));
         }
         let staged = self.stage_agent(download, &target).await?;
         let result = match fs::remove_file(&backup) {
@@ -265,17 +279,7 @@ impl NodeBinariesUpgradeCommand<'_> {
             _ => fs::hard_link(&target, &backup).and_then(|()| fs::rename(&staged, &target)),
         };
         result.map_err(|err| file_error("replace", &target, &err))?;
-        Ok(Some(ReplacedBinaryAndBackupPaths { target, backup }))
-    }
-
-    /// Runs the checks of [`Self::replace_agent`] without replacing the agent.
-    async fn check_agent(&self, download: &BinaryDownloadUrlAndDigest) -> Result<(), AgentCliCommandError> {
-        let target = self.executable_path()?;
-        if !has_digest(&target, download).await? {
-            // The next upgrade overwrites a file that cannot be removed.
-            let _ = fs::remove_file(self.stage_agent(download, &target).await?);
-        }
-        Ok(())
+        Ok(Some(target))
     }
 
     /// Fetches a new agent next to `target`, checks that it can take over this node, and returns its path.
@@ -305,16 +309,6 @@ impl NodeBinariesUpgradeCommand<'_> {
             return Err(fault.into());
         }
         Ok(staged)
-    }
-
-    /// Sets `engine.download` in `agent.yaml` to `download`.
-    fn save_engine_download(
-        &self,
-        download: &BinaryDownloadUrlAndDigest,
-    ) -> Result<(), AgentCliCommandError> {
-        let Some(text) = self.config_with_download(download)? else { return Ok(()) };
-        let mode = fs::metadata(self.config).map_or(0o600, |meta| meta.permissions().mode() & 0o7777);
-        Ok(atomic_file::write_atomic(self.config, text.as_bytes(), mode)?)
     }
 
     /// Returns the text of agent.yaml with `download` as `engine.download`, or `None` if it already has that value.
@@ -351,23 +345,20 @@ impl NodeBinariesUpgradeCommand<'_> {
 
     /// Makes the daemon reload its settings and exec the installed binary. Restores the old binary if the new agent
     /// does not come up.
-    async fn reload_or_roll_back(
-        &self,
-        replaced: Option<&ReplacedBinaryAndBackupPaths>,
-    ) -> Result<(), AgentCliCommandError> {
+    async fn reload_or_roll_back(&self, replaced: Option<&Path>) -> Result<(), AgentCliCommandError> {
         print_diagnostic("reloading the agent to apply the upgrade");
         let Err(fault) = call_daemon::<()>(self.settings, ControlRequest::Reload).await else {
             return Ok(());
         };
-        let rollback_note = match replaced {
-            Some(ReplacedBinaryAndBackupPaths { target, backup }) => match fs::rename(backup, target) {
+        let rollback_note = replaced.map_or_else(String::new, |target| {
+            let backup = target.with_added_extension(PREVIOUS_EXTENSION);
+            match fs::rename(&backup, target) {
                 Ok(()) => "; the previous binary was restored".to_owned(),
                 Err(err) => {
                     format!("; failed to restore the previous binary from {}: {err}", backup.display())
                 }
-            },
-            None => String::new(),
-        };
+            }
+        });
         Err(agent_update_error(&format!(
             "the upgraded agent did not start ({fault}){rollback_note}; see the agent's log for details"
         )))
@@ -383,12 +374,6 @@ fn daemon_pid(settings: &AgentSettings) -> Result<u32, AgentCliCommandError> {
         Ok(_) => None,
     };
     pid.ok_or_else(|| Fault::new(Reason::NoAgent, "no agent is running on this node").into())
-}
-
-/// The path of a replaced binary and the path of its backup.
-struct ReplacedBinaryAndBackupPaths {
-    target: PathBuf,
-    backup: PathBuf,
 }
 
 /// Returns whether `path` is a binary with the SHA-256 of `download`.

@@ -129,7 +129,9 @@ async fn predict_steps(
     for (name, step) in steps::for_one_shot_check(settings, environment.step_deps(cache, &versions)) {
         let line = match (name, &agent_report) {
             (ReconcileStepName::Engine, agent_report) => {
-                predict_engine(settings, agent_report.as_ref(), &lines).await
+                predict_engine(settings, agent_report.as_ref(), &lines)
+                    .await
+                    .unwrap_or_else(|fault| prediction(name, Err(fault)))
             }
             (ReconcileStepName::Leave | ReconcileStepName::Witness, Some(_)) => prediction(
                 name,
@@ -226,27 +228,24 @@ async fn predict_engine(
     settings: &AgentSettings,
     agent_report: Option<&HealthReport>,
     lines: &[DryRunStepPrediction],
-) -> DryRunStepPrediction {
+) -> Result<DryRunStepPrediction, Fault> {
     let name = ReconcileStepName::Engine;
-    let downgrade_guard = StoreDowngradeGuard::for_engine(settings, &BinaryVersionCache::default());
     if let Err(fault) = preflight::check_binary_versions(settings)
         && fault.reason == Reason::EngineUnsupported
     {
-        return prediction(name, Err(fault));
+        return Err(fault);
     }
+    let downgrade_guard = StoreDowngradeGuard::for_engine(settings, &BinaryVersionCache::default());
     // An old binary that a pending download will replace is not a failure.
     let is_binary_in_sync = outcome_of_step(ReconcileStepName::Binaries, lines) == DryRunStepOutcome::Ok;
     if let Err(fault) = downgrade_guard.check_binary(&settings.engine.binary)
         && (fault.reason == Reason::EngineDowngrade
             || (fault.reason == Reason::EngineUnsupported && is_binary_in_sync))
     {
-        return prediction(name, Err(fault));
+        return Err(fault);
     }
-    if let Err(fault) =
-        preflight::check_standby_server(settings).and_then(|()| preflight::check_store(settings))
-    {
-        return prediction(name, Err(fault));
-    }
+    preflight::check_standby_server(settings)?;
+    preflight::check_store(settings)?;
     if let Some(report) = agent_report {
         let fatal =
             [HealthCheckName::EngineProcess, HealthCheckName::NatsServer].map(|name| &report.checks[name]);
@@ -257,17 +256,15 @@ async fn predict_engine(
             DryRunStepOutcome::Ok
         };
         let detail = format!("the running agent reports: {}", worst.output);
-        return DryRunStepPrediction { name: name.into(), status, detail, reason: worst.reason.clone() };
+        return Ok(DryRunStepPrediction { name: name.into(), status, detail, reason: worst.reason.clone() });
     }
-    if let Err(fault) = preflight::check_ports(settings) {
-        return prediction(name, Err(fault));
-    }
+    preflight::check_ports(settings)?;
     match outcome_of_step(ReconcileStepName::Binaries, lines) {
         DryRunStepOutcome::WouldFail => {
-            return would_fail(name, "the engine cannot start without its binary");
+            return Ok(would_fail(name, "the engine cannot start without its binary"));
         }
         DryRunStepOutcome::WouldChange => {
-            return would_change(name, "the engine would start after its binary is downloaded");
+            return Ok(would_change(name, "the engine would start after its binary is downloaded"));
         }
         DryRunStepOutcome::Ok => {}
     }
@@ -276,12 +273,10 @@ async fn predict_engine(
         Some(standby) => standby.download.is_none().then_some(standby.path),
         None => Some(settings.engine.binary.clone()),
     };
-    if let Some(server) = server
-        && let Err(fault) = validate_server_config(settings, &server).await
-    {
-        return prediction(name, Err(fault));
+    if let Some(server) = server {
+        validate_server_config(settings, &server).await?;
     }
-    would_change(name, &format!("no agent is running; `forest-agent run` would start {binary}"))
+    Ok(would_change(name, &format!("no agent is running; `forest-agent run` would start {binary}")))
 }
 
 /// Validates a generated configuration with the nats-server `binary`, in a temporary directory.

@@ -14,7 +14,7 @@ use forest_core::output::{InstallAction, InstallOutput};
 use forest_core::reason::Reason;
 
 pub(super) use self::prerequisites::{HOME_PARENT_DIR, SYSUSERS_CONFIG_PATH};
-use super::output::{print, print_json, print_warning};
+use super::output::{print_output, print_warning};
 use super::{AgentCliCommandError, CommandResult, ProcessEnv, block_on, preflight};
 use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
@@ -50,18 +50,17 @@ pub(super) fn perform(
 
 pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, environment: &ProcessEnv) -> CommandResult {
     let outcome = perform(settings, &common.config, environment)?;
-    if common.json {
-        print_json(&InstallOutput::from(outcome));
-    } else {
-        let summary = match outcome {
-            SystemdInstallOutcome::Unchanged => "the systemd units are up to date, enabled and started",
-            SystemdInstallOutcome::Started => "the systemd units were written, enabled and started",
-            SystemdInstallOutcome::Updated => {
-                "the systemd units were updated; the agent is restarting with the new unit, and the engine keeps running"
-            }
-        };
-        print(&format!("{UNIT_DIR}/{UNIT_NAME}: {summary}; see `systemctl status forest-agent`"));
-    }
+    let summary = match outcome {
+        SystemdInstallOutcome::Unchanged => "the systemd units are up to date, enabled and started",
+        SystemdInstallOutcome::Started => "the systemd units were written, enabled and started",
+        SystemdInstallOutcome::Updated => {
+            "the systemd units were updated; the agent is restarting with the new unit, and the engine keeps running"
+        }
+    };
+    let output = InstallOutput::from(outcome);
+    print_output(common, &output, || {
+        format!("{}: {summary}; see `systemctl status forest-agent`", output.unit)
+    });
     Ok(ExitCode::SUCCESS)
 }
 

@@ -13,7 +13,7 @@ use forest_core::streams::{DataSafetyReport, ServerOperation};
 use forest_core::wait::Poller;
 
 use super::data_guard::{NodeDataGuard, require_no_regression};
-use super::output::{print, print_diagnostic, print_json};
+use super::output::{print_diagnostic, print_json, print_output};
 use super::{AgentCliCommandError, CommandResult, block_on, call_daemon, daemon_report};
 use crate::cli::{CommonArgs, DataSafetyArgs};
 use crate::config::AgentSettings;
@@ -37,10 +37,11 @@ pub(super) fn run(
         return Ok(guard.print_dry_run(common.json));
     }
     let request = leave(settings, Leave { force, accept_data_loss: safety.accept_data_loss })?;
-    Ok(match request.state {
-        NodeLeaveStatus::Refused => report_refusal(settings, common, &request),
-        _ => report_success(settings, common, &request),
-    })
+    if request.state == NodeLeaveStatus::Refused {
+        return Ok(report_refusal(settings, common, &request));
+    }
+    print_output(common, &to_output(settings, &request, None), || render(&request));
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Leaves the forest. A refusal is an error without a remedy, because that would name options of this program.
@@ -183,11 +184,7 @@ fn report_refusal(settings: &AgentSettings, common: &CommonArgs, request: &NodeL
     ExitCode::FAILURE
 }
 
-fn report_success(settings: &AgentSettings, common: &CommonArgs, request: &NodeLeaveRequest) -> ExitCode {
-    if common.json {
-        print_json(&to_output(settings, request, None));
-        return ExitCode::SUCCESS;
-    }
+fn render(request: &NodeLeaveRequest) -> String {
     let mut text = request.message.clone();
     for (label, streams) in [
         ("streams moved to the remaining nodes", &request.moved),
@@ -198,6 +195,5 @@ fn report_success(settings: &AgentSettings, common: &CommonArgs, request: &NodeL
             text.push_str(&format!("\n{label}: {}", streams.join(", ")));
         }
     }
-    print(&text);
-    ExitCode::SUCCESS
+    text
 }

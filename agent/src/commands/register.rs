@@ -25,12 +25,20 @@ pub(super) fn run(
     dry_run: bool,
 ) -> CommandResult {
     let registrar = NodeRegistrar::new(Arc::clone(settings), environment.registry_timeouts.clone());
-    let output = match dry_run {
+    let change = match dry_run {
         true => block_on(preview(settings, &registrar))??,
         false => block_on(register(settings, &registrar))??,
     };
-    let text = output.to_text(settings);
-    print_output(common, &output.into_output(settings), || text);
+    let text = change.to_text(settings, dry_run);
+    let output = RegisterOutput {
+        registry: settings.registry.display().to_string(),
+        forest_id: settings.forest.clone(),
+        node_id: settings.node.clone(),
+        action: change.action,
+        entry: change.entry,
+        diff: change.diff,
+    };
+    print_output(common, &output, || text);
     Ok(ExitCode::SUCCESS)
 }
 
@@ -42,27 +50,15 @@ struct RegisterNodeOutput {
     /// Explanation of how the address in the node's registry entry was chosen.
     address_explanation: String,
     note: Option<String>,
-    dry_run: bool,
 }
 
 impl RegisterNodeOutput {
-    fn into_output(self, settings: &AgentSettings) -> RegisterOutput {
-        RegisterOutput {
-            registry: settings.registry.display().to_string(),
-            forest_id: settings.forest.clone(),
-            node_id: settings.node.clone(),
-            action: self.action,
-            entry: self.entry,
-            diff: self.diff,
-        }
-    }
-
-    fn to_text(&self, settings: &AgentSettings) -> String {
+    fn to_text(&self, settings: &AgentSettings, dry_run: bool) -> String {
         let node = &settings.node;
         let path = settings.registry.display();
         let headline = match &self.action {
             RegistryEntryAction::None => format!("the entry of {node} is up to date; nothing to do"),
-            action if self.dry_run => {
+            action if dry_run => {
                 format!("would {} the entry of {node} (dry run, nothing was changed)", action.as_str())
             }
             RegistryEntryAction::Add => format!("added the entry of {node}"),
@@ -103,7 +99,6 @@ async fn register(
         diff: String::new(),
         address_explanation,
         note: registration.repair,
-        dry_run: false,
     })
 }
 
@@ -112,9 +107,14 @@ async fn preview(
     registrar: &NodeRegistrar,
 ) -> Result<RegisterNodeOutput, AgentCliCommandError> {
     let dir = registrar.find_dir().await.map_err(to_command_error)?;
+    let empty = || (<Registry as SharedDocument>::empty(), Vec::new());
     let (file, bytes) = match &dir {
-        Some(dir) => registry_or_empty(settings, registrar.read(dir).await?.0)?,
-        None => (<Registry as SharedDocument>::empty(), Vec::new()),
+        None => empty(),
+        Some(dir) => match registrar.read(dir).await?.0 {
+            Ok(snapshot) => (snapshot.doc, snapshot.bytes),
+            Err(DocumentReadError::Missing(_)) if settings.share.is_none() => empty(),
+            Err(err) => return Err(to_command_error(steps::read_fault(settings, &err))),
+        },
     };
     let accepted = SignedDocumentStore::new(registrar.clone())
         .preview(dir.as_deref())
@@ -148,21 +148,7 @@ async fn preview(
         diff: diff.unwrap_or_default(),
         address_explanation,
         note,
-        dry_run: true,
     })
-}
-
-fn registry_or_empty(
-    settings: &AgentSettings,
-    read_result: Result<forest_core::registry::DocumentSnapshot<Registry>, DocumentReadError>,
-) -> Result<(Registry, Vec<u8>), AgentCliCommandError> {
-    match read_result {
-        Ok(snapshot) => Ok((snapshot.doc, snapshot.bytes)),
-        Err(DocumentReadError::Missing(_)) if settings.share.is_none() => {
-            Ok((<Registry as SharedDocument>::empty(), Vec::new()))
-        }
-        Err(err) => Err(to_command_error(steps::read_fault(settings, &err))),
-    }
 }
 
 /// Converts a fault to a command error. A permission error gets the configuration exit code, which signals that a retry

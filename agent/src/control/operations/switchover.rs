@@ -10,7 +10,6 @@ use forest_jetstream::client::NatsClient;
 use tokio::time::Instant;
 
 use super::ControlOperation;
-use crate::config::AgentSettings;
 use crate::nimsforest::lease::stream::{LeaderLeaseStreamClient, NimsforestSwitchoverRequest};
 use crate::nimsforest::streams::{self, HOLDER_MANAGED_STREAMS, NimsforestStreamAndConsumerState};
 use crate::node::nimsforest::relay::NIMSFOREST_DRAIN_TIMEOUT;
@@ -30,16 +29,8 @@ impl ControlOperation {
     /// over.
     pub(super) async fn switch_over(&mut self, timeout: Duration) -> bool {
         let search_deadline = Instant::now() + timeout.min(SUCCESSOR_TIMEOUT);
-        let (lease_stream, successor) = loop {
-            match find_successor(&self.daemon.settings).await {
-                SwitchoverTargetSearchResult::Ready(lease_stream, successor) => {
-                    break (lease_stream, successor);
-                }
-                SwitchoverTargetSearchResult::NotReady if self.wait_for_snapshot(search_deadline).await => {}
-                SwitchoverTargetSearchResult::NotReady | SwitchoverTargetSearchResult::NotApplicable => {
-                    return false;
-                }
-            }
+        let Some((lease_stream, successor)) = self.wait_for_successor(search_deadline).await else {
+            return false;
         };
         self.note(format!(
             "moving NimsForest to {successor} first; it will be unavailable for a few seconds"
@@ -65,6 +56,30 @@ impl ControlOperation {
         !is_still_active
     }
 
+    /// Waits until `deadline` for a node that can take over NimsForest, and returns it with the lease's stream. Returns
+    /// `None` at once if NimsForest does not run on this node, or cannot fail over.
+    async fn wait_for_successor(&mut self, deadline: Instant) -> Option<(LeaderLeaseStreamClient, String)> {
+        let node = self.daemon.settings.node.to_string();
+        loop {
+            if let Ok(nats) = NatsClient::connect(self.daemon.settings.listen.client, CONNECT_TIMEOUT).await {
+                let lease_stream = LeaderLeaseStreamClient::new(nats.clone());
+                if let Ok(current) = lease_stream.read_lease().await {
+                    let lease = current?.lease;
+                    if lease.holder != node || lease.failover_disabled {
+                        return None;
+                    }
+                    let state = streams::fetch_state(&nats, &HOLDER_MANAGED_STREAMS).await;
+                    if let Some(successor) = state.ok().and_then(|state| select_successor(&state, &node)) {
+                        return Some((lease_stream, successor));
+                    }
+                }
+            }
+            if !self.wait_for_snapshot(deadline).await {
+                return None;
+            }
+        }
+    }
+
     /// Returns whether NimsForest works or has failed on any node, because the chosen successor may have died. Waiting
     /// after a failure would delay a rollback.
     async fn has_start_ended(&self) -> bool {
@@ -73,40 +88,11 @@ impl ControlOperation {
     }
 }
 
-enum SwitchoverTargetSearchResult {
-    /// The named node can take over NimsForest.
-    Ready(Box<LeaderLeaseStreamClient>, String),
-    /// No node has a current replica of every NimsForest stream, or the streams do not respond.
-    NotReady,
-    /// NimsForest does not run on this node, or this is the only node.
-    NotApplicable,
-}
-
-async fn find_successor(settings: &AgentSettings) -> SwitchoverTargetSearchResult {
-    let Ok(nats) = NatsClient::connect(settings.listen.client, CONNECT_TIMEOUT).await else {
-        return SwitchoverTargetSearchResult::NotReady;
-    };
-    let lease_stream = LeaderLeaseStreamClient::new(nats.clone());
-    match lease_stream.read_lease().await {
-        Err(_) => return SwitchoverTargetSearchResult::NotReady,
-        Ok(Some(current))
-            if current.lease.holder == settings.node.as_str() && !current.lease.failover_disabled => {}
-        Ok(_) => return SwitchoverTargetSearchResult::NotApplicable,
-    }
-    let stream_state = streams::fetch_state(&nats, &HOLDER_MANAGED_STREAMS).await;
-    let successor =
-        stream_state.ok().and_then(|stream_state| select_successor(&stream_state, settings.node.as_str()));
-    successor.map_or(SwitchoverTargetSearchResult::NotReady, |successor| {
-        SwitchoverTargetSearchResult::Ready(Box::new(lease_stream), successor)
-    })
-}
-
 /// Returns the first other node that has a current replica of every NimsForest stream.
 fn select_successor(stream_state: &NimsforestStreamAndConsumerState, local_node: &str) -> Option<String> {
     let has_all_replicas = |node: &String| {
-        let has_current_replica = |stream: &&_| streams::has_current_replica_on(stream, node);
         stream_state.streams.len() == HOLDER_MANAGED_STREAMS.len()
-            && stream_state.streams.iter().filter(has_current_replica).count() == HOLDER_MANAGED_STREAMS.len()
+            && stream_state.streams.iter().all(|stream| streams::has_current_replica_on(stream, node))
     };
     let first = stream_state.streams.first()?;
     let nodes = first.leader.iter().chain(first.followers.iter().map(|(node, _)| node));

@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 use super::AgentCliCommandError;
 use super::output::{print, print_diagnostic, print_json, print_plan};
-use crate::agent_client::{self, AgentEndpoint, AgentRequestError};
+use crate::agent_client::{self, AgentEndpoint};
 use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::reconciler::steps::{RegistryCache, accepted_document};
@@ -126,24 +126,15 @@ fn peer_agents(settings: &AgentSettings, excluded: &[String]) -> Vec<AgentEndpoi
         .collect()
 }
 
-/// The reason why no agent returned an inventory.
-#[derive(Debug, thiserror::Error)]
-enum InventoryReadError {
-    #[error("no other node is left to ask")]
-    NoAgent,
-    #[error(transparent)]
-    Request(#[from] AgentRequestError),
-}
-
 /// Returns the first inventory of `agents` that lists every stream, or else the first response.
-async fn read_streams(agents: &[AgentEndpoint]) -> Result<StreamInventory, InventoryReadError> {
-    let mut best = Err(InventoryReadError::NoAgent);
+async fn read_streams(agents: &[AgentEndpoint]) -> anyhow::Result<StreamInventory> {
+    let mut best = Err(anyhow!("no other node is left to ask"));
     for agent in agents {
         match agent_client::fetch_streams(agent.clone()).await {
             Ok(inventory) if inventory.completeness != InventoryCompleteness::Unknown => {
                 return Ok(inventory);
             }
-            result if best.is_err() => best = result.map_err(InventoryReadError::from),
+            result if best.is_err() => best = result.map_err(anyhow::Error::from),
             _ => {}
         }
     }

@@ -302,7 +302,7 @@ impl<'a> PendingBackup<'a> {
         let repository = self.repository;
         let marker = self.id.marker_path();
         self.info(&marker).map_err(|err| self.commit_error(&err))?;
-        repository.check_header(&self.id, manifest.format, &manifest.backup)?;
+        repository.check_header(&self.id, manifest)?;
         let files: Vec<_> = manifest.files().collect();
         map_concurrently(&files, |(path, digest)| self.require_present(path, *digest))?;
         repository.author_of(manifest, trust)?;

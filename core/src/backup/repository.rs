@@ -9,8 +9,8 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::{
-    BackedUpStream, BackupError, BackupId, BackupManifest, BackupStorage, BackupSummary, FileDigest,
-    MANIFEST_FORMAT, SHARE_BACKUP_DIR, WritableBackupStorage, map_concurrently,
+    BackedUpStream, BackupError, BackupId, BackupManifest, BackupStorage, FileDigest, MANIFEST_FORMAT,
+    SHARE_BACKUP_DIR, WritableBackupStorage, map_concurrently,
 };
 use crate::binary::Sha256Hasher;
 use crate::id::ForestId;
@@ -173,7 +173,7 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
             self.check_format(id, format)?;
         }
         let manifest = parsed?;
-        self.check_header(id, manifest.format, &manifest.backup)?;
+        self.check_header(id, &manifest)?;
         // A restore releases the key of every entry, so a node must not be able to list a stream's whole history.
         let mut names = BTreeSet::new();
         let is_consistent = |stream: &BackedUpStream| {
@@ -208,13 +208,9 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
         Err(BackupError::new(Reason::ShareFormat, message))
     }
 
-    pub(super) fn check_header(
-        &self,
-        id: &BackupId,
-        format: u32,
-        backup: &BackupSummary,
-    ) -> Result<(), BackupError> {
-        self.check_format(id, format)?;
+    pub(super) fn check_header(&self, id: &BackupId, manifest: &BackupManifest) -> Result<(), BackupError> {
+        self.check_format(id, manifest.format)?;
+        let backup = &manifest.backup;
         if backup.id != *id || backup.forest_id != self.forest {
             return Err(
                 self.untrusted(id, &format!("it describes backup {}/{}", backup.forest_id, backup.id))

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use forest_core::nats_monitor::{StreamConfig, StreamState};
+use forest_core::nats_monitor::StreamConfig;
 use forest_core::streams::StreamContents;
 use forest_core::streams::restore::TransferStage;
 use forest_core::wait::Poller;
@@ -13,8 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::confirm::{StreamFailures, check_contents, wait_for_consumers, wait_for_replicas};
 use super::marker::{mark_unfinished, restore_id, restore_subject};
-use super::plan::StreamRestoreStep;
-use super::plan::with_replica_count;
+use super::plan::{StreamRestoreStep, with_replica_count};
 use super::replicate::add_replicas;
 use super::send::send_snapshot;
 use crate::client::NatsClient;
@@ -140,8 +139,7 @@ impl StreamRestorer<'_> {
                 meter.advance(record_bytes(message));
             };
             send_snapshot(self.source, attempt.step.stored_format, record, &mut upload, on_message).await?;
-            let StreamState { messages, bytes, first_seq, last_seq, .. } = upload.finish().await?.state;
-            let contents = StreamContents { messages, bytes, first_seq, last_seq };
+            let contents = StreamContents::from(upload.finish().await?.state);
             check_contents(record, contents, &tally).map(|()| contents)
         };
         let result = self.cancel.run_until_cancelled(work).await.unwrap_or(Err(SnapshotError::Cancelled));

@@ -22,14 +22,15 @@ pub mod hetzner {
     pub use crate::machines::hetzner::api::{
         HetznerApiCredentials, HetznerApiError, HetznerApiTiming, HetznerClient, HetznerErrorCode,
     };
-    pub use crate::machines::hetzner::create::CloudServerCreation;
     pub use crate::machines::hetzner::create::plan::{DesiredCloudResources, SshPublicKey};
+    pub use crate::machines::hetzner::create::{
+        CloudInitUserDataGenerator, CloudServerCreation, NodeUserData,
+    };
     pub use crate::machines::hetzner::destroy::{delete_unused_ssh_keys, destroy_forest, destroy_resources};
     pub use crate::machines::hetzner::firewall::CloudFirewallPolicy;
     pub use crate::machines::hetzner::labels::ForestCloudLabels;
     pub use crate::machines::hetzner::offers::{HetznerServerCatalogue, HetznerServerOffer, rank_offers};
     pub use crate::machines::hetzner::record::NewNodesConcurrentRemovalStatus;
-    pub use crate::machines::hetzner::servers::{CloudServerProvisioner, CloudServerTemplate};
 }
 
 pub mod webdav {

@@ -10,14 +10,13 @@ use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::secret::Secret;
 use forest_core::wait::Poller;
-use futures::FutureExt as _;
-use futures::future::{LocalBoxFuture, join_all, ready};
+use futures::future::{LocalBoxFuture, join_all};
 use tokio::time::Instant;
 
 use self::plan::{DesiredCloudResources, ServerCreationStep, SoldOutOffersAndTakenNames};
-use super::accounts;
 use super::api::types::{
     CloudFirewallRef, CloudServer, CreateServerRequest, FirewallRule, HetznerAction, NewServerIpFamilies,
+    ResourceLabels,
 };
 use super::api::{HetznerApiError, HetznerClient};
 use super::destroy::timeout_error;
@@ -33,46 +32,23 @@ use crate::ui::progress::ProgressReporter;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Per-node inputs for a new server.
-pub struct NodeUserDataAndSubaccount {
+pub struct NodeUserData {
     /// User data for cloud-init.
-    pub user_data: Secret,
-    /// ID of the node's own Storage Box subaccount, if it has one.
-    pub account: Option<u64>,
-    /// The label that publishes the SSH host key in the user data.
-    pub host_key_label: Option<(String, String)>,
-    /// The label that names the node's key in the user data.
-    pub node_key_label: Option<(String, String)>,
+    pub text: Secret,
+    /// The server labels that name the SSH host key, the node's key and any Storage Box subaccount in the user data.
+    pub labels: ResourceLabels,
 }
 
 /// Source of the user data for new servers. It is called immediately before each attempt to create a server.
 pub trait CloudInitUserDataGenerator {
     /// Admits the keys in the user data of `nodes`, in place of any that they have had.
+    ///
+    /// # Errors
+    /// Returns a [`CliError`] if the document cannot be signed.
     fn admit(&self, nodes: &[&NodeId]) -> Result<(), CliError>;
 
-    fn user_data_for<'a>(
-        &'a self,
-        node: &'a NodeId,
-    ) -> LocalBoxFuture<'a, Result<NodeUserDataAndSubaccount, CliError>>;
-}
-
-impl<F: Fn(&NodeId) -> Secret> CloudInitUserDataGenerator for F {
-    /// Does nothing, because such user data has no key.
-    fn admit(&self, _: &[&NodeId]) -> Result<(), CliError> {
-        Ok(())
-    }
-
-    fn user_data_for<'a>(
-        &'a self,
-        node: &'a NodeId,
-    ) -> LocalBoxFuture<'a, Result<NodeUserDataAndSubaccount, CliError>> {
-        ready(Ok(NodeUserDataAndSubaccount {
-            user_data: self(node),
-            account: None,
-            host_key_label: None,
-            node_key_label: None,
-        }))
-        .boxed_local()
-    }
+    /// Returns the user data of `node`, and creates its subaccount if it needs one.
+    fn user_data_for<'a>(&'a self, node: &'a NodeId) -> LocalBoxFuture<'a, Result<NodeUserData, CliError>>;
 }
 
 /// A function that asks the operator to agree to an expensive offer, and fails without consent.
@@ -178,7 +154,7 @@ impl CloudServerCreation<'_> {
     async fn build_user_data(
         &self,
         steps: &[ServerCreationStep],
-    ) -> Result<BTreeMap<NodeId, NodeUserDataAndSubaccount>, CliError> {
+    ) -> Result<BTreeMap<NodeId, NodeUserData>, CliError> {
         let nodes = steps.iter().filter_map(|step| match step {
             ServerCreationStep::CreateServer { node, .. } => Some(node),
             _ => None,
@@ -241,7 +217,7 @@ impl CloudServerCreation<'_> {
     async fn run_round(
         &self,
         steps: &[ServerCreationStep],
-        user_data: &BTreeMap<NodeId, NodeUserDataAndSubaccount>,
+        user_data: &BTreeMap<NodeId, NodeUserData>,
         rules: &[FirewallRule],
         failed_attempts: &mut SoldOutOffersAndTakenNames,
         remaining: Duration,
@@ -280,29 +256,22 @@ impl CloudServerCreation<'_> {
     async fn run_step(
         &self,
         step: &ServerCreationStep,
-        user_data: &BTreeMap<NodeId, NodeUserDataAndSubaccount>,
+        user_data: &BTreeMap<NodeId, NodeUserData>,
         rules: &[FirewallRule],
     ) -> Result<PendingHetznerCreationActions, HetznerApiError> {
         let forest_labels = &self.desired.forest_labels;
+        let mut server = None;
         let actions = match step {
             ServerCreationStep::UploadSshKey => {
-                if let Some(key) = &self.desired.key {
-                    let managed_labels =
-                        [super::labels::MANAGED_BY_LABEL].map(|(k, v)| (k.to_owned(), v.to_owned()));
-                    self.api.create_ssh_key(&key.name, &key.text, &managed_labels.into()).await?;
-                }
+                let key = &self.desired.key;
+                let labels = [super::labels::MANAGED_BY_LABEL].map(|(k, v)| (k.to_owned(), v.to_owned()));
+                self.api.create_ssh_key(&key.name, &key.text, &labels.into()).await?;
                 Vec::new()
             }
             ServerCreationStep::CreateFirewall => {
                 let server_selector = forest_labels.firewall_selector();
-                self.api
-                    .create_firewall(
-                        &forest_labels.firewall_name(),
-                        &forest_labels.labels(),
-                        rules,
-                        &server_selector,
-                    )
-                    .await?;
+                let name = forest_labels.firewall_name();
+                self.api.create_firewall(&name, &forest_labels.labels(), rules, &server_selector).await?;
                 Vec::new()
             }
             ServerCreationStep::SetFirewallRules(firewall) => self.api.set_rules(*firewall, rules).await?,
@@ -310,60 +279,37 @@ impl CloudServerCreation<'_> {
                 self.api.create_placement_group(name, &forest_labels.labels()).await?;
                 Vec::new()
             }
-            ServerCreationStep::CreateServer { node, offer, .. } => {
-                let created =
-                    self.api.create_server(&self.server_params(step, node, *offer, &user_data[node])).await?;
-                let server = Some((created.server.id, *offer));
-                return Ok(PendingHetznerCreationActions {
-                    actions: created.actions().cloned().collect(),
-                    server,
-                });
+            ServerCreationStep::CreateServer { node, offer, firewall, group, key } => {
+                let mut labels = forest_labels.node_labels(node);
+                labels.extend(user_data[node].labels.clone());
+                let HetznerServerOffer { server_type, location, image_id, .. } = &self.offers[*offer];
+                let request = CreateServerRequest {
+                    name: node.to_string(),
+                    server_type: server_type.clone(),
+                    location: location.clone(),
+                    image: *image_id,
+                    ssh_keys: vec![*key],
+                    user_data: user_data[node].text.clone(),
+                    labels,
+                    firewalls: vec![CloudFirewallRef { firewall: *firewall }],
+                    placement_group: Some(*group),
+                    public_net: NewServerIpFamilies { enable_ipv4: self.ipv4, enable_ipv6: true },
+                    start_after_create: true,
+                };
+                let created = self.api.create_server(&request).await?;
+                server = Some((created.server.id, *offer));
+                created.actions().cloned().collect()
             }
-            ServerCreationStep::PowerOn(server) => vec![self.api.power_on(*server).await?],
-            ServerCreationStep::DeleteFailedServer(server) => {
-                self.api.delete_server(*server).await?.into_iter().collect()
+            ServerCreationStep::PowerOn(id) => vec![self.api.power_on(*id).await?],
+            ServerCreationStep::DeleteFailedServer(id) => {
+                self.api.delete_server(*id).await?.into_iter().collect()
             }
             ServerCreationStep::Wait => {
                 Poller::without_timeout(POLL_INTERVAL).pause().await;
                 Vec::new()
             }
         };
-        Ok(PendingHetznerCreationActions { actions, server: None })
-    }
-
-    fn server_params(
-        &self,
-        step: &ServerCreationStep,
-        node: &NodeId,
-        offer: usize,
-        user_data: &NodeUserDataAndSubaccount,
-    ) -> CreateServerRequest {
-        let mut labels = self.desired.forest_labels.node_labels(node);
-        labels.extend(
-            user_data.account.map(|account| (accounts::ACCOUNT_LABEL.to_owned(), account.to_string())),
-        );
-        labels.extend(user_data.host_key_label.clone());
-        labels.extend(user_data.node_key_label.clone());
-        let (firewalls, group, keys) = match step {
-            ServerCreationStep::CreateServer { firewall, group, key, .. } => {
-                (vec![CloudFirewallRef { firewall: *firewall }], Some(*group), key.iter().copied().collect())
-            }
-            _ => (Vec::new(), None, Vec::new()),
-        };
-        let offer = &self.offers[offer];
-        CreateServerRequest {
-            name: node.to_string(),
-            server_type: offer.server_type.clone(),
-            location: offer.location.clone(),
-            image: offer.image_id,
-            ssh_keys: keys,
-            user_data: user_data.user_data.clone(),
-            labels,
-            firewalls,
-            placement_group: group,
-            public_net: NewServerIpFamilies { enable_ipv4: self.ipv4, enable_ipv6: true },
-            start_after_create: true,
-        }
+        Ok(PendingHetznerCreationActions { actions, server })
     }
 
     fn report_progress(&self, step: &ServerCreationStep, progress: &mut ProgressReporter) {

@@ -42,7 +42,6 @@ mod rebuild;
 pub mod record;
 pub mod repair;
 mod revocation;
-pub mod servers;
 pub mod ssh;
 pub mod ssh_key;
 pub mod storage_box;

@@ -17,7 +17,7 @@ use super::activation::retry_until_active;
 use super::api::subaccounts::StorageBoxSubaccount;
 use super::api::types::CloudServer;
 use super::context::HetznerProvider;
-use super::create::{CloudInitUserDataGenerator, NodeUserDataAndSubaccount};
+use super::create::{CloudInitUserDataGenerator, NodeUserData};
 use super::destroy::SERVER_DELETE_TIMEOUT;
 use super::destroy::destroy_forest;
 use super::host_key::GeneratedSshHostKey;
@@ -39,7 +39,7 @@ pub(super) struct CloudInitDataBuilder<'a> {
     /// The key of each node. Every attempt to create its server uses the same one.
     pub(super) keys: &'a BTreeMap<NodeId, NodeKey>,
     pub(super) accounts: Option<&'a StorageBoxSubaccountManager>,
-    pub(super) forest_labels: ForestCloudLabels,
+    pub(super) forest_labels: &'a ForestCloudLabels,
 }
 
 impl CloudInitUserDataGenerator for CloudInitDataBuilder<'_> {
@@ -49,28 +49,25 @@ impl CloudInitUserDataGenerator for CloudInitDataBuilder<'_> {
         self.provider.registry_client.admit(self.inputs.forest, &keys).map(drop)
     }
 
-    fn user_data_for<'a>(
-        &'a self,
-        node: &'a NodeId,
-    ) -> LocalBoxFuture<'a, Result<NodeUserDataAndSubaccount, CliError>> {
+    fn user_data_for<'a>(&'a self, node: &'a NodeId) -> LocalBoxFuture<'a, Result<NodeUserData, CliError>> {
         let future = async move {
             let GeneratedSshHostKey { private_key, label } = GeneratedSshHostKey::generate()?;
-            let host_key_label = Some(label);
             let key = &self.keys[node];
-            let node_key_label = Some((NODE_KEY_LABEL.to_owned(), key.public_key().fingerprint()));
+            let mut labels =
+                BTreeMap::from([label, (NODE_KEY_LABEL.to_owned(), key.public_key().fingerprint())]);
             let mut account = None;
             if let Some(accounts) = self.accounts {
-                let password = PendingSubaccountPasswords::new(&self.provider.env, &self.forest_labels)?
+                let password = PendingSubaccountPasswords::new(&self.provider.env, self.forest_labels)?
                     .load_or_generate(node, SubaccountDelivery::UserData)?;
-                account = Some(accounts.ensure_node_account(&self.forest_labels, node, &password).await?);
+                account = Some(accounts.ensure_node_account(self.forest_labels, node, &password).await?);
             }
             let (share, location) = match &account {
                 Some(account) => (&account.share, &account.location),
                 None => (&self.provider.share, &self.provider.location),
             };
-            let user_data = self.inputs.render(node, share, location, private_key, key.to_secret())?;
-            let account = account.map(|account| account.id);
-            Ok(NodeUserDataAndSubaccount { user_data, account, host_key_label, node_key_label })
+            let text = self.inputs.render(node, share, location, private_key, key.to_secret())?;
+            labels.extend(account.map(|account| (ACCOUNT_LABEL.to_owned(), account.id.to_string())));
+            Ok(NodeUserData { text, labels })
         };
         future.boxed_local()
     }

@@ -8,11 +8,14 @@ use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 
 use super::context::HetznerProvider;
+use super::create::CloudServerCreation;
+use super::create::plan::DesiredCloudResources;
+use super::firewall::CloudFirewallPolicy;
 use super::host_key::GeneratedSshHostKey;
 use super::hosts::probe_target;
 use super::node_accounts::CloudInitDataBuilder;
 use super::preflight::HetznerPreflightResult;
-use super::servers::{CloudServerProvisioner, CloudServerTemplate};
+use super::record::NewNodesConcurrentRemovalStatus;
 use super::user_data::CloudInitDataInputs;
 use crate::binaries::cache::ArtifactCache;
 use crate::error::CliError;
@@ -50,23 +53,20 @@ impl MachineOrder for HetznerOrder<'_> {
         for artifact in record.artifacts() {
             cache.stage(artifact, &provider.artifact_store, progress).await?;
         }
+        let share = &provider.registry_client;
+        let document = share.read_signed(&record.id)?;
         let inputs = CloudInitDataInputs {
             forest: &record.id,
-            operator: provider.registry_client.read_signed(&record.id)?.pins().to_section(),
+            operator: document.pins().to_section(),
             binaries,
             launch_options: &record.launch_options,
         };
         let mut keys = BTreeMap::new();
         for node in nodes {
             let key = generate_node_key()?;
+            let host_key = GeneratedSshHostKey::generate()?.private_key;
             // Detect invalid user data before any server is created.
-            inputs.render(
-                node,
-                &provider.share,
-                &provider.location,
-                GeneratedSshHostKey::generate()?.private_key,
-                key.to_secret(),
-            )?;
+            inputs.render(node, &provider.share, &provider.location, host_key, key.to_secret())?;
             keys.insert(node.clone(), key);
         }
         let accounts = preflight.accounts.as_ref();
@@ -75,27 +75,24 @@ impl MachineOrder for HetznerOrder<'_> {
             None => Vec::new(),
         };
         let forest_labels = record.forest_labels();
-        let template = CloudServerTemplate {
+        let user_data =
+            CloudInitDataBuilder { provider, inputs, keys: &keys, accounts, forest_labels: &forest_labels };
+        provider.rebuild_servers(record, nodes, preflight.offers[0].image_id, &user_data, progress).await?;
+        let creation = CloudServerCreation {
+            api: provider.api()?,
+            desired: &DesiredCloudResources {
+                forest_labels: forest_labels.clone(),
+                nodes: nodes.to_vec(),
+                key: preflight.key.clone(),
+                firewall: CloudFirewallPolicy::of(&document),
+            },
             offers: &preflight.offers,
             confirm_price: &|offer| preflight.confirm_price(offer),
-            key: Some(preflight.key.clone()),
-            user_data_source: &CloudInitDataBuilder {
-                provider,
-                inputs,
-                keys: &keys,
-                accounts,
-                forest_labels: forest_labels.clone(),
-            },
+            user_data_source: &user_data,
             ipv4: provider.machine.ipv4,
+            check_membership: &|| NewNodesConcurrentRemovalStatus::read(share, record, nodes),
         };
-        provider
-            .rebuild_servers(record, nodes, preflight.offers[0].image_id, template.user_data_source, progress)
-            .await?;
-        let provisioner =
-            CloudServerProvisioner { api: provider.api()?, registry_client: &provider.registry_client };
-        let result = provisioner
-            .create_servers(record, nodes.to_vec(), &template, SERVER_CREATE_TIMEOUT, progress)
-            .await;
+        let result = creation.run(SERVER_CREATE_TIMEOUT, progress).await;
         let is_torn_down = result.as_ref().is_err_and(|failure| failure.reason == Reason::TornDown);
         if let Some(accounts) = accounts {
             let wanted_nodes = if is_torn_down { &[] } else { nodes };
@@ -105,7 +102,7 @@ impl MachineOrder for HetznerOrder<'_> {
         }
         if is_torn_down {
             let files: Vec<String> = record.artifacts().map(|artifact| artifact.file.clone()).collect();
-            provider.registry_client.update(|registry| {
+            share.update(|registry| {
                 provider.delete_from_share(registry, &files);
                 Ok(None)
             })?;

@@ -11,7 +11,6 @@ use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 
-use super::accounts::ACCOUNT_LABEL;
 use super::api::types::{CloudServer, CloudServerStatus};
 use super::context::HetznerProvider;
 use super::create::CloudInitUserDataGenerator;
@@ -116,16 +115,14 @@ impl HetznerProvider {
             // Label first. If the response to the rebuild is lost, the account that the machine uses must not look
             // unused, and ssh must accept the machine whether or not it was rebuilt.
             let mut labels = server.labels.clone();
+            labels.extend(inputs.labels.clone());
             labels.remove(NODE_KEY_LABEL);
-            labels.extend(inputs.account.map(|account| (ACCOUNT_LABEL.to_owned(), account.to_string())));
-            labels.extend(inputs.host_key_label.clone());
             api.set_labels(server.id, &labels).await?;
             // If the rebuild does not happen, the next repair asks the machine for its key or rebuilds it.
             user_data_source.admit(&[&node])?;
-            let action = api.rebuild_server(server.id, image, &inputs.user_data).await?;
+            let action = api.rebuild_server(server.id, image, &inputs.text).await?;
             api.wait_for_success([action], REBUILD_TIMEOUT).await?;
-            labels.retain(|name, _| !is_host_key_label(name));
-            labels.extend(inputs.host_key_label);
+            labels.retain(|name, _| !is_host_key_label(name) || inputs.labels.contains_key(name));
             api.set_labels(server.id, &labels).await?;
         }
         Ok(())

@@ -3,8 +3,9 @@
 use forest_core::id::NodeId;
 
 use super::labels::ForestCloudLabels;
-use crate::record::ForestLifecycleStatus;
-use crate::record::ForestRecord;
+use crate::error::CliError;
+use crate::record::{ForestLifecycleStatus, ForestRecord};
+use crate::share::registry_client::RegistryClient;
 
 impl ForestRecord {
     /// Returns the forest name and instance ID that label all of the forest's Hetzner resources.
@@ -23,22 +24,17 @@ pub enum NewNodesConcurrentRemovalStatus {
     ForestRemoved,
 }
 
-/// Checks whether the given nodes are still members of the forest instance, whose current record is `record`.
-pub fn membership_status(
-    record: Option<ForestRecord>,
-    forest_labels: &ForestCloudLabels,
-    nodes: &[NodeId],
-) -> NewNodesConcurrentRemovalStatus {
-    let Some(record) = record.filter(|record| record.status != ForestLifecycleStatus::Removing) else {
-        return NewNodesConcurrentRemovalStatus::ForestRemoved;
-    };
-    if record.provisioning_id != forest_labels.instance_id {
-        return NewNodesConcurrentRemovalStatus::ForestRemoved;
-    }
-    let removed: Vec<NodeId> = nodes.iter().filter(|node| !record.members.contains(node)).cloned().collect();
-    if removed.is_empty() {
-        NewNodesConcurrentRemovalStatus::AllMembers
-    } else {
-        NewNodesConcurrentRemovalStatus::NodesRemoved(removed)
+impl NewNodesConcurrentRemovalStatus {
+    /// Checks whether `nodes` are still members of the forest instance that `record` describes.
+    ///
+    /// # Errors
+    /// Returns a [`CliError`] if the share cannot be read.
+    pub fn read(share: &RegistryClient, record: &ForestRecord, nodes: &[NodeId]) -> Result<Self, CliError> {
+        let current = ForestRecord::read(share, &share.read(&record.id)?, &record.id)?
+            .filter(|current| current.status != ForestLifecycleStatus::Removing)
+            .filter(|current| current.provisioning_id == record.provisioning_id);
+        let Some(current) = current else { return Ok(Self::ForestRemoved) };
+        let removed: Vec<_> = nodes.iter().filter(|node| !current.members.contains(node)).cloned().collect();
+        Ok(if removed.is_empty() { Self::AllMembers } else { Self::NodesRemoved(removed) })
     }
 }

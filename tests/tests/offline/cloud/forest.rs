@@ -7,7 +7,7 @@ use forest_core::id::ForestId;
 use forest_core::registry::Registry;
 use forest_core::signed_document::{Member, MemberState, Membership, OperatorKey};
 use forest_core::spec::MachineProviderKind;
-use morpheus::testing::hetzner::{CloudServerProvisioner, CloudServerTemplate, destroy_forest};
+use morpheus::testing::hetzner::destroy_forest;
 use morpheus::testing::{
     EnvironmentVariables, ForestRecord, RegistryClient, RegistryConfig, publish_status,
     teardown as teardown_forest,
@@ -102,13 +102,12 @@ async fn plant(
     command: &str,
 ) -> Result<(), CliError> {
     let api = client(fake);
-    let provisioner = CloudServerProvisioner { api: &api, registry_client: &share.client };
     let new = ForestRecord {
         provisioning_id: command.to_owned(),
         ..ForestRecord::new(&forest_id(), Some(MachineProviderKind::Hetzner))
     };
     let plan = share.plan().map_or_else(|| share.sign(&new, |membership| add_members(membership, 2)), Ok)?;
-    create_servers(&provisioner, &plan, plan.members.clone(), offers).await
+    create_servers(&api, &share.client, &plan, plan.members.clone(), offers).await
 }
 
 fn add_members(membership: &mut Membership, count: u8) {
@@ -126,9 +125,8 @@ async fn grow(
     count: u8,
 ) -> Result<(), CliError> {
     let api = client(fake);
-    let provisioner = CloudServerProvisioner { api: &api, registry_client: &share.client };
     let (plan, nodes) = record_growth(share, count)?;
-    create_servers(&provisioner, &plan, nodes, offers).await
+    create_servers(&api, &share.client, &plan, nodes, offers).await
 }
 
 /// Signs `count` more members, and returns the new record and their names.
@@ -140,24 +138,25 @@ fn record_growth(share: &TempShare, count: u8) -> Result<(ForestRecord, Vec<Node
 }
 
 async fn create_servers(
-    provisioner: &CloudServerProvisioner<'_>,
+    api: &HetznerClient,
+    share: &RegistryClient,
     plan: &ForestRecord,
     nodes: Vec<NodeId>,
     offers: &[HetznerServerOffer],
 ) -> Result<(), CliError> {
-    let key =
-        Some(SshPublicKey { name: "workstation".to_owned(), text: "ssh-ed25519 AAAA me@here".to_owned() });
-    let template = CloudServerTemplate {
+    let firewall = CloudFirewallPolicy::read(share, plan)?;
+    let desired =
+        DesiredCloudResources { forest_labels: plan.forest_labels(), nodes, firewall, ..desired_servers(0) };
+    let creation = CloudServerCreation {
+        api,
+        desired: &desired,
         offers,
         confirm_price: &|_| Ok(()),
-        key,
-        user_data_source: &|_: &NodeId| Secret::from("#cloud-config\n"),
+        user_data_source: &KeylessUserData,
         ipv4: false,
+        check_membership: &|| NewNodesConcurrentRemovalStatus::read(share, plan, &desired.nodes),
     };
-    provisioner
-        .create_servers(plan, nodes, &template, WAIT_TIMEOUT, &mut ProgressReporter::silent())
-        .await
-        .map(drop)
+    creation.run(WAIT_TIMEOUT, &mut ProgressReporter::silent()).await.map(drop)
 }
 
 async fn teardown(fake: &FakeHetzner, share: &TempShare) -> Result<(), CliError> {
@@ -272,7 +271,6 @@ async fn cloud_server_is_deleted_if_its_node_is_removed_from_the_cluster_during_
     let offers = server_offers().await;
     plant(&fake, &share, &offers, "one").await.unwrap();
     let api = client(&fake);
-    let provisioner = CloudServerProvisioner { api: &api, registry_client: &share.client };
     let (plan, nodes) = record_growth(&share, 1).unwrap();
     let removal = async {
         while fake.project().resources("servers").len() < 3 {
@@ -280,7 +278,7 @@ async fn cloud_server_is_deleted_if_its_node_is_removed_from_the_cluster_during_
         }
         share.sign(&plan, |membership| drop(membership.members.pop())).unwrap();
     };
-    let (grown, ()) = tokio::join!(create_servers(&provisioner, &plan, nodes, &offers), removal);
+    let (grown, ()) = tokio::join!(create_servers(&api, &share.client, &plan, nodes, &offers), removal);
     let err = grown.unwrap_err();
     assert_eq!(err.reason, Reason::TornDown);
     assert!(err.message.contains("another command removed grove-node-3 from forest grove"), "{err}");

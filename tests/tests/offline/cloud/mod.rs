@@ -12,10 +12,12 @@ use forest_core::reason::Reason;
 use forest_core::secret::Secret;
 use forest_core::wait::Poller;
 use forest_tests::fake_hetzner::{ApiFaultInjectionRule, FakeHetzner, InjectedApiFault, TOKEN};
+use futures::future::LocalBoxFuture;
 use morpheus::testing::hetzner::{
-    CloudFirewallPolicy, CloudServerCreation, DesiredCloudResources, ForestCloudLabels,
-    HetznerApiCredentials, HetznerApiTiming, HetznerClient, HetznerServerCatalogue, HetznerServerOffer,
-    NewNodesConcurrentRemovalStatus, SshPublicKey, delete_unused_ssh_keys, destroy_resources, rank_offers,
+    CloudFirewallPolicy, CloudInitUserDataGenerator, CloudServerCreation, DesiredCloudResources,
+    ForestCloudLabels, HetznerApiCredentials, HetznerApiTiming, HetznerClient, HetznerServerCatalogue,
+    HetznerServerOffer, NewNodesConcurrentRemovalStatus, NodeUserData, ResourceLabels, SshPublicKey,
+    delete_unused_ssh_keys, destroy_resources, rank_offers,
 };
 use morpheus::testing::{CliError, CloudMachineConfig, ProgressReporter};
 
@@ -41,10 +43,7 @@ fn desired_servers(nodes: usize) -> DesiredCloudResources {
     DesiredCloudResources {
         forest_labels: forest_labels("ours"),
         nodes: (1..=nodes).map(|n| format!("grove-node-{n}").parse().unwrap()).collect(),
-        key: Some(SshPublicKey {
-            name: "workstation".to_owned(),
-            text: "ssh-ed25519 AAAA me@here".to_owned(),
-        }),
+        key: SshPublicKey { name: "workstation".to_owned(), text: "ssh-ed25519 AAAA me@here".to_owned() },
         firewall: CloudFirewallPolicy::default(),
     }
 }
@@ -64,20 +63,33 @@ async fn offers_for(server_type: Option<&str>) -> Vec<HetznerServerOffer> {
     rank_offers(&machine, &catalogue, "2026-11-22T20:16:55Z".parse().unwrap()).unwrap()
 }
 
+/// User data that has neither keys nor a subaccount.
+struct KeylessUserData;
+
+impl CloudInitUserDataGenerator for KeylessUserData {
+    fn admit(&self, _: &[&NodeId]) -> Result<(), CliError> {
+        Ok(())
+    }
+
+    fn user_data_for<'a>(&'a self, node: &'a NodeId) -> LocalBoxFuture<'a, Result<NodeUserData, CliError>> {
+        let text = Secret::from(format!("#cloud-config\n# {node}\n"));
+        Box::pin(std::future::ready(Ok(NodeUserData { text, labels: ResourceLabels::new() })))
+    }
+}
+
 async fn create_servers(
     fake: &FakeHetzner,
     desired: &DesiredCloudResources,
     offers: &[HetznerServerOffer],
 ) -> Result<Vec<String>, CliError> {
     let api = client(fake);
-    let user_data_source = &|node: &NodeId| Secret::from(format!("#cloud-config\n# {node}\n"));
     let check_membership = &|| Ok(NewNodesConcurrentRemovalStatus::AllMembers);
     let creation = CloudServerCreation {
         api: &api,
         desired,
         offers,
         confirm_price: &|_| Ok(()),
-        user_data_source,
+        user_data_source: &KeylessUserData,
         ipv4: false,
         check_membership,
     };

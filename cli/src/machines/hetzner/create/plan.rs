@@ -9,9 +9,7 @@ use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 
 use crate::error::CliError;
-use crate::machines::hetzner::api::types::{
-    CloudFirewall, CloudServer, CloudServerStatus, HetznerSshPublicKey,
-};
+use crate::machines::hetzner::api::types::{CloudServer, CloudServerStatus, HetznerSshPublicKey};
 use crate::machines::hetzner::api::{HetznerApiError, HetznerErrorCode};
 use crate::machines::hetzner::firewall::{CloudFirewallPolicy, are_rules_equivalent};
 use crate::machines::hetzner::inventory::CloudInventory;
@@ -28,7 +26,7 @@ pub struct DesiredCloudResources {
     /// The nodes that need a Hetzner server.
     pub nodes: Vec<NodeId>,
     /// SSH key that may log in to the new servers.
-    pub key: Option<SshPublicKey>,
+    pub key: SshPublicKey,
     /// Policy of the forest's Hetzner firewall. Its rules also depend on the servers that exist.
     pub firewall: CloudFirewallPolicy,
 }
@@ -76,7 +74,7 @@ pub enum ServerCreationStep {
         firewall: u64,
         group: u64,
         /// ID of the SSH key that may log in to the new server.
-        key: Option<u64>,
+        key: u64,
     },
     /// Power on the server with this ID.
     PowerOn(u64),
@@ -161,7 +159,7 @@ impl ServerCreationStep {
     /// Returns the name of the Hetzner resource that a plan step creates.
     fn created_resource_name(&self, desired: &DesiredCloudResources) -> Option<String> {
         match self {
-            Self::UploadSshKey => desired.key.as_ref().map(|key| key.name.clone()),
+            Self::UploadSshKey => Some(desired.key.name.clone()),
             Self::CreateFirewall => Some(desired.forest_labels.firewall_name()),
             Self::CreatePlacementGroup(name) => Some(name.clone()),
             Self::CreateServer { node, .. } => Some(node.to_string()),
@@ -186,10 +184,13 @@ pub fn next_steps(
         });
     }
     // Create the supporting resources first, so that servers are behind the firewall from the start.
-    let steps = match CloudServerPrerequisites::find(desired, inventory) {
-        Ok(prerequisites) => server_steps(desired, offer_count, inventory, failed_attempts, &prerequisites)?,
-        Err(missing) => missing,
-    };
+    let mut steps = prerequisite_steps(desired, inventory);
+    if steps.is_empty()
+        && let Some(firewall) = inventory.firewalls.first()
+        && let Some(key) = desired.key.find_in(&inventory.ssh_keys)
+    {
+        steps = server_steps(desired, offer_count, inventory, failed_attempts, firewall.id, key.id)?;
+    }
     let new_names = steps.iter().filter_map(|step| step.created_resource_name(desired));
     match new_names.into_iter().find(|name| failed_attempts.taken_names.contains(name)) {
         Some(name) => Err(ServerCreationBlocker::NameTaken(name)),
@@ -197,46 +198,27 @@ pub fn next_steps(
     }
 }
 
-/// The supporting Hetzner resources, such as the firewall, that must exist before servers are created.
-struct CloudServerPrerequisites<'a> {
-    firewall: &'a CloudFirewall,
-    key: Option<u64>,
-}
-
-impl<'a> CloudServerPrerequisites<'a> {
-    /// Returns the supporting Hetzner resources that servers need, such as the firewall, or the steps that are needed
-    /// to complete them.
-    fn find(
-        desired: &DesiredCloudResources,
-        inventory: &'a CloudInventory,
-    ) -> Result<Self, Vec<ServerCreationStep>> {
-        let mut missing = Vec::new();
-        let key = desired.key.as_ref().map(|key| key.find_in(&inventory.ssh_keys));
-        if matches!(key, Some(None)) {
-            missing.push(ServerCreationStep::UploadSshKey);
-        }
-        let groups: BTreeSet<String> = assign_placement_groups(desired, inventory).into_values().collect();
-        let exists = |name: &String| inventory.placement_groups.iter().any(|group| group.name == *name);
-        missing.extend(
-            groups.into_iter().filter(|name| !exists(name)).map(ServerCreationStep::CreatePlacementGroup),
-        );
-        match inventory.firewalls.first() {
-            None => missing.push(ServerCreationStep::CreateFirewall),
-            Some(firewall)
-                if !are_rules_equivalent(
-                    &firewall.rules,
-                    &desired.firewall.updated_rules(&inventory.servers, &firewall.rules),
-                ) =>
-            {
-                missing.push(ServerCreationStep::SetFirewallRules(firewall.id));
-            }
-            Some(firewall) if missing.is_empty() => {
-                return Ok(Self { firewall, key: key.flatten().map(|key| key.id) });
-            }
-            Some(_) => {}
-        }
-        Err(missing)
+/// Returns the steps that complete the resources which servers need: the SSH key, placement groups and the firewall.
+fn prerequisite_steps(
+    desired: &DesiredCloudResources,
+    inventory: &CloudInventory,
+) -> Vec<ServerCreationStep> {
+    let mut steps = Vec::new();
+    if desired.key.find_in(&inventory.ssh_keys).is_none() {
+        steps.push(ServerCreationStep::UploadSshKey);
     }
+    let mut groups: BTreeSet<String> = assign_placement_groups(desired, inventory).into_values().collect();
+    groups.retain(|name| inventory.placement_groups.iter().all(|group| group.name != *name));
+    steps.extend(groups.into_iter().map(ServerCreationStep::CreatePlacementGroup));
+    if let Some(firewall) = inventory.firewalls.first() {
+        let rules = desired.firewall.updated_rules(&inventory.servers, &firewall.rules);
+        if !are_rules_equivalent(&firewall.rules, &rules) {
+            steps.push(ServerCreationStep::SetFirewallRules(firewall.id));
+        }
+    } else {
+        steps.push(ServerCreationStep::CreateFirewall);
+    }
+    steps
 }
 
 /// Returns the name of the placement group for each node without a server. The fullest group with room comes first,
@@ -267,7 +249,8 @@ fn server_steps(
     offer_count: usize,
     inventory: &CloudInventory,
     failed_attempts: &SoldOutOffersAndTakenNames,
-    prerequisites: &CloudServerPrerequisites<'_>,
+    firewall: u64,
+    key: u64,
 ) -> Result<Vec<ServerCreationStep>, ServerCreationBlocker> {
     let groups = assign_placement_groups(desired, inventory);
     let mut steps = Vec::new();
@@ -285,8 +268,6 @@ fn server_steps(
             .iter()
             .find(|candidate| Some(&candidate.name) == groups.get(node))
             .map_or(0, |candidate| candidate.id);
-        let firewall = prerequisites.firewall.id;
-        let key = prerequisites.key;
         steps.push(ServerCreationStep::CreateServer { node: node.clone(), offer, firewall, group, key });
     }
     Ok(steps)

@@ -7,8 +7,8 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::machines::hetzner::api::types::{
-    CloudFirewallTarget, HetznerPlacementGroup, NamedHetznerResource, ResourceLabels, ResourceProtection,
-    ServerPublicAddresses,
+    CloudFirewall, CloudFirewallTarget, HetznerPlacementGroup, NamedHetznerResource, ResourceLabels,
+    ResourceProtection, ServerPublicAddresses,
 };
 use crate::machines::hetzner::destroy::plan::{self, CloudTeardownStep};
 
@@ -20,10 +20,10 @@ fn desired_servers(nodes: usize) -> DesiredCloudResources {
     DesiredCloudResources {
         forest_labels: labels_for("this-instance"),
         nodes: (1..=nodes).map(|n| format!("grove-node-{n}").parse().unwrap()).collect(),
-        key: Some(SshPublicKey {
+        key: SshPublicKey {
             name: "workstation".to_owned(),
             text: "ssh-ed25519 AAAA me@workstation".to_owned(),
-        }),
+        },
         firewall: CloudFirewallPolicy::default(),
     }
 }
@@ -95,7 +95,7 @@ impl InMemoryHetznerProject {
         let labels = desired.forest_labels.labels();
         match step {
             ServerCreationStep::UploadSshKey => {
-                let key = desired.key.clone().unwrap();
+                let key = desired.key.clone();
                 self.inventory.ssh_keys.push(HetznerSshPublicKey {
                     id,
                     name: key.name,

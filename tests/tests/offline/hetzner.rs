@@ -136,7 +136,7 @@ async fn ssh_keys_firewalls_and_placement_groups_are_created_and_deleted() {
         description: None,
     };
     let firewall = client.create_firewall("grove", &labels(), &[ssh], "forest=grove").await.unwrap();
-    assert_eq!(firewall.applied_to[0].label_selector.as_ref().unwrap().selector, "forest=grove");
+    assert_eq!(firewall.applied_to[0]["label_selector"]["selector"], "forest=grove");
     assert!(client.delete_firewall(firewall.id).await.unwrap_err().has_code(&HetznerErrorCode::InUse));
     client.wait_for_actions(client.set_rules(firewall.id, &[]).await.unwrap(), WAIT_TIMEOUT).await.unwrap();
     let actions = client.detach_firewall(firewall.id, "forest=grove").await.unwrap();

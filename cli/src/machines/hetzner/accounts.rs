@@ -19,10 +19,10 @@ use jiff::{SignedDuration, Timestamp};
 use sha2::{Digest as _, Sha256};
 
 use super::api::storage::{StorageBox, StorageBoxAccessSettings, StorageBoxClient};
-use super::api::subaccounts::{CreateSubaccountRequest, StorageBoxSubaccount};
-use super::api::types::{CloudServer, HetznerAction, ResourceLabels};
+use super::api::subaccounts::StorageBoxSubaccount;
+use super::api::types::{CloudServer, ResourceLabels};
 use super::api::{HetznerApiError, endpoints};
-use super::labels::{ForestCloudLabels, MANAGED_BY_LABEL};
+use super::labels::{ForestCloudLabels, MANAGED_BY_LABEL, to_labels};
 use crate::config::registry::{SmbShare, smb_source};
 use crate::webdav::WebDavRegistryUrl;
 
@@ -125,7 +125,7 @@ impl StorageBoxSubaccountManager {
         let mut labels = forest_labels.node_labels(node);
         labels.insert(PASSWORD_DIGEST_LABEL.to_owned(), password_digest(password));
         let description = format!("node {node} of forest {}", forest_labels.forest);
-        let account = self.ensure_account(labels, description, password, NODE_ACCESS_SETTINGS).await?;
+        let account = self.ensure_account(&labels, &description, password, NODE_ACCESS_SETTINGS).await?;
         self.created.borrow_mut().insert(node.clone(), account.clone());
         Ok(account)
     }
@@ -137,17 +137,16 @@ impl StorageBoxSubaccountManager {
     /// Fails in the same cases as [`Self::ensure_node_account`].
     pub async fn ensure_cli_account(&self, password: &Secret) -> Result<ShareAccount, HetznerApiError> {
         let digest = password_digest(password);
-        let labels = [MANAGED_BY_LABEL, (CLI_HOST_LABEL, &digest)];
-        let labels = labels.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
+        let labels = to_labels(&[MANAGED_BY_LABEL, (CLI_HOST_LABEL, digest.as_str())]);
         let description = format!("morpheus on {}", rustix::system::uname().nodename().to_string_lossy());
-        self.ensure_account(labels, description, password, StorageBoxAccessSettings::REQUIRED).await
+        self.ensure_account(&labels, &description, password, StorageBoxAccessSettings::REQUIRED).await
     }
 
     /// Returns the subaccount that has all of `labels`, and creates it if there is none.
     async fn ensure_account(
         &self,
-        labels: ResourceLabels,
-        description: String,
+        labels: &ResourceLabels,
+        description: &str,
         password: &Secret,
         access_settings: StorageBoxAccessSettings,
     ) -> Result<ShareAccount, HetznerApiError> {
@@ -155,42 +154,23 @@ impl StorageBoxSubaccountManager {
             labels.iter().map(|(key, value)| (key.as_str(), value.as_str())).collect();
         let selector = endpoints::label_selector(&pairs);
         let poller = Poller::new(ACCOUNT_CREATE_TIMEOUT, self.api.poll_interval());
-        while let Some(existing) =
-            self.api.subaccounts(self.storage_box.id, &selector).await?.into_iter().next()
-        {
+        let storage_box = self.storage_box.id;
+        while let Some(existing) = self.api.subaccounts(storage_box, &selector).await?.into_iter().next() {
             if existing.username.is_some() && existing.server.is_some() {
                 return self.to_share_account(existing, password.clone());
             }
             let cause = "timed out waiting for a subaccount to become ready";
             poller.pause_or(self.invalid_response_error(cause)).await?;
         }
-        self.create_account(labels, description, password.clone(), access_settings).await
-    }
-
-    async fn create_account(
-        &self,
-        labels: ResourceLabels,
-        description: String,
-        password: Secret,
-        access_settings: StorageBoxAccessSettings,
-    ) -> Result<ShareAccount, HetznerApiError> {
-        let home_directory = self.home_dir.as_str();
-        let storage_box = self.storage_box.id;
-        let params = CreateSubaccountRequest {
-            home_directory,
-            description,
-            password: &password,
-            labels,
-            access_settings,
-        };
-        let (id, action) = self.api.create_subaccount(storage_box, &params).await?;
-        self.wait_for_action(Some(action)).await?;
-        let subaccounts = self.api.subaccounts(storage_box, "").await?;
-        let created = subaccounts.into_iter().find(|account| account.id == id);
-        created.map_or_else(
-            || Err(self.invalid_response_error("Hetzner does not list the new Storage Box subaccount")),
-            |created| self.to_share_account(created, password),
-        )
+        let (id, action) = self
+            .api
+            .create_subaccount(storage_box, &self.home_dir, description, password, labels, access_settings)
+            .await?;
+        self.api.wait_for_success(action, ACCOUNT_CREATE_TIMEOUT).await?;
+        match self.api.subaccounts(storage_box, "").await?.into_iter().find(|account| account.id == id) {
+            Some(created) => self.to_share_account(created, password.clone()),
+            None => Err(self.invalid_response_error("Hetzner does not list the new Storage Box subaccount")),
+        }
     }
 
     fn to_share_account(
@@ -250,18 +230,12 @@ impl StorageBoxSubaccountManager {
         // The box runs one action at a time. A failure does not stop the remaining deletions.
         for account in accounts {
             let result = match self.api.delete_subaccount(self.storage_box.id, account).await {
-                Ok(action) => self.wait_for_action(action).await,
-                Err(err) => Err(err),
+                Ok(Some(action)) => self.api.wait_for_success(action, ACCOUNT_CREATE_TIMEOUT).await,
+                result => result.map(drop),
             };
             failure = failure.or(result.err());
         }
         failure.map_or(Ok(()), Err)
-    }
-
-    async fn wait_for_action(&self, action: Option<HetznerAction>) -> Result<(), HetznerApiError> {
-        let Some(action) = action else { return Ok(()) };
-        let result = self.api.wait_for_action(action, ACCOUNT_CREATE_TIMEOUT).await?;
-        result.values().find_map(HetznerAction::failure).map_or(Ok(()), Err)
     }
 
     fn invalid_response_error(&self, cause: &str) -> HetznerApiError {

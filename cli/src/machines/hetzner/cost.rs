@@ -6,7 +6,7 @@ use super::api::endpoints::label_selector;
 use super::api::storage::{StorageBox, StorageBoxType};
 use super::api::types::{CloudServer, HetznerLocationPrice, HetznerServerType};
 use super::context::HetznerProvider;
-use super::labels::MANAGED_BY_LABEL;
+use super::labels::{MANAGED_BY_LABEL, is_managed};
 use crate::error::CliError;
 use crate::machines::cost::MonthlyCost;
 
@@ -37,10 +37,7 @@ fn total_cost(
         let kind = types.iter().find(|kind| kind.name == server.server_type.name)?;
         monthly_price(&kind.prices, &server.location.name)
     };
-    let is_managed = |storage_box: &&StorageBox| {
-        storage_box.labels.get(MANAGED_BY_LABEL.0).is_some_and(|owner| owner == MANAGED_BY_LABEL.1)
-    };
-    let boxes: Vec<&StorageBox> = boxes.iter().filter(is_managed).collect();
+    let boxes: Vec<&StorageBox> = boxes.iter().filter(|other| is_managed(&other.labels)).collect();
     let box_price = |storage_box: &&StorageBox| {
         let kind = box_types.iter().find(|kind| kind.name == storage_box.storage_box_type.name)?;
         monthly_price(&kind.prices, &storage_box.location.name)

@@ -22,7 +22,7 @@ use super::api::{HetznerApiError, HetznerClient};
 use super::destroy::timeout_error;
 use super::destroy::{delete_servers, delete_unused_ssh_keys, destroy_resources};
 use super::inventory::CloudInventory;
-use super::labels::ForestCloudLabels;
+use super::labels::{ForestCloudLabels, MANAGED_BY_LABEL, to_labels};
 use super::offers::HetznerServerOffer;
 use super::record::NewNodesConcurrentRemovalStatus;
 use crate::error::CliError;
@@ -264,8 +264,7 @@ impl CloudServerCreation<'_> {
         let actions = match step {
             ServerCreationStep::UploadSshKey => {
                 let key = &self.desired.key;
-                let labels = [super::labels::MANAGED_BY_LABEL].map(|(k, v)| (k.to_owned(), v.to_owned()));
-                self.api.create_ssh_key(&key.name, &key.text, &labels.into()).await?;
+                self.api.create_ssh_key(&key.name, &key.text, &to_labels(&[MANAGED_BY_LABEL])).await?;
                 Vec::new()
             }
             ServerCreationStep::CreateFirewall => {

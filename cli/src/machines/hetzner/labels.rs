@@ -9,6 +9,16 @@ use crate::machines::hetzner::api::endpoints::label_selector;
 /// Label on every Hetzner resource that morpheus manages.
 pub const MANAGED_BY_LABEL: (&str, &str) = ("managed-by", "morpheus");
 
+/// Converts pairs of a name and a value to labels.
+pub(super) fn to_labels(pairs: &[(&str, &str)]) -> ResourceLabels {
+    pairs.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect()
+}
+
+/// Returns whether morpheus manages the resource that has these labels.
+pub(super) fn is_managed(labels: &ResourceLabels) -> bool {
+    labels.get(MANAGED_BY_LABEL.0).is_some_and(|owner| owner == MANAGED_BY_LABEL.1)
+}
+
 /// Identifies one instance of a forest in the labels of Hetzner resources.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ForestCloudLabels {
@@ -20,8 +30,7 @@ pub struct ForestCloudLabels {
 impl ForestCloudLabels {
     /// Returns the labels for forest-wide Hetzner resources, such as the firewall.
     pub fn labels(&self) -> ResourceLabels {
-        let pairs = [MANAGED_BY_LABEL, ("forest", self.forest.as_str()), ("instance", &self.instance_id)];
-        pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).into()
+        to_labels(&[MANAGED_BY_LABEL, ("forest", self.forest.as_str()), ("instance", &self.instance_id)])
     }
 
     /// Returns the labels for a node's Hetzner server.

@@ -9,9 +9,9 @@ use forest_core::wait::Poller;
 use jiff::Timestamp;
 
 use super::accounts::main_account_name;
-use super::api::storage::{CreateStorageBoxRequest, StorageBox, StorageBoxClient, StorageBoxType};
+use super::api::storage::{StorageBox, StorageBoxClient, StorageBoxType};
 use super::api::types::HetznerAction;
-use super::labels::MANAGED_BY_LABEL;
+use super::labels::{MANAGED_BY_LABEL, is_managed, to_labels};
 use super::offers::is_retired;
 use crate::error::CliError;
 use crate::sanitize;
@@ -54,9 +54,6 @@ fn next_step(
     currency: &str,
     now: Timestamp,
 ) -> Result<StorageBoxSetupStep, CliError> {
-    let is_managed = |storage_box: &StorageBox| {
-        storage_box.labels.get(MANAGED_BY_LABEL.0).is_some_and(|owner| owner == MANAGED_BY_LABEL.1)
-    };
     let storage_box = match desired.existing_name {
         Some(name) => {
             let has_name = |storage_box: &&StorageBox| {
@@ -64,7 +61,7 @@ fn next_step(
             };
             Some(boxes.iter().find(has_name).ok_or_else(|| unknown_box_error(name, boxes))?)
         }
-        None => boxes.iter().find(|storage_box| is_managed(storage_box)),
+        None => boxes.iter().find(|storage_box| is_managed(&storage_box.labels)),
     };
     let Some(storage_box) = storage_box else {
         return order_cheapest(types, desired.location, currency, now);
@@ -77,10 +74,10 @@ fn next_step(
             let prompt = format!("enable {} on the Storage Box {}?", missing.join(", "), storage_box.name);
             StorageBoxSetupStep::EnableAccess {
                 id: storage_box.id,
-                prompt: (!is_managed(storage_box)).then_some(prompt),
+                prompt: (!is_managed(&storage_box.labels)).then_some(prompt),
             }
         }
-        _ if is_managed(storage_box) && !storage_box.protection.delete => {
+        _ if is_managed(&storage_box.labels) && !storage_box.protection.delete => {
             StorageBoxSetupStep::EnableDeleteProtection(storage_box.id)
         }
         _ => StorageBoxSetupStep::Ready(Box::new(storage_box.clone())),
@@ -167,17 +164,10 @@ pub async fn ensure_storage_box(
                 )?;
                 before_order()?;
                 progress.set_status(DEFAULT_BOX_NAME, "ordering the Storage Box");
-                let labels = [(MANAGED_BY_LABEL.0.to_owned(), MANAGED_BY_LABEL.1.to_owned())].into();
-                let location = desired.location.to_owned();
                 let password = generate_password();
-                let params = CreateStorageBoxRequest {
-                    name: DEFAULT_BOX_NAME.to_owned(),
-                    box_type,
-                    location,
-                    password,
-                    labels,
-                };
-                wait_for_success(api, api.create_box(&params).await?).await?;
+                let labels = to_labels(&[MANAGED_BY_LABEL]);
+                let order = api.create_box(DEFAULT_BOX_NAME, &box_type, desired.location, &password, &labels);
+                wait_for_success(api, order.await?).await?;
             }
             StorageBoxSetupStep::Wait(_) => {
                 progress.set_status(DEFAULT_BOX_NAME, "waiting for the Storage Box to be created");
@@ -247,8 +237,7 @@ pub fn require_access(disabled: &[&str]) -> Result<(), CliError> {
 }
 
 async fn wait_for_success(api: &StorageBoxClient, action: HetznerAction) -> Result<(), CliError> {
-    let finished = api.wait_for_action(action, BOX_ACTION_TIMEOUT).await?;
-    finished.values().find_map(HetznerAction::failure).map_or(Ok(()), |failure| Err(failure.into()))
+    Ok(api.wait_for_success(action, BOX_ACTION_TIMEOUT).await?)
 }
 
 /// Generates a password that meets Hetzner's policy: at least one lowercase letter, uppercase letter, digit and special

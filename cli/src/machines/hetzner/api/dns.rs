@@ -74,6 +74,6 @@ impl HetznerClient {
             body["ttl"] = ttl.into();
         }
         let path = format!("/zones/{}/rrsets/{}/{}/actions/{action}", zone.id, set.name, set.kind);
-        self.post_and_extract(path, body, "action").await
+        self.start_action(&path, body).await
     }
 }

@@ -4,7 +4,7 @@ use forest_core::secret::Secret;
 use reqwest::Method;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::credentials::HetznerApiCredentials;
 use super::error::{HetznerApiError, HetznerErrorCode};
@@ -74,21 +74,20 @@ impl HetznerClient {
         &self,
         params: &CreateServerRequest,
     ) -> Result<CreateServerResponse, HetznerApiError> {
-        self.post("/servers", json!(params)).await
+        let mut request = HetznerApiRequest::new(Method::POST, "/servers");
+        request.body = Some(json!(params));
+        let response = self.transport.send(&request).await?;
+        self.parse_response(&request, response)
     }
 
     /// Powers a Hetzner Cloud server on.
     pub async fn power_on(&self, server: u64) -> Result<HetznerAction, HetznerApiError> {
-        let response: HetznerActionResponse =
-            self.post(format!("/servers/{server}/actions/poweron"), json!({})).await?;
-        Ok(response.action)
+        self.start_action(&format!("/servers/{server}/actions/poweron"), json!({})).await
     }
 
     /// Cuts the power of a Hetzner Cloud server, which its operating system cannot prevent.
     pub async fn power_off(&self, server: u64) -> Result<HetznerAction, HetznerApiError> {
-        let response: HetznerActionResponse =
-            self.post(format!("/servers/{server}/actions/poweroff"), json!({})).await?;
-        Ok(response.action)
+        self.start_action(&format!("/servers/{server}/actions/poweroff"), json!({})).await
     }
 
     /// Overwrites a Hetzner Cloud server's disk with the OS image `image`, and boots it with new user data. The server
@@ -100,7 +99,7 @@ impl HetznerClient {
         user_data: &Secret,
     ) -> Result<HetznerAction, HetznerApiError> {
         let body = json!({"image": image.to_string(), "user_data": user_data.expose()});
-        self.post_and_extract(format!("/servers/{server}/actions/rebuild"), body, "action").await
+        self.start_action(&format!("/servers/{server}/actions/rebuild"), body).await
     }
 
     /// Replaces a Hetzner Cloud server's labels.
@@ -109,7 +108,7 @@ impl HetznerClient {
             body: Some(json!({"labels": labels})),
             ..HetznerApiRequest::new(Method::PUT, format!("/servers/{server}"))
         };
-        self.transport.send_with_retries(&request).await.map(drop)
+        self.transport.send(&request).await.map(drop)
     }
 
     /// Deletes a Hetzner Cloud server. Returns `None` if it is already gone.
@@ -135,8 +134,7 @@ impl HetznerClient {
 
     /// Returns the currency of the Hetzner project's prices.
     pub async fn currency(&self) -> Result<String, HetznerApiError> {
-        let response =
-            self.transport.send_with_retries(&HetznerApiRequest::new(Method::GET, "/pricing")).await?;
+        let response = self.transport.send(&HetznerApiRequest::new(Method::GET, "/pricing")).await?;
         let currency = response.pointer("/pricing/currency").and_then(Value::as_str);
         Ok(currency.unwrap_or("EUR").to_owned())
     }
@@ -241,11 +239,11 @@ impl HetznerClient {
     ) -> Result<Vec<T>, HetznerApiError> {
         let mut items = Vec::new();
         let mut page = 1;
+        let mut request = HetznerApiRequest::new(Method::GET, format!("/{resource}"));
         for _ in 0..MAX_PAGES {
-            let mut request = HetznerApiRequest::new(Method::GET, format!("/{resource}"));
             request.query = query.iter().map(|(key, value)| (*key, (*value).to_owned())).collect();
             request.query.extend([("page", page.to_string()), ("per_page", PER_PAGE.to_owned())]);
-            let mut response = self.transport.send_with_retries(&request).await?;
+            let mut response = self.transport.send(&request).await?;
             let next = response.pointer("/meta/pagination/next_page").and_then(Value::as_u64);
             let key = resource.rsplit('/').next().unwrap_or(resource);
             items.extend(self.extract_field::<Vec<T>>(&request, &mut response, key)?);
@@ -254,22 +252,16 @@ impl HetznerClient {
                 _ => return Ok(items),
             }
         }
-        let request =
-            self.transport.request_line(&HetznerApiRequest::new(Method::GET, format!("/{resource}")));
-        Err(HetznerApiError::InvalidResponse {
-            request,
-            cause: "pagination did not end within the page limit".to_owned(),
-        })
+        Err(self.transport.invalid_response(&request, "pagination did not end within the page limit"))
     }
 
-    async fn post<T: DeserializeOwned>(
+    /// Sends a POST that starts one asynchronous action.
+    pub(super) async fn start_action(
         &self,
-        path: impl Into<String>,
+        path: &str,
         body: Value,
-    ) -> Result<T, HetznerApiError> {
-        let request = HetznerApiRequest { body: Some(body), ..HetznerApiRequest::new(Method::POST, path) };
-        let response = self.transport.send_with_retries(&request).await?;
-        self.parse_response(&request, response)
+    ) -> Result<HetznerAction, HetznerApiError> {
+        self.post_and_extract(path, body, "action").await
     }
 
     /// Sends a POST that is not safe to repeat, because the resource has no unique name and a retry could create a
@@ -280,7 +272,9 @@ impl HetznerClient {
         body: Value,
     ) -> Result<T, HetznerApiError> {
         let request = HetznerApiRequest { body: Some(body), ..HetznerApiRequest::new(Method::POST, path) };
-        let response = self.transport.send_non_idempotent(&request).await?;
+        let is_retryable = HetznerApiError::is_transient_without_effect;
+        let request = HetznerApiRequest { is_retryable, ..request };
+        let response = self.transport.send(&request).await?;
         self.parse_response(&request, response)
     }
 
@@ -292,7 +286,7 @@ impl HetznerClient {
         key: &str,
     ) -> Result<T, HetznerApiError> {
         let request = HetznerApiRequest { body: Some(body), ..HetznerApiRequest::new(Method::POST, path) };
-        let mut response = self.transport.send_with_retries(&request).await?;
+        let mut response = self.transport.send(&request).await?;
         self.extract_field(&request, &mut response, key)
     }
 
@@ -303,7 +297,7 @@ impl HetznerClient {
         path: String,
     ) -> Result<Option<T>, HetznerApiError> {
         let request = HetznerApiRequest::new(Method::DELETE, path);
-        match self.transport.send_with_retries(&request).await {
+        match self.transport.send(&request).await {
             Ok(Value::Null) => Ok(None),
             Ok(response) => self.parse_response(&request, response).map(Some),
             Err(err) if err.has_code(&HetznerErrorCode::NotFound) => Ok(None),
@@ -313,28 +307,23 @@ impl HetznerClient {
 
     fn extract_field<T: DeserializeOwned>(
         &self,
-        request: &HetznerApiRequest<'_>,
+        request: &HetznerApiRequest,
         response: &mut Value,
         key: &str,
     ) -> Result<T, HetznerApiError> {
-        let field =
-            response.as_object_mut().and_then(|response: &mut Map<String, Value>| response.remove(key));
-        let field = field.ok_or_else(|| HetznerApiError::InvalidResponse {
-            request: self.transport.request_line(request),
-            cause: format!("missing field `{key}`"),
-        })?;
-        self.parse_response(request, field)
+        match response.get_mut(key) {
+            Some(field) => self.parse_response(request, field.take()),
+            None => Err(self.transport.invalid_response(request, &format!("missing field `{key}`"))),
+        }
     }
 
     fn parse_response<T: DeserializeOwned>(
         &self,
-        request: &HetznerApiRequest<'_>,
+        request: &HetznerApiRequest,
         response: Value,
     ) -> Result<T, HetznerApiError> {
-        serde_json::from_value(response).map_err(|err| HetznerApiError::InvalidResponse {
-            request: self.transport.request_line(request),
-            cause: err.to_string(),
-        })
+        serde_json::from_value(response)
+            .map_err(|err| self.transport.invalid_response(request, &err.to_string()))
     }
 }
 

@@ -91,34 +91,26 @@ impl HetznerErrorCode {
     }
 }
 
-/// Reason why no response arrived from the Hetzner API.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum HttpNoResponseCause {
-    /// No connection was established: it was refused, the name did not resolve, or the certificate was not trusted.
-    ConnectFailed,
-    /// The request timed out or the connection was lost. The request may have taken effect.
-    TimedOutOrDropped,
-}
-
-/// A failed Hetzner API request or asynchronous action.
+/// A failed Hetzner API request or asynchronous action. `request` holds the method and the URL.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum HetznerApiError {
     /// The Hetzner API rejected the request.
     #[error("{request} was rejected: {message}")]
     Rejected {
-        request: HttpMethodAndUrl,
+        request: String,
         status: u16,
         /// The Hetzner API's error code.
         code: HetznerErrorCode,
         message: String,
     },
-    /// No response arrived from the Hetzner API.
+    /// No response arrived from the Hetzner API. The request `may_have_arrived` unless the connection was refused, the
+    /// name did not resolve, or the certificate was not trusted.
     #[error("no response to {request}: {cause}")]
-    NoResponse { request: HttpMethodAndUrl, kind: HttpNoResponseCause, cause: String },
+    NoResponse { request: String, may_have_arrived: bool, cause: String },
     /// The Hetzner API's response does not have the expected format.
     #[error("invalid response to {request}: {cause}")]
     InvalidResponse {
-        request: HttpMethodAndUrl,
+        request: String,
         /// Description of what is wrong with the Hetzner API's response.
         cause: String,
     },
@@ -174,7 +166,7 @@ impl HetznerApiError {
                         | HetznerErrorCode::BadGateway
                 )
             }
-            Self::NoResponse { kind, .. } => *kind == HttpNoResponseCause::TimedOutOrDropped,
+            Self::NoResponse { may_have_arrived, .. } => *may_have_arrived,
             _ => false,
         }
     }
@@ -201,17 +193,13 @@ impl HetznerApiError {
     }
 
     /// Parses the body of an error response from the Hetzner API.
-    pub(super) fn from_response(request: HttpMethodAndUrl, status: u16, body: &[u8]) -> Self {
+    pub(super) fn from_response(request: String, status: u16, body: &[u8]) -> Self {
         let parsed: Option<HetznerErrorResponse> = serde_json::from_slice(body).ok();
-        let (code, message) = match parsed {
-            Some(HetznerErrorResponse { error })
-                if error.describe().contains(UNSUPPORTED_LOCATION_MESSAGE) =>
-            {
+        let (code, message) = match parsed.map(|response| response.error) {
+            Some(error) if error.describe().contains(UNSUPPORTED_LOCATION_MESSAGE) => {
                 (HetznerErrorCode::Unavailable, error.describe())
             }
-            Some(HetznerErrorResponse { error }) => {
-                (HetznerErrorCode::from_api_code(&error.code), error.describe())
-            }
+            Some(error) => (HetznerErrorCode::from_api_code(&error.code), error.describe()),
             None => (HetznerErrorCode::from_status(status), format!("HTTP {status}")),
         };
         Self::Rejected { request, status, code, message }
@@ -268,30 +256,12 @@ fn sanitize_line(text: &str) -> String {
     line.trim().to_owned()
 }
 
-/// Method and URL of a Hetzner API request, for error and log messages.
-#[derive(Debug, Clone, PartialEq, Eq, displaydoc::Display)]
-#[displaydoc("{method} {url}")]
-pub struct HttpMethodAndUrl {
-    method: String,
-    pub(super) url: String,
-}
-
-impl HttpMethodAndUrl {
-    pub(super) fn new(method: impl Into<String>, url: impl Into<String>) -> Self {
-        Self { method: method.into(), url: url.into() }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn error_from_response(status: u16, body: &str) -> HetznerApiError {
-        HetznerApiError::from_response(
-            HttpMethodAndUrl::new("POST", "https://x/v1/servers"),
-            status,
-            body.as_bytes(),
-        )
+        HetznerApiError::from_response("POST https://x/v1/servers".to_owned(), status, body.as_bytes())
     }
 
     fn error_with_code(code: &str) -> HetznerApiError {

@@ -1,7 +1,6 @@
 //! Client for the Storage Box API. It uses the same token as the Cloud API but a different host, which also serves its
 //! actions.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use forest_core::secret::Secret;
@@ -83,16 +82,6 @@ pub struct StorageBoxType {
     pub deprecation: Option<DeprecationNotice>,
 }
 
-/// Parameters for creating a Storage Box.
-#[derive(Debug, Clone)]
-pub struct CreateStorageBoxRequest {
-    pub name: String,
-    pub box_type: String,
-    pub location: String,
-    pub password: Secret,
-    pub labels: ResourceLabels,
-}
-
 /// Client for the Storage Box API.
 pub struct StorageBoxClient(pub(super) HetznerClient);
 
@@ -126,14 +115,18 @@ impl StorageBoxClient {
     /// Returns an [`HetznerApiError`] if the request fails. If no response arrived, the box may have been created anyway.
     pub async fn create_box(
         &self,
-        params: &CreateStorageBoxRequest,
+        name: &str,
+        box_type: &str,
+        location: &str,
+        password: &Secret,
+        labels: &ResourceLabels,
     ) -> Result<HetznerAction, HetznerApiError> {
         let body = json!({
-            "name": params.name,
-            "storage_box_type": params.box_type,
-            "location": params.location,
-            "password": params.password.expose(),
-            "labels": params.labels,
+            "name": name,
+            "storage_box_type": box_type,
+            "location": location,
+            "password": password.expose(),
+            "labels": labels,
             "access_settings": StorageBoxAccessSettings::REQUIRED,
         });
         Ok(self.0.post_once::<HetznerActionResponse>("/storage_boxes", body).await?.action)
@@ -141,31 +134,23 @@ impl StorageBoxClient {
 
     /// Enables the Storage Box access settings that forests require, and leaves the others unchanged.
     pub async fn enable_access(&self, storage_box: u64) -> Result<HetznerAction, HetznerApiError> {
-        self.post_action(storage_box, "update_access_settings", json!(StorageBoxAccessSettings::REQUIRED))
-            .await
+        let path = format!("/storage_boxes/{storage_box}/actions/update_access_settings");
+        self.0.start_action(&path, json!(StorageBoxAccessSettings::REQUIRED)).await
     }
 
     /// Enables deletion protection on a Storage Box.
     pub async fn enable_delete_protection(&self, storage_box: u64) -> Result<HetznerAction, HetznerApiError> {
-        self.post_action(storage_box, "change_protection", json!({"delete": true})).await
+        let path = format!("/storage_boxes/{storage_box}/actions/change_protection");
+        self.0.start_action(&path, json!({"delete": true})).await
     }
 
-    async fn post_action(
-        &self,
-        id: u64,
-        action: &str,
-        body: serde_json::Value,
-    ) -> Result<HetznerAction, HetznerApiError> {
-        self.0.post_and_extract(format!("/storage_boxes/{id}/actions/{action}"), body, "action").await
-    }
-
-    /// Waits for an asynchronous Storage Box action to finish; see [`HetznerClient::wait_for_actions`].
-    pub async fn wait_for_action(
+    /// Waits for an asynchronous Storage Box action to finish, and fails if it has failed.
+    pub async fn wait_for_success(
         &self,
         action: HetznerAction,
         timeout: Duration,
-    ) -> Result<BTreeMap<u64, HetznerAction>, HetznerApiError> {
-        self.0.wait_for_actions([action], timeout).await
+    ) -> Result<(), HetznerApiError> {
+        self.0.wait_for_success([action], timeout).await
     }
 }
 

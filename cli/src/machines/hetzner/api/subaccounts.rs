@@ -39,19 +39,6 @@ impl StorageBoxSubaccount {
     }
 }
 
-/// Parameters for creating a Storage Box subaccount.
-#[derive(Debug, Clone)]
-pub struct CreateSubaccountRequest<'a> {
-    /// The directory that the Storage Box subaccount can access. Hetzner creates it if it is missing.
-    pub home_directory: &'a str,
-    /// Description of the Storage Box subaccount, shown in the Hetzner console.
-    pub description: String,
-    pub password: &'a Secret,
-    pub labels: ResourceLabels,
-    /// The protocols and networks through which the Storage Box subaccount is accessible.
-    pub access_settings: StorageBoxAccessSettings,
-}
-
 #[derive(Deserialize)]
 struct CreateSubaccountResponse {
     subaccount: HetznerResourceId,
@@ -76,20 +63,25 @@ impl StorageBoxClient {
     }
 
     /// Creates a Storage Box subaccount. Returns its ID and the action that must finish before it can be used.
+    /// Hetzner creates `home_directory` if it is missing, and shows `description` in its console.
     ///
     /// # Errors
     /// Returns an [`HetznerApiError`] if the request fails. If no response arrived, the account may have been created anyway.
     pub async fn create_subaccount(
         &self,
         storage_box: u64,
-        params: &CreateSubaccountRequest<'_>,
+        home_directory: &str,
+        description: &str,
+        password: &Secret,
+        labels: &ResourceLabels,
+        access_settings: StorageBoxAccessSettings,
     ) -> Result<(u64, HetznerAction), HetznerApiError> {
         let body = json!({
-            "home_directory": params.home_directory,
-            "description": params.description,
-            "password": params.password.expose(),
-            "labels": params.labels,
-            "access_settings": params.access_settings,
+            "home_directory": home_directory,
+            "description": description,
+            "password": password.expose(),
+            "labels": labels,
+            "access_settings": access_settings,
         });
         let path = format!("/storage_boxes/{storage_box}/subaccounts");
         let CreateSubaccountResponse { subaccount, action } = self.0.post_once(path, body).await?;
@@ -104,7 +96,7 @@ impl StorageBoxClient {
     ) -> Result<HetznerAction, HetznerApiError> {
         let path =
             format!("/storage_boxes/{storage_box}/subaccounts/{subaccount}/actions/update_access_settings");
-        self.0.post_and_extract(path, json!(StorageBoxAccessSettings::REQUIRED), "action").await
+        self.0.start_action(&path, json!(StorageBoxAccessSettings::REQUIRED)).await
     }
 
     /// Deletes a Storage Box subaccount. Returns `None` if it is already gone.
@@ -121,10 +113,7 @@ impl StorageBoxClient {
     pub fn invalid_response_error(&self, storage_box: u64, cause: &str) -> HetznerApiError {
         let request =
             HetznerApiRequest::new(Method::GET, format!("/storage_boxes/{storage_box}/subaccounts"));
-        HetznerApiError::InvalidResponse {
-            request: self.0.transport.request_line(&request),
-            cause: cause.to_owned(),
-        }
+        self.0.transport.invalid_response(&request, cause)
     }
 }
 

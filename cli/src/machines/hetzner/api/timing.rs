@@ -21,27 +21,19 @@ pub struct HetznerApiTiming {
 
 impl Default for HetznerApiTiming {
     fn default() -> Self {
-        Self {
-            request_timeout: Duration::from_secs(30),
-            min_retry_delay: Duration::from_secs(1),
-            max_retry_delay: Duration::from_secs(30),
-            poll_interval: Duration::from_millis(500),
-            locked_retry_delay: Duration::from_secs(2),
-        }
+        Self::from_poll_interval(Duration::from_millis(500))
     }
 }
 
 impl HetznerApiTiming {
     /// Returns the Hetzner API client's timing for a custom poll interval, with all retry delays scaled in proportion.
     pub fn from_poll_interval(poll_interval: Duration) -> Self {
-        let defaults = Self::default();
-        let scale = poll_interval.as_secs_f64() / defaults.poll_interval.as_secs_f64();
         Self {
-            request_timeout: defaults.request_timeout,
-            min_retry_delay: defaults.min_retry_delay.mul_f64(scale),
-            max_retry_delay: defaults.max_retry_delay.mul_f64(scale),
+            request_timeout: Duration::from_secs(30),
+            min_retry_delay: poll_interval * 2,
+            max_retry_delay: poll_interval * 60,
             poll_interval,
-            locked_retry_delay: defaults.locked_retry_delay.mul_f64(scale),
+            locked_retry_delay: poll_interval * 4,
         }
     }
 

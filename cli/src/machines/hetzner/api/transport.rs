@@ -1,7 +1,7 @@
 //! Sends API requests, with authentication, rate limiting, retries, and limits on time, response size and concurrency.
 
 use std::sync::{Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use backon::Retryable as _;
 use forest_core::error::root_cause_message;
@@ -12,7 +12,7 @@ use tokio::sync::Semaphore;
 use url::Url;
 
 use super::credentials::HetznerApiCredentials;
-use super::error::{HetznerApiError, HetznerErrorCode, HttpMethodAndUrl, HttpNoResponseCause};
+use super::error::{HetznerApiError, HetznerErrorCode};
 use super::rate_limit::HetznerRateLimiter;
 use super::timing::HetznerApiTiming;
 use crate::error::CliError;
@@ -23,17 +23,20 @@ const MAX_BODY_BYTES: usize = 16 << 20;
 /// Maximum number of concurrent requests. Hetzner may suspend an account whose traffic looks like an attack.
 const MAX_CONCURRENT_REQUESTS: usize = 6;
 
-pub(super) struct HetznerApiRequest<'a> {
+pub(super) struct HetznerApiRequest {
     pub(super) method: Method,
     /// URL path of the API request, with a leading slash.
     pub(super) path: String,
-    pub(super) query: Vec<(&'a str, String)>,
+    pub(super) query: Vec<(&'static str, String)>,
     pub(super) body: Option<Value>,
+    /// Decides whether the request is sent again after an error.
+    pub(super) is_retryable: fn(&HetznerApiError) -> bool,
 }
 
-impl HetznerApiRequest<'_> {
+impl HetznerApiRequest {
     pub(super) fn new(method: Method, path: impl Into<String>) -> Self {
-        Self { method, path: path.into(), query: Vec::new(), body: None }
+        let is_retryable = HetznerApiError::is_transient;
+        Self { method, path: path.into(), query: Vec::new(), body: None, is_retryable }
     }
 }
 
@@ -66,30 +69,11 @@ impl HetznerHttpTransport {
         })
     }
 
-    /// Sends a request and retries transient failures. Returns `Null` if the response has no body.
-    pub(super) async fn send_with_retries(
-        &self,
-        api_request: &HetznerApiRequest<'_>,
-    ) -> Result<Value, HetznerApiError> {
-        self.send(api_request, HetznerApiError::is_transient).await
-    }
-
-    /// Sends a request that is not safe to repeat. It is retried only if it certainly had no effect.
-    pub(super) async fn send_non_idempotent(
-        &self,
-        api_request: &HetznerApiRequest<'_>,
-    ) -> Result<Value, HetznerApiError> {
-        self.send(api_request, HetznerApiError::is_transient_without_effect).await
-    }
-
-    /// Sends a request, and repeats it after an error that `is_retryable` accepts, or while its resource is locked.
-    async fn send(
-        &self,
-        api_request: &HetznerApiRequest<'_>,
-        is_retryable: fn(&HetznerApiError) -> bool,
-    ) -> Result<Value, HetznerApiError> {
+    /// Sends a request, and repeats it after a retryable error or while its resource is locked. Returns `Null` if the
+    /// response has no body.
+    pub(super) async fn send(&self, api_request: &HetznerApiRequest) -> Result<Value, HetznerApiError> {
         let with_backoff =
-            || (|| self.send_once(api_request)).retry(self.timing.backoff()).when(is_retryable);
+            || (|| self.send_once(api_request)).retry(self.timing.backoff()).when(api_request.is_retryable);
         with_backoff
             .retry(self.timing.locked_retry_policy())
             .when(|err| err.has_code(&HetznerErrorCode::Locked))
@@ -97,11 +81,12 @@ impl HetznerHttpTransport {
     }
 
     #[expect(clippy::disallowed_methods, reason = "the delay enforces the rate limit")]
-    async fn send_once(&self, api_request: &HetznerApiRequest<'_>) -> Result<Value, HetznerApiError> {
+    async fn send_once(&self, api_request: &HetznerApiRequest) -> Result<Value, HetznerApiError> {
         let request_line = self.request_line(api_request);
-        let url = Url::parse_with_params(&request_line.url, &api_request.query).map_err(|err| {
-            HetznerApiError::InvalidResponse { request: request_line.clone(), cause: err.to_string() }
-        })?;
+        let invalid = |cause: &str| self.invalid_response(api_request, cause);
+        let url = format!("{}{}", self.credentials.endpoint, api_request.path);
+        let url =
+            Url::parse_with_params(&url, &api_request.query).map_err(|err| invalid(&err.to_string()))?;
         // Acquiring cannot fail because the semaphore is never closed.
         let _permit = self.concurrency_limit.acquire().await.ok();
         let delay = self.rate_limiter().reserve(Instant::now());
@@ -112,24 +97,18 @@ impl HetznerHttpTransport {
         if let Some(body) = &api_request.body {
             request = request.json(body);
         }
-        let to_error =
-            |err: reqwest::Error| no_response_error(request_line.clone(), &err, self.timing.request_timeout);
-        let response = request.send().await.map_err(to_error)?;
+        let response = request.send().await.map_err(|err| self.no_response(api_request, &err))?;
         self.rate_limiter().update(response.headers());
         let status = response.status();
         tracing::debug!("{request_line}: {} in {} ms", status.as_u16(), started_at.elapsed().as_millis());
         let body = http::read_body(response, MAX_BODY_BYTES).await.map_err(|err| match err {
-            BodyReadError::Transport(err) => to_error(err),
-            BodyReadError::TooLarge { .. } => {
-                HetznerApiError::InvalidResponse { request: request_line.clone(), cause: err.to_string() }
-            }
+            BodyReadError::Transport(err) => self.no_response(api_request, &err),
+            BodyReadError::TooLarge { .. } => invalid(&err.to_string()),
         })?;
         match status.is_success() {
             true if body.is_empty() => Ok(Value::Null),
-            true => serde_json::from_slice(&body).map_err(|err| HetznerApiError::InvalidResponse {
-                request: request_line,
-                cause: format!("the response body is not JSON: {err}"),
-            }),
+            true => serde_json::from_slice(&body)
+                .map_err(|err| invalid(&format!("the response body is not JSON: {err}"))),
             false => Err(HetznerApiError::from_response(request_line, status.as_u16(), &body)),
         }
     }
@@ -139,27 +118,22 @@ impl HetznerHttpTransport {
     }
 
     /// Returns the method and URL of an API request, for error and log messages.
-    pub(super) fn request_line(&self, api_request: &HetznerApiRequest<'_>) -> HttpMethodAndUrl {
-        HttpMethodAndUrl::new(
-            api_request.method.as_str(),
-            format!("{}{}", self.credentials.endpoint, api_request.path),
-        )
+    fn request_line(&self, request: &HetznerApiRequest) -> String {
+        format!("{} {}{}", request.method, self.credentials.endpoint, request.path)
     }
-}
 
-fn no_response_error(
-    request_line: HttpMethodAndUrl,
-    err: &reqwest::Error,
-    timeout: Duration,
-) -> HetznerApiError {
-    let kind = match err.is_connect() && !err.is_timeout() {
-        true => HttpNoResponseCause::ConnectFailed,
-        false => HttpNoResponseCause::TimedOutOrDropped,
-    };
-    let cause = match err.is_timeout() {
-        true => format!("timed out after {} s", timeout.as_secs_f32()),
-        // Report only the root cause, because the outer errors repeat the URL.
-        false => with_tls_hint(root_cause_message(err), jiff::Timestamp::now()),
-    };
-    HetznerApiError::NoResponse { request: request_line, kind, cause }
+    /// Returns the error for a response to `request` that does not have the expected format.
+    pub(super) fn invalid_response(&self, request: &HetznerApiRequest, cause: &str) -> HetznerApiError {
+        HetznerApiError::InvalidResponse { request: self.request_line(request), cause: cause.to_owned() }
+    }
+
+    fn no_response(&self, request: &HetznerApiRequest, err: &reqwest::Error) -> HetznerApiError {
+        let may_have_arrived = !err.is_connect() || err.is_timeout();
+        let cause = match err.is_timeout() {
+            true => format!("timed out after {} s", self.timing.request_timeout.as_secs_f32()),
+            // Report only the root cause, because the outer errors repeat the URL.
+            false => with_tls_hint(root_cause_message(err), jiff::Timestamp::now()),
+        };
+        HetznerApiError::NoResponse { request: self.request_line(request), may_have_arrived, cause }
+    }
 }

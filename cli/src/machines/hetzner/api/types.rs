@@ -254,9 +254,9 @@ pub struct CloudFirewall {
     /// Rules for the traffic that the firewall allows.
     #[serde(default, deserialize_with = "or_default")]
     pub rules: Vec<FirewallRule>,
-    /// Resources that the firewall applies to.
+    /// Resources that the firewall applies to. It only matters whether there are any.
     #[serde(default, deserialize_with = "or_default")]
-    pub applied_to: Vec<CloudFirewallTarget>,
+    pub applied_to: Vec<serde_json::Value>,
 }
 
 /// A firewall rule that allows traffic.
@@ -277,20 +277,6 @@ pub struct FirewallRule {
     pub destination_ips: Vec<String>,
     /// Human-readable description of a firewall rule.
     pub description: Option<String>,
-}
-
-/// A server or label selector that a Hetzner firewall applies to.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-pub struct CloudFirewallTarget {
-    /// The label selector for the servers that a firewall applies to, if the target's type is `label_selector`.
-    pub label_selector: Option<LabelSelector>,
-}
-
-/// A label selector for Hetzner servers.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LabelSelector {
-    /// Label selector expression, such as `key=value`.
-    pub selector: String,
 }
 
 /// A group of servers that run on different physical hosts.

@@ -3,7 +3,7 @@
 
 use crate::machines::hetzner::api::types::{CloudServerStatus, HetznerSshPublicKey};
 use crate::machines::hetzner::inventory::CloudInventory;
-use crate::machines::hetzner::labels::{ForestCloudLabels, MANAGED_BY_LABEL};
+use crate::machines::hetzner::labels::{ForestCloudLabels, is_managed};
 
 /// One step of the plan that deletes a forest's Hetzner resources.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -22,12 +22,9 @@ pub enum CloudTeardownStep {
 pub fn next_steps(forest_labels: &ForestCloudLabels, inventory: &CloudInventory) -> Vec<CloudTeardownStep> {
     let owned = inventory.owned_by(forest_labels);
     if !owned.servers.is_empty() {
-        let step = |status, id| {
-            if status == CloudServerStatus::Deleting {
-                CloudTeardownStep::Wait
-            } else {
-                CloudTeardownStep::DeleteServer(id)
-            }
+        let step = |status, id| match status {
+            CloudServerStatus::Deleting => CloudTeardownStep::Wait,
+            _ => CloudTeardownStep::DeleteServer(id),
         };
         return owned.servers.iter().map(|server| step(server.status, server.id)).collect();
     }
@@ -43,8 +40,5 @@ pub fn next_steps(forest_labels: &ForestCloudLabels, inventory: &CloudInventory)
 /// Returns the IDs of the SSH keys that morpheus uploaded. They are deleted with the last Hetzner server that morpheus
 /// manages.
 pub fn managed_key_ids(keys: &[HetznerSshPublicKey]) -> Vec<u64> {
-    let is_managed = |key: &&HetznerSshPublicKey| {
-        key.labels.get(MANAGED_BY_LABEL.0).map(String::as_str) == Some(MANAGED_BY_LABEL.1)
-    };
-    keys.iter().filter(is_managed).map(|key| key.id).collect()
+    keys.iter().filter(|key| is_managed(&key.labels)).map(|key| key.id).collect()
 }

@@ -7,8 +7,8 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::machines::hetzner::api::types::{
-    CloudFirewall, CloudFirewallTarget, HetznerPlacementGroup, NamedHetznerResource, ResourceLabels,
-    ResourceProtection, ServerPublicAddresses,
+    CloudFirewall, HetznerPlacementGroup, NamedHetznerResource, ResourceLabels, ResourceProtection,
+    ServerPublicAddresses,
 };
 use crate::machines::hetzner::destroy::plan::{self, CloudTeardownStep};
 
@@ -108,7 +108,7 @@ impl InMemoryHetznerProject {
                 name: desired.forest_labels.firewall_name(),
                 labels,
                 rules: desired.firewall.rules(&self.inventory.servers),
-                applied_to: vec![CloudFirewallTarget { label_selector: None }],
+                applied_to: vec![serde_json::json!({"type": "label_selector"})],
             }),
             ServerCreationStep::CreatePlacementGroup(name) => {
                 self.inventory.placement_groups.push(HetznerPlacementGroup {

@@ -67,18 +67,11 @@ impl<'a> SetupCheckCollector<'a> {
         name: &'static str,
         result: Result<String, CliError>,
     ) {
-        self.results.push(match result {
-            Ok(detail) => {
-                OperatorSetupCheckResult { part, name, status: HealthStatus::Pass, detail, reason: None }
-            }
-            Err(err) => OperatorSetupCheckResult {
-                part,
-                name,
-                status: HealthStatus::Fail,
-                detail: err.message,
-                reason: Some(err.reason.into()),
-            },
-        });
+        let (status, detail, reason) = match result {
+            Ok(detail) => (HealthStatus::Pass, detail, None),
+            Err(err) => (HealthStatus::Fail, err.message, Some(err.reason.into())),
+        };
+        self.results.push(OperatorSetupCheckResult { part, name, status, detail, reason });
     }
 
     pub(super) fn warn(&mut self, part: &'static str, name: &'static str, detail: String) {
@@ -142,12 +135,9 @@ impl<'a> SetupCheckCollector<'a> {
             )
         });
         let rows = self.results.iter().map(|result| {
-            vec![
-                result.part.to_owned(),
-                result.name.to_owned(),
-                result.status.as_str().to_owned(),
-                result.detail.clone(),
-            ]
+            [result.part, result.name, result.status.as_str(), result.detail.as_str()]
+                .map(str::to_owned)
+                .to_vec()
         });
         let text = render_table(&["part", "check", "status", ""], rows);
         CliCommandResult::new(&SetupCheckOutput { status, checks: self.results }, text).with_error(problem)

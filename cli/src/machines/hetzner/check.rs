@@ -74,23 +74,15 @@ async fn check_network(checks: &mut SetupCheckCollector<'_>) {
     let path = locate_config(checks.config_path, checks.env).path;
     let machine = path.as_deref().map(|path| load_machine_config(path, checks.env)).transpose();
     let ipv4 = machine.as_ref().is_ok_and(|machine| machine.as_ref().is_some_and(|machine| machine.ipv4));
-    match (has_ipv6(), ipv4) {
-        (true, _) => {
-            let detail = "this machine has IPv6 connectivity";
-            checks.record("network", "ipv6", Ok(detail.to_owned()));
-        }
-        (false, true) => {
-            checks.record(
-                "network",
-                "ipv6",
-                Ok("this machine has no IPv6 connectivity, so the nodes' IPv4 addresses are used".to_owned()),
-            );
-        }
+    let connectivity = match (has_ipv6(), ipv4) {
+        (true, _) => Ok("this machine has IPv6 connectivity"),
+        (false, true) => Ok("this machine has no IPv6 connectivity, so the nodes' IPv4 addresses are used"),
         (false, false) => {
             let message = "this machine has no IPv6 connectivity, and the nodes are IPv6-only";
-            checks.record("network", "ipv6", Err(CliError::with_remedy(Reason::NoIpv6, message)));
+            Err(CliError::with_remedy(Reason::NoIpv6, message))
         }
-    }
+    };
+    checks.record("network", "ipv6", connectivity.map(str::to_owned));
     // This check needs no share, and no configuration if the token is in the environment.
     let result = async {
         let api = context::open_cloud_client(path.as_deref(), checks.env)?;
@@ -111,11 +103,7 @@ async fn check_ssh(checks: &mut SetupCheckCollector<'_>) {
         .and_then(|path| load_machine_config(&path, checks.env).ok())
         .unwrap_or_default();
     let key = ssh_key::find_public_key(&machine, checks.env).and_then(|key| {
-        let missing = || {
-            let message = "no SSH public key found";
-            CliError::with_remedy(Reason::SshNoKey, message)
-        };
-        key.ok_or_else(missing)
+        key.ok_or_else(|| CliError::with_remedy(Reason::SshNoKey, "no SSH public key found"))
     });
     checks.record("ssh", "key", key.as_ref().map(|key| key.name.clone()).map_err(Clone::clone));
     if machine.key_path.is_some() && ssh::private_key_path(&machine).is_none() {
@@ -143,16 +131,11 @@ async fn check_ssh(checks: &mut SetupCheckCollector<'_>) {
 /// Checks the Storage Box's access settings through the API. If the API does not list the box, the other storage checks
 /// suffice.
 async fn record_access_settings_check(checks: &mut SetupCheckCollector<'_>, fix: bool) {
-    let path = locate_config(checks.config_path, checks.env).path;
     let env = checks.env;
-    let Some((path, username)) = path.and_then(|path| {
-        let (_, credentials, _) = registry::load_storage_box(&path, env).ok().flatten()?;
-        Some((path, credentials.username))
-    }) else {
-        return;
-    };
+    let Ok(path) = checks.find_config_file() else { return };
+    let Ok(Some((_, credentials, _))) = registry::load_storage_box(&path, env) else { return };
     let Ok(api) = context::open_storage_client(&path, env) else { return };
-    match with_check_timeout(check_access_settings(&api, &username, fix)).await {
+    match with_check_timeout(check_access_settings(&api, &credentials.username, fix)).await {
         Ok(Some(disabled)) => {
             let detail = "WebDAV, SMB and external reachability are enabled".to_owned();
             checks.record("storage", "access settings", require_access(&disabled).map(|()| detail));
@@ -170,16 +153,14 @@ fn check_storage(checks: &mut SetupCheckCollector<'_>) {
         Ok(provider) => provider,
         Err(err) => return checks.record("storage", "registry", Err(err)),
     };
+    let url = provider.location.url("");
     match provider.registry_client.directory_exists() {
         Ok(true) => {
-            checks.record("storage", "directory", Ok(provider.artifact_store.url("").to_string()));
+            checks.record("storage", "directory", Ok(url.to_string()));
             checks.check_write_access(&provider.registry_client);
         }
         Ok(false) => {
-            let detail = format!(
-                "{} does not exist yet; `morpheus plant` creates it",
-                provider.artifact_store.url("")
-            );
+            let detail = format!("{url} does not exist yet; `morpheus plant` creates it");
             checks.warn("storage", "directory", detail);
         }
         Err(err) => return checks.record("storage", "directory", Err(err)),

@@ -111,17 +111,9 @@ pub async fn delete_servers(
     timeout: Duration,
 ) -> Result<(), HetznerApiError> {
     let results = join_all(servers.iter().map(|server| api.delete_server(*server))).await;
-    let mut actions = Vec::new();
-    let mut failure = None;
-    for result in results {
-        match result {
-            Ok(action) => actions.extend(action),
-            Err(err) => failure = failure.or(Some(err)),
-        }
-    }
-    let finished = api.wait_for_actions(actions, timeout).await?;
-    let failure = failure.or_else(|| finished.values().find_map(HetznerAction::failure));
-    failure.map_or(Ok(()), Err)
+    let finished = api.wait_for_actions(results.iter().flatten().flatten().cloned(), timeout).await?;
+    let refusal = results.into_iter().find_map(Result::err);
+    refusal.or_else(|| finished.values().find_map(HetznerAction::failure)).map_or(Ok(()), Err)
 }
 
 /// Deletes the SSH keys that morpheus uploaded, if the project has no managed servers left.

@@ -172,7 +172,11 @@ impl HetznerProvider {
                     || is_past_assignment_window(account))
         };
         accounts.delete_accounts(previous.iter().filter(is_old).map(|account| account.id).collect()).await?;
-        self.label_server_with_account(&forest_labels, node, id).await?;
+        let servers = self.list_servers(&forest.record).await?;
+        if let Some(mut server) = servers.into_iter().find(|server| server.name == node.as_str()) {
+            server.labels.insert(ACCOUNT_LABEL.to_owned(), id.to_string());
+            self.api()?.set_labels(server.id, &server.labels).await?;
+        }
         passwords.delete(node, SubaccountDelivery::Rotation)?;
         let had_own_account = previous.iter().any(|account| account.username.as_ref() == Some(&replaced));
         let warning = match had_own_account || replaced.is_empty() || replaced == share.username {
@@ -184,23 +188,6 @@ impl HetznerProvider {
         };
         progress.finish(node.as_str(), &format!("share mounted as {}{warning}", share.username));
         Ok(())
-    }
-
-    /// Records the ID of a node's Storage Box subaccount in a label on the node's server.
-    async fn label_server_with_account(
-        &self,
-        forest_labels: &ForestCloudLabels,
-        node: &NodeId,
-        account: u64,
-    ) -> Result<(), CliError> {
-        let api = self.api()?;
-        let servers = api.servers(&forest_labels.forest_selector()).await?;
-        let is_node_server =
-            |server: &&CloudServer| server.name == node.as_str() && forest_labels.matches(&server.labels);
-        let Some(server) = servers.iter().find(is_node_server) else { return Ok(()) };
-        let mut labels = server.labels.clone();
-        labels.insert(ACCOUNT_LABEL.to_owned(), account.to_string());
-        Ok(api.set_labels(server.id, &labels).await?)
     }
 
     /// Destroys all of a forest's cloud resources: servers, supporting resources and Storage Box accounts.

@@ -87,8 +87,8 @@ impl HetznerProvider {
         downloader: NatsServerDownloader<'_>,
     ) -> Result<HetznerPreflightResult, CliError> {
         let catalogue = HetznerServerCatalogue::fetch(self.api()?, &self.machine.image).await?;
-        let forest_labels = registry.forest(&record.id).map(|_| record.forest_labels());
-        let mut offers = self.find_offers(&catalogue, forest_labels.as_ref(), &args.hetzner).await?;
+        let existing = registry.forest(&record.id).map(|_| record);
+        let mut offers = self.find_offers(&catalogue, existing, &args.hetzner).await?;
         if !has_ipv6() && !self.machine.ipv4 {
             let message = "this machine has no IPv6 connectivity, and the nodes are IPv6-only";
             return Err(CliError::with_remedy(Reason::NoIpv6, message));
@@ -162,21 +162,20 @@ impl HetznerProvider {
         })
     }
 
-    /// Returns the offers for new nodes, best first. `forest_labels` is set if the forest may already have servers.
+    /// Returns the offers for new nodes, best first. `existing` is set if the forest may already have servers.
     async fn find_offers(
         &self,
         catalogue: &HetznerServerCatalogue,
-        forest_labels: Option<&ForestCloudLabels>,
+        existing: Option<&ForestRecord>,
         requested: &HetznerSpec,
     ) -> Result<Vec<HetznerServerOffer>, CliError> {
         let now = Timestamp::now();
         let mut machine = self.machine.clone();
         let mut spec = requested.clone();
-        if let Some(forest_labels) = forest_labels {
-            let mut servers = self.api()?.servers(&forest_labels.forest_selector()).await?;
-            servers.retain(|server| forest_labels.matches(&server.labels));
+        if let Some(record) = existing {
+            let servers = self.list_servers(record).await?;
             // A plant may have been interrupted before it signed the document.
-            let document = self.registry_client.read_signed(&forest_labels.forest);
+            let document = self.registry_client.read_signed(&record.id);
             let stored = document.map(|document| document.spec.hetzner).unwrap_or_default();
             let has_stored_type =
                 |server: &&CloudServer| Some(&server.server_type.name) == stored.server_type.as_ref();

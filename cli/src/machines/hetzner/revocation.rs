@@ -6,7 +6,7 @@ use forest_core::registry::Registry;
 use forest_core::spec::MachineProviderKind;
 
 use super::accounts::ACCOUNT_LABEL;
-use super::api::types::{CloudServer, CloudServerStatus};
+use super::api::types::CloudServerStatus;
 use super::context::HetznerProvider;
 use super::destroy::SERVER_DELETE_TIMEOUT;
 use super::instance::select_instance;
@@ -45,12 +45,6 @@ impl HetznerProvider {
         Ok(Some(record.with_members(machines)))
     }
 
-    async fn power_off(&self, server: &CloudServer) -> Result<(), CliError> {
-        let api = self.api()?;
-        let action = api.power_off(server.id).await?;
-        Ok(api.wait_for_success(vec![action], SERVER_DELETE_TIMEOUT).await?)
-    }
-
     /// Deletes the node's subaccount, and powers its server off, which also ends its open sessions and routes.
     pub(super) async fn cut_off(
         &self,
@@ -63,7 +57,8 @@ impl HetznerProvider {
         let account_result =
             self.delete_node_accounts(&labels, &servers, |other| other == node.as_str()).await;
         if let Some(server) = server.filter(|server| server.status != CloudServerStatus::Off) {
-            self.power_off(server).await?;
+            let api = self.api()?;
+            api.wait_for_success([api.power_off(server.id).await?], SERVER_DELETE_TIMEOUT).await?;
         }
         account_result?;
         let Some(server) = server else {

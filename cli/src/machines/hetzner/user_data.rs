@@ -8,7 +8,6 @@ use forest_core::binary::{BinaryDownloadUrlAndDigest, ParseSha256Error};
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use forest_core::secret::Secret;
-use url::Url;
 
 use super::artifacts::{SHARE_BIN_DIR, mounted_bin_dir};
 use crate::config::registry::SmbShare;
@@ -47,10 +46,13 @@ impl CloudInitDataInputs<'_> {
         node_key: Secret,
     ) -> Result<Secret, CliError> {
         let binaries = self.binaries;
-        let agent = download_with_digest(
-            location.url(&format!("{SHARE_BIN_DIR}/{}", binaries.agent.file)),
-            &binaries.agent,
-        )?;
+        let file = &binaries.agent.file;
+        let sha256 = binaries.agent.sha256.parse().map_err(|err: ParseSha256Error| {
+            user_data_error(&format!("invalid SHA-256 digest for {file}: {err}"))
+        })?;
+        let url = location.url(&format!("{SHARE_BIN_DIR}/{file}"));
+        let agent = BinaryDownloadUrlAndDigest { url, sha256 };
+        let download_from_share = |binary: &ShareArtifactRef| binary.to_download(&mounted_bin_dir());
         let data = CloudInitInputs {
             forest: self.forest.clone(),
             node: node.clone(),
@@ -72,22 +74,6 @@ impl CloudInitDataInputs<'_> {
         };
         data.render().map_err(|err| user_data_error(&err.to_string()))
     }
-}
-
-/// Returns a binary's location and digest on a node's mounted share.
-///
-/// # Errors
-/// Returns a [`CliError`] if the binary's record is corrupt.
-fn download_from_share(binary: &ShareArtifactRef) -> Result<BinaryDownloadUrlAndDigest, CliError> {
-    binary.to_download(&mounted_bin_dir())
-}
-
-fn download_with_digest(url: Url, binary: &ShareArtifactRef) -> Result<BinaryDownloadUrlAndDigest, CliError> {
-    let sha256 = binary.sha256.parse();
-    let sha256 = sha256.map_err(|err: ParseSha256Error| {
-        user_data_error(&format!("invalid SHA-256 digest for {}: {err}", binary.file))
-    })?;
-    Ok(BinaryDownloadUrlAndDigest { url, sha256 })
 }
 
 fn user_data_error(cause: &str) -> CliError {

@@ -12,6 +12,7 @@ use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, PeerIncompatible, SignatureScheme};
+use url::{Host, Url};
 
 use crate::node_key::NodePublicKey;
 
@@ -46,6 +47,16 @@ pub enum TrustRoots {
     Only(Vec<Certificate>),
     /// None, because the server must be the agent that has this key. Its certificate's names and dates do not matter.
     Node(NodePublicKey),
+}
+
+/// Returns whether the host of `url` is `localhost` or a loopback address.
+#[must_use]
+pub fn has_loopback_host(url: &Url) -> bool {
+    url.host().is_some_and(|host| match host {
+        Host::Domain(name) => name == "localhost",
+        Host::Ipv4(address) => address.is_loopback(),
+        Host::Ipv6(address) => address.is_loopback(),
+    })
 }
 
 /// Returns a builder for a client that follows no redirects. It has no timeouts yet, so the caller must set them.

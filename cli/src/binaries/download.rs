@@ -6,7 +6,7 @@ use forest_core::error::root_cause_message;
 use forest_core::http::{self, ProxyPolicy};
 use reqwest::StatusCode;
 use reqwest::redirect::Policy;
-use url::{Host, Url};
+use url::Url;
 
 use crate::host::system_roots::{self, with_tls_hint};
 
@@ -44,11 +44,9 @@ pub enum DownloadSecurityLevel {
 impl DownloadSecurityLevel {
     /// Returns the protection of a connection to `url`.
     pub fn for_url(url: &Url) -> Self {
-        match (url.scheme(), url.host()) {
-            ("https", _) => Self::Tls,
-            ("http", Some(Host::Ipv4(ip))) if ip.is_loopback() => Self::Loopback,
-            ("http", Some(Host::Ipv6(ip))) if ip.is_loopback() => Self::Loopback,
-            ("http", Some(Host::Domain("localhost"))) => Self::Loopback,
+        match url.scheme() {
+            "https" => Self::Tls,
+            "http" if http::has_loopback_host(url) => Self::Loopback,
             _ => Self::Unprotected,
         }
     }

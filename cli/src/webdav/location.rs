@@ -1,9 +1,8 @@
 //! The registry's WebDAV location: a URL split into a directory and a file name. The module is pure.
 
-use std::net::IpAddr;
-
+use forest_core::http::has_loopback_host;
 use percent_encoding::percent_decode_str;
-use url::{Host, Url};
+use url::Url;
 
 /// The validated WebDAV URL of the registry file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -44,7 +43,7 @@ impl WebDavRegistryUrl {
                 "remove the credentials from the URL, and set registry.username and registry.password";
             return reject("the URL contains a user name or a password, which would end up in logs", remedy);
         }
-        if dir.scheme() == "http" && !is_loopback(&dir) {
+        if dir.scheme() == "http" && !has_loopback_host(&dir) {
             return reject("the URL would send the password without TLS", "use https://");
         }
         if dir.query().is_some() || dir.fragment().is_some() {
@@ -79,7 +78,7 @@ impl WebDavRegistryUrl {
 
     /// Returns whether the WebDAV host is a loopback address.
     pub fn is_local(&self) -> bool {
-        is_loopback(&self.dir)
+        has_loopback_host(&self.dir)
     }
 
     /// Returns the URL of a file, given its path relative to the registry's WebDAV directory. The empty path is the
@@ -99,15 +98,6 @@ impl WebDavRegistryUrl {
             parts.pop_if_empty().push("");
         }
         url
-    }
-}
-
-fn is_loopback(url: &Url) -> bool {
-    match url.host() {
-        Some(Host::Ipv4(ip)) => IpAddr::from(ip).is_loopback(),
-        Some(Host::Ipv6(ip)) => IpAddr::from(ip).is_loopback(),
-        Some(Host::Domain(name)) => name == "localhost",
-        None => false,
     }
 }
 

@@ -23,7 +23,7 @@ use object_store::{
 use reqwest::StatusCode;
 use reqwest::header::CONTENT_RANGE;
 use tokio::runtime::{Handle, Runtime};
-use url::{Host, Url};
+use url::Url;
 
 use super::{
     BackupError, BackupStorage, BucketAccess, BucketUrl, RangeReader, StoredFileInfo, WritableBackupStorage,
@@ -110,11 +110,7 @@ impl S3Storage {
             BackupError::new(Reason::BackupStorage, format!("cannot use {url}: {}", format_chain(err)))
         };
         let server = endpoint.as_deref().map(Url::parse).transpose().map_err(|err| failure(&err))?;
-        let is_loopback = server.as_ref().and_then(Url::host).is_some_and(|host| match host {
-            Host::Domain(name) => name == "localhost",
-            Host::Ipv4(address) => address.is_loopback(),
-            Host::Ipv6(address) => address.is_loopback(),
-        });
+        let is_loopback = server.as_ref().is_some_and(http::has_loopback_host);
         let is_plain_http = server.as_ref().is_some_and(|server| server.scheme() == "http");
         let roots = if is_plain_http { TrustRoots::Empty } else { roots() };
         let client = http::client_builder(ProxyPolicy::unless_loopback(is_loopback), roots)

@@ -3,9 +3,10 @@
 
 use std::time::Duration;
 
+use forest_core::http::has_loopback_host;
 use forest_core::reason::Reason;
 use forest_core::secret::Secret;
-use url::{Host, Url};
+use url::Url;
 
 use super::timing::HetznerApiTiming;
 use crate::error::CliError;
@@ -23,8 +24,6 @@ pub struct HetznerApiCredentials {
     pub(super) endpoint: String,
     /// Whether the Hetzner API endpoint is a loopback address.
     pub(super) is_loopback: bool,
-    /// Whether the Hetzner API endpoint uses HTTP without TLS.
-    pub(super) is_plain_http: bool,
     pub(super) token: Secret,
 }
 
@@ -84,12 +83,8 @@ impl HetznerApiCredentials {
             );
             return Err(CliError::new(Reason::ConfigInvalid, message));
         }
-        let is_loopback = match url.host() {
-            Some(Host::Ipv4(ip)) => ip.is_loopback(),
-            Some(Host::Ipv6(ip)) => ip.is_loopback(),
-            Some(Host::Domain(name)) => name == "localhost",
-            None => return Err(invalid("the endpoint URL has no host")),
-        };
+        url.host().ok_or_else(|| invalid("the endpoint URL has no host"))?;
+        let is_loopback = has_loopback_host(&url);
         match url.scheme() {
             "https" => {}
             "http" if is_loopback => {}
@@ -100,13 +95,7 @@ impl HetznerApiCredentials {
                  again";
             return Err(CliError::new(Reason::HetznerUnauthorized, message));
         }
-        let is_plain_http = url.scheme() == "http";
-        Ok(Self {
-            endpoint: url.as_str().trim_end_matches('/').to_owned(),
-            is_loopback,
-            is_plain_http,
-            token,
-        })
+        Ok(Self { endpoint: url.as_str().trim_end_matches('/').to_owned(), is_loopback, token })
     }
 }
 

@@ -54,7 +54,8 @@ impl HetznerHttpTransport {
         credentials: HetznerApiCredentials,
         timing: HetznerApiTiming,
     ) -> Result<Self, CliError> {
-        let roots = if credentials.is_plain_http { TrustRoots::Empty } else { system_roots::load() };
+        let is_plain_http = credentials.endpoint.starts_with("http:");
+        let roots = if is_plain_http { TrustRoots::Empty } else { system_roots::load() };
         // The client must not follow redirects, which could leak the token to another host.
         let builder = http::client_builder(ProxyPolicy::unless_loopback(credentials.is_loopback), roots)
             .user_agent(concat!("morpheus/", env!("CARGO_PKG_VERSION")))

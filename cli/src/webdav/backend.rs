@@ -40,7 +40,7 @@ use jiff::Timestamp;
 use url::Url;
 
 use super::etag::HttpCacheValidators;
-use super::http::{HttpRequest, HttpResponse, HttpTransport, HttpTransportError};
+use super::http::{HttpRequest, HttpResponse, HttpTransport};
 use super::location::WebDavRegistryUrl;
 use super::propfind::{self, WebDavListingError};
 use super::status::{WebDavStatusError, error_kind, is_success};
@@ -75,15 +75,13 @@ pub struct WebDavBackend {
 impl WebDavBackend {
     /// Creates the WebDAV registry backend for the directory of `location`, without sending any request.
     pub fn new(location: WebDavRegistryUrl, http: Box<dyn HttpTransport>) -> Self {
-        let [has_responded, passed_conformance, may_serve_stale_listings] =
-            [const { AtomicBool::new(false) }; 3];
         Self {
             location,
             http,
-            has_responded,
+            has_responded: AtomicBool::new(false),
             if_match_support: OnceLock::new(),
-            passed_conformance,
-            may_serve_stale_listings,
+            passed_conformance: AtomicBool::new(false),
+            may_serve_stale_listings: AtomicBool::new(false),
             conformance_failures: AtomicU32::new(0),
         }
     }
@@ -108,22 +106,13 @@ impl WebDavBackend {
         body: &[u8],
     ) -> Result<HttpResponse, RegistryBackendError> {
         let path = url.to_string();
-        let result = self.http.send(HttpRequest { method, url, headers, body: body.to_vec() });
-        match result {
-            Ok(response) => {
-                self.has_responded.store(true, Ordering::Relaxed);
-                Ok(response)
-            }
-            Err(err) => {
-                let kind = err.kind(self.has_responded.load(Ordering::Relaxed));
-                let source = match err {
-                    // The size message is complete without further context.
-                    HttpTransportError::ResponseTooLarge(..) => err.to_string().into(),
-                    err => err.into(),
-                };
-                Err(RegistryBackendError { op, path, kind, source })
-            }
-        }
+        let request = HttpRequest { method, url, headers, body: body.to_vec() };
+        let response = self.http.send(request).map_err(|err| {
+            let kind = err.kind(self.has_responded.load(Ordering::Relaxed));
+            RegistryBackendError { op, path, kind, source: err.into() }
+        })?;
+        self.has_responded.store(true, Ordering::Relaxed);
+        Ok(response)
     }
 
     /// Sends a WebDAV request and turns an unsuccessful status into an error.
@@ -262,29 +251,36 @@ impl WebDavBackend {
         self.modified(path).is_err_and(|err| err.kind == RegistryBackendErrorKind::NotFound)
     }
 
-    fn propfind(
+    fn propfind<T>(
         &self,
         op: RegistryBackendOp,
         url: &Url,
         depth: &str,
-    ) -> Result<Vec<u8>, RegistryBackendError> {
+        parse: fn(&[u8], &Url) -> Result<T, WebDavListingError>,
+    ) -> Result<T, RegistryBackendError> {
         let headers =
             vec![("Depth", depth.to_owned()), ("Content-Type", "application/xml; charset=utf-8".to_owned())];
-        Ok(self.send_checked(op, "PROPFIND", url, &headers, propfind::PROPFIND_BODY.as_bytes())?.body)
+        let response =
+            self.send_checked(op, "PROPFIND", url, &headers, propfind::PROPFIND_BODY.as_bytes())?;
+        parse(&response.body, url).map_err(|err| {
+            let kind = match err {
+                // The listing may be torn by a concurrent change.
+                WebDavListingError::Xml(_) => RegistryBackendErrorKind::Ambiguous,
+                _ => RegistryBackendErrorKind::Other,
+            };
+            RegistryBackendError { op, path: url.to_string(), kind, source: err.into() }
+        })
     }
 
-    fn listing_error(
+    /// Sends a GET or HEAD request that bypasses caches.
+    fn fetch(
         &self,
         op: RegistryBackendOp,
-        url: &Url,
-        err: WebDavListingError,
-    ) -> RegistryBackendError {
-        let kind = match err {
-            // The listing may be torn by a concurrent change.
-            WebDavListingError::Xml(_) => RegistryBackendErrorKind::Ambiguous,
-            _ => RegistryBackendErrorKind::Other,
-        };
-        RegistryBackendError { op, path: url.to_string(), kind, source: err.into() }
+        method: &'static str,
+        path: &str,
+    ) -> Result<HttpResponse, RegistryBackendError> {
+        let headers = [("Cache-Control", "no-cache".to_owned())];
+        self.send_checked(op, method, &self.location.url(path), &headers, &[])
     }
 
     /// Returns the error for a problem at `path` that no HTTP status describes.
@@ -347,15 +343,7 @@ impl WebDavBackend {
         }
         // The server may not check the condition itself, and some support only `If-Match` (Apache 2.4.72). The next
         // best option is to compare the state immediately before the write.
-        let head = || {
-            self.send_checked(
-                RegistryBackendOp::Publish,
-                "HEAD",
-                &self.location.url(publish.target),
-                &no_cache_headers(),
-                &[],
-            )
-        };
+        let head = || self.fetch(RegistryBackendOp::Publish, "HEAD", publish.target);
         // HEAD has no side effects, so a transient failure can be retried.
         let current = HttpCacheValidators::from_response(&head().or_else(|_| head())?);
         if current.is_same_version(&base) {
@@ -428,13 +416,7 @@ impl DirectoryStorage for WebDavBackend {
     /// Reads a file over WebDAV. A truncated body is an error here, and a body cut to an older file's length fails to
     /// parse. The read is retried in both cases.
     fn read(&self, path: &str) -> Result<(Vec<u8>, FileVersionTag), RegistryBackendError> {
-        let response = self.send_checked(
-            RegistryBackendOp::Read,
-            "GET",
-            &self.location.url(path),
-            &no_cache_headers(),
-            &[],
-        )?;
+        let response = self.fetch(RegistryBackendOp::Read, "GET", path)?;
         let tag = HttpCacheValidators::from_response(&response).to_tag();
         Ok((response.body, tag))
     }
@@ -460,17 +442,11 @@ impl DirectoryStorage for WebDavBackend {
     }
 
     fn list(&self, path: &str) -> Result<Vec<String>, RegistryBackendError> {
-        let url = self.location.dir_url(path);
-        let xml = self.propfind(RegistryBackendOp::List, &url, "1")?;
-        propfind::parse_names(&xml, &url)
-            .map_err(|err| self.listing_error(RegistryBackendOp::List, &url, err))
+        self.propfind(RegistryBackendOp::List, &self.location.dir_url(path), "1", propfind::parse_names)
     }
 
     fn modified(&self, path: &str) -> Result<Timestamp, RegistryBackendError> {
-        let url = self.location.url(path);
-        let xml = self.propfind(RegistryBackendOp::Modified, &url, "0")?;
-        propfind::parse_modified(&xml, &url)
-            .map_err(|err| self.listing_error(RegistryBackendOp::Modified, &url, err))
+        self.propfind(RegistryBackendOp::Modified, &self.location.url(path), "0", propfind::parse_modified)
     }
 }
 
@@ -547,9 +523,4 @@ impl RegistryBackend for WebDavBackend {
         };
         self.put(RegistryBackendOp::Publish, publish.target, condition, publish.bytes)
     }
-}
-
-/// Returns the HTTP headers that bypass caches.
-fn no_cache_headers() -> Vec<HttpHeader> {
-    vec![("Cache-Control", "no-cache".to_owned())]
 }

@@ -16,17 +16,13 @@ pub fn create_dir_all(backend: &WebDavBackend) -> Result<(), RegistryBackendErro
 }
 
 fn create_with_parents(backend: &WebDavBackend, dir: &Url) -> Result<(), RegistryBackendError> {
-    let result = backend.mkcol(dir);
-    match (result, parent_url(dir)) {
-        (Err(err), Some(parent)) if err.kind == RegistryBackendErrorKind::NotFound => {
-            create_with_parents(backend, &parent)?;
-            ignore_already_exists(backend.mkcol(dir))
-        }
-        (result, _) => ignore_already_exists(result),
+    let mut result = backend.mkcol(dir);
+    if result.as_ref().is_err_and(|err| err.kind == RegistryBackendErrorKind::NotFound)
+        && let Some(parent) = parent_url(dir)
+    {
+        create_with_parents(backend, &parent)?;
+        result = backend.mkcol(dir);
     }
-}
-
-fn ignore_already_exists(result: Result<(), RegistryBackendError>) -> Result<(), RegistryBackendError> {
     match result {
         Err(err) if err.kind == RegistryBackendErrorKind::Exists => Ok(()),
         result => result,

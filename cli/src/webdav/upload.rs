@@ -53,19 +53,14 @@ impl WebDavArtifactStore {
         self.location.url(path)
     }
 
-    /// Returns the size of a file in bytes, or `None` if it does not exist.
-    pub async fn size(&self, path: &str) -> Result<Option<u64>, CliError> {
+    /// Returns whether a file exists.
+    pub async fn exists(&self, path: &str) -> Result<bool, CliError> {
         let head = || async {
-            let response =
-                self.request(Method::HEAD, &self.location.url(path)).timeout(REQUEST_TIMEOUT).send().await;
+            let response = self.request(Method::HEAD, path).timeout(REQUEST_TIMEOUT).send().await;
             let response = response.map_err(|err| self.transport_error(path, &err))?;
             match response.status() {
-                StatusCode::NOT_FOUND => Ok(None),
-                status if status.is_success() => {
-                    let length = response.headers().get(CONTENT_LENGTH);
-                    let length = length.and_then(|length| length.to_str().ok()?.parse().ok());
-                    Ok(Some(length.unwrap_or_default()))
-                }
+                StatusCode::NOT_FOUND => Ok(false),
+                status if status.is_success() => Ok(true),
                 status => Err(self.status_error("HEAD", path, status)),
             }
         };
@@ -85,19 +80,16 @@ impl WebDavArtifactStore {
     ) -> Result<(), CliError> {
         let partial = format!("{dir}/{PARTIAL_UPLOAD_PREFIX}{name}.{:016x}", rand::random::<u64>());
         let mut attempts_left = 3;
-        loop {
+        let result = loop {
             match self.put_chunked(&partial, bytes, &mut on_progress).await {
-                Ok(()) => break,
+                Ok(()) => break self.move_into_place(&partial, &format!("{dir}/{name}")).await,
                 Err(_) if attempts_left > 1 => attempts_left -= 1,
-                Err(err) => {
-                    self.delete_best_effort(&partial).await;
-                    return Err(err);
-                }
+                Err(err) => break Err(err),
             }
-        }
-        let move_result = self.move_into_place(&partial, &format!("{dir}/{name}")).await;
-        self.delete_best_effort(&partial).await;
-        move_result
+        };
+        // If this fails, a later cleanup of the directory removes the file.
+        let _ = self.request(Method::DELETE, &partial).timeout(REQUEST_TIMEOUT).send().await;
+        result
     }
 
     #[expect(clippy::disallowed_methods, reason = "progress is reported periodically")]
@@ -117,7 +109,7 @@ impl WebDavArtifactStore {
             Ok::<_, std::io::Error>(chunk)
         });
         let request = self
-            .request(Method::PUT, &self.location.url(path))
+            .request(Method::PUT, path)
             .timeout(BASE_UPLOAD_TIMEOUT + Duration::from_secs(length / MIN_UPLOAD_BYTES_PER_SEC))
             .header(CONTENT_LENGTH, length)
             .body(Body::wrap_stream(stream::iter(chunks)));
@@ -140,30 +132,20 @@ impl WebDavArtifactStore {
     /// the same file in the meantime.
     async fn move_into_place(&self, from: &str, to: &str) -> Result<(), CliError> {
         let method = Method::from_bytes(b"MOVE").unwrap_or_default();
-        let request = self.request(method, &self.location.url(from)).timeout(REQUEST_TIMEOUT);
+        let request = self.request(method, from).timeout(REQUEST_TIMEOUT);
         let request = request.header("Destination", self.location.url(to).as_str()).header("Overwrite", "F");
-        let response = request.send().await.map_err(|err| self.transport_error(to, &err));
-        match response {
-            Ok(response) if response.status().is_success() => Ok(()),
-            Ok(response) if response.status() == StatusCode::PRECONDITION_FAILED => Ok(()),
-            // The move may have succeeded even though its response was lost.
-            other => match self.size(to).await? {
-                Some(_) => Ok(()),
-                None => Err(other
-                    .map(|response| self.status_error("MOVE", to, response.status()))
-                    .unwrap_or_else(|err| err)),
-            },
-        }
+        let error = match request.send().await.map(|response| response.status()) {
+            Ok(status) if status.is_success() || status == StatusCode::PRECONDITION_FAILED => return Ok(()),
+            Ok(status) => self.status_error("MOVE", to, status),
+            Err(err) => self.transport_error(to, &err),
+        };
+        // The move may have succeeded even though its response was lost.
+        if self.exists(to).await? { Ok(()) } else { Err(error) }
     }
 
-    /// Deletes a file on a best-effort basis. A later cleanup of the directory removes leftovers.
-    async fn delete_best_effort(&self, path: &str) {
-        let _ = self.request(Method::DELETE, &self.location.url(path)).timeout(REQUEST_TIMEOUT).send().await;
-    }
-
-    fn request(&self, method: Method, url: &Url) -> reqwest::RequestBuilder {
+    fn request(&self, method: Method, path: &str) -> reqwest::RequestBuilder {
         let WebDavCredentials { username, password } = &self.credentials;
-        self.client.request(method, url.clone()).basic_auth(username, Some(password.expose()))
+        self.client.request(method, self.url(path)).basic_auth(username, Some(password.expose()))
     }
 
     fn transport_error(&self, path: &str, err: &reqwest::Error) -> CliError {

@@ -28,7 +28,7 @@ impl StagingArea for WebDavArtifactStore {
     }
 
     async fn has(&self, artifact: &ShareArtifactRef) -> Result<bool, CliError> {
-        Ok(self.size(&format!("{SHARE_BIN_DIR}/{}", artifact.file)).await?.is_some())
+        self.exists(&format!("{SHARE_BIN_DIR}/{}", artifact.file)).await
     }
 
     async fn put(

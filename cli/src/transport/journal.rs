@@ -22,44 +22,33 @@ const DEFAULT_TAIL_LINES: &str = "1000";
 /// Maximum number of bytes of ssh's stderr to report.
 const MAX_STDERR_BYTES: u64 = 2000;
 
-/// A line of a node's systemd journal, or the exit result of its ssh process.
-enum JournalctlOutputEvent {
-    Line(NodeId, String),
-    Exited(NodeId, io::Result<()>),
-}
-
 /// Passes the nodes' journal lines to the callback until it returns `false`. Each node comes with its SSH destination and
 /// the command that prints its journal. A failed login is reported after the journals of the other nodes.
 pub(crate) async fn stream_journals(
     commands: impl Iterator<Item = (NodeId, Result<(String, Command), CliError>)>,
     on_line: &mut dyn FnMut(LogLine) -> Result<bool, CliError>,
 ) -> Result<(), CliError> {
-    let (sender, mut events) = mpsc::channel(256);
+    let (sender, mut lines) = mpsc::channel(256);
     let mut failures = Vec::new();
     // Dropping the set on an early return aborts all readers.
     let mut readers = JoinSet::new();
     for (node, command) in commands {
         match command {
             Ok((destination, command)) => {
-                readers.spawn(stream_node_journal(command, node, destination, sender.clone()));
+                let reader = stream_node_journal(command, node.clone(), destination, sender.clone());
+                readers.spawn(async move { reader.await.err().map(|cause| format!("{node}: {cause}")) });
             }
             Err(error) if error.reason == Reason::SshFailed => failures.push(format!("{node}: {error}")),
             Err(error) => return Err(error),
         }
     }
     drop(sender);
-    while let Some(event) = events.recv().await {
-        match event {
-            JournalctlOutputEvent::Line(node, text) => {
-                let Some(line) = parse_entry(node, &text) else { continue };
-                if !on_line(line)? {
-                    return Ok(());
-                }
-            }
-            JournalctlOutputEvent::Exited(_, Ok(())) => {}
-            JournalctlOutputEvent::Exited(node, Err(cause)) => failures.push(format!("{node}: {cause}")),
+    while let Some(line) = lines.recv().await {
+        if !on_line(line)? {
+            return Ok(());
         }
     }
+    failures.extend(readers.join_all().await.into_iter().flatten());
     if failures.is_empty() {
         return Ok(());
     }
@@ -101,40 +90,35 @@ async fn stream_node_journal(
     mut command: Command,
     node: NodeId,
     destination: String,
-    sender: mpsc::Sender<JournalctlOutputEvent>,
-) {
-    let result = async {
-        let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
-        let (Some(stdout), Some(stderr)) = (child.stdout.take(), child.stderr.take()) else {
-            return Err(io::Error::other("failed to capture the output of ssh"));
-        };
-        let mut stderr_text = String::new();
-        let read_stderr = async {
-            // Stderr only adds detail to the error, so a read failure is ignored.
-            let _ = stderr.take(MAX_STDERR_BYTES).read_to_string(&mut stderr_text).await;
-        };
-        let mut lines = BufReader::new(stdout).split(b'\n');
-        let read_stdout = async {
-            while let Ok(Some(line)) = lines.next_segment().await {
-                let line = String::from_utf8_lossy(&line).into_owned();
-                if sender.send(JournalctlOutputEvent::Line(node.clone(), line)).await.is_err() {
-                    return;
-                }
+    sender: mpsc::Sender<LogLine>,
+) -> io::Result<()> {
+    let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+    let (Some(stdout), Some(stderr)) = (child.stdout.take(), child.stderr.take()) else {
+        return Err(io::Error::other("failed to capture the output of ssh"));
+    };
+    let mut stderr_text = String::new();
+    let read_stderr = async {
+        // Stderr only adds detail to the error, so a read failure is ignored.
+        let _ = stderr.take(MAX_STDERR_BYTES).read_to_string(&mut stderr_text).await;
+    };
+    let mut lines = BufReader::new(stdout).split(b'\n');
+    let read_stdout = async {
+        while let Ok(Some(line)) = lines.next_segment().await {
+            let Some(line) = parse_entry(node.clone(), &String::from_utf8_lossy(&line)) else { continue };
+            if sender.send(line).await.is_err() {
+                return;
             }
-        };
-        futures::join!(read_stdout, read_stderr);
-        let status = child.wait().await?;
-        match status.success() {
-            true => Ok(()),
-            false => Err(io::Error::other(format!(
-                "ssh {destination} failed with {status}: {}",
-                sanitize::line(stderr_text.trim())
-            ))),
         }
+    };
+    futures::join!(read_stdout, read_stderr);
+    let status = child.wait().await?;
+    match status.success() {
+        true => Ok(()),
+        false => Err(io::Error::other(format!(
+            "ssh {destination} failed with {status}: {}",
+            sanitize::line(stderr_text.trim())
+        ))),
     }
-    .await;
-    // The receiver is gone if the command has already finished.
-    let _ = sender.send(JournalctlOutputEvent::Exited(node, result)).await;
 }
 
 #[cfg(test)]

@@ -185,7 +185,7 @@ impl Executor<'_> {
         let registry = self.share().read(&record.id)?;
         let is_registered = self.has_entry(node)?
             || !self.forest.registered_among(std::slice::from_ref(node), &registry).await.is_empty();
-        if !is_retired(&self.document, node) && (is_registered || !force && hosts.get(node).is_some()) {
+        if !is_retired(&self.document, node) && (is_registered || !force && hosts.contains_key(node)) {
             self.leave(node, force, progress).await?;
         }
         // The key goes before the machine, so that a node that is still booting cannot register.

@@ -157,7 +157,7 @@ impl<'a> LocatedForest<'a> {
     /// Returns a [`CliError`] if the node has no machine, or the provider could not list the machines.
     pub(crate) fn host(&self, node: &NodeId) -> Result<ProviderReportedAddress, CliError> {
         let hosts = self.nodes.hosts.as_ref().map_err(Clone::clone)?;
-        hosts.get(node).ok_or_else(|| {
+        hosts.get(node).copied().ok_or_else(|| {
             let message = format!(
                 "{node} is missing or not running; run `morpheus node repair {}` to restore it",
                 self.record.id

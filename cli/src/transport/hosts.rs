@@ -24,23 +24,4 @@ impl ProviderReportedAddress {
 }
 
 /// The machines of a forest by node ID, including machines that belong to no member.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ProviderReportedAddresses(BTreeMap<NodeId, ProviderReportedAddress>);
-
-impl FromIterator<(NodeId, ProviderReportedAddress)> for ProviderReportedAddresses {
-    fn from_iter<T: IntoIterator<Item = (NodeId, ProviderReportedAddress)>>(machines: T) -> Self {
-        Self(machines.into_iter().collect())
-    }
-}
-
-impl ProviderReportedAddresses {
-    /// Returns the IDs of the nodes that have a machine.
-    pub fn nodes(&self) -> impl Iterator<Item = &NodeId> {
-        self.0.keys()
-    }
-
-    /// Returns the machine of a node, if it has one.
-    pub fn get(&self, node: &NodeId) -> Option<ProviderReportedAddress> {
-        self.0.get(node).copied()
-    }
-}
+pub(crate) type ProviderReportedAddresses = BTreeMap<NodeId, ProviderReportedAddress>;

@@ -80,7 +80,7 @@ impl Machines for HetznerProvider {
         let entries = registry.entries(&record.id);
         for node in &record.members {
             let entry = NodeProbeAddress::from_entries(&entries, node);
-            match (entry, hosts.as_ref().map(|hosts| hosts.get(node))) {
+            match (entry, hosts.as_ref().map(|hosts| hosts.get(node).copied())) {
                 (Some(target), Ok(Some(host))) => targets.push(NodeProbeAddress { ip: host.ip(), ..target }),
                 // A client of the share must not be able to hide a node by deleting its entry.
                 (None, Ok(Some(host))) if !record.is_pending(node) => {

@@ -90,7 +90,7 @@ impl Machines for LocalForestProvider {
                 Some((node.clone(), ProviderReportedAddress::from_provider(record.address(node)?.into())))
             })
             .collect();
-        let is_any_running = hosts.nodes().next().is_some();
+        let is_any_running = !hosts.is_empty();
         NodeDiscoveryResult {
             targets: record.members.iter().filter_map(|node| probe_target(record, node).ok()).collect(),
             orphans,

@@ -25,7 +25,7 @@ forest_core::config_sections! {
         /// The location of the registry. Local forests do not need it.
         registry: Option<RegistrySection>,
         /// The binary that provides the NATS server.
-        engine: Option<EngineBinarySection>,
+        engine: Option<EngineBinarySelectionConfig>,
         /// Durability and size limits of the JetStream stores of new forests.
         jetstream: Option<JetStreamSection>,
         /// Credentials, which morpheus never displays.
@@ -95,8 +95,8 @@ forest_core::config_sections! {
     }
 
     /// The `engine` section of config.yaml.
-    #[derive(Deserialize)]
-    EngineBinarySection {
+    #[derive(Default, Deserialize)]
+    EngineBinarySelectionConfig {
         /// Program that provides the NATS server. Default: `nats-server`.
         kind: Option<EngineKind>,
         /// Absolute path of the engine binary. Default: `nats-server` in `PATH`.

@@ -84,9 +84,7 @@ fn has_value(node: &YamlNode) -> bool {
 /// is used.
 fn first_list_item(value: YamlNode) -> YamlNode {
     match value.kind {
-        YamlValue::List(items) if !items.is_empty() => {
-            items.into_iter().next().unwrap_or(YamlNode { position: value.position, kind: YamlValue::Empty })
-        }
+        YamlValue::List(mut items) if !items.is_empty() => items.swap_remove(0),
         kind => YamlNode { position: value.position, kind },
     }
 }

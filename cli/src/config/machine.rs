@@ -53,7 +53,12 @@ pub fn load_machine_config(
 /// Reads the Hetzner API token from the configuration file at `path`. Returns `None` if the file has none or
 /// `HCLOUD_TOKEN` overrides it.
 pub fn load_api_token(path: &Path, env: &EnvironmentVariables) -> Result<Option<Secret>, ConfigError> {
-    load_with(path, |text| with_root(text, |root| configured_token(root, env)))
+    let read = |root: &ConfigField<'_>| match env.get("HCLOUD_TOKEN") {
+        // An overridden value may refer to an unset variable.
+        Some(_) => Ok(None),
+        None => decode::<Option<String>>(&root.at("secrets.hetzner_api_token"), env),
+    };
+    Ok(load_with(path, |text| with_root(text, read))?.map(Secret::from))
 }
 
 fn parse_machine_section(
@@ -71,18 +76,6 @@ fn parse_machine_section(
         key_name,
         key_path,
     })
-}
-
-/// Reads the configured Hetzner API token unless `HCLOUD_TOKEN` overrides it. An overridden value may refer to an unset
-/// variable.
-fn configured_token(
-    root: &ConfigField<'_>,
-    env: &EnvironmentVariables,
-) -> Result<Option<Secret>, ConfigProblem> {
-    if env.get("HCLOUD_TOKEN").is_some() {
-        return Ok(None);
-    }
-    Ok(decode::<Option<String>>(&root.at("secrets.hetzner_api_token"), env)?.map(Secret::from))
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ mod show;
 mod spec_file;
 mod upload_guard;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use forest_core::jetstream_config::JetStreamSection;
 use forest_core::yaml::{ConfigError, ConfigField, ConfigProblem};
@@ -23,7 +23,7 @@ use forest_core::yaml::{ConfigError, ConfigField, ConfigProblem};
 pub use expand::find_disallowed_variable;
 pub use find::{locate_config, read_config_file};
 pub use forest_core::binary::EngineKind;
-pub use keys::{CONFIG_KEYS, ConfigYaml, MachineProviderKind, is_secret};
+pub use keys::{CONFIG_KEYS, ConfigYaml, EngineBinarySelectionConfig, MachineProviderKind, is_secret};
 pub(crate) use keys::{DEFAULT_IMAGE, DEFAULT_LOCATION};
 pub use machine::{CloudMachineConfig, load_api_token, load_machine_config};
 pub use registry::RegistryConfig;
@@ -46,15 +46,6 @@ pub struct CliConfig {
     pub engine: EngineBinarySelectionConfig,
     /// Durability and size limits of the JetStream stores of new forests.
     pub jetstream: JetStreamSection,
-}
-
-/// The `engine` section of the configuration file, which selects the binary that nodes run.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct EngineBinarySelectionConfig {
-    /// The kind of engine, `nats-server` or `nimsforest`, if specified.
-    pub kind: Option<EngineKind>,
-    /// Absolute path of the engine binary.
-    pub binary: Option<PathBuf>,
 }
 
 impl CliConfig {
@@ -90,23 +81,13 @@ fn load_with<T>(path: &Path, parse: impl FnOnce(&str) -> Result<T, ConfigProblem
 
 fn parse_root(root: &ConfigField<'_>, env: &EnvironmentVariables) -> Result<CliConfig, ConfigProblem> {
     expand::decode::<Option<keys::RegistryStorageKind>>(&root.at("registry.type"), env)?;
-    Ok(CliConfig {
-        provider: expand::decode(&root.at("machine.provider"), env)?,
-        engine: parse_engine(&root.at("engine"), env)?,
-        jetstream: expand::decode(&root.at("jetstream"), env)?,
-    })
-}
-
-fn parse_engine(
-    section: &ConfigField<'_>,
-    env: &EnvironmentVariables,
-) -> Result<EngineBinarySelectionConfig, ConfigProblem> {
-    let keys::EngineBinarySection { kind, binary } = expand::decode(section, env)?;
-    if binary.as_ref().is_some_and(|path| !path.is_absolute()) {
+    let provider = expand::decode(&root.at("machine.provider"), env)?;
+    let engine: EngineBinarySelectionConfig = expand::decode(&root.at("engine"), env)?;
+    if engine.binary.as_ref().is_some_and(|path| !path.is_absolute()) {
         let remedy = "use a path that starts with /";
-        return Err(section.problem_at("binary", "the value is not an absolute path", remedy));
+        return Err(root.at("engine").problem_at("binary", "the value is not an absolute path", remedy));
     }
-    Ok(EngineBinarySelectionConfig { kind, binary })
+    Ok(CliConfig { provider, engine, jetstream: expand::decode(&root.at("jetstream"), env)? })
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use forest_core::platform::{Pidfd, proc};
 use forest_core::wait::Poller;
+use memchr::memmem;
 use rustix::process::Signal;
 
 use super::layout::LocalForestNodeDir;
@@ -66,7 +67,7 @@ pub fn find_children(node: &LocalForestNodeDir) -> Vec<ProcessPidfdHandle> {
         let arguments = command_line(pid);
         let environment = read_proc_file(pid, "environ");
         environment.split(|byte| *byte == 0).any(|variable| variable.starts_with(CHILD_ENV_MARKER))
-            && (contains(&environment, &node_path_prefix) || contains(&arguments, &node_path_prefix))
+            && [&environment, &arguments].iter().any(|text| memmem::find(text, &node_path_prefix).is_some())
     })
 }
 
@@ -79,10 +80,6 @@ pub fn has_recorded_child(node: &LocalForestNodeDir) -> bool {
     records["children"]
         .as_object()
         .is_some_and(|children| children.values().any(|child| child["boot_id"] == boot_id))
-}
-
-fn contains(text: &[u8], part: &[u8]) -> bool {
-    text.windows(part.len()).any(|window| window == part)
 }
 
 /// Reads a file under `/proc/PID`. The result is empty if the process is gone, inaccessible or a zombie.

@@ -15,7 +15,6 @@ use crate::binaries::cache::ArtifactCache;
 use crate::error::CliError;
 use crate::record::ForestRecord;
 use crate::record::artifacts::{NodeBinaries, ShareArtifactRef};
-use crate::record::launch_options::StoredEngineLaunchOptions;
 use crate::transport::rpc::{self, RpcFileAccess};
 use crate::transport::ssh::AGENT_PATH;
 use crate::ui::progress::ProgressReporter;
@@ -225,9 +224,8 @@ impl SshProvider {
         record: &ForestRecord,
         (node, machine): (&NodeId, &SshMachine),
         binaries: &NodeBinaries,
-        launch_options: &StoredEngineLaunchOptions,
     ) -> Result<AgentYaml, CliError> {
-        let engine = EngineSection::new(binaries.engine_kind).with_secrets(&launch_options.secrets);
+        let engine = EngineSection::new(binaries.engine_kind).with_secrets(&record.launch_options.secrets);
         let download = Some(binaries.engine.to_download(REMOTE_ARTIFACT_DIR)?);
         let engine = EngineSection { download, data_dir: machine.data_dir.clone(), ..engine };
         let witness = binaries
@@ -280,14 +278,8 @@ mod tests {
             engine: artifact("nats"),
             witness: None,
         };
-        let agent_yaml = provider
-            .agent_config(
-                &record,
-                (&record.members[0], &SshMachine::default()),
-                &binaries,
-                &StoredEngineLaunchOptions::default(),
-            )
-            .unwrap();
+        let agent_yaml =
+            provider.agent_config(&record, (&record.members[0], &SshMachine::default()), &binaries).unwrap();
         let agent_yaml = agent_yaml.to_yaml().unwrap();
         for part in [
             "share:\n  source: //u1.example.org/backup/m\n  username: u1\n  password_file: /etc/morpheus/storagebox.password\n",

@@ -66,24 +66,18 @@ pub(super) fn with_address(config: &InstalledAgentConfig, address: Option<IpAddr
     kept.chain(address.map(|ip| format!("address: \"{ip}\""))).map(|line| line + "\n").collect()
 }
 
-/// The evidence for the node to which a machine on the command line of `node repair` belongs.
-pub(super) struct MachineOwnerEvidence<'a> {
-    pub(super) spec: &'a MachineSpec,
-    pub(super) machine_id: &'a str,
-    /// The node that its agent.yaml names, or else the owner of its store.
-    pub(super) owner: Option<&'a OwningNode>,
-}
-
-/// Returns the member of `forest` that a machine belongs to.
+/// Returns the member of `forest` that a machine belongs to. `owner` is the node that its agent.yaml names, or else the
+/// owner of its store.
 ///
 /// # Errors
 /// Fails if the operator named an unknown node, or if the machine does not identify exactly one.
 pub(super) fn identify_node(
-    evidence: &MachineOwnerEvidence<'_>,
+    spec: &MachineSpec,
+    machine_id: &str,
+    owner: Option<&OwningNode>,
     (forest, members): (&ForestId, &[NodeId]),
     machines: &BTreeMap<NodeId, SshMachine>,
 ) -> Result<NodeId, CliError> {
-    let MachineOwnerEvidence { spec, machine_id, owner } = *evidence;
     if let Some(node) = spec.node.as_ref().filter(|node| !members.contains(node)) {
         let known: Vec<String> = members.iter().map(ToString::to_string).collect();
         return Err(CliError::not_found(Reason::NodeUnknown, node.as_str(), &known));
@@ -156,9 +150,8 @@ mod tests {
         let forest = "grove".parse().unwrap();
         let members = [node(1), node(2), node(3)];
         let identify = |spec: &str, machine_id, owner: Option<OwningNode>| {
-            let evidence =
-                MachineOwnerEvidence { spec: &spec.parse().unwrap(), machine_id, owner: owner.as_ref() };
-            identify_node(&evidence, (&forest, &members), &machines).map_err(|error| error.reason)
+            identify_node(&spec.parse().unwrap(), machine_id, owner.as_ref(), (&forest, &members), &machines)
+                .map_err(|error| error.reason)
         };
         assert_eq!(identify("a", "y", Some(owner(3))), Ok(node(3)));
         assert_eq!(identify("new", "x", None), Ok(node(1)));

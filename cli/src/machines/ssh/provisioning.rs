@@ -113,8 +113,9 @@ impl MachineOrder for SshOrder<'_> {
         let started = join_all(admitted.flat_map(|(_, plan)| plan).map(MachinePlan::start_agent)).await;
         let mut errors: Vec<CliError> = results.into_iter().filter_map(Result::err).collect();
         errors.extend(started.into_iter().filter_map(Result::err));
-        if let Some(error) = combine_errors(&errors) {
-            return Err(error);
+        if let Some(first) = errors.first() {
+            let messages: Vec<&str> = errors.iter().map(|error| error.message.as_str()).collect();
+            return Err(CliError::new(first.reason, messages.join("\n")));
         }
         let listed = provider.list(&provider.registry_client.read(&record.id)?, record).await;
         listed.hosts?;
@@ -284,8 +285,7 @@ impl SshProvider {
         operator: OperatorSection,
     ) -> Result<String, CliError> {
         let Some(installed) = &plan.facts.config else {
-            let config =
-                self.agent_config(record, (node, &plan.machine), binaries, &record.launch_options)?;
+            let config = self.agent_config(record, (node, &plan.machine), binaries)?;
             let config = AgentYaml { operator: Some(operator), ..config };
             return config.to_yaml().map_err(|err| CliError::new(Reason::ConfigInvalid, err.to_string()));
         };
@@ -342,12 +342,6 @@ impl MachinePlan {
             .then(|| unwiped_disk_note(forest, &format!("the earlier disk of the node on {destination}")));
         address.into_iter().chain(store).chain(moved).chain(earlier_disk).collect()
     }
-}
-
-/// Returns one error with the reason of the first of `errors` and the messages of all.
-fn combine_errors(errors: &[CliError]) -> Option<CliError> {
-    let messages: Vec<&str> = errors.iter().map(|error| error.message.as_str()).collect();
-    Some(CliError::new(errors.first()?.reason, messages.join("\n")))
 }
 
 /// Returns the item of the spec's `machines` that describes `machine`, with the options that the operator chose.

@@ -16,7 +16,7 @@ use super::facts::{FoundStore, InstalledAgentConfig, MachineFacts, OwningNode};
 use super::inventory::{SshMachine, not_in_inventory_error};
 use super::paths::DEFAULT_DATA_DIR;
 use super::peer_address::{MachineAddresses, PeerAddress, select_peer_addresses};
-use super::plan::{MachineOwnerEvidence, identify_node, merge_peer_address, plan_member_store};
+use super::plan::{identify_node, merge_peer_address, plan_member_store};
 use super::{NodeRegistryAccessMethod, SshProvider};
 use crate::binaries::elf::CpuArchitecture;
 use crate::error::CliError;
@@ -138,16 +138,13 @@ impl SshProvider {
     ) -> Result<NodeId, CliError> {
         let connection = self.ssh.connect(&spec.destination).await?;
         let data_dir = spec.data_dir.as_deref().unwrap_or(Path::new(DEFAULT_DATA_DIR));
-        let owner =
-            match (self.gather_facts(&connection).await?.config, connection.read_store(data_dir).await?) {
-                (Some(InstalledAgentConfig { owner, .. }), _) | (None, FoundStore::Owned(owner)) => {
-                    Some(owner)
-                }
-                (None, _) => None,
-            };
-        let evidence =
-            MachineOwnerEvidence { spec, machine_id: &connection.identity.machine_id, owner: owner.as_ref() };
-        identify_node(&evidence, (&record.id, &record.members), machines)
+        let config = self.gather_facts(&connection).await?.config;
+        let owner = match (config, connection.read_store(data_dir).await?) {
+            (Some(InstalledAgentConfig { owner, .. }), _) | (None, FoundStore::Owned(owner)) => Some(owner),
+            (None, _) => None,
+        };
+        let machine_id = &connection.identity.machine_id;
+        identify_node(spec, machine_id, owner.as_ref(), (&record.id, &record.members), machines)
     }
 
     /// Plans the repair of `node` on the machine `spec`, or else on its `recorded` machine.

@@ -367,7 +367,7 @@ async fn remove_user(mut change: Change<'_>, name: &str) -> Result<CliCommandRes
     let id = &document.forest.clone();
     let keyring = ClientCredentialStore::for_forest(id, change.executor.cx.env)?;
     let clients = document.clients();
-    let is_unconfirmed = journal::resumable(document).any(|operation| matches!(operation, Operation::ApplySettings { revoked_user: Some(user), .. } if user == name));
+    let is_unconfirmed = journal::resumable(document).any(|operation| matches!(operation, Operation::ApplySettings(settings) if settings.revoked_user.as_deref() == Some(name)));
     let names: Vec<String> = clients.users.iter().map(|user| user.name.to_string()).collect();
     let user: Option<NatsUserName> = name.parse().ok();
     let has_local_key = user.as_ref().is_some_and(|user| keyring.users().contains(user));

@@ -249,21 +249,7 @@ impl<'a> Executor<'a> {
             self.await_nimsforest(NimsforestGoal::Suspended, progress).await?;
         }
         match operation {
-            Operation::ApplySettings {
-                revoked_user,
-                changes_ports,
-                changes_local_users,
-                changes_accounts,
-            } => {
-                self.apply_settings(
-                    revoked_user.as_deref(),
-                    *changes_ports,
-                    *changes_local_users,
-                    *changes_accounts,
-                    progress,
-                )
-                .await?;
-            }
+            Operation::ApplySettings(settings) => self.apply_settings(settings, progress).await?,
             Operation::Roll(roll) => self.roll(roll, progress).await?,
             Operation::StartNodes(start) => self.start_nodes(start, progress).await?,
             Operation::RemoveNodes(removal) => self.remove_nodes(removal, progress).await?,

@@ -14,7 +14,7 @@ use crate::execute::server_options::OPTIONS_WITH_SECRETS;
 use crate::machines::MachineQuote;
 use crate::machines::plant_preview::{PlannedMachineInstall, PlannedStoreUse, render_machine_installs};
 use crate::plan::summary::{ChangeAction, PlanSummary, PlannedServerOrder};
-use crate::plan::{NodeChange, NodeStart, Operation, Plan, RollingChange, limits};
+use crate::plan::{NodeChange, NodeStart, Operation, Plan, RollingChange, SettingsChange, limits};
 use crate::record::deployment::{self, SignedBinaries};
 use crate::sanitize;
 use crate::ui::progress::ProgressReporter;
@@ -56,10 +56,10 @@ summary.notes.push(note.to_owned());
                 Operation::RemoveNodes(removal) => self.check_removal(removal, registry).await?,
                 Operation::Rescue(lost) => _ = self.find_rescuer(lost).await?,
                 Operation::Task(task) => self.check_task(task, document, summary).await?,
-                Operation::ApplySettings { changes_accounts: true, .. } => {
+                Operation::ApplySettings(settings) if settings.changes_accounts => {
                     self.check_accounts(document).await?;
                 }
-                Operation::ApplySettings { .. }
+                Operation::ApplySettings(_)
                 | Operation::DeliverDocument { .. }
                 | Operation::MoveShare(_)
                 | Operation::ResolveFork
@@ -213,7 +213,7 @@ fn updates_firewall(operation: &Operation) -> bool {
         Operation::StartNodes(_)
             | Operation::RemoveNodes(_)
             | Operation::CleanUp(_)
-            | Operation::ApplySettings { changes_ports: true, .. }
+            | Operation::ApplySettings(SettingsChange { changes_ports: true, .. })
     )
 }
 

@@ -24,6 +24,7 @@ use crate::execute::Executor;
 use crate::observe::backup::location::BackupLocation;
 use crate::observe::backup::{BackupContentArgs, BackupSignerArg, MAX_CHECKED_MANIFESTS, OpenedBackup};
 use crate::observe::state::is_working_member;
+use crate::plan::SettingsChange;
 use crate::plan::summary::{ChangeAction, PlanSummary};
 use crate::plan::task::BackupRestore;
 use crate::sanitize;
@@ -152,7 +153,7 @@ impl Executor<'_> {
         let backup = self.open_backup(restore)?;
         let forest = &self.document.forest;
         if restore.closed_ports != ClosedPorts::None {
-            self.await_settings(progress).await?;
+            self.apply_settings(&SettingsChange::default(), progress).await?;
         }
         let node = self.forest.select_working_node("restore the backup").await?;
         let (planned, files) = self.restore_request(restore, &backup).await;
@@ -245,7 +246,7 @@ impl Executor<'_> {
 
     /// Waits until the servers have loaded the accounts' limits, and fails unless every restored stream works with them.
     pub(super) async fn enforce_account_limits(&self) -> Result<(), CliError> {
-        self.apply_settings(None, false, false, true, &mut self.cx.ui.progress()).await?;
+        self.await_accounts().await?;
         let check = || async {
             let inventory = self.read_streams().await?;
             let restored = self.results.tasks.restored.streams.iter().map(|stream| stream.name.as_str());
@@ -270,7 +271,7 @@ impl Executor<'_> {
     /// Waits until the ports that a restore has closed are open, and until the nodes that respond are healthy.
     pub(super) async fn await_clients_served(&self) -> Result<(), CliError> {
         let progress = &mut self.cx.ui.progress();
-        self.await_settings(progress).await?;
+        self.apply_settings(&SettingsChange::default(), progress).await?;
         let wait = self.forest.await_reports(self.restart_timeout(), |reports| {
             let Some(failing) = reports.iter().find(|report| !is_working_member(report)) else {
                 return Break(Ok(()));
@@ -284,10 +285,6 @@ impl Executor<'_> {
             Continue(Err(CliError::new(Reason::NotHealthy, sanitize::line(&message))))
         });
         wait.await
-    }
-
-    async fn await_settings(&self, progress: &mut ProgressReporter) -> Result<(), CliError> {
-        self.apply_settings(None, false, false, false, progress).await
     }
 
     /// Opens the backup, or names the key or the directory that this machine lacks.

@@ -10,6 +10,7 @@ use crate::error::CliError;
 use crate::execute::Executor;
 use crate::observe::members::{Absence, MemberGap, MemberWait, describe_gaps, unapplied_gap};
 use crate::observe::state::node_names;
+use crate::plan::SettingsChange;
 use crate::plan::settings::{enforces_local_users, has_loaded_clients};
 use crate::ui::progress::ProgressReporter;
 
@@ -21,17 +22,16 @@ const RESTART_TIMEOUT_PER_NODE: Duration = Duration::from_secs(10);
 impl Executor<'_> {
     /// Waits until every node has applied the signed users and settings.
     ///
-    /// An unreachable node applies them when it comes back. That is a failure only if no node responds, if the user
-    /// `revoked` may have lost access or permissions, or if the document `changes_local_users`.
+    /// An unreachable node applies them when it comes back. That is a failure only if no node responds, if a user
+    /// may have lost access or permissions, or if `clients.local_users` changes.
     pub(super) async fn apply_settings(
         &self,
-        revoked: Option<&str>,
-        changes_ports: bool,
-        changes_local_users: bool,
-        changes_accounts: bool,
+        settings: &SettingsChange,
         progress: &mut ProgressReporter,
     ) -> Result<(), CliError> {
         let Self { forest, document, .. } = self;
+        let SettingsChange { changes_ports, changes_local_users, changes_accounts, .. } = *settings;
+        let revoked = settings.revoked_user.as_deref();
         // A node that is cut off from a built-in share would keep granting access.
         if revoked.is_some() && document.share.is_some() {
             self.offer_document(&forest.record.members).await;
@@ -86,6 +86,12 @@ impl Executor<'_> {
             ),
         };
         Err(CliError::new(Reason::AgentUnreachable, message))
+    }
+
+    /// Waits until every server has loaded the signed accounts.
+    pub(super) async fn await_accounts(&self) -> Result<(), CliError> {
+        let settings = SettingsChange { changes_accounts: true, ..SettingsChange::default() };
+        self.apply_settings(&settings, &mut self.cx.ui.progress()).await
     }
 
     async fn print_users_without_access(&self, progress: &ProgressReporter) {

@@ -109,7 +109,7 @@ impl Executor<'_> {
         self.commit(self.share().read_last_verified(&next.forest)?)
             .await
             .map_err(CommitFailure::before_signing)?;
-        self.apply_settings(None, false, false, true, &mut self.cx.ui.progress()).await?;
+        self.await_accounts().await?;
         // That wait gives up on a silent agent, whose server may still run without the accounts.
         for node in self.forest.probed_members() {
             if plan.document.membership.state_of(&node) == Some(MemberState::Active) {

@@ -46,7 +46,7 @@ use crate::ui::format_node_list;
 
 pub(crate) use self::operation::{
     BinaryRoles, BinaryUpgrade, FileDeployment, NodeChange, NodeRemoval, NodeStart, Operation, RollingChange,
-    ShareMove,
+    SettingsChange, ShareMove,
 };
 pub(crate) use self::target::Target;
 

@@ -19,17 +19,7 @@ use crate::record::deployment::SignedBinaries;
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Operation {
     /// Waits until the nodes follow the signed users and settings, and updates the provider's firewall.
-    ApplySettings {
-        /// A user that may lose access. An unreachable node keeps granting it, so every node must then confirm.
-        revoked_user: Option<String>,
-        /// Whether the provider's firewall is affected. A change of users alone needs no access to the provider.
-        changes_ports: bool,
-        /// Whether `clients.local_users` changes, which every node must confirm.
-        changes_local_users: bool,
-        /// Whether the accounts change, which every engine must load.
-        #[serde(default)]
-        changes_accounts: bool,
-    },
+    ApplySettings(SettingsChange),
     Roll(RollingChange),
     StartNodes(NodeStart),
     RemoveNodes(NodeRemoval),
@@ -54,6 +44,19 @@ pub(crate) enum Operation {
     /// Waits until all nodes run and their replicas have caught up.
     #[serde(skip)]
     AwaitRecovery,
+}
+
+/// What a change of the users and settings affects.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct SettingsChange {
+    /// A user that may lose access. An unreachable node keeps granting it, so every node must then confirm.
+    pub(crate) revoked_user: Option<String>,
+    /// Whether the provider's firewall is affected. A change of users alone needs no access to the provider.
+    pub(crate) changes_ports: bool,
+    /// Whether `clients.local_users` changes, which every node must confirm.
+    pub(crate) changes_local_users: bool,
+    /// Whether the accounts change, which every engine must load.
+    pub(crate) changes_accounts: bool,
 }
 
 /// A change that is made to one node at a time.
@@ -138,7 +141,7 @@ impl Operation {
     /// Returns whether the operation is part of the operation record. The need for any other shows in the forest itself.
     pub(crate) fn is_recorded(&self) -> bool {
         match self {
-            Self::ApplySettings { .. } | Self::Roll(_) | Self::RemoveNodes(_) | Self::Rescue(_) => true,
+            Self::ApplySettings(_) | Self::Roll(_) | Self::RemoveNodes(_) | Self::Rescue(_) => true,
             Self::StartNodes(start) => !start.joining.is_empty(),
             Self::Task(task) => task.is_recorded(),
             Self::DeliverDocument { .. }
@@ -164,7 +167,7 @@ impl Operation {
     pub(crate) fn stage(&self) -> String {
         let list = |nodes: &[NodeId]| node_names(nodes).join(", ");
         match self {
-            Self::ApplySettings { .. } => "applying the users and settings".to_owned(),
+            Self::ApplySettings(_) => "applying the users and settings".to_owned(),
             Self::Roll(roll) => {
                 let activity = match roll.change {
                     _ if roll.is_rollback => "rolling back",

@@ -16,7 +16,7 @@ use crate::clients::supplied_certificate::is_self_signed;
 use crate::error::CliError;
 use crate::observe::state::ObservedForest;
 use crate::plan::summary::{ChangeAction, PlannedChange};
-use crate::plan::{Operation, Planner, Target, limits};
+use crate::plan::{Operation, Planner, SettingsChange, Target, limits};
 use crate::ui::format_node_list;
 
 /// The keys of a spec that a plan shows as changes to the forest or its nodes.
@@ -70,12 +70,12 @@ impl Planner<'_> {
         }
         self.describe_users();
         self.describe_ports();
-        let mut changes_accounts =
+        let changes_accounts =
             !self.target.is_planting() && before.account_options() != after.account_options();
         if changes_accounts {
             self.check_accounts()?;
         }
-        let mut changes_local_users = before.clients.local_users != after.clients.local_users;
+        let changes_local_users = before.clients.local_users != after.clients.local_users;
         if changes_local_users && after.clients.local_users.is_some() {
             self.warn("on the nodes, Unix users outside clients.local_users lose their access and their open connections; \
                  `morpheus connect` works only if its ssh user is root or listed",
@@ -90,33 +90,24 @@ impl Planner<'_> {
         let remaining_users = self.target.document.clients().users;
         let changed =
             self.observed.document.clients().users.into_iter().find(|user| !remaining_users.contains(user));
-        let mut revoked_user = changed.map(|user| user.name.to_string());
-        let mut changes_ports = before.clients != after.clients
+        let revoked_user = changed.map(|user| user.name.to_string());
+        let changes_ports = before.clients != after.clients
             || before.monitoring_from != after.monitoring_from
             || before.ports != after.ports;
+        let mut settings =
+            SettingsChange { revoked_user, changes_ports, changes_local_users, changes_accounts };
         let mut is_needed = !self.plan.summary.changes.is_empty();
         for earlier in &self.inherited {
-            if let Operation::ApplySettings {
-                revoked_user: user,
-                changes_ports: ports,
-                changes_local_users: local_users,
-                changes_accounts: accounts,
-            } = earlier
-            {
-                revoked_user = revoked_user.or(user.clone());
-                changes_ports |= ports;
-                changes_local_users |= local_users;
-                changes_accounts |= accounts;
+            if let Operation::ApplySettings(earlier) = earlier {
+                settings.revoked_user = settings.revoked_user.or(earlier.revoked_user.clone());
+                settings.changes_ports |= earlier.changes_ports;
+                settings.changes_local_users |= earlier.changes_local_users;
+                settings.changes_accounts |= earlier.changes_accounts;
                 is_needed = true;
             }
         }
         if is_needed {
-            self.plan.operations.push(Operation::ApplySettings {
-                revoked_user,
-                changes_ports,
-                changes_local_users,
-                changes_accounts,
-            });
+            self.plan.operations.push(Operation::ApplySettings(settings));
         }
         Ok(())
     }

@@ -51,7 +51,7 @@ impl Plan {
         let changes_nodes = has(&|operation| {
             matches!(operation, Operation::StartNodes(_) | Operation::RemoveNodes(_) | Operation::Rescue(_))
         });
-        let changes_settings = has(&|operation| matches!(operation, Operation::ApplySettings { .. }));
+        let changes_settings = has(&|operation| matches!(operation, Operation::ApplySettings(_)));
         let is_repair = self.operations.contains(&Operation::AwaitRecovery);
         let final_steps = [
             (self.summary.has_any(&[ChangeAction::Cancel]), ExecutionStep::PublishAddresses),

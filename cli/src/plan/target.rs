@@ -84,7 +84,7 @@ impl Target {
             nodes.iter().all(|node| own.contains(node) || self.state_of(node) != Some(state))
         };
         match operation {
-            Operation::ApplySettings { .. } => self.applies_settings,
+            Operation::ApplySettings(_) => self.applies_settings,
             Operation::Roll(roll) => match roll.change {
                 NodeChange::Restart => includes(&self.restarted, &roll.nodes, MemberState::Active),
                 NodeChange::Reboot(_) => {
@@ -113,7 +113,7 @@ impl Target {
     /// Adds the rest of an interrupted `operation`.
     pub(super) fn resume(&mut self, operation: Operation) {
         match operation {
-            Operation::ApplySettings { .. } => self.applies_settings = true,
+            Operation::ApplySettings(_) => self.applies_settings = true,
             Operation::Roll(roll) => match roll.change {
                 NodeChange::Restart => self.restarted.extend(roll.nodes),
                 NodeChange::Reboot(boots) => {
@@ -223,7 +223,7 @@ impl Target {
             Operation::Task(task) => {
                 task.obstacle_to_cancelling().map(refusal).map_or(Ok(()), Err)?;
             }
-            Operation::ApplySettings { .. }
+            Operation::ApplySettings(_)
             | Operation::DeliverDocument { .. }
             | Operation::CleanUp(_)
             | Operation::MoveShare(_)

@@ -7,7 +7,7 @@ use forest_core::binary::{BinaryDownloadUrlAndDigest, EngineKind};
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
-use forest_core::rpc::{RestartOptions, Upgrade};
+use forest_core::rpc::Upgrade;
 use jiff::Timestamp;
 
 use crate::args::NodeBinaryAndMachineArgs;
@@ -18,10 +18,11 @@ use crate::binaries::server_download::NatsServerDownloader;
 use crate::binaries::set::{BinaryWithSource, NodeBinarySet, TargetPlatform};
 use crate::config::EngineBinarySelectionConfig;
 use crate::error::CliError;
+use crate::execute::Executor;
 use crate::machines::Provider;
 use crate::machines::binary_selection::{missing_binary_error, unsigned_binaries_error};
 use crate::machines::discovery::LocatedForest;
-use crate::plan::BinaryRoles;
+use crate::plan::{BinaryRoles, RollingChange};
 use crate::record::artifacts::{NodeBinaries, NodeBinaryKind, ShareArtifactRef};
 use crate::record::{self, ForestRecord};
 use crate::ui::Ui;
@@ -90,30 +91,22 @@ impl NewBinaries {
     }
 }
 
-/// The switch of a node to other binaries.
-pub(crate) struct BinaryInstall<'a> {
-    pub(crate) binaries: &'a NodeBinaries,
-    /// Which of the binaries the node gets.
-    pub(crate) roles: BinaryRoles,
-    /// The files that the operator named. Without them, a staged or cached copy with the same digest is used.
-    pub(crate) files: Option<&'a NewBinaries>,
-    pub(crate) restart: RestartOptions,
-}
-
-impl BinaryInstall<'_> {
-    /// Stages the files and asks the agent whether it would accept them, without changing the node.
+impl Executor<'_> {
+    /// Asks the agent whether it would accept `request`, without changing the node.
     ///
     /// # Errors
-    /// Returns the agent's refusal, after deleting those of the files that no forest uses, or fails like `install`.
-    pub(crate) async fn check(
+    /// Returns the agent's refusal, after deleting those of the `binaries` that no forest uses.
+    pub(super) async fn check_upgrade(
         &self,
-        forest: &LocatedForest<'_>,
         node: &NodeId,
+        request: Upgrade,
+        binaries: &NodeBinaries,
         progress: &mut ProgressReporter,
     ) -> Result<(), CliError> {
-        let request = Upgrade { dry_run: true, ..self.stage(forest, node, progress).await? };
+        let forest = &self.forest;
+        let request = Upgrade { dry_run: true, ..request };
         let Err(refusal) = forest.call(node, request, progress).await else { return Ok(()) };
-        let files: Vec<String> = self.binaries.all().map(|binary| binary.file.clone()).collect();
+        let files: Vec<String> = binaries.all().map(|binary| binary.file.clone()).collect();
         let discard = |registry: &Registry| delete_files(forest, registry, &files).map(|()| None);
         if let Err(err) = forest.provider.registry_client().update(discard) {
             tracing::warn!(%err, "failed to remove the binaries of a refused upgrade");
@@ -121,33 +114,25 @@ impl BinaryInstall<'_> {
         Err(CliError::new(refusal.reason, format!("{}; nothing was changed", refusal.message)))
     }
 
-    /// Makes the node run the binaries. What it runs already is left alone.
+    /// Puts the `binaries` with these `roles` where the node can fetch them, and returns the request that installs them.
+    /// Unless the operator has named a file, a staged or cached copy with the same digest is used.
     ///
     /// # Errors
-    /// Returns the agent's error, or `binary_missing` with the option that supplies a file of which no copy is left.
-    pub(crate) async fn install(
+    /// Fails with `binary_missing` and the option that supplies a file of which no copy is left.
+    pub(super) async fn stage_upgrade(
         &self,
-        forest: &LocatedForest<'_>,
         node: &NodeId,
-        progress: &mut ProgressReporter,
-    ) -> Result<(), CliError> {
-        let request = self.stage(forest, node, progress).await?;
-        forest.call(node, request, progress).await
-    }
-
-    /// Puts the files where the node can fetch them, and returns the request that installs them.
-    async fn stage(
-        &self,
-        forest: &LocatedForest<'_>,
-        node: &NodeId,
+        roll: &RollingChange,
+        roles: BinaryRoles,
+        binaries: &NodeBinaries,
         progress: &mut ProgressReporter,
     ) -> Result<Upgrade, CliError> {
-        let LocatedForest { provider, record, .. } = forest;
+        let LocatedForest { provider, record, .. } = &self.forest;
         let cache = ArtifactCache::of(record, &provider.env)?;
-        if let Some(NewBinaries(files)) = self.files {
+        if let Some(NewBinaries(files)) = &self.inputs.new_binaries {
             files.store(&cache)?;
         }
-        let transport = forest.access(node).await?;
+        let transport = self.forest.access(node).await?;
         let area = transport.staging_area();
         let mut stage = async |role,
                                artifact: &ShareArtifactRef|
@@ -160,13 +145,14 @@ impl BinaryInstall<'_> {
             }
             artifact.to_download(&area.path_on_node())
         };
-        let mut request = Upgrade { agent: None, engine: None, restart: self.restart, dry_run: false };
-        if self.roles.agent {
-            request.agent = Some(stage(NodeBinaryKind::Agent, &self.binaries.agent).await?);
+        let restart = self.restart_options(roll);
+        let mut request = Upgrade { agent: None, engine: None, restart, dry_run: false };
+        if roles.agent {
+            request.agent = Some(stage(NodeBinaryKind::Agent, &binaries.agent).await?);
         }
-        if self.roles.engine {
+        if roles.engine {
             request.engine =
-                Some(stage(NodeBinaryKind::Engine(self.binaries.engine_kind), &self.binaries.engine).await?);
+                Some(stage(NodeBinaryKind::Engine(binaries.engine_kind), &binaries.engine).await?);
         }
         Ok(request)
     }

@@ -199,7 +199,8 @@ summary.notes.push(note.to_owned());
             ) = operation
             {
                 for node in nodes {
-                    self.binary_install(roll, upgrade, &binaries).check(&self.forest, node, progress).await?;
+                    let request = self.stage_upgrade(node, roll, upgrade.roles, &binaries, progress).await?;
+                    self.check_upgrade(node, request, &binaries, progress).await?;
                 }
             }
         }

@@ -22,13 +22,11 @@ use forest_core::rpc::{Restart, RestartOptions};
 use futures::future::try_join_all;
 
 use crate::error::CliError;
-use crate::execute::binaries::BinaryInstall;
 use crate::execute::roll::turn::NodeTurn;
 use crate::execute::{Executor, OperationError};
 use crate::observe::members::MemberWait;
 use crate::observe::node_result::NodeResultStatus;
-use crate::plan::{BinaryUpgrade, NodeChange, Operation, RollingChange, journal};
-use crate::record::artifacts::NodeBinaries;
+use crate::plan::{NodeChange, Operation, RollingChange, journal};
 use crate::ui::progress::ProgressReporter;
 
 /// Maximum wait for a server that is starting, before it counts as down.
@@ -106,26 +104,12 @@ impl Executor<'_> {
         self.forest.call(node, Restart(self.restart_options(roll)), progress).await.map(drop)
     }
 
-    fn restart_options(&self, roll: &RollingChange) -> RestartOptions {
+    pub(super) fn restart_options(&self, roll: &RollingChange) -> RestartOptions {
         RestartOptions {
             wait: self.restart_timeout(),
             accept_data_loss: self.options.safety.accept_data_loss,
             allow_downgrade: matches!(&roll.change, NodeChange::Binaries(upgrade) if upgrade.allow_downgrade),
             is_rollback: roll.is_rollback,
-        }
-    }
-
-    pub(super) fn binary_install<'i>(
-        &'i self,
-        roll: &RollingChange,
-        upgrade: &BinaryUpgrade,
-        binaries: &'i NodeBinaries,
-    ) -> BinaryInstall<'i> {
-        BinaryInstall {
-            binaries,
-            roles: upgrade.roles,
-            files: self.inputs.new_binaries.as_ref(),
-            restart: self.restart_options(roll),
         }
     }
 

@@ -103,9 +103,14 @@ impl<'a> NodeTurn<'a> {
                 (NodeChange::ServerConfig { .. }, _) => self.load_server_config(executor, progress).await,
                 (NodeChange::EngineFiles(_), _) => executor.load_engine_files(self.roll, progress).await,
                 (NodeChange::Binaries(upgrade), Some(binaries)) => {
-                    let install = executor.binary_install(self.roll, upgrade, binaries);
-                    self.classify(executor, install.install(&executor.forest, self.node(), progress).await)
-                        .await
+                    let install = async {
+                        let node = self.node();
+                        let request = executor
+                            .stage_upgrade(node, self.roll, upgrade.roles, binaries, progress)
+                            .await?;
+                        executor.forest.call(node, request, progress).await
+                    };
+                    self.classify(executor, install.await).await
                 }
                 (NodeChange::Binaries(_), None) => {
                     let message =

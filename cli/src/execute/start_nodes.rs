@@ -13,6 +13,7 @@ use crate::error::CliError;
 use crate::execute::Executor;
 use crate::machines::NodeAwaitingReadiness;
 use crate::machines::discovery::LocatedForest;
+use crate::observe::node_result::NodeResultStatus;
 use crate::observe::readiness::{NimsforestGoal, NodeReadinessCriteria};
 use crate::observe::wait::NodeReadinessOutcome;
 use crate::plan::{NodeStart, Operation, journal};
@@ -59,9 +60,9 @@ impl Executor<'_> {
                 .await?;
         }
         self.locate().await?;
-        self.excused.retain(|node| outcomes.get(node) != Some(&NodeReadinessOutcome::Ready));
+        self.excused.retain(|node| outcomes.get(node) != Some(&NodeReadinessOutcome::READY));
         for (node, outcome) in &outcomes {
-            self.report_node(node, outcome.status());
+            self.report_node(node, outcome.status);
         }
         if self.share().is_built_in() {
             // The stores need this cluster record again if all machines are reinstalled.
@@ -69,7 +70,7 @@ impl Executor<'_> {
         }
         let Some(error) = unhealthy_nodes_error(&outcomes) else { return Ok(()) };
         let mut joined = start.joining.clone();
-        joined.retain(|node| outcomes.get(node) == Some(&NodeReadinessOutcome::Ready));
+        joined.retain(|node| outcomes.get(node) == Some(&NodeReadinessOutcome::READY));
         if !joined.is_empty() {
             self.sign(|document| {
                 journal::complete_nodes(document, &Operation::StartNodes(start.clone()), &joined);
@@ -165,12 +166,12 @@ pub(super) fn is_refused_order(reason: Reason) -> bool {
 fn unhealthy_nodes_error(outcomes: &BTreeMap<NodeId, NodeReadinessOutcome>) -> Option<CliError> {
     let failures = outcomes
         .iter()
-        .filter_map(|(node, outcome)| Some(format!("\n  {node}: {}", outcome.failure_message()?)));
+        .filter_map(|(node, outcome)| Some(format!("\n  {node}: {}", outcome.failure.as_ref()?)));
     let failures: Vec<String> = failures.collect();
     // Logs cannot be fetched from a node that never responded.
-    let with_logs = outcomes.iter().find(|(_, outcome)| {
-        !matches!(outcome, NodeReadinessOutcome::Ready | NodeReadinessOutcome::TimedOut(None, _))
-    });
+    let with_logs = outcomes
+        .iter()
+        .find(|(_, outcome)| outcome.failure.is_some() && outcome.status != NodeResultStatus::Unreachable);
     let advice =
         with_logs.map(|(node, _)| format!("\ncheck `morpheus logs FOREST {node}`")).unwrap_or_default();
     let total = pluralize(outcomes.len(), "node");

@@ -33,34 +33,16 @@ type ReadinessResult = Result<BTreeMap<NodeId, NodeReadinessOutcome>, CliError>;
 
 /// The result of waiting for one node to become healthy.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum NodeReadinessOutcome {
-    /// The node is healthy.
-    Ready,
-    /// The agent exited. The text has its exit status and its last log line.
-    Exited(String),
-    /// The node was not healthy in time. The fields are its status, if it responds, and the reason.
-    TimedOut(Option<HealthStatus>, String),
+pub struct NodeReadinessOutcome {
+    /// The status that the command reports for the node.
+    pub status: NodeResultStatus,
+    /// The reason why the node is not ready, or `None` if it is.
+    pub failure: Option<String>,
 }
 
 impl NodeReadinessOutcome {
-    /// Returns the status that the command reports for the node.
-    pub fn status(&self) -> NodeResultStatus {
-        match self {
-            Self::Ready | Self::TimedOut(Some(HealthStatus::Pass), _) => NodeResultStatus::Pass,
-            Self::Exited(_) => NodeResultStatus::Exited,
-            Self::TimedOut(Some(HealthStatus::Warn), _) => NodeResultStatus::Warn,
-            Self::TimedOut(Some(HealthStatus::Fail), _) => NodeResultStatus::Fail,
-            Self::TimedOut(None, _) => NodeResultStatus::Unreachable,
-        }
-    }
-
-    /// Returns the reason that the node is not ready.
-    pub fn failure_message(&self) -> Option<&str> {
-        match self {
-            Self::Ready => None,
-            Self::Exited(cause) | Self::TimedOut(_, cause) => Some(cause),
-        }
-    }
+    /// The node is healthy.
+    pub const READY: Self = Self { status: NodeResultStatus::Pass, failure: None };
 }
 
 /// A node's last observed startup stage, and when it entered that stage.
@@ -108,7 +90,7 @@ impl LocatedForest<'_> {
         let wait = MemberWait { members: &Vec::from_iter(targets.keys().cloned()), timeout };
         let outcomes = wait.until(ask, |responses| tracker.judge(responses, progress)).await?;
         for (node, outcome) in &outcomes {
-            progress.finish(node.as_str(), outcome.failure_message().unwrap_or("ready"));
+            progress.finish(node.as_str(), outcome.failure.as_deref().unwrap_or("ready"));
         }
         Ok(outcomes)
     }
@@ -171,8 +153,8 @@ impl StartupTracker {
             if stage.advance(phase, routes.min(self.criteria.peers)) {
                 self.progressed_at = Instant::now();
             }
-            let exit = agent.as_mut().and_then(agent_exit_message).map(NodeReadinessOutcome::Exited);
-            let outcome = exit.or((is_healthy && !awaits_nimsforest).then_some(NodeReadinessOutcome::Ready));
+            let exit = agent.as_mut().and_then(exit_outcome);
+            let outcome = exit.or((is_healthy && !awaits_nimsforest).then_some(NodeReadinessOutcome::READY));
             show_progress(progress, id.as_str(), stage, result, outcome.as_ref());
             finished += usize::from(outcome.is_some());
             has_lost_node |= answered_at.is_some() && *silence >= STARTUP_SILENCE_TIMEOUT;
@@ -234,16 +216,17 @@ impl ObservedNodeStartupStage {
         unreachable_hint: &str,
     ) -> NodeReadinessOutcome {
         let time_in_stage = format_coarse_duration(self.since.elapsed());
-        match response {
-            Ok(report) => NodeReadinessOutcome::TimedOut(
-                Some(report.status),
-                format!("{} (for {time_in_stage})", self.description),
-            ),
-            Err(cause) => NodeReadinessOutcome::TimedOut(
-                None,
-                format!("unreachable for {time_in_stage}: {cause}{unreachable_hint}"),
-            ),
-        }
+        let status = match response.as_ref().map(|report| report.status) {
+            Ok(HealthStatus::Pass) => NodeResultStatus::Pass,
+            Ok(HealthStatus::Warn) => NodeResultStatus::Warn,
+            Ok(HealthStatus::Fail) => NodeResultStatus::Fail,
+            Err(_) => NodeResultStatus::Unreachable,
+        };
+        let failure = match response {
+            Ok(_) => format!("{} (for {time_in_stage})", self.description),
+            Err(cause) => format!("unreachable for {time_in_stage}: {cause}{unreachable_hint}"),
+        };
+        NodeReadinessOutcome { status, failure: Some(failure) }
     }
 }
 
@@ -271,8 +254,8 @@ fn show_progress(
 ) {
     progress.set_status(node, stage.phase.label());
     match outcome {
-        Some(NodeReadinessOutcome::Ready) => progress.end_wait(node),
-        Some(NodeReadinessOutcome::Exited(cause)) => progress.set_status(node, cause),
+        Some(NodeReadinessOutcome { failure: None, .. }) => progress.end_wait(node),
+        Some(NodeReadinessOutcome { failure: Some(cause), .. }) => progress.set_status(node, cause),
         _ if stage.phase == NodeStartupPhase::AwaitingAgent => {
             progress.set_wait(node, WaitKind::Boot, &stage.description);
         }
@@ -284,9 +267,10 @@ fn show_progress(
 }
 
 /// Returns the exit status and the last log line of an agent that has exited.
-fn agent_exit_message((agent, log): &mut (Child, PathBuf)) -> Option<String> {
+fn exit_outcome((agent, log): &mut (Child, PathBuf)) -> Option<NodeReadinessOutcome> {
     let status = agent.try_wait().ok()??;
-    Some(format!("the agent exited ({status}): {}", last_log_line(log)))
+    let failure = format!("the agent exited ({status}): {}", last_log_line(log));
+    Some(NodeReadinessOutcome { status: NodeResultStatus::Exited, failure: Some(failure) })
 }
 
 fn last_log_line(log: &Path) -> String {

@@ -155,18 +155,15 @@ impl RegistryClient {
     pub fn read_unverified(&self) -> Result<Registry, CliError> {
         let current = match read(&*self.backend, &SystemClock, &RegistryTimeouts::default(), &self.files) {
             Ok(snapshot) => {
-                let repaired = repair_from_last_good(&*self.backend, &self.files, &snapshot.doc)
-                    .map_err(|err| backend_error(&err))?;
+                let repaired = repair_from_last_good(&*self.backend, &self.files, &snapshot.doc)?;
                 let registry = repaired.unwrap_or(snapshot.doc);
                 self.cache_registry(&registry);
                 registry
             }
             Err(DocumentReadError::Missing(missing)) if !missing.copy => {
-                self.backend.list("").map(|_| Registry::empty()).map_err(|err| backend_error(&err))?
+                self.backend.list("").map(|_| Registry::empty())?
             }
-            Err(DocumentReadError::Unreadable(err)) => {
-                self.cached_instead(&self.files.file, backend_error(&err))?
-            }
+            Err(DocumentReadError::Unreadable(err)) => self.cached_instead(&self.files.file, err.into())?,
             Err(err) => return Err(CliError::new(err.reason(), self.describe_error(&err))),
         };
         Ok(self.repair_from_caches(&current).unwrap_or(current))
@@ -194,15 +191,15 @@ impl RegistryClient {
     /// that the operator has mounted is left unchanged.
     pub fn create_directories(&self, subdirectories: &[&str]) -> Result<(), CliError> {
         let Some(webdav) = &self.webdav else { return Ok(()) };
-        dirs::create_dir_all(webdav).map_err(|err| backend_error(&err))?;
+        dirs::create_dir_all(webdav)?;
         // Check conformance first, so that nothing is stored on a server that could lose updates.
-        webdav.verify_exclusion().map_err(|err| backend_error(&err))?;
+        webdav.verify_exclusion()?;
         subdirectories.iter().chain(&[RECORD_DIR]).try_for_each(|dir| self.ensure_directory(dir))
     }
 
     fn ensure_directory(&self, path: &str) -> Result<(), CliError> {
         match self.backend.mkdir(path) {
-            Err(err) if err.kind != RegistryBackendErrorKind::Exists => Err(backend_error(&err)),
+            Err(err) if err.kind != RegistryBackendErrorKind::Exists => Err(err.into()),
             _ => Ok(()),
         }
     }
@@ -239,21 +236,13 @@ impl RegistryClient {
     ) -> Result<(), CliError> {
         let options = DocumentUpdateOptions { create_missing: true, files: self.files.clone(), intent: None };
         let mut written = None;
-        self.update_document(&options, |current| {
+        run_update(self.backend(), &RegistryTimeouts::default(), &options, &mut |current: &Registry| {
             let repaired = self.repair_from_caches(current);
             written = change(repaired.as_ref().unwrap_or(current))?.or(repaired);
             Ok(written.clone())
         })?;
         written.inspect(|registry| self.cache_registry(registry));
         Ok(())
-    }
-
-    fn update_document<D: SharedDocument>(
-        &self,
-        options: &DocumentUpdateOptions,
-        mut change: impl FnMut(&D) -> Result<Option<D>, CliError>,
-    ) -> Result<(), CliError> {
-        run_update(&*self.backend, &RegistryTimeouts::default(), options, &mut change)
     }
 
     /// Deletes the cluster record and the signed document of `forest`, including all copies. Missing files are not an
@@ -271,7 +260,7 @@ impl RegistryClient {
         let names = match self.backend.list(RECORD_DIR) {
             Ok(names) => names,
             Err(err) if err.kind == RegistryBackendErrorKind::NotFound => return Ok(()),
-            Err(err) => return Err(backend_error(&err)),
+            Err(err) => return Err(err.into()),
         };
         let paths = names.into_iter().map(|name| format!("{RECORD_DIR}/{name}"));
         let belongs_to_forest = |path: &String| {
@@ -280,7 +269,7 @@ impl RegistryClient {
             suffixes.any(|suffix| suffix.is_empty() || suffix.starts_with(".corrupt-"))
         };
         for path in paths.filter(belongs_to_forest) {
-            ignore_not_found(self.backend.remove(&path)).map_err(|err| backend_error(&err))?;
+            ignore_not_found(self.backend.remove(&path))?;
         }
         // The plant of another forest may be about to write to the directory, so it goes only with the last forest.
         if self.read_unverified().is_ok_and(|registry| registry.forest_names() == [forest.as_str()]) {
@@ -334,7 +323,7 @@ fn run_update<D: SharedDocument>(
     match update(backend, &SystemClock, &ProcessIdentity::current("morpheus"), timeouts, options, change) {
         Ok(DocumentUpdateOutcome::Unchanged | DocumentUpdateOutcome::Committed { .. }) => Ok(()),
         Err(DocumentUpdateError::Change(error)) => Err(error),
-        Err(DocumentUpdateError::Backend(err)) => Err(backend_error(&err)),
+        Err(DocumentUpdateError::Backend(err)) => Err(err.into()),
         Err(err) => {
             let message =
                 format!("{}: {}", backend.display_path(&options.files.file), format_error_chain(&err));
@@ -344,13 +333,15 @@ fn run_update<D: SharedDocument>(
 }
 
 /// Converts an error of the registry's storage backend, which already names its path or URL, to a command error.
-pub fn backend_error(err: &RegistryBackendError) -> CliError {
-    let message = format_error_chain(err);
-    let reason = err.reason();
-    match reason {
-        Reason::RegistryServerUnsupported | Reason::ShareFormat => CliError::with_remedy(reason, message),
-        // The file that happened to be needed says nothing about the cause.
-        Reason::ShareHostUnreachable | Reason::ShareMoving => CliError::with_remedy(reason, &err.source),
-        _ => CliError::new(reason, message),
+impl From<RegistryBackendError> for CliError {
+    fn from(err: RegistryBackendError) -> Self {
+        let message = format_error_chain(&err);
+        let reason = err.reason();
+        match reason {
+            Reason::RegistryServerUnsupported | Reason::ShareFormat => Self::with_remedy(reason, message),
+            // The file that happened to be needed says nothing about the cause.
+            Reason::ShareHostUnreachable | Reason::ShareMoving => Self::with_remedy(reason, err.source),
+            _ => Self::new(reason, message),
+        }
     }
 }

@@ -24,7 +24,7 @@ use serde_json::json;
 use crate::error::CliError;
 use crate::host::atomic_file;
 use crate::sanitize;
-use crate::share::registry_client::{RegistryClient, backend_error};
+use crate::share::registry_client::RegistryClient;
 
 /// Maximum number of times that the files are listed, if a renewal replaces one while they are being read.
 const MAX_LISTINGS: usize = 5;
@@ -118,12 +118,7 @@ impl LockFile {
     /// # Errors
     /// Fails with `busy` if another file remains.
     pub(super) fn require_no_other_holder(&self) -> Result<(), CliError> {
-        let mut live_holder = None;
-        self.visit_live_holders(|_, holder| {
-            live_holder = Some(holder);
-            Ok(())
-        })?;
-        let Some(holder) = live_holder else { return Ok(()) };
+        let Some(holder) = self.visit_live_holders(|_| Ok(()))? else { return Ok(()) };
         let message = format!(
             "forest {} is locked by {holder}; wait for that command to finish, or for its lock to expire {} s after it \
              was killed; nothing was changed",
@@ -135,12 +130,7 @@ impl LockFile {
 
     /// Deletes the files of all other commands, and returns one of those that may still be running.
     pub(super) fn evict_other_holders(&self) -> Result<Option<LockHolder>, CliError> {
-        let mut evicted = None;
-        self.visit_live_holders(|name, holder| {
-            evicted = Some(holder);
-            self.share.backend().remove(name)
-        })?;
-        Ok(evicted)
+        self.visit_live_holders(|name| self.share.backend().remove(name))
     }
 
     /// Replaces the file with a new one.
@@ -159,29 +149,33 @@ impl LockFile {
         match result {
             Ok(()) => Ok(RenewalOutcome::Renewed),
             Err(err) if err.kind == RegistryBackendErrorKind::NotFound => Ok(RenewalOutcome::Lost),
-            Err(err) => Err(backend_error(&err)),
+            Err(err) => Err(err.into()),
         }
     }
 
     fn write(&self, name: &str) -> Result<(), CliError> {
         let text = format!("{:#}\n", json!(self.holder));
-        self.share.backend().write_new_unsynced(name, text.as_bytes()).map_err(|err| backend_error(&err))
+        self.share.backend().write_new_unsynced(name, text.as_bytes()).map_err(CliError::from)
     }
 
-    /// Calls `visit` with the name and the holder of each other lock file that is in force.
+    /// Calls `visit` with the name of each other lock file that is in force, and returns the holder of the last one.
     fn visit_live_holders(
         &self,
-        mut visit: impl FnMut(&str, LockHolder) -> Result<(), RegistryBackendError>,
-    ) -> Result<(), CliError> {
+        visit: impl Fn(&str) -> Result<(), RegistryBackendError>,
+    ) -> Result<Option<LockHolder>, CliError> {
+        let mut last_holder = None;
         let prefix = name_prefix(&self.forest);
         for _ in 0..MAX_LISTINGS {
-            let names = self.share.backend().list("").map_err(|err| backend_error(&err))?;
+            let names = self.share.backend().list("")?;
             let mut others = names.iter().filter(|name| name.starts_with(&prefix) && **name != self.name);
-            match others
-                .try_for_each(|name| self.read_if_live(name)?.map_or(Ok(()), |holder| visit(name, holder)))
-            {
+            let visit_if_live = |name: &String| -> Result<(), RegistryBackendError> {
+                let Some(holder) = self.read_if_live(name)? else { return Ok(()) };
+                last_holder = Some(holder);
+                visit(name)
+            };
+            match others.try_for_each(visit_if_live) {
                 Err(err) if err.kind == RegistryBackendErrorKind::NotFound => {}
-                result => return result.map_err(|err| backend_error(&err)),
+                result => return result.map(|()| last_holder).map_err(CliError::from),
             }
         }
         let message =

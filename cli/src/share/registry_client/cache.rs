@@ -15,7 +15,7 @@ use forest_core::registry::remote::{FileOperation, FileReply, RemoteBackend, Sha
 use forest_core::registry::{Registry, RegistryBackendErrorKind, SharedDocument};
 use forest_core::rpc::ShareCopies;
 
-use super::{RegistryClient, backend_error};
+use super::RegistryClient;
 use crate::error::CliError;
 use crate::host::atomic_file;
 
@@ -41,7 +41,7 @@ impl RegistryClient {
         if self.offline_cause.is_some() || !self.is_built_in {
             return self.offline_cause.clone();
         }
-        self.backend.list("").err().map(|err| backend_error(&err)).filter(is_built_in_outage)
+        self.backend.list("").err().map(CliError::from).filter(is_built_in_outage)
     }
 
     /// Returns the copy of `file` in place of an `error` that is an outage.

@@ -7,21 +7,17 @@ use forest_core::registry::rebuild::{clear_update_obstacles, quarantine_unusable
 use forest_core::registry::{RECORD_DIR, Registry, SharedDocument, SharedDocumentPaths};
 use forest_core::signed_document::{self, SignedForestDocument};
 
-use super::{RegistryClient, backend_error};
+use super::RegistryClient;
 use crate::error::CliError;
 
 impl RegistryClient {
     /// Moves aside whatever would make an update of the registry or of the forest's documents fail, and returns the registry.
     pub fn make_usable(&self, forest: &ForestId) -> Result<Registry, CliError> {
-        clear_update_obstacles(&*self.backend, RECORD_DIR).map_err(|err| backend_error(&err))?;
+        clear_update_obstacles(&*self.backend, RECORD_DIR)?;
         self.ensure_directory(RECORD_DIR)?;
-        self.quarantine(&self.files, |bytes| Registry::parse(bytes).is_ok())?;
-        self.quarantine(&cluster_record::document_paths(forest), |bytes| {
-            ClusterRecordDocument::parse(bytes).is_ok()
-        })?;
-        self.quarantine(&signed_document::document_paths(forest), |bytes| {
-            SignedForestDocument::parse(bytes).is_ok()
-        })?;
+        self.quarantine::<Registry>(&self.files)?;
+        self.quarantine::<ClusterRecordDocument>(&cluster_record::document_paths(forest))?;
+        self.quarantine::<SignedForestDocument>(&signed_document::document_paths(forest))?;
         match self.update(|_| Ok(None)) {
             // This update only repairs the registry from its last good copy, which may be padded beyond the size limit.
             Err(err) if err.reason == Reason::RegistryWrite => {
@@ -34,12 +30,8 @@ impl RegistryClient {
         self.read(forest)
     }
 
-    fn quarantine(
-        &self,
-        files: &SharedDocumentPaths,
-        is_usable: impl Fn(&[u8]) -> bool,
-    ) -> Result<(), CliError> {
-        quarantine_unusable(&*self.backend, files, is_usable).map_err(|err| backend_error(&err))
+    fn quarantine<D: SharedDocument>(&self, files: &SharedDocumentPaths) -> Result<(), CliError> {
+        Ok(quarantine_unusable(&*self.backend, files, |bytes: &[u8]| D::parse(bytes).is_ok())?)
     }
 }
 

@@ -31,7 +31,7 @@ use forest_core::signed_document::{
 };
 use jiff::Timestamp;
 
-use super::{RegistryClient, backend_error};
+use super::{RegistryClient, run_update};
 use crate::config::operator_key;
 use crate::error::CliError;
 use crate::host::atomic_file;
@@ -65,6 +65,9 @@ struct ParsedCopy {
     bytes: Vec<u8>,
     document: TrustedDocument,
 }
+
+/// An unverified file, or the reason why there is none.
+type OfferedFile = Result<SignedForestDocument, DocumentRejection>;
 
 /// The newest verified document, or the reason why there is none.
 type VerifiedOrRejected = Result<TrustedDocument, DocumentRejection>;
@@ -101,13 +104,14 @@ impl RegistryClient {
 
     /// Like [`Self::read_signed`], but returns the file too.
     pub(crate) fn read_trusted(&self, forest: &ForestId) -> Result<TrustedDocument, CliError> {
+        let own_copy = || self.read_sealed_copy(forest).map(|copy| self.unseal(copy));
         let newest = match self.read_offered(forest) {
             Ok(offered) => match self.newest(forest, offered, None)? {
                 Ok(newest) => newest,
                 // The copy still serves for reading, because a recovery must work whatever a stolen key has signed.
-                Err(err) => self.read_own_copy(forest).ok_or_else(|| self.untrusted_error(forest, &err))?,
+                Err(err) => own_copy().ok_or_else(|| self.untrusted_error(forest, &err))?,
             },
-            Err(err) => self.read_own_copy(forest).ok_or(err)?,
+            Err(err) => own_copy().ok_or(err)?,
         };
         if let Err(err) = self.save_own_copy(&newest) {
             tracing::warn!(error = err.message.as_str(), "failed to keep a copy of the signed document");
@@ -172,10 +176,7 @@ impl RegistryClient {
     pub(crate) fn check_offered_document(&self, forest: &ForestId) -> Result<(), CliError> {
         // The copy is read first, so that a concurrent change on this machine does not look like a replay.
         let copy = self.read_sealed_copy(forest);
-        let verified = match self.read_offered(forest)? {
-            Ok(file) => self.verify(forest, &file, copy.as_ref(), None)?,
-            Err(rejection) => Err(rejection),
-        };
+        let verified = self.verify(forest, self.read_offered(forest)?, copy.as_ref(), None)?;
         verified.map(drop).map_err(|rejection| self.untrusted_error(forest, &rejection))
     }
 
@@ -295,7 +296,7 @@ impl RegistryClient {
         forest: &ForestId,
         file: &SignedForestDocument,
     ) -> Result<Result<(), DocumentRejection>, CliError> {
-        match self.verify(forest, file, self.read_sealed_copy(forest).as_ref(), None)? {
+        match self.verify(forest, Ok(file.clone()), self.read_sealed_copy(forest).as_ref(), None)? {
             Ok(verified) => self.save_own_copy(&verified).map(Ok),
             Err(rejection) => Ok(Err(rejection)),
         }
@@ -372,7 +373,8 @@ impl RegistryClient {
         }
         let options = DocumentUpdateOptions { files, create_missing: true, intent: None };
         let empty = SignedForestDocument::empty();
-        self.update_document(&options, |shared: &SignedForestDocument| {
+        let timeouts = RegistryTimeouts::default();
+        run_update(self.backend(), &timeouts, &options, &mut |shared: &SignedForestDocument| {
             if shared != offered.as_ref().unwrap_or(&empty) && shared != published.file() {
                 published = decide(self.newest(forest, Ok(shared.clone()), instance)?)?;
             }
@@ -384,11 +386,7 @@ impl RegistryClient {
 
     /// Warns if the share's file is not a valid successor of `copy`. Replacing the file ends the nodes' own warnings, so
     /// this one is printed in every output mode.
-    fn warn_if_tampered(
-        &self,
-        offered: &Result<SignedForestDocument, DocumentRejection>,
-        copy: &TrustedDocument,
-    ) {
+    fn warn_if_tampered(&self, offered: &OfferedFile, copy: &TrustedDocument) {
         let forest = &copy.content().forest;
         // A revocation reaches this machine's copy before the share, and its operator knows of the attacker.
         let copy = &self.unseal(copy.clone());
@@ -397,10 +395,7 @@ impl RegistryClient {
         {
             return;
         }
-        let rejection = match offered {
-            Ok(file) => self.verify(forest, file, Some(copy), None).ok().and_then(Result::err),
-            Err(rejection) => Some(rejection.clone()),
-        };
+        let rejection = self.verify(forest, offered.clone(), Some(copy), None).ok().and_then(Result::err);
         if let Some(rejection) = rejection.filter(|rejection| *rejection != DocumentRejection::Missing) {
             let warning = format!(
                 "replacing the signed document of {forest} on the share, because {rejection}; `morpheus doctor` \
@@ -418,14 +413,11 @@ impl RegistryClient {
             RegistryBackendErrorKind::NotFound => Ok(()),
             _ => aside(),
         });
-        result.map_err(|err| backend_error(&err))
+        result.map_err(CliError::from)
     }
 
     /// Reads the share's file without verifying it. The outer error means that the share is not accessible.
-    fn read_offered(
-        &self,
-        forest: &ForestId,
-    ) -> Result<Result<SignedForestDocument, DocumentRejection>, CliError> {
+    fn read_offered(&self, forest: &ForestId) -> Result<OfferedFile, CliError> {
         let files = signed_document::document_paths(forest);
         let mut timeouts = RegistryTimeouts::default();
         // A command reads the file many times, so an attacker could delay it by damaging the file. Only the first read
@@ -438,9 +430,7 @@ impl RegistryClient {
         match result {
             Ok(snapshot) => Ok(Ok(snapshot.doc)),
             Err(DocumentReadError::Missing(_)) => Ok(Err(DocumentRejection::Missing)),
-            Err(DocumentReadError::Unreadable(err)) if err.reason() != Reason::ShareFormat => {
-                Err(backend_error(&err))
-            }
+            Err(DocumentReadError::Unreadable(err)) if err.reason() != Reason::ShareFormat => Err(err.into()),
             Err(_) => Ok(Err(DocumentRejection::Unreadable)),
         }
     }
@@ -450,14 +440,11 @@ impl RegistryClient {
     fn newest(
         &self,
         forest: &ForestId,
-        offered: Result<SignedForestDocument, DocumentRejection>,
+        offered: OfferedFile,
         instance: Option<&str>,
     ) -> Result<VerifiedOrRejected, CliError> {
         let copy = self.read_own_copy_of_instance(forest, instance);
-        let verified = match offered {
-            Ok(file) => self.verify(forest, &file, copy.as_ref(), instance)?,
-            Err(rejection) => Err(rejection),
-        };
+        let verified = self.verify(forest, offered, copy.as_ref(), instance)?;
         let copy = copy.filter(|_| verified != Err(DocumentRejection::UnknownFormat));
         Ok(verified.or_else(|rejection| copy.ok_or(rejection)).map(|newest| self.unseal(newest)))
     }
@@ -483,14 +470,18 @@ impl RegistryClient {
     fn verify(
         &self,
         forest: &ForestId,
-        file: &SignedForestDocument,
+        offered: OfferedFile,
         copy: Option<&TrustedDocument>,
         instance: Option<&str>,
     ) -> Result<VerifiedOrRejected, CliError> {
+        let file = match offered {
+            Ok(file) => file,
+            Err(rejection) => return Ok(Err(rejection)),
+        };
         if self.operator.accepts_open_forests
             && instance.is_none()
             && copy.is_none()
-            && let Some(open) = verify_open(forest, file)
+            && let Some(open) = verify_open(forest, &file)
         {
             return Ok(Ok(open));
         }
@@ -576,10 +567,6 @@ impl RegistryClient {
     pub(super) fn local_path(&self, dir: &str, name: &str) -> Option<PathBuf> {
         let registry = Sha256::digest(self.backend.display_path(&self.files.file)).hex_prefix(8);
         Some(self.operator.env.as_ref()?.state_dir().ok()?.join(dir).join(format!("{name}-{registry}.json")))
-    }
-
-    fn read_own_copy(&self, forest: &ForestId) -> Option<TrustedDocument> {
-        self.read_sealed_copy(forest).map(|copy| self.unseal(copy))
     }
 
     /// Returns this machine's copy, without asking the share.

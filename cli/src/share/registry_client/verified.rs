@@ -11,7 +11,7 @@ use forest_core::registry::{
 };
 use jiff::Timestamp;
 
-use super::{RegistryClient, backend_error};
+use super::RegistryClient;
 use crate::error::CliError;
 
 impl RegistryClient {
@@ -61,21 +61,15 @@ impl RegistryClient {
     /// Fails if the share is not accessible, and like [`Self::read_signed`].
     pub(crate) fn read_cluster_record(&self, forest: &ForestId) -> Result<VerifiedClusterRecord, CliError> {
         let files = cluster_record::document_paths(forest);
-        let file = match read::<ClusterRecordDocument>(
-            &*self.backend,
-            &SystemClock,
-            &RegistryTimeouts::default(),
-            &files,
-        ) {
+        let timeouts = RegistryTimeouts::default();
+        let file = match read::<ClusterRecordDocument>(&*self.backend, &SystemClock, &timeouts, &files) {
             Ok(snapshot) => {
                 if self.is_built_in {
                     self.cache(&files.file, Some(snapshot.doc.render()));
                 }
                 snapshot.doc
             }
-            Err(DocumentReadError::Unreadable(err)) => {
-                self.cached_instead(&files.file, backend_error(&err))?
-            }
+            Err(DocumentReadError::Unreadable(err)) => self.cached_instead(&files.file, err.into())?,
             Err(_) => ClusterRecordDocument::empty(),
         };
         Ok(file.verified(&self.read_signed(forest)?, None))

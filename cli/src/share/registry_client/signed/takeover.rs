@@ -13,7 +13,7 @@ use jiff::Timestamp;
 
 use super::{BINARIES_SECTION, admit_node, first_document, sign};
 use crate::error::CliError;
-use crate::share::registry_client::{RegistryClient, backend_error};
+use crate::share::registry_client::RegistryClient;
 
 impl RegistryClient {
     /// Like [`Self::update_signed`], but writes only this machine's copy, which the next update publishes.
@@ -48,7 +48,7 @@ impl RegistryClient {
         for (file, content) in document_files(forest).iter().zip(contents) {
             let Some(content) = content else { continue };
             self.discard(file)?;
-            self.backend.write_new(file, content.as_bytes()).map_err(|err| backend_error(&err))?;
+            self.backend.write_new(file, content.as_bytes())?;
         }
         Ok(())
     }

@@ -153,7 +153,12 @@ impl ObservedForest {
     /// Fails with `node_unknown` and a list of the nodes.
     pub(crate) fn resolve(&self, name: &str) -> Result<NodeId, CliError> {
         let node = self.nodes.keys().find(|node| node.as_str() == name).cloned();
-        node.ok_or_else(|| CliError::not_found(Reason::NodeUnknown, name, &node_names(&self.members())))
+        node.ok_or_else(|| self.unknown_node_error(name))
+    }
+
+    /// Returns the error for a `name` that is no node's, with a list of the members.
+    pub(crate) fn unknown_node_error(&self, name: &str) -> CliError {
+        CliError::not_found(Reason::NodeUnknown, name, &node_names(&self.members()))
     }
 
     /// Returns the members that have not left through their own agents.

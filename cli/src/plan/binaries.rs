@@ -66,10 +66,8 @@ impl Planner<'_> {
         let is_new_agent = signed.as_ref().is_none_or(|signed| signed.agent != wanted.agent);
         let is_new_engine = signed.as_ref().is_none_or(|signed| signed.engine != wanted.engine);
         // A cancelled upgrade is not inherited, but may have left a node at its gate too.
-        let earlier = journal::resumable(&observed.document).find_map(|operation| match operation {
-            Operation::Roll(roll @ RollingChange { change: NodeChange::Binaries(_), .. }) => Some(roll),
-            _ => None,
-        });
+        let earlier = journal::resumable_rolls(&observed.document)
+            .find(|roll| matches!(roll.change, NodeChange::Binaries(_)));
         let is_rollback = upgrade.previous.as_ref() == Some(&wanted)
             && (is_new_agent || is_new_engine || earlier.as_ref().is_some_and(|earlier| earlier.is_rollback));
 
@@ -102,27 +100,17 @@ impl Planner<'_> {
         let restarted: Vec<NodeId> =
             nodes.iter().filter(|node| needs_engine(node) || is_down(node)).cloned().collect();
 
+        let describe_digest = |sha256: &str| format!("to the binary with SHA-256 {sha256:.12}");
         if is_new_agent || !agents.is_empty() {
-            self.describe(
-                ChangeAction::Change,
-                "forest-agent",
-                format!("to the binary with SHA-256 {:.12}", wanted.agent.sha256),
-            );
+            self.describe(ChangeAction::Change, "forest-agent", describe_digest(&wanted.agent.sha256));
         }
         if is_new_engine || !restarted.is_empty() {
             let running: Vec<String> = observed.server_versions().iter().map(ToString::to_string).collect();
-            match version.filter(|version| running != [version.to_string()]) {
-                Some(version) => self.describe(
-                    ChangeAction::Change,
-                    "engine.version",
-                    format!("{} → {version}", running.join(", ")),
-                ),
-                None => self.describe(
-                    ChangeAction::Change,
-                    "engine.binary",
-                    format!("to the binary with SHA-256 {:.12}", wanted.engine.sha256),
-                ),
-            }
+            let (key, detail) = match version.filter(|version| running != [version.to_string()]) {
+                Some(version) => ("engine.version", format!("{} → {version}", running.join(", "))),
+                None => ("engine.binary", describe_digest(&wanted.engine.sha256)),
+            };
+            self.describe(ChangeAction::Change, key, detail);
         }
         self.describe_restarts("agents", &agents, "; their servers keep running");
         let cause = if is_rollback { ", to run the previous binary" } else { ", to run the new binary" };

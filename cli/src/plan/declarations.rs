@@ -269,19 +269,13 @@ impl Planner<'_> {
                 continue;
             }
             let action = if stored.contains_key(&key) { ChangeAction::Change } else { ChangeAction::Add };
-            let detail = match compared {
-                Some(_) => "only in the spec, because the servers match it already",
-                None => "as declared",
-            };
             let consumers = Vec::from_iter(declared.spec.consumers.keys().cloned());
-            match compared.is_none() && !consumers.is_empty() {
-                true => self.describe(
-                    action,
-                    key,
-                    format!("{detail}, with the consumers {}", format_name_list(&consumers)),
-                ),
-                false => self.describe(action, key, detail),
-            }
+            let detail = match compared {
+                Some(_) => "only in the spec, because the servers match it already".to_owned(),
+                None if consumers.is_empty() => "as declared".to_owned(),
+                None => format!("as declared, with the consumers {}", format_name_list(&consumers)),
+            };
+            self.describe(action, key, detail);
         }
 
         for removal in removed {

@@ -83,10 +83,8 @@ impl Planner<'_> {
 }
 
 fn unfinished(document: &ForestDocument) -> Option<FileDeployment> {
-    journal::resumable(document).find_map(|operation| match operation {
-        Operation::Roll(RollingChange { change: NodeChange::EngineFiles(deployment), .. }) => {
-            Some(deployment)
-        }
+    journal::resumable_rolls(document).find_map(|roll| match roll.change {
+        NodeChange::EngineFiles(deployment) => Some(deployment),
         _ => None,
     })
 }

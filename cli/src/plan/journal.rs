@@ -37,6 +37,14 @@ pub(crate) fn resumable(document: &ForestDocument) -> impl Iterator<Item = Opera
     records.flat_map(|record| remaining(record).unwrap_or_default())
 }
 
+/// Returns the rolling changes among the [`resumable`] operations.
+pub(crate) fn resumable_rolls(document: &ForestDocument) -> impl Iterator<Item = RollingChange> {
+    resumable(document).filter_map(|operation| match operation {
+        Operation::Roll(roll) => Some(roll),
+        _ => None,
+    })
+}
+
 /// Returns the revoked nodes whose lockouts are unfinished.
 pub(crate) fn unfinished_lockouts(document: &ForestDocument) -> impl Iterator<Item = NodeId> {
     resumable(document).filter_map(|operation| match operation {

@@ -59,14 +59,8 @@ pub(crate) fn check_accounts(
     for (account, (key, find_excess), limit) in lowered_account_limits(current, desired) {
         let mut own = inventory.clone();
         own.streams.retain(|stream| account_of(&stream.name) == account);
-        let excess = find_excess(&own, limit);
-        if !excess.is_empty() {
-            conflicts.push(format!(
-                "{}.{key} is exceeded by {}",
-                account_key(account, "limits"),
-                format_name_list(&excess)
-            ));
-        }
+        let key = format!("{}.{key}", account_key(account, "limits"));
+        conflicts.extend(describe_excess(&key, &find_excess(&own, limit)));
     }
     refuse(&conflicts)
 }
@@ -116,11 +110,8 @@ pub(crate) fn check(
     }
     for (key, find_excess) in SERVER_LIMITS {
         let Some(limit) = lowered_limit(current, desired, key) else { continue };
-        let excess = find_excess(inventory, limit);
-        if !excess.is_empty() {
-            conflicts
-                .push(format!("server.jetstream.limits.{key} is exceeded by {}", format_name_list(&excess)));
-        }
+        let key = format!("server.jetstream.limits.{key}");
+        conflicts.extend(describe_excess(&key, &find_excess(inventory, limit)));
     }
     refuse(&conflicts)
 }
@@ -140,6 +131,10 @@ pub(crate) fn check_node(
     let limits = [(StoreKind::File, computed.max_file_bytes), (StoreKind::Memory, computed.max_memory_bytes)];
     let falling = limits.into_iter().filter(|(kind, _)| kind.may_fall(current, desired));
     refuse(&falling.filter_map(|(kind, limit)| kind.conflict(inventory, store, limit)).collect::<Vec<_>>())
+}
+
+fn describe_excess(key: &str, excess: &[String]) -> Option<String> {
+    (!excess.is_empty()).then(|| format!("{key} is exceeded by {}", format_name_list(excess)))
 }
 
 fn refuse(conflicts: &[String]) -> Result<(), CliError> {

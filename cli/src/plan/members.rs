@@ -12,7 +12,7 @@ use forest_core::streams::MIN_NODES_FOR_FAILOVER;
 use crate::args::nth_node_id;
 use crate::error::CliError;
 use crate::machines::{NodeMachine, unwiped_disk_note};
-use crate::observe::state::{ObservedForest, ObservedNode, node_names};
+use crate::observe::state::{ObservedForest, ObservedNode};
 use crate::plan::summary::{ChangeAction, PlannedChange};
 use crate::plan::{NodeRemoval, NodeStart, Operation, Planner, Target};
 use crate::record::node_number;
@@ -107,13 +107,7 @@ impl Target {
         match self.successor_of(old) {
             Some(new) => self.joining.push(new),
             None if self.state_of(old).is_some() => self.add_member(Some(old.clone()))?,
-            None => {
-                return Err(CliError::not_found(
-                    Reason::NodeUnknown,
-                    old.as_str(),
-                    &node_names(&observed.members()),
-                ));
-            }
+            None => return Err(observed.unknown_node_error(old.as_str())),
         }
         self.remove_members(std::slice::from_ref(old), false, observed)
     }
@@ -202,15 +196,12 @@ impl Planner<'_> {
         };
         let emptied: Vec<NodeId> = nodes.iter().filter(has_lost_store).cloned().collect();
         for node in &nodes {
-            match (emptied.contains(node), joining.contains(node)) {
-                (true, _) => self.describe(
-                    ChangeAction::Start,
-                    node.as_str(),
-                    "with an empty store, because its own is gone",
-                ),
-                (false, true) => self.describe(ChangeAction::Add, node.as_str(), "a new node"),
-                (false, false) => self.describe(ChangeAction::Start, node.as_str(), "with its store"),
-            }
+            let (action, detail) = match (emptied.contains(node), joining.contains(node)) {
+                (true, _) => (ChangeAction::Start, "with an empty store, because its own is gone"),
+                (false, true) => (ChangeAction::Add, "a new node"),
+                (false, false) => (ChangeAction::Start, "with its store"),
+            };
+            self.describe(action, node.as_str(), detail);
         }
         let successors: Vec<NodeId> =
             self.order_removals().iter().filter_map(|old| target.successor_of(old)).collect();

@@ -34,12 +34,8 @@ impl Planner<'_> {
         if !target.rolls_server_config {
             return Ok(());
         }
-        let is_resumed = journal::resumable(&observed.document).any(|operation| {
-            matches!(
-                operation,
-                Operation::Roll(RollingChange { change: NodeChange::ServerConfig { .. }, .. })
-            )
-        });
+        let is_resumed = journal::resumable_rolls(&observed.document)
+            .any(|roll| matches!(roll.change, NodeChange::ServerConfig { .. }));
         let report = |node: &NodeId| observed.node(node).report.as_ref();
         if document.server_rollout.is_finished() && !is_resumed {
             for node in observed.nodes.keys().filter(|node| report(node).is_some_and(awaits_restart)) {
@@ -146,7 +142,7 @@ fn describe_secrets(document: &ForestDocument, desired: &ServerConfig, summary: 
     }
 }
 
-fn awaits_restart(report: &HealthReport) -> bool {
+pub(super) fn awaits_restart(report: &HealthReport) -> bool {
     report.server_config.is_some_and(|progress| progress.state == ServerConfigState::RestartNeeded)
 }
 

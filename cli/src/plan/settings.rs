@@ -4,7 +4,6 @@ use forest_core::binary::EngineKind;
 use forest_core::ca::SuppliedCertificate;
 use forest_core::health::{HealthCheckName, HealthReport, HealthStatus};
 use forest_core::reason::Reason;
-use forest_core::server_config::ServerConfigState;
 use forest_core::signed_document::ForestDocument;
 use forest_core::spec::{
     ClientProtocol, EngineSpec, ForestSpec, MachineProviderKind, NotifySpec, SpecDifference,
@@ -15,6 +14,7 @@ use serde_json::Value;
 use crate::clients::supplied_certificate::is_self_signed;
 use crate::error::CliError;
 use crate::observe::state::ObservedForest;
+use crate::plan::server_config::awaits_restart;
 use crate::plan::summary::{ChangeAction, PlannedChange};
 use crate::plan::{Operation, Planner, SettingsChange, Target, limits};
 use crate::ui::format_node_list;
@@ -189,16 +189,10 @@ impl Planner<'_> {
                     Reason::AgentUnreachable,
                     format!("does not respond; run `morpheus node repair {forest}` first"),
                 ),
-                Some(report)
-                    if report
-                        .server_config
-                        .is_some_and(|loaded| loaded.state == ServerConfigState::RestartNeeded) =>
-                {
-                    (
-                        Reason::EngineRestartNeeded,
-                        format!("waits for a restart; run `morpheus node restart {forest}` first"),
-                    )
-                }
+                Some(report) if awaits_restart(report) => (
+                    Reason::EngineRestartNeeded,
+                    format!("waits for a restart; run `morpheus node restart {forest}` first"),
+                ),
                 Some(_) => continue,
             };
             let message = format!(

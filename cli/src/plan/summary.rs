@@ -10,7 +10,7 @@ use crate::ui::table::render_table;
 use crate::ui::{pluralize, warnings};
 
 /// The kind of a planned change.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema, strum::IntoStaticStr)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema, strum::Display)]
 #[strum(serialize_all = "snake_case")]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum ChangeAction {
@@ -48,12 +48,6 @@ pub(crate) enum ChangeAction {
     Resume,
     /// An interrupted command, or the removal of a node, is given up.
     Cancel,
-}
-
-impl ChangeAction {
-    fn as_str(self) -> &'static str {
-        self.into()
-    }
 }
 
 /// One line of a plan.
@@ -199,15 +193,14 @@ impl PlanSummary {
 
     /// Returns the changes in one line, without their details.
     pub(crate) fn headline(&self) -> String {
-        let changes =
-            self.changes.iter().map(|change| format!("{} {}", change.action.as_str(), change.subject));
+        let changes = self.changes.iter().map(|change| format!("{} {}", change.action, change.subject));
         format_short_name_list(&changes.collect::<Vec<_>>())
     }
 
     /// Renders the plan for the forest with this name.
     pub(crate) fn render(&self, forest: &str) -> String {
         let row = |change: &PlannedChange| {
-            vec![change.action.as_str().to_owned(), change.subject.clone(), change.detail.clone()]
+            vec![change.action.to_string(), change.subject.clone(), change.detail.clone()]
         };
         let mut additions = 0;
         let shown = self.changes.iter().filter(|change| {

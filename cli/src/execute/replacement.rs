@@ -87,8 +87,7 @@ impl NodeMembership {
         if registry.tombstone(&forest.record.id, node).is_some() {
             return Ok(Self::Removed);
         }
-        let entries = registry.entries(&forest.record.id);
-        Ok(if entries.iter().any(|entry| entry.id == node.as_str()) {
+        Ok(if registry.entry(&forest.record.id, node).is_some() {
             Self::Registered
         } else {
             Self::Unregistered

@@ -280,13 +280,7 @@ pub(crate) fn find_backup_damage(share: &RegistryClient, forest: &ForestId) -> O
             Err(err) if require_backup(&repository, id).is_ok() => {
                 let next = "find out who changed the backups; `morpheus backup list FOREST` shows the usable backups";
                 let remedy = Remedy::manual(forest.as_str(), next);
-                return Some(Problem::new(
-                    ProblemSubject::Backups,
-                    err.reason,
-                    &err.message,
-                    Problem::BACKUP_EFFECT,
-                    remedy,
-                ));
+                return Some(backup_problem(err.reason, &err.message, remedy));
             }
             _ => {}
         }
@@ -306,13 +300,11 @@ fn find_lost_files(repository: &BackupRepository, manifest: &BackupManifest) -> 
     let path = missing.first().filter(|_| require_backup(repository, id).is_ok())?;
     let message = format!("backup {id} cannot be restored in full, because {path} is missing");
     let remedy = Remedy::run(repository.forest().as_str(), RemedyAction::CreateBackup);
-    Some(Problem::new(
-        ProblemSubject::Backups,
-        Reason::BackupCorrupt,
-        &message,
-        Problem::BACKUP_EFFECT,
-        remedy,
-    ))
+    Some(backup_problem(Reason::BackupCorrupt, &message, remedy))
+}
+
+fn backup_problem(reason: Reason, message: &str, remedy: Remedy) -> Problem {
+    Problem::new(ProblemSubject::Backups, reason, message, Problem::BACKUP_EFFECT, remedy)
 }
 
 pub(crate) fn require_backup(repository: &BackupRepository, id: &BackupId) -> Result<(), BackupError> {

@@ -23,17 +23,8 @@ pub(crate) fn read_redactor(
     forest: &ForestId,
 ) -> Result<Redactor, CliError> {
     let redactor = Redactor::default();
-    add_current_secrets(&redactor, registry_client, forest)?;
-    Ok(redactor)
-}
-
-fn add_current_secrets(
-    redactor: &Redactor,
-    registry_client: &RegistryClient,
-    forest: &ForestId,
-) -> Result<(), CliError> {
     redactor.add_secrets(&registry_client.read_unsealed(forest)?.secret_values());
-    Ok(())
+    Ok(redactor)
 }
 
 /// Passes the redacted log lines of `nodes` to `on_line`, until it returns `false`. If the forest's secrets cannot
@@ -51,13 +42,12 @@ pub(crate) async fn stream_redacted_logs(
     let redactor = Redactor::default();
     let mut has_warned = false;
     let mut read_secrets = || {
-        if let Err(err) = add_current_secrets(&redactor, forest.provider.registry_client(), &forest.record.id)
-            && !std::mem::replace(&mut has_warned, true)
-        {
-            on_warning(&format!(
-                "warning: the logs may show the forest's secrets, which could not be read: {}",
-                err.message
-            ));
+        match forest.provider.registry_client().read_unsealed(&forest.record.id) {
+            Ok(document) => redactor.add_secrets(&document.secret_values()),
+            Err(_) if std::mem::replace(&mut has_warned, true) => {}
+            Err(err) => on_warning(&format!(
+                "warning: the logs may show the forest's secrets, which could not be read: {err}"
+            )),
         }
         Instant::now()
     };

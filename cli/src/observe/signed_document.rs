@@ -192,14 +192,12 @@ impl LocatedForest<'_> {
 
     /// Returns the version that `node` follows. Its machine is asked if its `/health` is unavailable.
     pub(crate) async fn followed_version(&self, node: &NodeId) -> Option<SignedDocumentVersion> {
-        let health = match self.target(node.as_str()) {
-            Ok(target) => self.provider.http().health(&target).await.ok(),
-            Err(_) => None,
-        };
-        match health {
-            Some(health) => health.report.signed_document,
-            None => Some(exported_content(self.export_document(node).await?)?.version()),
+        if let Ok(target) = self.target(node.as_str())
+            && let Ok(health) = self.provider.http().health(&target).await
+        {
+            return health.report.signed_document;
         }
+        Some(exported_content(self.export_document(node).await?)?.version())
     }
 
     /// Returns the unverified copy of `node`, or `None` if it has none or does not respond.

@@ -105,9 +105,10 @@ impl ObservedForest {
         let entries = registry.entries(id);
         let mut departing = removed_nodes(registry, id);
         let cluster = share.read_cluster_record(id).ok().map(|verified| verified.record);
-        let leaving = cluster.as_ref().and_then(|cluster| cluster.record()?.leaving.as_ref());
+        let cluster = cluster.as_ref().and_then(|cluster| cluster.record());
+        let leaving = cluster.and_then(|cluster| cluster.leaving.as_ref());
         departing.extend(leaving.and_then(|leaving| leaving.node.parse().ok()));
-        let witness = cluster.as_ref().and_then(|cluster| cluster.record()?.witness.as_ref());
+        let witness = cluster.and_then(|cluster| cluster.witness.as_ref());
         let observe = |node: &NodeId| ObservedNode {
             machine: forest.nodes.machines.get(node).cloned(),
             is_protected: forest.nodes.protected.contains(node),
@@ -119,10 +120,6 @@ impl ObservedForest {
         let names = forest.record.members.iter().chain(forest.nodes.machines.keys()).chain(&departing);
         let names = names.chain(document.admitted_nodes());
         let nodes = names.map(|node| (node.clone(), observe(node))).collect();
-        let uses_global_account = cluster
-            .as_ref()
-            .and_then(|cluster| cluster.record())
-            .is_some_and(|record| !record.has_named_accounts);
         let stopped = leaving.filter(|leaving| leaving.stage > NodeLeaveStage::Moving);
         // A revoked node keeps its machine until its lockout has finished.
         let outgoing_voters = document
@@ -135,7 +132,7 @@ impl ObservedForest {
             reading: Some(reading),
             nodes,
             outgoing_voters,
-            uses_global_account,
+            uses_global_account: cluster.is_some_and(|cluster| !cluster.has_named_accounts),
             share_outage: share.outage(),
             ..Self::new(document)
         })

@@ -9,7 +9,8 @@ use super::ForestDocument;
 use crate::binary::Sha256;
 
 /// A kind of loss that the operator can acknowledge.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::AsRefStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum AcknowledgedLoss {
     /// Streams have lost their newest messages.
     Messages,
@@ -21,29 +22,18 @@ pub enum AcknowledgedLoss {
     Planned,
 }
 
-impl AcknowledgedLoss {
-    fn key(self) -> &'static str {
-        match self {
-            Self::Messages => "messages",
-            Self::Replicas => "replicas",
-            Self::Backup => "backup",
-            Self::Planned => "planned",
-        }
-    }
-}
-
 impl ForestDocument {
     /// Returns a number that grows whenever the operator acknowledges `loss`. It is 0 before the first time.
     #[must_use]
     pub fn acknowledgement(&self, loss: AcknowledgedLoss) -> u64 {
-        self.acknowledged.get(loss.key()).copied().unwrap_or_default()
+        self.acknowledged.get(loss.as_ref()).copied().unwrap_or_default()
     }
 
     /// Records a new acknowledgement of `loss`.
     pub fn acknowledge(&mut self, loss: AcknowledgedLoss, now: Timestamp) {
         // Starting from the time keeps the counter growing even if a recovery has replaced the document.
         let counter = self.acknowledgement(loss).saturating_add(1).max(now.as_second().unsigned_abs());
-        self.acknowledged.insert(loss.key().to_owned(), counter);
+        self.acknowledged.insert(loss.as_ref().to_owned(), counter);
     }
 
     /// Records that the operator has accepted what `streams` have lost so far.

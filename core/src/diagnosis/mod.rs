@@ -80,25 +80,20 @@ impl Diagnosis {
     /// `forest` works.
     #[must_use]
     pub fn require_certainty(mut self, forest: &str) -> Self {
+        let problem = |reason: Reason, message: &str, effect: &str, next: &str| {
+            Problem::new(ProblemSubject::Streams, reason, message, effect, Remedy::manual(forest, next))
+        };
         if self.is_inconclusive {
             let reason = Reason::StateUnknown;
             let message = "the nodes work, but not all streams and consumers are known to work";
-            let remedy = Remedy::manual(forest, reason.remedy());
-            self.problems.push(Problem::new(
-                ProblemSubject::Streams,
-                reason,
-                message,
-                "not known yet",
-                remedy,
-            ));
+            self.problems.push(problem(reason, message, "not known yet", reason.remedy()));
         } else if self.problems.is_empty() && self.streams_offline_during_command > 0 {
             let streams = format_count(self.streams_offline_during_command, "stream");
-            self.problems.push(Problem::new(
-                ProblemSubject::Streams,
+            self.problems.push(problem(
                 Reason::StreamOffline,
                 &format!("{streams} offline while a command is running"),
                 "an offline stream accepts and delivers no messages",
-                Remedy::manual(forest, "let the command continue, and run `morpheus status FOREST --wait`"),
+                "let the command continue, and run `morpheus status FOREST --wait`",
             ));
         }
         if !self.problems.is_empty() {

@@ -126,12 +126,11 @@ fn remedy(state: &ForestState<'_>, node: &NodeState<'_>) -> Remedy {
 
 /// Returns the command that carries on without the machine of `name`.
 fn give_up(state: &ForestState<'_>, name: &str) -> Remedy {
-    let members = || state.document.iter().flat_map(|document| &document.membership.members);
     let has_successor =
-        members().any(|member| member.replaces.as_ref().is_some_and(|old| old.as_str() == name));
+        state.members().any(|member| member.replaces.as_ref().is_some_and(|old| old.as_str() == name));
     let accept_data_loss = unavailable_data(state).next().is_some();
     let node = name.to_owned();
-    state.run(match members().find(|member| member.id.as_str() == name).map(|member| member.state) {
+    state.run(match state.members().find(|member| member.id.as_str() == name).map(|member| member.state) {
         Some(MemberState::Leaving) if !has_successor => RemedyAction::ForceRemoval { node, accept_data_loss },
         _ => RemedyAction::Replace { node, needs_machine: state.needs_machine(), accept_data_loss },
     })

@@ -6,7 +6,9 @@ use crate::sanitize;
 use crate::signed_document::{ForestDocument, Member, MemberState, OperationRecord};
 use crate::time::rfc3339;
 
-const EFFECT: &str = "the change is only partly made";
+fn unfinished_change(reason: Reason, message: &str, remedy: Remedy) -> Problem {
+    Problem::new(ProblemSubject::Operation, reason, message, "the change is only partly made", remedy)
+}
 
 /// Says who started an unfinished operation, when, and how far it has come.
 #[must_use]
@@ -38,32 +40,20 @@ pub(super) fn repair(state: &ForestState<'_>) -> Remedy {
 
 pub(super) fn find(state: &ForestState<'_>) -> Vec<Problem> {
     // Without an operator's key, the operations that account for the members' states cannot be read.
-    let Some(document) = state.document.filter(|document| !document.is_sealed() && !state.is_command_running)
-    else {
+    if state.is_command_running || state.document.is_none_or(ForestDocument::is_sealed) {
         return Vec::new();
-    };
+    }
     let mut remedy = repair(state);
     if remedy.action() != Some(&RemedyAction::Cancel) {
         remedy = remedy.followed_by(" to resume it");
     }
     let mut interrupted = unfinished(state).map(|record| {
         let message = describe_operation(record, false);
-        let problem = Problem::new(
-            ProblemSubject::Operation,
-            Reason::OperationInterrupted,
-            &message,
-            EFFECT,
-            remedy.clone(),
-        );
+        let problem = unfinished_change(Reason::OperationInterrupted, &message, remedy.clone());
         Problem { since: Some(record.updated_at), ..problem }
     });
     let Some(mut first) = interrupted.next() else {
-        return document
-            .membership
-            .members
-            .iter()
-            .filter_map(|member| member_problem(state, member))
-            .collect();
+        return state.members().filter_map(|member| member_problem(state, member)).collect();
     };
     interrupted.for_each(|later| first.explain(later));
     vec![first]
@@ -83,13 +73,7 @@ fn member_problem(state: &ForestState<'_>, member: &Member) -> Option<Problem> {
         MemberState::Joining => ("has not finished joining", repair(state)),
         MemberState::Active => return None,
     };
-    Some(Problem::new(
-        ProblemSubject::Operation,
-        Reason::MembershipUnfinished,
-        &format!("{name} {problem}"),
-        EFFECT,
-        remedy,
-    ))
+    Some(unfinished_change(Reason::MembershipUnfinished, &format!("{name} {problem}"), remedy))
 }
 
 /// Returns the states that a running command accounts for, and the other `problems`. The states that an interrupted

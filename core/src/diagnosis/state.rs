@@ -5,7 +5,7 @@ use jiff::Timestamp;
 use super::{LostQuorum, NodeLiveness, Problem, Remedy, RemedyAction};
 use crate::health::{HealthCheckName, HealthReport, HealthStatus, PeerConnectivityReport};
 use crate::reason::Reason;
-use crate::signed_document::{ForestDocument, MemberState};
+use crate::signed_document::{ForestDocument, Member, MemberState};
 use crate::spec::MachineProviderKind;
 use crate::streams::StreamHealthReport;
 
@@ -135,6 +135,11 @@ impl<'a> ForestState<'a> {
         self.nodes.iter().filter_map(|node| node.observation.report())
     }
 
+    /// Returns the signed members, if the observer can read the document.
+    pub(super) fn members(&self) -> impl Iterator<Item = &'a Member> {
+        self.document.into_iter().flat_map(|document| &document.membership.members)
+    }
+
     /// Returns what the other nodes report about their connections to `node`.
     pub(super) fn sightings(&self, node: &str) -> impl Iterator<Item = &'a PeerConnectivityReport> {
         self.reports().flat_map(HealthReport::peers).filter(move |peer| peer.node_id == node)
@@ -168,9 +173,8 @@ impl<'a> ForestState<'a> {
     /// Returns whether `node` is joining or leaving, so that the forest may not count on it.
     #[must_use]
     pub fn is_in_transition(&self, node: &str) -> bool {
-        let mut members = self.document.iter().flat_map(|document| &document.membership.members);
         self.departed.contains(&node)
-            || members.any(|member| member.id.as_str() == node && member.state != MemberState::Active)
+            || self.members().any(|member| member.id.as_str() == node && member.state != MemberState::Active)
     }
 
     /// Returns the nodes that are down, although the forest counts on them.
@@ -186,8 +190,7 @@ impl<'a> ForestState<'a> {
         let mut down = self.down_members().count();
         // A leaving node counts as a voter until a meta leader has removed it.
         if self.reports().all(|report| report.leader.is_none()) {
-            let members = self.document.iter().flat_map(|document| &document.membership.members);
-            let leaving = members.filter(|member| member.state == MemberState::Leaving);
+            let leaving = self.members().filter(|member| member.state == MemberState::Leaving);
             let is_down = |name: &str| self.nodes.iter().any(|node| node.name == name && self.is_down(node));
             down += leaving.filter(|member| is_down(member.id.as_str())).count();
         }

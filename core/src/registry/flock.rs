@@ -116,77 +116,36 @@ impl RegistryUpdateQueue {
             }
             open_lock_file(&self.local)
         };
-        let wait = FileLockPollParams {
-            deadline,
-            clock,
-            intervals: (timeouts.retry_min, timeouts.retry_max.min(MAX_LOCAL_POLL_INTERVAL)),
+        let bypass = || {
+            let until = clock.boottime() + timeouts.queue_bypass;
+            *self.bypass_until.lock().unwrap_or_else(PoisonError::into_inner) = until;
         };
-        let local = self.lock(open, &wait, timeouts, label, should_stop)?;
-        let wait = FileLockPollParams { intervals: (timeouts.retry_min, timeouts.retry_max), ..wait };
-        let share = self.lock(share, &wait, timeouts, label, should_stop)?;
+        let bypass_after_error = |err: &io::Error| {
+            tracing::warn!(%err, "failed to lock the registry queue, bypassing it");
+            bypass();
+        };
+        let mut lock = |opened: io::Result<File>, max_interval: Duration| -> Option<LockedFile> {
+            let mut file = opened.inspect_err(bypass_after_error).ok()?;
+            let mut backoff = Backoff::new(timeouts.retry_min, max_interval);
+            while !try_lock(&file).inspect_err(bypass_after_error).ok()? {
+                if should_stop() {
+                    return None;
+                }
+                if clock.boottime() >= deadline {
+                    let holder = read_holder(&mut file);
+                    tracing::warn!(holder, "timed out waiting in the registry queue, bypassing it");
+                    bypass();
+                    return None;
+                }
+                backoff.wait(clock);
+            }
+            write_holder(&mut file, label);
+            Some(LockedFile(file))
+        };
+        let local = lock(open(), timeouts.retry_max.min(MAX_LOCAL_POLL_INTERVAL))?;
+        let share = lock(share(), timeouts.retry_max)?;
         Some(RegistryLeaseQueueHeadGuard { _share: share, _local: local })
     }
-
-    fn lock(
-        &self,
-        open: impl FnOnce() -> io::Result<File>,
-        wait: &FileLockPollParams<'_>,
-        timeouts: &RegistryTimeouts,
-        label: &str,
-        should_stop: &mut dyn FnMut() -> bool,
-    ) -> Option<LockedFile> {
-        match poll_lock(open, wait, should_stop) {
-            Ok(FileLockPollOutcome::Acquired(mut file)) => {
-                write_holder(&mut file, label);
-                return Some(LockedFile(file));
-            }
-            Ok(FileLockPollOutcome::Cancelled) => return None,
-            Ok(FileLockPollOutcome::TimedOut(holder)) => {
-                tracing::warn!(holder, "timed out waiting in the registry queue, bypassing it");
-            }
-            Err(err) => tracing::warn!(%err, "failed to lock the registry queue, bypassing it"),
-        }
-        let bypass_until = wait.clock.boottime() + timeouts.queue_bypass;
-        *self.bypass_until.lock().unwrap_or_else(PoisonError::into_inner) = bypass_until;
-        None
-    }
-}
-
-/// Parameters for polling a file lock.
-struct FileLockPollParams<'a> {
-    /// The deadline for acquiring the file lock, as time since boot.
-    deadline: Duration,
-    clock: &'a dyn Clock,
-    /// The initial and maximum poll interval for the file lock.
-    intervals: (Duration, Duration),
-}
-
-/// The final result of polling a file lock until it is acquired, the timeout expires or the wait is cancelled.
-enum FileLockPollOutcome {
-    Acquired(File),
-    /// The wait for the file lock timed out. The value names the holder.
-    TimedOut(String),
-    /// The caller no longer needs the lock.
-    Cancelled,
-}
-
-fn poll_lock(
-    open: impl FnOnce() -> io::Result<File>,
-    wait: &FileLockPollParams<'_>,
-    should_stop: &mut dyn FnMut() -> bool,
-) -> io::Result<FileLockPollOutcome> {
-    let mut file = open()?;
-    let mut backoff = Backoff::new(wait.intervals.0, wait.intervals.1);
-    while !try_lock(&file)? {
-        if should_stop() {
-            return Ok(FileLockPollOutcome::Cancelled);
-        }
-        if wait.clock.boottime() >= wait.deadline {
-            return Ok(FileLockPollOutcome::TimedOut(read_holder(&mut file)));
-        }
-        backoff.wait(wait.clock);
-    }
-    Ok(FileLockPollOutcome::Acquired(file))
 }
 
 /// Maximum wait for the child of a dead agent to exec and so release the inherited single-instance lock. Its binary may
@@ -280,17 +239,12 @@ impl SingleInstanceLock {
     }
 
     fn lock(mut file: File, path: &Path) -> Result<Self, SingleInstanceLockError> {
-        let path = path.to_owned();
-        match try_lock(&file) {
-            Ok(true) => {
-                write_holder(&mut file, &format!("{}\n", std::process::id()));
-                Ok(Self { file, path })
-            }
-            Ok(false) => {
-                Err(SingleInstanceLockError::Held { pid: read_holder(&mut file).parse().ok(), path })
-            }
-            Err(source) => Err(SingleInstanceLockError::Io { path, source }),
+        if !try_lock(&file).map_err(|source| io_error(path, source))? {
+            let pid = read_holder(&mut file).parse().ok();
+            return Err(SingleInstanceLockError::Held { pid, path: path.to_owned() });
         }
+        write_holder(&mut file, &format!("{}\n", std::process::id()));
+        Ok(Self { file, path: path.to_owned() })
     }
 
     /// Returns whether the locked file is still the one at its path. Another process may have removed it before this

@@ -1,7 +1,7 @@
 //! Removes the leftovers of dead lease holders: prepared leases, files moved out of a lease, partial copies and
 //! intents. The active lease, the queue's lock file and the last good copies are never removed.
 
-use jiff::Timestamp;
+use std::time::Duration;
 
 use super::backend::{RegistryBackendError, ignore_not_found};
 use super::fs::REPLACED_PREFIX;
@@ -34,14 +34,10 @@ fn remove_if_expired(cx: &RegistryUpdateContext<'_>, name: &str) -> Result<(), R
     let Some(modified) = ignore_not_found(cx.backend.modified(name))? else {
         return Ok(());
     };
-    if !is_expired(modified, cx) {
+    let age = Duration::try_from(cx.clock.now().duration_since(modified));
+    if !age.is_ok_and(|age| age >= cx.timeouts.leftover_ttl) {
         return Ok(());
     }
     tracing::info!(name, "removing a file left by a dead registry lease holder");
     remove_recursively(cx.backend, name)
-}
-
-fn is_expired(modified: Timestamp, cx: &RegistryUpdateContext<'_>) -> bool {
-    let age = cx.clock.now().duration_since(modified);
-    age.try_into().is_ok_and(|age: std::time::Duration| age >= cx.timeouts.leftover_ttl)
 }

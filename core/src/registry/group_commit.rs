@@ -22,12 +22,12 @@ const MAX_INTENT_BYTES: usize = 16 << 10;
 /// The state of an updater's own intent: a registry change queued for the lease holder to commit.
 #[derive(Debug, Default)]
 pub(super) enum QueuedRegistryChangeState {
-    /// The registry change is not queued, because the updater has not had to wait for the lease yet.
+    /// The registry change is not queued, because it has no intent or the updater has not had to wait yet.
     #[default]
     NotSubmitted,
     /// The registry change is queued for the lease holder in the file with this name.
     Submitted(String),
-    /// The queued registry change has been processed, or there is none to queue.
+    /// The queued registry change has been processed, or did not need to be queued.
     Finished,
 }
 

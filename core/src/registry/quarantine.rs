@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::backend::{RegistryBackend, RegistryBackendError, RegistryBackendErrorKind};
+use super::backend::{RegistryBackendError, RegistryBackendErrorKind};
 use super::document::SharedDocumentPaths;
 use super::lease::{RegistryUpdateContext, new_nonce};
 use super::read::{RawDocumentContent, list_quarantined, read_raw};
@@ -91,8 +91,7 @@ pub(super) fn quarantine(
     // Write to a temporary name and rename, so that a quarantine file is never partial.
     let staged = format!("{QUARANTINE_TEMP_PREFIX}{}", new_nonce());
     cx.backend.write_new(&staged, bytes)?;
-    let name = format!("{}{}", files.corrupt_prefix(), format_compact(cx.clock.now()));
-    let result = move_to_free_name(cx.backend, &staged, &name);
+    let result = move_to_free_name(cx, files, &staged);
     if result.is_err() {
         let _ = cx.backend.remove(&staged);
     }
@@ -105,8 +104,7 @@ pub(super) fn quarantine_by_rename(
     cx: &RegistryUpdateContext<'_>,
     files: &SharedDocumentPaths,
 ) -> Result<Option<String>, RegistryBackendError> {
-    let name = format!("{}{}", files.corrupt_prefix(), format_compact(cx.clock.now()));
-    let name = move_to_free_name(cx.backend, &files.file, &name)?;
+    let name = move_to_free_name(cx, files, &files.file)?;
     if matches!(read_raw(cx.backend, &name)?.0, RawDocumentContent::Unreadable(_)) {
         return Ok(Some(name));
     }
@@ -114,15 +112,16 @@ pub(super) fn quarantine_by_rename(
     Ok(None)
 }
 
-/// Moves `staged` to `name`, appending a number if another corruption in the same second has used that name.
+/// Renames `source` to a timestamped quarantine file, with a number if that name is taken. Returns the new path.
 fn move_to_free_name(
-    backend: &dyn RegistryBackend,
-    staged: &str,
-    name: &str,
+    cx: &RegistryUpdateContext<'_>,
+    files: &SharedDocumentPaths,
+    source: &str,
 ) -> Result<String, RegistryBackendError> {
-    let mut candidate = name.to_owned();
+    let name = format!("{}{}", files.corrupt_prefix(), format_compact(cx.clock.now()));
+    let mut candidate = name.clone();
     for number in 2.. {
-        match backend.move_new(staged, &candidate) {
+        match cx.backend.move_new(source, &candidate) {
             Err(err) if err.kind == RegistryBackendErrorKind::Exists && number < 100 => {
                 candidate = format!("{name}-{number}");
             }

@@ -100,24 +100,22 @@ pub(super) fn read_raw(
     classify_read(backend.read(path))
 }
 
-fn unreadable_content(cause: String) -> Result<(RawDocumentContent, FileVersionTag), RegistryBackendError> {
-    Ok((RawDocumentContent::Unreadable(cause), FileVersionTag::default()))
-}
-
 fn classify_read(
     result: Result<(Vec<u8>, FileVersionTag), RegistryBackendError>,
 ) -> Result<(RawDocumentContent, FileVersionTag), RegistryBackendError> {
-    match ignore_not_found(result) {
-        Ok(Some((bytes, tag))) => Ok((RawDocumentContent::Bytes(bytes), tag)),
-        Ok(None) => Ok((RawDocumentContent::Missing, FileVersionTag::default())),
-        Err(err) if err.kind == RegistryBackendErrorKind::TooLarge => {
-            unreadable_content(format!("too large: {}", err.source))
+    let err = match result {
+        Ok((bytes, tag)) => return Ok((RawDocumentContent::Bytes(bytes), tag)),
+        Err(err) => err,
+    };
+    let content = match err.kind {
+        RegistryBackendErrorKind::NotFound => RawDocumentContent::Missing,
+        RegistryBackendErrorKind::TooLarge => {
+            RawDocumentContent::Unreadable(format!("too large: {}", err.source))
         }
-        Err(err) if err.kind == RegistryBackendErrorKind::NotRegularFile => {
-            unreadable_content(err.source.to_string())
-        }
-        Err(err) => Err(err),
-    }
+        RegistryBackendErrorKind::NotRegularFile => RawDocumentContent::Unreadable(err.source.to_string()),
+        _ => return Err(err),
+    };
+    Ok((content, FileVersionTag::default()))
 }
 
 /// The result of one attempt to read a shared document.
@@ -145,27 +143,21 @@ impl InvalidDocumentContent {
     }
 }
 
-/// Reads and parses the shared document once.
-pub(super) fn read_once<D: SharedDocument>(
-    backend: &dyn RegistryBackend,
-    files: &SharedDocumentPaths,
-) -> Result<SharedDocumentParseOutcome<D>, RegistryBackendError> {
-    parse_content(backend, files, read_raw(backend, &files.file)?)
-}
-
 /// Reads and parses the shared document for the lease holder, which must see the latest content.
 pub(super) fn read_latest<D: SharedDocument>(
     backend: &dyn RegistryBackend,
     files: &SharedDocumentPaths,
 ) -> Result<SharedDocumentParseOutcome<D>, RegistryBackendError> {
-    parse_content(backend, files, classify_read(backend.read_latest(&files.file))?)
+    parse_content(backend, files, backend.read_latest(&files.file))
 }
 
+/// Parses the `result` of one read of the shared document.
 fn parse_content<D: SharedDocument>(
     backend: &dyn RegistryBackend,
     files: &SharedDocumentPaths,
-    (content, tag): (RawDocumentContent, FileVersionTag),
+    result: Result<(Vec<u8>, FileVersionTag), RegistryBackendError>,
 ) -> Result<SharedDocumentParseOutcome<D>, RegistryBackendError> {
+    let (content, tag) = classify_read(result)?;
     if let RawDocumentContent::Bytes(bytes) = &content {
         format::check_format_version(backend, &files.file, bytes)?;
     }
@@ -246,7 +238,7 @@ pub fn read<D: SharedDocument>(
     let mut were_both_missing = false;
     loop {
         let mut are_both_missing = false;
-        let (err, is_retryable) = match read_once::<D>(backend, files) {
+        let (err, is_retryable) = match parse_content::<D>(backend, files, backend.read(&files.file)) {
             Ok(SharedDocumentParseOutcome::Valid(snapshot)) => return Ok(snapshot),
             Ok(SharedDocumentParseOutcome::Invalid(invalid)) => match read_last_good::<D>(backend, files) {
                 Ok(copy) => {
@@ -254,10 +246,8 @@ pub fn read<D: SharedDocument>(
                         && matches!(copy, LastGoodDocumentCopy::Missing);
                     // A writer may have moved each file aside just as it was read, so require two such results in a
                     // row.
-                    (
-                        invalid.into_error(backend.display_path(&files.file), &copy),
-                        !(are_both_missing && were_both_missing),
-                    )
+                    let is_confirmed = are_both_missing && were_both_missing;
+                    (invalid.into_error(backend.display_path(&files.file), &copy), !is_confirmed)
                 }
                 Err(err) => classify_error(err),
             },

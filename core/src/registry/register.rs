@@ -152,16 +152,16 @@ pub enum RegistrationError {
         since: String,
     },
     /// A live node of another installation is registered with this node's id.
-    #[error("node id {id} is in use by another running node: {other}", id = .0.id, other = RegistryEntryDisplay(.0))]
+    #[error("node id {id} is in use by another running node: {other}", id = .0.id, other = describe_entry(.0))]
     IdConflict(Box<RegistryNodeEntry>),
     /// Another live machine has the same identity, because one of the two is a clone of the other.
     #[error(
         "a clone of this node is running with the same machine-id and state directory: {other}",
-        other = RegistryEntryDisplay(.0)
+        other = describe_entry(.0)
     )]
     CloneRunning(Box<RegistryNodeEntry>),
     /// A live node of another installation is registered with this node's address.
-    #[error("address {ip} is in use by another running node: {other}", ip = .0.ip, other = RegistryEntryDisplay(.0))]
+    #[error("address {ip} is in use by another running node: {other}", ip = .0.ip, other = describe_entry(.0))]
     AddressConflict(Box<RegistryNodeEntry>),
     /// These registry entries conflict with the registering node, and there may be more. The caller must probe them and
     /// retry.
@@ -182,13 +182,8 @@ impl RegistrationError {
     }
 }
 
-struct RegistryEntryDisplay<'a>(&'a RegistryNodeEntry);
-
-impl std::fmt::Display for RegistryEntryDisplay<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let RegistryNodeEntry { id, ip, .. } = self.0;
-        write!(f, "{id} at {ip}, instance {}", self.0.instance().unwrap_or("unknown"))
-    }
+fn describe_entry(entry: &RegistryNodeEntry) -> String {
+    format!("{} at {}, instance {}", entry.id, entry.ip, entry.instance().unwrap_or("unknown"))
 }
 
 /// Adds or updates the node's registry entry.
@@ -227,18 +222,12 @@ pub fn register(
 
     let changed = touch_if_changed(registry, next, registration.now);
     let action = match changed {
-        Some(_) => classify_change(own_index.is_some(), replaces_others),
+        Some(_) if replaces_others => RegistryEntryAction::Replace,
+        Some(_) if own_index.is_some() => RegistryEntryAction::Update,
+        Some(_) => RegistryEntryAction::Add,
         None => RegistryEntryAction::None,
     };
     Ok(ComputedNodeRegistration { registry: changed, action, entry })
-}
-
-fn classify_change(has_entry: bool, replaces_others: bool) -> RegistryEntryAction {
-    match (has_entry, replaces_others) {
-        (_, true) => RegistryEntryAction::Replace,
-        (true, false) => RegistryEntryAction::Update,
-        (false, false) => RegistryEntryAction::Add,
-    }
 }
 
 /// Returns whether `entry` has the same id or address as the registering node.
@@ -351,11 +340,9 @@ fn build_entry(existing: Option<&Map<String, Value>>, registration: &NodeRegistr
         };
     }
     match source_addresses::format_addresses(registration.address, &registration.source_addresses) {
-        Some(addresses) => {
-            drop(metadata.insert(source_addresses::ADDRESSES_KEY.to_owned(), addresses.into()));
-        }
-        None => drop(metadata.shift_remove(source_addresses::ADDRESSES_KEY)),
-    }
+        Some(addresses) => metadata.insert(source_addresses::ADDRESSES_KEY.to_owned(), addresses.into()),
+        None => metadata.shift_remove(source_addresses::ADDRESSES_KEY),
+    };
     let NodePorts { cluster, monitor, health } = registration.ports;
     for (key, port, default) in [
         ("cluster_port", cluster, CLUSTER_PORT),

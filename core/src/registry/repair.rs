@@ -46,12 +46,6 @@ impl Registry {
         (next != *self).then_some(next)
     }
 
-    /// Returns whether the registry's revision key is missing, which suggests that another program dropped unknown
-    /// keys.
-    pub(super) fn lacks_revision(&self) -> bool {
-        DocumentRevision::from_json(self.root()).is_none()
-    }
-
     fn detect_loss(&self, copy: &Self) -> Option<RegistryDataLoss> {
         let is_blank = |registry: &Self| {
             registry.section("forests").next().is_none()

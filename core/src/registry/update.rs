@@ -153,17 +153,12 @@ pub fn update_with_cache<D: SharedDocument, E: std::error::Error + 'static>(
 ) -> Result<DocumentUpdateOutcome, DocumentUpdateError<E>> {
     let deadline = clock.boottime() + timeouts.overall;
     let cx = RegistryUpdateContext { backend, clock, owner, timeouts, deadline };
-    let intent_state = if options.intent.is_some() {
-        QueuedRegistryChangeState::NotSubmitted
-    } else {
-        QueuedRegistryChangeState::Finished
-    };
     let mut update = SharedDocumentUpdateInProgress {
         cx,
         options,
         cached,
         change: &mut change,
-        intent_state,
+        intent_state: QueuedRegistryChangeState::NotSubmitted,
         has_submitted_intent: false,
         is_applied: false,
         listing: None,
@@ -322,15 +317,13 @@ impl<D: SharedDocument, E: std::error::Error + 'static> SharedDocumentUpdateInPr
                 let repaired = self.cached.and_then(|cached| empty.repaired_from(cached));
                 self.apply(lease, &empty, repaired, &base)
             } else {
-                let file = self.cx.backend.display_path(&files.file);
+                let file = self.display_path();
                 Err(DocumentUpdateError::Missing(MissingDocument { file, empty: !is_missing, copy: false }))
             };
         }
-        let copy = match (copy, self.cached) {
-            (LastGoodDocumentCopy::Invalid | LastGoodDocumentCopy::Missing, Some(cached)) => {
-                LastGoodDocumentCopy::Valid(cached.clone())
-            }
-            (copy, _) => copy,
+        let copy = match copy {
+            LastGoodDocumentCopy::Valid(doc) => Some(doc),
+            LastGoodDocumentCopy::Invalid | LastGoodDocumentCopy::Missing => self.cached.cloned(),
         };
         let RegistryTimeouts { stale_after, torn_read, overall, .. } = *self.cx.timeouts;
         if !std::mem::replace(&mut self.saw_corruption, true) {
@@ -339,17 +332,14 @@ impl<D: SharedDocument, E: std::error::Error + 'static> SharedDocumentUpdateInPr
         }
         let age = CorruptFileTimer::observe(&mut self.corruption_timer, &content, self.cx.clock.boottime());
         match copy {
-            LastGoodDocumentCopy::Valid(doc)
-                if age >= stale_after || is_missing && self.was_replace_interrupted()? =>
-            {
+            Some(doc) if age >= stale_after || is_missing && self.was_replace_interrupted()? => {
                 self.restore(lease, &doc, &content, base)
             }
-            LastGoodDocumentCopy::Valid(_) => Ok(DocumentUpdateAttemptOutcome::Corrupt(cause, stale_after)),
-            _ if age >= torn_read => Err(DocumentUpdateError::NoCopy {
-                file: self.cx.backend.display_path(&files.file),
-                source: cause,
-            }),
-            _ => Ok(DocumentUpdateAttemptOutcome::Corrupt(cause, torn_read)),
+            Some(_) => Ok(DocumentUpdateAttemptOutcome::Corrupt(cause, stale_after)),
+            None if age >= torn_read => {
+                Err(DocumentUpdateError::NoCopy { file: self.display_path(), source: cause })
+            }
+            None => Ok(DocumentUpdateAttemptOutcome::Corrupt(cause, torn_read)),
         }
     }
 
@@ -475,7 +465,7 @@ impl<D: SharedDocument, E: std::error::Error + 'static> SharedDocumentUpdateInPr
         let text = doc.render();
         check_size(text.as_bytes()).map_err(|cause| RegistryBackendError {
             op: RegistryBackendOp::Stage,
-            path: self.cx.backend.display_path(&files.file),
+            path: self.display_path(),
             kind: RegistryBackendErrorKind::TooLarge,
             source: cause.into(),
         })?;

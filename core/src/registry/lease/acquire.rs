@@ -33,9 +33,8 @@ pub(crate) fn acquire<'a>(
             Ok(Some(lease)) => return Ok(Some(lease)),
             Ok(None) if should_stop() => break Ok(None),
             Ok(None) if cx.is_past_deadline() => {
-                break Err(RegistryLeaseAcquireError::Held(
-                    waiter.observed.map(|observed| observed.holder().into()),
-                ));
+                let holder = waiter.observed.map(|observed| observed.holder.unwrap_or_default());
+                break Err(RegistryLeaseAcquireError::Held(holder.map(Box::new)));
             }
             Err(err) if cx.is_past_deadline() || !err.is_retryable() => {
                 break Err(RegistryLeaseAcquireError::Backend(err));
@@ -94,12 +93,6 @@ struct ObservedForeignRegistryLease {
     since: Duration,
     /// The holder of the observed lease, or `None` until the lease's file has been read.
     holder: Option<RegistryLeaseHolder>,
-}
-
-impl ObservedForeignRegistryLease {
-    fn holder(self) -> RegistryLeaseHolder {
-        self.holder.unwrap_or_default()
-    }
 }
 
 /// The state of one process that waits for the registry lease. It keeps its prepared lease between polls, so that it

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use crate::registry::document::{CorruptDocumentError, SharedDocument, check_size};
 use crate::registry::model::{Registry, type_mismatch, validate};
 use crate::registry::register::RegistrationIntent;
-use crate::registry::revision::increment_revision;
+use crate::registry::revision::{DocumentRevision, increment_revision};
 
 impl SharedDocument for Registry {
     fn parse(bytes: &[u8]) -> Result<Self, CorruptDocumentError> {
@@ -41,7 +41,7 @@ impl SharedDocument for Registry {
     }
 
     fn may_have_lost_keys(&self) -> bool {
-        self.lacks_revision()
+        DocumentRevision::from_json(self.root()).is_none()
     }
 
     /// Applies a registration that a waiting node has queued. A registration that fails, or needs

@@ -106,26 +106,19 @@ impl ClusterRecordDocument {
         if self.record.is_some() {
             return None;
         }
-        let mut json = self.json.clone();
-
-        for (key, value) in [
+        self.with_fields([
             ("founder", node.as_str().into()),
             ("bootstrapped_at", rfc3339(now).into()),
             ("bootstrap_id", bootstrap_id.into()),
             ("witness", witness_to_json(Some(&QuorumWitnessAssignment::new(node, 1)))),
             ("witness_epoch", 1.into()),
-        ] {
-            json.insert(key.to_owned(), value);
-        }
-        Self::from_json(json).ok()
+        ])
     }
 
     /// Returns this record of a forest that is being bootstrapped, with its clients in the named default account.
     #[must_use]
     pub fn with_named_accounts(&self) -> Option<Self> {
-        let mut json = self.json.clone();
-        json.insert(NAMED_ACCOUNTS_KEY.to_owned(), true.into());
-        Self::from_json(json).ok()
+        self.with_fields([(NAMED_ACCOUNTS_KEY, true.into())])
     }
 
     /// Assigns the witness to `node` if it is unassigned or assigned to the leaving node. The leaving node's witness
@@ -155,29 +148,16 @@ impl ClusterRecordDocument {
     /// witness.
     #[must_use]
     pub fn retire_witness(&self, name: &str) -> Option<Self> {
-        let assignment = self
-            .record
-            .as_ref()?
-            .witness
-            .clone()
-            .filter(|assignment| assignment.name == name && !assignment.retiring)?;
-        let mut json = self.json.clone();
-        json.insert(
-            "witness".to_owned(),
-            witness_to_json(Some(&QuorumWitnessAssignment { retiring: true, ..assignment })),
-        );
-        Self::from_json(json).ok()
+        let assignment = self.witness_named(name).filter(|assignment| !assignment.retiring)?;
+        let retiring = QuorumWitnessAssignment { retiring: true, ..assignment.clone() };
+        self.with_fields([("witness", witness_to_json(Some(&retiring)))])
     }
 
     /// Clears the assignment of the witness `name`. Returns `None` if it is not the assigned witness.
     #[must_use]
     pub fn unassign_witness(&self, name: &str) -> Option<Self> {
-        if self.record.as_ref()?.witness.as_ref()?.name != name {
-            return None;
-        }
-        let mut json = self.json.clone();
-        json.insert("witness".to_owned(), Value::Null);
-        Self::from_json(json).ok()
+        self.witness_named(name)?;
+        self.with_fields([("witness", Value::Null)])
     }
 
     /// Returns every witness name that these nodes may have used so far.
@@ -195,9 +175,19 @@ impl ClusterRecordDocument {
         self.json.get("witness_epoch").and_then(Value::as_u64).unwrap_or_default()
     }
 
+    fn witness_named(&self, name: &str) -> Option<&QuorumWitnessAssignment> {
+        self.record()?.witness.as_ref().filter(|assignment| assignment.name == name)
+    }
+
+    /// Returns a copy with these top-level keys set, or `None` if that is not a valid record.
+    fn with_fields(&self, fields: impl IntoIterator<Item = (&'static str, Value)>) -> Option<Self> {
+        let mut json = self.json.clone();
+        json.extend(fields.into_iter().map(|(key, value)| (key.to_owned(), value)));
+        Self::from_json(json).ok()
+    }
+
     fn from_json(json: Map<String, Value>) -> Result<Self, CorruptDocumentError> {
-        let record =
-            if json.get("founder").is_none_or(Value::is_null) { None } else { Some(parse_record(&json)?) };
+        let record = non_null(json.get("founder")).map(|_| parse_record(&json)).transpose()?;
         Ok(Self { json, record })
     }
 }
@@ -236,24 +226,22 @@ fn witness_to_json(assignment: Option<&QuorumWitnessAssignment>) -> Value {
 }
 
 fn parse_record(json: &Map<String, Value>) -> Result<SharedClusterRecord, CorruptDocumentError> {
-    let witness = match json.get("witness") {
-        None | Some(Value::Null) => None,
-        Some(assignment) => Some(parse_witness(assignment)?),
-    };
+    let witness = non_null(json.get("witness")).map(parse_witness).transpose()?;
     let join_slots = join_slots::parse_slots(json)?;
     Ok(SharedClusterRecord {
         founder: parse_url_safe(json.get("founder"), "founder")?,
         bootstrap_id: parse_url_safe(json.get("bootstrap_id"), "bootstrap_id")?,
         bootstrapped_at: json.get("bootstrapped_at").and_then(|time| time.as_str()?.parse().ok()),
         has_named_accounts: json.get(NAMED_ACCOUNTS_KEY).and_then(Value::as_bool).unwrap_or_default(),
-        is_pair_bootstrap: bootstrap_pair::is_pair_bootstrap(json),
+        is_pair_bootstrap: json.get(join_slots::BOOTSTRAP_PAIR_KEY) == Some(&Value::Bool(true)),
         witness,
         join_slots,
-        leaving: match json.get("leaving") {
-            None | Some(Value::Null) => None,
-            Some(leaving) => Some(LeavingNode::from_json(leaving)?),
-        },
+        leaving: non_null(json.get("leaving")).map(LeavingNode::from_json).transpose()?,
     })
+}
+
+fn non_null(value: Option<&Value>) -> Option<&Value> {
+    value.filter(|value| !value.is_null())
 }
 
 fn parse_witness(value: &Value) -> Result<QuorumWitnessAssignment, CorruptDocumentError> {

@@ -9,16 +9,11 @@
 //! Each transition happens under the lease, so there is only one second voter at a time and therefore only one meta
 //! group. The bootstrap peer's join slot is exclusive.
 
-use serde_json::{Map, Value};
+use serde_json::Value;
 
-use super::join_slots::{self, BOOTSTRAP_PAIR_KEY};
+use super::join_slots::BOOTSTRAP_PAIR_KEY;
 use super::{ClusterRecordDocument, SharedClusterRecord};
 use crate::id::NodeId;
-
-/// Returns whether the meta group is still waiting to be bootstrapped by a pair of nodes.
-pub(super) fn is_pair_bootstrap(json: &Map<String, Value>) -> bool {
-    json.get(BOOTSTRAP_PAIR_KEY) == Some(&Value::Bool(true))
-}
 
 impl SharedClusterRecord {
     /// Returns the bootstrap peer (the forest's second node) while it is forming the meta group with the founder.
@@ -40,11 +35,11 @@ impl ClusterRecordDocument {
     /// first witness.
     #[must_use]
     pub fn with_pair_bootstrap(&self) -> Option<Self> {
-        let mut json = self.json.clone();
-        json.insert("witness".to_owned(), Value::Null);
-        json.insert("witness_epoch".to_owned(), 0.into());
-        json.insert(BOOTSTRAP_PAIR_KEY.to_owned(), true.into());
-        Self::from_json(json).ok()
+        self.with_fields([
+            ("witness", Value::Null),
+            ("witness_epoch", 0.into()),
+            (BOOTSTRAP_PAIR_KEY, true.into()),
+        ])
     }
 
     /// Makes `node` the bootstrap peer, which forms the first meta group with the founder. Returns `None` if no peer is
@@ -52,9 +47,7 @@ impl ClusterRecordDocument {
     #[must_use]
     pub fn set_bootstrap_peer(&self, node: &NodeId) -> Option<Self> {
         self.record().filter(|record| record.needs_bootstrap_peer() && record.founder != node.as_str())?;
-        let mut json = self.acquire_join_slot(node, None, &[])?.json;
-        json.insert(BOOTSTRAP_PAIR_KEY.to_owned(), true.into());
-        Self::from_json(json).ok()
+        self.acquire_join_slot(node, None, &[])?.with_fields([(BOOTSTRAP_PAIR_KEY, true.into())])
     }
 
     /// Makes the `founder` use a witness instead of the second node `peer` to form the first meta group, or instead of
@@ -62,9 +55,7 @@ impl ClusterRecordDocument {
     #[must_use]
     pub fn fall_back_to_witness(&self, founder: &NodeId, peer: Option<&str>) -> Option<Self> {
         self.record().filter(|record| record.is_pair_bootstrap && record.bootstrap_peer() == peer)?;
-        let mut json = self.json.clone();
-        join_slots::write_slots(&mut json, &[]);
-        Self::from_json(json).ok()?.assign_witness(founder)
+        self.with_join_slots(Vec::new()).assign_witness(founder)
     }
 }
 

@@ -116,7 +116,7 @@ impl ClusterRecordDocument {
         (slots.len() < previous_len).then(|| self.with_join_slots(slots))
     }
 
-    fn with_join_slots(&self, slots: Vec<ClusterJoinSlot>) -> Self {
+    pub(super) fn with_join_slots(&self, slots: Vec<ClusterJoinSlot>) -> Self {
         let mut next = self.clone();
         write_slots(&mut next.json, &slots);
         if let Some(record) = &mut next.record {

@@ -6,8 +6,7 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::{
-    ClusterJoinSlot, ClusterRecordDocument, QuorumWitnessAssignment, join_slots, parse_url_safe,
-    parse_witness, witness_to_json,
+    ClusterRecordDocument, QuorumWitnessAssignment, non_null, parse_url_safe, parse_witness, witness_to_json,
 };
 use crate::id::NodeId;
 use crate::registry::CorruptDocumentError;
@@ -54,10 +53,7 @@ impl LeavingNode {
             stage: stage.ok_or_else(|| {
                 CorruptDocumentError("leaving.stage must be moving, stopping or stopped".to_owned())
             })?,
-            witness: match value.get("witness") {
-                None | Some(Value::Null) => None,
-                Some(assignment) => Some(parse_witness(assignment)?),
-            },
+            witness: non_null(value.get("witness")).map(parse_witness).transpose()?,
         })
     }
 }
@@ -128,12 +124,8 @@ impl ClusterRecordDocument {
         if record.founder == node.as_str() {
             json.insert("founder".to_owned(), successor.as_str().into());
         }
-        let is_other_node = |slot: &&ClusterJoinSlot| slot.node != node.as_str();
-        let slots: Vec<_> = record.join_slots.iter().filter(is_other_node).cloned().collect();
-        if slots.len() < record.join_slots.len() {
-            join_slots::write_slots(&mut json, &slots);
-        }
-        Self::from_json(json).ok()
+        let next = Self::from_json(json).ok()?;
+        Some(next.release_join_slot(node).unwrap_or(next))
     }
 
     fn leave_record_of(&self, node: &str) -> Option<LeavingNode> {
@@ -141,9 +133,7 @@ impl ClusterRecordDocument {
     }
 
     fn with_leave_record(&self, leaving: Option<&LeavingNode>) -> Option<Self> {
-        let mut json = self.json.clone();
-        json.insert("leaving".to_owned(), leaving.map_or(Value::Null, LeavingNode::to_json));
-        Self::from_json(json).ok()
+        self.with_fields([("leaving", leaving.map_or(Value::Null, LeavingNode::to_json))])
     }
 }
 

@@ -1,4 +1,4 @@
-//! nats-server versions: the minimum supported version, and which version may open a store that another one wrote.
+//! nats-server versions: the minimum supported version, and the JetStream API level of each version.
 //!
 //! The API levels were measured with 2.12.8, 2.14.6 and 2.15.1.
 
@@ -63,16 +63,6 @@ impl FromStr for NatsVersion {
 }
 
 serde_as_text! { NatsVersion }
-
-/// The compatibility of a nats-server with a JetStream store that another version wrote.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum StoreVersionCompatibility {
-    /// The server is at least as new as the newest version that wrote the store.
-    SameOrNewer,
-    /// The nats-server is older than the version that wrote the store. It cannot load streams and consumers that
-    /// require more than this JetStream API level.
-    Downgrade(u32),
-}
 
 /// The oldest version that was measured to support each JetStream API level.
 const API_LEVELS: [(NatsVersion, u32); 4] = [
@@ -143,16 +133,6 @@ impl NatsVersion {
     pub fn api_level(self) -> u32 {
         API_LEVELS.iter().find(|(since, _)| self >= *since).map_or(0, |(_, level)| *level)
     }
-
-    /// Returns the compatibility of `next` with a store whose newest writer was this version.
-    #[must_use]
-    pub fn compatibility_of(self, next: Self) -> StoreVersionCompatibility {
-        if next >= self {
-            StoreVersionCompatibility::SameOrNewer
-        } else {
-            StoreVersionCompatibility::Downgrade(next.api_level())
-        }
-    }
 }
 
 #[cfg(test)]
@@ -180,13 +160,9 @@ mod tests {
     }
 
     #[test]
-    fn older_nats_server_version_counts_as_a_downgrade_limited_to_its_jetstream_api_level() {
-        let compatibility = |writer: &str, next: &str| version(writer).compatibility_of(version(next));
-        for (writer, next) in [("2.12.8", "2.12.8"), ("2.12.8", "2.15.1"), ("2.15.0", "2.15.1")] {
-            assert_eq!(compatibility(writer, next), StoreVersionCompatibility::SameOrNewer);
-        }
-        for (next, level) in [("2.14.6", 4), ("2.12.8", 3), ("2.12.0", 2)] {
-            assert_eq!(compatibility("2.15.1", next), StoreVersionCompatibility::Downgrade(level), "{next}");
+    fn nats_server_version_determines_the_jetstream_api_level() {
+        for (text, level) in [("2.14.6", 4), ("2.12.8", 3), ("2.12.0", 2)] {
+            assert_eq!(version(text).api_level(), level, "{text}");
         }
     }
 

@@ -9,7 +9,7 @@ use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::streams::StreamInventory;
-use forest_core::version::{NatsVersion, StoreVersionCompatibility};
+use forest_core::version::NatsVersion;
 
 use super::server_version::{print_version, query_binary_version, require_supported_contents};
 use crate::binaries::engine_binary::StandbyServerRequirement;
@@ -60,7 +60,7 @@ pub async fn check_join_version(
     let Some(new_version) = node_server_version(binary).await else { return Ok(()) };
     new_version.require_supported(binary.display())?;
     let Some(newest) = registry.engine_version(forest) else { return Ok(()) };
-    if newest.compatibility_of(new_version) == StoreVersionCompatibility::SameOrNewer {
+    if new_version >= newest {
         return Ok(());
     }
     let message = format!(
@@ -128,10 +128,10 @@ impl PreUpgradeForestState {
             return Err(CliError::new(Reason::AgentUnreachable, message));
         }
         for (node, newest) in &self.store_versions {
-            let level = match newest.compatibility_of(new_version) {
-                StoreVersionCompatibility::SameOrNewer => continue,
-                StoreVersionCompatibility::Downgrade(level) => level,
-            };
+            if new_version >= *newest {
+                continue;
+            }
+            let level = new_version.api_level();
             let streams = match streams {
                 _ if !downgrade => {
                     let cause = "an older server may be unable to read the store; pass --downgrade to check the \

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use forest_core::reason::Reason;
-use forest_core::version::{NatsVersion, StoreVersionCompatibility};
+use forest_core::version::NatsVersion;
 use serde::{Deserialize, Serialize};
 
 use crate::config::AgentSettings;
@@ -258,14 +258,11 @@ impl StoreDowngradeGuard {
         let witnesses = self.witness_stores_dir.iter().flat_map(|root| self.witness_guards(root));
         for guard in std::iter::once(self.clone()).chain(witnesses) {
             let Some(record) = guard.version_record()? else { continue };
-            let streams = match record.newest.compatibility_of(candidate) {
-                StoreVersionCompatibility::SameOrNewer => continue,
-                StoreVersionCompatibility::Downgrade(level) => [
-                    format::streams_above_level(&guard.dir, level)?,
-                    format::streams_with_unknown_level(&guard.dir)?,
-                ]
-                .concat(),
-            };
+            if candidate >= record.newest {
+                continue;
+            }
+            let mut streams = format::streams_above_level(&guard.dir, candidate.api_level())?;
+            streams.extend(format::streams_with_unknown_level(&guard.dir)?);
             if !streams.is_empty() {
                 let message = format!(
                     "refusing to downgrade: {} is version {candidate}, but the store was written by {}, and \

@@ -1,7 +1,7 @@
 //! Renders `node-info.json`, from which NimsForest reads the machine's `forest_id` and `node_id`. NimsForest ignores
 //! other keys. Keys written by other programs are preserved.
 
-use serde_json::{Map, Value};
+use serde_json::{Value, json};
 
 use crate::id::{ForestId, NodeId};
 
@@ -39,20 +39,13 @@ pub fn render_updated(
     for (key, value) in desired {
         object.insert(key.to_owned(), value.into());
     }
-    Ok(Some(render(object)))
+    Ok(Some(format!("{:#}\n", Value::Object(object))))
 }
 
 /// Returns a node-info.json that contains only the forest id and the node id.
 #[must_use]
 pub fn render_new(forest: &ForestId, node: &NodeId) -> String {
-    let mut object = Map::new();
-    object.insert("forest_id".to_owned(), forest.as_str().into());
-    object.insert("node_id".to_owned(), node.as_str().into());
-    render(object)
-}
-
-fn render(object: Map<String, Value>) -> String {
-    format!("{:#}\n", Value::Object(object))
+    format!("{:#}\n", json!({"forest_id": forest, "node_id": node}))
 }
 
 /// Returns the type of a JSON value, for use in error messages.

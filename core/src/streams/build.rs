@@ -435,9 +435,7 @@ pub(super) fn stream_settings(name: &str, stream: &StreamDetail) -> StreamSettin
         placement_tags: placement.tags,
         mirror: config.mirror.as_ref().map(|origin| qualify_beside(name, &origin.name)),
         external_origins: config
-            .sources
-            .iter()
-            .chain(&config.mirror)
+            .origins()
             .filter(|origin| origin.external.is_some())
             .map(|origin| origin.name.clone())
             .collect(),

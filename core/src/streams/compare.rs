@@ -133,12 +133,8 @@ impl StreamInventory {
         let is_known = |group: &ReplicationState| {
             group.leader.is_some() || group.availability != DataAvailability::Unknown
         };
-        let has_worked = |name: &str| {
-            earlier
-                .consumers
-                .iter()
-                .any(|consumer| consumer.name == name && consumer.replication.leader.is_some())
-        };
+        let has_worked =
+            |name: &str| earlier.consumer(name).is_some_and(|old| old.replication.leader.is_some());
         self.completeness != InventoryCompleteness::Unknown
             && self.stream(&earlier.name).is_none_or(|stream| {
                 let mut consumers = stream.consumers.iter();
@@ -188,7 +184,7 @@ impl StreamInventory {
             for consumer in
                 stream.consumers.iter().filter(|consumer| !is_given_up(Some(consumer.name.as_str())))
             {
-                let finding = match current.consumers.iter().find(|other| other.name == consumer.name) {
+                let finding = match current.consumer(&consumer.name) {
                     Some(current) => changed_consumer(consumer, current),
                     None if after.listing_error.is_some() => None,
                     None => missing_consumer(consumer, elapsed),

@@ -174,7 +174,7 @@ impl DataSafetyPlan {
     /// Returns the plan for a forest whose inventory could not be fetched because of `cause`.
     #[must_use]
     pub fn without_inventory(cause: String, operation: &ServerOperation) -> Self {
-        Self::from_effects(effects::predict(&StreamInventory::default(), operation), Some(cause), operation)
+        Self::from_effects(Vec::new(), Some(cause), operation)
     }
 
     fn from_effects(

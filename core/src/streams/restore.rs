@@ -19,7 +19,8 @@ pub struct TransferProgress {
 }
 
 /// A stage of the work on one stream.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 #[serde(rename_all = "snake_case")]
 pub enum TransferStage {
     /// The stream is copied to the backup.
@@ -36,12 +37,7 @@ impl TransferStage {
     /// Returns the word that progress lines show.
     #[must_use]
     pub fn label(self) -> &'static str {
-        match self {
-            Self::Copying => "copying",
-            Self::Checking => "checking",
-            Self::Restoring => "restoring",
-            Self::Replicating => "replicating",
-        }
+        self.into()
     }
 }
 
@@ -79,7 +75,8 @@ pub struct PlannedStreamRestore {
 }
 
 /// The effect of a restore on one stream of a forest.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 #[serde(rename_all = "snake_case")]
 pub enum StreamRestoreAction {
     /// The stream is created. Anything that an unfinished restore has left of it is deleted first.
@@ -94,11 +91,7 @@ impl StreamRestoreAction {
     /// Returns the word that tables show.
     #[must_use]
     pub fn label(self) -> &'static str {
-        match self {
-            Self::Create => "create",
-            Self::Replace => "replace",
-            Self::Keep => "keep",
-        }
+        self.into()
     }
 }
 

@@ -37,7 +37,8 @@ pub struct StreamVerification {
 }
 
 /// The overall result of comparing a stream's replicas.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, strum::Display)]
+#[strum(serialize_all = "snake_case")]
 #[serde(rename_all = "snake_case")]
 pub enum VerificationOutcome {
     /// All replicas hold the same messages.
@@ -296,19 +297,12 @@ impl StreamVerification {
     /// Returns the stream's row in a table. The cells are not sanitized.
     #[must_use]
     pub fn table_row(&self) -> [String; 4] {
-        let outcome = match self.outcome {
-            VerificationOutcome::Identical => "identical",
-            VerificationOutcome::Repaired => "repaired",
-            VerificationOutcome::Diverged => "diverged",
-            VerificationOutcome::Skipped => "skipped",
-            VerificationOutcome::Failed => "failed",
-        };
         let messages = self.replicas.iter().map(|replica| replica.messages).max();
         let damage = self.replicas.iter().filter_map(ReplicaVerification::describe_damage);
         let details: Vec<_> = damage.chain(self.detail.clone()).collect();
         [
             self.name.clone(),
-            outcome.to_owned(),
+            self.outcome.to_string(),
             messages.map_or_else(|| "-".to_owned(), |count| count.to_string()),
             if details.is_empty() { "-".to_owned() } else { details.join("; ") },
         ]

@@ -162,9 +162,7 @@ impl Capacity<'_> {
 }
 
 fn hosts(inventory: &StreamInventory, node: &str, stream: &str) -> bool {
-    inventory
-        .stream(stream)
-        .is_some_and(|stream| stream.replication.replicas.iter().any(|replica| replica.node_id == node))
+    inventory.stream(stream).is_some_and(|stream| stream.replication.replica_on(node).is_some())
 }
 
 fn reserved(config: &StreamConfig) -> u64 {

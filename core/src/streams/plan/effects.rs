@@ -59,6 +59,11 @@ impl EffectPlanner<'_> {
         }
     }
 
+    /// Returns the number of nodes that the forest has after a removal or a replacement.
+    fn final_node_count(&self) -> usize {
+        self.inventory.node_ids().filter(|node| !self.is_affected(node)).count() + self.new_node_count()
+    }
+
     /// Splits the replicas into those on affected nodes and those on other nodes. The witness is not a node, and its
     /// replicas are about to be moved, so they do not count.
     fn split<'r>(
@@ -79,7 +84,7 @@ impl EffectPlanner<'_> {
             consumer: consumer.cloned(),
             detail,
         };
-        let in_memory = stream.settings.as_ref().is_some_and(|settings| settings.storage == "memory");
+        let in_memory = stream.uses_memory_storage();
         let has_anything =
             stream.contents.is_some_and(|contents| contents.last_seq > 0) || !stream.consumers.is_empty();
         // The meta group recreates a memory stream that has never been used.
@@ -200,8 +205,6 @@ impl EffectPlanner<'_> {
             return None;
         }
         let from = join_nodes(&leaving);
-        let is_remaining = |node: &&str| !self.is_affected(node);
-        let remaining = self.inventory.node_ids().filter(is_remaining).count() + self.new_node_count();
         let has_target = self.new_node_count() > 0
             || self.inventory.stores.iter().any(|store| !self.is_affected(&store.node_id));
         let is_evacuated = leaving.iter().any(|replica| replica.is_running());
@@ -209,7 +212,7 @@ impl EffectPlanner<'_> {
             staying.iter().partition(|replica| replica.is_running());
         let size = group.replicas.len();
         let desired = group.desired_replicas.unwrap_or(size);
-        let target = desired.min(remaining);
+        let target = desired.min(self.final_node_count());
         let effect = if staying.is_empty() && (!has_target || !is_evacuated) {
             (DataEffectKind::Lost, format!("it is only on {from}, and cannot move to a running node"))
         } else if group.leader.is_none() && staying.len() + majority(size) <= size {
@@ -292,10 +295,7 @@ impl EffectPlanner<'_> {
         let (affected, staying) = self.split(&stream.replication);
         let is_copied = match self.is_restart() {
             true => in_memory && !self.is_stop(),
-            false => {
-                let remaining = self.inventory.node_ids().filter(|node| !self.is_affected(node)).count();
-                remaining + self.new_node_count() > staying.len()
-            }
+            false => self.final_node_count() > staying.len(),
         };
         if affected.is_empty() {
             return None;

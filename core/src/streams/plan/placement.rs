@@ -41,7 +41,7 @@ impl<'a> SimulatedStream<'a> {
                 reserved_bytes: settings.max_bytes.unwrap_or_default(),
                 used_bytes: stream.contents?.bytes,
             },
-            nodes: stream.replication.replicas.iter().map(|replica| replica.node_id.as_str()).collect(),
+            nodes: stream.replication.nodes().collect(),
         })
     }
 
@@ -50,8 +50,7 @@ impl<'a> SimulatedStream<'a> {
     }
 
     fn must_move_before_restart(&self) -> bool {
-        let replicas = &self.stream.replication.replicas;
-        replicas.iter().any(|replica| self.stream.must_move_before_restart_of(&replica.node_id))
+        self.stream.replication.nodes().any(|node| self.stream.must_move_before_restart_of(node))
     }
 }
 

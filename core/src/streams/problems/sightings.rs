@@ -10,8 +10,8 @@ use crate::account::qualify;
 use crate::reason::Reason;
 use crate::streams::{
     BUILT_IN_SUBJECTS, DECOMPOSER, DataAvailability, HUMUS, InventoryCompleteness, InventoryConsumer,
-    InventoryStream, MQTT_RETAINED_STREAM, NIMSFOREST_STREAMS, NodeStoreUsage, RIVER, ReplicaState,
-    ReplicationState, StreamInventory, is_mqtt_retained_feed, is_observer_name,
+    InventoryReplica, InventoryStream, MQTT_RETAINED_STREAM, NIMSFOREST_STREAMS, NodeStoreUsage, RIVER,
+    ReplicaState, ReplicationState, StreamInventory, is_mqtt_retained_feed, is_observer_name,
 };
 
 /// Number of streams that are named for a store that is filling up.
@@ -235,9 +235,8 @@ fn replica_problem(
         return Some(consumer_sighting(Reason::ConsumerUnavailable, stream, consumer, nodes));
     }
     // Where the stream's own replica is down, that of the consumer is only a consequence.
-    let runs_stream = |node: &String| {
-        stream.replication.replicas.iter().any(|replica| replica.node_id == *node && replica.is_running())
-    };
+    let runs_stream =
+        |node: &String| stream.replication.replica_on(node).is_some_and(InventoryReplica::is_running);
     let stopped =
         consumer.replication.replicas.iter().filter(|replica| replica.state == ReplicaState::Stopped);
     let nodes: Vec<_> = stopped.map(|replica| replica.node_id.clone()).filter(runs_stream).collect();
@@ -322,7 +321,7 @@ fn store_problem(inventory: &StreamInventory, store: &NodeStoreUsage) -> Option<
         stores.filter(|(_, usage)| usage.is_nearly_full()).max_by_key(|(_, usage)| usage.is_full())?;
     let is_in_store = |stream: &&InventoryStream| {
         stream.settings.as_ref().is_some_and(|settings| settings.storage == storage)
-            && stream.replication.replicas.iter().any(|replica| replica.node_id == store.node_id)
+            && stream.replication.replica_on(&store.node_id).is_some()
     };
     let mut streams: Vec<_> = inventory.streams.iter().filter(is_in_store).collect();
     streams.sort_by_key(|stream| Reverse(stream.contents.unwrap_or_default().bytes));

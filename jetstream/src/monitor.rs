@@ -82,9 +82,9 @@ impl MonitoringClient {
         let varz: Varz = self.get_json(addr, "/varz").await?;
         // Any JSON object parses, but every nats-server has a name.
         if varz.server_name.is_empty() {
-            let url = format!("http://{}/varz", dial_address(addr));
-            return Err(NatsServerRequestError::new(
-                url,
+            return Err(request_error(
+                addr,
+                "/varz",
                 "not a valid nats-server response: it has no server name",
             ));
         }
@@ -121,12 +121,7 @@ impl MonitoringClient {
     pub async fn check_caught_up(&self, addr: SocketAddr) -> Result<(), NatsServerRequestError> {
         const PATH: &str = "/healthz?js-meta-only=true";
         let response = self.healthz_with_retry(addr, PATH).await?;
-        let request = || format!("http://{}{PATH}", dial_address(addr));
-        if response.status == "ok" {
-            Ok(())
-        } else {
-            Err(NatsServerRequestError::new(request(), response.error))
-        }
+        if response.status == "ok" { Ok(()) } else { Err(request_error(addr, PATH, &response.error)) }
     }
 
     /// Returns whether the server at `addr` has applied every change to the meta group that it knows to be committed.
@@ -175,8 +170,7 @@ impl MonitoringClient {
     async fn check_caught_up_and_open(&self, addr: SocketAddr) -> Result<(), NatsServerRequestError> {
         self.check_caught_up(addr).await?;
         if self.varz(addr).await?.max_connections < 0 {
-            let url = format!("http://{}/varz", dial_address(addr));
-            return Err(NatsServerRequestError::new(url, "the server does not admit clients yet"));
+            return Err(request_error(addr, "/varz", "the server does not admit clients yet"));
         }
         Ok(())
     }
@@ -355,6 +349,10 @@ pub fn dial_address(listen: SocketAddr) -> SocketAddr {
         ip => ip,
     };
     SocketAddr::new(ip, listen.port())
+}
+
+fn request_error(addr: SocketAddr, path: &str, cause: &str) -> NatsServerRequestError {
+    NatsServerRequestError::new(format!("http://{}{path}", dial_address(addr)), cause)
 }
 
 #[cfg(test)]

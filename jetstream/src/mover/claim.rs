@@ -45,6 +45,10 @@ struct ClaimAnnouncement {
 }
 
 impl ClaimAnnouncement {
+    fn claiming(stream: &str, rank: ClaimRank) -> Self {
+        Self { stream: stream.to_owned(), rank, is_released: false }
+    }
+
     fn parse(message: &Message) -> Option<Self> {
         serde_json::from_slice(&message.payload).ok()
     }
@@ -90,7 +94,7 @@ impl ClaimTable {
         for stream in wanted {
             if !claims.contains_key(stream) {
                 claims.insert(stream.clone(), StreamClaim { rank, echoes: None, rivals: BTreeMap::new() });
-                announcements.push(ClaimAnnouncement { stream: stream.clone(), rank, is_released: false });
+                announcements.push(ClaimAnnouncement::claiming(stream, rank));
             }
         }
         announcements
@@ -99,12 +103,7 @@ impl ClaimTable {
     fn renewals(&self) -> Vec<ClaimAnnouncement> {
         let claims = self.lock();
         let live = claims.iter().filter(|(_, claim)| !claim.has_lapsed());
-        live.map(|(stream, claim)| ClaimAnnouncement {
-            stream: stream.clone(),
-            rank: claim.rank,
-            is_released: false,
-        })
-        .collect()
+        live.map(|(stream, claim)| ClaimAnnouncement::claiming(stream, claim.rank)).collect()
     }
 
     /// Takes an announcement, and returns the objection to it if there is one.

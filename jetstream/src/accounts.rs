@@ -9,7 +9,7 @@ use forest_core::account::{DEFAULT_ACCOUNT, split_qualified};
 
 use crate::api::API_REQUEST_TIMEOUT;
 use crate::client::{AccountLogins, NatsClient, OtherAccounts};
-use crate::error::NatsServerRequestError;
+use crate::error::{NatsResult, NatsServerRequestError};
 
 impl NatsClient {
     /// Lets this client of the default account reach the accounts in `logins`.
@@ -29,7 +29,7 @@ impl NatsClient {
     ///
     /// # Errors
     /// Fails if this client has no login there, or if the server cannot be reached or has not loaded the account.
-    pub async fn in_account(&self, account: &str) -> Result<Self, NatsServerRequestError> {
+    pub async fn in_account(&self, account: &str) -> NatsResult<Self> {
         if account == DEFAULT_ACCOUNT {
             return Ok(self.clone());
         }
@@ -54,7 +54,7 @@ impl NatsClient {
     ///
     /// # Errors
     /// Fails like [`Self::in_account`].
-    pub async fn resolve<'a>(&self, stream: &'a str) -> Result<(Self, &'a str), NatsServerRequestError> {
+    pub async fn resolve<'a>(&self, stream: &'a str) -> NatsResult<(Self, &'a str)> {
         let (account, name) = split_qualified(stream);
         Ok((self.in_account(account).await?, name))
     }

@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::client::NatsClient;
-use crate::error::{NatsApiErrorKind, NatsServerRequestError};
+use crate::error::{NatsApiErrorKind, NatsResult};
 use crate::hedge::hedge_request;
 
 /// Timeout for one JetStream API request. It allows for list requests, where the servers wait for each other's partial
@@ -33,7 +33,7 @@ impl NatsClient {
     ///
     /// # Errors
     /// Fails with `StreamNotFound`, or with a timeout while the stream has no leader.
-    pub async fn stream_info(&self, stream: &str) -> Result<StreamInfo, NatsServerRequestError> {
+    pub async fn stream_info(&self, stream: &str) -> NatsResult<StreamInfo> {
         self.parse_response(
             "STREAM.INFO",
             self.stream_request("STREAM.INFO", stream, None, &Value::Null).await?,
@@ -41,7 +41,7 @@ impl NatsClient {
     }
 
     /// Deletes a stream if it exists.
-    pub(crate) async fn delete_stream(&self, name: &str) -> Result<(), NatsServerRequestError> {
+    pub(crate) async fn delete_stream(&self, name: &str) -> NatsResult<()> {
         match self.stream_request("STREAM.DELETE", name, None, &Value::Null).await {
             // The meta leader also removes a stream whose own servers are unable to confirm it.
             Err(err) if self.stream_names().await?.iter().any(|listed| listed == name) => Err(err),
@@ -53,11 +53,7 @@ impl NatsClient {
     ///
     /// # Errors
     /// Fails with `StreamNotFound` or `ConsumerNotFound`, or with a timeout while the consumer has no leader.
-    pub async fn consumer_info(
-        &self,
-        stream: &str,
-        consumer: &str,
-    ) -> Result<ConsumerInfo, NatsServerRequestError> {
+    pub async fn consumer_info(&self, stream: &str, consumer: &str) -> NatsResult<ConsumerInfo> {
         let response = self.stream_request("CONSUMER.INFO", stream, Some(consumer), &Value::Null).await?;
         self.parse_response("CONSUMER.INFO", response)
     }
@@ -67,11 +63,7 @@ impl NatsClient {
     ///
     /// # Errors
     /// Fails if a request is refused or times out.
-    pub async fn update_stream(
-        &self,
-        stream: &str,
-        edit: impl FnOnce(&mut StreamConfig),
-    ) -> Result<(), NatsServerRequestError> {
+    pub async fn update_stream(&self, stream: &str, edit: impl FnOnce(&mut StreamConfig)) -> NatsResult<()> {
         let present = hedge_request(|| self.stream_info(stream)).await?.config;
         let mut config = present.clone();
         edit(&mut config);
@@ -86,7 +78,7 @@ impl NatsClient {
         &self,
         stream: &str,
         mut config: StreamConfig,
-    ) -> Result<(), NatsServerRequestError> {
+    ) -> NatsResult<()> {
         let present = hedge_request(|| self.stream_info(stream)).await?.config;
         config.set_replica_setting(ReplicaSetting::new(
             present.num_replicas,
@@ -102,7 +94,7 @@ impl NatsClient {
         stream: &str,
         consumer: &str,
         mut config: ConsumerConfig,
-    ) -> Result<(), NatsServerRequestError> {
+    ) -> NatsResult<()> {
         let present = hedge_request(|| self.consumer_info(stream, consumer)).await?.config;
         let ReplicaSetting { count, journal } = config.replica_setting();
         config.set_replica_setting(ReplicaSetting::new(
@@ -112,11 +104,7 @@ impl NatsClient {
         self.send_consumer_config(stream, consumer, config).await
     }
 
-    pub(crate) async fn send_stream_config(
-        &self,
-        stream: &str,
-        config: &StreamConfig,
-    ) -> Result<(), NatsServerRequestError> {
+    pub(crate) async fn send_stream_config(&self, stream: &str, config: &StreamConfig) -> NatsResult<()> {
         self.stream_request("STREAM.UPDATE", stream, None, &json!(config)).await.map(drop)
     }
 
@@ -126,7 +114,7 @@ impl NatsClient {
         stream: &str,
         consumer: &str,
         mut config: ConsumerConfig,
-    ) -> Result<(), NatsServerRequestError> {
+    ) -> NatsResult<()> {
         // Without any name in the configuration, the server would make one up for a new consumer.
         if config.durable_name.is_none() {
             config.name = Some(consumer.to_owned());
@@ -140,7 +128,7 @@ impl NatsClient {
     ///
     /// # Errors
     /// Fails if a request is refused or times out.
-    pub async fn check_api_ready(&self, request_timeout: Duration) -> Result<(), NatsServerRequestError> {
+    pub async fn check_api_ready(&self, request_timeout: Duration) -> NatsResult<()> {
         hedge_request(|| self.request("$JS.API.INFO", "".into(), request_timeout)).await?;
         self.check_meta_leader_responds(request_timeout).await
     }
@@ -149,10 +137,7 @@ impl NatsClient {
     ///
     /// # Errors
     /// Fails if a request is refused or times out.
-    pub async fn check_meta_leader_responds(
-        &self,
-        request_timeout: Duration,
-    ) -> Result<(), NatsServerRequestError> {
+    pub async fn check_meta_leader_responds(&self, request_timeout: Duration) -> NatsResult<()> {
         // An offset beyond the last stream keeps the response small.
         const EMPTY_PAGE: &str = r#"{"offset":1000000000}"#;
         hedge_request(|| self.request("$JS.API.STREAM.NAMES", EMPTY_PAGE.into(), request_timeout))
@@ -169,7 +154,7 @@ impl NatsClient {
         stream: &str,
         consumer: Option<&str>,
         node: &str,
-    ) -> Result<(), NatsServerRequestError> {
+    ) -> NatsResult<()> {
         let (nats, stream) = self.resolve(stream).await?;
         let subject = match consumer {
             Some(consumer) => format!("CONSUMER.LEADER.STEPDOWN.{stream}.{consumer}"),
@@ -182,11 +167,11 @@ impl NatsClient {
     ///
     /// # Errors
     /// Fails if the request is refused or times out.
-    pub async fn transfer_meta_leadership(&self, node: &str) -> Result<(), NatsServerRequestError> {
+    pub async fn transfer_meta_leadership(&self, node: &str) -> NatsResult<()> {
         self.step_down("META.LEADER.STEPDOWN", node).await
     }
 
-    async fn step_down(&self, subject: &str, successor: &str) -> Result<(), NatsServerRequestError> {
+    async fn step_down(&self, subject: &str, successor: &str) -> NatsResult<()> {
         match self.jetstream_request(subject, &json!({"placement": {"preferred": successor}})).await {
             Err(err) if err.is(NatsApiErrorKind::AlreadyLeader) => Ok(()),
             result => result.map(drop),
@@ -197,7 +182,7 @@ impl NatsClient {
     ///
     /// # Errors
     /// Fails if a request is refused or times out.
-    pub async fn stream_names(&self) -> Result<Vec<String>, NatsServerRequestError> {
+    pub async fn stream_names(&self) -> NatsResult<Vec<String>> {
         let list = async |account: &str| {
             let nats = self.in_account(account).await?;
             let names: Vec<String> = hedge_request(|| nats.fetch_all_pages("STREAM.NAMES")).await?;
@@ -214,10 +199,7 @@ impl NatsClient {
     ///
     /// # Errors
     /// Fails if a request is refused or times out.
-    pub async fn fetch_all_pages<T: DeserializeOwned>(
-        &self,
-        subject: &str,
-    ) -> Result<Vec<T>, NatsServerRequestError> {
+    pub async fn fetch_all_pages<T: DeserializeOwned>(&self, subject: &str) -> NatsResult<Vec<T>> {
         let mut collected = Vec::new();
         loop {
             let response = self.jetstream_request(subject, &json!({"offset": collected.len()})).await?;
@@ -237,7 +219,7 @@ impl NatsClient {
         stream: &str,
         consumer: Option<&str>,
         body: &Value,
-    ) -> Result<Value, NatsServerRequestError> {
+    ) -> NatsResult<Value> {
         let (nats, stream) = self.resolve(stream).await?;
         let consumer = consumer.map(|name| format!(".{name}")).unwrap_or_default();
         nats.jetstream_request(&format!("{verb}.{stream}{consumer}"), body).await
@@ -247,11 +229,7 @@ impl NatsClient {
     ///
     /// # Errors
     /// Fails if a request is refused or times out.
-    pub async fn jetstream_request(
-        &self,
-        subject: &str,
-        body: &Value,
-    ) -> Result<Value, NatsServerRequestError> {
+    pub async fn jetstream_request(&self, subject: &str, body: &Value) -> NatsResult<Value> {
         let body = if body.is_null() { String::new() } else { body.to_string() };
         self.request(&format!("$JS.API.{subject}"), body.into(), API_REQUEST_TIMEOUT).await
     }

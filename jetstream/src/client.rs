@@ -22,7 +22,7 @@ use serde_json::Value;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
-use crate::error::{NatsApiError, NatsRequestErrorCause, NatsServerRequestError};
+use crate::error::{NatsApiError, NatsRequestErrorCause, NatsResult, NatsServerRequestError};
 use crate::monitor::dial_address;
 
 /// The name of every connection that an agent opens, by which it is told apart from those of applications.
@@ -79,10 +79,7 @@ impl NatsClient {
     ///
     /// # Errors
     /// Fails if the server cannot be reached within `request_timeout` or demands credentials.
-    pub async fn connect(
-        addr: SocketAddr,
-        request_timeout: Duration,
-    ) -> Result<Self, NatsServerRequestError> {
+    pub async fn connect(addr: SocketAddr, request_timeout: Duration) -> NatsResult<Self> {
         Self::connect_as(addr, None, request_timeout).await
     }
 
@@ -95,7 +92,7 @@ impl NatsClient {
         addr: SocketAddr,
         user: Option<&NodeKey>,
         request_timeout: Duration,
-    ) -> Result<Self, NatsServerRequestError> {
+    ) -> NatsResult<Self> {
         let options = login_options(addr, user);
         Self::connect_with_options(addr, options, request_timeout).await
     }
@@ -110,7 +107,7 @@ impl NatsClient {
         user: &str,
         password: &Secret,
         request_timeout: Duration,
-    ) -> Result<Self, NatsServerRequestError> {
+    ) -> NatsResult<Self> {
         let options = ConnectOptions::with_user_and_password(user.to_owned(), password.expose().to_owned());
         Self::connect_with_options(addr, options, request_timeout).await
     }
@@ -121,7 +118,7 @@ impl NatsClient {
         key: &NodeKey,
         account: &str,
         request_timeout: Duration,
-    ) -> Result<Self, NatsServerRequestError> {
+    ) -> NatsResult<Self> {
         let options = nkey_options(key, account, self.addr);
         let mut client = Self::connect_with_options(self.addr, options, request_timeout).await?;
         // The owner of this client replaces it after a timeout, and must then replace the other connection too.
@@ -133,7 +130,7 @@ impl NatsClient {
         addr: SocketAddr,
         options: ConnectOptions,
         request_timeout: Duration,
-    ) -> Result<Self, NatsServerRequestError> {
+    ) -> NatsResult<Self> {
         let addr = dial_address(addr);
         let owners = Arc::new(());
         let weak_owners = Arc::downgrade(&owners);
@@ -185,10 +182,7 @@ impl NatsClient {
     ///
     /// # Errors
     /// Fails if the message does not come back within `request_timeout`.
-    pub async fn round_trip(
-        &self,
-        request_timeout: Duration,
-    ) -> Result<PubSubRoundTripResult, NatsServerRequestError> {
+    pub async fn round_trip(&self, request_timeout: Duration) -> NatsResult<PubSubRoundTripResult> {
         let result = timeout(request_timeout, time_inbox_echo(&self.client)).await;
         let rtt = result.unwrap_or(Err(NatsRequestErrorCause::TimedOut(request_timeout)));
         let to_error =
@@ -209,7 +203,7 @@ impl NatsClient {
         subject: &str,
         payload: Bytes,
         request_timeout: Duration,
-    ) -> Result<Value, NatsServerRequestError> {
+    ) -> NatsResult<Value> {
         self.request_with_headers(subject, HeaderMap::new(), payload, request_timeout).await
     }
 
@@ -223,7 +217,7 @@ impl NatsClient {
         headers: HeaderMap,
         payload: Bytes,
         request_timeout: Duration,
-    ) -> Result<Value, NatsServerRequestError> {
+    ) -> NatsResult<Value> {
         let request = Request::new().payload(payload);
         let request = if headers.is_empty() { request } else { request.headers(headers) };
         let reply: Value = self.send(subject, request, request_timeout).await?;
@@ -245,7 +239,7 @@ impl NatsClient {
         subject: &str,
         payload: Bytes,
         request_timeout: Duration,
-    ) -> Result<Value, NatsServerRequestError> {
+    ) -> NatsResult<Value> {
         let (retry_timeout, retry_interval) = INTEREST_PROPAGATION_RETRY;
         let poller = Poller::new(retry_timeout, retry_interval);
         loop {
@@ -265,7 +259,7 @@ impl NatsClient {
         subject: &str,
         payload: Bytes,
         request_timeout: Duration,
-    ) -> Result<Value, NatsServerRequestError> {
+    ) -> NatsResult<Value> {
         self.send(subject, Request::new().payload(payload), request_timeout).await
     }
 
@@ -278,7 +272,7 @@ impl NatsClient {
         subject: &str,
         options: &Value,
         request_timeout: Duration,
-    ) -> Result<T, NatsServerRequestError> {
+    ) -> NatsResult<T> {
         #[derive(Deserialize)]
         struct Response<T> {
             data: Option<T>,
@@ -300,7 +294,7 @@ impl NatsClient {
         subject: &str,
         request: Request,
         request_timeout: Duration,
-    ) -> Result<T, NatsServerRequestError> {
+    ) -> NatsResult<T> {
         let to_error = |cause| self.request_error(subject, cause);
         let message =
             match timeout(request_timeout, self.client.send_request(subject.to_owned(), request)).await {
@@ -328,7 +322,7 @@ impl NatsClient {
         subject: &str,
         payload: Bytes,
         request_timeout: Duration,
-    ) -> Result<Option<Value>, NatsServerRequestError> {
+    ) -> NatsResult<Option<Value>> {
         match self.request_allowing_api_error(subject, payload, request_timeout).await {
             Ok(reply) => Ok(Some(reply)),
             Err(err) => match err.cause {
@@ -342,11 +336,7 @@ impl NatsClient {
     ///
     /// # Errors
     /// Fails if the response does not have the shape of `T`.
-    pub fn parse_response<T: DeserializeOwned>(
-        &self,
-        subject: &str,
-        response: Value,
-    ) -> Result<T, NatsServerRequestError> {
+    pub fn parse_response<T: DeserializeOwned>(&self, subject: &str, response: Value) -> NatsResult<T> {
         serde_json::from_value(response).map_err(|err| self.request_error(subject, err.to_string()))
     }
 
@@ -375,7 +365,7 @@ impl CachedNatsClient {
         addr: SocketAddr,
         user: Option<&NodeKey>,
         request_timeout: Duration,
-    ) -> Result<NatsClient, NatsServerRequestError> {
+    ) -> NatsResult<NatsClient> {
         let options = login_options(addr, user).read_buffer_capacity(CACHED_READ_BUFFER_BYTES);
         NatsClient::connect_with_options(addr, options, request_timeout).await
     }
@@ -394,7 +384,7 @@ impl CachedNatsClient {
         addr: SocketAddr,
         user: Option<&NodeKey>,
         request_timeout: Duration,
-    ) -> Result<NatsClient, NatsServerRequestError> {
+    ) -> NatsResult<NatsClient> {
         if let Some((_, _, nats)) =
             self.cached.as_mut().filter(|cached| (cached.0, cached.1.as_ref()) == (addr, user))
         {

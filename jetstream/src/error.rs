@@ -9,6 +9,9 @@ use forest_core::error::format_chain;
 use serde::Deserialize;
 use serde_json::Value;
 
+/// The result of a request to a NATS server.
+pub type NatsResult<T> = Result<T, NatsServerRequestError>;
+
 /// A request that failed or got an unusable response.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{request}: {cause}")]

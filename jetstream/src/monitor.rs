@@ -12,7 +12,7 @@ use futures::future::try_join_all;
 use reqwest::{Client, StatusCode};
 use serde::de::DeserializeOwned;
 
-use crate::error::NatsServerRequestError;
+use crate::error::{NatsResult, NatsServerRequestError};
 
 /// Maximum response size in bytes. It is small because hundreds of peers may be queried at once, and any program could
 /// be listening at a peer's address.
@@ -47,7 +47,7 @@ const MAX_LISTING_RESPONSE_BYTES: usize = 32 << 20;
 ///
 /// # Errors
 /// Fails with the address of a server that has not caught up or does not respond.
-pub async fn check_all_caught_up(servers: Vec<SocketAddr>) -> Result<(), NatsServerRequestError> {
+pub async fn check_all_caught_up(servers: Vec<SocketAddr>) -> NatsResult<()> {
     let to_error = |err: reqwest::Error| NatsServerRequestError::new("/healthz", format_chain(&err));
     let monitor = MonitoringClient::new(REQUEST_TIMEOUT).map_err(to_error)?;
     try_join_all(servers.into_iter().map(|addr| monitor.check_caught_up_and_open(addr))).await.map(drop)
@@ -78,7 +78,7 @@ impl MonitoringClient {
     ///
     /// # Errors
     /// Fails if no valid response arrives in time.
-    pub async fn varz(&self, addr: SocketAddr) -> Result<Varz, NatsServerRequestError> {
+    pub async fn varz(&self, addr: SocketAddr) -> NatsResult<Varz> {
         let varz: Varz = self.get_json(addr, "/varz").await?;
         // Any JSON object parses, but every nats-server has a name.
         if varz.server_name.is_empty() {
@@ -96,15 +96,11 @@ impl MonitoringClient {
     ///
     /// # Errors
     /// Fails if no valid response arrives in time.
-    pub async fn healthz(&self, addr: SocketAddr) -> Result<Healthz, NatsServerRequestError> {
+    pub async fn healthz(&self, addr: SocketAddr) -> NatsResult<Healthz> {
         self.healthz_with_retry(addr, "/healthz?js-enabled-only=true").await
     }
 
-    async fn healthz_with_retry(
-        &self,
-        addr: SocketAddr,
-        path: &str,
-    ) -> Result<Healthz, NatsServerRequestError> {
+    async fn healthz_with_retry(&self, addr: SocketAddr, path: &str) -> NatsResult<Healthz> {
         for _ in 1..MAX_HEALTHZ_ATTEMPTS {
             let response: Healthz = self.get_json(addr, path).await?;
             if !response.is_inconclusive() {
@@ -118,7 +114,7 @@ impl MonitoringClient {
     ///
     /// # Errors
     /// Fails if the server has not caught up yet or does not respond.
-    pub async fn check_caught_up(&self, addr: SocketAddr) -> Result<(), NatsServerRequestError> {
+    pub async fn check_caught_up(&self, addr: SocketAddr) -> NatsResult<()> {
         const PATH: &str = "/healthz?js-meta-only=true";
         let response = self.healthz_with_retry(addr, PATH).await?;
         if response.status == "ok" { Ok(()) } else { Err(request_error(addr, PATH, &response.error)) }
@@ -144,7 +140,7 @@ impl MonitoringClient {
         &self,
         addr: SocketAddr,
         name: &str,
-    ) -> Result<Option<(ConnzEntry, Vec<String>)>, NatsServerRequestError> {
+    ) -> NatsResult<Option<(ConnzEntry, Vec<String>)>> {
         let accountz: serde_json::Value = self.get_json(addr, SYSTEM_ACCOUNTZ_PATH).await?;
         let connz: Connz = self.get_json(addr, SUBSCRIPTIONS_PATH).await?;
         let is_requester = |client: &ConnzEntry| client.name == name && !client.subscriptions_list.is_empty();
@@ -167,7 +163,7 @@ impl MonitoringClient {
         raftz["$SYS"]["_meta_"]["ever_had_leader"] == false
     }
 
-    async fn check_caught_up_and_open(&self, addr: SocketAddr) -> Result<(), NatsServerRequestError> {
+    async fn check_caught_up_and_open(&self, addr: SocketAddr) -> NatsResult<()> {
         self.check_caught_up(addr).await?;
         if self.varz(addr).await?.max_connections < 0 {
             return Err(request_error(addr, "/varz", "the server does not admit clients yet"));
@@ -179,7 +175,7 @@ impl MonitoringClient {
     ///
     /// # Errors
     /// Fails if no valid response arrives in time.
-    pub async fn jsz_with_raft_groups(&self, addr: SocketAddr) -> Result<Jsz, NatsServerRequestError> {
+    pub async fn jsz_with_raft_groups(&self, addr: SocketAddr) -> NatsResult<Jsz> {
         self.get_json(addr, JSZ_RAFT_GROUPS_PATH).await
     }
 
@@ -188,7 +184,7 @@ impl MonitoringClient {
     ///
     /// # Errors
     /// Fails if no valid response arrives in time.
-    pub async fn has_write_error(&self, addr: SocketAddr) -> Result<bool, NatsServerRequestError> {
+    pub async fn has_write_error(&self, addr: SocketAddr) -> NatsResult<bool> {
         Ok(self
             .healthz_details(addr)
             .await?
@@ -201,7 +197,7 @@ impl MonitoringClient {
     ///
     /// # Errors
     /// Fails if no valid response arrives in time.
-    pub async fn healthz_details(&self, addr: SocketAddr) -> Result<HealthzDetails, NatsServerRequestError> {
+    pub async fn healthz_details(&self, addr: SocketAddr) -> NatsResult<HealthzDetails> {
         self.get_json(addr, HEALTHZ_DETAILS_PATH).await
     }
 
@@ -209,7 +205,7 @@ impl MonitoringClient {
     ///
     /// # Errors
     /// Fails if no valid response arrives in time.
-    pub async fn jsz(&self, addr: SocketAddr) -> Result<Jsz, NatsServerRequestError> {
+    pub async fn jsz(&self, addr: SocketAddr) -> NatsResult<Jsz> {
         self.get_json(addr, "/jsz").await
     }
 
@@ -217,10 +213,7 @@ impl MonitoringClient {
     ///
     /// # Errors
     /// Fails if no valid response arrives in time.
-    pub async fn streams_with_config(
-        &self,
-        addr: SocketAddr,
-    ) -> Result<Vec<StreamDetail>, NatsServerRequestError> {
+    pub async fn streams_with_config(&self, addr: SocketAddr) -> NatsResult<Vec<StreamDetail>> {
         Ok(self.get_json::<Jsz>(addr, JSZ_STREAMS_WITH_CONFIG_PATH).await?.into_streams().collect())
     }
 
@@ -229,10 +222,7 @@ impl MonitoringClient {
     ///
     /// # Errors
     /// Fails if no valid response arrives in time.
-    pub async fn jsz_with_consumers<T: DeserializeOwned>(
-        &self,
-        addr: SocketAddr,
-    ) -> Result<T, NatsServerRequestError> {
+    pub async fn jsz_with_consumers<T: DeserializeOwned>(&self, addr: SocketAddr) -> NatsResult<T> {
         self.get_json(addr, JSZ_CONSUMERS_PATH).await
     }
 
@@ -240,7 +230,7 @@ impl MonitoringClient {
     ///
     /// # Errors
     /// Fails if the server does not respond in time.
-    pub async fn raftz(&self, addr: SocketAddr, account: &str) -> Result<Raftz, NatsServerRequestError> {
+    pub async fn raftz(&self, addr: SocketAddr, account: &str) -> NatsResult<Raftz> {
         self.get_json(addr, &format!("{RAFTZ_PATH}?acc={account}")).await
     }
 
@@ -248,7 +238,7 @@ impl MonitoringClient {
     ///
     /// # Errors
     /// Fails if no valid response arrives in time.
-    pub async fn connz(&self, addr: SocketAddr) -> Result<Connz, NatsServerRequestError> {
+    pub async fn connz(&self, addr: SocketAddr) -> NatsResult<Connz> {
         self.get_json(addr, CONNZ_PATH).await
     }
 
@@ -256,7 +246,7 @@ impl MonitoringClient {
     ///
     /// # Errors
     /// Fails if no valid response arrives in time.
-    pub async fn closed_connections(&self, addr: SocketAddr) -> Result<Connz, NatsServerRequestError> {
+    pub async fn closed_connections(&self, addr: SocketAddr) -> NatsResult<Connz> {
         self.get_json(addr, CLOSED_CONNZ_PATH).await
     }
 
@@ -264,7 +254,7 @@ impl MonitoringClient {
     ///
     /// # Errors
     /// Fails if no valid response arrives in time.
-    pub async fn account_traffic(&self, addr: SocketAddr) -> Result<Accstatz, NatsServerRequestError> {
+    pub async fn account_traffic(&self, addr: SocketAddr) -> NatsResult<Accstatz> {
         self.get_json(addr, "/accstatz?unused=true").await
     }
 
@@ -272,7 +262,7 @@ impl MonitoringClient {
     ///
     /// # Errors
     /// Fails if no valid response arrives in time.
-    pub async fn complete_varz(&self, addr: SocketAddr) -> Result<serde_json::Value, NatsServerRequestError> {
+    pub async fn complete_varz(&self, addr: SocketAddr) -> NatsResult<serde_json::Value> {
         self.get_json(addr, "/varz").await
     }
 
@@ -280,11 +270,7 @@ impl MonitoringClient {
     ///
     /// # Errors
     /// Fails if no valid response arrives in time.
-    pub async fn newest_connections(
-        &self,
-        addr: SocketAddr,
-        limit: usize,
-    ) -> Result<Connz, NatsServerRequestError> {
+    pub async fn newest_connections(&self, addr: SocketAddr, limit: usize) -> NatsResult<Connz> {
         self.get_json(addr, &format!("/connz?sort=uptime&auth=true&limit={limit}")).await
     }
 
@@ -292,15 +278,11 @@ impl MonitoringClient {
     ///
     /// # Errors
     /// Fails if no valid response arrives in time.
-    pub async fn routez(&self, addr: SocketAddr) -> Result<Routez, NatsServerRequestError> {
+    pub async fn routez(&self, addr: SocketAddr) -> NatsResult<Routez> {
         self.get_json(addr, ROUTEZ_PATH).await
     }
 
-    async fn get_json<T: DeserializeOwned>(
-        &self,
-        addr: SocketAddr,
-        path: &str,
-    ) -> Result<T, NatsServerRequestError> {
+    async fn get_json<T: DeserializeOwned>(&self, addr: SocketAddr, path: &str) -> NatsResult<T> {
         let url = format!("http://{}{path}", dial_address(addr));
         let max_bytes = match path {
             _ if path.starts_with("/jsz?") || path.starts_with(RAFTZ_PATH) => MAX_LISTING_RESPONSE_BYTES,
@@ -316,11 +298,7 @@ impl MonitoringClient {
         parsed.map_err(|cause| NatsServerRequestError::new(url, cause))
     }
 
-    async fn get_bytes(
-        &self,
-        url: &str,
-        max_bytes: usize,
-    ) -> Result<(StatusCode, Vec<u8>), NatsServerRequestError> {
+    async fn get_bytes(&self, url: &str, max_bytes: usize) -> NatsResult<(StatusCode, Vec<u8>)> {
         let describe_error = |err: reqwest::Error| {
             let cause = if err.is_timeout() {
                 format!("no response within {} ms", self.request_timeout.as_millis())

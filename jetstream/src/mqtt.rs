@@ -11,7 +11,7 @@ use forest_core::streams::{MQTT_RETAINED_STREAM, is_mqtt_retained_feed, is_mqtt_
 use serde_json::json;
 
 use crate::client::NatsClient;
-use crate::error::NatsServerRequestError;
+use crate::error::NatsResult;
 
 /// The smallest number of replicas that survives the loss of a node.
 const REPLICATED_COUNT: usize = 3;
@@ -29,7 +29,7 @@ impl NatsClient {
     ///
     /// # Errors
     /// Fails if a request times out, as during an election.
-    pub async fn lacks_mqtt_replicas(&self, nodes: usize) -> Result<bool, NatsServerRequestError> {
+    pub async fn lacks_mqtt_replicas(&self, nodes: usize) -> NatsResult<bool> {
         for stream in self.stream_names().await? {
             if is_mqtt_stream(&stream)
                 && self.stream_info(&stream).await?.config.num_replicas < stream_replicas(nodes)
@@ -45,7 +45,7 @@ impl NatsClient {
     ///
     /// # Errors
     /// Fails if a request times out, as during an election.
-    pub async fn make_mqtt_retained_feeds_durable(&self) -> Result<(), NatsServerRequestError> {
+    pub async fn make_mqtt_retained_feeds_durable(&self) -> NatsResult<()> {
         for stream in self.stream_names().await? {
             if unqualified(&stream) == MQTT_RETAINED_STREAM {
                 self.resolve(&stream).await?.0.make_own_feeds_durable().await?;
@@ -54,7 +54,7 @@ impl NatsClient {
         Ok(())
     }
 
-    async fn make_own_feeds_durable(&self) -> Result<(), NatsServerRequestError> {
+    async fn make_own_feeds_durable(&self) -> NatsResult<()> {
         let stream = MQTT_RETAINED_STREAM;
         for ConsumerInfo { name: feed, config, .. } in
             self.fetch_all_pages(&format!("CONSUMER.LIST.{stream}")).await?

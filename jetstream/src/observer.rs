@@ -10,7 +10,7 @@ use forest_core::wait::Poller;
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 
-use crate::error::NatsServerRequestError;
+use crate::error::NatsResult;
 
 /// Time for which a server must be down before an operation gives up on it. An agent restarts a crashed server sooner.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -20,11 +20,11 @@ const OUTAGE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// current while it is still empty (measured with 2.12.8 and 2.15.1).
 pub trait ClusterObserver: Debug + Send + Sync {
     /// Returns an inventory whose reading starts after this call.
-    fn inventory(&self) -> BoxFuture<'_, Result<Arc<StreamInventory>, NatsServerRequestError>>;
+    fn inventory(&self) -> BoxFuture<'_, NatsResult<Arc<StreamInventory>>>;
 
     /// Fails while a server that has just returned could reuse an old Raft log for a new replica. See
     /// [`check_all_caught_up`](crate::monitor::check_all_caught_up).
-    fn check_ready_for_replicas(&self) -> BoxFuture<'_, Result<(), NatsServerRequestError>> {
+    fn check_ready_for_replicas(&self) -> BoxFuture<'_, NatsResult<()>> {
         Box::pin(async { Ok(()) })
     }
 }

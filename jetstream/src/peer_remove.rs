@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use crate::client::NatsClient;
-use crate::error::{NatsApiErrorKind, NatsServerRequestError};
+use crate::error::{NatsApiErrorKind, NatsResult, NatsServerRequestError};
 use crate::system;
 
 /// Time for which a meta leader must keep refusing peer-removes to count as stuck. A real change takes one round of
@@ -51,7 +51,7 @@ impl PeerRemover {
         name: &str,
         leader: &str,
         request_timeout: Duration,
-    ) -> Result<(), NatsServerRequestError> {
+    ) -> NatsResult<()> {
         let result = system::peer_remove(nats, name, request_timeout).await;
         let refusing_leader = result
             .as_ref()

@@ -29,7 +29,7 @@ use serde_json::{Value, json};
 
 use crate::api::API_REQUEST_TIMEOUT;
 use crate::client::NatsClient;
-use crate::error::{NatsApiErrorKind, NatsServerRequestError};
+use crate::error::{NatsApiErrorKind, NatsResult, NatsServerRequestError};
 use crate::hedge::hedge_request;
 
 /// The metadata key that lists the consumers to resume, separated by spaces, which no name can contain.
@@ -54,7 +54,7 @@ pub async fn find_gap(
     nats: &NatsClient,
     stream: &str,
     consumers: &[String],
-) -> Result<Option<SequenceGap>, NatsServerRequestError> {
+) -> NatsResult<Option<SequenceGap>> {
     let (nats, name) = &nats.resolve(stream).await?;
     let target = TargetStream { nats, name };
     // The consumers are read first, and only once. In the other order, every busy consumer would seem to be ahead.
@@ -93,7 +93,7 @@ pub async fn close_gap(
     nats: &NatsClient,
     stream: &str,
     consumers: &[String],
-) -> Result<Option<SequenceGap>, NatsServerRequestError> {
+) -> NatsResult<Option<SequenceGap>> {
     let gap = match find_gap(nats, stream, consumers).await? {
         Some(gap) if gap.obstacle.is_none() => gap,
         other => return Ok(other),
@@ -122,13 +122,13 @@ struct TargetStream<'a> {
 }
 
 impl TargetStream<'_> {
-    async fn info(&self) -> Result<StreamInfo, NatsServerRequestError> {
+    async fn info(&self) -> NatsResult<StreamInfo> {
         let info = hedge_request(|| self.nats.stream_info(self.name)).await?;
         self.require(has_leader(info.cluster.as_ref()), "it has no leader")?;
         Ok(info)
     }
 
-    async fn consumer(&self, name: &str) -> Result<Option<ConsumerInfo>, NatsServerRequestError> {
+    async fn consumer(&self, name: &str) -> NatsResult<Option<ConsumerInfo>> {
         let info = if_found(hedge_request(|| self.nats.consumer_info(self.name, name)).await)?;
         let group = info.as_ref().and_then(|info| info.cluster.as_ref());
         self.require(has_leader(group), &format!("its consumer {name} has no leader"))?;
@@ -136,7 +136,7 @@ impl TargetStream<'_> {
     }
 
     /// Returns the reason why fillers would be refused, would leave the stream, or would cost messages.
-    async fn find_obstacle(&self, info: &StreamInfo) -> Result<Option<String>, NatsServerRequestError> {
+    async fn find_obstacle(&self, info: &StreamInfo) -> NatsResult<Option<String>> {
         let config = &json!(info.config);
         let options = [
             "mirror",
@@ -161,7 +161,7 @@ impl TargetStream<'_> {
     }
 
     /// Records and returns the consumers to pause. One that its owner has paused is left out, so that it stays paused.
-    async fn begin(&self) -> Result<BTreeSet<String>, NatsServerRequestError> {
+    async fn begin(&self) -> NatsResult<BTreeSet<String>> {
         let consumers: Vec<ConsumerInfo> =
             self.nats.fetch_all_pages(&format!("CONSUMER.LIST.{}", self.name)).await?;
         let running = consumers.into_iter().filter(|consumer| !consumer.paused).map(|consumer| consumer.name);
@@ -173,7 +173,7 @@ impl TargetStream<'_> {
     }
 
     /// Adds the journal and the filler subject in one request, or removes both.
-    async fn write_journal(&self, journal: Option<String>) -> Result<(), NatsServerRequestError> {
+    async fn write_journal(&self, journal: Option<String>) -> NatsResult<()> {
         let subject = filler_subject(self.name);
         let update = self.nats.update_stream(self.name, |config| {
             config.subjects.retain(|other| *other != subject);
@@ -185,12 +185,12 @@ impl TargetStream<'_> {
         self.require(metadata.get(JOURNAL_KEY) == journal.as_deref(), "its update has not taken effect")
     }
 
-    async fn set_paused(&self, names: &BTreeSet<String>, paused: bool) -> Result<(), NatsServerRequestError> {
+    async fn set_paused(&self, names: &BTreeSet<String>, paused: bool) -> NatsResult<()> {
         let changes = names.iter().map(|name| retry(move || self.set_consumer_paused(name, paused)));
         join_all(changes).await.into_iter().collect()
     }
 
-    async fn set_consumer_paused(&self, name: &str, paused: bool) -> Result<(), NatsServerRequestError> {
+    async fn set_consumer_paused(&self, name: &str, paused: bool) -> NatsResult<()> {
         let body = if paused { json!({"pause_until": PAUSE_UNTIL}) } else { Value::Null };
         if_found(self.nats.jetstream_request(&format!("CONSUMER.PAUSE.{}.{name}", self.name), &body).await)?;
         // The meta leader responds before the consumer's leader knows of the change.
@@ -199,7 +199,7 @@ impl TargetStream<'_> {
     }
 
     /// Advances the stream towards the sequence number `end`, and returns its new last one.
-    async fn fill_batch(&self, end: u64) -> Result<u64, NatsServerRequestError> {
+    async fn fill_batch(&self, end: u64) -> NatsResult<u64> {
         self.purge_fillers().await?;
         let subject = filler_subject(self.name);
         let start = self.info().await?.state.last_seq;
@@ -215,7 +215,7 @@ impl TargetStream<'_> {
         refusal.filter(|_| reached == start).map_or(Ok(reached), Err)
     }
 
-    async fn purge_fillers(&self) -> Result<(), NatsServerRequestError> {
+    async fn purge_fillers(&self) -> NatsResult<()> {
         let subject = filler_subject(self.name);
         self.nats
             .jetstream_request(&format!("STREAM.PURGE.{}", self.name), &json!({"filter": subject}))
@@ -227,7 +227,7 @@ impl TargetStream<'_> {
         }
     }
 
-    fn require(&self, condition: bool, problem: &str) -> Result<(), NatsServerRequestError> {
+    fn require(&self, condition: bool, problem: &str) -> NatsResult<()> {
         let error = || NatsServerRequestError::new(format!("stream {}", self.name), problem);
         condition.then_some(()).ok_or_else(error)
     }
@@ -238,7 +238,7 @@ fn has_leader(group: Option<&RaftGroup>) -> bool {
     group.is_none_or(|group| !group.leader.is_empty())
 }
 
-fn if_found<T>(result: Result<T, NatsServerRequestError>) -> Result<Option<T>, NatsServerRequestError> {
+fn if_found<T>(result: NatsResult<T>) -> NatsResult<Option<T>> {
     match result {
         Err(err)
             if err.is(NatsApiErrorKind::StreamNotFound) || err.is(NatsApiErrorKind::ConsumerNotFound) =>
@@ -249,9 +249,9 @@ fn if_found<T>(result: Result<T, NatsServerRequestError>) -> Result<Option<T>, N
     }
 }
 
-async fn retry<T, F>(step: impl FnMut() -> F) -> Result<T, NatsServerRequestError>
+async fn retry<T, F>(step: impl FnMut() -> F) -> NatsResult<T>
 where
-    F: Future<Output = Result<T, NatsServerRequestError>>,
+    F: Future<Output = NatsResult<T>>,
 {
     Poller::new(RETRY_TIMEOUT, POLL_INTERVAL).until(step).await
 }

@@ -15,7 +15,7 @@ use forest_core::nats_monitor::{StreamInfo, StreamOrigin};
 use jiff::Timestamp;
 
 use crate::client::NatsClient;
-use crate::error::NatsServerRequestError;
+use crate::error::NatsResult;
 
 /// Maximum time since a source's last activity for it to count as connected. An idle one sends a heartbeat every second.
 const MAX_SOURCE_SILENCE: Duration = Duration::from_secs(3);
@@ -37,10 +37,7 @@ impl NatsClient {
     ///
     /// # Errors
     /// Fails if a request is refused or times out.
-    pub async fn pin_source_positions(
-        &self,
-        stream: &str,
-    ) -> Result<SourcePinOutcome, NatsServerRequestError> {
+    pub async fn pin_source_positions(&self, stream: &str) -> NatsResult<SourcePinOutcome> {
         let info = self.stream_info(stream).await?;
         let Some(sources) = sources_with_start_times(&info) else { return Ok(SourcePinOutcome::NotNeeded) };
         if !has_caught_up_with_sources(&info) {

@@ -14,7 +14,7 @@ use sha2::{Digest, Sha256};
 
 use crate::api::node_tag;
 use crate::client::NatsClient;
-use crate::error::{NatsApiErrorKind, NatsRequestErrorCause, NatsServerRequestError};
+use crate::error::{NatsApiErrorKind, NatsRequestErrorCause, NatsResult, NatsServerRequestError};
 use crate::hedge::hedge_request;
 
 const META_STEP_DOWN_SUBJECT: &str = "$JS.API.META.LEADER.STEPDOWN";
@@ -97,10 +97,7 @@ pub fn voter_peer_id(name: &str) -> String {
 ///
 /// # Errors
 /// Fails if the connection fails or the response cannot be parsed.
-pub async fn fetch_meta_group(
-    nats: &NatsClient,
-    request_timeout: Duration,
-) -> Result<Option<MetaGroup>, NatsServerRequestError> {
+pub async fn fetch_meta_group(nats: &NatsClient, request_timeout: Duration) -> NatsResult<Option<MetaGroup>> {
     fetch_meta_group_from(nats, None, request_timeout).await
 }
 
@@ -113,7 +110,7 @@ pub async fn fetch_meta_group_from(
     nats: &NatsClient,
     leader_id: Option<&str>,
     request_timeout: Duration,
-) -> Result<Option<MetaGroup>, NatsServerRequestError> {
+) -> NatsResult<Option<MetaGroup>> {
     let subject = "$SYS.REQ.SERVER.PING.JSZ";
     let leader_subject = leader_id.map(|id| format!("$SYS.REQ.SERVER.{id}.JSZ"));
     let is_first_attempt = AtomicBool::new(true);
@@ -144,7 +141,7 @@ pub async fn fetch_server_info(
     nats: &NatsClient,
     name: &str,
     request_timeout: Duration,
-) -> Result<ServerPingInfo, NatsServerRequestError> {
+) -> NatsResult<ServerPingInfo> {
     let subject = "$SYS.REQ.SERVER.PING";
     // Without `exact_match`, the name `node-1` would also select `node-10`.
     let request = json!({"server_name": name, "exact_match": true}).to_string();
@@ -171,7 +168,7 @@ pub async fn announce_server(
     name: &str,
     leader: &str,
     request_timeout: Duration,
-) -> Result<(), NatsServerRequestError> {
+) -> NatsResult<()> {
     if name != leader {
         let subject = "$SYS.REQ.SERVER.PING.ROUTEZ";
         let filter = json!({"server_name": leader, "exact_match": true});
@@ -200,7 +197,7 @@ pub async fn fetch_routes(
     nats: &NatsClient,
     server_id: &str,
     request_timeout: Duration,
-) -> Result<Routez, NatsServerRequestError> {
+) -> NatsResult<Routez> {
     nats.request_monitoring(&format!("$SYS.REQ.SERVER.{server_id}.ROUTEZ"), &json!({}), request_timeout).await
 }
 
@@ -213,7 +210,7 @@ pub async fn fetch_newest_connections(
     server_id: &str,
     limit: usize,
     request_timeout: Duration,
-) -> Result<Connz, NatsServerRequestError> {
+) -> NatsResult<Connz> {
     let subject = format!("$SYS.REQ.SERVER.{server_id}.CONNZ");
     nats.request_monitoring(
         &subject,
@@ -231,7 +228,7 @@ pub async fn fetch_account_traffic(
     nats: &NatsClient,
     server: &str,
     request_timeout: Duration,
-) -> Result<Accstatz, NatsServerRequestError> {
+) -> NatsResult<Accstatz> {
     let options = json!({"server_name": server, "exact_match": true, "include_unused": true});
     nats.request_monitoring("$SYS.REQ.ACCOUNT.PING.STATZ", &options, request_timeout).await
 }
@@ -240,10 +237,7 @@ pub async fn fetch_account_traffic(
 ///
 /// # Errors
 /// Fails if a request is refused or times out.
-pub async fn step_down_meta_leader(
-    nats: &NatsClient,
-    request_timeout: Duration,
-) -> Result<(), NatsServerRequestError> {
+pub async fn step_down_meta_leader(nats: &NatsClient, request_timeout: Duration) -> NatsResult<()> {
     nats.request(META_STEP_DOWN_SUBJECT, "".into(), request_timeout).await.map(drop)
 }
 
@@ -255,7 +249,7 @@ pub async fn transfer_meta_leader_to_tag(
     nats: &NatsClient,
     tag: &str,
     request_timeout: Duration,
-) -> Result<(), NatsServerRequestError> {
+) -> NatsResult<()> {
     let body = json!({"placement": {"tags": [tag]}}).to_string();
     nats.request(META_STEP_DOWN_SUBJECT, body.into(), request_timeout).await.map(drop)
 }
@@ -264,9 +258,7 @@ pub async fn transfer_meta_leader_to_tag(
 ///
 /// A 2.15.1 meta leader accepts a change of the replica count, but leaves it to the stream's or consumer's leader to
 /// carry it out, which a 2.12.8 server never does. Servers of both versions follow a 2.12.8 meta leader.
-pub(crate) async fn transfer_meta_leader_to_oldest_server(
-    nats: &NatsClient,
-) -> Result<(), NatsServerRequestError> {
+pub(crate) async fn transfer_meta_leader_to_oldest_server(nats: &NatsClient) -> NatsResult<()> {
     const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
     let poller = Poller::new(Duration::from_secs(20), Duration::from_millis(200));
     loop {
@@ -295,11 +287,7 @@ pub(crate) async fn transfer_meta_leader_to_oldest_server(
 
 /// Peer-removes the server `name` from the meta group, which disables JetStream on it if it is running. Succeeds if the
 /// server is no longer a member.
-pub(crate) async fn peer_remove(
-    nats: &NatsClient,
-    name: &str,
-    request_timeout: Duration,
-) -> Result<(), NatsServerRequestError> {
+pub(crate) async fn peer_remove(nats: &NatsClient, name: &str, request_timeout: Duration) -> NatsResult<()> {
     let body = json!({"peer": "", "peer_id": voter_peer_id(name)}).to_string();
     match nats.request("$JS.API.SERVER.REMOVE", body.into(), request_timeout).await {
         Err(err) if err.is(NatsApiErrorKind::ServerNotMember) => Ok(()),

@@ -10,7 +10,7 @@ use super::plan::{DeclarationSteps, ExistingStream, ExistingStreams, StreamStep}
 use super::promotion::await_equality;
 use super::trimming::{describe_trimming, sum_over_subjects};
 use crate::client::NatsClient;
-use crate::error::NatsServerRequestError;
+use crate::error::NatsResult;
 use crate::snapshot::MessageFetcher;
 
 /// The largest stream whose messages a plan reads, which takes a few seconds.
@@ -18,7 +18,7 @@ const MAX_READ_MESSAGES: u64 = 50_000;
 const MAX_READ_BYTES: u64 = 256 << 20;
 
 /// A description of a loss, or `None` if it was ruled out.
-type Finding = Result<Option<String>, NatsServerRequestError>;
+type Finding = NatsResult<Option<String>>;
 
 /// An existing stream and the step of `plan` that changes it.
 pub(super) struct ChangedStream<'a> {

@@ -41,7 +41,7 @@ use forest_core::wait::Poller;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
 use crate::client::NatsClient;
-use crate::error::NatsServerRequestError;
+use crate::error::{NatsResult, NatsServerRequestError};
 use crate::mover::{ReplicaCountGoal, ReplicaGoal, ReplicaMover, ReplicaMoverOptions};
 use crate::observer::ClusterObserver;
 use capacity::Capacity;
@@ -410,7 +410,7 @@ impl DeclaredStreams {
         &self,
         Operation { stream, request, .. }: &Operation,
         plan: &DeclarationSteps,
-    ) -> Result<(), NatsServerRequestError> {
+    ) -> NatsResult<()> {
         match request {
             Request::UpdateStream(config) => {
                 if let Some(step) = plan.step(stream).filter(|_| config.mirror.is_none())

@@ -13,7 +13,7 @@ use serde_json::json;
 use super::plan::StreamStep;
 use crate::api::API_REQUEST_TIMEOUT;
 use crate::client::NatsClient;
-use crate::error::{NatsApiErrorKind, NatsServerRequestError};
+use crate::error::{NatsApiErrorKind, NatsResult};
 
 /// Maximum wait for the mirror. One resumed within 16 seconds after an outage of its origin.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(20);
@@ -29,7 +29,7 @@ pub(super) async fn await_equality(
     step: &StreamStep,
     origin: &StreamOrigin,
     planned_subjects: Option<&[String]>,
-) -> Result<Option<String>, NatsServerRequestError> {
+) -> NatsResult<Option<String>> {
     let (account, _) = nats.resolve(&step.stream).await?;
     let api = origin.external.as_ref().and_then(|external| external["api"].as_str()).unwrap_or("$JS.API");
     let subject = format!("{api}.STREAM.INFO.{}", origin.name);

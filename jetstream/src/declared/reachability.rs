@@ -16,7 +16,7 @@ use tokio::time::timeout;
 
 use super::MAX_CONCURRENT_STREAMS;
 use crate::client::NatsClient;
-use crate::error::{NatsRequestErrorCause, NatsServerRequestError};
+use crate::error::{NatsRequestErrorCause, NatsResult, NatsServerRequestError};
 
 /// Maximum wait for one stream, which allows for a leader election.
 const REACHABILITY_TIMEOUT: Duration = Duration::from_secs(20);
@@ -28,7 +28,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 ///
 /// # Errors
 /// Fails with the first stream that stays out of reach for 20 seconds.
-pub async fn await_streams(nats: &NatsClient, spec: &ForestSpec) -> Result<(), NatsServerRequestError> {
+pub async fn await_streams(nats: &NatsClient, spec: &ForestSpec) -> NatsResult<()> {
     let waits = stream::iter(spec.declared_streams()).map(async |declared| {
         let stream = declared.stream_name();
         for filter in declared.subjects() {
@@ -41,7 +41,7 @@ pub async fn await_streams(nats: &NatsClient, spec: &ForestSpec) -> Result<(), N
 }
 
 /// Checks that a message which matches `filter` would reach `stream`.
-async fn trace(nats: &NatsClient, stream: &str, filter: &str) -> Result<(), NatsServerRequestError> {
+async fn trace(nats: &NatsClient, stream: &str, filter: &str) -> NatsResult<()> {
     let (nats, name) = nats.resolve(stream).await?;
     let to_error =
         |cause| NatsServerRequestError::new(format!("a message to {filter} for stream {stream}"), cause);

@@ -6,7 +6,7 @@ use jiff::{SignedDuration, Timestamp};
 use serde_json::json;
 
 use crate::client::NatsClient;
-use crate::error::{NatsApiErrorKind, NatsServerRequestError};
+use crate::error::{NatsApiErrorKind, NatsResult};
 use crate::snapshot::SubjectPager;
 
 /// Says how many messages the limit `key` of `desired` removes from `stream`. Returns `None` if it removes none.
@@ -16,7 +16,7 @@ pub(super) async fn describe_trimming(
     state: StreamState,
     desired: &StreamConfig,
     key: &str,
-) -> Result<Option<String>, NatsServerRequestError> {
+) -> NatsResult<Option<String>> {
     let limit = json!(desired)[key].as_u64().unwrap_or_default();
     let (subject, precision, count) = match key {
         "max_msgs" => ("the number of messages", "", state.messages.saturating_sub(limit)),
@@ -53,7 +53,7 @@ pub(super) async fn sum_over_subjects(
     nats: &NatsClient,
     stream: &str,
     select: impl Fn(&str, u64) -> u64,
-) -> Result<u64, NatsServerRequestError> {
+) -> NatsResult<u64> {
     let (nats, name) = nats.resolve(stream).await?;
     let mut pager = SubjectPager::default();
     let mut last_subject = String::new();

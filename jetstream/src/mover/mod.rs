@@ -23,7 +23,7 @@ use futures::{StreamExt as _, stream};
 use tokio::time::{Instant, timeout};
 
 use crate::client::NatsClient;
-use crate::error::NatsServerRequestError;
+use crate::error::NatsResult;
 use crate::observer::ClusterObserver;
 use crate::quirks::{MIXED_VERSIONS_OBSTACLE, ReplicaProtocol};
 use crate::system;
@@ -252,7 +252,7 @@ impl ReplicaMover {
         }
     }
 
-    async fn choose_meta_leader(&mut self) -> Result<(), NatsServerRequestError> {
+    async fn choose_meta_leader(&mut self) -> NatsResult<()> {
         if let Some(system) = self.options.system.as_ref().filter(|_| !self.has_suitable_meta_leader) {
             system::transfer_meta_leader_to_oldest_server(system).await?;
             self.has_suitable_meta_leader = true;

@@ -15,7 +15,7 @@ use tokio::sync::OnceCell;
 
 use crate::api::API_REQUEST_TIMEOUT;
 use crate::client::NatsClient;
-use crate::error::{NatsApiErrorKind, NatsServerRequestError};
+use crate::error::{NatsApiErrorKind, NatsResult, NatsServerRequestError};
 use crate::hedge::hedge_request;
 use crate::observer::ClusterObserver;
 use crate::source_position::SourcePinOutcome;
@@ -23,8 +23,6 @@ use crate::system::peer_id;
 
 /// Number of consumers of one stream for which requests are in flight at once.
 const MAX_CONCURRENT_CONSUMERS: usize = 32;
-
-type RequestResult = Result<(), NatsServerRequestError>;
 
 /// One step of a stream's move.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -121,7 +119,7 @@ impl fmt::Display for MoveRequest {
 ///
 /// # Errors
 /// Fails if a request is refused or times out.
-pub async fn release_placement(nats: &NatsClient, stream: &str) -> RequestResult {
+pub async fn release_placement(nats: &NatsClient, stream: &str) -> NatsResult<()> {
     let mut config = hedge_request(|| nats.stream_info(stream)).await?.config;
     if config.placement.take().is_some() {
         nats.send_stream_config(stream, &config).await?;
@@ -135,8 +133,8 @@ pub(super) struct MoveRequestSender<'a> {
     system: Option<&'a NatsClient>,
     observer: &'a dyn ClusterObserver,
     /// The results of the two requests that all streams share.
-    readiness: OnceCell<RequestResult>,
-    server_evacuation: OnceCell<RequestResult>,
+    readiness: OnceCell<NatsResult<()>>,
+    server_evacuation: OnceCell<NatsResult<()>>,
 }
 
 impl<'a> MoveRequestSender<'a> {
@@ -150,7 +148,7 @@ impl<'a> MoveRequestSender<'a> {
 
     /// Sends `request`, which was planned from `stream`. A count that has changed since then is left alone, because an
     /// application's update wins.
-    pub(super) async fn send(&self, stream: &InventoryStream, request: &MoveRequest) -> RequestResult {
+    pub(super) async fn send(&self, stream: &InventoryStream, request: &MoveRequest) -> NatsResult<()> {
         let name = stream.name.as_str();
         match request {
             MoveRequest::PinSources => match self.nats.pin_source_positions(name).await? {
@@ -200,7 +198,7 @@ impl<'a> MoveRequestSender<'a> {
         {}
     }
 
-    async fn resume_interest(&self, stream: &str) -> RequestResult {
+    async fn resume_interest(&self, stream: &str) -> NatsResult<()> {
         let mut config = hedge_request(|| self.nats.stream_info(stream)).await?.config;
         if config.is_interest_suspended() {
             config.resume_interest();
@@ -214,7 +212,7 @@ impl<'a> MoveRequestSender<'a> {
         stream: &InventoryStream,
         setting: ReplicaSetting,
         dropping: &[String],
-    ) -> RequestResult {
+    ) -> NatsResult<()> {
         let group = &stream.replication;
         if setting.count > group.configured.count {
             self.readiness.get_or_init(|| self.observer.check_ready_for_replicas()).await.clone()?;
@@ -239,7 +237,7 @@ impl<'a> MoveRequestSender<'a> {
         &self,
         stream: &InventoryStream,
         requests: &BTreeMap<String, ConsumerRequest>,
-    ) -> RequestResult {
+    ) -> NatsResult<()> {
         // The journal of a consumer is read together with the count of its stream.
         let config = hedge_request(|| self.nats.stream_info(&stream.name)).await?.config;
         if config.replica_setting() != stream.replication.configured {
@@ -257,7 +255,7 @@ impl<'a> MoveRequestSender<'a> {
         stream: &InventoryStream,
         name: &str,
         request: &ConsumerRequest,
-    ) -> RequestResult {
+    ) -> NatsResult<()> {
         match request {
             ConsumerRequest::TransferLeader(node) => {
                 self.nats.transfer_leadership(&stream.name, Some(name), node).await
@@ -274,20 +272,20 @@ impl<'a> MoveRequestSender<'a> {
         }
     }
 
-    async fn change_peer(&self, verb: &str, stream: &str, server: &str) -> RequestResult {
+    async fn change_peer(&self, verb: &str, stream: &str, server: &str) -> NatsResult<()> {
         self.nats
             .stream_request(&format!("STREAM.PEER.{verb}"), stream, None, &json!({"peer": server}))
             .await
             .map(drop)
     }
 
-    fn system(&self) -> Result<&NatsClient, NatsServerRequestError> {
+    fn system(&self) -> NatsResult<&NatsClient> {
         self.system.ok_or_else(|| NatsServerRequestError::new("the move", "it needs the system account"))
     }
 }
 
 /// Asks the server for its name for the account of `nats`. The default account is `$G` in some forests.
-async fn server_account(nats: &NatsClient) -> Result<String, NatsServerRequestError> {
+async fn server_account(nats: &NatsClient) -> NatsResult<String> {
     let response = nats.request("$SYS.REQ.USER.INFO", "".into(), API_REQUEST_TIMEOUT).await?;
     Ok(response["data"]["account"].as_str().unwrap_or(GLOBAL_ACCOUNT).to_owned())
 }

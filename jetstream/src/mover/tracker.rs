@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::plan::{MoveInputs, MoveStep, next_step};
 use super::request::MoveRequest;
 use super::{MoveStatus, ReplicaGoal, ReplicaMoverOptions};
-use crate::error::{NatsRequestErrorCause, NatsServerRequestError};
+use crate::error::{NatsRequestErrorCause, NatsResult};
 
 /// Time without progress after which a move has failed.
 const STALL_TIMEOUT: Duration = Duration::from_secs(120);
@@ -180,12 +180,7 @@ impl StreamMoveTracker {
     }
 
     /// Takes the `result` of a request.
-    pub(super) fn record(
-        &mut self,
-        request: MoveRequest,
-        result: Result<(), NatsServerRequestError>,
-        force: bool,
-    ) {
+    pub(super) fn record(&mut self, request: MoveRequest, result: NatsResult<()>, force: bool) {
         let is_pin = request == MoveRequest::PinSources;
         self.are_sources_pinned |= is_pin && (result.is_ok() || force);
         let delay = match result.map_err(|err| err.cause) {

@@ -30,7 +30,7 @@ use forest_core::wait::Poller;
 use futures::future::try_join_all;
 
 use crate::client::NatsClient;
-use crate::error::{NatsApiErrorKind, NatsServerRequestError};
+use crate::error::{NatsApiErrorKind, NatsResult, NatsServerRequestError};
 use crate::mover::MoveError;
 use crate::observer::ClusterObserver;
 use reader::{ReplicaReader, TemporaryConsumers};
@@ -335,7 +335,7 @@ impl StreamVerifier {
         replicas: &mut [(&str, u64)],
         sequences: RangeInclusive<u64>,
         comparison: &mut ReplicaComparison,
-    ) -> Result<u64, NatsServerRequestError> {
+    ) -> NatsResult<u64> {
         let (mut next_seq, last_seq) = sequences.into_inner();
         let nodes: Vec<_> = replicas.iter().map(|(node, _)| *node).collect();
         let mut fruitless_attempts = 0;
@@ -377,7 +377,7 @@ impl StreamVerifier {
                     }
                 }
             };
-            let result: Result<u64, NatsServerRequestError> = pass.await;
+            let result: NatsResult<u64> = pass.await;
             consumers.delete().await;
             fruitless_attempts = if next_seq == first_seq { fruitless_attempts + 1 } else { 0 };
             match result {
@@ -435,11 +435,7 @@ impl StreamVerifier {
         }
     }
 
-    async fn record_failed_replicas(
-        &self,
-        name: &str,
-        nodes: &BTreeSet<&str>,
-    ) -> Result<(), NatsServerRequestError> {
+    async fn record_failed_replicas(&self, name: &str, nodes: &BTreeSet<&str>) -> NatsResult<()> {
         self.nats.update_stream(name, |config| set_failed_replicas(&mut config.metadata, nodes)).await
     }
 }

@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use twox_hash::XxHash3_64;
 
 use crate::client::NatsClient;
-use crate::error::{NatsRequestErrorCause, NatsServerRequestError};
+use crate::error::{NatsRequestErrorCause, NatsResult, NatsServerRequestError};
 
 /// Maximum number of messages in one pull request.
 const BATCH_MESSAGES: usize = 4096;
@@ -60,7 +60,7 @@ impl<'a> TemporaryConsumers<'a> {
         &mut self,
         nodes: &[&str],
         first_seq: u64,
-    ) -> Result<Vec<ReplicaReader>, NatsServerRequestError> {
+    ) -> NatsResult<Vec<ReplicaReader>> {
         let stream = self.stream;
         let config = self.nats.stream_info(stream).await?.config;
         let subject = format!("CONSUMER.CREATE.{stream}");
@@ -142,12 +142,7 @@ pub(super) struct ReplicaReader {
 }
 
 impl ReplicaReader {
-    async fn new(
-        nats: &NatsClient,
-        stream: &str,
-        consumer: &str,
-        node: &str,
-    ) -> Result<Self, NatsServerRequestError> {
+    async fn new(nats: &NatsClient, stream: &str, consumer: &str, node: &str) -> NatsResult<Self> {
         let inbox = nats.client().new_inbox();
         let deliveries = nats.client().subscribe(format!("{inbox}.*")).await;
         Ok(Self {
@@ -182,7 +177,7 @@ impl ReplicaReader {
     }
 
     /// Reads another batch of the messages up to `last_seq`, unless enough digests are waiting.
-    pub(super) async fn fill(&mut self, last_seq: u64) -> Result<(), NatsServerRequestError> {
+    pub(super) async fn fill(&mut self, last_seq: u64) -> NatsResult<()> {
         let batch = match self.digests.len() {
             _ if self.is_exhausted => return Ok(()),
             ..BATCH_MESSAGES => BATCH_MESSAGES,

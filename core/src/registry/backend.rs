@@ -15,6 +15,9 @@ use super::flock::RegistryLeaseQueueHeadGuard;
 use super::timeouts::RegistryTimeouts;
 use crate::reason::Reason;
 
+/// The result of an operation on the registry's storage.
+pub type BackendResult<T> = Result<T, RegistryBackendError>;
+
 /// Maximum size of a shared document, such as the registry, in bytes. Even a registry with thousands of nodes is far
 /// smaller.
 pub const MAX_DOCUMENT_BYTES: u64 = 2 << 20;
@@ -56,51 +59,51 @@ pub trait DirectoryStorage: Send + Sync {
     ///
     /// # Errors
     /// Fails with [`RegistryBackendErrorKind::NotFound`] if the file does not exist.
-    fn read(&self, path: &str) -> Result<(Vec<u8>, FileVersionTag), RegistryBackendError>;
+    fn read(&self, path: &str) -> BackendResult<(Vec<u8>, FileVersionTag)>;
 
     /// Creates a file durably. Never overwrites.
     ///
     /// # Errors
     /// Fails with [`RegistryBackendErrorKind::Exists`] if the path exists.
-    fn write_new(&self, path: &str, bytes: &[u8]) -> Result<(), RegistryBackendError>;
+    fn write_new(&self, path: &str, bytes: &[u8]) -> BackendResult<()>;
 
     /// Creates a directory.
     ///
     /// # Errors
     /// Fails with [`RegistryBackendErrorKind::Exists`] if the path exists.
-    fn mkdir(&self, path: &str) -> Result<(), RegistryBackendError>;
+    fn mkdir(&self, path: &str) -> BackendResult<()>;
 
     /// Moves a file or directory to an unused name. Never overwrites a file or a non-empty directory.
     ///
     /// # Errors
     /// Fails with [`RegistryBackendErrorKind::Exists`] or [`RegistryBackendErrorKind::NotEmpty`] if `to` exists, and with
     /// [`RegistryBackendErrorKind::NotFound`] if `from` does not.
-    fn move_new(&self, from: &str, to: &str) -> Result<(), RegistryBackendError>;
+    fn move_new(&self, from: &str, to: &str) -> BackendResult<()>;
 
     /// Removes an empty directory.
     ///
     /// # Errors
     /// Fails with [`RegistryBackendErrorKind::NotEmpty`], and changes nothing, if the directory is not empty.
-    fn rmdir(&self, path: &str) -> Result<(), RegistryBackendError>;
+    fn rmdir(&self, path: &str) -> BackendResult<()>;
 
     /// Removes a file. The name must be unique to the caller, because some backends would remove a directory of that
     /// name recursively.
     ///
     /// # Errors
     /// Fails with [`RegistryBackendErrorKind::NotFound`] if the file does not exist.
-    fn remove(&self, path: &str) -> Result<(), RegistryBackendError>;
+    fn remove(&self, path: &str) -> BackendResult<()>;
 
     /// Returns the names in a directory, in any order.
     ///
     /// # Errors
     /// Fails with [`RegistryBackendErrorKind::NotFound`] if the directory does not exist.
-    fn list(&self, path: &str) -> Result<Vec<String>, RegistryBackendError>;
+    fn list(&self, path: &str) -> BackendResult<Vec<String>>;
 
     /// Returns the modification time of a file or directory, according to the storage's clock.
     ///
     /// # Errors
     /// Fails with [`RegistryBackendErrorKind::NotFound`] if the path does not exist.
-    fn modified(&self, path: &str) -> Result<Timestamp, RegistryBackendError>;
+    fn modified(&self, path: &str) -> BackendResult<Timestamp>;
 }
 
 /// The operations that the update algorithm adds to a directory: queueing, taking the lease, and replacing a file under
@@ -125,7 +128,7 @@ pub trait RegistryBackend: DirectoryStorage {
     ///
     /// # Errors
     /// Fails with [`RegistryBackendErrorKind::UnsupportedStorage`] if the storage could lose updates.
-    fn verify_exclusion(&self) -> Result<(), RegistryBackendError> {
+    fn verify_exclusion(&self) -> BackendResult<()> {
         Ok(())
     }
 
@@ -134,7 +137,7 @@ pub trait RegistryBackend: DirectoryStorage {
     ///
     /// # Errors
     /// Fails like [`read`](DirectoryStorage::read).
-    fn read_latest(&self, path: &str) -> Result<(Vec<u8>, FileVersionTag), RegistryBackendError> {
+    fn read_latest(&self, path: &str) -> BackendResult<(Vec<u8>, FileVersionTag)> {
         self.read(path)
     }
 
@@ -142,7 +145,7 @@ pub trait RegistryBackend: DirectoryStorage {
     ///
     /// # Errors
     /// Fails like [`write_new`](DirectoryStorage::write_new).
-    fn write_new_unsynced(&self, path: &str, bytes: &[u8]) -> Result<(), RegistryBackendError> {
+    fn write_new_unsynced(&self, path: &str, bytes: &[u8]) -> BackendResult<()> {
         self.write_new(path, bytes)
     }
 
@@ -153,13 +156,13 @@ pub trait RegistryBackend: DirectoryStorage {
     ///
     /// # Errors
     /// Fails like [`move_new`](DirectoryStorage::move_new).
-    fn move_dir(&self, from: &str, to: &str, _name: &str) -> Result<(), RegistryBackendError> {
+    fn move_dir(&self, from: &str, to: &str, _name: &str) -> BackendResult<()> {
         self.move_new(from, to)
     }
 
     /// Removes a directory and its content if it contains `name`, so that it is never seen empty. Backends whose
     /// [`rmdir`](DirectoryStorage::rmdir) is not atomic implement this, and others return `None`.
-    fn remove_dir_atomically(&self, _dir: &str, _name: &str) -> Option<Result<(), RegistryBackendError>> {
+    fn remove_dir_atomically(&self, _dir: &str, _name: &str) -> Option<BackendResult<()>> {
         None
     }
 
@@ -168,7 +171,7 @@ pub trait RegistryBackend: DirectoryStorage {
     ///
     /// # Errors
     /// Fails with [`RegistryBackendErrorKind::NotFound`] if the lease is lost.
-    fn stage(&self, path: &str, bytes: &[u8]) -> Result<(), RegistryBackendError>;
+    fn stage(&self, path: &str, bytes: &[u8]) -> BackendResult<()>;
 
     /// Replaces `target` with a staged file. Readers see either the complete old file or the complete new one.
     ///
@@ -178,13 +181,13 @@ pub trait RegistryBackend: DirectoryStorage {
     /// # Errors
     /// Fails with [`RegistryBackendErrorKind::NotFound`] if the lease is lost or the target's directory is missing, and with
     /// [`RegistryBackendErrorKind::Changed`] if the target no longer matches `base`.
-    fn publish(&self, request: &ReplaceFileRequest<'_>) -> Result<(), RegistryBackendError>;
+    fn publish(&self, request: &ReplaceFileRequest<'_>) -> BackendResult<()>;
 
     /// Makes published files in the directory of `path` durable. A backend whose `publish` is durable does not need it.
     ///
     /// # Errors
     /// After a [`RegistryBackendError`], the published file is visible but may still be lost.
-    fn sync(&self, _path: &str) -> Result<(), RegistryBackendError> {
+    fn sync(&self, _path: &str) -> BackendResult<()> {
         Ok(())
     }
 }
@@ -313,9 +316,7 @@ impl RegistryBackendError {
 ///
 /// # Errors
 /// Returns every other error.
-pub fn ignore_not_found<T>(
-    result: Result<T, RegistryBackendError>,
-) -> Result<Option<T>, RegistryBackendError> {
+pub fn ignore_not_found<T>(result: BackendResult<T>) -> BackendResult<Option<T>> {
     match result {
         Ok(value) => Ok(Some(value)),
         Err(err) if err.kind == RegistryBackendErrorKind::NotFound => Ok(None),

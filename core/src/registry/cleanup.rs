@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::backend::{RegistryBackendError, ignore_not_found};
+use super::backend::{BackendResult, ignore_not_found};
 use super::fs::REPLACED_PREFIX;
 use super::group_commit::INTENT_PREFIX;
 use super::lease::{MOVED_OUT_PREFIX, PREPARED_PREFIX, RegistryUpdateContext};
@@ -30,7 +30,7 @@ pub(super) fn remove_leftovers(cx: &RegistryUpdateContext<'_>, listing: Option<V
     }
 }
 
-fn remove_if_expired(cx: &RegistryUpdateContext<'_>, name: &str) -> Result<(), RegistryBackendError> {
+fn remove_if_expired(cx: &RegistryUpdateContext<'_>, name: &str) -> BackendResult<()> {
     let Some(modified) = ignore_not_found(cx.backend.modified(name))? else {
         return Ok(());
     };

@@ -1,8 +1,7 @@
 //! Commits a document. These last steps of an update are the only ones that write the files that readers use.
 
 use super::backend::{
-    FileReplacePrecondition, RegistryBackendError, RegistryBackendErrorKind, ReplaceFileRequest,
-    ignore_not_found,
+    BackendResult, FileReplacePrecondition, RegistryBackendErrorKind, ReplaceFileRequest, ignore_not_found,
 };
 use super::document::SharedDocumentPaths;
 use super::lease::{HeldRegistryWriteLease, RegistryUpdateContext};
@@ -19,7 +18,7 @@ pub(super) fn commit_document(
     bytes: &[u8],
     base: &FileReplacePrecondition,
     is_restore: bool,
-) -> Result<bool, RegistryBackendError> {
+) -> BackendResult<bool> {
     if !lease.is_held()? {
         return Ok(false);
     }
@@ -65,7 +64,7 @@ fn publish_with_retry(
     cx: &RegistryUpdateContext<'_>,
     lease: &HeldRegistryWriteLease<'_>,
     publish: &ReplaceFileRequest<'_>,
-) -> Result<(), RegistryBackendError> {
+) -> BackendResult<()> {
     let mut backoff = cx.backoff();
     loop {
         match cx.backend.publish(publish) {
@@ -87,11 +86,7 @@ fn may_be_transient(kind: RegistryBackendErrorKind) -> bool {
     )
 }
 
-fn has_content(
-    cx: &RegistryUpdateContext<'_>,
-    path: &str,
-    bytes: &[u8],
-) -> Result<bool, RegistryBackendError> {
+fn has_content(cx: &RegistryUpdateContext<'_>, path: &str, bytes: &[u8]) -> BackendResult<bool> {
     Ok(ignore_not_found(cx.retry_read(|| cx.backend.read(path)))?
         .is_some_and(|(content, _)| content == bytes))
 }

@@ -4,7 +4,9 @@
 //! A document in another format is not corrupt. It must never be quarantined, restored from a copy or updated, so it is
 //! reported as a failed read before it is parsed.
 
-use super::backend::{RegistryBackend, RegistryBackendError, RegistryBackendErrorKind, RegistryBackendOp};
+use super::backend::{
+    BackendResult, RegistryBackend, RegistryBackendError, RegistryBackendErrorKind, RegistryBackendOp,
+};
 use crate::format_version;
 
 /// Fails with [`RegistryBackendErrorKind::UnknownFormat`] if `bytes`, the content of the file `path`, have another format.
@@ -12,7 +14,7 @@ pub(super) fn check_format_version(
     backend: &dyn RegistryBackend,
     path: &str,
     bytes: &[u8],
-) -> Result<(), RegistryBackendError> {
+) -> BackendResult<()> {
     format_version::check_json(bytes).map_err(|err| RegistryBackendError {
         op: RegistryBackendOp::Read,
         path: backend.display_path(path),

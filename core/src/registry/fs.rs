@@ -15,8 +15,8 @@ use rustix::fs::{AtFlags, CWD, Dir, FileType, Gid, Mode, OFlags, RenameFlags, St
 use rustix::io::Errno;
 
 use super::backend::{
-    DirectoryStorage, FileVersionTag, RegistryBackend, RegistryBackendError, RegistryBackendErrorKind,
-    RegistryBackendOp, ReplaceFileRequest,
+    BackendResult, DirectoryStorage, FileVersionTag, RegistryBackend, RegistryBackendError,
+    RegistryBackendErrorKind, RegistryBackendOp, ReplaceFileRequest,
 };
 use super::clock::Clock;
 use super::flock::{RegistryLeaseQueueHeadGuard, RegistryUpdateQueue};
@@ -60,7 +60,7 @@ impl FsRegistryBackend {
     ///
     /// # Errors
     /// Returns [`RegistryBackendError`] if `path` cannot be opened as a directory.
-    pub fn open(path: &Path, queue: Option<Arc<RegistryUpdateQueue>>) -> Result<Self, RegistryBackendError> {
+    pub fn open(path: &Path, queue: Option<Arc<RegistryUpdateQueue>>) -> BackendResult<Self> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let dir =
             rustix::fs::openat(CWD, path, flags, Mode::empty()).map_err(|errno| RegistryBackendError {
@@ -96,11 +96,7 @@ impl FsRegistryBackend {
         safe_open::open(&self.dir, path, flags, FILE_MODE)
     }
 
-    fn read_with_mode(
-        &self,
-        path: &str,
-        mode: OFlags,
-    ) -> Result<(Vec<u8>, FileVersionTag), RegistryBackendError> {
+    fn read_with_mode(&self, path: &str, mode: OFlags) -> BackendResult<(Vec<u8>, FileVersionTag)> {
         let bytes = safe_open::read(&self.dir, path, mode)
             .map_err(|err| self.error(RegistryBackendOp::Read, path, err))?;
         Ok((bytes, FileVersionTag::default()))
@@ -220,16 +216,16 @@ impl DirectoryStorage for FsRegistryBackend {
         self.display_path.join(path).display().to_string()
     }
 
-    fn read(&self, path: &str) -> Result<(Vec<u8>, FileVersionTag), RegistryBackendError> {
+    fn read(&self, path: &str) -> BackendResult<(Vec<u8>, FileVersionTag)> {
         self.read_with_mode(path, OFlags::RDONLY)
     }
 
-    fn write_new(&self, path: &str, bytes: &[u8]) -> Result<(), RegistryBackendError> {
+    fn write_new(&self, path: &str, bytes: &[u8]) -> BackendResult<()> {
         self.write_and_sync(path, OFlags::CREATE | OFlags::EXCL, bytes)
             .map_err(|err| self.error(RegistryBackendOp::WriteNew, path, err))
     }
 
-    fn mkdir(&self, path: &str) -> Result<(), RegistryBackendError> {
+    fn mkdir(&self, path: &str) -> BackendResult<()> {
         let result = rustix::fs::mkdirat(&self.dir, path, DIR_MODE);
         result.map_err(|errno| RegistryBackendError {
             kind: if self.is_name_vetoed(path, errno) {
@@ -241,22 +237,22 @@ impl DirectoryStorage for FsRegistryBackend {
         })
     }
 
-    fn move_new(&self, from: &str, to: &str) -> Result<(), RegistryBackendError> {
+    fn move_new(&self, from: &str, to: &str) -> BackendResult<()> {
         self.rename_new(from, to)
             .map_err(|errno| self.error(RegistryBackendOp::MoveNew, &format!("{from} to {to}"), errno.into()))
     }
 
-    fn rmdir(&self, path: &str) -> Result<(), RegistryBackendError> {
+    fn rmdir(&self, path: &str) -> BackendResult<()> {
         rustix::fs::unlinkat(&self.dir, path, AtFlags::REMOVEDIR)
             .map_err(|errno| self.error(RegistryBackendOp::Rmdir, path, errno.into()))
     }
 
-    fn remove(&self, path: &str) -> Result<(), RegistryBackendError> {
+    fn remove(&self, path: &str) -> BackendResult<()> {
         rustix::fs::unlinkat(&self.dir, path, AtFlags::empty())
             .map_err(|errno| self.error(RegistryBackendOp::Remove, path, errno.into()))
     }
 
-    fn list(&self, path: &str) -> Result<Vec<String>, RegistryBackendError> {
+    fn list(&self, path: &str) -> BackendResult<Vec<String>> {
         let names = || -> io::Result<Vec<String>> {
             let mut names = Vec::new();
             for entry in Dir::read_from(safe_open::open_dir(&self.dir, path)?)?.take(MAX_LISTED_NAMES) {
@@ -270,7 +266,7 @@ impl DirectoryStorage for FsRegistryBackend {
         names().map_err(|err| self.error(RegistryBackendOp::List, path, err))
     }
 
-    fn modified(&self, path: &str) -> Result<Timestamp, RegistryBackendError> {
+    fn modified(&self, path: &str) -> BackendResult<Timestamp> {
         let stat = rustix::fs::statat(self.dir.as_fd(), path, AtFlags::SYMLINK_NOFOLLOW)
             .map_err(|errno| self.error(RegistryBackendOp::Modified, path, errno.into()))?;
         Timestamp::from_second(stat.st_mtime)
@@ -292,7 +288,7 @@ impl RegistryBackend for FsRegistryBackend {
 
     /// Opens the file read-write on CIFS, whereas ordinary readers open it read-only. A CIFS client reuses an open
     /// handle with the same name and mode, even if another machine has since replaced the file.
-    fn read_latest(&self, path: &str) -> Result<(Vec<u8>, FileVersionTag), RegistryBackendError> {
+    fn read_latest(&self, path: &str) -> BackendResult<(Vec<u8>, FileVersionTag)> {
         if !self.is_on_cifs() {
             return self.read(path);
         }
@@ -309,17 +305,17 @@ impl RegistryBackend for FsRegistryBackend {
         }
     }
 
-    fn write_new_unsynced(&self, path: &str, bytes: &[u8]) -> Result<(), RegistryBackendError> {
+    fn write_new_unsynced(&self, path: &str, bytes: &[u8]) -> BackendResult<()> {
         let result = self.write(path, OFlags::CREATE | OFlags::EXCL, bytes);
         result.map(drop).map_err(|err| self.error(RegistryBackendOp::WriteNew, path, err))
     }
 
-    fn stage(&self, path: &str, bytes: &[u8]) -> Result<(), RegistryBackendError> {
+    fn stage(&self, path: &str, bytes: &[u8]) -> BackendResult<()> {
         self.write_and_sync(path, OFlags::TRUNC, bytes)
             .map_err(|err| self.error(RegistryBackendOp::Stage, path, err))
     }
 
-    fn publish(&self, request: &ReplaceFileRequest<'_>) -> Result<(), RegistryBackendError> {
+    fn publish(&self, request: &ReplaceFileRequest<'_>) -> BackendResult<()> {
         let ReplaceFileRequest { staged, target, .. } = *request;
         self.copy_owner_and_mode(staged, target)
             .and_then(|()| self.replace(staged, target))
@@ -327,7 +323,7 @@ impl RegistryBackend for FsRegistryBackend {
     }
 
     /// Syncs the parent directory, unless the file system does not support that.
-    fn sync(&self, path: &str) -> Result<(), RegistryBackendError> {
+    fn sync(&self, path: &str) -> BackendResult<()> {
         let parent = path.rsplit_once('/').map_or("", |(dir, _)| dir);
         let result = safe_open::open_dir(&self.dir, parent).and_then(|dir| Ok(rustix::fs::fsync(dir)?));
         match result {

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::backend::{RegistryBackend, RegistryBackendError, RegistryBackendErrorKind, ignore_not_found};
+use super::backend::{BackendResult, RegistryBackend, RegistryBackendErrorKind, ignore_not_found};
 use super::clock::{Backoff, Clock};
 use super::owner::ProcessIdentity;
 use super::remove::remove_recursively;
@@ -58,10 +58,7 @@ impl RegistryUpdateContext<'_> {
     }
 
     /// Runs `read`, retrying twice after transient errors. CIFS returns EINVAL right after a rename over an open file.
-    pub(super) fn retry_read<T>(
-        &self,
-        read: impl Fn() -> Result<T, RegistryBackendError>,
-    ) -> Result<T, RegistryBackendError> {
+    pub(super) fn retry_read<T>(&self, read: impl Fn() -> BackendResult<T>) -> BackendResult<T> {
         let mut backoff = self.backoff();
         for _ in 0..2 {
             match read() {
@@ -170,7 +167,7 @@ impl HeldRegistryWriteLease<'_> {
 
     /// Returns whether this process still holds the registry lease. Reopens the lease's file, because cached data
     /// proves nothing.
-    pub(super) fn is_held(&self) -> Result<bool, RegistryBackendError> {
+    pub(super) fn is_held(&self) -> BackendResult<bool> {
         let path = format!("{LEASE_DIR}/{}", self.nonce);
         let content = ignore_not_found(self.cx.retry_read(|| self.cx.backend.read(&path)))?;
         Ok(self.is_within_hold_time() && content.is_some_and(|(bytes, _)| bytes == self.record))
@@ -211,7 +208,7 @@ fn abandoned_nonces() -> MutexGuard<'static, VecDeque<String>> {
 
 /// Removes the files of `nonce` from the active registry lease, the nonce file last, and removes the directory if it is
 /// then empty. Uses a single operation if the backend has one.
-pub(super) fn release(backend: &dyn RegistryBackend, nonce: &str) -> Result<(), RegistryBackendError> {
+pub(super) fn release(backend: &dyn RegistryBackend, nonce: &str) -> BackendResult<()> {
     if let Some(removed) = backend.remove_dir_atomically(LEASE_DIR, nonce) {
         return ignore_not_found(removed).map(drop);
     }
@@ -228,10 +225,7 @@ pub(super) fn release(backend: &dyn RegistryBackend, nonce: &str) -> Result<(), 
 
 /// Breaks a registry lease by moving out the listed files, staging files first. If the lease has changed hands since
 /// the listing, these names no longer exist and the new lease is not affected.
-pub(super) fn break_lease(
-    backend: &dyn RegistryBackend,
-    files: &[String],
-) -> Result<(), RegistryBackendError> {
+pub(super) fn break_lease(backend: &dyn RegistryBackend, files: &[String]) -> BackendResult<()> {
     let (nonces, others): (Vec<&String>, Vec<&String>) = files.iter().partition(|name| is_nonce(name));
     for name in others.into_iter().chain(nonces) {
         // The target does not include `name`, which may already be as long as the file system allows.
@@ -247,7 +241,7 @@ pub(super) fn break_lease(
     remove_if_empty(backend)
 }
 
-fn remove_if_empty(backend: &dyn RegistryBackend) -> Result<(), RegistryBackendError> {
+fn remove_if_empty(backend: &dyn RegistryBackend) -> BackendResult<()> {
     match backend.rmdir(LEASE_DIR) {
         Err(err)
             if !matches!(

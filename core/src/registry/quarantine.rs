@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::backend::{RegistryBackendError, RegistryBackendErrorKind};
+use super::backend::{BackendResult, RegistryBackendErrorKind};
 use super::document::SharedDocumentPaths;
 use super::lease::{RegistryUpdateContext, new_nonce};
 use super::read::{RawDocumentContent, list_quarantined, read_raw};
@@ -54,7 +54,7 @@ impl CorruptFileTimer {
         cx: &RegistryUpdateContext<'_>,
         files: &SharedDocumentPaths,
         timeout: Duration,
-    ) -> Result<bool, RegistryBackendError> {
+    ) -> BackendResult<bool> {
         let mut backoff = cx.backoff();
         while !cx.is_past_deadline() && cx.clock.boottime() < self.since + timeout {
             backoff.wait(cx.clock);
@@ -77,7 +77,7 @@ pub(super) fn quarantine(
     cx: &RegistryUpdateContext<'_>,
     files: &SharedDocumentPaths,
     bytes: &[u8],
-) -> Result<String, RegistryBackendError> {
+) -> BackendResult<String> {
     // If the listing is too large to read, the only cost is a possible duplicate.
     let copies = match list_quarantined(cx.backend, files) {
         Err(err) if err.kind == RegistryBackendErrorKind::TooLarge => Vec::new(),
@@ -103,7 +103,7 @@ pub(super) fn quarantine(
 pub(super) fn quarantine_by_rename(
     cx: &RegistryUpdateContext<'_>,
     files: &SharedDocumentPaths,
-) -> Result<Option<String>, RegistryBackendError> {
+) -> BackendResult<Option<String>> {
     let name = move_to_free_name(cx, files, &files.file)?;
     if matches!(read_raw(cx.backend, &name)?.0, RawDocumentContent::Unreadable(_)) {
         return Ok(Some(name));
@@ -117,7 +117,7 @@ fn move_to_free_name(
     cx: &RegistryUpdateContext<'_>,
     files: &SharedDocumentPaths,
     source: &str,
-) -> Result<String, RegistryBackendError> {
+) -> BackendResult<String> {
     let name = format!("{}{}", files.corrupt_prefix(), format_compact(cx.clock.now()));
     let mut candidate = name.clone();
     for number in 2.. {

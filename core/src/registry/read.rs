@@ -1,7 +1,8 @@
 //! Reads a document without taking the lease. Nothing here writes.
 
 use super::backend::{
-    FileVersionTag, RegistryBackend, RegistryBackendError, RegistryBackendErrorKind, ignore_not_found,
+    BackendResult, FileVersionTag, RegistryBackend, RegistryBackendError, RegistryBackendErrorKind,
+    ignore_not_found,
 };
 use super::clock::{Backoff, Clock};
 use super::document::{CorruptDocumentError, SharedDocument, SharedDocumentPaths, join};
@@ -96,13 +97,13 @@ impl RawDocumentContent {
 pub(super) fn read_raw(
     backend: &dyn RegistryBackend,
     path: &str,
-) -> Result<(RawDocumentContent, FileVersionTag), RegistryBackendError> {
+) -> BackendResult<(RawDocumentContent, FileVersionTag)> {
     classify_read(backend.read(path))
 }
 
 fn classify_read(
-    result: Result<(Vec<u8>, FileVersionTag), RegistryBackendError>,
-) -> Result<(RawDocumentContent, FileVersionTag), RegistryBackendError> {
+    result: BackendResult<(Vec<u8>, FileVersionTag)>,
+) -> BackendResult<(RawDocumentContent, FileVersionTag)> {
     let err = match result {
         Ok((bytes, tag)) => return Ok((RawDocumentContent::Bytes(bytes), tag)),
         Err(err) => err,
@@ -147,7 +148,7 @@ impl InvalidDocumentContent {
 pub(super) fn read_latest<D: SharedDocument>(
     backend: &dyn RegistryBackend,
     files: &SharedDocumentPaths,
-) -> Result<SharedDocumentParseOutcome<D>, RegistryBackendError> {
+) -> BackendResult<SharedDocumentParseOutcome<D>> {
     parse_content(backend, files, backend.read_latest(&files.file))
 }
 
@@ -155,8 +156,8 @@ pub(super) fn read_latest<D: SharedDocument>(
 fn parse_content<D: SharedDocument>(
     backend: &dyn RegistryBackend,
     files: &SharedDocumentPaths,
-    result: Result<(Vec<u8>, FileVersionTag), RegistryBackendError>,
-) -> Result<SharedDocumentParseOutcome<D>, RegistryBackendError> {
+    result: BackendResult<(Vec<u8>, FileVersionTag)>,
+) -> BackendResult<SharedDocumentParseOutcome<D>> {
     let (content, tag) = classify_read(result)?;
     if let RawDocumentContent::Bytes(bytes) = &content {
         format::check_format_version(backend, &files.file, bytes)?;
@@ -183,7 +184,7 @@ fn parse_content<D: SharedDocument>(
 pub(super) fn read_last_good<D: SharedDocument>(
     backend: &dyn RegistryBackend,
     files: &SharedDocumentPaths,
-) -> Result<LastGoodDocumentCopy<D>, RegistryBackendError> {
+) -> BackendResult<LastGoodDocumentCopy<D>> {
     Ok(match read_raw(backend, &files.last_good)?.0 {
         RawDocumentContent::Missing => LastGoodDocumentCopy::Missing,
         RawDocumentContent::Unreadable(_) => LastGoodDocumentCopy::Invalid,
@@ -210,7 +211,7 @@ pub fn repair_from_last_good<D: SharedDocument>(
     backend: &dyn RegistryBackend,
     files: &SharedDocumentPaths,
     doc: &D,
-) -> Result<Option<D>, RegistryBackendError> {
+) -> BackendResult<Option<D>> {
     if !doc.may_have_lost_keys() {
         return Ok(None);
     }
@@ -280,7 +281,7 @@ fn classify_error(err: RegistryBackendError) -> (DocumentReadError, bool) {
 pub fn list_quarantined(
     backend: &dyn RegistryBackend,
     files: &SharedDocumentPaths,
-) -> Result<Vec<String>, RegistryBackendError> {
+) -> BackendResult<Vec<String>> {
     let names = ignore_not_found(backend.list(files.dir()))?.unwrap_or_default();
     let mut copies: Vec<String> = names.iter().map(|name| join(files.dir(), name)).collect();
     copies.retain(|name| name.starts_with(&files.corrupt_prefix()));

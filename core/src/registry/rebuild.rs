@@ -3,7 +3,7 @@
 //! An ordinary update preserves what it does not understand, and stops at what it cannot read. The functions here do
 //! neither, so they are only for the response to an attack. No document is deleted: it is moved aside.
 
-use super::backend::{RegistryBackend, RegistryBackendError, RegistryBackendErrorKind, ignore_not_found};
+use super::backend::{BackendResult, RegistryBackend, RegistryBackendErrorKind, ignore_not_found};
 use super::document::SharedDocumentPaths;
 use super::format::check_format_version;
 use super::group_commit::INTENT_PREFIX;
@@ -15,10 +15,7 @@ use super::remove::remove_recursively;
 ///
 /// # Errors
 /// Fails if the share is unavailable or refuses a change.
-pub fn clear_update_obstacles(
-    backend: &dyn RegistryBackend,
-    directory: &str,
-) -> Result<(), RegistryBackendError> {
+pub fn clear_update_obstacles(backend: &dyn RegistryBackend, directory: &str) -> BackendResult<()> {
     for name in backend.list("")? {
         let is_obstacle = if name.starts_with(INTENT_PREFIX) {
             remove_recursively(backend, &name).is_err()
@@ -52,7 +49,7 @@ pub fn quarantine_unusable(
     backend: &dyn RegistryBackend,
     files: &SharedDocumentPaths,
     is_usable: impl Fn(&[u8]) -> bool,
-) -> Result<(), RegistryBackendError> {
+) -> BackendResult<()> {
     for path in [&files.file, &files.last_good] {
         let is_unusable = match backend.read_latest(path) {
             Ok((bytes, _)) => !is_usable(&bytes) || check_format_version(backend, path, &bytes).is_err(),
@@ -67,7 +64,7 @@ pub fn quarantine_unusable(
 }
 
 /// Returns whether a read failed because of what is at its path. A failure of the share as a whole is an error.
-fn is_unreadable<T>(result: Result<T, RegistryBackendError>) -> Result<bool, RegistryBackendError> {
+fn is_unreadable<T>(result: BackendResult<T>) -> BackendResult<bool> {
     use RegistryBackendErrorKind::{Ambiguous, Unauthorized, Unreachable};
     match ignore_not_found(result) {
         Ok(_) => Ok(false),

@@ -8,8 +8,8 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::backend::{
-    DirectoryStorage, FileReplacePrecondition, FileVersionTag, RegistryBackend, RegistryBackendError,
-    RegistryBackendErrorKind, RegistryBackendOp, ReplaceFileRequest,
+    BackendResult, DirectoryStorage, FileReplacePrecondition, FileVersionTag, RegistryBackend,
+    RegistryBackendError, RegistryBackendErrorKind, RegistryBackendOp, ReplaceFileRequest,
 };
 use super::fs::FsRegistryBackend;
 use crate::sanitize;
@@ -158,12 +158,7 @@ pub trait ShareChannel: Send + Sync {
 pub struct RemoteBackend<C>(pub C);
 
 impl<C: ShareChannel> RemoteBackend<C> {
-    fn call(
-        &self,
-        op: RegistryBackendOp,
-        path: &str,
-        operation: FileOperation,
-    ) -> Result<FileReply, RegistryBackendError> {
+    fn call(&self, op: RegistryBackendOp, path: &str, operation: FileOperation) -> BackendResult<FileReply> {
         self.0.send(operation).map_err(|failure| self.error(op, path, failure))
     }
 
@@ -181,68 +176,68 @@ impl<C: ShareChannel> DirectoryStorage for RemoteBackend<C> {
         self.0.display_prefix() + path
     }
 
-    fn read(&self, path: &str) -> Result<(Vec<u8>, FileVersionTag), RegistryBackendError> {
+    fn read(&self, path: &str) -> BackendResult<(Vec<u8>, FileVersionTag)> {
         match self.call(RegistryBackendOp::Read, path, FileOperation::Read(path.into()))? {
             FileReply::Content(content) => Ok((content.0, FileVersionTag::default())),
             _ => Err(self.wrong_reply(RegistryBackendOp::Read, path)),
         }
     }
 
-    fn list(&self, path: &str) -> Result<Vec<String>, RegistryBackendError> {
+    fn list(&self, path: &str) -> BackendResult<Vec<String>> {
         match self.call(RegistryBackendOp::List, path, FileOperation::List(path.into()))? {
             FileReply::Names(names) => Ok(names),
             _ => Err(self.wrong_reply(RegistryBackendOp::List, path)),
         }
     }
 
-    fn modified(&self, path: &str) -> Result<Timestamp, RegistryBackendError> {
+    fn modified(&self, path: &str) -> BackendResult<Timestamp> {
         match self.call(RegistryBackendOp::Modified, path, FileOperation::Modified(path.into()))? {
             FileReply::Modified(time) => Ok(time),
             _ => Err(self.wrong_reply(RegistryBackendOp::Modified, path)),
         }
     }
 
-    fn write_new(&self, path: &str, bytes: &[u8]) -> Result<(), RegistryBackendError> {
+    fn write_new(&self, path: &str, bytes: &[u8]) -> BackendResult<()> {
         let operation = FileOperation::WriteNew(path.into(), FileContent(bytes.into()));
         self.call(RegistryBackendOp::WriteNew, path, operation).map(drop)
     }
 
-    fn mkdir(&self, path: &str) -> Result<(), RegistryBackendError> {
+    fn mkdir(&self, path: &str) -> BackendResult<()> {
         self.call(RegistryBackendOp::Mkdir, path, FileOperation::Mkdir(path.into())).map(drop)
     }
 
-    fn move_new(&self, from: &str, to: &str) -> Result<(), RegistryBackendError> {
+    fn move_new(&self, from: &str, to: &str) -> BackendResult<()> {
         let operation = FileOperation::MoveNew { from: from.into(), to: to.into() };
         self.call(RegistryBackendOp::MoveNew, &format!("{from} to {to}"), operation).map(drop)
     }
 
-    fn rmdir(&self, path: &str) -> Result<(), RegistryBackendError> {
+    fn rmdir(&self, path: &str) -> BackendResult<()> {
         self.call(RegistryBackendOp::Rmdir, path, FileOperation::Rmdir(path.into())).map(drop)
     }
 
-    fn remove(&self, path: &str) -> Result<(), RegistryBackendError> {
+    fn remove(&self, path: &str) -> BackendResult<()> {
         self.call(RegistryBackendOp::Remove, path, FileOperation::Remove(path.into())).map(drop)
     }
 }
 
 impl<C: ShareChannel> RegistryBackend for RemoteBackend<C> {
-    fn write_new_unsynced(&self, path: &str, bytes: &[u8]) -> Result<(), RegistryBackendError> {
+    fn write_new_unsynced(&self, path: &str, bytes: &[u8]) -> BackendResult<()> {
         let operation = FileOperation::WriteNewUnsynced(path.into(), FileContent(bytes.into()));
         self.call(RegistryBackendOp::WriteNew, path, operation).map(drop)
     }
 
-    fn stage(&self, path: &str, bytes: &[u8]) -> Result<(), RegistryBackendError> {
+    fn stage(&self, path: &str, bytes: &[u8]) -> BackendResult<()> {
         let operation = FileOperation::Stage(path.into(), FileContent(bytes.into()));
         self.call(RegistryBackendOp::Stage, path, operation).map(drop)
     }
 
-    fn publish(&self, request: &ReplaceFileRequest<'_>) -> Result<(), RegistryBackendError> {
+    fn publish(&self, request: &ReplaceFileRequest<'_>) -> BackendResult<()> {
         let operation =
             FileOperation::Publish { staged: request.staged.into(), target: request.target.into() };
         self.call(RegistryBackendOp::Publish, request.target, operation).map(drop)
     }
 
-    fn sync(&self, path: &str) -> Result<(), RegistryBackendError> {
+    fn sync(&self, path: &str) -> BackendResult<()> {
         self.call(RegistryBackendOp::Sync, path, FileOperation::Sync(path.into())).map(drop)
     }
 }

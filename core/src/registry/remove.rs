@@ -1,6 +1,6 @@
 //! Removes files and directory trees on any registry backend.
 
-use super::backend::{RegistryBackend, RegistryBackendError, ignore_not_found};
+use super::backend::{BackendResult, RegistryBackend, ignore_not_found};
 use super::document::join;
 
 /// Maximum depth of recursive removal of leftover directories. A lease directory has only one level.
@@ -8,10 +8,7 @@ const MAX_REMOVAL_DEPTH: usize = 4;
 
 /// Removes a file or a directory tree. Backends report different errors when asked to remove a directory as a file, so
 /// a successful listing identifies a directory.
-pub(super) fn remove_recursively(
-    backend: &dyn RegistryBackend,
-    path: &str,
-) -> Result<(), RegistryBackendError> {
+pub(super) fn remove_recursively(backend: &dyn RegistryBackend, path: &str) -> BackendResult<()> {
     match ignore_not_found(backend.remove(path)) {
         Err(err) if backend.list(path).is_err() => Err(err),
         Err(_) => remove_dir_tree(backend, path),
@@ -19,7 +16,7 @@ pub(super) fn remove_recursively(
     }
 }
 
-fn remove_dir_tree(backend: &dyn RegistryBackend, dir: &str) -> Result<(), RegistryBackendError> {
+fn remove_dir_tree(backend: &dyn RegistryBackend, dir: &str) -> BackendResult<()> {
     // Deeper trees were not created by an updater and stay in place.
     let is_deep = dir.matches('/').count() >= MAX_REMOVAL_DEPTH;
     let names = if is_deep { None } else { ignore_not_found(backend.list(dir))? };

@@ -14,7 +14,7 @@
 use std::time::Duration;
 
 use super::backend::{
-    FileReplacePrecondition, RegistryBackend, RegistryBackendError, RegistryBackendErrorKind,
+    BackendResult, FileReplacePrecondition, RegistryBackend, RegistryBackendError, RegistryBackendErrorKind,
     RegistryBackendOp, ignore_not_found,
 };
 use super::cleanup::remove_leftovers;
@@ -345,14 +345,14 @@ impl<D: SharedDocument, E: std::error::Error + 'static> SharedDocumentUpdateInPr
 
     /// Returns whether a holder of the registry lease died between the two renames that replace a file on CIFS. No live
     /// holder can be between them while this process has the lease, so there is no need to wait.
-    fn was_replace_interrupted(&self) -> Result<bool, RegistryBackendError> {
+    fn was_replace_interrupted(&self) -> BackendResult<bool> {
         let suffix = temp_file_suffix(&self.options.files.file);
         let names = self.cx.retry_read(|| ignore_not_found(self.cx.backend.list("")))?.unwrap_or_default();
         Ok(names.iter().any(|name| name.starts_with(REPLACED_PREFIX) && name.ends_with(&suffix)))
     }
 
     /// Waits until the corrupt document's content changes or has been unchanged for `timeout`.
-    fn wait_for_change(&mut self, timeout: Duration) -> Result<(), RegistryBackendError> {
+    fn wait_for_change(&mut self, timeout: Duration) -> BackendResult<()> {
         if let Some(timer) = &self.corruption_timer
             && !timer.wait_while_unchanged(&self.cx, &self.options.files, timeout)?
         {
@@ -363,7 +363,7 @@ impl<D: SharedDocument, E: std::error::Error + 'static> SharedDocumentUpdateInPr
 
     /// Repairs a shared document's lost data from its last good copy and the cached copy. Returns `None` if nothing was
     /// lost.
-    fn repair(&self, doc: &D) -> Result<Option<D>, RegistryBackendError> {
+    fn repair(&self, doc: &D) -> BackendResult<Option<D>> {
         let files = &self.options.files;
         let repaired = self.cx.retry_read(|| repair_from_last_good(self.cx.backend, files, doc))?;
         let repaired_from_cache =
@@ -460,7 +460,7 @@ impl<D: SharedDocument, E: std::error::Error + 'static> SharedDocumentUpdateInPr
         doc: &D,
         base: &FileReplacePrecondition,
         restored: Option<RegistryRestoreDetails>,
-    ) -> Result<DocumentUpdateAttemptOutcome, RegistryBackendError> {
+    ) -> BackendResult<DocumentUpdateAttemptOutcome> {
         let files = &self.options.files;
         let text = doc.render();
         check_size(text.as_bytes()).map_err(|cause| RegistryBackendError {

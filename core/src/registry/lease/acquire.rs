@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use crate::registry::backend::{
-    RegistryBackend, RegistryBackendError, RegistryBackendErrorKind, ignore_not_found,
+    BackendResult, RegistryBackend, RegistryBackendError, RegistryBackendErrorKind, ignore_not_found,
 };
 use crate::registry::document::join;
 use crate::registry::lease::{
@@ -105,7 +105,7 @@ struct RegistryLeaseWaiter<'a> {
 
 impl<'a> RegistryLeaseWaiter<'a> {
     /// Polls the registry lease once, and tries to acquire it if it is free or stale.
-    fn poll(&mut self) -> Result<Option<HeldRegistryWriteLease<'a>>, RegistryBackendError> {
+    fn poll(&mut self) -> BackendResult<Option<HeldRegistryWriteLease<'a>>> {
         let Some(files) = ignore_not_found(self.cx.retry_read(|| self.cx.backend.list(LEASE_DIR)))? else {
             return self.try_acquire();
         };
@@ -159,7 +159,7 @@ impl<'a> RegistryLeaseWaiter<'a> {
         has_exited || cx.clock.boottime().saturating_sub(observed.since) >= cx.timeouts.stale_after
     }
 
-    fn try_acquire(&mut self) -> Result<Option<HeldRegistryWriteLease<'a>>, RegistryBackendError> {
+    fn try_acquire(&mut self) -> BackendResult<Option<HeldRegistryWriteLease<'a>>> {
         let cx = self.cx;
         // Replace an old prepared lease, so that its `since` is close to the time of acquisition.
         if let Some(expired) = self
@@ -203,7 +203,7 @@ impl<'a> RegistryLeaseWaiter<'a> {
         }
     }
 
-    fn prepare(&self) -> Result<StagedLeaseLockDirectory, RegistryBackendError> {
+    fn prepare(&self) -> BackendResult<StagedLeaseLockDirectory> {
         let cx = self.cx;
         let record = RegistryLeaseFile { owner: cx.owner.clone(), since: rfc3339(cx.clock.now()) };
         let now = cx.clock.boottime();

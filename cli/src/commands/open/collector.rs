@@ -277,8 +277,8 @@ impl<'a> PageDataCollector<'a> {
             .min_by_key(|(_, report)| (report.leader.is_none(), report.status));
         let reading = SectionReading::new(match best_node {
             Some(_) if self.source().provider.kind().is_none() => {
-                let message = "morpheus did not plant this forest and cannot list its clients; run `forest-agent \
-                               clients` on a node";
+                let message = "morpheus did not plant this forest and cannot list its clients; each server lists \
+                               its own at /connz on its monitoring port";
                 Err(CliError::new(Reason::NotSupported, message))
             }
             Some((node, _)) => self.source().query(node, ListClients, &mut ProgressReporter::silent()).await,

@@ -51,7 +51,6 @@ use futures::FutureExt as _;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use self::help::HelpGroup;
 use crate::args::GlobalArgs;
 use crate::error::CliError;
 use crate::host::environment::EnvironmentVariables;
@@ -80,76 +79,59 @@ pub struct Cli {
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Create a forest on this machine, over SSH or in the cloud
-    #[command(display_order = HelpGroup::Everyday as usize)]
     Plant(plant::PlantForestArgs),
     /// Create or change a forest so that it matches a spec file
-    #[command(display_order = HelpGroup::Everyday as usize)]
     Apply(apply::ApplySpecArgs),
     /// Show the health of a forest
-    #[command(display_order = HelpGroup::Everyday as usize)]
     Status(status::StatusArgs),
     /// List all forests
-    #[command(display_order = HelpGroup::Everyday as usize)]
     #[command(after_help = "Examples:\n  morpheus list\n  morpheus list --json")]
     List,
     /// Print a client URL, and open an SSH tunnel to a remote forest
-    #[command(display_order = HelpGroup::Everyday as usize)]
     Connect(connect::ConnectToForestCommandArgs),
     /// Manage the users of external clients
-    #[command(subcommand, display_order = HelpGroup::Everyday as usize)]
+    #[command(subcommand)]
     User(user::UserCommand),
     /// Create, list, verify and restore encrypted backups of a forest
-    #[command(subcommand, display_order = HelpGroup::Everyday as usize)]
+    #[command(subcommand)]
     Backup(backup::BackupCommand),
     /// Diagnose a forest, and list its problems with remedies
-    #[command(display_order = HelpGroup::Everyday as usize)]
     Doctor(doctor::DoctorArgs),
     /// Destroy a forest; over SSH, keep its machines and data
-    #[command(display_order = HelpGroup::Everyday as usize)]
     Teardown(teardown::TeardownArgs),
 
     /// Show a forest's nodes, streams, clients and backups in a browser
-    #[command(display_order = HelpGroup::Monitoring as usize)]
     Open(open::OpenStatusPageArgs),
     /// Print the logs of a forest's agents and engines
-    #[command(display_order = HelpGroup::Monitoring as usize)]
     Logs(logs::LogsArgs),
     /// Show the recent events of all nodes in chronological order
-    #[command(display_order = HelpGroup::Monitoring as usize)]
     Events(events::EventsArgs),
     /// List streams, and verify or rebalance their replicas
-    #[command(subcommand, display_order = HelpGroup::Monitoring as usize)]
+    #[command(subcommand)]
     Stream(nested::StreamCommand),
     /// Open a shell on a node, or run a command there
-    #[command(display_order = HelpGroup::Monitoring as usize)]
     Ssh(ssh::NodeShellArgs),
     /// Send a test notification and a heartbeat to the URLs in the spec
-    #[command(display_order = HelpGroup::Monitoring as usize)]
     Notify(notify::TestNotificationsArgs),
 
     /// Show the load of a forest, or add nodes
-    #[command(display_order = HelpGroup::Administration as usize)]
     Grow(grow::GrowForestArgs),
     /// Move the stream replicas off nodes, and remove those nodes
-    #[command(display_order = HelpGroup::Administration as usize)]
     Shrink(shrink::ShrinkForestArgs),
     /// Upgrade forest-agent or nats-server, one node at a time
-    #[command(display_order = HelpGroup::Administration as usize)]
     Upgrade(upgrade::UpgradeArgs),
     /// Start, stop, restart, repair, replace or promote nodes
-    #[command(subcommand, display_order = HelpGroup::Administration as usize)]
+    #[command(subcommand)]
     Node(nested::NodeCommand),
     /// List, set or unset the environment variables of the engines
-    #[command(display_order = HelpGroup::Administration as usize)]
     Env(env::EngineEnvArgs),
     /// Print the spec of a forest, for `morpheus apply`
-    #[command(display_order = HelpGroup::Administration as usize)]
     Export(export::ExportSpecArgs),
     /// Manage operator keys, revoke nodes, and rotate secrets
-    #[command(subcommand, display_order = HelpGroup::Administration as usize)]
+    #[command(subcommand)]
     Auth(nested::AuthCommand),
     /// Create, check and edit this machine's configuration
-    #[command(subcommand, display_order = HelpGroup::Administration as usize)]
+    #[command(subcommand)]
     Config(nested::ConfigCommand),
 
     /// Print the version (same as --version)

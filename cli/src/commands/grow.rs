@@ -11,7 +11,7 @@ use forest_core::spec::MachineProviderKind;
 use forest_core::time;
 use jiff::Timestamp;
 
-use crate::args::{self, DataSafetyArgs, TimeoutArg};
+use crate::args::{self, TimeoutArg};
 use crate::commands::change::{Change, ChangeReport, ChangeResult, ChangeSource};
 use crate::commands::examination::node_states;
 use crate::commands::grow::report::{GrowCommandReport, cooldown_remaining, should_add_node};
@@ -97,7 +97,7 @@ impl GrowForestArgs {
             return self.grow_automatically(provider, record, load, cx).await;
         }
         if is_managed && cx.ui.can_prompt() && should_add_node(&load, self.max_nodes) {
-            load.problems.high_load_remedy = None;
+            load.high_load_remedy = None;
             cx.ui.print_info(&render_report(&load));
             let report = self.add_nodes(provider, id, 1, cx).await?;
             // The node was only offered, so declining it is no failure.
@@ -118,12 +118,10 @@ impl GrowForestArgs {
         cx: &CliCommandContext<'_>,
     ) -> Result<ChangeReport, CliError> {
         cx.lock.acquire(provider.registry_client(), id).await?;
-        let safety = DataSafetyArgs { dry_run: self.dry_run, accept_data_loss: false };
         let options = ExecutionOptions {
-            safety,
             timeout: self.timeout,
             binaries: self.binaries.clone(),
-            ..ExecutionOptions::default()
+            ..ExecutionOptions::with_dry_run(self.dry_run)
         };
         let mut change = Change::open(provider, id, cx, options).await?;
         if self.auto {
@@ -138,9 +136,9 @@ impl GrowForestArgs {
         let probes = provider.http().probe_all(&nodes.targets).await;
         let diagnosis =
             diagnose(&ForestState::new(id.as_str(), provider.kind(), node_states(&probes, &nodes.absent)));
-        let mut load = report::grow_report(id.as_str(), &probes, self.threshold).with_absent(nodes.absent);
+        let mut load = report::grow_report(id.as_str(), &probes, &nodes.absent, self.threshold);
         if load.reachable_nodes < load.total_nodes {
-            load.problems.remedy = diagnosis.problems.into_iter().next().map(|problem| problem.remedy.next);
+            load.remedy = diagnosis.problems.into_iter().next().map(|problem| problem.remedy.next);
         }
         let needs_machine = provider.kind() == Some(MachineProviderKind::Ssh);
         let remedy = if load.runs_nimsforest {
@@ -148,7 +146,7 @@ impl GrowForestArgs {
         } else {
             Remedy::run(id.as_str(), RemedyAction::Grow { nodes: 1, needs_machine }).next
         };
-        load.problems.high_load_remedy = load.cpu_high.then_some(remedy);
+        load.high_load_remedy = load.cpu_high.then_some(remedy);
         Ok(load)
     }
 
@@ -227,22 +225,19 @@ fn decide_auto_grow(
     now: Timestamp,
 ) -> (bool, String) {
     let max = args.max_nodes;
-    match (
-        report.cpu_high,
-        should_add_node(report, max),
-        cooldown_remaining(record.grown_at, args.cooldown, now),
-    ) {
-        (false, ..) => (false, "not adding a node: the load is not above the threshold".to_owned()),
-        _ if report.runs_nimsforest => {
-            (false, format!("not adding a node: {}", advise_larger_server(&record.id, provider)))
-        }
-        (true, false, _) => (false, format!("not adding a node: the forest has reached --max-nodes {max}")),
-        (true, true, Some(remaining)) => {
-            let remaining = pluralize(usize::try_from(remaining).unwrap_or_default(), "second");
-            (false, format!("not adding a node: the cooldown after the last order ends in {remaining}"))
-        }
-        (true, true, None) => (true, "adding one node: the load is above the threshold".to_owned()),
-    }
+    let obstacle = if !report.cpu_high {
+        "the load is not above the threshold".to_owned()
+    } else if report.runs_nimsforest {
+        advise_larger_server(&record.id, provider)
+    } else if !should_add_node(report, max) {
+        format!("the forest has reached --max-nodes {max}")
+    } else if let Some(remaining) = cooldown_remaining(record.grown_at, args.cooldown, now) {
+        let remaining = pluralize(usize::try_from(remaining).unwrap_or_default(), "second");
+        format!("the cooldown after the last order ends in {remaining}")
+    } else {
+        return (true, "adding one node: the load is above the threshold".to_owned());
+    };
+    (false, format!("not adding a node: {obstacle}"))
 }
 
 fn render_report(report: &GrowCommandReport) -> String {
@@ -268,8 +263,8 @@ fn render_report(report: &GrowCommandReport) -> String {
     for reason in &report.reasons {
         text.push_str(&format!("\n- {reason}"));
     }
-    text.extend(report.problems.remedy.iter().map(|remedy| format!("\nnext: {remedy}")));
-    if let Some(remedy) = &report.problems.high_load_remedy {
+    text.extend(report.remedy.iter().map(|remedy| format!("\nnext: {remedy}")));
+    if let Some(remedy) = &report.high_load_remedy {
         text.push_str(&format!("\nthe load is high; {remedy}"));
     }
     text
@@ -296,7 +291,7 @@ mod tests {
         let stored =
             json!({"id": "grove", "status": "active", "provisioning": "p", "next_node": 4, "members": []});
         let mut record: ForestRecord = serde_json::from_value(stored).unwrap();
-        let mut report = report::grow_report("grove", &[], 80.0);
+        let mut report = report::grow_report("grove", &[], &[], 80.0);
         let now: Timestamp = "2026-11-22T20:16:55Z".parse().unwrap();
         let decide = |report: &GrowCommandReport, record: &ForestRecord, line: &str| {
             decide_auto_grow(report, record, Some(MachineProviderKind::Hetzner), &parse_args(line), now)

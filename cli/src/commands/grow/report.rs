@@ -37,29 +37,19 @@ pub struct GrowCommandReport {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "ReportedError")]
     pub error: Option<ReportedError>,
+    /// The next step for the forest's most urgent problem.
     #[serde(skip)]
-    pub problems: NodeProblemDescriptions,
-    /// Whether any node that counts has reported its load average.
+    pub remedy: Option<String>,
+    /// The next step if the load is high.
     #[serde(skip)]
-    is_load_known: bool,
+    pub high_load_remedy: Option<String>,
     /// Whether the engine is NimsForest, so that a new node would be a standby.
     #[serde(skip)]
     pub runs_nimsforest: bool,
 }
 
-/// The problems of the nodes, from which `grow` builds its messages.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct NodeProblemDescriptions {
-    /// Descriptions of the unhealthy nodes, which are included in the reasons that `grow` prints.
-    unhealthy_nodes: Vec<String>,
-    /// The next step for the forest's most urgent problem.
-    pub remedy: Option<String>,
-    /// The next step if the load is high.
-    pub high_load_remedy: Option<String>,
-}
-
 /// One node in the output of `grow`.
-#[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, JsonSchema)]
 pub struct GrowCommandNodeEntry {
     pub node_id: String,
     pub ip: String,
@@ -78,8 +68,13 @@ pub struct GrowCommandNodeEntry {
     pub error: Option<String>,
 }
 
-/// Builds the `grow` report from probe results, with no added nodes.
-pub fn grow_report(forest: &str, probes: &[NodeProbeResult], threshold: f64) -> GrowCommandReport {
+/// Builds the `grow` report from probe results, with no added nodes. The `absent` nodes count as unreachable.
+pub fn grow_report(
+    forest: &str,
+    probes: &[NodeProbeResult],
+    absent: &[NodeWithoutAddress],
+    threshold: f64,
+) -> GrowCommandReport {
     let loads: Vec<_> = probes.iter().filter_map(NodeProbeResult::authenticated_load).collect();
     let average = |values: Vec<f64>| match values.len() {
         0 => 0.0,
@@ -93,86 +88,56 @@ pub fn grow_report(forest: &str, probes: &[NodeProbeResult], threshold: f64) -> 
         .collect();
     let is_load_known = !load_averages.is_empty();
     let cpu = average(load_averages);
+    let cpu_high = cpu > threshold;
+
+    let mut nodes: Vec<_> = probes.iter().map(node_load).collect();
+    nodes.extend(absent.iter().map(|node| GrowCommandNodeEntry {
+        node_id: node.node_id.clone(),
+        error: Some(node.error.clone()),
+        ..GrowCommandNodeEntry::default()
+    }));
+    nodes.sort_by_key(|node| node_number(&node.node_id).unwrap_or(u64::MAX));
+
+    let comparison = if cpu_high { "above" } else { "not above" };
+    let mut reasons = vec![match is_load_known {
+        true => format!(
+            "the five-minute load average of {cpu} % per core is {comparison} the threshold of {threshold} %"
+        ),
+        false => "the load is unknown because no active node reports it".to_owned(),
+    }];
+    if let Some(names) = list_names(&nodes, |node| node.mem_mb.is_some() && !node.load_authenticated) {
+        reasons.push(format!(
+            "the figures of {names} do not count, because the monitoring port is not authenticated"
+        ));
+    }
+    if let Some(names) = list_names(&nodes, |node| !node.reachable) {
+        reasons.push(format!("unreachable nodes: {names}"));
+    }
+    reasons.extend(probes.iter().filter_map(describe_unhealthy_node));
+
     GrowCommandReport {
         forest_id: forest.to_owned(),
-        total_nodes: probes.len(),
+        total_nodes: nodes.len(),
         reachable_nodes: probes.iter().filter(|probe| probe.health.is_ok()).count(),
         total_connections: loads.iter().filter_map(|load| load.connections).sum(),
         avg_cpu_percent: cpu,
         avg_mem_mb: average(loads.iter().filter_map(|load| load.mem_mb).collect()),
-        cpu_high: cpu > threshold,
+        cpu_high,
         threshold,
-        nodes: probes.iter().map(node_load).collect(),
+        nodes,
         added: Vec::new(),
-        reasons: Vec::new(),
+        reasons,
         error: None,
-        problems: NodeProblemDescriptions {
-            unhealthy_nodes: probes.iter().filter_map(describe_unhealthy_node).collect(),
-            remedy: None,
-            high_load_remedy: None,
-        },
-        is_load_known,
+        remedy: None,
+        high_load_remedy: None,
         runs_nimsforest: reports(probes).any(|report| report.engine.kind == EngineKind::Nimsforest.as_str()),
     }
-    .with_reasons()
 }
 
-impl GrowCommandReport {
-    /// Adds the nodes without a known address to the `grow` report as unreachable.
-    pub fn with_absent(mut self, absent: Vec<NodeWithoutAddress>) -> Self {
-        self.total_nodes += absent.len();
-
-        self.nodes.extend(absent.into_iter().map(|node| GrowCommandNodeEntry {
-            node_id: node.node_id,
-            ip: String::new(),
-            reachable: false,
-            cpu_percent: None,
-            mem_mb: None,
-            connections: None,
-            load_authenticated: false,
-            health: None,
-            error: Some(node.error),
-        }));
-        self.nodes.sort_by_key(|node| node_number(&node.node_id).unwrap_or(u64::MAX));
-        self.with_reasons()
-    }
-
-    fn with_reasons(mut self) -> Self {
-        self.reasons = [self.describe_load(), self.describe_health()].concat();
-        self
-    }
-
-    fn describe_load(&self) -> Vec<String> {
-        let comparison = if self.cpu_high { "above" } else { "not above" };
-        let unauthenticated =
-            self.nodes.iter().filter(|node| node.mem_mb.is_some() && !node.load_authenticated);
-        let unauthenticated: Vec<&str> = unauthenticated.map(|node| node.node_id.as_str()).collect();
-        let mut reasons = vec![match self.is_load_known {
-            true => format!(
-                "the five-minute load average of {} % per core is {comparison} the threshold of {} %",
-                self.avg_cpu_percent, self.threshold
-            ),
-            false => "the load is unknown because no active node reports it".to_owned(),
-        }];
-        if !unauthenticated.is_empty() {
-            let nodes = unauthenticated.join(", ");
-            reasons.push(format!(
-                "the figures of {nodes} do not count, because the monitoring port is not authenticated"
-            ));
-        }
-        reasons
-    }
-
-    fn describe_health(&self) -> Vec<String> {
-        let mut reasons = Vec::new();
-        let unreachable: Vec<&str> =
-            self.nodes.iter().filter(|node| !node.reachable).map(|node| node.node_id.as_str()).collect();
-        if !unreachable.is_empty() {
-            reasons.push(format!("unreachable nodes: {}", unreachable.join(", ")));
-        }
-        reasons.extend(self.problems.unhealthy_nodes.iter().cloned());
-        reasons
-    }
+/// Lists the `nodes` that pass `filter`, or returns `None` if none does.
+fn list_names(nodes: &[GrowCommandNodeEntry], filter: fn(&GrowCommandNodeEntry) -> bool) -> Option<String> {
+    let names: Vec<_> = nodes.iter().filter(|node| filter(node)).map(|node| node.node_id.as_str()).collect();
+    (!names.is_empty()).then(|| names.join(", "))
 }
 
 fn node_load(probe: &NodeProbeResult) -> GrowCommandNodeEntry {
@@ -251,8 +216,12 @@ mod tests {
 
     #[test]
     fn averages_include_only_nodes_that_respond() {
-        let report =
-            grow_report("grove", &[loaded_probe(1, 90.0), loaded_probe(2, 80.0), fake_probe(3, None)], 80.0);
+        let report = grow_report(
+            "grove",
+            &[loaded_probe(1, 90.0), loaded_probe(2, 80.0), fake_probe(3, None)],
+            &[],
+            80.0,
+        );
         assert_eq!((report.total_nodes, report.reachable_nodes, report.total_connections), (3, 2, 8));
         assert_eq!((report.avg_cpu_percent, report.avg_mem_mb, report.cpu_high), (85.0, 20.5, true));
         assert!(should_add_node(&report, 4) && !should_add_node(&report, 3));
@@ -261,13 +230,13 @@ mod tests {
             report.nodes[2].error.as_deref(),
             Some("request to http://node/health failed: connection refused")
         );
-        let unreachable = grow_report("grove", &[fake_probe(1, None)], 0.0);
+        let unreachable = grow_report("grove", &[fake_probe(1, None)], &[], 0.0);
         assert_eq!((unreachable.avg_cpu_percent, unreachable.cpu_high), (0.0, false));
     }
 
     #[test]
     fn one_busy_second_is_no_high_load() {
-        let report = grow_report("grove", &[loaded_probe(1, 7.0), fake_probe(2, Some(99.0))], 80.0);
+        let report = grow_report("grove", &[loaded_probe(1, 7.0), fake_probe(2, Some(99.0))], &[], 80.0);
         assert_eq!((report.avg_cpu_percent, report.cpu_high), (7.0, false));
         assert_eq!((report.avg_mem_mb, report.total_connections), (11.0, 7));
     }
@@ -279,7 +248,7 @@ mod tests {
             let health = report_mut(probe);
             (health.engine.kind, health.role) = ("nimsforest".to_owned(), role);
         }
-        let report = grow_report("grove", &probes, 80.0);
+        let report = grow_report("grove", &probes, &[], 80.0);
         assert_eq!((report.avg_cpu_percent, report.cpu_high), (120.0, true));
         assert!(!should_add_node(&report, 10));
     }
@@ -288,7 +257,7 @@ mod tests {
     fn load_from_the_monitoring_port_of_a_remote_node_is_shown_but_adds_no_node() {
         let mut remote = fake_probe(1, Some(99.0));
         remote.target.ip = "fd00::1".parse().unwrap();
-        let report = grow_report("grove", &[remote], 80.0);
+        let report = grow_report("grove", &[remote], &[], 80.0);
         assert_eq!((report.nodes[0].mem_mb, report.nodes[0].load_authenticated), (Some(1.5), false));
         assert!(!should_add_node(&report, 10));
         assert!(report.reasons[1].contains("n1 do not count"), "{:?}", report.reasons);

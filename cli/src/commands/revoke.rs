@@ -103,7 +103,7 @@ pub(super) async fn run(
             Ok(()) => report
                 .add_line(&format!("{node} is revoked, and every member of forest {id} has confirmed it")),
             Err(error) => {
-                let command = cx.ui.progress().resume_command(&[]);
+                let command = cx.ui.command_with(&[]);
                 let message =
                     format!("{error}\nthe revocation of {node} is unfinished; to continue, run `{command}`");
                 report.fail(CliError::new(error.reason, message));

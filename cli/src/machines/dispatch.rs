@@ -150,7 +150,8 @@ pub(crate) async fn check_setup(
 /// Returns the first error that waiting cannot resolve.
 pub(crate) async fn wait_for_share(cx: &CliCommandContext<'_>) -> Result<(), CliError> {
     let provider = HetznerProvider::open(cx.config_path, cx.env)?;
-    let mut progress = cx.ui.progress().with_resume_hint(InterruptedCommandHint {
+    let mut progress = cx.ui.progress();
+    progress.set_resume_hint(InterruptedCommandHint {
         notice: "the configuration is complete, but its Storage Box subaccount does not work yet".to_owned(),
         resume_command: "morpheus config check storage".to_owned(),
         undo_command: None,

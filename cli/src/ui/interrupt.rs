@@ -85,17 +85,6 @@ impl CtrlCHandlerState {
         }
     }
 
-    /// Returns this process's command line for the operator to run again. Each option in `extra_options` is appended
-    /// with its value, unless it is already present.
-    pub fn resume_command(&self, extra_options: &[(&str, &str)]) -> String {
-        let mut args: Vec<String> = self.args.iter().skip(1).map(|arg| quote_if_needed(arg)).collect();
-        let has_option = |option: &str| self.args.iter().any(|arg| arg.split('=').next() == Some(option));
-        for (option, value) in extra_options.iter().filter(|(option, _)| !has_option(option)) {
-            args.extend([(*option).to_owned(), quote_if_needed(value)]);
-        }
-        format!("morpheus {}", args.join(" "))
-    }
-
     /// Returns this process's command line with each of `options` set to its value, instead of any that it has.
     pub fn command_with(&self, options: &[(&str, String)]) -> String {
         let mut args = self.args.to_vec();
@@ -106,7 +95,8 @@ impl CtrlCHandlerState {
             }
             args.extend([(*option).to_owned(), value.clone()]);
         }
-        Self::new(args).resume_command(&[])
+        let words: Vec<_> = args.iter().skip(1).map(|arg| quote_if_needed(arg)).collect();
+        format!("morpheus {}", words.join(" "))
     }
 }
 
@@ -138,18 +128,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn resume_command_shown_after_ctrl_c_adds_the_generated_cluster_name_unless_one_was_given() {
+    fn repeated_command_line_is_quoted_and_has_each_given_option_once() {
         let state_for =
             |args: &[&str]| CtrlCHandlerState::new(args.iter().map(|arg| (*arg).to_owned()).collect());
         let plant = state_for(&["/usr/bin/morpheus", "plant", "local", "--engine-binary", "/a b/nats"]);
         assert_eq!(
-            plant.resume_command(&[("--name", "grove")]),
+            plant.command_with(&[("--name", "grove".to_owned())]),
             "morpheus plant local --engine-binary '/a b/nats' --name grove"
         );
         for args_with_name in [&["m", "plant", "--name", "elm"][..], &["m", "plant", "--name=elm"]] {
             assert_eq!(
-                state_for(args_with_name).resume_command(&[("--name", "grove")]),
-                format!("morpheus {}", args_with_name[1..].join(" "))
+                state_for(args_with_name).command_with(&[("--name", "grove".to_owned())]),
+                "morpheus plant --name grove"
             );
         }
     }

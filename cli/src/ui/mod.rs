@@ -28,14 +28,14 @@ use crate::host::environment::EnvironmentVariables;
 use crate::sanitize;
 use forest_core::reason::Reason;
 use interrupt::CtrlCHandlerState;
-use progress::{ProgressReporter, SharedSpinners};
+use progress::{ProgressDisplayMode, ProgressReporter, SharedSpinners};
 use suggestions::{ForestReach, SuggestionContext};
 
 /// The escape sequence that clears the terminal and moves the cursor to the top left.
 const CLEAR_SCREEN: &str = "\u{1b}[H\u{1b}[2J";
 
 /// The output of a command.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct CliCommandResult {
     /// The command's result for `--json`. Null means that the output has already been streamed.
     pub json: Value,
@@ -54,13 +54,7 @@ impl CliCommandResult {
     /// Creates the result of a command that succeeded. `output` is one of the types that `morpheus config schema`
     /// describes.
     pub fn new(output: &impl Serialize, text: impl Into<String>) -> Self {
-        Self {
-            json: to_json(output),
-            text: text.into(),
-            error: None,
-            always_json: false,
-            child_exit_code: None,
-        }
+        Self { json: to_json(output), text: text.into(), ..Self::default() }
     }
 
     /// Creates the result of a command that has already printed everything.
@@ -98,19 +92,13 @@ pub struct Ui {
     /// Whether debug log lines share stderr, which rules out spinners.
     verbose: bool,
     stderr_is_terminal: bool,
-    colours: ColourSupport,
+    stdout_has_colour: bool,
+    stderr_has_colour: bool,
     spinners: SharedSpinners,
     interrupt_state: CtrlCHandlerState,
     suggestions: Arc<Mutex<SuggestionContext>>,
     /// The terminal settings at startup, which are restored after an interruption.
     initial_termios: Option<Termios>,
-}
-
-/// Whether stdout and stderr each support colour.
-#[derive(Debug, Clone, Copy)]
-struct ColourSupport {
-    stdout: bool,
-    stderr: bool,
 }
 
 impl Ui {
@@ -133,10 +121,8 @@ impl Ui {
             quiet: global.quiet,
             verbose: global.verbose,
             stderr_is_terminal: io::stderr().is_terminal(),
-            colours: ColourSupport {
-                stdout: colour::is_enabled(&io::stdout(), env),
-                stderr: colour::is_enabled(&io::stderr(), env),
-            },
+            stdout_has_colour: colour::is_enabled(&io::stdout(), env),
+            stderr_has_colour: colour::is_enabled(&io::stderr(), env),
             spinners: SharedSpinners::default(),
             interrupt_state: CtrlCHandlerState::new(args),
             suggestions: Arc::new(Mutex::new(suggestions)),
@@ -201,20 +187,17 @@ impl Ui {
         sanitize::json(&format!("{value:#}")).into_owned()
     }
 
-    /// Serializes one item of streamed output as a line of JSON.
-    fn serialize_stream_item(value: &Value) -> String {
-        sanitize::json(&value.to_string()).into_owned()
-    }
-
     /// Returns a progress reporter. It shows spinners on a terminal, lines elsewhere, and nothing with `--quiet` or
     /// machine-readable output.
     pub fn progress(&self) -> ProgressReporter {
-        let spinners = (self.stderr_is_terminal && !self.verbose).then(|| self.spinners.clone());
-        ProgressReporter::new(
-            spinners,
-            self.is_machine_readable() || self.quiet,
-            self.interrupt_state.clone(),
-        )
+        let mode = if self.is_machine_readable() || self.quiet {
+            ProgressDisplayMode::Silent
+        } else if self.stderr_is_terminal && !self.verbose {
+            ProgressDisplayMode::Spinners(self.spinners.clone())
+        } else {
+            ProgressDisplayMode::Lines
+        };
+        ProgressReporter::new(mode, self.interrupt_state.clone())
     }
 
     /// Lets the command handle Ctrl-C and SIGTERM itself. The returned future completes on the first of these signals.
@@ -272,16 +255,13 @@ impl Ui {
         if self.assume_yes {
             return Ok(());
         }
-        if self.is_machine_readable() || !self.stderr_is_terminal || !io::stdin().is_terminal() {
+        if !self.can_prompt() {
             let message = format!(
                 "{prompt}; cannot ask for confirmation without a terminal: rerun the command with --yes"
             );
             return Err(CliError::new(Reason::ConfirmationNeeded, message));
         }
-        print_stderr(&format!("{prompt}\ntype {expected} to confirm: "), "");
-        let mut answer = String::new();
-        let read_result = io::stdin().read_line(&mut answer);
-        if read_result.is_ok() && answer.trim() == expected {
+        if read_answer(&format!("{prompt}\ntype {expected} to confirm: ")).as_deref() == Some(expected) {
             return Ok(());
         }
         Err(CliError::new(Reason::ConfirmationNeeded, "not confirmed: nothing was changed"))
@@ -297,13 +277,8 @@ impl Ui {
 
     /// Asks a yes/no question. Returns `false` without asking if the session is not interactive or `--yes` was given.
     pub fn ask_yes_no(&self, question: &str) -> bool {
-        if !self.can_prompt() {
-            return false;
-        }
-        print_stderr(&format!("{question} [y/N] "), "");
-        let mut answer = String::new();
-        let read_result = io::stdin().read_line(&mut answer);
-        read_result.is_ok() && matches!(answer.trim(), "y" | "Y" | "yes")
+        self.can_prompt()
+            && matches!(read_answer(&format!("{question} [y/N] ")).as_deref(), Some("y" | "Y" | "yes"))
     }
 
     /// Asks a yes/no question, and treats `--yes` as consent.
@@ -339,19 +314,24 @@ impl Ui {
     /// Prints one line of streamed output, such as a log. Returns `false` if the reader has closed the pipe.
     pub fn print_stream_item(&self, item: &impl Serialize, text: &str) -> Result<bool, CliError> {
         match self.is_machine_readable() {
-            true => print_stdout(&Self::serialize_stream_item(&to_json(item))),
+            true => print_stdout(&sanitize::json(&to_json(item).to_string())),
             false => print_stdout(&sanitize::text(text)),
         }
+    }
+
+    /// Returns the text of a command's result, wrapped and coloured for stdout.
+    fn render_text(&self, output: &CliCommandResult) -> String {
+        let text = wrap::fit_to(io::stdout(), self.prepare_text(&output.text));
+        if self.stdout_has_colour { colour::colourize_statuses(&text) } else { text }
     }
 
     /// Prints a command's result in place of the previous one, or below it if stdout is not a terminal. Returns `false`
     /// if the reader has closed the pipe.
     pub fn redraw_result(&self, output: &CliCommandResult) -> Result<bool, CliError> {
         if self.is_machine_readable() {
-            return print_stdout(&Self::serialize_stream_item(&output.json));
+            return print_stdout(&sanitize::json(&output.json.to_string()));
         }
-        let text = wrap::fit_to(io::stdout(), self.prepare_text(&output.text));
-        let text = if self.colours.stdout { colour::colourize_statuses(&text) } else { text };
+        let text = self.render_text(output);
         let error = output.error.as_ref().map(|error| format!("\n{}", self.prepare_text(&error.message)));
         let clear = if io::stdout().is_terminal() { CLEAR_SCREEN } else { "" };
         print_stdout(&format!("{clear}{text}{}", error.unwrap_or_default()))
@@ -365,12 +345,8 @@ impl Ui {
         } else if self.is_machine_readable() || output.always_json {
             print_stdout(&self.serialize(&output.json))
         } else {
-            let text = wrap::fit_to(io::stdout(), self.prepare_text(&output.text));
-            let write_result = match (text.is_empty(), self.colours.stdout) {
-                (true, _) => Ok(true),
-                (false, true) => print_stdout(&colour::colourize_statuses(&text)),
-                (false, false) => print_stdout(&text),
-            };
+            let text = self.render_text(output);
+            let write_result = if text.is_empty() { Ok(true) } else { print_stdout(&text) };
             output.error.iter().for_each(|error| self.print_error(error));
             write_result
         };
@@ -397,11 +373,18 @@ impl Ui {
         self.repeat_warnings();
         let text = wrap::fit_to(io::stderr(), format!("error: {}", self.prepare_text(&error.message)));
         let text =
-            if self.colours.stderr { text.replacen("error:", &colour::error_prefix(), 1) } else { text };
+            if self.stderr_has_colour { text.replacen("error:", &colour::error_prefix(), 1) } else { text };
         let mut stderr = io::stderr().lock();
         // If stderr is closed, the error cannot be reported anywhere.
         let _ = writeln!(stderr, "{text}");
     }
+}
+
+/// Shows `prompt`, and returns the trimmed line that the operator types, or `None` if it cannot be read.
+fn read_answer(prompt: &str) -> Option<String> {
+    print_stderr(prompt, "");
+    let line = io::stdin().lines().next()?.ok()?;
+    Some(line.trim().to_owned())
 }
 
 /// Formats a count with its noun, such as `1 node` or `2 nodes`.

@@ -25,7 +25,7 @@ pub struct ProgressReporter {
     interrupt_state: CtrlCHandlerState,
 }
 
-enum ProgressDisplayMode {
+pub(super) enum ProgressDisplayMode {
     Silent,
     Lines,
     Spinners(SharedSpinners),
@@ -44,40 +44,16 @@ pub(crate) struct ProgressBars {
 impl ProgressReporter {
     /// Returns a progress reporter that prints nothing.
     pub fn silent() -> Self {
-        Self::with_mode(ProgressDisplayMode::Silent, CtrlCHandlerState::default())
+        Self::new(ProgressDisplayMode::Silent, CtrlCHandlerState::default())
     }
 
-    pub(crate) fn new(
-        spinners: Option<SharedSpinners>,
-        is_silent: bool,
-        interrupt_state: CtrlCHandlerState,
-    ) -> Self {
-        let mode = match (is_silent, spinners) {
-            (true, _) => ProgressDisplayMode::Silent,
-            (false, Some(spinners)) => ProgressDisplayMode::Spinners(spinners),
-            (false, None) => ProgressDisplayMode::Lines,
-        };
-        Self::with_mode(mode, interrupt_state)
-    }
-
-    fn with_mode(mode: ProgressDisplayMode, interrupt_state: CtrlCHandlerState) -> Self {
+    pub(super) fn new(mode: ProgressDisplayMode, interrupt_state: CtrlCHandlerState) -> Self {
         Self { mode, lines: BTreeMap::new(), last_advance: Instant::now(), interrupt_state }
     }
 
     /// Sets the resume hint to print if the command is interrupted from now on.
     pub fn set_resume_hint(&self, hint: InterruptedCommandHint) {
         self.interrupt_state.set_resume_hint(hint);
-    }
-
-    /// Sets the hint to print if the command is interrupted, and returns the progress reporter for chaining.
-    pub fn with_resume_hint(self, hint: InterruptedCommandHint) -> Self {
-        self.set_resume_hint(hint);
-        self
-    }
-
-    /// Returns the command line that resumes the work after an interruption. See [`CtrlCHandlerState::resume_command`].
-    pub fn resume_command(&self, extra_options: &[(&str, &str)]) -> String {
-        self.interrupt_state.resume_command(extra_options)
     }
 
     /// Shows the current activity of `node`, in the form `phase` or `phase: detail`. A phase that the node has left is

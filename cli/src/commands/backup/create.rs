@@ -153,7 +153,7 @@ async fn run_on_node(
     let mut progress = ui.progress();
     progress.set_resume_hint(InterruptedCommandHint {
         notice: "the unfinished backup is discarded, and earlier backups are unchanged".to_owned(),
-        resume_command: progress.resume_command(&[]),
+        resume_command: ui.command_with(&[]),
         undo_command: None,
     });
     forest.call_with_files(node, request, files, &mut progress).await

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::low_level::emulate_default_handler;
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 
@@ -43,31 +43,22 @@ fn run_with_runtime(cli: Cli, env: EnvironmentVariables, ui: &Ui) -> CommandResu
         .build()
         .map_err(CliError::runtime_setup)?;
     let lock = Arc::new(OperationLock::new(cli.command.lock_policy(), &env));
-    let receiver = spawn_command(cli, env, ui, Arc::clone(&lock), &runtime)?;
+    let (sender, receiver) = oneshot::channel();
+    let handle = runtime.handle().clone();
+    let command_ui = ui.clone();
+    let command_lock = Arc::clone(&lock);
+    let task = move || {
+        // The receiver is dropped only when the process is exiting.
+        let _ = sender.send(handle.block_on(crate::commands::run(cli, &env, &command_ui, &command_lock)));
+    };
+    let thread = thread::Builder::new().name("command".to_owned()).stack_size(COMMAND_STACK_SIZE);
+    thread.spawn(task).map_err(CliError::runtime_setup)?;
+
     let result = runtime.block_on(wait_for_result_or_signal(receiver, ui, &lock));
     runtime.block_on(prepare_to_exit(&lock));
     // Do not wait for pending blocking work, such as a DNS lookup that hangs.
     runtime.shutdown_background();
     result
-}
-
-fn spawn_command(
-    cli: Cli,
-    env: EnvironmentVariables,
-    ui: &Ui,
-    lock: Arc<OperationLock>,
-    runtime: &Runtime,
-) -> Result<oneshot::Receiver<CommandResult>, CliError> {
-    let (sender, receiver) = oneshot::channel();
-    let handle = runtime.handle().clone();
-    let ui = ui.clone();
-    let task = move || {
-        // The receiver is dropped only when the process is exiting.
-        let _ = sender.send(handle.block_on(crate::commands::run(cli, &env, &ui, &lock)));
-    };
-    let thread = thread::Builder::new().name("command".to_owned()).stack_size(COMMAND_STACK_SIZE);
-    thread.spawn(task).map_err(CliError::runtime_setup)?;
-    Ok(receiver)
 }
 
 /// Waits for the command to complete. On an interruption it prints how to resume and terminates the process by the same

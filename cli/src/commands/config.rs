@@ -8,7 +8,6 @@ use forest_core::reason::Reason;
 use forest_core::secret::Secret;
 use forest_core::suggest::closest_match;
 use forest_core::yaml::ConfigError;
-use forest_core::yaml::raw::YamlNode;
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -66,12 +65,6 @@ struct ConfigValueOutput<'a> {
     secret: bool,
 }
 
-impl<'a> ConfigValueOutput<'a> {
-    fn new(key: &'a str, value: &'a str) -> Self {
-        Self { key, value, secret: is_secret(key) }
-    }
-}
-
 /// All settings of the configuration file.
 #[derive(Debug, Serialize, JsonSchema)]
 pub(super) struct ConfigListOutput<'a> {
@@ -104,11 +97,14 @@ pub(super) fn run(
 fn list(path: &Path, env: &EnvironmentVariables) -> Result<CliCommandResult, CliError> {
     let text = config::read_config_file(path)?;
     CliConfig::parse(&text, path, env)?;
-    let values = config::display_values(&parse_yaml(path, &text)?);
-    let output = ConfigListOutput {
-        path: path.display().to_string(),
-        values: values.iter().map(|entry| ConfigValueOutput::new(&entry.name, &entry.text)).collect(),
-    };
+    let root = legacy::parse_config(&text).map_err(|problem| ConfigError::invalid(path, problem))?;
+    let values = config::display_values(&root);
+    let outputs = values.iter().map(|entry| ConfigValueOutput {
+        key: &entry.name,
+        value: &entry.text,
+        secret: is_secret(&entry.name),
+    });
+    let output = ConfigListOutput { path: path.display().to_string(), values: outputs.collect() };
     let rows = values.iter().map(|entry| vec![entry.name.clone(), entry.text.clone()]);
     Ok(CliCommandResult::new(&output, render_table(&["key", "value"], rows)))
 }
@@ -164,10 +160,6 @@ fn require_known_key(key: &str) -> Result<(), CliError> {
         names.join(", ")
     );
     Err(CliError::usage(message))
-}
-
-fn parse_yaml(path: &Path, text: &str) -> Result<YamlNode, CliError> {
-    legacy::parse_config(text).map_err(|problem| ConfigError::invalid(path, problem).into())
 }
 
 pub(super) fn absolute_path(path: &Path) -> Result<PathBuf, CliError> {

@@ -19,7 +19,6 @@ use tokio::process::Command;
 use tokio::time::Instant;
 
 use crate::error::CliError;
-use crate::machines::Provider;
 use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::sanitize;
 use crate::transport::TunnelUse;
@@ -91,7 +90,15 @@ impl ConnectToForestCommandArgs {
                 );
                 return Err(CliError::usage(message));
             }
-            return self.connect_directly(provider, &target).await;
+            let probes = provider.http().probe_all(std::slice::from_ref(&target)).await;
+            let address = probes.first().and_then(NodeProbeResult::client_address).ok_or_else(|| {
+                let message = format!(
+                    "the NATS server of {} is unreachable; run `morpheus status {}`",
+                    target.node, self.forest
+                );
+                CliError::new(Reason::AgentUnreachable, message)
+            })?;
+            return Ok(self.build_output(&target, address, None));
         };
         if cx.ui.is_machine_readable() {
             return Ok(self.build_output(&target, address, Some(&command_argv(&tunnel))));
@@ -117,23 +124,6 @@ impl ConnectToForestCommandArgs {
                 format!("all nodes of forest {0} are unreachable; run `morpheus status {0}`", self.forest);
             CliError::new(Reason::AgentUnreachable, message)
         })
-    }
-
-    /// Reports the client address of a node that is reachable without a tunnel.
-    async fn connect_directly(
-        &self,
-        provider: &Provider,
-        target: &NodeProbeAddress,
-    ) -> Result<CliCommandResult, CliError> {
-        let probes = provider.http().probe_all(std::slice::from_ref(target)).await;
-        let address = probes.first().and_then(NodeProbeResult::client_address).ok_or_else(|| {
-            let message = format!(
-                "the NATS server of {} is unreachable; run `morpheus status {}`",
-                target.node, self.forest
-            );
-            CliError::new(Reason::AgentUnreachable, message)
-        })?;
-        Ok(self.build_output(target, address, None))
     }
 
     fn build_output(

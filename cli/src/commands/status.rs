@@ -59,7 +59,8 @@ fn parse_wait(text: &str) -> Result<Duration, CliError> {
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
 impl StatusArgs {
-    /// Shows the forest's status once, or repeatedly with `--watch`.
+    /// Shows the forest's status once, or repeatedly with `--watch`. With `--wait`, it shows the first healthy
+    /// status, or the last one before the timeout.
     #[expect(clippy::disallowed_methods, reason = "the output is refreshed periodically")]
     pub(super) async fn run_or_watch(
         &self,
@@ -67,7 +68,17 @@ impl StatusArgs {
     ) -> Result<CliCommandResult, CliError> {
         let show = || cx.with_forest(&self.forest, ForestAccess::Observe, |forest| self.run(forest, cx));
         if let Some(timeout) = self.wait {
-            return wait_until_healthy(&self.forest, timeout, show, cx).await;
+            let forest = &self.forest;
+            let poller = Poller::new(timeout, REFRESH_INTERVAL);
+            let mut result = show().await?;
+            if result.error.is_some() {
+                let seconds = timeout.as_secs();
+                cx.ui.print_info(&format!("waiting up to {seconds} s for {forest} to become healthy"));
+            }
+            while result.error.is_some() && poller.pause().await {
+                result = show().await?;
+            }
+            return Ok(result);
         }
         if !self.watch {
             return show().await;
@@ -120,24 +131,6 @@ impl StatusArgs {
         Ok(CliCommandResult::new(&report, text)
             .with_error((report.status != HealthStatus::Pass).then_some(error)))
     }
-}
-
-/// Returns the first healthy result of `show`, or the last one before the timeout.
-async fn wait_until_healthy<F: Future<Output = Result<CliCommandResult, CliError>>>(
-    forest: &str,
-    timeout: Duration,
-    show: impl Fn() -> F,
-    cx: &CliCommandContext<'_>,
-) -> Result<CliCommandResult, CliError> {
-    let poller = Poller::new(timeout, REFRESH_INTERVAL);
-    let mut result = show().await?;
-    if result.error.is_some() {
-        cx.ui.print_info(&format!("waiting up to {} s for {forest} to become healthy", timeout.as_secs()));
-    }
-    while result.error.is_some() && poller.pause().await {
-        result = show().await?;
-    }
-    Ok(result)
 }
 
 /// Everything from which the text of `status` is made.

@@ -17,9 +17,9 @@ use crate::error::CliError;
 use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::observe::streams::stream_inventory;
 use crate::sanitize;
+use crate::ui::CliCommandResult;
 use crate::ui::problems::render_problems;
 use crate::ui::table::render_table;
-use crate::ui::{CliCommandResult, Ui};
 
 /// Arguments of `morpheus stream list`.
 #[derive(Debug, Args)]
@@ -58,16 +58,8 @@ impl ListStreamsArgs {
         problems.retain(|problem| {
             problem.subject == ProblemSubject::Streams || problem.status == HealthStatus::Fail
         });
-        Ok(self.build_output(&inventory, examination.streams.as_ref(), &problems, cx.ui))
-    }
+        let health = examination.streams.as_ref();
 
-    fn build_output(
-        &self,
-        inventory: &StreamInventory,
-        health: Option<&StreamHealthReport>,
-        findings: &[Problem],
-        ui: &Ui,
-    ) -> CliCommandResult {
         let forest = &self.forest;
         let is_listed = inventory.completeness != InventoryCompleteness::Unknown;
         let mut sections = Vec::new();
@@ -84,8 +76,9 @@ impl ListStreamsArgs {
         if self.consumers && !consumers.is_empty() {
             sections.push(render_table(&InventoryConsumer::TABLE_HEADERS, consumers));
         }
-        sections.extend(describe_gaps(inventory));
-        sections.extend(render_problems(findings, Timestamp::now(), ui.is_verbose()));
+        sections
+            .extend(inventory.describe_gaps().map(|gaps| format!("incomplete: {}", sanitize::line(&gaps))));
+        sections.extend(render_problems(&problems, Timestamp::now(), cx.ui.is_verbose()));
         // A script must not mistake a partial list for all streams.
         let problem = (!is_listed).then(|| {
             let message = format!(
@@ -93,11 +86,8 @@ impl ListStreamsArgs {
             );
             CliError::new(Reason::NotHealthy, message)
         });
-        CliCommandResult::new(
-            &StreamsOutput { forest_id: forest, findings, inventory },
-            sections.join("\n\n"),
-        )
-        .with_error(problem)
+        let output = StreamsOutput { forest_id: forest, findings: &problems, inventory: &inventory };
+        Ok(CliCommandResult::new(&output, sections.join("\n\n")).with_error(problem))
     }
 }
 
@@ -109,8 +99,4 @@ fn with_problem(mut row: [String; 9], health: Option<&StreamHealthReport>) -> Ve
         *state = problem.reason.to_string();
     }
     row.into()
-}
-
-fn describe_gaps(inventory: &StreamInventory) -> Option<String> {
-    inventory.describe_gaps().map(|gaps| format!("incomplete: {}", sanitize::line(&gaps)))
 }

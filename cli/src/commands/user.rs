@@ -24,7 +24,7 @@ use ipnet::IpNet;
 use crate::clients::keyring::ClientCredentialStore;
 use crate::clients::passwords;
 use crate::clients::supplied_certificate::{client_ca, client_tls_config};
-use crate::commands::change::{Change, ChangeReport};
+use crate::commands::change::Change;
 use crate::commands::user::connection::{
     ConnectionDetails, ConnectionTestResults, TestLogin, find_unreachable_listeners,
 };
@@ -188,15 +188,6 @@ fn edit_spec(change: &mut Change<'_>, edit: impl FnOnce(&mut ForestSpec)) -> Res
     let mut spec = document.spec.clone();
     edit(&mut spec);
     change.target.set_settings(spec, document.supplied_certificate.clone(), &change.observed)
-}
-
-/// Edits the stored spec, and runs the change.
-async fn apply_edit(
-    change: &mut Change<'_>,
-    edit: impl FnOnce(&mut ForestSpec),
-) -> Result<ChangeReport, CliError> {
-    edit_spec(change, edit)?;
-    change.run().await
 }
 
 fn remove_from_accounts(spec: &mut ForestSpec, name: &str) {
@@ -374,7 +365,8 @@ async fn remove_user(mut change: Change<'_>, name: &str) -> Result<CliCommandRes
     if !names.iter().any(|known| known == name) && !has_local_key && !is_unconfirmed {
         return Err(CliError::not_found(Reason::UserUnknown, name, &names));
     }
-    let mut report = apply_edit(&mut change, |spec| remove_from_accounts(spec, name)).await?;
+    edit_spec(&mut change, |spec| remove_from_accounts(spec, name))?;
+    let mut report = change.run().await?;
     if !report.is_approved() || change.executor.document.clients().user(name).is_some() {
         return Ok(report.into_result());
     }
@@ -386,7 +378,7 @@ async fn remove_user(mut change: Change<'_>, name: &str) -> Result<CliCommandRes
         Some(_) => format!("removed user {name}, but not all nodes have revoked its access yet"),
     };
     // Generated keys are replaced by `remove` and `add`.
-    if let Some(removed) = clients.users.iter().find(|user| user.name.as_str() == name) {
+    if let Some(removed) = clients.user(name) {
         let command = permissions::add_command(id, removed);
         report.add_line(&format!("to add it again with the same permissions: {command}"));
     }
@@ -409,7 +401,8 @@ async fn set_allowed_networks(
     mut change: Change<'_>,
 ) -> Result<CliCommandResult, CliError> {
     let from = networks.clone().unwrap_or_else(|| vec![ANY_NETWORK.to_owned()]);
-    let report = apply_edit(&mut change, |spec| spec.clients.from = Some(from)).await?;
+    edit_spec(&mut change, |spec| spec.clients.from = Some(from))?;
+    let report = change.run().await?;
     if !report.has_succeeded() {
         return Ok(report.into_result());
     }

@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use forest_core::diagnosis::{Diagnosis, ForestState, Problem};
 use forest_core::health::BackupHealthReport;
-use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::redact::Redactor;
 use forest_core::streams::StreamProblem;
@@ -28,7 +27,6 @@ use crate::machines::discovery::LocatedForest;
 use crate::observe::backup::find_backup_damage;
 use crate::observe::logs::{read_redactor, stream_redacted_logs};
 use crate::observe::root_ca::rotation_note;
-use crate::share::registry_client::RegistryClient;
 use crate::transport::logs::{LogLine, LogQuery};
 use crate::transport::probe::{NodeProbeAddress, NodeProbeError, NodeProbeHttpClient, NodeProbeResult};
 use crate::ui::problems::{join_paragraphs, render_notes, render_problems};
@@ -90,16 +88,14 @@ impl DoctorArgs {
         examination.other_problems = urls.findings;
         examination.other_problems.extend(find_backup_damage(share, id));
         let firewall = Vec::from_iter(examination.review_firewall().await);
-        let Examination { forest, probes, streams, .. } = &examination;
+        let Examination { probes, streams, .. } = &examination;
         let state = examination.state();
         let diagnosis = examination.diagnose().require_certainty(id.as_str());
         let rotation = Vec::from_iter(examination.document().and_then(rotation_note));
         let notes = [examination.notes(), urls.notes, firewall, rotation, collect_notes(probes)].concat();
         let mut text = render(&state, &diagnosis, &notes, cx.ui.is_verbose());
         if let Some(path) = &self.bundle {
-            let redactor = bundle_redactor(share, id)?;
-            let logs = collect_logs(forest, probes).await;
-            self.write_bundle(path, &diagnosis.problems, probes, provider.http(), logs, &redactor).await?;
+            write_bundle(path, &diagnosis.problems, &examination).await?;
             text.push_str(&format!(
                 "\n\nwrote the support bundle to {}; it contains addresses, stream names and user names, so review it \
                  before sharing",
@@ -168,17 +164,6 @@ fn collect_notes(probes: &[NodeProbeResult]) -> Vec<String> {
     notes
 }
 
-/// Returns the redactor for a support bundle. A bundle is meant to be shared, so none is written without the secrets.
-fn bundle_redactor(registry_client: &RegistryClient, forest: &ForestId) -> Result<Redactor, CliError> {
-    read_redactor(registry_client, forest).map_err(|err| {
-        let message = format!(
-            "cannot write a support bundle, because the secrets to redact could not be read: {}",
-            err.message
-        );
-        CliError::new(err.reason, message)
-    })
-}
-
 /// Collects the recent log lines of the nodes that are not silent. A failure is appended as an `error` entry.
 async fn collect_logs(forest: &LocatedForest<'_>, probes: &[NodeProbeResult]) -> Vec<Value> {
     if forest.provider.kind().is_none() {
@@ -200,31 +185,33 @@ async fn collect_logs(forest: &LocatedForest<'_>, probes: &[NodeProbeResult]) ->
     lines.split_off(lines.len().saturating_sub(MAX_BUNDLE_LOG_LINES))
 }
 
-impl DoctorArgs {
-    /// Writes the support bundle to a new file with mode 0600. Fails if the file exists.
-    async fn write_bundle(
-        &self,
-        path: &Path,
-        findings: &[Problem],
-        probes: &[NodeProbeResult],
-        http: &NodeProbeHttpClient,
-        logs: Vec<Value>,
-        redactor: &Redactor,
-    ) -> Result<(), CliError> {
-        let nodes = join_all(probes.iter().map(|probe| collect_node_state(http, probe))).await;
-        let bundle = json!({
-            "created_at": rfc3339(Timestamp::now()),
-            "morpheus": env!("CARGO_PKG_VERSION"),
-            "forest_id": self.forest,
-            "findings": findings,
-            "nodes": nodes,
-            "logs": logs,
-        });
-        let text = format!("{:#}\n", redact_json(bundle, redactor));
-        let file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
-        let result = file.and_then(|mut file| file.write_all(text.as_bytes()));
-        result.map_err(|err| CliError::local_io("write", path, &err))
-    }
+/// Writes the support bundle to a new file with mode 0600. Fails if the file exists.
+async fn write_bundle(
+    path: &Path,
+    findings: &[Problem],
+    examination: &Examination<'_>,
+) -> Result<(), CliError> {
+    let Examination { forest, probes, .. } = examination;
+    // A bundle is meant to be shared, so none is written without the secrets to redact.
+    let redactor = read_redactor(forest.provider.registry_client(), &forest.record.id).map_err(|err| {
+        let problem = "cannot write a support bundle, because the secrets to redact could not be read";
+        CliError::new(err.reason, format!("{problem}: {err}"))
+    })?;
+    let logs = collect_logs(forest, probes).await;
+    let http = forest.provider.http();
+    let nodes = join_all(probes.iter().map(|probe| collect_node_state(http, probe))).await;
+    let bundle = json!({
+        "created_at": rfc3339(Timestamp::now()),
+        "morpheus": env!("CARGO_PKG_VERSION"),
+        "forest_id": forest.record.id,
+        "findings": findings,
+        "nodes": nodes,
+        "logs": logs,
+    });
+    let text = format!("{:#}\n", redact_json(bundle, &redactor));
+    let file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
+    let result = file.and_then(|mut file| file.write_all(text.as_bytes()));
+    result.map_err(|err| CliError::local_io("write", path, &err))
 }
 
 /// Collects the raw health and monitoring responses of a node. A failed request is stored as its error message.
@@ -259,11 +246,9 @@ fn redact_json(value: Value, redactor: &Redactor) -> Value {
     match value {
         Value::String(text) => redactor.redact(text.as_bytes()).unwrap_or(text).into(),
         Value::Array(items) => items.into_iter().map(|item| redact_json(item, redactor)).collect(),
-        Value::Object(keys) => keys
-            .into_iter()
-            .map(|(key, value)| (key, redact_json(value, redactor)))
-            .collect::<serde_json::Map<_, _>>()
-            .into(),
+        Value::Object(keys) => {
+            keys.into_iter().map(|(key, value)| (key, redact_json(value, redactor))).collect()
+        }
         other => other,
     }
 }

@@ -58,6 +58,14 @@ const BACKUP_COLUMNS: [TableColumn; 6] = [
     ("Size", "number"),
 ];
 
+/// What a section needs besides its own data.
+#[derive(Clone, Copy)]
+struct SectionContext<'a> {
+    snapshot: &'a PageSnapshot,
+    now: Timestamp,
+    messages: MessageRenderer<'a>,
+}
+
 /// The contents of a section whose data could be read.
 struct SectionContents {
     /// The text next to the title.
@@ -93,16 +101,12 @@ pub(super) fn build_page<'a>(
         .events
         .iter()
         .flat_map(|(node, events)| events.iter().map(move |event| (node.as_str(), event)));
-    let streams = render_section("Streams", snapshot.streams.as_ref(), now, messages, |streams| {
-        render_streams(streams, &snapshot.forest, messages)
-    });
-    let clients = render_section("Clients", snapshot.clients.as_ref(), now, messages, |clients| {
-        render_clients(clients, snapshot, now, messages)
-    });
-    let backups = render_section("Backups", snapshot.backups.as_ref(), now, messages, |backups| {
-        render_backups(backups, snapshot, now, messages)
-    });
-    let sections = html! { (streams) (clients) (backups) };
+    let context = SectionContext { snapshot, now, messages };
+    let sections = html! {
+        (render_section("Streams", snapshot.streams.as_ref(), context, render_streams))
+        (render_section("Clients", snapshot.clients.as_ref(), context, render_clients))
+        (render_section("Backups", snapshot.backups.as_ref(), context, render_backups))
+    };
     StatusPage {
         diagnosis: diagnose(&state),
         state,
@@ -122,22 +126,21 @@ pub(super) fn build_page<'a>(
 fn render_section<T>(
     title: &str,
     reading: Option<&SectionReading<T>>,
-    now: Timestamp,
-    messages: MessageRenderer<'_>,
-    render: impl FnOnce(&T) -> SectionContents,
+    context: SectionContext<'_>,
+    render: fn(&T, SectionContext<'_>) -> SectionContents,
 ) -> Markup {
     let id = title.to_lowercase();
     let Some(reading) = reading else {
         return render_panel(&id, title, "", &html! { p .empty { "Loading…" } });
     };
     let SectionContents { mut summary, body } = match &reading.result {
-        Ok(data) => render(data),
+        Ok(data) => render(data, context),
         Err(error) => SectionContents {
             summary: "Unknown".to_owned(),
-            body: messages.render_notice(StatusTone::Warn, &error.message),
+            body: context.messages.render_notice(StatusTone::Warn, &error.message),
         },
     };
-    let age = seconds_since(reading.time, now);
+    let age = seconds_since(reading.time, context.now);
     if age >= NOTABLE_AGE_SECONDS {
         summary = format!("{summary}, as of {} ago", format_duration(age));
     }
@@ -172,11 +175,9 @@ fn render_table<const N: usize>(
     }
 }
 
-fn render_streams(
-    inventory: &StreamInventory,
-    forest: &str,
-    messages: MessageRenderer<'_>,
-) -> SectionContents {
+fn render_streams(inventory: &StreamInventory, context: SectionContext<'_>) -> SectionContents {
+    let SectionContext { snapshot, messages, .. } = context;
+    let forest = &snapshot.forest;
     let mut streams = inventory.streams_by_urgency();
     // A diverged stream counts as available, but must not be hidden behind larger ones.
     streams.sort_by_key(|stream| std::cmp::Reverse(stream_tone(stream)));
@@ -244,12 +245,8 @@ fn render_replica(replica: &InventoryReplica, leader: Option<&str>) -> Markup {
     }
 }
 
-fn render_clients(
-    list: &ClientListOutput,
-    snapshot: &PageSnapshot,
-    now: Timestamp,
-    messages: MessageRenderer<'_>,
-) -> SectionContents {
+fn render_clients(list: &ClientListOutput, context: SectionContext<'_>) -> SectionContents {
+    let SectionContext { snapshot, now, messages } = context;
     let shown = &list.clients[..MAX_ROWS.min(list.clients.len())];
     let body = html! {
         (render_table(&CLIENT_COLUMNS, shown.iter().map(|client| client_cells(client, snapshot, now))))
@@ -275,12 +272,8 @@ fn client_cells(client: &ConnectedClient, snapshot: &PageSnapshot, now: Timestam
     ]
 }
 
-fn render_backups(
-    backups: &RecentBackups,
-    snapshot: &PageSnapshot,
-    now: Timestamp,
-    messages: MessageRenderer<'_>,
-) -> SectionContents {
+fn render_backups(backups: &RecentBackups, context: SectionContext<'_>) -> SectionContents {
+    let SectionContext { snapshot, now, messages } = context;
     let forest = &snapshot.forest;
     let reports: Vec<_> =
         snapshot.probes.iter().filter_map(|probe| Some(&probe.health.as_ref().ok()?.report)).collect();

@@ -32,7 +32,7 @@ use crate::commands::user::output::{
     UserAddOutput, UserDetails, UserFromOutput, UserListEntry, UserListOutput, UserShowOutput,
 };
 use crate::commands::user::permissions::UserSpecArgs;
-use crate::commands::user::snippets::SnippetLanguage;
+use crate::commands::user::snippets::{ConnectionSnippets, SnippetLanguage};
 use crate::error::CliError;
 use crate::execute::{ExecutionOptions, Executor};
 use crate::host::environment::EnvironmentVariables;
@@ -478,7 +478,7 @@ async fn show_user(
         .as_ref()
         .ok()
         .filter(|_| user.spec.may_use(UserProtocol::Nats))
-        .map(|connection| connection.snippets(&user));
+        .map(|connection| ConnectionSnippets::new(connection, &user));
     match (language, &snippets) {
         (Some(language), Some(snippets)) => lines = vec![snippets.render(language)],
         (Some(_), None) => {

@@ -1,6 +1,6 @@
 //! The connection details that `morpheus user add` and `user show` print, and the test of them.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use async_nats::ConnectOptions;
@@ -20,7 +20,6 @@ use tokio::time::timeout;
 
 use crate::clients::client_endpoints::ClientEndpoints;
 use crate::clients::keyring::ClientCredentialStore;
-use crate::commands::user::snippets::{ConnectionSnippets, SnippetInputs, SnippetLogin};
 use crate::error::CliError;
 
 /// Timeout for a TCP connection to an ingress server.
@@ -33,11 +32,11 @@ const LOGIN_TIMEOUT: Duration = Duration::from_secs(15);
 pub struct ConnectionDetails {
     /// Comma-separated URLs for NATS over TLS: those of `clients.hostnames`, or else those of all nodes.
     #[schemars(pattern("^tls://"))]
-    servers: String,
+    pub(super) servers: String,
     /// Path of the file that contains the user's nkey seed, or `null` if this machine has none.
-    key_file: Option<PathBuf>,
+    pub(super) key_file: Option<PathBuf>,
     /// Path of the CA certificate with which clients verify the servers, or `null` if operating systems trust them.
-    ca_file: Option<PathBuf>,
+    pub(super) ca_file: Option<PathBuf>,
     /// A name that every server's certificate carries, for clients that connect to any other name or address.
     tls_name: String,
     /// Comma-separated URLs for NATS over WebSocket, or `null` if that is not enabled.
@@ -96,23 +95,6 @@ impl ConnectionDetails {
             lines.push(format!("leaf:     nats-server -c {} (secret; contains the key)", path.display()));
         }
         lines.join("\n")
-    }
-
-    /// Returns the code that connects as `user`. Without a seed here or a password, it expects the seed in `NAME.nk`.
-    pub(super) fn snippets(&self, user: &ExternalNatsUser) -> ConnectionSnippets {
-        let foreign_seed = format!("{}.nk", user.name);
-        let login = match (&self.key_file, user.spec.password_variable()) {
-            (Some(path), _) => SnippetLogin::SeedFile(path),
-            (None, Some(variable)) => SnippetLogin::Password(user.name.as_str(), variable),
-            (None, None) => SnippetLogin::SeedFile(Path::new(&foreign_seed)),
-        };
-        let ca_file = self.ca_file.as_deref();
-        ConnectionSnippets::new(SnippetInputs {
-            servers: &self.servers,
-            ca_file,
-            login,
-            inbox_prefix: user.inbox().as_str(),
-        })
     }
 
     /// Logs in at each of the servers, as a client with these details would.

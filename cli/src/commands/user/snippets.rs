@@ -5,9 +5,12 @@
 
 use std::path::Path;
 
+use forest_core::signed_document::ExternalNatsUser;
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::json;
+
+use super::connection::ConnectionDetails;
 
 /// Seconds between a client's pings. It gives a server up after two of them without a response.
 const PING_INTERVAL_SECONDS: u32 = 5;
@@ -35,26 +38,37 @@ pub struct ConnectionSnippets {
 }
 
 /// The secret with which a snippet logs in.
-#[derive(Debug, Clone, Copy)]
-pub(super) enum SnippetLogin<'a> {
-    SeedFile(&'a Path),
-    /// The name of the user, and that of the environment variable with its password.
-    Password(&'a str, &'a str),
+enum SnippetLogin<'a> {
+    /// The path as a string literal.
+    SeedFile(String),
+    /// The user's name as a string literal, and the bare name of the environment variable with its password.
+    Password(String, &'a str),
 }
 
-/// The values that a snippet contains.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct SnippetInputs<'a> {
+/// The values that a snippet contains, as string literals.
+struct SnippetInputs<'a> {
     /// Comma-separated URLs.
-    pub(super) servers: &'a str,
+    servers: String,
     /// The CA certificate, or `None` if operating systems trust the servers.
-    pub(super) ca_file: Option<&'a Path>,
-    pub(super) login: SnippetLogin<'a>,
-    pub(super) inbox_prefix: &'a str,
+    ca_file: Option<String>,
+    login: SnippetLogin<'a>,
+    inbox: String,
 }
 
 impl ConnectionSnippets {
-    pub(super) fn new(inputs: SnippetInputs<'_>) -> Self {
+    /// Returns the code that connects as `user`. Without a seed here or a password, it expects the seed in `NAME.nk`.
+    pub(super) fn new(connection: &ConnectionDetails, user: &ExternalNatsUser) -> Self {
+        let login = match (&connection.key_file, user.spec.password_variable()) {
+            (Some(path), _) => SnippetLogin::SeedFile(path_literal(path)),
+            (None, Some(variable)) => SnippetLogin::Password(literal(user.name.as_str()), variable),
+            (None, None) => SnippetLogin::SeedFile(literal(&format!("{}.nk", user.name))),
+        };
+        let inputs = SnippetInputs {
+            servers: literal(&connection.servers),
+            ca_file: connection.ca_file.as_deref().map(path_literal),
+            login,
+            inbox: literal(user.inbox().as_str()),
+        };
         Self {
             python: inputs.python(),
             javascript: inputs.javascript(),
@@ -85,18 +99,14 @@ fn path_literal(path: &Path) -> String {
 }
 
 impl SnippetInputs<'_> {
-    fn python(self) -> String {
-        let servers = literal(self.servers);
-        let inbox = literal(self.inbox_prefix);
-        let ca = self.ca_file.map(|path| format!("cafile={}", path_literal(path))).unwrap_or_default();
-        let (imports, login) = match self.login {
-            SnippetLogin::SeedFile(path) => {
-                ("asyncio, ssl, nats", format!("nkeys_seed={}", path_literal(path)))
+    fn python(&self) -> String {
+        let Self { servers, ca_file, login, inbox } = self;
+        let ca = ca_file.as_ref().map(|path| format!("cafile={path}")).unwrap_or_default();
+        let (imports, login) = match login {
+            SnippetLogin::SeedFile(path) => ("asyncio, ssl, nats", format!("nkeys_seed={path}")),
+            SnippetLogin::Password(user, variable) => {
+                ("asyncio, os, ssl, nats", format!("user={user}, password=os.environ[{}]", literal(variable)))
             }
-            SnippetLogin::Password(user, variable) => (
-                "asyncio, os, ssl, nats",
-                format!("user={}, password=os.environ[{}]", literal(user), literal(variable)),
-            ),
         };
         format!(
             r#"import {imports}
@@ -116,20 +126,18 @@ async def connect():
         )
     }
 
-    fn javascript(self) -> String {
-        let servers = literal(self.servers);
-        let inbox = literal(self.inbox_prefix);
-        let ca = self.ca_file.map(|path| format!(" caFile: {} ", path_literal(path))).unwrap_or_default();
-        let (imports, login) = match self.login {
+    fn javascript(&self) -> String {
+        let Self { servers, ca_file, login, inbox } = self;
+        let ca = ca_file.as_ref().map(|path| format!(" caFile: {path} ")).unwrap_or_default();
+        let (imports, login) = match login {
             SnippetLogin::SeedFile(path) => (
                 "import fs from \"node:fs\";\n",
                 format!(
-                    r#"authenticator: nats.nkeyAuthenticator(Buffer.from(fs.readFileSync({}, "utf8").trim()))"#,
-                    path_literal(path)
+                    r#"authenticator: nats.nkeyAuthenticator(Buffer.from(fs.readFileSync({path}, "utf8").trim()))"#
                 ),
             ),
             SnippetLogin::Password(user, variable) => {
-                ("", format!("user: {}, pass: process.env.{variable}", literal(user)))
+                ("", format!("user: {user}, pass: process.env.{variable}"))
             }
         };
         format!(
@@ -146,18 +154,15 @@ const connect = () => nats.connect({{
         )
     }
 
-    fn go(self) -> String {
-        let servers = literal(self.servers);
-        let inbox = literal(self.inbox_prefix);
-        let ca =
-            self.ca_file.map(|path| format!(" nats.RootCAs({}),", path_literal(path))).unwrap_or_default();
-        let login = match self.login {
+    fn go(&self) -> String {
+        let Self { servers, ca_file, login, inbox } = self;
+        let ca = ca_file.as_ref().map(|path| format!(" nats.RootCAs({path}),")).unwrap_or_default();
+        let login = match login {
             SnippetLogin::SeedFile(path) => format!(
-                "login, err := nats.NkeyOptionFromSeed({})\n    if err != nil {{\n        return nil, err\n    }}",
-                path_literal(path)
+                "login, err := nats.NkeyOptionFromSeed({path})\n    if err != nil {{\n        return nil, err\n    }}"
             ),
             SnippetLogin::Password(user, variable) => {
-                format!("login := nats.UserInfo({}, os.Getenv({}))", literal(user), literal(variable))
+                format!("login := nats.UserInfo({user}, os.Getenv({}))", literal(variable))
             }
         };
         format!(
@@ -172,23 +177,16 @@ const connect = () => nats.connect({{
         )
     }
 
-    fn rust(self) -> String {
-        let servers = literal(self.servers);
-        let inbox = literal(self.inbox_prefix);
-        let ca = self
-            .ca_file
-            .map(|path| format!("\n        .add_root_certificates({}.into())", path_literal(path)));
+    fn rust(&self) -> String {
+        let Self { servers, ca_file, login, inbox } = self;
+        let ca = ca_file.as_ref().map(|path| format!("\n        .add_root_certificates({path}.into())"));
         let ca = ca.unwrap_or_default();
-        let login = match self.login {
+        let login = match login {
             SnippetLogin::SeedFile(path) => {
-                format!("with_nkey(std::fs::read_to_string({})?.trim().to_owned())", path_literal(path))
+                format!("with_nkey(std::fs::read_to_string({path})?.trim().to_owned())")
             }
             SnippetLogin::Password(user, variable) => {
-                format!(
-                    "with_user_and_password({}.into(), std::env::var({})?)",
-                    literal(user),
-                    literal(variable)
-                )
+                format!("with_user_and_password({user}.into(), std::env::var({})?)", literal(variable))
             }
         };
         format!(

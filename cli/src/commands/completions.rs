@@ -82,42 +82,39 @@ fn with_completers(command: clap::Command, env: &EnvironmentVariables, args: &[O
         .mut_subcommands(|subcommand| with_completers(subcommand, env, args))
 }
 
-/// Returns the shell completer for `arg`, if it has one.
+/// Returns the shell completer for `arg`, if it has one. It offers the names that start with the typed prefix and are
+/// not already on the command line.
 fn completer(arg: &clap::Arg, env: EnvironmentVariables, args: Vec<OsString>) -> Option<ArgValueCompleter> {
     let takes_node = arg.get_value_names().is_some_and(|names| names == ["NODE"]);
-    match arg.get_id().as_str() {
-        "forest" => Some(ArgValueCompleter::new(move |prefix: &OsStr| {
-            matching_candidates(prefix, &args, known_forests(&env).into_iter().map(|(forest, _)| forest))
-        })),
-        _ if takes_node => Some(ArgValueCompleter::new(move |prefix: &OsStr| {
-            let forests = known_forests(&env).into_iter();
-            let selected = forests.filter(|(forest, _)| args.iter().any(|typed| typed == forest.as_str()));
-            matching_candidates(prefix, &args, selected.flat_map(|(_, nodes)| nodes))
-        })),
-        // Offers the users whose keys are on this machine, so that completion never reads the forest's secrets.
-        "user" => Some(ArgValueCompleter::new(move |prefix: &OsStr| {
-            let keyrings = args.iter().filter_map(|typed| {
-                ClientCredentialStore::for_forest(&typed.to_str()?.parse().ok()?, &env).ok()
-            });
-            matching_candidates(
-                prefix,
-                &args,
-                keyrings.flat_map(|keyring| keyring.users()).map(|user| user.to_string()),
-            )
-        })),
-        _ => None,
-    }
+    let list_names = match arg.get_id().as_str() {
+        "forest" => forest_names,
+        _ if takes_node => node_names,
+        "user" => user_names,
+        _ => return None,
+    };
+    Some(ArgValueCompleter::new(move |prefix: &OsStr| -> Vec<CompletionCandidate> {
+        let prefix = prefix.to_string_lossy();
+        let is_new = |name: &String| *name == prefix || !args.iter().any(|typed| typed == name.as_str());
+        let mut names = list_names(&env, &args);
+        names.retain(|name| name.starts_with(&*prefix) && is_new(name));
+        names.into_iter().map(CompletionCandidate::new).collect()
+    }))
 }
 
-/// Returns the names that start with the typed prefix and are not already on the command line.
-fn matching_candidates(
-    prefix: &OsStr,
-    args: &[OsString],
-    names: impl Iterator<Item = String>,
-) -> Vec<CompletionCandidate> {
-    let prefix = prefix.to_string_lossy();
-    let is_new = |name: &String| *name == prefix || !args.iter().any(|typed| typed == name.as_str());
-    names.filter(|name| name.starts_with(&*prefix) && is_new(name)).map(CompletionCandidate::new).collect()
+fn forest_names(env: &EnvironmentVariables, _: &[OsString]) -> Vec<String> {
+    known_forests(env).into_iter().map(|(forest, _)| forest).collect()
+}
+
+fn node_names(env: &EnvironmentVariables, args: &[OsString]) -> Vec<String> {
+    let forests = known_forests(env).into_iter();
+    let selected = forests.filter(|(forest, _)| args.iter().any(|typed| typed == forest.as_str()));
+    selected.flat_map(|(_, nodes)| nodes).collect()
+}
+
+/// Returns the users whose keys are on this machine, so that completion never reads the forest's secrets.
+fn user_names(env: &EnvironmentVariables, args: &[OsString]) -> Vec<String> {
+    let open = |typed: &OsString| ClientCredentialStore::for_forest(&typed.to_str()?.parse().ok()?, env).ok();
+    args.iter().filter_map(open).flat_map(|keyring| keyring.users()).map(|user| user.to_string()).collect()
 }
 
 /// Returns all forests with their nodes, from the local registry and from the configured one if it responds in time.

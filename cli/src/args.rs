@@ -74,17 +74,6 @@ pub struct EngineEnvAndFileArgs {
     pub files: Vec<PathBuf>,
 }
 
-/// The type and location of new cloud servers, which override the configuration.
-#[derive(Debug, Clone, Default, Args)]
-pub struct CloudServerArgs {
-    /// Type of the cloud servers, such as cpx22 (default: machine.hetzner.server_type, or the cheapest adequate type)
-    #[arg(long, value_name = "TYPE")]
-    pub server_type: Option<String>,
-    /// Preferred location of the cloud servers, such as hel1 (default: machine.hetzner.location)
-    #[arg(long, value_name = "LOCATION")]
-    pub location: Option<String>,
-}
-
 /// The `--timeout` option, which limits the wait for nodes to become healthy.
 #[derive(Debug, Clone, Copy, Default, Args)]
 pub struct TimeoutArg {

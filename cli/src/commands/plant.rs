@@ -10,7 +10,7 @@ use forest_core::platform;
 use forest_core::reason::Reason;
 use forest_core::spec::{ForestSpec, HetznerSpec, MachineProviderKind};
 
-use crate::args::{self, DataSafetyArgs, MonitoringPortAccess, TimeoutArg};
+use crate::args::{self, MonitoringPortAccess, TimeoutArg};
 use crate::commands::change::{Change, ChangeResult, NewForestInputs};
 use crate::config::{CliConfig, locate_config};
 use crate::error::CliError;
@@ -97,9 +97,12 @@ pub struct PlantForestArgs {
     /// Plant a local NimsForest although it accepts NATS clients from the whole network without a password
     #[arg(long)]
     pub accept_exposure: bool,
-    /// Type and location of cloud servers
-    #[command(flatten)]
-    pub cloud_servers: args::CloudServerArgs,
+    /// Type of the cloud servers, such as cpx22 (default: machine.hetzner.server_type, or the cheapest adequate type)
+    #[arg(long, value_name = "TYPE")]
+    pub server_type: Option<String>,
+    /// Preferred location of the cloud servers, such as hel1 (default: machine.hetzner.location)
+    #[arg(long, value_name = "LOCATION")]
+    pub location: Option<String>,
     /// Show what would be created, without changing anything
     #[arg(long)]
     pub dry_run: bool,
@@ -149,9 +152,7 @@ pub(super) async fn run(
         machines => machines,
     };
     let target = target.or(config.provider).ok_or_else(missing_target_error)?;
-    if target != MachineProviderKind::Hetzner
-        && (args.cloud_servers.server_type.is_some() || args.cloud_servers.location.is_some())
-    {
+    if target != MachineProviderKind::Hetzner && (args.server_type.is_some() || args.location.is_some()) {
         return Err(CliError::usage("--server-type and --location apply only to `morpheus plant cloud`"));
     }
     if target == MachineProviderKind::Local && args.monitoring.is_some() {
@@ -160,8 +161,8 @@ pub(super) async fn run(
         ));
     }
     binaries.hetzner = HetznerSpec {
-        server_type: args.cloud_servers.server_type.clone(),
-        locations: Vec::from_iter(args.cloud_servers.location.clone()),
+        server_type: args.server_type.clone(),
+        locations: Vec::from_iter(args.location.clone()),
     };
     let jetstream = JetStreamSection { sync: args.sync.or(config.jetstream.sync), ..config.jetstream };
     let mut forest = args.choose_name(target, cx)?;
@@ -169,12 +170,10 @@ pub(super) async fn run(
     while args.name.is_none() && provider.registry_client().read_or_empty()?.forest(&forest).is_some() {
         forest = args.choose_name(target, cx)?;
     }
-    let safety = DataSafetyArgs { dry_run: args.dry_run, accept_data_loss: false };
     let options = ExecutionOptions {
-        safety,
         timeout: args.timeout,
         binaries: binaries.clone(),
-        ..ExecutionOptions::default()
+        ..ExecutionOptions::with_dry_run(args.dry_run)
     };
     let mut change = Change::open_or_create(&provider, &forest, cx, options).await?;
     let is_resumed = !change.executor.is_new && change.target.is_planting();

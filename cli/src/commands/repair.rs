@@ -13,7 +13,7 @@ use forest_core::streams::sequence_gap::SequenceGap;
 use forest_core::streams::{StreamHealthReport, StreamProblem};
 use futures::future::join_all;
 
-use crate::args::{ClientSafetyArgs, DataSafetyArgs, NodeBinaryAndMachineArgs, TimeoutArg};
+use crate::args::NodeBinaryAndMachineArgs;
 use crate::commands::change::{Change, ChangeReport, ChangeResult};
 use crate::commands::examination::add_members;
 use crate::error::CliError;
@@ -45,18 +45,10 @@ pub struct RepairForestArgs {
     /// --accept-data-loss
     #[arg(long, value_name = "NODE", conflicts_with = "cancel")]
     pub lost: Vec<String>,
-    /// How long to wait until no node fails its health checks, and then until the replicas have caught up
+    /// The timeout applies to the health checks, and again to the replicas. The signed binaries must be named if neither
+    /// this machine nor a node has them
     #[command(flatten)]
-    pub timeout: TimeoutArg,
-    /// The signed binaries, if neither this machine nor a node has them
-    #[command(flatten)]
-    pub binaries: NodeBinaryAndMachineArgs,
-    /// Options of the safety check
-    #[command(flatten)]
-    pub safety: DataSafetyArgs,
-    /// Whether clients may lose their last address
-    #[command(flatten)]
-    pub clients: ClientSafetyArgs,
+    pub(super) options: ExecutionOptions,
 }
 
 impl RepairForestArgs {
@@ -66,15 +58,8 @@ impl RepairForestArgs {
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
         let OpenedForest { provider, record, .. } = &opened;
-        let options = ExecutionOptions {
-            clients: self.clients,
-            safety: self.safety,
-            timeout: self.timeout,
-            binaries: self.binaries.clone(),
-            spec_source: None,
-        };
         let open = async || {
-            let mut change = Change::open(provider, &record.id, cx, options.clone()).await?;
+            let mut change = Change::open(provider, &record.id, cx, self.options.clone()).await?;
             change.target.resolves_fork = true;
             if !self.lost.is_empty() {
                 let lost: Result<Vec<_>, _> =
@@ -145,7 +130,7 @@ impl RepairForestArgs {
             .document
             .unfinished_operations()
             .next()
-            .filter(|_| report.error.is_none() && !self.safety.dry_run)
+            .filter(|_| report.error.is_none() && !self.options.safety.dry_run)
         {
             let id = &record.id;
             let next = match has_rescued {
@@ -155,7 +140,7 @@ impl RepairForestArgs {
             let message = format!("`{}` is still unfinished; {next}", rest.command);
             report.fail(CliError::new(Reason::NotHealthy, message));
         }
-        if report.error.is_none() && !self.safety.dry_run {
+        if report.error.is_none() && !self.options.safety.dry_run {
             report.add_line(&format!("repair of {} finished: all nodes are running", record.id));
             if !self.lost.is_empty() {
                 let needs_machine = provider.kind() == Some(MachineProviderKind::Ssh);

@@ -2,7 +2,6 @@
 
 use clap::Args;
 
-use crate::args::{self, ClientSafetyArgs, DataSafetyArgs, TimeoutArg};
 use crate::commands::change::Change;
 use crate::error::CliError;
 use crate::execute::ExecutionOptions;
@@ -20,18 +19,9 @@ pub struct ReplaceNodeArgs {
     pub forest: String,
     /// Node to replace; it may be running or dead
     pub node: String,
-    /// The check of the forest's data
+    /// The timeout applies to the new node, and again to its replicas
     #[command(flatten)]
-    pub safety: DataSafetyArgs,
-    /// Whether clients may lose their last address
-    #[command(flatten)]
-    pub clients: ClientSafetyArgs,
-    /// How long to wait for the new node, and again for its replicas
-    #[command(flatten)]
-    pub timeout: TimeoutArg,
-    /// The binaries and the machine for the new node
-    #[command(flatten)]
-    pub binaries: args::NodeBinaryAndMachineArgs,
+    pub(super) options: ExecutionOptions,
 }
 
 impl ReplaceNodeArgs {
@@ -40,14 +30,7 @@ impl ReplaceNodeArgs {
         opened: OpenedForest,
         cx: &CliCommandContext<'_>,
     ) -> Result<CliCommandResult, CliError> {
-        let options = ExecutionOptions {
-            clients: self.clients,
-            safety: self.safety,
-            timeout: self.timeout,
-            binaries: self.binaries.clone(),
-            spec_source: None,
-        };
-        let mut change = Change::open(&opened.provider, &opened.record.id, cx, options).await?;
+        let mut change = Change::open(&opened.provider, &opened.record.id, cx, self.options.clone()).await?;
         change.target.replace_member(&change.observed.resolve(&self.node)?, &change.observed)?;
         Ok(change.run().await?.into_result())
     }

@@ -72,14 +72,19 @@ use crate::transport::hosts::ProviderReportedAddress;
 use crate::ui::interrupt::InterruptedCommandHint;
 
 /// The options of a command that apply to any plan.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, clap::Args)]
 pub(crate) struct ExecutionOptions {
+    #[command(flatten)]
     pub(crate) safety: DataSafetyArgs,
+    #[command(flatten)]
     pub(crate) clients: ClientSafetyArgs,
+    #[command(flatten)]
     pub(crate) timeout: TimeoutArg,
     /// The binaries and machines for nodes that are created.
+    #[command(flatten)]
     pub(crate) binaries: NodeBinaryAndMachineArgs,
     /// The file that `apply` has read.
+    #[arg(skip)]
     pub(crate) spec_source: Option<Arc<SpecSource>>,
 }
 

@@ -80,7 +80,8 @@ pub struct CertificateFilesSpec {
 }
 
 /// A protocol that the ingress servers can accept in addition to NATS over TLS.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum ClientProtocol {
     /// NATS over WebSocket.
     WebSocket,
@@ -94,11 +95,7 @@ impl ClientProtocol {
     /// Returns the protocol's key, which is the same in the spec and in the configuration of nats-server.
     #[must_use]
     pub fn key(self) -> &'static str {
-        match self {
-            Self::WebSocket => "websocket",
-            Self::Mqtt => "mqtt",
-            Self::LeafNodes => "leafnodes",
-        }
+        self.into()
     }
 
     fn default_port(self) -> u16 {

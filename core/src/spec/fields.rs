@@ -17,7 +17,7 @@ use serde_json::{Map, Value, json};
 use super::effects::{FieldUpdate, UpdateEffect, UpdateRule};
 use crate::jetstream_config::parse_size;
 use crate::nats_names::NatsSubject;
-use crate::yaml::{ConfigField, ConfigProblem, PlainNumberJsonSerializer};
+use crate::yaml::{ConfigField, ConfigProblem, serialize_with_plain_numbers};
 
 /// The units of a duration in nanoseconds, the largest first.
 pub(super) const DURATION_UNITS: [(&str, i64); 7] = [
@@ -126,15 +126,9 @@ impl Field {
 }
 
 /// The values of an object's fields, by their keys in the spec.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct FieldValues(pub Map<String, Value>);
-
-impl Serialize for FieldValues {
-    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_map(self.0.iter().map(|(name, value)| (name, PlainNumberJsonSerializer(value))))
-    }
-}
+pub struct FieldValues(#[serde(serialize_with = "serialize_with_plain_numbers")] pub Map<String, Value>);
 
 impl FieldValues {
     /// Returns the values that `fields` have in the server's JSON `config`.

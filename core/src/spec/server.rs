@@ -14,22 +14,16 @@ use serde_json::{Map, Value};
 
 use crate::env_var;
 use crate::streams::NODE_TAG_PREFIX;
-use crate::yaml::{ConfigField, ConfigProblem, PlainNumberJsonSerializer};
+use crate::yaml::{ConfigField, ConfigProblem, serialize_with_plain_numbers};
 
 pub use names::{OPTION_BLOCKS, REFUSED_SERVER_OPTIONS, RefusedServerOptions};
 
 const SECRET_SOURCES: &str = "export NAME or set it with `morpheus env FOREST NAME`";
 
 /// Options of nats-server, by name. `${NAME}` in a value stands for the secret `NAME`.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(transparent)]
-pub struct ServerOptions(pub Map<String, Value>);
-
-impl Serialize for ServerOptions {
-    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_map(self.0.iter().map(|(name, value)| (name, PlainNumberJsonSerializer(value))))
-    }
-}
+pub struct ServerOptions(#[serde(serialize_with = "serialize_with_plain_numbers")] pub Map<String, Value>);
 
 impl ServerOptions {
     /// Reads the section. Whole numbers and booleans become typed values, and every other scalar stays text.

@@ -6,7 +6,6 @@
 //! a move that the mover does not protect (measured with 2.12.8 and 2.15.1). Both are therefore fixed.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::ops::{Deref, DerefMut};
 use std::str::FromStr;
 use std::sync::Arc;
@@ -574,15 +573,18 @@ pub(super) fn objects_schema(_: &mut SchemaGenerator) -> Schema {
 }
 
 /// The name of a stream that a spec may declare.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, displaydoc::Display)]
+#[displaydoc("{0}")]
 pub struct StreamName(String);
 
 /// The name of a consumer.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, displaydoc::Display)]
+#[displaydoc("{0}")]
 pub(super) struct ConsumerName(String);
 
 /// The name of a key-value bucket or an object store.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, displaydoc::Display)]
+#[displaydoc("{0}")]
 pub struct BucketName(String);
 
 impl FromStr for ConsumerName {
@@ -619,15 +621,3 @@ impl FromStr for BucketName {
             .ok_or(InvalidSpecValue("a bucket name must consist of letters, digits, - and _"))
     }
 }
-
-macro_rules! display_names {
-    ($($name:ident)*) => {$(
-        impl fmt::Display for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str(&self.0)
-            }
-        }
-    )*};
-}
-
-display_names! { StreamName ConsumerName BucketName }

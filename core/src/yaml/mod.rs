@@ -23,7 +23,7 @@ use serde::Serialize;
 
 pub use error::{ConfigError, ConfigProblem, YamlLineAndColumn};
 pub use field::ConfigField;
-pub use plain_numbers::PlainNumberJsonSerializer;
+pub(crate) use plain_numbers::serialize_with_plain_numbers;
 pub use schema::{ConfigFile, ConfigKey, ConfigKeySchema, is_unset};
 pub use serde_saphyr::SerializeError as YamlWriteError;
 
@@ -50,7 +50,8 @@ pub fn load_checked(
     let file = File::open(path).map_err(|err| read_error(path, &err))?;
     let meta = file.metadata().map_err(|err| read_error(path, &err))?;
     check(&meta).map_err(|(message, remedy)| ConfigError::unreadable(path, message, remedy))?;
-    let bytes = read_limited(&file).map_err(|err| read_error(path, &err))?;
+    let mut bytes = Vec::new();
+    file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes).map_err(|err| read_error(path, &err))?;
     if bytes.len() as u64 > MAX_FILE_BYTES {
         return Err(ConfigError::unreadable(
             path,
@@ -72,12 +73,6 @@ pub fn load_checked(
 pub fn to_yaml(value: &impl Serialize) -> Result<String, YamlWriteError> {
     let options = serde_saphyr::ser_options! { folded_wrap_chars: usize::MAX, min_fold_chars: usize::MAX };
     serde_saphyr::to_string_with_options(value, options)
-}
-
-fn read_limited(file: &File) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)?;
-    Ok(bytes)
 }
 
 fn read_error(path: &Path, err: &io::Error) -> ConfigError {

@@ -19,14 +19,12 @@ use crate::error::CliError;
 use crate::host::environment::EnvironmentVariables;
 use crate::share::operation_lock::OperationLock;
 use crate::ui::interrupt::wait_for_registry_updates;
-use crate::ui::{CliCommandResult, Ui};
+use crate::ui::{CommandResult, Ui};
 
 /// The stack size of the command thread. It matches a main thread's, because command futures are large.
 const COMMAND_STACK_SIZE: usize = 8 << 20;
 /// Maximum wait for the share when the operation lock is released. A lock that remains expires.
 const LOCK_RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
-
-type CommandResult = Result<CliCommandResult, CliError>;
 
 /// Runs the morpheus command until it completes or is interrupted, and returns the exit code.
 pub fn run(cli: Cli, env: EnvironmentVariables, ui: &Ui) -> ExitCode {

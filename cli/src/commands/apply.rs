@@ -30,7 +30,7 @@ use crate::plan::settings::enforces_local_users;
 use crate::plan::summary::ChangeAction;
 use crate::plan::{Plan, Target};
 use crate::transport::shell_quote;
-use crate::ui::{CliCommandResult, format_node_list};
+use crate::ui::{CommandResult, format_node_list};
 
 /// Arguments of `morpheus apply`.
 #[derive(Debug, Args)]
@@ -81,10 +81,7 @@ pub struct ApplySpecArgs {
     pub timeout: TimeoutArg,
 }
 
-pub(super) async fn run(
-    args: &ApplySpecArgs,
-    cx: &CliCommandContext<'_>,
-) -> Result<CliCommandResult, CliError> {
+pub(super) async fn run(args: &ApplySpecArgs, cx: &CliCommandContext<'_>) -> CommandResult {
     let (spec, source) = load_spec(&args.file)?;
     let operation = ApplyOperation { args, spec, source: Arc::new(source) };
     let ForestSpec { name, provider: requested, .. } = &operation.spec;
@@ -124,11 +121,7 @@ struct ApplyOperation<'a> {
 }
 
 impl ApplyOperation<'_> {
-    async fn run(
-        &self,
-        opened: OpenedForest,
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
+    async fn run(&self, opened: OpenedForest, cx: &CliCommandContext<'_>) -> CommandResult {
         let mut change = Change::open(&opened.provider, &opened.record.id, cx, self.options()).await?;
         let machines = cx.ssh.with_recorded_accounts(&self.spec.machines);
         change.executor.options.binaries.machines.clone_from(&machines);
@@ -155,7 +148,7 @@ impl ApplyOperation<'_> {
         }
     }
 
-    async fn apply(&self, mut change: Change<'_>) -> Result<CliCommandResult, CliError> {
+    async fn apply(&self, mut change: Change<'_>) -> CommandResult {
         let cx = change.executor.cx;
         if change.observed.document.unfinished_restore().is_some()
             && self.spec.declared_streams().next().is_some()

@@ -13,7 +13,7 @@ use forest_core::backup::BackupSummary;
 use crate::error::CliError;
 use crate::machines::context::{CliCommandContext, ForestAccess};
 use crate::sanitize;
-use crate::ui::CliCommandResult;
+use crate::ui::CommandResult;
 
 /// The subcommands of `morpheus backup`.
 #[derive(Debug, Subcommand)]
@@ -35,10 +35,7 @@ pub enum BackupCommand {
     Key(key::ExportBackupKeyArgs),
 }
 
-pub(super) async fn run(
-    command: &BackupCommand,
-    cx: &CliCommandContext<'_>,
-) -> Result<CliCommandResult, CliError> {
+pub(super) async fn run(command: &BackupCommand, cx: &CliCommandContext<'_>) -> CommandResult {
     let (forest, result) = match command {
         BackupCommand::Create(args) => (
             &args.forest,

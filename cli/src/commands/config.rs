@@ -17,7 +17,7 @@ use crate::error::CliError;
 use crate::host::atomic_file;
 use crate::host::environment::EnvironmentVariables;
 use crate::ui::table::render_table;
-use crate::ui::{CliCommandResult, print_stderr};
+use crate::ui::{CliCommandResult, CommandResult, print_stderr};
 
 /// The subcommands of `morpheus config` that read or edit the configuration file.
 #[derive(Debug, Subcommand)]
@@ -83,7 +83,7 @@ pub(super) fn run(
     args: &ConfigFileCommand,
     config_path: Option<&Path>,
     env: &EnvironmentVariables,
-) -> Result<CliCommandResult, CliError> {
+) -> CommandResult {
     let path = locate_config(config_path, env).require_path()?;
     match args {
         ConfigFileCommand::Path => {
@@ -94,7 +94,7 @@ pub(super) fn run(
     }
 }
 
-fn list(path: &Path, env: &EnvironmentVariables) -> Result<CliCommandResult, CliError> {
+fn list(path: &Path, env: &EnvironmentVariables) -> CommandResult {
     let text = config::read_config_file(path)?;
     CliConfig::parse(&text, path, env)?;
     let root = legacy::parse_config(&text).map_err(|problem| ConfigError::invalid(path, problem))?;
@@ -109,12 +109,7 @@ fn list(path: &Path, env: &EnvironmentVariables) -> Result<CliCommandResult, Cli
     Ok(CliCommandResult::new(&output, render_table(&["key", "value"], rows)))
 }
 
-fn set(
-    path: &Path,
-    key: &str,
-    value: Option<&str>,
-    env: &EnvironmentVariables,
-) -> Result<CliCommandResult, CliError> {
+fn set(path: &Path, key: &str, value: Option<&str>, env: &EnvironmentVariables) -> CommandResult {
     require_known_key(key)?;
     let input = match value {
         Some(value) if is_secret(key) && !value.starts_with("${") => {

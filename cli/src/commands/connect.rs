@@ -23,7 +23,7 @@ use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::sanitize;
 use crate::transport::TunnelUse;
 use crate::transport::probe::{NodeProbeAddress, NodeProbeResult};
-use crate::ui::{CliCommandResult, Ui};
+use crate::ui::{CliCommandResult, CommandResult, Ui};
 
 const CLIENT_PORT: u16 = 4222;
 /// Maximum wait for the SSH tunnel to accept connections.
@@ -63,11 +63,7 @@ pub(super) struct ConnectOutput<'a> {
 }
 
 impl ConnectToForestCommandArgs {
-    pub(super) async fn run(
-        &self,
-        opened: OpenedForest,
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
+    pub(super) async fn run(&self, opened: OpenedForest, cx: &CliCommandContext<'_>) -> CommandResult {
         let provider = &opened.provider;
         let forest = opened.locate().await;
         let target = match &self.node {

@@ -30,7 +30,7 @@ use crate::observe::root_ca::rotation_note;
 use crate::transport::logs::{LogLine, LogQuery};
 use crate::transport::probe::{NodeProbeAddress, NodeProbeError, NodeProbeHttpClient, NodeProbeResult};
 use crate::ui::problems::{join_paragraphs, render_notes, render_problems};
-use crate::ui::{CliCommandResult, pluralize, print_stderr};
+use crate::ui::{CliCommandResult, CommandResult, pluralize, print_stderr};
 
 /// Arguments of `morpheus doctor`.
 #[derive(Debug, Args)]
@@ -70,11 +70,7 @@ const MAX_BUNDLE_LOG_AGE: SignedDuration = SignedDuration::from_mins(15);
 const MAX_BUNDLE_LOG_LINES: usize = 20_000;
 
 impl DoctorArgs {
-    pub(super) async fn run(
-        &self,
-        opened: OpenedForest,
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
+    pub(super) async fn run(&self, opened: OpenedForest, cx: &CliCommandContext<'_>) -> CommandResult {
         let provider = &opened.provider;
         let share = provider.registry_client();
         let id = &opened.record.id;

@@ -20,7 +20,7 @@ use crate::plan::Target;
 use crate::plan::summary::{ChangeAction, PlannedChange};
 use crate::plan::task::Task;
 use crate::record::launch_options::read_variables;
-use crate::ui::CliCommandResult;
+use crate::ui::{CliCommandResult, CommandResult};
 
 /// Arguments of `morpheus env`.
 #[derive(Debug, Args)]
@@ -54,11 +54,7 @@ pub(super) struct EnvOutput<'a> {
 }
 
 impl EngineEnvArgs {
-    pub(super) async fn run(
-        &self,
-        opened: OpenedForest,
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
+    pub(super) async fn run(&self, opened: OpenedForest, cx: &CliCommandContext<'_>) -> CommandResult {
         let provider = &opened.provider;
         let mut values = read_variables(&self.names, self.env_file.as_deref(), cx.upload_guard())?;
         if let Some((name, _)) = values.iter().find(|(name, _)| self.unset.contains(name)) {

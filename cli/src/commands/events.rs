@@ -14,7 +14,7 @@ use crate::error::CliError;
 use crate::machines::context::OpenedForest;
 use crate::sanitize;
 use crate::transport::logs::parse_since;
-use crate::ui::{CliCommandResult, Ui};
+use crate::ui::{CliCommandResult, CommandResult, Ui};
 
 /// Arguments of `morpheus events`.
 #[derive(Debug, Args)]
@@ -53,7 +53,7 @@ fn parse_since_flag(text: &str) -> Result<Timestamp, CliError> {
 }
 
 impl EventsArgs {
-    pub(super) async fn run(&self, opened: OpenedForest, ui: &Ui) -> Result<CliCommandResult, CliError> {
+    pub(super) async fn run(&self, opened: OpenedForest, ui: &Ui) -> CommandResult {
         let provider = &opened.provider;
         let forest = opened.locate().await;
         let document = provider.registry_client().read_unsealed(&forest.record.id);

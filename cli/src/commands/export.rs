@@ -19,7 +19,7 @@ use crate::observe::state::ObservedForest;
 use crate::plan::declarations::remaining_nodes;
 use crate::plan::members;
 use crate::ui::progress::ProgressReporter;
-use crate::ui::{CliCommandResult, Ui};
+use crate::ui::{CliCommandResult, CommandResult, Ui};
 
 /// The directory next to an exported spec that holds NimsForest's files.
 const FILES_DIR: &str = "files";
@@ -43,7 +43,7 @@ pub struct ExportSpecArgs {
 }
 
 impl ExportSpecArgs {
-    pub(super) async fn run(&self, opened: OpenedForest, ui: &Ui) -> Result<CliCommandResult, CliError> {
+    pub(super) async fn run(&self, opened: OpenedForest, ui: &Ui) -> CommandResult {
         let registry = &opened.registry;
         let forest = opened.locate().await;
         let mut observed = ObservedForest::read(&forest, registry).await?;

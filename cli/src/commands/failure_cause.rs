@@ -8,11 +8,10 @@ use forest_core::reason::Reason;
 use tokio::time::timeout;
 
 use super::examination::Examination;
-use crate::error::CliError;
 use crate::machines::context::{CliCommandContext, ForestAccess};
 use crate::machines::dispatch::open_forest;
 use crate::share::operation_lock::{LockPolicy, OperationLock};
-use crate::ui::CliCommandResult;
+use crate::ui::{CliCommandResult, CommandResult};
 
 /// Maximum delay of an error message.
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(6);
@@ -36,10 +35,7 @@ const CONSEQUENCES: [Reason; 14] = [
 ];
 
 /// Returns `result`, with the problem that explains its error if there is one.
-pub(super) async fn explain(
-    mut result: Result<CliCommandResult, CliError>,
-    cx: CliCommandContext<'_>,
-) -> Result<CliCommandResult, CliError> {
+pub(super) async fn explain(mut result: CommandResult, cx: CliCommandContext<'_>) -> CommandResult {
     let (error, json_message) = match &mut result {
         Ok(CliCommandResult { error: Some(error), json, .. }) => (error, json.pointer_mut("/error/message")),
         Err(error) => (error, None),

@@ -23,7 +23,7 @@ use crate::machines::{Provider, unmanaged_forest_error};
 use crate::observe::node_result::NodeResultStatus;
 use crate::record::ForestRecord;
 use crate::ui::table::{or_dash, render_table};
-use crate::ui::{CliCommandResult, pluralize};
+use crate::ui::{CliCommandResult, CommandResult, pluralize};
 
 /// Default load average per core, in percent, above which a forest counts as highly loaded.
 const DEFAULT_CPU_THRESHOLD: f64 = 80.0;
@@ -74,11 +74,7 @@ fn parse_seconds(text: &str) -> Result<u32, CliError> {
 }
 
 impl GrowForestArgs {
-    pub(super) async fn run(
-        &self,
-        opened: OpenedForest,
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
+    pub(super) async fn run(&self, opened: OpenedForest, cx: &CliCommandContext<'_>) -> CommandResult {
         let OpenedForest { provider, record, .. } = &opened;
         let id = &record.id;
         let is_managed = provider.kind().is_some();
@@ -157,7 +153,7 @@ impl GrowForestArgs {
         record: &ForestRecord,
         mut load: GrowCommandReport,
         cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
+    ) -> CommandResult {
         let id = &record.id;
         let (mut should_add, mut explanation) =
             decide_auto_grow(&load, record, provider.kind(), self, Timestamp::now());

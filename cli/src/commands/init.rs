@@ -18,7 +18,7 @@ use crate::host::environment::OPERATOR_KEY_VARIABLE;
 use crate::machines::context::CliCommandContext;
 use crate::machines::dispatch::ProvisionedShare;
 use crate::machines::local::REMOTE_FOREST_ADVICE;
-use crate::ui::CliCommandResult;
+use crate::ui::{CliCommandResult, CommandResult};
 
 /// The prompt for the Hetzner Cloud API token, which includes where to create one.
 const TOKEN_PROMPT: &str =
@@ -49,10 +49,7 @@ pub enum InitCommandSetupKind {
     Cloud,
 }
 
-pub(super) async fn run(
-    args: &InitConfigArgs,
-    cx: &CliCommandContext<'_>,
-) -> Result<CliCommandResult, CliError> {
+pub(super) async fn run(args: &InitConfigArgs, cx: &CliCommandContext<'_>) -> CommandResult {
     match args.target {
         None => write_template(cx),
         Some(InitCommandSetupKind::Cloud) => args.set_up_cloud(cx).await,
@@ -61,7 +58,7 @@ pub(super) async fn run(
 
 /// Writes the configuration template with an operator key. Fails if a configuration file already exists, unless it
 /// holds only the key that a first `plant` created.
-fn write_template(cx: &CliCommandContext<'_>) -> Result<CliCommandResult, CliError> {
+fn write_template(cx: &CliCommandContext<'_>) -> CommandResult {
     let search = locate_config(cx.config_path, cx.env);
     if let Some(path) = search.path.as_ref().filter(|path| path.exists() && !has_only_operator_key(path)) {
         let message = format!("{} already exists; view it with `morpheus config list`", path.display());
@@ -112,7 +109,7 @@ fn write_config(path: &Path, text: &str) -> Result<(), CliError> {
 }
 
 impl InitConfigArgs {
-    async fn set_up_cloud(&self, cx: &CliCommandContext<'_>) -> Result<CliCommandResult, CliError> {
+    async fn set_up_cloud(&self, cx: &CliCommandContext<'_>) -> CommandResult {
         let search = locate_config(cx.config_path, cx.env);
         let exists = search.path.as_deref().is_some_and(Path::exists);
         let path = search.path.unwrap_or(search.path_for_new_file);

@@ -10,8 +10,8 @@ use crate::machines::context::CliCommandContext;
 use crate::machines::dispatch::{self, ForestListing};
 use crate::machines::local::REMOTE_FOREST_ADVICE;
 use crate::record::ForestLifecycleStatus;
-use crate::ui::CliCommandResult;
 use crate::ui::table::{or_dash, render_table};
+use crate::ui::{CliCommandResult, CommandResult};
 
 /// The forests in the local and the configured registry.
 #[derive(Debug, Serialize, JsonSchema)]
@@ -23,7 +23,7 @@ pub(super) struct ListOutput {
     error: Option<ReportedError>,
 }
 
-pub(super) fn run(cx: &CliCommandContext<'_>) -> Result<CliCommandResult, CliError> {
+pub(super) fn run(cx: &CliCommandContext<'_>) -> CommandResult {
     let (forests, problem) = dispatch::list_forests(cx)?;
     let rows = forests.iter().map(|forest| {
         let status_text = status_column(forest);

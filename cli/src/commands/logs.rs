@@ -3,12 +3,11 @@
 use clap::Args;
 use jiff::Timestamp;
 
-use crate::error::CliError;
 use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::observe::logs::stream_redacted_logs;
 use crate::sanitize;
 use crate::transport::logs::{LogLine, LogQuery, parse_since};
-use crate::ui::{CliCommandResult, print_stderr};
+use crate::ui::{CliCommandResult, CommandResult, print_stderr};
 
 /// Arguments of `morpheus logs`.
 #[derive(Debug, Args)]
@@ -33,11 +32,7 @@ pub struct LogsArgs {
 
 impl LogsArgs {
     /// Streams the nodes' logs line by line. JSON output has one object per line.
-    pub(super) async fn run(
-        &self,
-        opened: OpenedForest,
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
+    pub(super) async fn run(&self, opened: OpenedForest, cx: &CliCommandContext<'_>) -> CommandResult {
         let from = self.since.as_deref().map(|text| parse_since(text, Timestamp::now())).transpose()?;
         let forest = opened.locate().await;
         let nodes = match &self.node {

@@ -58,7 +58,7 @@ use crate::machines::context::CliCommandContext;
 use crate::machines::context::ForestAccess::{Manage, Observe};
 use crate::machines::ssh::pool::SshConnections;
 use crate::share::operation_lock::OperationLock;
-use crate::ui::{CliCommandResult, Ui};
+use crate::ui::{CliCommandResult, CommandResult, Ui};
 
 /// Create, grow, monitor and tear down NATS clusters, called forests
 #[derive(Debug, Parser)]
@@ -150,7 +150,7 @@ pub(crate) async fn run(
     env: &EnvironmentVariables,
     ui: &Ui,
     lock: &OperationLock,
-) -> Result<CliCommandResult, CliError> {
+) -> CommandResult {
     let config_path = cli.global.config.as_deref();
     if let Some(warning) = ignored_sections_warning(config_path, env) {
         ui.print_info(&warning);
@@ -169,7 +169,7 @@ pub(crate) async fn run(
     if needs_no_cause { result } else { failure_cause::explain(result, cx).await }
 }
 
-async fn dispatch(command: Command, cx: &CliCommandContext<'_>) -> Result<CliCommandResult, CliError> {
+async fn dispatch(command: Command, cx: &CliCommandContext<'_>) -> CommandResult {
     match command {
         Command::Plant(args) => plant::run(&args, cx).boxed_local().await,
         Command::Apply(args) => apply::run(&args, cx).boxed_local().await,

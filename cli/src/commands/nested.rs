@@ -7,11 +7,10 @@ use super::{
     check, completions, config, init, operator, promote, rebalance, repair, replace, restart, revoke, rotate,
     schema, start, stop, streams, verify,
 };
-use crate::error::CliError;
 use crate::machines::context::CliCommandContext;
 use crate::machines::context::ForestAccess::{Manage, Observe};
 use crate::machines::dispatch;
-use crate::ui::CliCommandResult;
+use crate::ui::CommandResult;
 
 /// The subcommands of `morpheus stream`.
 #[derive(Debug, Subcommand)]
@@ -28,7 +27,7 @@ pub enum StreamCommand {
 }
 
 impl StreamCommand {
-    pub(super) async fn run(self, cx: &CliCommandContext<'_>) -> Result<CliCommandResult, CliError> {
+    pub(super) async fn run(self, cx: &CliCommandContext<'_>) -> CommandResult {
         match self {
             Self::List(args) => cx.with_forest(&args.forest, Observe, |forest| args.run(forest, cx)).await,
             Self::Verify(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
@@ -60,7 +59,7 @@ pub enum NodeCommand {
 }
 
 impl NodeCommand {
-    pub(super) async fn run(self, cx: &CliCommandContext<'_>) -> Result<CliCommandResult, CliError> {
+    pub(super) async fn run(self, cx: &CliCommandContext<'_>) -> CommandResult {
         match self {
             Self::Start(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
             Self::Stop(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
@@ -87,7 +86,7 @@ pub enum AuthCommand {
 }
 
 impl AuthCommand {
-    pub(super) async fn run(self, cx: &CliCommandContext<'_>) -> Result<CliCommandResult, CliError> {
+    pub(super) async fn run(self, cx: &CliCommandContext<'_>) -> CommandResult {
         match self {
             Self::Operator(args) => operator::run(&args, cx).boxed_local().await,
             Self::Revoke(args) => revoke::run(&args, cx).boxed_local().await,
@@ -115,7 +114,7 @@ pub enum ConfigCommand {
 }
 
 impl ConfigCommand {
-    pub(super) async fn run(self, cx: &CliCommandContext<'_>) -> Result<CliCommandResult, CliError> {
+    pub(super) async fn run(self, cx: &CliCommandContext<'_>) -> CommandResult {
         match self {
             Self::Init(args) => init::run(&args, cx).boxed_local().await,
             Self::Check(args) => Ok(dispatch::check_setup(args.part, args.fix, cx).await),

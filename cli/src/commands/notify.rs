@@ -6,9 +6,8 @@ use forest_core::rpc;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::error::CliError;
 use crate::machines::context::{CliCommandContext, OpenedForest};
-use crate::ui::CliCommandResult;
+use crate::ui::{CliCommandResult, CommandResult};
 
 /// Arguments of `morpheus notify`.
 #[derive(Debug, Args)]
@@ -29,10 +28,7 @@ pub(super) struct NotifyOutput {
     delivered_to: Vec<String>,
 }
 
-pub(super) async fn run(
-    opened: OpenedForest,
-    cx: &CliCommandContext<'_>,
-) -> Result<CliCommandResult, CliError> {
+pub(super) async fn run(opened: OpenedForest, cx: &CliCommandContext<'_>) -> CommandResult {
     let forest = opened.locate().await;
     let forest_id = forest.record.id.clone();
     let node_id = forest.select_working_node("send a test message").await?;

@@ -22,9 +22,8 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use tokio::process::Command;
 
-use crate::error::CliError;
 use crate::machines::context::{CliCommandContext, OpenedForest};
-use crate::ui::CliCommandResult;
+use crate::ui::{CliCommandResult, CommandResult};
 use collector::PageDataCollector;
 use server::LocalPageServer;
 
@@ -59,11 +58,7 @@ pub(super) struct OpenOutput<'a> {
 
 impl OpenStatusPageArgs {
     /// Serves the page until the operator interrupts the command.
-    pub(super) async fn run(
-        &self,
-        opened: OpenedForest,
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
+    pub(super) async fn run(&self, opened: OpenedForest, cx: &CliCommandContext<'_>) -> CommandResult {
         let ui = cx.ui;
         let collector = PageDataCollector::new(opened.locate().await).await;
         let server = LocalPageServer::start(self.port, collector.reader(), ui.clone()).await?;

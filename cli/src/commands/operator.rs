@@ -27,7 +27,7 @@ use crate::observe::signed_document::SilentAgents;
 use crate::plan::summary::{ChangeAction, PlanSummary};
 use crate::plan::task::Task;
 use crate::share::registry_client::takeover::mark_roots_exposed;
-use crate::ui::CliCommandResult;
+use crate::ui::{CliCommandResult, CommandResult};
 
 /// Arguments of `morpheus auth operator`.
 #[derive(Debug, Args)]
@@ -132,10 +132,7 @@ pub(super) struct OperatorListOutput {
     exposed: Vec<ExposedSecret>,
 }
 
-pub(super) async fn run(
-    args: &OperatorArgs,
-    cx: &CliCommandContext<'_>,
-) -> Result<CliCommandResult, CliError> {
+pub(super) async fn run(args: &OperatorArgs, cx: &CliCommandContext<'_>) -> CommandResult {
     let dry_run = args.dry_run;
     match &args.command {
         OperatorCommand::Key if dry_run => {
@@ -249,12 +246,7 @@ impl ForestOperatorCommand {
         Ok(())
     }
 
-    async fn run(
-        &self,
-        opened: OpenedForest,
-        dry_run: bool,
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
+    async fn run(&self, opened: OpenedForest, dry_run: bool, cx: &CliCommandContext<'_>) -> CommandResult {
         let OpenedForest { provider, record, .. } = &opened;
         let id = &record.id;
         let share = provider.registry_client();

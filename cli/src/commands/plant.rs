@@ -20,7 +20,7 @@ use crate::machines::discovery::LocatedForest;
 use crate::machines::local::REMOTE_FOREST_ADVICE;
 use crate::machines::{dispatch, name_generator};
 use crate::transport::probe::client_urls;
-use crate::ui::CliCommandResult;
+use crate::ui::CommandResult;
 
 /// A positional argument of `plant`: a target, a size or an SSH destination.
 #[derive(Debug, Clone, PartialEq, Eq, ValueEnum)]
@@ -126,10 +126,7 @@ only cloud needs a configuration file; create it with `morpheus config init clou
 /// The error message for when a size is given together with a list of machines.
 const SIZE_WITH_MACHINES_MESSAGE: &str = "each listed machine becomes one node, so omit the size and --nodes";
 
-pub(super) async fn run(
-    args: &PlantForestArgs,
-    cx: &CliCommandContext<'_>,
-) -> Result<CliCommandResult, CliError> {
+pub(super) async fn run(args: &PlantForestArgs, cx: &CliCommandContext<'_>) -> CommandResult {
     let config = load_config(cx)?;
     let (target, size) = parse_target_and_size(&args.positionals)?;
     let mut binaries = args.binaries.clone();

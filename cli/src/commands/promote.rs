@@ -4,11 +4,10 @@ use clap::Args;
 
 use crate::args::TimeoutArg;
 use crate::commands::change::Change;
-use crate::error::CliError;
 use crate::execute::ExecutionOptions;
 use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::plan::task::Task;
-use crate::ui::CliCommandResult;
+use crate::ui::CommandResult;
 
 /// Arguments of `morpheus node promote`.
 #[derive(Debug, Args)]
@@ -28,11 +27,7 @@ pub struct PromoteStandbyNodeArgs {
 }
 
 impl PromoteStandbyNodeArgs {
-    pub(super) async fn run(
-        &self,
-        opened: OpenedForest,
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
+    pub(super) async fn run(&self, opened: OpenedForest, cx: &CliCommandContext<'_>) -> CommandResult {
         let options =
             ExecutionOptions { timeout: self.timeout, ..ExecutionOptions::with_dry_run(self.dry_run) };
         let mut change = Change::open(&opened.provider, &opened.record.id, cx, options).await?;

@@ -5,14 +5,13 @@ use forest_core::rpc;
 
 use crate::args::TimeoutArg;
 use crate::commands::change::Change;
-use crate::error::CliError;
 use crate::execute::ExecutionOptions;
 use crate::execute::task::REBALANCE_TIMEOUT;
 use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::plan::summary::ChangeAction;
 use crate::plan::task::Task;
 use crate::plan::{Operation, Target, journal};
-use crate::ui::CliCommandResult;
+use crate::ui::CommandResult;
 
 /// Arguments of `morpheus stream rebalance`.
 #[derive(Debug, Args)]
@@ -32,11 +31,7 @@ pub struct RebalanceForestArgs {
 }
 
 impl RebalanceForestArgs {
-    pub(super) async fn run(
-        &self,
-        opened: OpenedForest,
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
+    pub(super) async fn run(&self, opened: OpenedForest, cx: &CliCommandContext<'_>) -> CommandResult {
         let options =
             ExecutionOptions { timeout: self.timeout, ..ExecutionOptions::with_dry_run(self.dry_run) };
         let mut change = Change::open(&opened.provider, &opened.record.id, cx, options).await?;

@@ -26,7 +26,7 @@ use crate::observe::majority::DocumentReading;
 use crate::observe::node_result::NodeResultStatus;
 use crate::observe::state::{ObservedForest, is_working_member};
 use crate::plan::majority::plan_fork_resolution;
-use crate::ui::CliCommandResult;
+use crate::ui::CommandResult;
 
 /// Arguments of `morpheus node repair`.
 #[derive(Debug, Args)]
@@ -52,11 +52,7 @@ pub struct RepairForestArgs {
 }
 
 impl RepairForestArgs {
-    pub(super) async fn run(
-        &self,
-        opened: OpenedForest,
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
+    pub(super) async fn run(&self, opened: OpenedForest, cx: &CliCommandContext<'_>) -> CommandResult {
         let OpenedForest { provider, record, .. } = &opened;
         let open = async || {
             let mut change = Change::open(provider, &record.id, cx, self.options.clone()).await?;

@@ -3,10 +3,9 @@
 use clap::Args;
 
 use crate::commands::change::Change;
-use crate::error::CliError;
 use crate::execute::ExecutionOptions;
 use crate::machines::context::{CliCommandContext, OpenedForest};
-use crate::ui::CliCommandResult;
+use crate::ui::CommandResult;
 
 /// Arguments of `morpheus node replace`.
 #[derive(Debug, Args)]
@@ -25,11 +24,7 @@ pub struct ReplaceNodeArgs {
 }
 
 impl ReplaceNodeArgs {
-    pub(super) async fn run(
-        &self,
-        opened: OpenedForest,
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
+    pub(super) async fn run(&self, opened: OpenedForest, cx: &CliCommandContext<'_>) -> CommandResult {
         let mut change = Change::open(&opened.provider, &opened.record.id, cx, self.options.clone()).await?;
         change.target.replace_member(&change.observed.resolve(&self.node)?, &change.observed)?;
         Ok(change.run().await?.into_result())

@@ -8,7 +8,7 @@ use crate::commands::change::Change;
 use crate::error::CliError;
 use crate::execute::ExecutionOptions;
 use crate::machines::context::{CliCommandContext, OpenedForest};
-use crate::ui::CliCommandResult;
+use crate::ui::CommandResult;
 
 /// Arguments of `morpheus node restart`.
 #[derive(Debug, Args)]
@@ -38,11 +38,7 @@ pub struct RestartEnginesArgs {
 }
 
 impl RestartEnginesArgs {
-    pub(super) async fn run(
-        &self,
-        opened: OpenedForest,
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
+    pub(super) async fn run(&self, opened: OpenedForest, cx: &CliCommandContext<'_>) -> CommandResult {
         if self.reboot && opened.provider.is_local() {
             let message =
                 "a local forest has no machines of its own to reboot; run `morpheus node restart FOREST`";

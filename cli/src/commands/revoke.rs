@@ -31,7 +31,7 @@ use crate::plan::client_addresses::has_published_addresses;
 use crate::plan::client_effects::ClientEffects;
 use crate::plan::summary::PlanSummary;
 use crate::plan::task::describe_lockout;
-use crate::ui::CliCommandResult;
+use crate::ui::CommandResult;
 
 /// Arguments of `morpheus auth revoke`.
 #[derive(Debug, Args)]
@@ -63,10 +63,7 @@ pub(super) struct RevokeOutput {
     next_steps: Vec<String>,
 }
 
-pub(super) async fn run(
-    args: &RevokeNodeArgs,
-    cx: &CliCommandContext<'_>,
-) -> Result<CliCommandResult, CliError> {
+pub(super) async fn run(args: &RevokeNodeArgs, cx: &CliCommandContext<'_>) -> CommandResult {
     let RevokeNodeArgs { node, safety, timeout, .. } = args;
     cx.ssh.avoid(node);
     let mut opened = open_from_machines(&args.forest, cx).await?;

@@ -14,7 +14,7 @@ use crate::plan::summary::ChangeAction;
 use crate::plan::task::Task;
 use crate::plan::{Operation, Target, journal};
 use crate::share::registry_client::takeover::prepare_next_root;
-use crate::ui::CliCommandResult;
+use crate::ui::CommandResult;
 
 /// Arguments of `morpheus auth rotate`.
 #[derive(Debug, Default, Args)]
@@ -46,11 +46,7 @@ pub struct RotateSecretsArgs {
 }
 
 impl RotateSecretsArgs {
-    pub(super) async fn run(
-        &self,
-        opened: OpenedForest,
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
+    pub(super) async fn run(&self, opened: OpenedForest, cx: &CliCommandContext<'_>) -> CommandResult {
         let id = &opened.record.id;
         let options =
             ExecutionOptions { timeout: self.timeout, ..ExecutionOptions::with_dry_run(self.dry_run) };
@@ -82,7 +78,7 @@ impl RotateSecretsArgs {
 }
 
 /// Prepares a new CA, and writes the bundle for the clients.
-async fn prepare_ca(mut change: Change<'_>) -> Result<CliCommandResult, CliError> {
+async fn prepare_ca(mut change: Change<'_>) -> CommandResult {
     let Target { document, summary, .. } = &mut change.target;
     let forest = document.forest.clone();
     // Some clients may already have the bundle from an earlier run.

@@ -32,8 +32,8 @@ use crate::error::CliError;
 use crate::execute::rotation::ClientCaBundleReport;
 use crate::machines::checks::SetupCheckOutput;
 use crate::transport::logs::LogLine;
-use crate::ui::CliCommandResult;
 use crate::ui::table::render_table;
+use crate::ui::{CliCommandResult, CommandResult};
 
 /// Arguments of `morpheus config schema`.
 #[derive(Debug, Args)]
@@ -186,7 +186,7 @@ pub fn find_schema(name: &str) -> Result<Schema, CliError> {
     Ok(schema)
 }
 
-pub(super) fn run(args: &SchemaArgs) -> Result<CliCommandResult, CliError> {
+pub(super) fn run(args: &SchemaArgs) -> CommandResult {
     if let Some(name) = &args.name {
         return Ok(CliCommandResult::new(&find_schema(name)?, "").with_always_json(true));
     }

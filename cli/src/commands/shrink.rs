@@ -4,10 +4,9 @@ use clap::Args;
 
 use crate::args::{ClientSafetyArgs, DataSafetyArgs};
 use crate::commands::change::Change;
-use crate::error::CliError;
 use crate::execute::ExecutionOptions;
 use crate::machines::context::{CliCommandContext, OpenedForest};
-use crate::ui::CliCommandResult;
+use crate::ui::CommandResult;
 
 /// Arguments of `morpheus shrink`.
 #[derive(Debug, Args)]
@@ -33,11 +32,7 @@ pub struct ShrinkForestArgs {
 }
 
 impl ShrinkForestArgs {
-    pub(super) async fn run(
-        &self,
-        opened: OpenedForest,
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
+    pub(super) async fn run(&self, opened: OpenedForest, cx: &CliCommandContext<'_>) -> CommandResult {
         let options =
             ExecutionOptions { clients: self.clients, safety: self.safety, ..ExecutionOptions::default() };
         let mut change = Change::open(&opened.provider, &opened.record.id, cx, options).await?;

@@ -14,7 +14,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::error::CliError;
 use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::transport::NodeSession;
-use crate::ui::CliCommandResult;
+use crate::ui::{CliCommandResult, CommandResult};
 
 /// Arguments of `morpheus ssh`.
 #[derive(Debug, Args)]
@@ -32,11 +32,7 @@ pub struct NodeShellArgs {
 }
 
 impl NodeShellArgs {
-    pub(super) async fn run(
-        &self,
-        opened: OpenedForest,
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
+    pub(super) async fn run(&self, opened: OpenedForest, cx: &CliCommandContext<'_>) -> CommandResult {
         let node = self.select_node(&opened.record.members)?;
         let forest = opened.locate().await;
         let arguments: Vec<&str> = self.command.iter().map(String::as_str).collect();

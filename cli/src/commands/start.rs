@@ -7,10 +7,9 @@ use forest_core::reason::Reason;
 use crate::args::{DataSafetyArgs, TimeoutArg};
 use crate::commands::change::Change;
 use crate::commands::plant::client_hint;
-use crate::error::CliError;
 use crate::execute::ExecutionOptions;
 use crate::machines::context::{CliCommandContext, OpenedForest};
-use crate::ui::CliCommandResult;
+use crate::ui::CommandResult;
 
 /// Arguments of `morpheus node start`.
 #[derive(Debug, Args)]
@@ -29,11 +28,7 @@ pub struct StartForestArgs {
 }
 
 impl StartForestArgs {
-    pub(super) async fn run(
-        &self,
-        opened: OpenedForest,
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
+    pub(super) async fn run(&self, opened: OpenedForest, cx: &CliCommandContext<'_>) -> CommandResult {
         let provider = &opened.provider;
         let id = &opened.record.id;
         super::stop::require_local(

@@ -25,7 +25,7 @@ use crate::sanitize;
 use crate::transport::probe::NodeProbeResult;
 use crate::ui::problems::{join_paragraphs, render_notes, render_problems};
 use crate::ui::table::{or_dash, render_table};
-use crate::ui::{CliCommandResult, pluralize};
+use crate::ui::{CliCommandResult, CommandResult, pluralize};
 
 /// Arguments of `morpheus status`.
 #[derive(Debug, Args)]
@@ -62,10 +62,7 @@ impl StatusArgs {
     /// Shows the forest's status once, or repeatedly with `--watch`. With `--wait`, it shows the first healthy
     /// status, or the last one before the timeout.
     #[expect(clippy::disallowed_methods, reason = "the output is refreshed periodically")]
-    pub(super) async fn run_or_watch(
-        &self,
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
+    pub(super) async fn run_or_watch(&self, cx: &CliCommandContext<'_>) -> CommandResult {
         let show = || cx.with_forest(&self.forest, ForestAccess::Observe, |forest| self.run(forest, cx));
         if let Some(timeout) = self.wait {
             let forest = &self.forest;
@@ -93,11 +90,7 @@ impl StatusArgs {
         Ok(CliCommandResult::streamed())
     }
 
-    async fn run(
-        &self,
-        opened: OpenedForest,
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
+    async fn run(&self, opened: OpenedForest, cx: &CliCommandContext<'_>) -> CommandResult {
         let mut examination = Examination::read(&opened).await?;
         examination.confirm_stream_problems(cx.ui.shows_full_lists()).await;
         if examination.diagnose().is_inconclusive && !self.watch && self.wait.is_none() {

@@ -13,7 +13,7 @@ use crate::execute::ExecutionOptions;
 use crate::machines::Provider;
 use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::plan::task::Task;
-use crate::ui::CliCommandResult;
+use crate::ui::CommandResult;
 
 /// Arguments of `morpheus node stop`.
 #[derive(Debug, Args)]
@@ -29,11 +29,7 @@ pub struct StopForestArgs {
 }
 
 impl StopForestArgs {
-    pub(super) async fn run(
-        &self,
-        opened: OpenedForest,
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
+    pub(super) async fn run(&self, opened: OpenedForest, cx: &CliCommandContext<'_>) -> CommandResult {
         let OpenedForest { provider, record, .. } = &opened;
         let id = &record.id;
         require_local(provider, id, &format!("to restart its engines, run `morpheus node restart {id}`"))?;

@@ -17,9 +17,9 @@ use crate::error::CliError;
 use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::observe::streams::stream_inventory;
 use crate::sanitize;
-use crate::ui::CliCommandResult;
 use crate::ui::problems::render_problems;
 use crate::ui::table::render_table;
+use crate::ui::{CliCommandResult, CommandResult};
 
 /// Arguments of `morpheus stream list`.
 #[derive(Debug, Args)]
@@ -45,11 +45,7 @@ pub(super) struct StreamsOutput<'a> {
 }
 
 impl ListStreamsArgs {
-    pub(super) async fn run(
-        &self,
-        opened: OpenedForest,
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
+    pub(super) async fn run(&self, opened: OpenedForest, cx: &CliCommandContext<'_>) -> CommandResult {
         let mut examination = Examination::read(&opened).await?;
         examination.confirm_stream_problems(true).await;
         let inventory =

@@ -18,7 +18,7 @@ use crate::plan::client_effects::ClientEffects;
 use crate::plan::members;
 use crate::plan::summary::{ChangeAction, PlanSummary};
 use crate::ui::interrupt::InterruptedCommandHint;
-use crate::ui::{CliCommandResult, format_node_list};
+use crate::ui::{CommandResult, format_node_list};
 
 /// Arguments of `morpheus teardown`.
 #[derive(Debug, Args)]
@@ -40,11 +40,7 @@ pub struct TeardownArgs {
 }
 
 impl TeardownArgs {
-    pub(super) async fn run(
-        &self,
-        opened: OpenedForest,
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
+    pub(super) async fn run(&self, opened: OpenedForest, cx: &CliCommandContext<'_>) -> CommandResult {
         let OpenedForest { provider, registry, record } = &opened;
         let LocatedForest { record, nodes, .. } =
             LocatedForest::locate(provider, registry, record.clone().with_tombstoned_members()).await;

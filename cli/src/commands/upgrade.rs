@@ -8,11 +8,10 @@ use forest_core::version::NatsVersion;
 use crate::args::{DataSafetyArgs, TimeoutArg};
 use crate::binaries::binary_search::search_binary;
 use crate::commands::change::{Change, UpgradeInputs};
-use crate::error::CliError;
 use crate::execute::ExecutionOptions;
 use crate::host::environment::EnvironmentVariables;
 use crate::machines::context::{CliCommandContext, OpenedForest};
-use crate::ui::CliCommandResult;
+use crate::ui::CommandResult;
 
 /// Arguments of `morpheus upgrade`.
 #[derive(Debug, Args)]
@@ -55,11 +54,7 @@ impl UpgradeArgs {
             || self.engine_binary.is_some()
     }
 
-    pub(super) async fn run(
-        &self,
-        opened: OpenedForest,
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
+    pub(super) async fn run(&self, opened: OpenedForest, cx: &CliCommandContext<'_>) -> CommandResult {
         let options =
             ExecutionOptions { safety: self.safety, timeout: self.timeout, ..ExecutionOptions::default() };
         let mut change = Change::open(&opened.provider, &opened.record.id, cx, options).await?;

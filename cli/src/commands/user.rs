@@ -39,7 +39,7 @@ use crate::host::environment::EnvironmentVariables;
 use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::plan::{Operation, journal};
 use crate::ui::table::render_table;
-use crate::ui::{CliCommandResult, pluralize};
+use crate::ui::{CliCommandResult, CommandResult, pluralize};
 
 /// Arguments of `morpheus user`.
 #[derive(Debug, Subcommand)]
@@ -159,11 +159,7 @@ impl UserCommand {
         }
     }
 
-    pub(super) async fn run(
-        &self,
-        opened: OpenedForest,
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
+    pub(super) async fn run(&self, opened: OpenedForest, cx: &CliCommandContext<'_>) -> CommandResult {
         let OpenedForest { provider, record, .. } = &opened;
         let open =
             || Change::open(provider, &record.id, cx, ExecutionOptions::with_dry_run(self.is_read_only()));
@@ -250,7 +246,7 @@ impl UserAddArgs {
             .map(|password| TestLogin::Password(user.name.clone(), password)))
     }
 
-    async fn run(&self, mut change: Change<'_>) -> Result<CliCommandResult, CliError> {
+    async fn run(&self, mut change: Change<'_>) -> CommandResult {
         let id = &change.observed.document.forest.clone();
         let env = change.executor.cx.env;
         let keyring = &ClientCredentialStore::for_forest(id, env)?;
@@ -353,7 +349,7 @@ fn missing_seed_error(forest: &ForestId, user: &ExternalNatsUser) -> CliError {
     CliError::new(Reason::NameTaken, message)
 }
 
-async fn remove_user(mut change: Change<'_>, name: &str) -> Result<CliCommandResult, CliError> {
+async fn remove_user(mut change: Change<'_>, name: &str) -> CommandResult {
     let document = &change.observed.document;
     let id = &document.forest.clone();
     let keyring = ClientCredentialStore::for_forest(id, change.executor.cx.env)?;
@@ -396,10 +392,7 @@ fn allowed_networks(sources: &[ClientNetwork]) -> Result<Option<Vec<String>>, Cl
     Ok(sources.iter().map(|source| source.map(|network| network.trunc().to_string())).collect())
 }
 
-async fn set_allowed_networks(
-    networks: Option<Vec<String>>,
-    mut change: Change<'_>,
-) -> Result<CliCommandResult, CliError> {
+async fn set_allowed_networks(networks: Option<Vec<String>>, mut change: Change<'_>) -> CommandResult {
     let from = networks.clone().unwrap_or_else(|| vec![ANY_NETWORK.to_owned()]);
     edit_spec(&mut change, |spec| spec.clients.from = Some(from))?;
     let report = change.run().await?;
@@ -442,7 +435,7 @@ async fn show_user(
     name: &NatsUserName,
     language: Option<SnippetLanguage>,
     cx: &CliCommandContext<'_>,
-) -> Result<CliCommandResult, CliError> {
+) -> CommandResult {
     let id = &opened.record.id;
     let forest = opened.locate().await;
     let document = forest.read_document_for_display(cx.ui).await?;

@@ -18,8 +18,8 @@ use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::plan::summary::ChangeAction;
 use crate::plan::task::Task;
 use crate::sanitize;
-use crate::ui::CliCommandResult;
 use crate::ui::table::render_table;
+use crate::ui::{CliCommandResult, CommandResult};
 
 /// Arguments of `morpheus stream verify`.
 #[derive(Debug, Args)]
@@ -54,11 +54,7 @@ pub(super) struct VerifyOutput<'a> {
 }
 
 impl VerifyStreamsArgs {
-    pub(super) async fn run(
-        &self,
-        opened: OpenedForest,
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
+    pub(super) async fn run(&self, opened: OpenedForest, cx: &CliCommandContext<'_>) -> CommandResult {
         let forest = opened.locate().await;
         let id = &forest.record.id;
         let node = &forest.select_working_node("verify the streams").await?;
@@ -78,10 +74,7 @@ impl VerifyStreamsArgs {
 }
 
 /// Repairs the streams whose replicas differ in `comparison`.
-async fn repair(
-    mut change: Change<'_>,
-    mut comparison: VerificationReport,
-) -> Result<CliCommandResult, CliError> {
+async fn repair(mut change: Change<'_>, mut comparison: VerificationReport) -> CommandResult {
     let diverged = comparison.streams.iter().filter(|stream| stream.outcome == VerificationOutcome::Diverged);
     let names: Vec<String> = diverged.map(|stream| stream.name.clone()).collect();
     for name in &names {

@@ -34,6 +34,9 @@ use suggestions::{ForestReach, SuggestionContext};
 /// The escape sequence that clears the terminal and moves the cursor to the top left.
 const CLEAR_SCREEN: &str = "\u{1b}[H\u{1b}[2J";
 
+/// What every command returns: its output, or an error if it has none.
+pub(crate) type CommandResult = Result<CliCommandResult, CliError>;
+
 /// The output of a command.
 #[derive(Debug, Clone, Default)]
 pub struct CliCommandResult {

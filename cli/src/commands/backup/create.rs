@@ -29,7 +29,7 @@ use crate::share::bucket;
 use crate::transport::rpc::RpcFileAccess;
 use crate::ui::interrupt::InterruptedCommandHint;
 use crate::ui::table::render_table;
-use crate::ui::{CliCommandResult, Ui, pluralize};
+use crate::ui::{CliCommandResult, CommandResult, Ui, pluralize};
 
 /// Arguments of `morpheus backup create`.
 #[derive(Debug, Args)]
@@ -77,11 +77,7 @@ struct BackedUpStreamOutput<'a> {
 }
 
 impl CreateBackupArgs {
-    pub(super) async fn run(
-        &self,
-        opened: OpenedForest,
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
+    pub(super) async fn run(&self, opened: OpenedForest, cx: &CliCommandContext<'_>) -> CommandResult {
         let forest = opened.locate().await;
         let node = forest.select_working_node("take a backup").await?;
         let (manifest, path) = match &self.to {

@@ -16,7 +16,7 @@ use crate::observe::backup::location::BackupLocation;
 use crate::observe::backup::require_backup;
 use crate::plan::summary::{ChangeAction, PlanSummary};
 use crate::share::bucket;
-use crate::ui::{CliCommandResult, pluralize};
+use crate::ui::{CommandResult, pluralize};
 
 /// Arguments of `morpheus backup delete`.
 #[derive(Debug, Args)]
@@ -40,10 +40,7 @@ pub struct DeleteBackupsArgs {
     pub dry_run: bool,
 }
 
-pub(super) async fn run(
-    args: &DeleteBackupsArgs,
-    cx: &CliCommandContext<'_>,
-) -> Result<CliCommandResult, CliError> {
+pub(super) async fn run(args: &DeleteBackupsArgs, cx: &CliCommandContext<'_>) -> CommandResult {
     let forest = &args.forest;
     let from = args.from.clone().or_else(|| args.ids.first().map(ToString::to_string));
     let BackupLocation { mut repository, bucket, .. } =

@@ -13,7 +13,7 @@ use serde::Serialize;
 use crate::error::CliError;
 use crate::machines::context::CliCommandContext;
 use crate::observe::backup::operator_identity;
-use crate::ui::CliCommandResult;
+use crate::ui::{CliCommandResult, CommandResult};
 
 /// Arguments of `morpheus backup key`.
 #[derive(Debug, Args)]
@@ -34,10 +34,7 @@ pub(in crate::commands) struct BackupKeyOutput {
     recipient: String,
 }
 
-pub(super) fn run(
-    args: &ExportBackupKeyArgs,
-    cx: &CliCommandContext<'_>,
-) -> Result<CliCommandResult, CliError> {
+pub(super) fn run(args: &ExportBackupKeyArgs, cx: &CliCommandContext<'_>) -> CommandResult {
     let identity = operator_identity(cx)?;
     let recipient = identity.recipient().to_string();
     let write = || {

@@ -19,7 +19,7 @@ use crate::observe::backup::location::BackupLocation;
 use crate::observe::backup::{BackupForestArg, BackupSignerArg, load_trust};
 use crate::sanitize;
 use crate::ui::table::render_table;
-use crate::ui::{CliCommandResult, pluralize};
+use crate::ui::{CliCommandResult, CommandResult, pluralize};
 
 /// Arguments of `morpheus backup list`.
 #[derive(Debug, Args)]
@@ -60,7 +60,7 @@ struct UnreadableBackup {
     problem: String,
 }
 
-pub(super) fn run(args: &ListBackupsArgs, cx: &CliCommandContext<'_>) -> Result<CliCommandResult, CliError> {
+pub(super) fn run(args: &ListBackupsArgs, cx: &CliCommandContext<'_>) -> CommandResult {
     let repository = BackupLocation::resolve_own(&args.forest.id, args.from.as_deref(), cx)?.repository;
     let trust = load_trust(&repository, &args.forest, args.signer.key.as_ref(), cx)?;
     let mut revoked = Vec::new();

@@ -24,7 +24,7 @@ use crate::machines::context::{CliCommandContext, ForestAccess, OpenedForest};
 use crate::observe::backup::{BackupContentArgs, BackupForestArg, OpenedBackup};
 use crate::plan::task::{BackupRestore, Task};
 use crate::sanitize;
-use crate::ui::CliCommandResult;
+use crate::ui::CommandResult;
 
 /// Arguments of `morpheus backup restore`.
 #[derive(Debug, Args)]
@@ -67,10 +67,7 @@ pub(in crate::commands) struct BackupRestoreOutput<'a> {
     safety_backup: Option<&'a BackupId>,
 }
 
-pub(super) async fn run(
-    args: &RestoreBackupArgs,
-    cx: &CliCommandContext<'_>,
-) -> Result<CliCommandResult, CliError> {
+pub(super) async fn run(args: &RestoreBackupArgs, cx: &CliCommandContext<'_>) -> CommandResult {
     let backup = OpenedBackup::open(&args.forest, &args.from, &args.content, cx)?;
     let operation = RestoreOperation { args, backup: Rc::new(backup) };
     operation.require_newest(cx)?;
@@ -180,17 +177,13 @@ impl RestoreOperation<'_> {
         Ok(Some(parts.join("; ")))
     }
 
-    async fn run(
-        &self,
-        opened: OpenedForest,
-        cx: &CliCommandContext<'_>,
-    ) -> Result<CliCommandResult, CliError> {
+    async fn run(&self, opened: OpenedForest, cx: &CliCommandContext<'_>) -> CommandResult {
         let options = ExecutionOptions::with_dry_run(self.args.dry_run);
         self.run_with(Change::open(&opened.provider, &opened.record.id, cx, options).await?).await
     }
 
     /// Adds the restore to `change`, and runs it.
-    async fn run_with(&self, mut change: Change<'_>) -> Result<CliCommandResult, CliError> {
+    async fn run_with(&self, mut change: Change<'_>) -> CommandResult {
         let content = &self.args.content;
         let backup = &self.backup.manifest.backup;
         let identity = content.identity.as_ref().and_then(|path| std::path::absolute(path).ok());

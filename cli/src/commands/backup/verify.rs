@@ -29,7 +29,7 @@ use crate::observe::backup::{BackupContentArgs, BackupForestArg, LATEST, OpenedB
 use crate::record::artifacts::NodeBinaryKind;
 use crate::transport::rpc::{self, RpcFileAccess};
 use crate::ui::table::render_table;
-use crate::ui::{CliCommandResult, pluralize};
+use crate::ui::{CliCommandResult, CommandResult, pluralize};
 
 /// Arguments of `morpheus backup verify`.
 #[derive(Debug, Args)]
@@ -72,10 +72,7 @@ pub(in crate::commands) struct BackupVerifyOutput<'a> {
     error: Option<ReportedError>,
 }
 
-pub(super) async fn run(
-    args: &VerifyBackupArgs,
-    cx: &CliCommandContext<'_>,
-) -> Result<CliCommandResult, CliError> {
+pub(super) async fn run(args: &VerifyBackupArgs, cx: &CliCommandContext<'_>) -> CommandResult {
     if !args.checksums_only && !platform::is_linux() {
         let message = format!(
             "a trial restore needs forest-agent, which does not run on {}; add --checksums-only to check the \

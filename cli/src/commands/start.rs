@@ -7,6 +7,7 @@ use forest_core::reason::Reason;
 use crate::args::{DataSafetyArgs, TimeoutArg};
 use crate::commands::change::Change;
 use crate::commands::plant::client_hint;
+use crate::error::CliError;
 use crate::execute::ExecutionOptions;
 use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::ui::CommandResult;

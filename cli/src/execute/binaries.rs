@@ -68,7 +68,6 @@ impl NewBinaries {
             let config = EngineBinarySelectionConfig {
                 kind: kind.or(Some(EngineKind::NatsServer)),
                 binary: Some(engine.to_owned()),
-                download: None,
             };
             let downloader = NatsServerDownloader { ui, env: &provider.env, dry_run: false };
             return NodeBinarySet::find(&args, &config, platform, downloader).await.map(Self);

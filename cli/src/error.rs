@@ -3,9 +3,9 @@
 use std::io;
 use std::path::Path;
 
-use forest_core::backup::BackupError;
 use forest_core::binary::WrongEngineKindError;
 use forest_core::error::ReportedError;
+use forest_core::fault::Fault;
 use forest_core::output::ErrorOutput;
 use forest_core::reason::Reason;
 use forest_core::spec::InvalidMachineSpec;
@@ -64,9 +64,9 @@ impl From<WrongEngineKindError> for CliError {
     }
 }
 
-impl From<BackupError> for CliError {
-    fn from(error: BackupError) -> Self {
-        Self::with_remedy(error.reason, sanitize::line(&error.message))
+impl From<Fault> for CliError {
+    fn from(error: Fault) -> Self {
+        Self::new(error.reason, format!("{}; {}", sanitize::line(&error.message), error.remedy()))
     }
 }
 

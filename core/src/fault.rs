@@ -1,6 +1,5 @@
 //! The error type of operations on a node: a stable reason code and a message.
 
-use crate::backup::BackupError;
 use crate::reason::Reason;
 use crate::redact::mask_url_passwords;
 use crate::version::UnsupportedNatsVersion;
@@ -61,11 +60,5 @@ impl Fault {
 impl From<UnsupportedNatsVersion> for Fault {
     fn from(error: UnsupportedNatsVersion) -> Self {
         Self::new(Reason::EngineUnsupported, error.to_string())
-    }
-}
-
-impl From<BackupError> for Fault {
-    fn from(error: BackupError) -> Self {
-        Self::new(error.reason, error.message)
     }
 }

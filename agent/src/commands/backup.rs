@@ -55,7 +55,7 @@ pub(super) fn create(
     if let Some(backup) = backup.as_ref().filter(|backup| !backup.scheduled) {
         record_manual_backup(settings, backup);
     }
-    let error = backup.as_ref().and_then(|backup| Some(to_reported(&backup.incompleteness()?.into())));
+    let error = backup.as_ref().and_then(|backup| Some(to_reported(&backup.incompleteness()?)));
     let output = NodeBackupOutput { backup, error };
     if common.json {
         print_json(&output);
@@ -98,11 +98,7 @@ pub(super) fn check_bucket(
     request: &CheckBucket,
 ) -> Result<Option<StoragePermissions>, AgentCliCommandError> {
     let repository = open_bucket_repository(&request.bucket, &settings.forest)?;
-    let result = match request.is_read_only {
-        true => repository.ids().map(|_| None),
-        false => repository.probe().map(Some),
-    };
-    Ok(result.map_err(Fault::from)?)
+    Ok(if request.is_read_only { repository.ids().map(|_| None)? } else { Some(repository.probe()?) })
 }
 
 pub(super) fn to_target(
@@ -130,7 +126,7 @@ pub(super) fn to_caller(
 ) -> Result<BackupManifest, AgentCliCommandError> {
     let document = &require_document(settings)?;
     let backup = backup_request(settings, document, &request.streams, &caller.cancel)?;
-    let recipients = document.content().backup_recipients().map_err(Fault::from)?;
+    let recipients = document.content().backup_recipients()?;
     let recipients: Vec<_> = recipients.iter().map(ToString::to_string).collect();
     let reusable = if recipients == request.recipients { &request.reusable[..] } else { &[] };
     let destination = BackupDestination {

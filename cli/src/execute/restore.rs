@@ -5,11 +5,10 @@ use std::ops::ControlFlow::{Break, Continue};
 use std::rc::Rc;
 use std::time::Duration;
 
-use forest_core::backup::{
-    BackedUpStream, BackupError, BackupId, BackupTrust, DataListings, SnapshotFileKind,
-};
+use forest_core::backup::{BackedUpStream, BackupId, BackupTrust, DataListings, SnapshotFileKind};
 use forest_core::binary::EngineKind;
 use forest_core::diagnosis::describe_cause;
+use forest_core::fault::Fault;
 use forest_core::reason::Reason;
 use forest_core::rpc::{self, SnapshotLocation, UnlockedSnapshot};
 use forest_core::signed_document::{ClosedPorts, ForestLifecycleStatus};
@@ -427,7 +426,7 @@ fn require_files(backup: &OpenedBackup) -> Result<(), CliError> {
         stream.archive_files().map(|(path, _)| path).chain([stream.path(SnapshotFileKind::Record)])
     });
     if let Some(path) = files.map(|path| repository.display_path(&path)).find(|path| missing.contains(path)) {
-        return Err(BackupError::new(Reason::BackupCorrupt, format!("{path} is missing")).into());
+        return Err(Fault::new(Reason::BackupCorrupt, format!("{path} is missing")).into());
     }
     Ok(())
 }

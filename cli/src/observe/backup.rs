@@ -9,10 +9,11 @@ use std::str::FromStr;
 
 use clap::Args;
 use forest_core::backup::{
-    BackupAuthor, BackupError, BackupId, BackupIdentity, BackupManifest, BackupRepository, BackupTrust,
-    BucketAccess, DataListings, VerifiedBackup,
+    BackupAuthor, BackupId, BackupIdentity, BackupManifest, BackupRepository, BackupTrust, BucketAccess,
+    DataListings, VerifiedBackup,
 };
 use forest_core::diagnosis::{Problem, ProblemSubject, Remedy, RemedyAction};
+use forest_core::fault::Fault;
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::rpc::UnlockedSnapshot;
@@ -146,7 +147,7 @@ impl OpenedBackup {
             let range_keys = BackupIdentity::of_ranges(repository.forest(), stream, &identities)?;
             Ok(UnlockedSnapshot { stream: stream.clone(), key, range_keys })
         });
-        let snapshots = unlocked.collect::<Result<_, BackupError>>()?;
+        let snapshots = unlocked.collect::<Result<_, Fault>>()?;
         Ok(Self { repository, bucket, manifest, author, trust, skipped, identities, snapshots, is_explicit })
     }
 
@@ -203,7 +204,7 @@ impl OpenedBackup {
             let id = &self.manifest.backup.id;
             let message =
                 format!("the variables, files and server options in backup {id} are sealed to other keys");
-            return Err(BackupError::new(Reason::BackupKey, message).into());
+            return Err(Fault::new(Reason::BackupKey, message).into());
         }
         Ok(document.content().clone())
     }
@@ -239,7 +240,7 @@ fn revoked_error(manifest: &BackupManifest) -> CliError {
     let id = &manifest.backup.id;
     let node = &manifest.backup.node_id;
     let message = format!("backup {id} may be forged whatever its date, because its node {node} was revoked");
-    BackupError::new(Reason::BackupRevoked, message).into()
+    Fault::new(Reason::BackupRevoked, message).into()
 }
 
 /// Collects what this machine knows about the forest of `repository`, which may no longer exist. Only `signer`
@@ -307,11 +308,11 @@ fn backup_problem(reason: Reason, message: &str, remedy: Remedy) -> Problem {
     Problem::new(ProblemSubject::Backups, reason, message, Problem::BACKUP_EFFECT, remedy)
 }
 
-pub(crate) fn require_backup(repository: &BackupRepository, id: &BackupId) -> Result<(), BackupError> {
+pub(crate) fn require_backup(repository: &BackupRepository, id: &BackupId) -> Result<(), Fault> {
     if repository.ids()?.contains(id) {
         return Ok(());
     }
-    Err(BackupError::new(
+    Err(Fault::new(
         Reason::BackupUnknown,
         format!("there is no backup {id} in {}", repository.display_path("")),
     ))
@@ -324,7 +325,7 @@ fn has_stream(manifest: &BackupManifest, name: &str) -> bool {
 /// Returns the age key that corresponds to this machine's operator key.
 pub(crate) fn operator_identity(cx: &CliCommandContext<'_>) -> Result<BackupIdentity, CliError> {
     let key = operator_key::load(cx.config_path, cx.env)?;
-    let key = key.ok_or_else(|| BackupError::new(Reason::BackupKey, "this machine has no operator key"))?;
+    let key = key.ok_or_else(|| Fault::new(Reason::BackupKey, "this machine has no operator key"))?;
     Ok(BackupIdentity::of_operator(&key)?)
 }
 
@@ -335,11 +336,11 @@ fn load_identities(file: Option<&Path>, cx: &CliCommandContext<'_>) -> Result<Ve
         .map_err(|err| CliError::local_io("read", path, &err))?;
     let lines =
         text.expose().lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
-    let identities = lines.map(str::parse).collect::<Result<_, BackupError>>();
+    let identities = lines.map(str::parse).collect::<Result<_, Fault>>();
     identities.map_err(|err| CliError::new(err.reason, format!("{}: {err}", path.display())))
 }
 
-fn require_matching_key(manifest: &BackupManifest, identities: &[BackupIdentity]) -> Result<(), BackupError> {
+fn require_matching_key(manifest: &BackupManifest, identities: &[BackupIdentity]) -> Result<(), Fault> {
     let own: Vec<_> = identities.iter().map(|identity| identity.recipient().to_string()).collect();
     if own.iter().any(|key| manifest.recipients.contains(key)) {
         return Ok(());
@@ -350,5 +351,5 @@ fn require_matching_key(manifest: &BackupManifest, identities: &[BackupIdentity]
         manifest.recipients.join(", "),
         own.join(", ")
     );
-    Err(BackupError::new(Reason::BackupKey, message))
+    Err(Fault::new(Reason::BackupKey, message))
 }

@@ -13,7 +13,8 @@ use std::str::FromStr as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forest_core::backup::{BackupDirectory, BackupError, BackupRepository, BackupStorage};
+use forest_core::backup::{BackupDirectory, BackupRepository, BackupStorage};
+use forest_core::fault::Fault;
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::registry::backend::ignore_not_found;
@@ -217,7 +218,7 @@ impl RegistryClient {
     /// Opens a file of any size on the share. `path` is relative to the registry's directory.
     pub(crate) fn open_file(&self, path: &str) -> Result<impl std::io::Read + use<>, CliError> {
         let storage = &self.backup_storage;
-        Ok(storage.open(path).map_err(|err| BackupError::io("open", &storage.display_path(path), &err))?)
+        Ok(storage.open(path).map_err(|err| Fault::backup_io("open", &storage.display_path(path), &err))?)
     }
 
     /// Returns whether the WebDAV server honours `If-Match`, which is known only after an update. Returns `None` for other

@@ -9,8 +9,9 @@ use std::io::{self, Write};
 use std::process::Stdio;
 use std::sync::mpsc::{self, Receiver, SyncSender};
 
-use forest_core::backup::{BackupError, BackupRepository, FileDigest, PendingBackup};
+use forest_core::backup::{BackupRepository, FileDigest, PendingBackup};
 use forest_core::error::ReportedError;
+use forest_core::fault::Fault;
 use forest_core::reason::Reason;
 use forest_core::rpc::{self, AgentRequest, AnyAgentRequest, RpcFileWriter, RpcMessage, UnlockedSnapshot};
 use forest_core::streams::restore::TransferProgress;
@@ -185,7 +186,7 @@ async fn receive_messages(
     progress: &mut ProgressReporter,
 ) -> Result<Vec<u8>, RpcFailure> {
     let violation = || RpcFailure::Connection(io::ErrorKind::InvalidData.into());
-    let write_error = |err: io::Error| CliError::from(BackupError::io("write", "the backup", &err));
+    let write_error = |err: io::Error| CliError::from(Fault::backup_io("write", "the backup", &err));
     let mut file: Option<Box<dyn Write + Send>> = None;
     let mut readable_files: Option<BTreeMap<String, FileDigest>> = None;
     let mut note_bytes = 0;

@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::BackupError;
+use crate::fault::Fault;
 use crate::reason::Reason;
 use crate::secret::Secret;
 
@@ -22,9 +22,9 @@ pub struct BucketUrl {
 }
 
 impl FromStr for BucketUrl {
-    type Err = BackupError;
+    type Err = Fault;
 
-    fn from_str(text: &str) -> Result<Self, BackupError> {
+    fn from_str(text: &str) -> Result<Self, Fault> {
         let is_plain = |name: &String| {
             name.chars().any(|c| c != '.')
                 && name.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
@@ -35,7 +35,7 @@ impl FromStr for BucketUrl {
             // The text is not quoted, because a URL can contain a password.
             let message =
                 "not a URL of the form s3://BUCKET/PREFIX, with names of letters, digits, `.`, `_` and `-`";
-            return Err(BackupError::new(Reason::BackupUnknown, message));
+            return Err(Fault::new(Reason::BackupUnknown, message));
         }
         Ok(Self { bucket: names.remove(0), prefix: names })
     }

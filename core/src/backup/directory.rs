@@ -12,7 +12,8 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{AtFlags, Dir, Gid, Mode, OFlags, Uid};
 use rustix::io::Errno;
 
-use super::{BackupError, BackupStorage, StoredFileInfo, WritableBackupStorage};
+use super::{BackupStorage, StoredFileInfo, WritableBackupStorage};
+use crate::fault::Fault;
 use crate::platform::fs::{can_sync_file_system, sync_file, sync_file_system};
 use crate::reason::Reason;
 use crate::registry::safe_open;
@@ -51,9 +52,9 @@ impl BackupDirectory {
     ///
     /// # Errors
     /// Fails with `backup_storage` if it cannot be opened.
-    pub fn at(path: &Path) -> Result<Self, BackupError> {
+    pub fn at(path: &Path) -> Result<Self, Fault> {
         let dir = rustix::fs::open(path, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())
-            .map_err(|errno| BackupError::io("open", &path.display().to_string(), &errno.into()))?;
+            .map_err(|errno| Fault::backup_io("open", &path.display().to_string(), &errno.into()))?;
         Ok(Self::new(dir, path))
     }
 
@@ -192,7 +193,7 @@ impl WritableBackupStorage for BackupDirectory {
 }
 
 /// A file of a backup in progress. It refuses to grow into the space that is reserved for the registry. Its errors wrap a
-/// [`BackupError`].
+/// [`Fault`].
 struct ReserveKeepingFile {
     file: File,
     path: String,
@@ -223,7 +224,7 @@ impl ReserveKeepingFile {
                     self.path,
                     format_bytes(reserve)
                 );
-                return Err(BackupError::new(Reason::BackupTargetFull, message).into());
+                return Err(Fault::new(Reason::BackupTargetFull, message).into());
             }
         }
         self.allowed_bytes -= bytes;
@@ -235,13 +236,13 @@ impl ReserveKeepingFile {
 impl Write for ReserveKeepingFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let result = self.claim_space(bytes.len() as u64).and_then(|()| self.file.write_all(bytes));
-        result.map_err(|err| BackupError::io("write", &self.path, &err))?;
+        result.map_err(|err| Fault::backup_io("write", &self.path, &err))?;
         Ok(bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
         if self.syncs_on_flush {
-            sync_file(&self.file).map_err(|err| BackupError::io("write", &self.path, &err))?;
+            sync_file(&self.file).map_err(|err| Fault::backup_io("write", &self.path, &err))?;
         }
         Ok(())
     }

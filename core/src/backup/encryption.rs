@@ -20,7 +20,8 @@ use age::x25519;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::{BackedUpStream, BackupError, BackupId, MessageRange, StoredRange};
+use super::{BackedUpStream, BackupId, MessageRange, StoredRange};
+use crate::fault::Fault;
 use crate::id::ForestId;
 use crate::reason::Reason;
 use crate::seal::{self, UnsealingKey};
@@ -38,16 +39,16 @@ pub type EncryptingWriter<W> = age::stream::StreamWriter<W>;
 pub struct BackupRecipient(x25519::Recipient);
 
 impl BackupRecipient {
-    pub(crate) fn of_operator(key: &OperatorPublicKey) -> Result<Self, BackupError> {
+    pub(crate) fn of_operator(key: &OperatorPublicKey) -> Result<Self, Fault> {
         let recipient = key.to_bytes().and_then(seal::recipient_of).map(Self);
         recipient.ok_or_else(|| key_error(format!("operator key {key} is not a valid Ed25519 key")))
     }
 }
 
 impl FromStr for BackupRecipient {
-    type Err = BackupError;
+    type Err = Fault;
 
-    fn from_str(text: &str) -> Result<Self, BackupError> {
+    fn from_str(text: &str) -> Result<Self, Fault> {
         text.parse()
             .map(Self)
             .map_err(|_| key_error("not a public X25519 key of age, which starts with age1"))
@@ -75,7 +76,7 @@ impl BackupIdentity {
     ///
     /// # Errors
     /// Fails with `backup_key` if the key cannot be converted.
-    pub fn of_operator(key: &OperatorKey) -> Result<Self, BackupError> {
+    pub fn of_operator(key: &OperatorKey) -> Result<Self, Fault> {
         key.age_identity().ok_or_else(|| key_error("failed to convert the operator key"))?.expose().parse()
     }
 
@@ -117,7 +118,7 @@ impl BackupIdentity {
         forest: &ForestId,
         stream: &BackedUpStream,
         identities: &[Self],
-    ) -> Result<Self, BackupError> {
+    ) -> Result<Self, Fault> {
         let binding = key_binding(forest, &stream.copied_by, &stream.name, None);
         Self::unwrap_key(&stream.wrapped_key, &binding, &stream.name, identities)
     }
@@ -130,7 +131,7 @@ impl BackupIdentity {
         forest: &ForestId,
         stream: &BackedUpStream,
         identities: &[Self],
-    ) -> Result<Vec<Self>, BackupError> {
+    ) -> Result<Vec<Self>, Fault> {
         let key_of = |range: &StoredRange| {
             let binding = key_binding(forest, &range.copied_by, &stream.name, Some(&range.contents));
             Self::unwrap_key(&range.wrapped_key, &binding, &stream.name, identities)
@@ -138,18 +139,13 @@ impl BackupIdentity {
         stream.ranges().iter().map(key_of).collect()
     }
 
-    fn unwrap_key(
-        wrapped: &str,
-        binding: &str,
-        stream: &str,
-        identities: &[Self],
-    ) -> Result<Self, BackupError> {
+    fn unwrap_key(wrapped: &str, binding: &str, stream: &str, identities: &[Self]) -> Result<Self, Fault> {
         let name = format!("the key of stream {stream}");
-        let wrapped = const_hex::decode(wrapped).map_err(|err| BackupError::corrupt(&name, err))?;
+        let wrapped = const_hex::decode(wrapped).map_err(|err| Fault::backup_corrupt(&name, err))?;
         let text = Secret::read(decrypt_reader(identities, wrapped.as_slice(), &name)?, MAX_BOUND_KEY_BYTES)
-            .map_err(|err| BackupError::io("decrypt", &name, &err))?;
+            .map_err(|err| Fault::backup_io("decrypt", &name, &err))?;
         let key = text.expose().strip_prefix(binding);
-        key.ok_or_else(|| BackupError::corrupt(&name, "it belongs to another snapshot"))?.parse()
+        key.ok_or_else(|| Fault::backup_corrupt(&name, "it belongs to another snapshot"))?.parse()
     }
 }
 
@@ -171,9 +167,9 @@ impl UnsealingKey for BackupIdentity {
 }
 
 impl FromStr for BackupIdentity {
-    type Err = BackupError;
+    type Err = Fault;
 
-    fn from_str(text: &str) -> Result<Self, BackupError> {
+    fn from_str(text: &str) -> Result<Self, Fault> {
         let problem = "not a private X25519 key of age, which starts with AGE-SECRET-KEY-1";
         text.parse().map(Self).map_err(|_| key_error(problem))
     }
@@ -218,16 +214,16 @@ pub fn decrypt_reader<R: Read>(
     identities: &[BackupIdentity],
     input: R,
     name: &str,
-) -> Result<impl Read + use<R>, BackupError> {
+) -> Result<impl Read + use<R>, Fault> {
     let keys = identities.iter().map(|identity| &identity.0 as &dyn age::Identity);
     let reader = age::Decryptor::new_buffered(BufReader::new(input)).and_then(|file| file.decrypt(keys));
     reader.map_err(|err| match err {
         age::DecryptError::NoMatchingKeys => key_error(format!("{name} is encrypted to other keys")),
-        age::DecryptError::Io(err) => BackupError::io("read", name, &err),
-        _ => BackupError::corrupt(name, "its encryption header is invalid"),
+        age::DecryptError::Io(err) => Fault::backup_io("read", name, &err),
+        _ => Fault::backup_corrupt(name, "its encryption header is invalid"),
     })
 }
 
-fn key_error(message: impl Into<String>) -> BackupError {
-    BackupError::new(Reason::BackupKey, message)
+fn key_error(message: impl Into<String>) -> Fault {
+    Fault::new(Reason::BackupKey, message)
 }

@@ -11,8 +11,9 @@ use jiff::{SignedDuration, Timestamp};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{BackupError, SplitArchive, StoredRange};
+use super::{SplitArchive, StoredRange};
 use crate::binary::{Sha256, Sha256Hasher};
+use crate::fault::Fault;
 use crate::id::ForestId;
 use crate::reason::Reason;
 use crate::signed_document::StatementSignature;
@@ -63,13 +64,13 @@ impl BackupId {
 }
 
 impl FromStr for BackupId {
-    type Err = BackupError;
+    type Err = Fault;
 
-    fn from_str(text: &str) -> Result<Self, BackupError> {
+    fn from_str(text: &str) -> Result<Self, Fault> {
         let is_valid = text.split('-').map(str::len).eq([8, 6, 3])
             && text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'-');
         is_valid.then(|| Self(text.to_owned())).ok_or_else(|| {
-            BackupError::new(
+            Fault::new(
                 Reason::BackupUnknown,
                 format!("`{}` is not the id of a backup", text.escape_default()),
             )
@@ -78,9 +79,9 @@ impl FromStr for BackupId {
 }
 
 impl TryFrom<String> for BackupId {
-    type Error = BackupError;
+    type Error = Fault;
 
-    fn try_from(text: String) -> Result<Self, BackupError> {
+    fn try_from(text: String) -> Result<Self, Fault> {
         text.parse()
     }
 }
@@ -204,11 +205,11 @@ impl BackupSummary {
 
     /// Returns the error that names the streams that could not be copied, if there are any.
     #[must_use]
-    pub fn incompleteness(&self) -> Option<BackupError> {
+    pub fn incompleteness(&self) -> Option<Fault> {
         let failed: Vec<_> = self.failed.iter().map(OmittedStream::to_string).collect();
         let message =
             format!("backup {} lacks these streams or consumers: {}", self.id, format_name_list(&failed));
-        (!failed.is_empty()).then(|| BackupError::new(Reason::BackupIncomplete, message))
+        (!failed.is_empty()).then(|| Fault::new(Reason::BackupIncomplete, message))
     }
 }
 

@@ -31,7 +31,6 @@ mod trust;
 pub use bucket::{BUCKET_SCHEME, BucketAccess, BucketCredentials, BucketUrl};
 pub use directory::BackupDirectory;
 pub use encryption::{BackupIdentity, BackupRecipient, EncryptingWriter, decrypt_reader, encrypt_writer};
-pub use error::BackupError;
 pub use manifest::{
     BackedUpStream, BackupId, BackupManifest, BackupSummary, DigestingWriter, FileDigest, MANIFEST_FORMAT,
     OmittedStream, SnapshotFileKind, snapshot_file_path,

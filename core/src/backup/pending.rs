@@ -23,9 +23,10 @@ use serde::{Deserialize, Serialize};
 
 use super::repository::MAX_MANIFEST_BYTES;
 use super::{
-    BackedUpStream, BackupAuthor, BackupError, BackupId, BackupManifest, BackupTrust, FileDigest,
-    StoredFileInfo, WritableRepository, map_concurrently,
+    BackedUpStream, BackupAuthor, BackupId, BackupManifest, BackupTrust, FileDigest, StoredFileInfo,
+    WritableRepository, map_concurrently,
 };
+use crate::fault::Fault;
 use crate::id::NodeId;
 use crate::reason::Reason;
 use crate::registry::ProcessIdentity;
@@ -71,7 +72,7 @@ impl WritableRepository {
     ///
     /// # Errors
     /// Fails if the repository cannot be listed, written or read.
-    pub fn probe(&self) -> Result<StoragePermissions, BackupError> {
+    pub fn probe(&self) -> Result<StoragePermissions, Fault> {
         let mut pending = PendingBackup::hold(self, BackupId::at(Timestamp::now()), "a test of the storage")?;
         pending.stop_heartbeat();
         let marker = pending.id.marker_path();
@@ -82,14 +83,14 @@ impl WritableRepository {
                  bucket's name, remove that name from it",
                 self.display_path(&marker)
             );
-            return Err(BackupError::new(Reason::BackupStorage, message));
+            return Err(Fault::new(Reason::BackupStorage, message));
         }
         Ok(StoragePermissions { can_delete: is_permitted(self.remove_file(&marker))? })
     }
 }
 
 /// Returns `false` instead of the error if a removal was denied.
-fn is_permitted(removal: Result<(), BackupError>) -> Result<bool, BackupError> {
+fn is_permitted(removal: Result<(), Fault>) -> Result<bool, Fault> {
     match removal {
         Err(err) if err.reason == Reason::BackupDenied => Ok(false),
         result => result.map(|()| true),
@@ -101,7 +102,7 @@ impl<'a> PendingBackup<'a> {
     ///
     /// # Errors
     /// Fails with `backup_running` if another backup is in progress, or if the repository cannot be written.
-    pub fn begin(repository: &'a WritableRepository, id: BackupId, label: &str) -> Result<Self, BackupError> {
+    pub fn begin(repository: &'a WritableRepository, id: BackupId, label: &str) -> Result<Self, Fault> {
         let pending = Self::hold(repository, id, label)?;
         pending.require_no_other_writer(&ProcessIdentity::current(label))?;
         // A file server refuses to delete files that a dead machine had open, which must not prevent a new backup.
@@ -116,9 +117,9 @@ impl<'a> PendingBackup<'a> {
     ///
     /// # Errors
     /// Fails if the id is taken, or if the repository cannot be written.
-    pub fn hold(repository: &'a WritableRepository, id: BackupId, label: &str) -> Result<Self, BackupError> {
+    pub fn hold(repository: &'a WritableRepository, id: BackupId, label: &str) -> Result<Self, Fault> {
         let marker = id.marker_path();
-        let is_taken = || BackupError::new(Reason::BackupRunning, format!("another backup has the id {id}"));
+        let is_taken = || Fault::new(Reason::BackupRunning, format!("another backup has the id {id}"));
         if repository.ids()?.contains(&id) {
             return Err(is_taken());
         }
@@ -166,7 +167,7 @@ impl<'a> PendingBackup<'a> {
         self.repository.storage.info(&self.repository.storage_path(path))
     }
 
-    fn require_no_other_writer(&self, process: &ProcessIdentity) -> Result<(), BackupError> {
+    fn require_no_other_writer(&self, process: &ProcessIdentity) -> Result<(), Fault> {
         let repository = self.repository;
         // Markers are compared with each other, because the storage's clock may differ from this machine's.
         let own_marker = self.id.marker_path();
@@ -190,22 +191,20 @@ impl<'a> PendingBackup<'a> {
                     Some(_) => Some("another backup".to_owned()),
                 };
             match writer {
-                Some(writer) => {
-                    Err(BackupError::new(Reason::BackupRunning, format!("{writer} is in progress")))
-                }
+                Some(writer) => Err(Fault::new(Reason::BackupRunning, format!("{writer} is in progress"))),
                 None => is_permitted(repository.remove_file(&marker)).map(drop),
             }
         };
         map_concurrently(&others, check).map(drop)
     }
 
-    fn require_present(&self, path: &str, digest: FileDigest) -> Result<(), BackupError> {
+    fn require_present(&self, path: &str, digest: FileDigest) -> Result<(), Fault> {
         match self.info(path) {
             Ok(info) if info.bytes == digest.bytes => Ok(()),
             Err(err) if err.kind() != io::ErrorKind::NotFound => {
                 Err(self.repository.io_error("read", path, &err))
             }
-            _ => Err(BackupError::corrupt(
+            _ => Err(Fault::backup_corrupt(
                 &self.repository.display_path(path),
                 "it is missing or has the wrong size",
             )),
@@ -225,7 +224,7 @@ impl<'a> PendingBackup<'a> {
         node: &NodeId,
         instance: &str,
         recipients: &[String],
-    ) -> Result<Vec<BackedUpStream>, BackupError> {
+    ) -> Result<Vec<BackedUpStream>, Fault> {
         let earlier = self.repository.ids()?.into_iter().filter(|id| *id < self.id);
         let manifests = earlier
             .filter_map(|id| self.repository.verified(&id, trust).ok())
@@ -270,7 +269,7 @@ impl<'a> PendingBackup<'a> {
     ///
     /// # Errors
     /// Fails if the path does not belong to this backup, or if the file cannot be created.
-    pub fn create_file(&self, path: &str) -> Result<Box<dyn Write + Send>, BackupError> {
+    pub fn create_file(&self, path: &str) -> Result<Box<dyn Write + Send>, Fault> {
         let is_plain = |name: &str| {
             name.starts_with(|c: char| c.is_ascii_alphanumeric())
                 && name.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
@@ -284,7 +283,7 @@ impl<'a> PendingBackup<'a> {
                 path.escape_default(),
                 self.id
             );
-            return Err(BackupError::new(Reason::BackupStorage, message));
+            return Err(Fault::new(Reason::BackupStorage, message));
         }
         let repository = self.repository;
         repository
@@ -298,7 +297,7 @@ impl<'a> PendingBackup<'a> {
     /// # Errors
     /// Fails if a file is missing or has another size than `manifest` says, if another writer has taken over, or if the
     /// manifest is not properly signed or cannot be written.
-    pub fn commit(mut self, manifest: &BackupManifest, trust: &BackupTrust) -> Result<(), BackupError> {
+    pub fn commit(mut self, manifest: &BackupManifest, trust: &BackupTrust) -> Result<(), Fault> {
         let repository = self.repository;
         let marker = self.id.marker_path();
         self.info(&marker).map_err(|err| self.commit_error(&err))?;
@@ -323,12 +322,12 @@ impl<'a> PendingBackup<'a> {
         result
     }
 
-    fn commit_error(&self, err: &io::Error) -> BackupError {
+    fn commit_error(&self, err: &io::Error) -> Fault {
         if err.kind() != io::ErrorKind::NotFound {
             return self.repository.io_error("write", &self.id.manifest_path(), err);
         }
         let message = format!("backup {} stalled for over a minute, and another backup replaced it", self.id);
-        BackupError::new(Reason::BackupRunning, message)
+        Fault::new(Reason::BackupRunning, message)
     }
 }
 

@@ -9,10 +9,11 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::{
-    BackedUpStream, BackupError, BackupId, BackupManifest, BackupStorage, FileDigest, MANIFEST_FORMAT,
-    SHARE_BACKUP_DIR, WritableBackupStorage, map_concurrently,
+    BackedUpStream, BackupId, BackupManifest, BackupStorage, FileDigest, MANIFEST_FORMAT, SHARE_BACKUP_DIR,
+    WritableBackupStorage, map_concurrently,
 };
 use crate::binary::Sha256Hasher;
+use crate::fault::Fault;
 use crate::id::ForestId;
 use crate::reason::Reason;
 
@@ -88,12 +89,12 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
         if path.is_empty() { self.dir.clone() } else { format!("{}/{path}", self.dir) }
     }
 
-    pub(super) fn io_error(&self, operation: &str, path: &str, err: &io::Error) -> BackupError {
-        BackupError::io(operation, &self.display_path(path), err)
+    pub(super) fn io_error(&self, operation: &str, path: &str, err: &io::Error) -> Fault {
+        Fault::backup_io(operation, &self.display_path(path), err)
     }
 
     /// Returns the names in a directory. A missing directory is empty.
-    pub(super) fn list(&self, dir: &str) -> Result<Vec<String>, BackupError> {
+    pub(super) fn list(&self, dir: &str) -> Result<Vec<String>, Fault> {
         let path = self.storage_path(dir);
         match if dir.is_empty() { self.storage.list_backups(&path) } else { self.storage.list(&path) } {
             Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
@@ -102,7 +103,7 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
     }
 
     /// Returns the ids that name the entries of `dir` with this suffix, newest first.
-    pub(super) fn list_ids(&self, dir: &str, suffix: &str) -> Result<Vec<BackupId>, BackupError> {
+    pub(super) fn list_ids(&self, dir: &str, suffix: &str) -> Result<Vec<BackupId>, Fault> {
         let names = self.list(dir)?;
         let mut ids: Vec<BackupId> =
             names.iter().filter_map(|name| name.strip_suffix(suffix)?.parse().ok()).collect();
@@ -114,12 +115,12 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
     ///
     /// # Errors
     /// Fails with `backup_storage` if the repository exists and cannot be listed.
-    pub fn ids(&self) -> Result<Vec<BackupId>, BackupError> {
+    pub fn ids(&self) -> Result<Vec<BackupId>, Fault> {
         self.list_ids("", ".json")
     }
 
     /// Returns the ids of the markers that have no manifest. A writer that may not delete leaves the others behind.
-    pub(super) fn unfinished_ids(&self) -> Result<Vec<BackupId>, BackupError> {
+    pub(super) fn unfinished_ids(&self) -> Result<Vec<BackupId>, Fault> {
         let mut ids = self.list_ids("", ".running")?;
         let finished = self.ids()?;
         ids.retain(|id| !finished.contains(id));
@@ -134,7 +135,7 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
         &self,
         manifest: &BackupManifest,
         listings: &mut DataListings,
-    ) -> Result<Vec<String>, BackupError> {
+    ) -> Result<Vec<String>, Fault> {
         let paths: Vec<_> = manifest.files().map(|(path, _)| path).collect();
         let files = || paths.iter().filter_map(|path| path.rsplit_once('/'));
         let dirs: BTreeSet<_> = files().map(|(dir, _)| dir).collect();
@@ -149,25 +150,25 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
     ///
     /// # Errors
     /// Fails with `backup_corrupt` if the file is missing, and with `backup_storage` if it cannot be opened.
-    pub fn open(&self, path: &str) -> Result<Box<dyn Read + Send>, BackupError> {
+    pub fn open(&self, path: &str) -> Result<Box<dyn Read + Send>, Fault> {
         self.storage.open(&self.storage_path(path)).map_err(|err| match err.kind() {
             io::ErrorKind::NotFound => {
-                BackupError::new(Reason::BackupCorrupt, format!("{} is missing", self.display_path(path)))
+                Fault::new(Reason::BackupCorrupt, format!("{} is missing", self.display_path(path)))
             }
             _ => self.io_error("open", path, &err),
         })
     }
 
-    pub(super) fn read_json<T: DeserializeOwned>(&self, path: &str) -> Result<T, BackupError> {
+    pub(super) fn read_json<T: DeserializeOwned>(&self, path: &str) -> Result<T, Fault> {
         let reader = BufReader::new(self.open(path)?.take(MAX_MANIFEST_BYTES));
         serde_json::from_reader(reader).map_err(|err| self.io_error("read", path, &err.into()))
     }
 
     /// Reads a manifest that anyone may have written.
-    pub(super) fn unverified_manifest(&self, id: &BackupId) -> Result<BackupManifest, BackupError> {
+    pub(super) fn unverified_manifest(&self, id: &BackupId) -> Result<BackupManifest, Fault> {
         let parsed = self.read_json::<BackupManifest>(&id.manifest_path());
         // A manifest in a later format need not have this format's keys, and must not be reported as damaged.
-        if parsed.as_ref().is_err_and(BackupError::is_rejection)
+        if parsed.as_ref().is_err_and(Fault::is_backup_rejection)
             && let Ok(ManifestVersion { format }) = self.read_json(&id.manifest_path())
         {
             self.check_format(id, format)?;
@@ -183,7 +184,7 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
         };
         if !manifest.streams.iter().all(|stream| names.insert(&stream.name) && is_consistent(stream)) {
             let path = self.display_path(&id.manifest_path());
-            return Err(BackupError::corrupt(
+            return Err(Fault::backup_corrupt(
                 &path,
                 "it lists a stream twice, a file of a later backup, or ranges that do not add up",
             ));
@@ -191,24 +192,24 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
         Ok(manifest)
     }
 
-    pub(super) fn untrusted(&self, id: &BackupId, cause: &str) -> BackupError {
+    pub(super) fn untrusted(&self, id: &BackupId, cause: &str) -> Fault {
         let path = self.display_path(&id.manifest_path());
-        BackupError::new(
+        Fault::new(
             Reason::BackupUntrusted,
             format!("{path} is ignored as possible tampering, because {cause}"),
         )
     }
 
-    fn check_format(&self, id: &BackupId, format: u32) -> Result<(), BackupError> {
+    fn check_format(&self, id: &BackupId, format: u32) -> Result<(), Fault> {
         if format == MANIFEST_FORMAT {
             return Ok(());
         }
         let path = self.display_path(&id.manifest_path());
         let message = format!("{path} has format {format}, but this version reads format {MANIFEST_FORMAT}");
-        Err(BackupError::new(Reason::ShareFormat, message))
+        Err(Fault::new(Reason::ShareFormat, message))
     }
 
-    pub(super) fn check_header(&self, id: &BackupId, manifest: &BackupManifest) -> Result<(), BackupError> {
+    pub(super) fn check_header(&self, id: &BackupId, manifest: &BackupManifest) -> Result<(), Fault> {
         self.check_format(id, manifest.format)?;
         let backup = &manifest.backup;
         if backup.id != *id || backup.forest_id != self.forest {
@@ -228,7 +229,7 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
         path: &str,
         expected: FileDigest,
         mut output: impl Write,
-    ) -> Result<(), BackupError> {
+    ) -> Result<(), Fault> {
         let mut input = BufReader::with_capacity(COPY_BUFFER_BYTES, self.open_checked(path, expected)?);
         io::copy(&mut input, &mut output).map(drop).map_err(|err| self.io_error("read", path, &err))
     }
@@ -237,11 +238,7 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
     ///
     /// # Errors
     /// Fails like [`Self::open`].
-    pub fn open_checked(
-        &self,
-        path: &str,
-        expected: FileDigest,
-    ) -> Result<Box<dyn Read + Send>, BackupError> {
+    pub fn open_checked(&self, path: &str, expected: FileDigest) -> Result<Box<dyn Read + Send>, Fault> {
         Ok(Box::new(DigestCheckingReader {
             input: self.open(path)?,
             path: self.display_path(path),
@@ -267,7 +264,7 @@ impl Read for DigestCheckingReader {
         self.bytes += length as u64;
         let is_at_end = self.bytes >= self.expected.bytes || (length == 0 && !buffer.is_empty());
         if is_at_end && self.hasher.clone().finish() != self.expected.sha256 {
-            return Err(BackupError::corrupt(&self.path, "its digest differs from the manifest's").into());
+            return Err(Fault::backup_corrupt(&self.path, "its digest differs from the manifest's").into());
         }
         Ok(length)
     }

@@ -6,9 +6,9 @@ use std::io;
 
 use super::manifest::DATA_DIR;
 use super::{
-    BackupAuthor, BackupError, BackupId, BackupRepository, BackupStorage, BackupSummary, BackupTrust,
-    map_concurrently,
+    BackupAuthor, BackupId, BackupRepository, BackupStorage, BackupSummary, BackupTrust, map_concurrently,
 };
+use crate::fault::Fault;
 use crate::signed_document::ForestDocument;
 
 /// Returns the scheduled backups of `instance` that are neither among its newest `keep` nor among its newest `keep` good
@@ -51,7 +51,7 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
         document: &ForestDocument,
         newest: &BackupId,
         keep: usize,
-    ) -> Result<Vec<BackupId>, BackupError> {
+    ) -> Result<Vec<BackupId>, Fault> {
         let trust = BackupTrust::of(document);
         let ids = self.ids()?.into_iter().filter(|id| id <= newest);
         let backups = ids.filter_map(|id| self.existing(&id, &trust).ok());
@@ -76,7 +76,7 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
         document: &ForestDocument,
         newest: &BackupId,
         keep: usize,
-    ) -> Result<Vec<BackupId>, BackupError> {
+    ) -> Result<Vec<BackupId>, Fault> {
         // A restore into another forest may be reading a backup that is about to expire.
         if !self.unfinished_ids()?.is_empty() {
             return Ok(Vec::new());
@@ -92,7 +92,7 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
     ///
     /// # Errors
     /// Fails with `backup_denied` or `backup_storage` if a file cannot be listed or removed.
-    pub fn delete(&self, ids: &[BackupId]) -> Result<(), BackupError> {
+    pub fn delete(&self, ids: &[BackupId]) -> Result<(), Fault> {
         for id in ids {
             self.remove_file(&id.marker_path())?;
             self.remove_file(&id.manifest_path())?;
@@ -101,7 +101,7 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
     }
 
     /// Removes the data to which no manifest refers. It does nothing while a backup other than `own` is in progress.
-    pub(super) fn remove_unused_data(&self, own: Option<&BackupId>) -> Result<(), BackupError> {
+    pub(super) fn remove_unused_data(&self, own: Option<&BackupId>) -> Result<(), Fault> {
         // The order of the listings makes a lock unnecessary. A backup that starts after the first one writes to a
         // directory that is not in it, and one that finishes before the markers are listed has its manifest in the last.
         let mut candidates = self.list_ids(DATA_DIR, "")?;
@@ -128,11 +128,7 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
     }
 
     /// Removes the files that backup `id` wrote, except for `used_files`.
-    pub(super) fn remove_data(
-        &self,
-        id: &BackupId,
-        used_files: &BTreeSet<String>,
-    ) -> Result<(), BackupError> {
+    pub(super) fn remove_data(&self, id: &BackupId, used_files: &BTreeSet<String>) -> Result<(), Fault> {
         let dir = id.data_dir();
         let paths = self.list(&dir)?.into_iter().map(|name| format!("{dir}/{name}"));
         let (used, unused): (Vec<_>, Vec<_>) = paths.partition(|path| used_files.contains(path));
@@ -143,11 +139,11 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
         self.check_removal(&dir, self.storage.remove_empty_dir(&self.storage_path(&dir)))
     }
 
-    pub(super) fn remove_file(&self, path: &str) -> Result<(), BackupError> {
+    pub(super) fn remove_file(&self, path: &str) -> Result<(), Fault> {
         self.check_removal(path, self.storage.remove_file(&self.storage_path(path)))
     }
 
-    fn check_removal(&self, path: &str, result: io::Result<()>) -> Result<(), BackupError> {
+    fn check_removal(&self, path: &str, result: io::Result<()>) -> Result<(), Fault> {
         match result {
             Err(err) if err.kind() != io::ErrorKind::NotFound => Err(self.io_error("remove", path, &err)),
             _ => Ok(()),

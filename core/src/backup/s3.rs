@@ -25,10 +25,9 @@ use reqwest::header::CONTENT_RANGE;
 use tokio::runtime::{Handle, Runtime};
 use url::Url;
 
-use super::{
-    BackupError, BackupStorage, BucketAccess, BucketUrl, RangeReader, StoredFileInfo, WritableBackupStorage,
-};
+use super::{BackupStorage, BucketAccess, BucketUrl, RangeReader, StoredFileInfo, WritableBackupStorage};
 use crate::error::format_chain;
+use crate::fault::Fault;
 use crate::http::{self, ProxyPolicy, TrustRoots};
 use crate::reason::Reason;
 
@@ -104,10 +103,10 @@ impl S3Storage {
     ///
     /// # Errors
     /// Fails with `backup_storage` if the endpoint is invalid, or if no thread can be started.
-    pub fn new(access: &BucketAccess, roots: impl FnOnce() -> TrustRoots) -> Result<Self, BackupError> {
+    pub fn new(access: &BucketAccess, roots: impl FnOnce() -> TrustRoots) -> Result<Self, Fault> {
         let BucketAccess { url, endpoint, region, credentials } = access;
         let failure = |err: &(dyn std::error::Error + 'static)| {
-            BackupError::new(Reason::BackupStorage, format!("cannot use {url}: {}", format_chain(err)))
+            Fault::new(Reason::BackupStorage, format!("cannot use {url}: {}", format_chain(err)))
         };
         let server = endpoint.as_deref().map(Url::parse).transpose().map_err(|err| failure(&err))?;
         let is_loopback = server.as_ref().is_some_and(http::has_loopback_host);

@@ -6,9 +6,9 @@ use std::time::Duration;
 use jiff::Timestamp;
 
 use super::{
-    BackupAuthor, BackupError, BackupId, BackupRepository, BackupStorage, BackupSummary, BackupTrust,
-    VerifiedBackup,
+    BackupAuthor, BackupId, BackupRepository, BackupStorage, BackupSummary, BackupTrust, VerifiedBackup,
 };
+use crate::fault::Fault;
 
 /// Delay before the first retry after a backup that lacks streams.
 const MIN_RETRY_DELAY: Duration = Duration::from_mins(1);
@@ -63,7 +63,7 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
         &self,
         backup: &BackupSummary,
         trust: &BackupTrust,
-    ) -> Result<BTreeMap<String, BackupId>, BackupError> {
+    ) -> Result<BTreeMap<String, BackupId>, Fault> {
         if backup.failed.is_empty() {
             return Ok(BTreeMap::new());
         }
@@ -106,13 +106,13 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
         trust: &BackupTrust,
         instance: &str,
         now: Timestamp,
-    ) -> Result<LatestBackups, BackupError> {
+    ) -> Result<LatestBackups, Fault> {
         let mut latest = LatestBackups::default();
         for id in self.ids()? {
             let (backup, author) = match self.existing(&id, trust) {
                 Ok(VerifiedBackup { manifest, author }) => (manifest.backup, author),
                 Err(err) => {
-                    latest.is_uncertain |= !err.is_rejection();
+                    latest.is_uncertain |= !err.is_backup_rejection();
                     continue;
                 }
             };

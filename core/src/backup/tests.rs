@@ -10,6 +10,7 @@ use proptest::prelude::*;
 use super::retention::expired_backups;
 use super::*;
 use crate::ca::RootCa;
+use crate::fault::Fault;
 use crate::id::{ForestId, NodeId};
 use crate::node_key::NodeKey;
 use crate::reason::Reason;
@@ -320,7 +321,7 @@ fn every_operator_and_nobody_else_can_decrypt() {
         let mut text = String::new();
         let identities = [BackupIdentity::of_operator(key).unwrap()];
         decrypt_reader(&identities, file.as_slice(), "file")?.read_to_string(&mut text).unwrap();
-        Ok::<_, BackupError>(text)
+        Ok::<_, Fault>(text)
     };
     assert_eq!(decrypt(&first).unwrap(), "orders");
     assert_eq!(decrypt(&second).unwrap(), "orders");

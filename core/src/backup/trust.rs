@@ -12,7 +12,8 @@ use std::io;
 
 use serde_json::{Value, json};
 
-use super::{BackupError, BackupId, BackupManifest, BackupRepository, BackupStorage, DigestingWriter};
+use super::{BackupId, BackupManifest, BackupRepository, BackupStorage, DigestingWriter};
+use crate::fault::Fault;
 use crate::node_key::NodeKey;
 use crate::reason::Reason;
 use crate::registry::{MAX_DOCUMENT_BYTES, SharedDocument as _};
@@ -125,7 +126,7 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
     /// # Errors
     /// Fails with `backup_untrusted` unless a node of the forest has signed it as this backup, and with another reason
     /// if it is unreadable, damaged or of an unknown format.
-    pub fn verified(&self, id: &BackupId, trust: &BackupTrust) -> Result<VerifiedBackup, BackupError> {
+    pub fn verified(&self, id: &BackupId, trust: &BackupTrust) -> Result<VerifiedBackup, Fault> {
         let manifest = self.unverified_manifest(id)?;
         Ok(VerifiedBackup { author: self.author_of(&manifest, trust)?, manifest })
     }
@@ -134,7 +135,7 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
         &self,
         manifest: &BackupManifest,
         trust: &BackupTrust,
-    ) -> Result<BackupAuthor, BackupError> {
+    ) -> Result<BackupAuthor, Fault> {
         let id = &manifest.backup.id;
         let forged = || self.untrusted(id, "it has no valid signature of a node of the forest");
         let signature = manifest.signature.as_ref().ok_or_else(forged)?;
@@ -167,7 +168,7 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
         &self,
         manifest: &BackupManifest,
         trust: &BackupTrust,
-    ) -> Result<Result<TrustedDocument, DocumentRejection>, BackupError> {
+    ) -> Result<Result<TrustedDocument, DocumentRejection>, Fault> {
         if manifest.document.bytes > MAX_DOCUMENT_BYTES {
             return Ok(Err(DocumentRejection::Unreadable));
         }
@@ -196,7 +197,7 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
     ///
     /// # Errors
     /// Fails like [`Self::ids`].
-    pub fn learn_revocations(&self, trust: &mut BackupTrust) -> Result<(), BackupError> {
+    pub fn learn_revocations(&self, trust: &mut BackupTrust) -> Result<(), Fault> {
         // A removed operator must not be able to discredit the document that shows the removal before that is read.
         let mut former = Vec::new();
         for manifest in self.ids()?.iter().filter_map(|id| self.unverified_manifest(id).ok()) {
@@ -211,7 +212,7 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
 
     /// Reads a backup for the schedule or for retention, for which a manifest that was put back after its backup was
     /// deleted must not count.
-    pub(super) fn existing(&self, id: &BackupId, trust: &BackupTrust) -> Result<VerifiedBackup, BackupError> {
+    pub(super) fn existing(&self, id: &BackupId, trust: &BackupTrust) -> Result<VerifiedBackup, Fault> {
         let backup = self.verified(id, trust)?;
         self.open(&id.document_path()).map(|_| backup)
     }

@@ -1,7 +1,8 @@
 //! The storage location and the encryption recipients of a forest's backups.
 
 use super::ForestDocument;
-use crate::backup::{BackupError, BackupRecipient, BucketAccess};
+use crate::backup::{BackupRecipient, BucketAccess};
+use crate::fault::Fault;
 use crate::reason::Reason;
 
 impl ForestDocument {
@@ -9,11 +10,11 @@ impl ForestDocument {
     ///
     /// # Errors
     /// Fails with `backup_key` if the document is still sealed.
-    pub fn backup_bucket(&self) -> Result<Option<BucketAccess>, BackupError> {
+    pub fn backup_bucket(&self) -> Result<Option<BucketAccess>, Fault> {
         let Some(backup) = &self.spec.backup else { return Ok(None) };
         let Some(url) = &backup.to else { return Ok(None) };
         let credentials = self.bucket_credentials.clone().ok_or_else(|| {
-            BackupError::new(Reason::BackupKey, format!("the credentials for {url} are sealed to other keys"))
+            Fault::new(Reason::BackupKey, format!("the credentials for {url} are sealed to other keys"))
         })?;
         let endpoint = backup.endpoint.clone();
         let region = backup.region.clone();
@@ -24,7 +25,7 @@ impl ForestDocument {
     ///
     /// # Errors
     /// Fails with `backup_key` if one of them is not a usable key.
-    pub fn backup_recipients(&self) -> Result<Vec<BackupRecipient>, BackupError> {
+    pub fn backup_recipients(&self) -> Result<Vec<BackupRecipient>, Fault> {
         let additional = self.spec.backup.iter().flat_map(|backup| &backup.recipients);
         self.operators
             .iter()

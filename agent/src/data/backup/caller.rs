@@ -5,7 +5,6 @@ use std::io::{self, Read, Write};
 use std::sync::mpsc::{self, Receiver, Sender, SyncSender};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
-use forest_core::backup::BackupError;
 use forest_core::reason::Reason;
 use forest_core::rpc::{self, AnyAgentRequest, RpcFileWriter, RpcMessage};
 use serde::de::IgnoredAny;
@@ -66,18 +65,19 @@ impl RpcCaller {
     }
 
     /// Starts a file in the caller's repository. Flushing the writer completes it.
-    pub fn create_file(path: &str) -> Result<Box<dyn Write + Send>, BackupError> {
+    pub fn create_file(path: &str) -> Result<Box<dyn Write + Send>, Fault> {
         Ok(Box::new(CallerFile { path: path.to_owned(), turn: None }))
     }
 
     /// Opens a file of the caller's repository. It arrives once the previous file has been read or dropped.
-    pub fn open_file(&self, path: &str) -> Result<Box<dyn Read + Send>, BackupError> {
+    pub fn open_file(&self, path: &str) -> Result<Box<dyn Read + Send>, Fault> {
         let (sender, chunks) = mpsc::sync_channel(MAX_QUEUED_CHUNKS);
         // The lock keeps the readers in the order of their requests.
         let readers = self.requested_files.lock().unwrap_or_else(PoisonError::into_inner);
         // If the caller is gone, the first read fails.
         let _ = readers.send(sender);
-        send(&RpcMessage::ReadFile(path.to_owned())).map_err(|err| BackupError::io("request", path, &err))?;
+        send(&RpcMessage::ReadFile(path.to_owned()))
+            .map_err(|err| Fault::backup_io("request", path, &err))?;
         Ok(Box::new(BackgroundReader::from_chunks(chunks)))
     }
 }
@@ -159,8 +159,7 @@ fn receive_files(requests: &Receiver<ChunkSender>) {
             }
             RpcMessage::EndOfFile => Ok(Vec::new()),
             RpcMessage::Error(error) => {
-                Err(BackupError::new(error.reason.known().unwrap_or(Reason::BackupStorage), error.message)
-                    .into())
+                Err(Fault::new(error.reason.known().unwrap_or(Reason::BackupStorage), error.message).into())
             }
             _ => return,
         };

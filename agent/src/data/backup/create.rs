@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::data;
 use super::sink::{EncryptedSnapshotSink, FileCreator, SnapshotTarget, write_whole_file};
-use super::{file_fault, interrupted_fault, open_target};
+use super::{interrupted_fault, open_target};
 use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::servers::engine::nimsforest::stream_names::{HELD, HUMUS, LEASE_STREAM, RIVER, SOIL};
@@ -232,7 +232,7 @@ impl BackupRequest<'_> {
     /// Stores the document as it was signed. Its secrets are already sealed to the backup's recipients.
     fn write_document(&self, path: &str, create_file: FileCreator<'_>) -> Result<FileDigest, Fault> {
         write_whole_file(path, self.document.file().render().as_bytes(), create_file)
-            .map_err(|err| file_fault("write", path, &err))
+            .map_err(|err| Fault::backup_io("write", path, &err))
     }
 
     /// Returns the streams to back up, in groups that must be copied one after the other.

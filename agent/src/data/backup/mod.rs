@@ -9,11 +9,10 @@ mod sink;
 pub mod source;
 pub mod temp_server;
 
-use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use forest_core::backup::{BackupDirectory, BackupError, BucketAccess, S3Storage, WritableRepository};
+use forest_core::backup::{BackupDirectory, BucketAccess, S3Storage, WritableRepository};
 use forest_core::http::TrustRoots;
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
@@ -57,7 +56,8 @@ pub fn open_share_repository(
             let root = ShareDir::open_mountpoint(&share.mountpoint).map_err(ShareDirError::into_fault)?;
             let relative = path.strip_prefix(&share.mountpoint).unwrap_or(path);
             let dir = safe_open::open_dir(&root, &relative.to_string_lossy());
-            BackupDirectory::new(dir.map_err(|err| file_fault("open", &path.to_string_lossy(), &err))?, path)
+            let dir = dir.map_err(|err| Fault::backup_io("open", &path.to_string_lossy(), &err))?;
+            BackupDirectory::new(dir, path)
         }
     };
     Ok(WritableRepository::on_share(Arc::new(directory), forest))
@@ -66,8 +66,4 @@ pub fn open_share_repository(
 /// Returns the fault of a command that was cancelled before it changed a stream or a backup.
 pub fn interrupted_fault() -> Fault {
     Fault::new(Reason::BackupInterrupted, "the command was interrupted, and has changed nothing")
-}
-
-fn file_fault(operation: &str, path: &str, err: &io::Error) -> Fault {
-    BackupError::io(operation, path, err).into()
 }

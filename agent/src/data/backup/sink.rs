@@ -5,19 +5,17 @@ use std::io::{self, Write};
 use std::thread::{self, JoinHandle};
 
 use forest_core::backup::{
-    BackedUpStream, BackupError, BackupId, BackupIdentity, BackupRecipient, DigestingWriter,
-    EncryptingWriter, FileDigest, SnapshotFileKind, SplitArchive, StoredRange, encrypt_writer,
-    snapshot_file_path,
+    BackedUpStream, BackupId, BackupIdentity, BackupRecipient, DigestingWriter, EncryptingWriter, FileDigest,
+    SnapshotFileKind, SplitArchive, StoredRange, encrypt_writer, snapshot_file_path,
 };
 use forest_core::id::ForestId;
 use forest_jetstream::snapshot::{CapturedRanges, SnapshotSink, StreamBackupRecord};
 
-use super::file_fault;
 use super::pipeline::BackgroundWriter;
 use crate::fault::Fault;
 
 /// Creates or empties the file at a path of the repository. Flushing the writer completes the file.
-pub(super) type FileCreator<'a> = &'a (dyn Fn(&str) -> Result<Box<dyn Write + Send>, BackupError> + Sync);
+pub(super) type FileCreator<'a> = &'a (dyn Fn(&str) -> Result<Box<dyn Write + Send>, Fault> + Sync);
 
 /// The place of a snapshot in a backup, and its readers.
 pub(super) struct SnapshotTarget<'a> {
@@ -35,7 +33,7 @@ impl SnapshotTarget<'_> {
     }
 
     fn fault(&self, kind: SnapshotFileKind, err: &io::Error) -> Fault {
-        file_fault("write", &self.path(kind), err)
+        Fault::backup_io("write", &self.path(kind), err)
     }
 
     fn encrypt<W: Write>(&self, key: &BackupIdentity, output: W) -> io::Result<EncryptingWriter<W>> {
@@ -186,8 +184,8 @@ impl SnapshotSink for EncryptedSnapshotSink<'_> {
         if kind == SnapshotFileKind::Archive {
             self.discard();
         }
-        self.close_current().map_err(io::Error::other)?;
-        let pipeline = self.open(kind).map_err(|err| io::Error::other(self.target.fault(kind, &err)))?;
+        self.close_current()?;
+        let pipeline = self.open(kind).map_err(|err| self.target.fault(kind, &err))?;
         self.current = Some((kind, pipeline));
         Ok(())
     }

@@ -5,14 +5,11 @@ use std::io::{self, BufReader, Cursor, Read};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::thread;
 
-use forest_core::backup::{
-    BackupError, BackupIdentity, FileDigest, SnapshotFileKind, decrypt_reader, map_concurrently,
-};
+use forest_core::backup::{BackupIdentity, FileDigest, SnapshotFileKind, decrypt_reader, map_concurrently};
 use forest_core::reason::Reason;
 use forest_core::rpc::UnlockedSnapshot;
 use forest_jetstream::snapshot::{SnapshotSource, StreamBackupRecord};
 
-use super::file_fault;
 use super::pipeline::BackgroundReader;
 use crate::fault::Fault;
 
@@ -21,8 +18,7 @@ const MAX_RECORD_BYTES: u64 = 256 << 20;
 
 /// Opens the file at a path of the repository. The reader must fail unless the file has the digest. Decryption alone
 /// proves nothing, because every node that has restored a snapshot knows its key.
-pub type FileOpener =
-    Arc<dyn Fn(&str, FileDigest) -> Result<Box<dyn Read + Send>, BackupError> + Send + Sync>;
+pub type FileOpener = Arc<dyn Fn(&str, FileDigest) -> Result<Box<dyn Read + Send>, Fault> + Send + Sync>;
 
 /// The encrypted content of each file of an archive.
 type LoadedArchive = Result<Vec<Vec<u8>>, Fault>;
@@ -55,9 +51,9 @@ impl<'a> EncryptedSnapshots<'a> {
         let file = (self.open_file)(&path, stream.record)?;
         let reader = BufReader::new(decrypt(&snapshot.key, file, &path)?.take(MAX_RECORD_BYTES));
         let record: StreamBackupRecord =
-            serde_json::from_reader(reader).map_err(|err| file_fault("read", &path, &err.into()))?;
+            serde_json::from_reader(reader).map_err(|err| Fault::backup_io("read", &path, &err.into()))?;
         if record.name != stream.name || record.contents.messages != stream.messages {
-            return Err(BackupError::corrupt(&path, "it contradicts the manifest").into());
+            return Err(Fault::backup_corrupt(&path, "it contradicts the manifest"));
         }
         Ok(record)
     }
@@ -74,7 +70,7 @@ impl<'a> EncryptedSnapshots<'a> {
         let load = |(path, digest): (String, FileDigest)| {
             let mut bytes = Vec::new();
             let result = (self.open_file)(&path, digest)?.read_to_end(&mut bytes);
-            result.map_err(|err| file_fault("read", &path, &err))?;
+            result.map_err(|err| Fault::backup_io("read", &path, &err))?;
             bytes.shrink_to_fit();
             Ok(bytes)
         };
@@ -104,16 +100,16 @@ impl ArchiveFile {
 
     /// Starts one thread that reads and hashes the file, and another that decrypts it.
     fn open(self, open_file: &FileOpener) -> Result<DecryptedFile, Fault> {
-        let thread_fault = |err: io::Error| file_fault("read", &self.path, &err);
+        let thread_fault = |err: io::Error| Fault::backup_io("read", &self.path, &err);
         let file = BackgroundReader::spawn(open_file(&self.path, self.digest)?).map_err(thread_fault)?;
         let reader = BackgroundReader::spawn(decrypt(&self.key, file, &self.path)?).map_err(thread_fault)?;
         Ok(DecryptedFile { path: self.path, reader: Box::new(reader) })
     }
 }
 
-fn decrypt<R: Read>(key: &BackupIdentity, file: R, path: &str) -> Result<impl Read + use<R>, BackupError> {
+fn decrypt<R: Read>(key: &BackupIdentity, file: R, path: &str) -> Result<impl Read + use<R>, Fault> {
     decrypt_reader(std::slice::from_ref(key), file, path).map_err(|err| match err.reason {
-        Reason::BackupKey => BackupError::corrupt(path, "it is not encrypted to the key of its snapshot"),
+        Reason::BackupKey => Fault::backup_corrupt(path, "it is not encrypted to the key of its snapshot"),
         _ => err,
     })
 }
@@ -140,8 +136,7 @@ impl SnapshotSource for EncryptedSnapshots<'_> {
         let snapshot = self.find(stream).ok_or(io::ErrorKind::NotFound)?;
         let mut files = ArchiveFile::all_of(snapshot).into_iter();
         if let Some(loaded) = self.prefetched().remove(stream) {
-            let files =
-                files.zip(loaded.map_err(io::Error::other)?).map(|(file, bytes)| file.decrypt_loaded(bytes));
+            let files = files.zip(loaded?).map(|(file, bytes)| file.decrypt_loaded(bytes));
             return Ok(Box::new(DecryptedArchive { files, current: None }));
         }
         // The next file is opened while the current one is read, so that the server does not wait for the storage.
@@ -168,14 +163,13 @@ impl<I: Iterator<Item = Result<DecryptedFile, Fault>>> Read for DecryptedArchive
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         loop {
             if let Some(DecryptedFile { path, reader }) = &mut self.current {
-                let length =
-                    reader.read(buffer).map_err(|err| io::Error::other(file_fault("read", path, &err)))?;
+                let length = reader.read(buffer).map_err(|err| Fault::backup_io("read", path, &err))?;
                 if length > 0 || buffer.is_empty() {
                     return Ok(length);
                 }
             }
             let Some(next) = self.files.next() else { return Ok(0) };
-            self.current = Some(next.map_err(io::Error::other)?);
+            self.current = Some(next?);
         }
     }
 }

@@ -98,8 +98,8 @@ impl<'a> BackupJob<'a> {
                 }
                 (None, _) => return None,
             };
-            let latest = repository
-                .and_then(|repository| Ok(repository.latest(&trust, &instance, Timestamp::now())?));
+            let latest =
+                repository.and_then(|repository| repository.latest(&trust, &instance, Timestamp::now()));
             // If the repository stays unreadable, the next backup that is due reports the cause.
             Some(latest.unwrap_or(LatestBackups { is_uncertain: true, ..previous }))
         };

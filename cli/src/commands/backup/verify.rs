@@ -5,8 +5,9 @@ use std::io;
 use std::path::PathBuf;
 
 use clap::Args;
-use forest_core::backup::{BackedUpStream, BackupError, BackupRepository, BackupSummary, SnapshotFileKind};
+use forest_core::backup::{BackedUpStream, BackupRepository, BackupSummary, SnapshotFileKind};
 use forest_core::error::ReportedError;
+use forest_core::fault::Fault;
 use forest_core::platform::{self, OperatingSystem};
 use forest_core::reason::Reason;
 use forest_core::rpc::{SUBCOMMAND, VerifySnapshots};
@@ -120,7 +121,7 @@ fn check_document(backup: &OpenedBackup) -> Result<Option<OperatorPublicKey>, Cl
         Err(DocumentRejection::UnknownSigner(key)) => Ok(Some(key)),
         Err(rejection) => {
             let path = repository.display_path(&manifest.backup.id.document_path());
-            Err(BackupError::corrupt(&path, rejection).into())
+            Err(Fault::backup_corrupt(&path, rejection).into())
         }
     }
 }
@@ -176,7 +177,7 @@ impl VerifyBackupArgs {
                 "these streams of backup {id} failed the verification: {}",
                 format_name_list(&damaged)
             );
-            Some(BackupError::new(Reason::BackupCorrupt, message))
+            Some(Fault::new(Reason::BackupCorrupt, message))
         };
         // A check of `latest` must not pass because an older backup is sound.
         let error =

@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 
 use forest_core::backup::{
-    BackupAuthor, BackupError, BackupId, BackupManifest, BackupRepository, BackupTrust, VerifiedBackup,
+    BackupAuthor, BackupId, BackupManifest, BackupRepository, BackupTrust, VerifiedBackup,
 };
+use forest_core::fault::Fault;
 use forest_core::reason::Reason;
 use forest_core::signed_document::OperatorPublicKey;
 use forest_core::streams::format_name_list;
@@ -17,18 +18,13 @@ use crate::sanitize;
 /// A backup that may hold newer data than the one that `latest` has selected.
 pub(crate) struct SkippedBackup {
     pub(crate) id: BackupId,
-    pub(crate) cause: BackupError,
+    pub(crate) cause: Fault,
     /// The key for `--signer`, if the backup lacks only that.
     pub(crate) signer: Option<OperatorPublicKey>,
 }
 
 impl SkippedBackup {
-    fn rejected(
-        repository: &BackupRepository,
-        trust: &BackupTrust,
-        id: BackupId,
-        mut cause: BackupError,
-    ) -> Self {
+    fn rejected(repository: &BackupRepository, trust: &BackupTrust, id: BackupId, mut cause: Fault) -> Self {
         let signer = repository.document_signer(&id);
         if let Some(key) = &signer {
             let standing = match trust.is_former_operator(key) {
@@ -42,7 +38,7 @@ impl SkippedBackup {
 
     /// Returns whether the operator can still choose the backup.
     pub(crate) fn is_usable(&self) -> bool {
-        self.signer.is_some() || !self.cause.is_rejection()
+        self.signer.is_some() || !self.cause.is_backup_rejection()
     }
 }
 
@@ -78,7 +74,7 @@ fn find_newest_suitable(
             Ok(found) if found.manifest.backup.before_restore_of.is_some() => continue,
             Ok(found) => found,
             Err(_) if by_non_member.is_some() => continue,
-            Err(err) if err.is_rejection() => {
+            Err(err) if err.is_backup_rejection() => {
                 skipped.push(SkippedBackup::rejected(repository, trust, id, err));
                 continue;
             }
@@ -90,7 +86,7 @@ fn find_newest_suitable(
             _ => streams.iter().all(|name| has_stream(manifest, name)),
         };
         let mut skip = |reason, cause: &str| {
-            let cause = BackupError::new(reason, format!("backup {id} {cause}"));
+            let cause = Fault::new(reason, format!("backup {id} {cause}"));
             skipped.extend(is_suitable.then(|| SkippedBackup { id: id.clone(), cause, signer: None }));
         };
         if manifest.backup.during_restore {

@@ -4,9 +4,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use forest_core::backup::{
-    BUCKET_SCHEME, BackupDirectory, BackupError, BackupId, BackupRepository, BackupStorage, BucketAccess,
-    BucketUrl,
+    BUCKET_SCHEME, BackupDirectory, BackupId, BackupRepository, BackupStorage, BucketAccess, BucketUrl,
 };
+use forest_core::fault::Fault;
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 
@@ -133,7 +133,7 @@ pub(crate) fn own_bucket(forest: &ForestId, cx: &CliCommandContext<'_>) -> Optio
     signed_bucket(&find_backup_share(forest, None, cx).ok()?, forest).ok()?
 }
 
-fn signed_bucket(share: &RegistryClient, forest: &ForestId) -> Result<Option<BucketAccess>, BackupError> {
+fn signed_bucket(share: &RegistryClient, forest: &ForestId) -> Result<Option<BucketAccess>, Fault> {
     // Any client of the share can make up an open forest.
     let document = share.read_signed(forest).ok().filter(|document| document.open_key.is_none());
     document.map_or(Ok(None), |document| document.backup_bucket())
@@ -152,7 +152,7 @@ fn open_path(forest: &ForestId, given: &Path) -> Result<(BackupRepository, Optio
     let unknown = || {
         let message =
             format!("{} is neither the id of a backup nor a path with backups of {forest}", given.display());
-        CliError::from(BackupError::new(Reason::BackupUnknown, message))
+        CliError::from(Fault::new(Reason::BackupUnknown, message))
     };
     let path = given.canonicalize().map_err(|_| unknown())?;
     if path.is_file() {

@@ -3,16 +3,16 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::body::Body;
-use axum::extract::{ConnectInfo, Request, State};
+use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use axum::{Extension, Json, Router, middleware};
+use axum::{Extension, Json, Router};
 use backon::{BackoffBuilder, ExponentialBuilder};
 use forest_core::diagnosis::{ForestState, diagnose};
 use forest_core::health::{CONTENT_TYPE, HealthStatus};
@@ -29,12 +29,12 @@ use futures::stream;
 use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::json;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::Semaphore;
 
 use crate::agent_client::{ForestHealthSource, NodeHealth};
 use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::health::accept::{HealthListenerLimits, accept, listen};
-use crate::health::caller::HttpCaller;
+use crate::health::caller::{HttpCaller, SnapshotReceiver};
 use crate::health::forest_cache::ForestHealthCache;
 use crate::health::forest_state::{forest_state, is_watching};
 use crate::health::metrics::{self, render_metrics};
@@ -43,12 +43,9 @@ use crate::health::tls::TlsAcceptorCache;
 use crate::health::{HttpCallerTrustLevel, build_report, nats_metrics, redact_peer_report};
 use crate::node::NodeStatusSnapshot;
 
-type SnapshotReceiver = watch::Receiver<Arc<NodeStatusSnapshot>>;
-
 /// State shared by the health server's request handlers.
 #[derive(Clone)]
 struct HealthHandlerState {
-    snapshots: SnapshotReceiver,
     forest_cache: Arc<ForestHealthCache>,
     report_cache: Arc<HealthReportCache>,
     streams: StreamInventoryGatherer,
@@ -100,9 +97,8 @@ pub fn router(
         .route("/metrics", get(get_metrics))
         .route("/targets", get(get_targets))
         .fallback(not_found)
-        .layer(middleware::map_request(guard_against_dns_rebinding))
+        .layer(Extension(snapshots))
         .with_state(HealthHandlerState {
-            snapshots,
             forest_cache,
             report_cache: Arc::default(),
             streams,
@@ -110,33 +106,8 @@ pub fn router(
         })
 }
 
-/// Distrusts a request's address if its `Host` header is a name other than `localhost`. This prevents DNS rebinding: a
-/// foreign page in a local browser could otherwise point its own name at this host and read the full report.
-async fn guard_against_dns_rebinding(
-    ConnectInfo(source): ConnectInfo<SocketAddr>,
-    mut request: Request,
-) -> Request {
-    request.extensions_mut().insert(SourceAddress(source.ip()));
-    let host = request.headers().get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
-    if !is_trusted_host_header(host)
-        && let Some(ConnectInfo(caller)) = request.extensions_mut().get_mut::<ConnectInfo<SocketAddr>>()
-    {
-        caller.set_ip(Ipv6Addr::UNSPECIFIED.into());
-    }
-    request
-}
-
-fn is_trusted_host_header(host: &str) -> bool {
-    let is_port = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
-    let name = host.rsplit_once(':').filter(|(_, port)| is_port(port)).map_or(host, |(name, _)| name);
-    let name = name.trim_matches(['[', ']']);
-    // An empty host is safe, because browsers always send the header.
-    name.is_empty() || name.eq_ignore_ascii_case("localhost") || name.parse::<IpAddr>().is_ok()
-}
-
 async fn get_health(State(state): State<HealthHandlerState>, caller: HttpCaller) -> Response {
-    let snapshot = Arc::clone(&state.snapshots.borrow());
-    let (status, body) = state.report_cache.get_or_render(&snapshot, caller.trust(&snapshot), Instant::now());
+    let (status, body) = state.report_cache.get_or_render(&caller.snapshot, caller.trust, Instant::now());
     let code = if status == HealthStatus::Fail { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::OK };
     let headers = [
         (header::CONTENT_TYPE, HeaderValue::from_static(CONTENT_TYPE)),
@@ -145,31 +116,14 @@ async fn get_health(State(state): State<HealthHandlerState>, caller: HttpCaller)
     (code, headers, body).into_response()
 }
 
-/// The address from which a request comes, whatever its `Host` header is.
-#[derive(Clone, Copy)]
-struct SourceAddress(IpAddr);
-
-impl HealthHandlerState {
-    /// Returns the trust in a caller that asks for metrics. A monitoring host needs no protection from DNS rebinding here,
-    /// because the engine's monitoring port has none either.
-    fn scraper_trust(&self, caller: &HttpCaller, source: SourceAddress) -> HttpCallerTrustLevel {
-        let snapshot = self.snapshots.borrow();
-        match nats_metrics::is_monitoring_source(source.0, &self.streams.settings, &snapshot) {
-            true => HttpCallerTrustLevel::Trusted,
-            false => caller.trust(&snapshot),
-        }
-    }
-}
-
 /// `GET /metrics`: the health report for Prometheus, and the NATS metrics for a caller that may see stream names.
 async fn get_metrics(
     State(state): State<HealthHandlerState>,
-    Extension(source): Extension<SourceAddress>,
     caller: HttpCaller,
     headers: HeaderMap,
 ) -> Response {
-    let trust = state.scraper_trust(&caller, source);
-    let snapshot = Arc::clone(&state.snapshots.borrow());
+    let trust = caller.scraper_trust(&state.streams.settings);
+    let snapshot = caller.snapshot;
     let report = build_report(&snapshot, trust, Instant::now(), Timestamp::now());
     let accepts = headers.get(header::ACCEPT).and_then(|types| types.to_str().ok()).unwrap_or_default();
     let wants_plain = accepts.contains("text/plain") && !accepts.contains("application/openmetrics-text");
@@ -197,15 +151,11 @@ async fn get_metrics(
 }
 
 /// `GET /targets`: the health ports of all nodes, in the format of Prometheus's HTTP service discovery.
-async fn get_targets(
-    State(state): State<HealthHandlerState>,
-    Extension(source): Extension<SourceAddress>,
-    caller: HttpCaller,
-) -> Response {
-    if state.scraper_trust(&caller, source) == HttpCallerTrustLevel::Untrusted {
+async fn get_targets(State(state): State<HealthHandlerState>, caller: HttpCaller) -> Response {
+    if caller.scraper_trust(&state.streams.settings) == HttpCallerTrustLevel::Untrusted {
         let message = format!(
             "{} may not list the nodes; add it to monitoring_from in the forest's spec",
-            source.0.to_canonical()
+            caller.source.to_canonical()
         );
         return (StatusCode::FORBIDDEN, Json(ErrorOutput::new(Reason::StreamsHidden, message)))
             .into_response();
@@ -227,18 +177,14 @@ async fn get_targets(
 /// `GET /livez`: reports whether the agent itself is making progress. The body identifies the agent, so that another
 /// node can check before it replaces a registry entry. It also echoes the caller's source address, which the firewall
 /// may be blocking.
-async fn get_livez(
-    State(state): State<HealthHandlerState>,
-    ConnectInfo(caller): ConnectInfo<SocketAddr>,
-) -> Response {
-    let snapshot = Arc::clone(&state.snapshots.borrow());
+async fn get_livez(HttpCaller { snapshot, ip, .. }: HttpCaller) -> Response {
     let status = HttpProbeStatus::pass_if(snapshot.last_heartbeat.elapsed() <= HEARTBEAT_TIMEOUT);
     let identity = AgentIdentity {
         forest_id: snapshot.agent.forest.clone(),
         node_id: snapshot.agent.node.clone(),
         instance: snapshot.agent.instance.to_string(),
         process: crate::host::instance_id::process_instance_id().to_owned(),
-        caller: caller.ip().to_canonical(),
+        caller: ip.to_canonical(),
         time: forest_core::time::round_to_seconds(Timestamp::now()),
     };
     probe_response(status, LivenessResponse { status, identity })
@@ -246,9 +192,8 @@ async fn get_livez(
 
 /// `GET /readyz`: succeeds if the process, server and JetStream checks all pass. A full store does not count,
 /// because consumers must still reach the node to drain it. Nor does a slow server, because all may be slow at once.
-async fn get_readyz(State(state): State<HealthHandlerState>, caller: HttpCaller) -> Response {
-    let snapshot = Arc::clone(&state.snapshots.borrow());
-    let report = build_report(&snapshot, caller.trust(&snapshot), Instant::now(), Timestamp::now());
+async fn get_readyz(HttpCaller { snapshot, trust, .. }: HttpCaller) -> Response {
+    let report = build_report(&snapshot, trust, Instant::now(), Timestamp::now());
     let missing: Vec<_> = ReadinessResponse::REQUIRED_CHECKS
         .into_iter()
         .map(|name| (name, &report.checks[name]))
@@ -265,8 +210,7 @@ async fn get_readyz(State(state): State<HealthHandlerState>, caller: HttpCaller)
 
 /// `GET /`: the status page. It shows what `/forest` and `/events` reveal to the same caller.
 async fn get_page(State(state): State<HealthHandlerState>, caller: HttpCaller) -> Response {
-    let snapshot = Arc::clone(&state.snapshots.borrow());
-    let trust = caller.trust(&snapshot);
+    let HttpCaller { snapshot, trust, .. } = caller;
     let health_by_node = state.forest_cache.get().await;
     let redact = |health: &NodeHealth| NodeHealth {
         report: redact_peer_report(health.report.clone(), trust),
@@ -314,7 +258,7 @@ fn state_of<'a>(
 
 /// `GET /streams`: the current inventory of the forest's streams and consumers, for trusted callers only.
 async fn get_streams(State(state): State<HealthHandlerState>, caller: HttpCaller) -> Response {
-    if caller.trust(&state.snapshots.borrow()) == HttpCallerTrustLevel::Untrusted {
+    if caller.trust == HttpCallerTrustLevel::Untrusted {
         return streams_hidden();
     }
     deferred_json(async move { serde_json::to_vec(&*state.streams.gather_current().await) })
@@ -322,7 +266,7 @@ async fn get_streams(State(state): State<HealthHandlerState>, caller: HttpCaller
 
 /// `GET /streams/health`: the problems in a new inventory, or `null` from a node that does not monitor the streams.
 async fn get_stream_health(State(state): State<HealthHandlerState>, caller: HttpCaller) -> Response {
-    if caller.trust(&state.snapshots.borrow()) == HttpCallerTrustLevel::Untrusted {
+    if caller.trust == HttpCallerTrustLevel::Untrusted {
         return streams_hidden();
     }
     deferred_json(async move { serde_json::to_vec(&state.streams.current_health().await) })
@@ -346,8 +290,7 @@ async fn get_forest(
     State(state): State<HealthHandlerState>,
     caller: HttpCaller,
 ) -> Json<ForestHealthResponse> {
-    let snapshot = Arc::clone(&state.snapshots.borrow());
-    let trust = caller.trust(&snapshot);
+    let HttpCaller { snapshot, trust, .. } = caller;
     let health_by_node = state.forest_cache.get().await;
     let unreachable: Vec<_> =
         health_by_node.iter().filter(|(_, health)| health.is_none()).map(|(node, _)| node.clone()).collect();
@@ -363,12 +306,7 @@ async fn get_forest(
 }
 
 /// `GET /events`: the recent events.
-async fn get_events(
-    State(state): State<HealthHandlerState>,
-    caller: HttpCaller,
-) -> Json<AgentEventsResponse> {
-    let snapshot = Arc::clone(&state.snapshots.borrow());
-    let trust = caller.trust(&snapshot);
+async fn get_events(HttpCaller { snapshot, trust, .. }: HttpCaller) -> Json<AgentEventsResponse> {
     Json(AgentEventsResponse { events: redact_events(trust, snapshot.events.all()) })
 }
 
@@ -394,23 +332,4 @@ async fn not_found(request: Request) -> Response {
 fn probe_response(status: HttpProbeStatus, body: impl Serialize) -> Response {
     let code = if status == HttpProbeStatus::Pass { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     (code, Json(body)).into_response()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn http_host_header_is_trusted_only_if_it_is_an_ip_literal_localhost_or_empty() {
-        for host in
-            ["127.0.0.1:8223", "127.0.0.1", "[::1]:8223", "[fd00::2]", "localhost:8223", "LOCALHOST", ""]
-        {
-            assert!(is_trusted_host_header(host), "{host}");
-        }
-        for host in
-            ["example.org:8223", "example.org", "127.0.0.1.example.org", "localhost.example.org:8223", "a:b"]
-        {
-            assert!(!is_trusted_host_header(host), "{host}");
-        }
-    }
 }

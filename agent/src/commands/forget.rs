@@ -11,7 +11,6 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::anyhow;
 use forest_core::cluster_record::{NodeLeaveStage, SharedClusterRecord};
 use forest_core::id::NodeId;
 use forest_core::output::{ForgetOutcome, ForgetOutput};
@@ -397,7 +396,7 @@ impl ForgetDeadNodeCommand<'_> {
         {
             let stage =
                 if leaving.stage == NodeLeaveStage::Stopped { "is being removed" } else { "is leaving" };
-            let error = anyhow!(
+            let error = format!(
                 "{} {stage}, and only one node can be removed at a time; retry when it has finished",
                 leaving.node
             );

@@ -9,7 +9,7 @@ pub(super) mod unit;
 use std::path::Path;
 use std::process::{Command, ExitCode};
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{Context, bail};
 use forest_core::output::{InstallAction, InstallOutput};
 use forest_core::reason::Reason;
 
@@ -33,7 +33,7 @@ pub(super) fn perform(
     if !Path::new(SYSTEMD_RUNTIME_DIR).is_dir() {
         let message = "cannot install the units: systemd is not running (/run/systemd/system does not \
              exist); run `forest-agent run` under your own process supervisor";
-        return Err(AgentCliCommandError::new(Reason::NoSystemd, anyhow!(message)));
+        return Err(AgentCliCommandError::new(Reason::NoSystemd, message));
     }
     // The agent is installed even without nft. It then starts no server, and reports the cause in /health.
     if settings.firewall.manage

@@ -49,7 +49,7 @@ pub(super) fn perform(settings: &AgentSettings, options: Leave) -> Result<LeaveO
     let request = leave(settings, options)?;
     if request.state == NodeLeaveStatus::Refused {
         let reason = request.reason.and_then(|code| code.known()).unwrap_or(Reason::AgentIncompatible);
-        return Err(AgentCliCommandError::new(reason, anyhow::anyhow!(request.message)));
+        return Err(AgentCliCommandError::new(reason, request.message));
     }
     Ok(to_output(settings, &request, None))
 }

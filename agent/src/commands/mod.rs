@@ -36,6 +36,7 @@ mod upgrade;
 mod verify;
 
 use std::ffi::{OsStr, OsString};
+use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -250,9 +251,9 @@ fn require_readable_state(state_dir: &Path) -> Result<(), AgentCliCommandError> 
 fn report_result(result: CommandResult, json: bool) -> ExitCode {
     let code = result.unwrap_or_else(|failure| {
         if json {
-            print_json(&ErrorOutput::new(failure.reason, format!("{:#}", failure.error)));
+            print_json(&ErrorOutput::new(failure.reason, failure.message.clone()));
         }
-        print_diagnostic(&format!("{:#}", failure.error));
+        print_diagnostic(&failure.message);
         ExitCode::from(failure.exit_code)
     });
     output::final_exit_code(code)
@@ -278,14 +279,16 @@ fn print_completions(shell: Shell, json: bool) -> ExitCode {
 /// A command's error, with its exit code and a stable reason code.
 #[derive(Debug)]
 struct AgentCliCommandError {
-    error: anyhow::Error,
+    message: String,
     reason: Reason,
     exit_code: u8,
 }
 
 impl AgentCliCommandError {
-    fn new(reason: Reason, error: impl Into<anyhow::Error>) -> Self {
-        Self { error: error.into(), reason, exit_code: 1 }
+    /// Creates an error without adding a remedy. The message of an [`anyhow::Error`] includes its causes.
+    fn new(reason: Reason, message: impl Display) -> Self {
+        let exit_code = if reason == Reason::Usage { 2 } else { 1 };
+        Self { message: format!("{message:#}"), reason, exit_code }
     }
 
     fn with_exit_code(mut self, exit_code: u8) -> Self {
@@ -296,14 +299,13 @@ impl AgentCliCommandError {
 
 impl From<ConfigError> for AgentCliCommandError {
     fn from(err: ConfigError) -> Self {
-        Self::new(err.reason(), anyhow::anyhow!("{err}")).with_exit_code(EXIT_CONFIG)
+        Self::new(err.reason(), err).with_exit_code(EXIT_CONFIG)
     }
 }
 
 impl From<Fault> for AgentCliCommandError {
     fn from(fault: Fault) -> Self {
-        let error = anyhow::anyhow!("{}; {}", fault.message, fault.remedy());
-        Self::new(fault.reason, error)
+        Self::new(fault.reason, format!("{}; {}", fault.message, fault.remedy()))
     }
 }
 

@@ -8,7 +8,6 @@ use std::os::unix::net::UnixListener;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::anyhow;
 use forest_core::reason::Reason;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
@@ -26,11 +25,11 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 pub(super) fn run(common: &CommonArgs, environment: &ProcessEnv) -> CommandResult {
     logging::init(&environment.log);
     let listener = listener_from_stdin().map_err(|err| {
-        let error = anyhow!(
+        let error = format!(
             "standard input is not a socket ({err}); this command must be started by systemd \
                  through forest-share.socket"
         );
-        AgentCliCommandError::new(Reason::Usage, error).with_exit_code(2)
+        AgentCliCommandError::new(Reason::Usage, error)
     })?;
     let mut cached_step = None;
     while wait_for_request(&listener)? {
@@ -75,7 +74,6 @@ fn mount(
         Some(cached) => cached_step.insert(cached),
         None => cached_step.insert((share.clone(), ShareMountStep::new(share))),
     };
-    let probe = block_on(step.apply())
-        .map_err(|err| Fault::new(Reason::ShareMountFailed, err.error.to_string()))??;
+    let probe = block_on(step.apply()).map_err(|err| Fault::new(Reason::ShareMountFailed, err.message))??;
     Ok(probe.describe())
 }

@@ -5,7 +5,6 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::anyhow;
 use forest_core::output::PinOutput;
 use forest_core::reason::Reason;
 use forest_core::signed_document::OperatorPins;
@@ -23,7 +22,7 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, args: &PinArgs) -> CommandResult {
     if !args.key.is_empty() && steps::stored_document(settings).is_some_and(|accepted| accepted.is_open()) {
-        let error = anyhow!(
+        let error = format!(
             "forest {} is hand-made, so a pinned key would cut this node off; to get a forest with operators, list \
              the machines under `machines:` in a spec (docs/guides/node.md)",
             settings.forest
@@ -78,7 +77,7 @@ async fn apply(
     let _lock = upgrade::acquire_upgrade_lock(settings, LOCK_TIMEOUT).await?;
     let text = forest_core::yaml::load(config).map_err(|err| AgentCliCommandError::new(err.reason(), err))?;
     let edited = with_pins(&text, config, pins).ok_or_else(|| {
-        let error = anyhow!(
+        let error = format!(
             "failed to edit {}, because its top level is not in block style; set `operator` there by hand, and \
              reload the agent",
             config.display()

@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::anyhow;
 use forest_core::output::RemountOutput;
 use forest_core::reason::Reason;
 use forest_core::registry::{Registry, SharedDocument as _};
@@ -50,11 +49,11 @@ pub(super) fn perform(
         let _lock = upgrade::acquire_upgrade_lock(settings, LOCK_TIMEOUT).await?;
         // Reload the settings, because they may have changed while this command waited for the lock.
         let reloaded =
-            AgentSettings::load(config).map_err(|err| command_error(err.reason(), &err.to_string()))?;
+            AgentSettings::load(config).map_err(|err| AgentCliCommandError::new(err.reason(), err))?;
         let share = reloaded.share.clone().ok_or_else(|| {
             let message = "nothing to remount: agent.yaml has no `share` section, so the registry is in a local \
                  directory";
-            command_error(Reason::NotSupported, message)
+            AgentCliCommandError::new(Reason::NotSupported, message)
         })?;
         let new = RemountShareCommand { settings: &reloaded, config, share: &share }.run(account).await?;
         Ok::<_, AgentCliCommandError>((share, new))
@@ -71,11 +70,11 @@ pub(super) fn perform(
 
 fn read_account() -> Result<Remount, AgentCliCommandError> {
     let usage_error = |message: String| {
-        let error = anyhow!(
+        let error = format!(
             "failed to read an account from standard input ({message}); expected {{\"source\": \
              \"//host/share\", \"username\": …, \"password\": …}}"
         );
-        AgentCliCommandError::new(Reason::Usage, error).with_exit_code(2)
+        AgentCliCommandError::new(Reason::Usage, error)
     };
     let mut text = String::new();
     std::io::stdin()
@@ -128,7 +127,7 @@ impl RemountShareCommand<'_> {
         if username.is_empty() || username.starts_with('.') || !username.chars().all(is_allowed) {
             let message =
                 "invalid username: use only letters, digits, `-`, `_` and `.`, and do not start with `.`";
-            return Err(command_error(Reason::Usage, message).with_exit_code(2));
+            return Err(AgentCliCommandError::new(Reason::Usage, message));
         }
         Ok(self.share.password_file.with_file_name(format!("{username}.password")))
     }
@@ -191,15 +190,15 @@ impl RemountShareCommand<'_> {
                     "the new account's share has no registry that contains forest {forest}; nothing was \
                      changed"
                 );
-                Err(command_error(Reason::ShareMountFailed, &message))
+                Err(AgentCliCommandError::new(Reason::ShareMountFailed, message))
             }
         }
     }
 
     fn config_file_error(&self, operation: &str, message: &str) -> AgentCliCommandError {
-        command_error(
+        AgentCliCommandError::new(
             Reason::NotSupported,
-            &format!("failed to {operation} {}: {message}", self.config.display()),
+            format!("failed to {operation} {}: {message}", self.config.display()),
         )
     }
 }
@@ -218,7 +217,7 @@ async fn replace_mount(new: &ShareSettings) -> Result<(), AgentCliCommandError> 
         "failed to remount {}: another process keeps mounting a different share there",
         new.mountpoint.display()
     );
-    Err(command_error(Reason::ShareMountFailed, &message))
+    Err(AgentCliCommandError::new(Reason::ShareMountFailed, message))
 }
 
 /// Returns the text of `agent.yaml` with another account in `share`. Only block style, with one line per key, is
@@ -255,10 +254,6 @@ fn write_password(path: &Path, password: &Secret) -> Result<(), atomic_file::Fil
 
 fn bracket_ipv6(host: &str) -> String {
     if host.contains(':') { format!("[{host}]") } else { host.to_owned() }
-}
-
-fn command_error(reason: Reason, message: &str) -> AgentCliCommandError {
-    AgentCliCommandError::new(reason, anyhow!("{message}"))
 }
 
 #[cfg(test)]

@@ -33,7 +33,7 @@ use crate::reconciler::steps;
 pub(super) fn run(config: &Path, environment: &ProcessEnv) -> ExitCode {
     output::send_diagnostics_to_rpc_caller();
     let Err(failure) = serve(config, environment) else { return ExitCode::SUCCESS };
-    let error = ReportedError { reason: failure.reason.into(), message: format!("{:#}", failure.error) };
+    let error = ReportedError { reason: failure.reason.into(), message: failure.message };
     RpcCaller::notify(&RpcMessage::Error(error));
     ExitCode::from(failure.exit_code)
 }

@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use anyhow::anyhow;
 use forest_core::output::UninstallOutput;
 use forest_core::reason::Reason;
 use forest_core::registry::SingleInstanceLock;
@@ -183,7 +182,7 @@ async fn stop_orphaned_children(
         let message = "an agent is running outside systemd";
         AgentCliCommandError::new(
             Reason::AlreadyRunning,
-            anyhow!("{message}: {}; stop that agent and run this command again", format_chain(&err)),
+            format!("{message}: {}; stop that agent and run this command again", format_chain(&err)),
         )
     })?;
     let env = environment.child_env.clone();
@@ -249,7 +248,7 @@ impl UninstallReport {
     fn into_output(self) -> Result<UninstallOutput, AgentCliCommandError> {
         let Self { removed, kept, failed, .. } = self;
         if !failed.is_empty() {
-            let error = anyhow!(
+            let error = format!(
                 "{}; everything else was removed, so fix the cause and run this command again",
                 failed.join("; ")
             );

@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use std::process::{ExitCode, Stdio};
 use std::time::Duration;
 
-use anyhow::anyhow;
 use forest_core::binary::redact_url;
 use forest_core::health::HealthReport;
 use forest_core::output::UpgradeOutput;
@@ -55,10 +54,8 @@ pub(super) fn run(
     let request =
         Upgrade { agent: args.agent(), engine: args.engine(), restart, dry_run: args.safety.dry_run };
     if request.agent.is_none() && request.engine.is_none() {
-        let error = anyhow!(
-            "nothing to upgrade; pass --agent URL --agent-sha256 HEX, --engine URL --engine-sha256 HEX, or both"
-        );
-        return Err(AgentCliCommandError::new(Reason::Usage, error).with_exit_code(2));
+        let error = "nothing to upgrade; pass --agent URL --agent-sha256 HEX, --engine URL --engine-sha256 HEX, or both";
+        return Err(AgentCliCommandError::new(Reason::Usage, error));
     }
     let report = perform(settings, &common.config, environment, &request)?;
     if request.dry_run {
@@ -118,7 +115,7 @@ pub(super) async fn acquire_upgrade_lock(
         match SingleInstanceLock::acquire(&StateFileKind::UpgradeLock.path(settings)) {
             Ok(lock) => return Ok(lock),
             Err(err @ SingleInstanceLockError::Held { .. }) => {
-                let error = anyhow!(
+                let error = format!(
                     "another forest-agent upgrade, remount or forget is in progress: {err}; run this command again when it has ended"
                 );
                 poller.pause_or(AgentCliCommandError::new(Reason::Busy, error)).await?;

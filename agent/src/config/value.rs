@@ -4,7 +4,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Component, PathBuf};
 use std::time::Duration;
 
-use forest_core::address::{NodeAddress, ParseNodeAddressError};
+use anyhow::Context as _;
+use forest_core::address::NodeAddress;
 use forest_core::yaml::{ConfigField, ConfigKeySchema, ConfigProblem};
 use ipnet::IpNet;
 use jiff::SignedDuration;
@@ -113,20 +114,10 @@ pub(super) enum AllowedSource {
     Net(IpNet),
 }
 
-#[derive(Debug, thiserror::Error)]
-pub(super) enum InvalidSource {
-    #[error(transparent)]
-    Address(#[from] ParseNodeAddressError),
-    #[error("`{0}` is not a network")]
-    Network(String),
-    #[error("`{0}` needs a prefix length from 0 to {1}")]
-    PrefixLength(String, u8),
-}
-
 impl TryFrom<String> for AllowedSource {
-    type Error = InvalidSource;
+    type Error = anyhow::Error;
 
-    fn try_from(text: String) -> Result<Self, InvalidSource> {
+    fn try_from(text: String) -> anyhow::Result<Self> {
         let Some((ip, prefix)) = text.split_once('/') else {
             return Ok(match text.as_str() {
                 "any" => Self::Any,
@@ -134,10 +125,12 @@ impl TryFrom<String> for AllowedSource {
                 _ => Self::Net(text.parse::<NodeAddress>()?.ip().into()),
             });
         };
-        let ip: IpAddr = ip.parse().map_err(|_| InvalidSource::Network(text.clone()))?;
+        let ip = ip.parse::<IpAddr>().with_context(|| format!("`{text}` is not a network"))?;
         let net = prefix.parse().ok().and_then(|bits| IpNet::new(ip, bits).ok());
         let max_prefix_len = if ip.is_ipv4() { 32 } else { 128 };
-        Ok(Self::Net(net.ok_or(InvalidSource::PrefixLength(text, max_prefix_len))?.trunc()))
+        let net =
+            net.with_context(|| format!("`{text}` needs a prefix length from 0 to {max_prefix_len}"))?;
+        Ok(Self::Net(net.trunc()))
     }
 }
 

@@ -19,7 +19,6 @@ use std::sync::Arc;
 use forest_core::health::HealthReport;
 use forest_core::reason::Reason;
 use forest_core::rpc::{AgentRequest, AnyAgentRequest};
-use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::Value;
 use tokio::sync::{Notify, mpsc, watch};
@@ -30,7 +29,7 @@ use crate::agent_client::ForestHealthSource;
 use crate::config::AgentSettings;
 use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::fault::Fault;
-use crate::health::{HttpCallerTrustLevel, build_report};
+use crate::health::full_report;
 use crate::host::signals::StopOrReloadSignal;
 use crate::membership::planned_restart::PlannedRestartCoordinator;
 use crate::node::{NodeStatusSnapshot, ObservedNodeState};
@@ -164,7 +163,7 @@ impl ControlOperation {
     /// Returns the current health report.
     fn report(&self) -> HealthReport {
         let snapshot = Arc::clone(&self.daemon.snapshots.borrow());
-        build_report(&snapshot, HttpCallerTrustLevel::Trusted, std::time::Instant::now(), Timestamp::now())
+        full_report(&snapshot)
     }
 
     /// Waits for the next snapshot. The reconciler publishes one after every change, and at least once a second.

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forest_core::cluster_record::NodeLeaveStage;
-use forest_core::health::HealthCheckName;
 use forest_core::signed_document::MemberState;
 use forest_core::spec::ClientProtocol;
 use forest_core::streams::{
@@ -294,8 +293,7 @@ impl ReplicaCountRestorer {
 }
 
 fn routed_peers(snapshot: &NodeStatusSnapshot) -> impl Iterator<Item = &String> {
-    let peers = snapshot.checks[HealthCheckName::PeersReachable].peers.iter().flatten();
-    peers.filter(|peer| peer.has_route).map(|peer| &peer.node)
+    snapshot.peers().filter(|peer| peer.has_route).map(|peer| &peer.node)
 }
 
 fn describe_restore(stream: &InventoryStream, from: usize) -> String {

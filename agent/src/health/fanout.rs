@@ -6,9 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use forest_core::health::HealthCheckName;
 use forest_core::id::NodeId;
 use forest_core::output::AgentEventsResponse;
 use forest_core::registry::RegisteredNode;
@@ -16,14 +15,13 @@ use forest_jetstream::client::{CachedNatsClient, NatsClient};
 use forest_jetstream::error::NatsServerRequestError;
 use futures::StreamExt;
 use futures::future::{BoxFuture, join_all};
-use jiff::Timestamp;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{timeout, timeout_at};
 
 use crate::agent_client;
 use crate::agent_client::{ForestHealthSource, NodeHealth};
 use crate::config::AgentSettings;
-use crate::health::{HttpCallerTrustLevel, build_report};
+use crate::health::full_report;
 use crate::node::{NodeStatusSnapshot, ObservedNodeState, PeerReachabilityResult, SystemAccountEndpoint};
 use crate::servers::engine::EngineProperties;
 
@@ -76,9 +74,8 @@ impl NatsHealthReportExchange {
 
     fn local_health(&self) -> NodeHealth {
         let snapshot = Arc::clone(&self.snapshots.borrow());
-        let report = build_report(&snapshot, HttpCallerTrustLevel::Trusted, Instant::now(), Timestamp::now());
         let skip_count = snapshot.events.count().saturating_sub(MAX_RECENT_EVENTS);
-        NodeHealth { report, events: snapshot.events.after(skip_count) }
+        NodeHealth { report: full_report(&snapshot), events: snapshot.events.after(skip_count) }
     }
 
     async fn system_client(&self) -> Result<NatsClient, NatsServerRequestError> {
@@ -95,8 +92,7 @@ impl NatsHealthReportExchange {
     /// Returns the ids of the peers whose latest probe meets `condition`.
     fn peers_where(&self, condition: fn(&PeerReachabilityResult) -> bool) -> BTreeSet<String> {
         let snapshot = self.snapshots.borrow();
-        let peers = snapshot.checks[HealthCheckName::PeersReachable].peers.iter().flatten();
-        peers.filter(|peer| condition(peer)).map(|peer| peer.node.clone()).collect()
+        snapshot.peers().filter(|peer| condition(peer)).map(|peer| peer.node.clone()).collect()
     }
 
     async fn query_over_nats(&self, responses: &mut BTreeMap<NodeId, Option<NodeHealth>>) -> Option<()> {

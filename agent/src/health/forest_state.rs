@@ -1,7 +1,7 @@
 //! Assembles the input of the diagnosis from what this node knows, for the page, the metrics and the notifications.
 
 use forest_core::diagnosis::{ForestState, NodeState};
-use forest_core::health::{HealthCheckName, HealthReport};
+use forest_core::health::HealthReport;
 
 use crate::node::{AcceptedDocument, NodeStatusSnapshot};
 
@@ -10,8 +10,7 @@ const WATCHING_NODES: usize = 3;
 
 /// Returns whether this node is one of those that regularly ask all others for their health.
 pub(super) fn is_watching(snapshot: &NodeStatusSnapshot) -> bool {
-    let peers = snapshot.checks[HealthCheckName::PeersReachable].peers.iter().flatten();
-    let earlier = peers.filter(|peer| {
+    let earlier = snapshot.peers().filter(|peer| {
         peer.has_route && !peer.is_down() && peer.node.as_str() < snapshot.agent.node.as_str()
     });
     earlier.count() < WATCHING_NODES

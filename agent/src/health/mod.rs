@@ -21,7 +21,7 @@ mod timeout;
 mod tls;
 
 pub use accept::{listen, serve_plain_http};
-pub use report::{HttpCallerTrustLevel, build_report, redact_peer_report};
+pub use report::{HttpCallerTrustLevel, build_report, full_report, redact_peer_report};
 pub use server::{router, serve};
 pub use tls::TlsAcceptorCache;
 

@@ -46,6 +46,12 @@ impl HttpCallerTrustLevel {
     }
 }
 
+/// Returns the unredacted health report at the current time.
+#[must_use]
+pub fn full_report(snapshot: &NodeStatusSnapshot) -> HealthReport {
+    build_report(snapshot, HttpCallerTrustLevel::Trusted, Instant::now(), Timestamp::now())
+}
+
 /// Returns the `/health` body for a caller with the given `trust`. `now` and `wall_clock` are the same instant.
 #[must_use]
 pub fn build_report(

@@ -59,6 +59,11 @@ pub struct NodeStatusSnapshot {
 }
 
 impl NodeStatusSnapshot {
+    /// Returns the result of the latest probe of each peer.
+    pub fn peers(&self) -> impl Iterator<Item = &PeerReachabilityResult> {
+        self.checks[HealthCheckName::PeersReachable].peers.iter().flatten()
+    }
+
     /// Returns the forest's spec, if a pinned key has signed it.
     pub fn authorized_spec(&self) -> Option<&ForestSpec> {
         Some(&self.cluster.signed_document.as_ref().filter(|accepted| !accepted.is_open())?.content().spec)
@@ -310,15 +315,10 @@ impl HealthCheckResult {
         Self {
             status: HealthStatus::Fail,
             reason: Some(Reason::Starting),
-            output: "not checked yet".to_owned(),
-            remedy_override: None,
-            since: None,
             public_output: "not checked yet".to_owned(),
             in_progress: true,
-            observed_value: HealthCheckMeasurement::Absent,
             checked_at: None,
-            peers: None,
-            not_current: Vec::new(),
+            ..Self::pass(HealthCheckMeasurement::Absent, "not checked yet", Instant::now())
         }
     }
 }

@@ -180,13 +180,11 @@ impl Scheduler {
             return None;
         }
         let snapshot = Arc::clone(&self.snapshots.borrow());
-        let checks = &snapshot.checks;
-        let peers = checks[HealthCheckName::PeersReachable].peers.iter().flatten();
-        let rank =
-            peers.filter(|peer| peer.has_route && peer.node.as_str() < self.settings.node.as_str()).count();
+        let routed = snapshot.peers().filter(|peer| peer.has_route);
+        let rank = routed.filter(|peer| peer.node.as_str() < self.settings.node.as_str()).count();
         let is_serving = [HealthCheckName::NatsServer, HealthCheckName::NatsJetstream]
             .into_iter()
-            .all(|name| checks[name].status != HealthStatus::Fail);
+            .all(|name| snapshot.checks[name].status != HealthStatus::Fail);
         is_serving.then_some(rank)
     }
 

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use forest_core::account::{DEFAULT_ACCOUNT, GLOBAL_ACCOUNT, account_of};
-use forest_core::health::HealthCheckName;
 use forest_core::nats_monitor::{HealthzDetails, Jsz, Routez};
 use forest_core::registry::RegisteredNode;
 use forest_core::streams::{
@@ -595,8 +594,7 @@ async fn expire(latest: Arc<Mutex<Option<CachedInventory>>>) {
 
 /// Returns the ids of the peers that the health probe reports as down.
 fn down_peers(snapshot: &NodeStatusSnapshot) -> BTreeSet<String> {
-    let peers = snapshot.checks[HealthCheckName::PeersReachable].peers.iter().flatten();
-    peers.filter(|peer| peer.is_down()).map(|peer| peer.node.clone()).collect()
+    snapshot.peers().filter(|peer| peer.is_down()).map(|peer| peer.node.clone()).collect()
 }
 
 fn without_consumers(streams: Vec<String>) -> AssignedStreams {

@@ -63,9 +63,8 @@ struct StreamChangeIndicators {
 
 impl StreamChangeIndicators {
     fn new(snapshot: &NodeStatusSnapshot, monitor: &StreamMonitor) -> Self {
-        let peers = snapshot.checks[HealthCheckName::PeersReachable].peers.iter().flatten();
-        let routed_peers: Vec<_> =
-            peers.filter(|peer| peer.has_route && !peer.is_down()).map(|peer| peer.node.clone()).collect();
+        let routed = snapshot.peers().filter(|peer| peer.has_route && !peer.is_down());
+        let routed_peers: Vec<_> = routed.map(|peer| peer.node.clone()).collect();
         let rank = routed_peers.iter().filter(|peer| peer.as_str() < snapshot.agent.node.as_str()).count();
         let usage = snapshot.cluster.jetstream.as_deref();
         let is_serving =

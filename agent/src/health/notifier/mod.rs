@@ -20,7 +20,6 @@ use forest_core::health::{HealthReport, NotificationReport};
 use forest_core::secret::Secret;
 use forest_core::spec::NotifyUrls;
 use futures::future::join_all;
-use jiff::Timestamp;
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -30,7 +29,7 @@ use crate::agent_client::{AgentEndpoint, fetch_health};
 use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::health::forest_state::{forest_state, is_watching};
-use crate::health::{HttpCallerTrustLevel, build_report};
+use crate::health::full_report;
 use crate::host::state_file::{AgentStateFile, PersistedValue};
 use crate::node::{BackgroundStatus, NodeStatusSnapshot, ObservedNodeState};
 
@@ -178,7 +177,7 @@ impl Notifier {
         let mut nodes = Vec::new();
         for node in document.admitted_nodes() {
             if *node == self.settings.node {
-                nodes.push((node.to_string(), Some(self.own_report())));
+                nodes.push((node.to_string(), Some(full_report(&self.snapshots.borrow()))));
             } else if let Some(peer) = peers.peers.iter().find(|peer| peer.id.as_str() == node.as_str()) {
                 let agent = AgentEndpoint::of_peer(peer, document)?;
                 queries.push(async move { (node.to_string(), fetch_health(agent).await.ok()) });
@@ -188,14 +187,5 @@ impl Notifier {
         let has_majority = nodes.iter().filter(|(_, report)| report.is_some()).count() * 2 > nodes.len();
         (has_majority || webhook::is_reachable(urls.webhook.as_ref()?).await)
             .then(|| nodes.into_iter().collect())
-    }
-
-    fn own_report(&self) -> HealthReport {
-        build_report(
-            &self.snapshots.borrow(),
-            HttpCallerTrustLevel::Trusted,
-            Instant::now(),
-            Timestamp::now(),
-        )
     }
 }

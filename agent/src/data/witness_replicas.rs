@@ -10,7 +10,6 @@ use forest_core::streams::format_name_list;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::NatsServerRequestError;
 use forest_jetstream::mover::{ReplicaCountGoal, ReplicaGoal, ReplicaMoverOptions};
-use serde::Deserialize;
 use serde_json::json;
 
 use crate::data::stream_inventory::StreamInventoryGatherer;
@@ -22,15 +21,9 @@ pub async fn list_replicas_on(
     name: &str,
     request_timeout: Duration,
 ) -> Result<Vec<String>, NatsServerRequestError> {
-    #[derive(Deserialize)]
-    struct JszReply {
-        data: Jsz,
-    }
-    let subject = "$SYS.REQ.SERVER.PING.JSZ";
-    let request = json!({"server_name": name, "accounts": true, "streams": true}).to_string();
-    let reply = nats.request_allowing_api_error(subject, request.into(), request_timeout).await?;
-    let reply: JszReply = nats.parse_response(subject, reply)?;
-    let mut streams: Vec<_> = reply.data.into_streams().map(|stream| stream.name).collect();
+    let options = json!({"server_name": name, "accounts": true, "streams": true});
+    let jsz: Jsz = nats.request_monitoring("$SYS.REQ.SERVER.PING.JSZ", &options, request_timeout).await?;
+    let mut streams: Vec<_> = jsz.into_streams().map(|stream| stream.name).collect();
     streams.sort();
     Ok(streams)
 }

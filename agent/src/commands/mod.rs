@@ -55,7 +55,7 @@ use tokio_util::sync::CancellationToken;
 use crate::cli::{AgentCli, AgentCliSubcommand, BackupSubcommand};
 use crate::config::{AgentSettings, ConfigError};
 use crate::control::{self, ControlRequest};
-use crate::fault::{Fault, SUDO_REMEDY, format_chain};
+use crate::fault::{Fault, format_chain, state_dir_fault};
 use crate::host::state_file::format;
 use crate::logging::LoggingEnvVars;
 use crate::reconciler::steps::{ReconcileStepDeps, RegistryCache};
@@ -312,9 +312,7 @@ impl From<Fault> for AgentCliCommandError {
 impl From<crate::host::atomic_file::FileError> for AgentCliCommandError {
     /// Converts an error on a file in `state_dir` or `runtime_dir`.
     fn from(err: crate::host::atomic_file::FileError) -> Self {
-        let is_denied = err.source.kind() == std::io::ErrorKind::PermissionDenied;
-        let fault = Fault::new(Reason::StateDir, format_chain(&err));
-        if is_denied { fault.with_remedy(SUDO_REMEDY).into() } else { fault.into() }
+        state_dir_fault(format_chain(&err), &err.source).into()
     }
 }
 

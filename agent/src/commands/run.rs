@@ -24,7 +24,7 @@ use crate::control::{self, DaemonHandles};
 use crate::data::replica_restore::ReplicaCountRestorer;
 use crate::data::schedule::Scheduler;
 use crate::data::stream_inventory::{StreamHealthReceiver, StreamInventoryGatherer, run_stream_monitor};
-use crate::fault::{Fault, SUDO_REMEDY, format_chain};
+use crate::fault::{format_chain, state_dir_fault};
 use crate::health::fanout::NatsHealthReportExchange;
 use crate::health::notifier::Notifier;
 use crate::health::{self, TlsAcceptorCache};
@@ -148,9 +148,7 @@ fn acquire_instance_lock(path: &Path) -> Result<SingleInstanceLock, AgentCliComm
     };
     result.map_err(|err| {
         if let SingleInstanceLockError::Io { source, .. } = &err {
-            let fault = Fault::new(Reason::StateDir, format_chain(&err));
-            let is_denied = source.kind() == std::io::ErrorKind::PermissionDenied;
-            return if is_denied { fault.with_remedy(SUDO_REMEDY).into() } else { fault.into() };
+            return state_dir_fault(format_chain(&err), source).into();
         }
         let error = anyhow!("another agent is already running with this state_dir: {}", format_chain(&err));
         AgentCliCommandError::new(Reason::AlreadyRunning, error)

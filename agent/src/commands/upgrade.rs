@@ -29,7 +29,7 @@ use super::{
 use crate::cli::{CommonArgs, UpgradeArgs};
 use crate::config::{AgentSettings, BinaryDownloadUrlAndDigest};
 use crate::control::ControlRequest;
-use crate::fault::{Fault, SUDO_REMEDY, format_chain};
+use crate::fault::{Fault, format_chain, state_dir_fault};
 use crate::host::atomic_file;
 use crate::host::state_file::{StateFileKind, format};
 use crate::servers::engine::binary::{BinaryInspector, check_executable};
@@ -437,7 +437,5 @@ fn agent_update_error(cause: &str) -> AgentCliCommandError {
 }
 
 fn file_error(operation: &str, path: &Path, err: &std::io::Error) -> AgentCliCommandError {
-    let fault = Fault::new(Reason::StateDir, format!("failed to {operation} {}: {err}", path.display()));
-    let is_denied = err.kind() == std::io::ErrorKind::PermissionDenied;
-    if is_denied { fault.with_remedy(SUDO_REMEDY).into() } else { fault.into() }
+    state_dir_fault(format!("failed to {operation} {}: {err}", path.display()), err).into()
 }

@@ -15,7 +15,7 @@ use std::time::Duration;
 use forest_core::reason::Reason;
 use serde_json::{Value, json};
 
-use crate::fault::{Fault, SUDO_REMEDY};
+use crate::fault::{Fault, state_dir_fault};
 use crate::host::atomic_file::{FileError, write_atomic};
 use crate::host::state_file::StateFileKind;
 
@@ -40,14 +40,7 @@ pub fn check(state_dir: &Path) -> Result<(), Fault> {
     let bytes = match std::fs::read(&path) {
         Ok(bytes) => bytes,
         Err(err) if matches!(err.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => return Ok(()),
-        Err(err) => {
-            let fault = Fault::new(Reason::StateDir, format!("cannot read {}: {err}", path.display()));
-            return Err(if err.kind() == ErrorKind::PermissionDenied {
-                fault.with_remedy(SUDO_REMEDY)
-            } else {
-                fault
-            });
-        }
+        Err(err) => return Err(state_dir_fault(format!("cannot read {}: {err}", path.display()), &err)),
     };
     let document: Value = serde_json::from_slice(&bytes).unwrap_or_default();
     match document.get(VERSION_KEY) {

@@ -57,11 +57,15 @@ pub async fn fetch_http(
     }
     // Write on a separate thread, because the disk may stall. If this future is dropped, the channel closes without an
     // end marker and the thread discards the file.
-    let (chunk_tx, chunk_rx) = mpsc::channel(16);
+    let (chunk_tx, mut chunk_rx) = mpsc::channel::<reqwest::Result<Option<Bytes>>>(16);
+    let next_chunk = move || match chunk_rx.blocking_recv() {
+        Some(chunk) => chunk.map_err(|err| format_chain(&err.without_url())),
+        None => Err("the download ended early".to_owned()),
+    };
     let writer = {
         let download = download.clone();
         let target = target.to_owned();
-        tokio::task::spawn_blocking(move || write_chunks(chunk_rx, &download, &target, limits.max_bytes))
+        tokio::task::spawn_blocking(move || install(next_chunk, &download, &target, limits.max_bytes))
     };
     loop {
         let chunk = response.chunk().await;
@@ -84,18 +88,16 @@ pub fn copy(
     target: &Path,
     limits: DownloadLimits,
 ) -> Result<(), Fault> {
-    let mut sink = DownloadSink::create(download, target, limits.max_bytes)?;
-    let mut chunk = vec![0; 64 << 10];
-    loop {
-        match source.read(&mut chunk) {
-            Ok(0) => return sink.finish(),
-            Ok(n) => sink.write_chunk(&chunk[..n])?,
-            Err(err) if err.kind() == std::io::ErrorKind::Interrupted => {}
-            Err(err) => {
-                return Err(download_fault(&download.url, format!("failed to read the source file: {err}")));
-            }
+    const CHUNK_BYTES: usize = 64 << 10;
+    let next_chunk = || {
+        let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+        match Read::take(&mut *source, CHUNK_BYTES as u64).read_to_end(&mut chunk) {
+            Ok(0) => Ok(None),
+            Ok(_) => Ok(Some(Bytes::from(chunk))),
+            Err(err) => Err(format!("failed to read the source file: {err}")),
         }
-    }
+    };
+    install(next_chunk, download, target, limits.max_bytes)
 }
 
 /// Returns the path of a file URL, or `None` for any other URL.
@@ -127,66 +129,34 @@ fn build_client(limits: DownloadLimits) -> Result<Client, reqwest::Error> {
         .build()
 }
 
-/// Installs the file once the end marker `None` has arrived.
-fn write_chunks(
-    mut chunk_rx: mpsc::Receiver<reqwest::Result<Option<Bytes>>>,
+/// Writes the chunks up to the end marker `None`, and installs the file if its size and its digest are acceptable.
+fn install(
+    mut next_chunk: impl FnMut() -> Result<Option<Bytes>, String>,
     download: &BinaryDownloadUrlAndDigest,
     target: &Path,
     max_bytes: u64,
 ) -> Result<(), Fault> {
-    let mut sink = DownloadSink::create(download, target, max_bytes)?;
-    while let Some(chunk) = chunk_rx.blocking_recv() {
-        match chunk.map_err(|err| download_fault(&download.url, format_chain(&err.without_url())))? {
-            Some(bytes) => sink.write_chunk(&bytes)?,
-            None => return sink.finish(),
+    let url = &download.url;
+    let disk_fault = |err: FileError| download_fault(url, format_chain(&err));
+    atomic_file::create_parent_dirs(target).map_err(disk_fault)?;
+    let mut file = AtomicFile::create(target, 0o755).map_err(disk_fault)?;
+    let mut hasher = Sha256Hasher::default();
+    let mut total_bytes = 0;
+    while let Some(chunk) = next_chunk().map_err(|cause| download_fault(url, cause))? {
+        total_bytes += chunk.len() as u64;
+        if total_bytes > max_bytes {
+            return Err(too_large_fault(url, max_bytes));
         }
+        hasher.update(&chunk);
+        file.write(&chunk).map_err(disk_fault)?;
     }
-    Err(download_fault(&download.url, "the download ended early"))
-}
-
-/// Destination of a download. It enforces the size limit, hashes the data and writes it.
-struct DownloadSink<'a> {
-    download: &'a BinaryDownloadUrlAndDigest,
-    pending_file: AtomicFile,
-    hasher: Sha256Hasher,
-    remaining_bytes: u64,
-    max_bytes: u64,
-}
-
-impl<'a> DownloadSink<'a> {
-    fn create(
-        download: &'a BinaryDownloadUrlAndDigest,
-        target: &Path,
-        max_bytes: u64,
-    ) -> Result<Self, Fault> {
-        atomic_file::create_parent_dirs(target).map_err(disk_fault(&download.url))?;
-        Ok(Self {
-            download,
-            pending_file: AtomicFile::create(target, 0o755).map_err(disk_fault(&download.url))?,
-            hasher: Sha256Hasher::default(),
-            remaining_bytes: max_bytes,
-            max_bytes,
-        })
+    let actual = hasher.finish();
+    let expected = download.sha256;
+    if actual != expected {
+        let message = format!("sha256 mismatch for {}: expected {expected}, got {actual}", redact_url(url));
+        return Err(Fault::new(Reason::DownloadSha256, message));
     }
-
-    fn write_chunk(&mut self, bytes: &[u8]) -> Result<(), Fault> {
-        let remaining = self.remaining_bytes.checked_sub(bytes.len() as u64);
-        self.remaining_bytes =
-            remaining.ok_or_else(|| too_large_fault(&self.download.url, self.max_bytes))?;
-        self.hasher.update(bytes);
-        self.pending_file.write(bytes).map_err(disk_fault(&self.download.url))
-    }
-
-    fn finish(self) -> Result<(), Fault> {
-        let actual = self.hasher.finish();
-        let expected = self.download.sha256;
-        if actual != expected {
-            let url = redact_url(&self.download.url);
-            let message = format!("sha256 mismatch for {url}: expected {expected}, got {actual}");
-            return Err(Fault::new(Reason::DownloadSha256, message));
-        }
-        self.pending_file.commit().map_err(disk_fault(&self.download.url))
-    }
+    file.commit().map_err(disk_fault)
 }
 
 fn download_fault(url: &Url, cause: impl AsRef<str>) -> Fault {
@@ -196,10 +166,6 @@ fn download_fault(url: &Url, cause: impl AsRef<str>) -> Fault {
 
 fn too_large_fault(url: &Url, max_bytes: u64) -> Fault {
     download_fault(url, format!("the downloaded file is larger than {} MiB", max_bytes >> 20))
-}
-
-fn disk_fault(url: &Url) -> impl FnOnce(FileError) -> Fault {
-    move |err| download_fault(url, format_chain(&err))
 }
 
 #[cfg(test)]

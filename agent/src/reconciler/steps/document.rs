@@ -21,7 +21,9 @@ use std::time::{Duration, Instant};
 use forest_core::id::NodeId;
 use forest_core::node_key::{NodeKey, NodePublicKey};
 use forest_core::reason::Reason;
-use forest_core::registry::{DocumentReadError, Registry, SharedDocument as _};
+use forest_core::registry::{
+    DocumentReadError, DocumentUpdateOptions, DocumentUpdateOutcome, Registry, SharedDocument as _,
+};
 use forest_core::signed_document::{self, DocumentRejection, SignedForestDocument};
 
 use self::admission_queue::DocumentWithRequests;
@@ -243,13 +245,14 @@ impl SignedDocumentStore {
         let change = self.plan_change(&self.read_registry(dir).await?, comparison, departed).await?;
         let replaces_key = change.replaced_key.is_some();
         let settings = Arc::clone(&self.registrar.settings);
-        let paths = signed_document::document_paths(&settings.forest);
+        let files = signed_document::document_paths(&settings.forest);
         let cached = change.known.as_ref().map(|known| known.file().clone().into());
         let intent = change.intent(&settings.node);
         let apply = move |shared: &DocumentWithRequests| {
             Ok(change.apply(&settings, &shared.file, &shared.requests)?.map(DocumentWithRequests::from))
         };
-        self.registrar.update_file(dir, paths, cached, intent, apply).await?;
+        let options = DocumentUpdateOptions { files, create_missing: true, intent };
+        self.registrar.update_file(dir, options, cached, apply).await?;
         if replaces_key {
             self.history().replaced_key_at = Some(Instant::now());
         }
@@ -259,7 +262,7 @@ impl SignedDocumentStore {
     /// Writes the node's closed document to the share, if that still has none or an earlier one.
     async fn restore(&self, dir: &OpenedShare, accepted: AcceptedDocument) -> Result<bool, Fault> {
         let settings = Arc::clone(&self.registrar.settings);
-        let paths = signed_document::document_paths(&settings.forest);
+        let files = signed_document::document_paths(&settings.forest);
         let cached = Some(accepted.document.file().clone());
         let change = move |shared: &SignedForestDocument| {
             let rejection = match *shared == SignedForestDocument::empty() {
@@ -269,7 +272,9 @@ impl SignedDocumentStore {
             Ok(should_restore(&settings, &accepted, rejection.as_ref())
                 .then(|| accepted.document.file().clone()))
         };
-        self.registrar.update_file(dir, paths, cached, None, change).await
+        let options = DocumentUpdateOptions { files, create_missing: true, intent: None };
+        let outcome = self.registrar.update_file(dir, options, cached, change).await?;
+        Ok(matches!(outcome, DocumentUpdateOutcome::Committed { .. }))
     }
 
     /// Puts `accepted` into effect and stores it, whatever the `result` of the check is.

@@ -129,13 +129,12 @@ impl NodeRegistrar {
         let backend = self.backend(dir)?;
         let files = self.files();
         let timeouts = self.timeouts.clone();
-        let operation = format!("reading {}", self.settings.registry.display());
         let read = move || {
             let snapshot = registry::read::<Registry>(&*backend, &SystemClock, &timeouts, &files);
             let corrupt_copies = registry::list_quarantined(&*backend, &files).unwrap_or_default();
             (snapshot, corrupt_copies)
         };
-        self.read_worker.run(&operation, READ_TIMEOUT, read).await.map_err(|err| hung_fault(&err))
+        self.run_read(&self.settings.registry.to_string_lossy(), read).await
     }
 
     /// Returns the change that registering would make to `registry`, after probing any conflicting entries.
@@ -221,19 +220,8 @@ impl NodeRegistrar {
         dir: &OpenedShare,
         change: impl FnMut(&Registry) -> Result<Option<Registry>, Fault> + Send + 'static,
     ) -> Result<DocumentUpdateOutcome, Fault> {
-        let backend = self.backend(dir)?;
-        let timeouts = self.timeouts.clone();
         let options = DocumentUpdateOptions { files: self.files(), ..DocumentUpdateOptions::default() };
-        let owner = ProcessIdentity::current(&format!("forest-agent {}", self.settings.node));
-        let operation = format!("updating {}", self.settings.registry.display());
-        let job_timeout = timeouts.overall + timeouts.overall / 2;
-        let job = move || registry::update(&*backend, &SystemClock, &owner, &timeouts, &options, change);
-        let result =
-            self.update_worker.run(&operation, job_timeout, job).await.map_err(|err| hung_fault(&err))?;
-        result.map_err(|err| match err {
-            DocumentUpdateError::Change(fault) => fault,
-            err => Fault::new(err.reason().unwrap_or(Reason::RegistryWrite), format_chain(&err)),
-        })
+        self.update_file(dir, options, None, change).await
     }
 
     /// Makes one attempt to write this node's registry entry. The inner `Err` lists conflicting entries that must be
@@ -424,7 +412,7 @@ impl ReconcileStep for RegistryEntryReconcileStep {
             view.registry = verifier.remember_registry(&view.registry);
             Ok((view, verifier))
         };
-        let (view, verifier) = match registrar.run_verification(&registrar.files().file, verify).await {
+        let (view, verifier) = match registrar.run_read(&registrar.files().file, verify).await {
             Ok(Ok(verified)) => verified,
             Ok(Err(fault)) | Err(fault) => return ReconcileStepCheckOutcome::new(Err(fault), updates),
         };

@@ -8,7 +8,8 @@ use forest_core::account::DEFAULT_ACCOUNT;
 use forest_core::cluster_record::{self, ClusterRecordDocument, ClusterRecordProblem, VerifiedClusterRecord};
 use forest_core::reason::Reason;
 use forest_core::registry::{
-    self, DocumentReadError, Registry, SharedDocument, SharedDocumentPaths, SystemClock,
+    self, DocumentReadError, DocumentUpdateOptions, DocumentUpdateOutcome, Registry, SharedDocument,
+    SharedDocumentPaths, SystemClock,
 };
 use forest_core::secret::Secret;
 use forest_core::signed_document::{ForestDocument, ForestLifecycleStatus, MemberState, StatementKey};
@@ -110,7 +111,7 @@ impl SecretsStore {
             };
             ClusterRecordRead { view: verifier.verify_record(&file), verifier, error }
         };
-        self.registrar.run_verification(&path, read).await
+        self.registrar.run_read(&path, read).await
     }
 
     async fn write(
@@ -135,7 +136,9 @@ impl SecretsStore {
                 .map(|changed| view.sign(changed, document, key))
                 .or_else(|| view.repaired(document, key)))
         };
-        self.registrar.update_file(dir, self.paths(), cached, None, change).await
+        let options = DocumentUpdateOptions { files: self.paths(), create_missing: true, intent: None };
+        let outcome = self.registrar.update_file(dir, options, cached, change).await?;
+        Ok(matches!(outcome, DocumentUpdateOutcome::Committed { .. }))
     }
 
     /// Returns the forest's first record, unless anything shows that it has had one. Runs under the lease.

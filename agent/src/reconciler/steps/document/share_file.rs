@@ -1,11 +1,10 @@
-//! Reads and writes the files in the share's `secrets` directory.
+//! Reads and writes the documents on the share.
 
 use forest_core::operation_lock;
 use forest_core::reason::Reason;
 use forest_core::registry::{
     self, DocumentReadError, DocumentUpdateError, DocumentUpdateOptions, DocumentUpdateOutcome,
-    ProcessIdentity, RECORD_DIR, RegistryBackend, RegistryBackendErrorKind, SharedDocument,
-    SharedDocumentPaths, SystemClock,
+    ProcessIdentity, RECORD_DIR, RegistryBackend, RegistryBackendErrorKind, SharedDocument, SystemClock,
 };
 use forest_core::signed_document::{self, DocumentRejection, SignedForestDocument};
 
@@ -14,33 +13,32 @@ use crate::fault::{Fault, format_chain};
 use crate::host::share::OpenedShare;
 use crate::node::AcceptedDocument;
 use crate::reconciler::steps::blocking::hung_fault;
-use crate::reconciler::steps::registry::{NodeRegistrar, READ_TIMEOUT, read_fault};
+use crate::reconciler::steps::registry::{NodeRegistrar, read_fault};
 
 /// The unverified document on the share, or the reason why there is none.
 pub(super) type OfferedDocument = Result<SignedForestDocument, DocumentRejection>;
 
 impl NodeRegistrar {
-    /// Applies `change` to a file under the registry lease, and repairs it from `cached`. Returns whether it was written.
-    /// With an `intent`, another holder of the lease may make the change.
+    /// Applies `change` to a file under the registry lease, and repairs it from `cached`. If `options` allow the
+    /// creation of a missing file, the `secrets` directory is created first.
     ///
     /// # Errors
     /// Fails if `change` fails or the file cannot be written.
     pub(in crate::reconciler::steps) async fn update_file<D: SharedDocument + Send + 'static>(
         &self,
         dir: &OpenedShare,
-        files: SharedDocumentPaths,
+        options: DocumentUpdateOptions,
         cached: Option<D>,
-        intent: Option<String>,
         change: impl FnMut(&D) -> Result<Option<D>, Fault> + Send + 'static,
-    ) -> Result<bool, Fault> {
+    ) -> Result<DocumentUpdateOutcome, Fault> {
         let backend = self.backend(dir)?;
         let timeouts = self.timeouts.clone();
         let owner = ProcessIdentity::current(&format!("forest-agent {}", self.settings.node));
-        let operation = format!("updating {}", backend.display_path(&files.file));
+        let operation = format!("updating {}", backend.display_path(&options.files.file));
         let job_timeout = timeouts.overall + timeouts.overall / 2;
-        let options = DocumentUpdateOptions { files, create_missing: true, intent };
         let job = move || {
-            if let Err(err) = backend.mkdir(RECORD_DIR)
+            if options.create_missing
+                && let Err(err) = backend.mkdir(RECORD_DIR)
                 && err.kind != RegistryBackendErrorKind::Exists
             {
                 return Err(Fault::new(err.reason(), format_chain(&err)));
@@ -59,9 +57,7 @@ impl NodeRegistrar {
                 err => Fault::new(err.reason().unwrap_or(Reason::RegistryWrite), format_chain(&err)),
             })
         };
-        let outcome =
-            self.update_worker.run(&operation, job_timeout, job).await.map_err(|err| hung_fault(&err))??;
-        Ok(matches!(outcome, DocumentUpdateOutcome::Committed { .. }))
+        self.update_worker.run(&operation, job_timeout, job).await.map_err(|err| hung_fault(&err))?
     }
 
     /// Returns the share's signed document if it is a successor of `known`. Blocks, and may run under the lease.
@@ -85,9 +81,9 @@ impl NodeRegistrar {
         let backend = self.backend(dir)?;
         let timeouts = self.timeouts.clone();
         let files = signed_document::document_paths(&self.settings.forest);
-        let operation = format!("reading {}", backend.display_path(&files.file));
+        let path = backend.display_path(&files.file);
         let read = move || registry::read::<SignedForestDocument>(&*backend, &SystemClock, &timeouts, &files);
-        match self.read_worker.run(&operation, READ_TIMEOUT, read).await.map_err(|err| hung_fault(&err))? {
+        match self.run_read(&path, read).await? {
             Ok(snapshot) => Ok(Ok(snapshot.doc)),
             Err(DocumentReadError::Missing(_)) => Ok(Err(DocumentRejection::Missing)),
             Err(DocumentReadError::Corrupt { .. }) => Ok(Err(DocumentRejection::Unreadable)),
@@ -100,7 +96,7 @@ impl NodeRegistrar {
         let Ok(backend) = self.backend(dir) else { return false };
         let forest = self.settings.forest.clone();
         let list = move || operation_lock::unexpired_files(&*backend, &forest);
-        let files = self.read_worker.run("reading the operation lock", READ_TIMEOUT, list).await;
+        let files = self.run_read("the operation lock", list).await;
         matches!(files, Ok(Ok(files)) if !files.is_empty())
     }
 }

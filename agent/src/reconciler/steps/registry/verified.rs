@@ -172,8 +172,8 @@ impl NodeRegistrar {
         .await
     }
 
-    /// Runs `work`, which uses a [`ShareVerifier`], on the thread that may block on the share.
-    pub(in crate::reconciler::steps) async fn run_verification<T: Send + 'static>(
+    /// Runs `work`, which reads or verifies `file`, on the thread that may block on the share.
+    pub(in crate::reconciler::steps) async fn run_read<T: Send + 'static>(
         &self,
         file: &str,
         work: impl FnOnce() -> T + Send + 'static,
@@ -191,7 +191,7 @@ impl NodeRegistrar {
     pub async fn read_verified(&self, dir: &OpenedShare) -> Result<Registry, Fault> {
         let mut verifier = self.verifier(dir).await?;
         let file = self.read(dir).await?.0.map_err(|err| read_fault(&self.settings, &err))?.doc;
-        self.run_verification(&self.files().file, move || verifier.verify_registry(&file).registry).await
+        self.run_read(&self.files().file, move || verifier.verify_registry(&file).registry).await
     }
 }
 

@@ -155,7 +155,7 @@ fn engine_process_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
     if let Some(removed_at) = &inputs.observed.share.removed_at {
         return Some(removal_marker::removed_fault(inputs.settings, removed_at));
     }
-    if let ChildProcessPhase::Stopping { reason, .. } = &status.phase {
+    if let ChildProcessPhase::Stopping { reason } = &status.phase {
         return Some(match reason {
             Some(reason) => {
                 Fault::new(Reason::EngineStopped, format!("the engine is being stopped: {reason}"))

@@ -81,7 +81,7 @@ impl EngineExitDiagnoser {
 /// Returns why the engine is not running, based on its spawn error, exit status and log tail. Returns `None` unless it
 /// is waiting to start after an exit or a failed spawn.
 fn diagnose(program: &dyn Engine, status: &ChildProcessStatus) -> Option<Fault> {
-    let is_waiting = matches!(status.phase, ChildProcessPhase::Backoff { .. } | ChildProcessPhase::Starting);
+    let is_waiting = matches!(status.phase, ChildProcessPhase::Backoff | ChildProcessPhase::Starting);
     if !is_waiting || (status.last_exit.is_none() && status.spawn_error.is_none()) {
         return None;
     }

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use forest_core::nats_monitor::MetaCluster;
 use forest_jetstream::system::{MetaGroup, MetaGroupMember};
-use jiff::Timestamp;
 
 use super::*;
 use crate::node::PeerReachabilityResult;
@@ -44,7 +43,7 @@ impl HealthCheckFixture {
     /// Creates a test node with a healthy engine, on which all reconcile steps except those in `failing` are in sync.
     fn healthy_except(failing: &[(ReconcileStepName, Reason)]) -> Self {
         let mut fixture = Self::new();
-        fixture.engine.phase = ChildProcessPhase::Running { pid: 7, since: Timestamp::UNIX_EPOCH };
+        fixture.engine.phase = ChildProcessPhase::Running { pid: 7 };
         fixture.probe = Some(NodeHealthProbeResult {
             pid: Some(7),
             engine: Some(healthy_probe()),

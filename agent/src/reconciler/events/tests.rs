@@ -5,7 +5,6 @@ use std::time::Duration;
 use HealthCheckName::{EngineProcess, NatsJetstream, NatsServer, PeersReachable, RegistryEntry};
 use forest_core::cluster_record::NodeLeaveStage;
 use forest_core::health::{HealthStatus, LastEngineExit};
-use jiff::Timestamp;
 
 use super::*;
 use crate::fault::Fault;
@@ -217,7 +216,7 @@ fn removal_is_a_problem_only_if_the_node_did_not_leave_by_itself() {
 
 fn restarted_after_crash() -> ChildProcessStatus {
     ChildProcessStatus {
-        phase: ChildProcessPhase::Running { pid: 8, since: Timestamp::UNIX_EPOCH },
+        phase: ChildProcessPhase::Running { pid: 8 },
         last_crash: Some(LastEngineExit {
             code: None,
             signal: Some(9),

@@ -1,7 +1,6 @@
 //! The status that a supervisor publishes for its child.
 
 use forest_core::health::LastEngineExit;
-use jiff::Timestamp;
 
 use super::log::RetainedRunLog;
 use super::spawn::SpawnError;
@@ -52,8 +51,7 @@ impl ChildProcessStatus {
     }
 }
 
-/// Lifecycle phase of a child process. Timestamps are the wall-clock time at which the supervisor started plus the
-/// monotonic time since.
+/// Lifecycle phase of a child process.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum ChildProcessPhase {
     /// No desired state has been set, and no running child process was found.
@@ -65,20 +63,11 @@ pub enum ChildProcessPhase {
     Running {
         /// Process id.
         pid: u32,
-        /// Time at which this agent started or adopted the child process.
-        since: Timestamp,
     },
     /// The child process exited or failed to start, and will be retried.
-    Backoff {
-        /// Time of the next attempt to start the child process.
-        until: Timestamp,
-        /// Number of consecutive failed runs or starts of the child process.
-        attempt: u32,
-    },
+    Backoff,
     /// The child process has been asked to stop.
     Stopping {
-        /// Time at which SIGTERM was sent.
-        since: Timestamp,
         /// Reason for stopping the child, or `None` if the process is being replaced.
         reason: Option<String>,
     },

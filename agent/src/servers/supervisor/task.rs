@@ -66,7 +66,7 @@ struct PendingSpawn {
 
 pub(super) struct SupervisorTask {
     deps: SupervisorDeps,
-    started_at: (Instant, Timestamp),
+    started_at: Instant,
     state: SupervisorState,
     command: Option<ChildCommand>,
     /// Command to run once, instead of the regular one, at the child process's next start.
@@ -83,7 +83,7 @@ impl SupervisorTask {
     pub(super) fn new(deps: SupervisorDeps, status: watch::Sender<ChildProcessStatus>) -> Self {
         Self {
             deps,
-            started_at: (Instant::now(), Timestamp::now()),
+            started_at: Instant::now(),
             state: SupervisorState::default(),
             command: None,
             one_off_command: None,
@@ -119,7 +119,7 @@ impl SupervisorTask {
                 },
                 exit = wait_for_exit(self.running.as_ref()) => self.handle_exit(exit).await,
                 result = wait_for_spawn(self.pending.as_mut()) => self.handle_spawn_result(result).await,
-                () = sleep_until_deadline(self.started_at.0, deadline) => self.handle_event(SupervisorEvent::Tick),
+                () = sleep_until_deadline(self.started_at, deadline) => self.handle_event(SupervisorEvent::Tick),
                 Ok(()) = log.changed() => {}
             }
         };
@@ -198,8 +198,7 @@ impl SupervisorTask {
 
     fn is_running_pid(&self, pid: u32) -> bool {
         let has_pid = |running: &RunningChild| running.process.pid() == pid;
-        matches!(self.state.phase, SupervisorPhase::Running { .. })
-            && self.running.as_ref().is_some_and(has_pid)
+        matches!(self.state.phase, SupervisorPhase::Running) && self.running.as_ref().is_some_and(has_pid)
     }
 
     fn begin_shutdown(&mut self, done_tx: oneshot::Sender<()>) {
@@ -292,7 +291,7 @@ impl SupervisorTask {
     }
 
     fn handle_event(&mut self, event: SupervisorEvent) {
-        let now = SupervisorEventTimeAndJitter { at: self.started_at.0.elapsed(), jitter: rand::random() };
+        let now = SupervisorEventTimeAndJitter { at: self.started_at.elapsed(), jitter: rand::random() };
         let was_crash_looping = self.state.crash_loop;
         let actions = step(&mut self.state, event, now, &self.deps.limits);
         if self.state.crash_loop && !was_crash_looping {
@@ -384,7 +383,6 @@ impl SupervisorTask {
     }
 
     fn phase(&self) -> ChildProcessPhase {
-        let to_wall_clock = |at: Duration| self.started_at.1 + at;
         let reason = || match &self.state.desired {
             Some(DesiredChildState::Stop(reason)) => Some(reason.clone()),
             _ => None,
@@ -392,16 +390,11 @@ impl SupervisorTask {
         match self.state.phase {
             SupervisorPhase::Idle => ChildProcessPhase::Idle,
             SupervisorPhase::Starting => ChildProcessPhase::Starting,
-            SupervisorPhase::Running { since } => ChildProcessPhase::Running {
+            SupervisorPhase::Running => ChildProcessPhase::Running {
                 pid: self.running.as_ref().map_or(0, |running| running.process.pid()),
-                since: to_wall_clock(since),
             },
-            SupervisorPhase::Backoff { until } => {
-                ChildProcessPhase::Backoff { until: to_wall_clock(until), attempt: self.state.attempt }
-            }
-            SupervisorPhase::Stopping { since, .. } => {
-                ChildProcessPhase::Stopping { since: to_wall_clock(since), reason: reason() }
-            }
+            SupervisorPhase::Backoff { .. } => ChildProcessPhase::Backoff,
+            SupervisorPhase::Stopping { .. } => ChildProcessPhase::Stopping { reason: reason() },
             SupervisorPhase::Stopped => ChildProcessPhase::Stopped { reason: reason().unwrap_or_default() },
         }
     }

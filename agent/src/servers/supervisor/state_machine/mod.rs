@@ -45,10 +45,7 @@ pub(super) enum SupervisorPhase {
     #[default]
     Idle,
     Starting,
-    Running {
-        /// Time at which the child process was started or adopted.
-        since: Duration,
-    },
+    Running,
     /// The child process exited or failed to start, and will be retried.
     Backoff {
         until: Duration,
@@ -160,7 +157,7 @@ impl SupervisorState {
             SupervisorPhase::Stopping { since, .. } => {
                 Some(since + limits.stop_grace_period.min(limits.sigterm_warn_after))
             }
-            SupervisorPhase::Running { .. } if self.attempt > 0 => {
+            SupervisorPhase::Running if self.attempt > 0 => {
                 self.healthy_since.map(|since| since + limits.stable_after)
             }
             _ => None,
@@ -182,22 +179,22 @@ impl SupervisorState {
             }
             (SupervisorEvent::Adopted, SupervisorPhase::Idle)
             | (SupervisorEvent::Spawned, SupervisorPhase::Starting) => {
-                self.mark_started(now.at);
+                self.mark_started();
                 self.move_towards_desired(now.at)
             }
             (SupervisorEvent::SpawnFailed, SupervisorPhase::Starting) => {
                 self.back_off(now, limits);
                 self.move_towards_desired(now.at)
             }
-            (SupervisorEvent::ExpectExit, SupervisorPhase::Running { .. }) => {
+            (SupervisorEvent::ExpectExit, SupervisorPhase::Running) => {
                 self.exit_expected = true;
                 None
             }
-            (SupervisorEvent::Exited, SupervisorPhase::Running { .. }) if !is_planned_restart => {
+            (SupervisorEvent::Exited, SupervisorPhase::Running) if !is_planned_restart => {
                 self.handle_unexpected_exit(now, limits);
                 self.move_towards_desired(now.at)
             }
-            (SupervisorEvent::ExitedForNewCommand { .. }, SupervisorPhase::Running { .. }) => {
+            (SupervisorEvent::ExitedForNewCommand { .. }, SupervisorPhase::Running) => {
                 self.record_exit(now.at, limits);
                 self.phase = SupervisorPhase::Stopped;
                 self.move_towards_desired(now.at)
@@ -208,7 +205,7 @@ impl SupervisorState {
                 self.phase = SupervisorPhase::Stopped;
                 self.move_towards_desired(now.at)
             }
-            (SupervisorEvent::Replace, SupervisorPhase::Running { .. }) => {
+            (SupervisorEvent::Replace, SupervisorPhase::Running) => {
                 self.replaced = true;
                 self.phase = SupervisorPhase::Stopping { since: now.at, killed: false };
                 Some(SupervisorAction::Terminate)
@@ -220,12 +217,12 @@ impl SupervisorState {
                 self.back_off(now, limits);
                 None
             }
-            (SupervisorEvent::Exited, SupervisorPhase::Running { .. } | SupervisorPhase::Stopping { .. }) => {
+            (SupervisorEvent::Exited, SupervisorPhase::Running | SupervisorPhase::Stopping { .. }) => {
                 self.healthy_since = None;
                 self.phase = SupervisorPhase::Stopped;
                 self.move_towards_desired(now.at)
             }
-            (SupervisorEvent::Healthy, SupervisorPhase::Running { .. }) => {
+            (SupervisorEvent::Healthy, SupervisorPhase::Running) => {
                 self.healthy_since.get_or_insert(now.at);
                 None
             }
@@ -248,7 +245,7 @@ impl SupervisorState {
                 self.phase = SupervisorPhase::Starting;
                 Some(SupervisorAction::Spawn)
             }
-            (Some(DesiredChildState::Stop(_)), SupervisorPhase::Running { .. }) => {
+            (Some(DesiredChildState::Stop(_)), SupervisorPhase::Running) => {
                 self.phase = SupervisorPhase::Stopping { since: at, killed: false };
                 Some(SupervisorAction::Terminate)
             }
@@ -279,7 +276,7 @@ impl SupervisorState {
         }
     }
 
-    fn mark_started(&mut self, at: Duration) {
+    fn mark_started(&mut self) {
         self.restarts += u64::from(self.has_started && !self.is_command_change);
         self.has_started = true;
         self.ignores_sigterm = false;
@@ -287,7 +284,7 @@ impl SupervisorState {
         self.exit_expected = false;
         self.is_command_change = false;
         self.healthy_since = None;
-        self.phase = SupervisorPhase::Running { since: at };
+        self.phase = SupervisorPhase::Running;
     }
 
     /// Handles an unexpected exit. A child process that was healthy for a long time gets a minimal backoff, because the

@@ -70,7 +70,7 @@ impl SupervisorTestModel {
         self.check_backoff(previous_phase, was_stable);
         assert_eq!(self.spawn_requested, self.state.phase == SupervisorPhase::Starting);
         let has_process =
-            matches!(self.state.phase, SupervisorPhase::Running { .. } | SupervisorPhase::Stopping { .. });
+            matches!(self.state.phase, SupervisorPhase::Running | SupervisorPhase::Stopping { .. });
         assert_eq!(self.alive, has_process);
         assert_eq!(self.state.crash_loop, self.crash_loop);
     }
@@ -107,7 +107,7 @@ impl SupervisorTestModel {
 
     fn track_crash_loop(&mut self, event: &SupervisorEvent) {
         let running =
-            matches!(self.state.phase, SupervisorPhase::Running { .. }) || (self.replaced && self.should_run);
+            matches!(self.state.phase, SupervisorPhase::Running) || (self.replaced && self.should_run);
         let reset = self.limits.stable_after;
         if self.healthy_since.is_some_and(|since| self.now - since >= reset) {
             self.exits.clear();
@@ -115,7 +115,7 @@ impl SupervisorTestModel {
         }
         match event {
             SupervisorEvent::ExitedForNewCommand { .. }
-                if !matches!(self.state.phase, SupervisorPhase::Running { .. }) =>
+                if !matches!(self.state.phase, SupervisorPhase::Running) =>
             {
                 self.healthy_since = None;
             }
@@ -178,11 +178,11 @@ impl SupervisorTestModel {
             SupervisorModelTestInput::Unhealthy => SupervisorEvent::Unhealthy,
             SupervisorModelTestInput::Retry => SupervisorEvent::Retry,
             SupervisorModelTestInput::Replace => {
-                self.replaced |= matches!(self.state.phase, SupervisorPhase::Running { .. });
+                self.replaced |= matches!(self.state.phase, SupervisorPhase::Running);
                 SupervisorEvent::Replace
             }
             SupervisorModelTestInput::ExpectExit => {
-                self.exit_expected |= matches!(self.state.phase, SupervisorPhase::Running { .. });
+                self.exit_expected |= matches!(self.state.phase, SupervisorPhase::Running);
                 SupervisorEvent::ExpectExit
             }
             _ => SupervisorEvent::Tick,
@@ -346,7 +346,7 @@ fn child_process_being_replaced_is_killed_after_the_grace_period_and_restarted_w
     model.apply_input(SupervisorModelTestInput::Exits, 0.5);
     assert!(matches!(model.state.phase, SupervisorPhase::Backoff { .. }), "{:?}", model.state);
     model.run_until_idle();
-    assert!(matches!(model.state.phase, SupervisorPhase::Running { .. }), "{:?}", model.state);
+    assert!(matches!(model.state.phase, SupervisorPhase::Running), "{:?}", model.state);
     assert_eq!(model.state.restarts, 1);
 }
 
@@ -396,7 +396,7 @@ fn child_process_adopted_from_a_previous_agent_keeps_running_until_a_stop_is_req
     let mut model = SupervisorTestModel::new();
     model.alive = true;
     model.handle_event(SupervisorEvent::Adopted, 0.5);
-    assert!(matches!(model.state.phase, SupervisorPhase::Running { .. }));
+    assert!(matches!(model.state.phase, SupervisorPhase::Running));
     model.apply_input(SupervisorModelTestInput::RequestRun, 0.5);
     assert_eq!(model.state.restarts, 0);
     model.apply_input(SupervisorModelTestInput::RequestStop, 0.5);

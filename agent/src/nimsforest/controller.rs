@@ -457,8 +457,6 @@ impl NimsforestFailoverController {
             down_nodes: &self.down_nodes.names(),
             contents,
             failed_starts: observed.nimsforest.runs.failures,
-            previous_holder_disconnected: lease
-                .is_some_and(|lease| self.down_nodes.are_routes_closed(&lease.previous_holder)),
             awaits_leader_transfer: self
                 .leader_transfer_since
                 .is_none_or(|since| SystemClock.boottime().saturating_sub(since) < LEADER_TRANSFER_TIMEOUT),

@@ -42,11 +42,6 @@ impl DownNodeDetector {
         self.presumed_down.keys().cloned().collect()
     }
 
-    /// Returns whether the routes to `node` have been closed since the meta leader last reported it as current.
-    pub fn are_routes_closed(&self, node: &str) -> bool {
-        self.not_current.get(node).is_some_and(|(_, routes_closed)| *routes_closed)
-    }
-
     /// Presumes the previous holder down if it has released the lease because it is shutting down.
     pub fn note_release(&mut self, local_node: &str, tracker: &LeaderLeaseTracker) {
         let lease = tracker.last_lease().map(|stored| &stored.lease);

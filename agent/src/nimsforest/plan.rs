@@ -74,8 +74,6 @@ pub struct FailoverInputs<'a> {
     pub contents: Option<&'a NimsforestStreamAndConsumerState>,
     /// Number of consecutive failed runs of NimsForest on this node.
     pub failed_starts: u32,
-    /// Whether the connections to the previous holder of NimsForest's leader lease have been closed.
-    pub previous_holder_disconnected: bool,
     /// Whether a planned stop of NimsForest should still wait for meta leadership to move away.
     pub awaits_leader_transfer: bool,
     /// Whether a start of NimsForest should still wait for its streams to be scaled up.
@@ -105,9 +103,6 @@ pub enum NimsforestFailoverAction {
     CreateStreams(usize),
     /// Delete the JetStream consumers left by previous runs of NimsForest.
     DeleteOldConsumers,
-    /// Close the connections to the named node, which is dead or partitioned. Its NimsForest consumer stays bound while
-    /// they are open.
-    CloseRoutes(String),
     /// Transfer leadership of a Raft group to the named server.
     TransferLeader(RaftGroupId, String),
     /// Take streams one step towards these goals.
@@ -517,13 +512,8 @@ fn plan_start(inputs: &FailoverInputs<'_>) -> Result<NimsforestFailoverAction, N
         return Err(NimsforestFailoverAction::DeleteOldConsumers);
     }
     if contents.decomposer.as_ref().is_some_and(|decomposer| decomposer.bound) {
-        let previous_holder = inputs.lease.map_or("", |lease| &lease.previous_holder);
-        let is_gone = !previous_holder.is_empty() && !group.has_current_member(previous_holder);
-        return Err(if is_gone && !inputs.previous_holder_disconnected {
-            NimsforestFailoverAction::CloseRoutes(previous_holder.to_owned())
-        } else {
-            NimsforestFailoverAction::Wait(FailoverWaitReason::DecomposerBound)
-        });
+        // The controller closes the routes to a dead holder meanwhile, which unbinds the consumer.
+        return Err(NimsforestFailoverAction::Wait(FailoverWaitReason::DecomposerBound));
     }
     move_misplaced_replicas(inputs, contents)?;
     if !has_failover {

@@ -281,6 +281,19 @@ impl ForestPropertyTestModel {
         }
     }
 
+    /// Closes the routes from `node` to a previous holder that is not current, once in each term.
+    fn close_routes(&mut self, node: &mut SimulatedNodeState) {
+        let Some(StoredLeaderLease { lease, .. }) = node.tracker.last_lease().cloned() else { return };
+        let previous = &lease.previous_holder;
+        let is_reported_current = self.quorum_nodes().contains(previous)
+            || self.nodes.get(previous).is_some_and(|peer| peer.reported_current_until > self.now);
+        let is_gone = !is_reported_current || node.presumed_down.contains_key(previous);
+        if !previous.is_empty() && is_gone && node.disconnected_term != lease.term {
+            node.disconnected_term = lease.term;
+            self.bound = None;
+        }
+    }
+
     fn next_action(
         &self,
         name: &str,
@@ -303,7 +316,6 @@ impl ForestPropertyTestModel {
                 bound: self.bound.is_some(),
             }),
         };
-        let term = self.lease.as_ref().map_or(0, |stored| stored.lease.term);
         next_failover_action(&FailoverInputs {
             local_node: name,
             nodes: &self.remaining_nodes(),
@@ -317,7 +329,6 @@ impl ForestPropertyTestModel {
             down_nodes: &node.presumed_down.keys().cloned().collect(),
             contents: in_quorum.then_some(&contents),
             failed_starts: node.failed_starts,
-            previous_holder_disconnected: node.disconnected_term == term,
             awaits_leader_transfer: true,
             awaits_scale_up: true,
             has_scale_up_failed: false,
@@ -355,10 +366,7 @@ impl ForestPropertyTestModel {
                     (RunningEngineKind::Nothing, Some((RunningEngineKind::Nimsforest, self.now + 2)));
             }
             NimsforestFailoverAction::DeleteOldConsumers => self.observers = 0,
-            NimsforestFailoverAction::CloseRoutes(_) => {
-                node.disconnected_term = self.lease.as_ref().map_or(0, |stored| stored.lease.term);
-                self.bound = None;
-            }
+            NimsforestFailoverAction::Wait(FailoverWaitReason::DecomposerBound) => self.close_routes(node),
             NimsforestFailoverAction::TransferLeader(RaftGroupId::Meta, to) => self.leader = to,
             NimsforestFailoverAction::TransferLeader(RaftGroupId::Stream(stream), to) => {
                 self.update_stream(&stream, |stream| {

@@ -16,7 +16,6 @@ struct FailoverDecisionTestInputs {
     group: MetaGroup,
     leaving_node: Option<&'static str>,
     failed_starts: u32,
-    previous_holder_disconnected: bool,
     awaits_leader_transfer: bool,
     has_scale_up_failed: bool,
     is_suspended: bool,
@@ -62,7 +61,6 @@ fn ready_scenario(count: usize) -> FailoverDecisionTestInputs {
         group: MetaGroup { leader: leader.to_owned(), members },
         leaving_node: None,
         failed_starts: 0,
-        previous_holder_disconnected: false,
         awaits_leader_transfer: true,
         has_scale_up_failed: false,
         is_suspended: false,
@@ -125,7 +123,6 @@ impl FailoverDecisionTestInputs {
             down_nodes: &BTreeSet::new(),
             contents: Some(&self.contents),
             failed_starts: self.failed_starts,
-            previous_holder_disconnected: self.previous_holder_disconnected,
             awaits_leader_transfer: self.awaits_leader_transfer,
             awaits_scale_up: true,
             has_scale_up_failed: self.has_scale_up_failed,
@@ -339,25 +336,12 @@ fn nimsforest_river_stream_is_scaled_down_onto_another_node_while_a_replica_is_d
 }
 
 #[test]
-fn routes_to_the_dead_previously_active_node_are_closed_to_unbind_its_durable_consumer() {
-    let bound = |previous_holder: &'static str| {
-        ready_scenario(3).with(|scenario| {
-            scenario.contents.decomposer =
-                Some(NimsforestDecomposerConsumerState { leader: Some("n2".to_owned()), bound: true });
-            scenario.lease.previous_holder = previous_holder.to_owned();
-        })
-    };
-    assert_eq!(bound("n3").down("n3").next_action(), NimsforestFailoverAction::CloseRoutes("n3".to_owned()));
-    assert_eq!(
-        bound("n3").down("n3").with(|scenario| scenario.previous_holder_disconnected = true).next_action(),
-        NimsforestFailoverAction::Wait(FailoverWaitReason::DecomposerBound)
-    );
-    // A live previous holder is left alone, because its own agent stops its NimsForest.
-    assert_eq!(
-        bound("n3").next_action(),
-        NimsforestFailoverAction::Wait(FailoverWaitReason::DecomposerBound)
-    );
-    assert_eq!(bound("").next_action(), NimsforestFailoverAction::Wait(FailoverWaitReason::DecomposerBound));
+fn start_waits_while_the_durable_consumer_is_bound() {
+    let scenario = ready_scenario(3).with(|scenario| {
+        scenario.contents.decomposer =
+            Some(NimsforestDecomposerConsumerState { leader: Some("n2".to_owned()), bound: true });
+    });
+    assert_eq!(scenario.next_action(), NimsforestFailoverAction::Wait(FailoverWaitReason::DecomposerBound));
 }
 
 #[test]

@@ -35,12 +35,14 @@ pub fn check_executable(path: &Path, name: &str) -> Result<(), Fault> {
     let mut header = Vec::with_capacity(HEADER_BYTES);
     let read = File::open(path).and_then(|file| file.take(HEADER_BYTES as u64).read_to_end(&mut header));
     read.map_err(|err| read_fault(name, &err))?;
-    match detect_format(&header) {
-        ExecutableFormat::Unknown => unusable("neither an executable (ELF) nor a script; is it an archive?"),
-        ExecutableFormat::Elf(machine) if architecture_name(machine) != ARCH => {
-            unusable(&format!("built for {}, but this machine is {ARCH}", architecture_name(machine)))
+    match elf_machine(&header).map(architecture_name) {
+        Some(architecture) if architecture != ARCH => {
+            unusable(&format!("built for {architecture}, but this machine is {ARCH}"))
         }
-        ExecutableFormat::Elf(_) | ExecutableFormat::Script => Ok(()),
+        None if !header.starts_with(b"#!") => {
+            unusable("neither an executable (ELF) nor a script; is it an archive?")
+        }
+        _ => Ok(()),
     }
 }
 
@@ -102,27 +104,11 @@ impl BinaryInspector {
 /// Number of leading bytes needed to identify an executable's format and architecture.
 const HEADER_BYTES: usize = 20;
 
-#[derive(Debug, PartialEq, Eq)]
-enum ExecutableFormat {
-    /// An ELF file with its `e_machine` value.
-    Elf(u16),
-    Script,
-    Unknown,
-}
-
-fn detect_format(header: &[u8]) -> ExecutableFormat {
-    match header {
-        [b'#', b'!', ..] => ExecutableFormat::Script,
-        [0x7f, b'E', b'L', b'F', _, byte_order, ..] if header.len() >= HEADER_BYTES => {
-            let machine = [header[18], header[19]];
-            ExecutableFormat::Elf(if *byte_order == 2 {
-                u16::from_be_bytes(machine)
-            } else {
-                u16::from_le_bytes(machine)
-            })
-        }
-        _ => ExecutableFormat::Unknown,
-    }
+/// Returns the `e_machine` value in the header of a file, or `None` if that is not an ELF file.
+fn elf_machine(header: &[u8]) -> Option<u16> {
+    let [0x7f, b'E', b'L', b'F', _, byte_order, ..] = header else { return None };
+    let machine = [*header.get(18)?, *header.get(19)?];
+    Some(if *byte_order == 2 { u16::from_be_bytes(machine) } else { u16::from_le_bytes(machine) })
 }
 
 /// Returns the name of an ELF `e_machine` value, spelled like [`ARCH`].
@@ -198,10 +184,10 @@ mod tests {
     #[test]
     fn elf_machine_type_is_read_from_little_and_big_endian_headers() {
         let mut header = elf(62);
-        assert_eq!(detect_format(&header), ExecutableFormat::Elf(62));
+        assert_eq!(elf_machine(&header), Some(62));
         header[5] = 2;
         header[18..20].copy_from_slice(&183u16.to_be_bytes());
-        assert_eq!(detect_format(&header), ExecutableFormat::Elf(183));
-        assert_eq!(detect_format(&header[..19]), ExecutableFormat::Unknown);
+        assert_eq!(elf_machine(&header), Some(183));
+        assert_eq!(elf_machine(&header[..19]), None);
     }
 }

@@ -204,13 +204,7 @@ impl StoreDowngradeGuard {
     /// # Errors
     /// Fails like [`Self::check_binary`], and with `state_dir` if the record cannot be written.
     pub fn check_and_record(&self, binary: &Path) -> Result<(), Fault> {
-        match self.check_binary(binary)? {
-            Some(candidate) => self.record_writer(candidate),
-            None => Ok(()),
-        }
-    }
-
-    fn record_writer(&self, version: NatsVersion) -> Result<(), Fault> {
+        let Some(version) = self.check_binary(binary)? else { return Ok(()) };
         let previous = self.version_record()?;
         let record = previous.map_or(StoreWriterVersions { newest: version, accepted: None }, |previous| {
             previous.after_write_by(version)
@@ -261,8 +255,7 @@ impl StoreDowngradeGuard {
             if candidate >= record.newest {
                 continue;
             }
-            let mut streams = format::streams_above_level(&guard.dir, candidate.api_level())?;
-            streams.extend(format::streams_with_unknown_level(&guard.dir)?);
+            let streams = format::unreadable_streams(&guard.dir, candidate.api_level())?;
             if !streams.is_empty() {
                 let message = format!(
                     "refusing to downgrade: {} is version {candidate}, but the store was written by {}, and \

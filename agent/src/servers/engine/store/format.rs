@@ -79,22 +79,10 @@ fn writer_from_index(dir: &Path, msgs_dir: &str) -> Option<NatsVersion> {
 }
 
 /// Returns the streams that a server with the JetStream API `level` cannot read, because they or their consumers
-/// require a higher level.
-pub fn streams_above_level(dir: &Path, level: u32) -> Result<Vec<String>, Fault> {
-    streams_matching(dir, |facts| facts.is_some_and(|facts| facts.required_level > level))
-}
-
-/// Returns the streams whose required JetStream API level is unknown, because their metadata is damaged or encrypted.
-pub fn streams_with_unknown_level(dir: &Path) -> Result<Vec<String>, Fault> {
-    streams_matching(dir, |facts| facts.is_none())
-}
-
-/// Returns the names of the streams with a metadata file that satisfies `predicate`, without duplicates.
-fn streams_matching(
-    dir: &Path,
-    predicate: impl Fn(Option<StoredAssetFacts>) -> bool,
-) -> Result<Vec<String>, Fault> {
-    let matching = read_metadata(dir)?.into_iter().filter(|(_, facts)| predicate(*facts));
+/// require a higher level. That includes those whose level is unknown, because their metadata is damaged or encrypted.
+pub fn unreadable_streams(dir: &Path, level: u32) -> Result<Vec<String>, Fault> {
+    let assets = read_metadata(dir)?.into_iter();
+    let matching = assets.filter(|(_, facts)| facts.is_none_or(|facts| facts.required_level > level));
     let mut names: Vec<String> = matching.map(|(name, _)| name).collect();
     names.dedup();
     Ok(names)
@@ -156,7 +144,7 @@ mod tests {
             fs::write(path, text).unwrap();
         };
         assert_eq!(
-            (min_writer_version(dir.path()), streams_above_level(dir.path(), 0)),
+            (min_writer_version(dir.path()), unreadable_streams(dir.path(), 0)),
             (Ok(None), Ok(Vec::new()))
         );
         // Abridged metadata as the servers write it.
@@ -164,13 +152,13 @@ mod tests {
         assert_eq!(min_writer_version(dir.path()), Ok(None));
         put("$G/streams/NEW", r#"{"name":"NEW","compression":"none","metadata":{"_nats.req.level":"0"}}"#);
         assert_eq!(min_writer_version(dir.path()), Ok(None));
-        assert_eq!(streams_above_level(dir.path(), 0), Ok(Vec::new()));
+        assert_eq!(unreadable_streams(dir.path(), 0), Ok(Vec::new()));
         put("$G/streams/NEW/obs/D", r#"{"metadata":{"_nats.req.level":"1"}}"#);
         put("APP/streams/TTL", r#"{"metadata":{"_nats.req.level":"4"}}"#);
+        assert_eq!(unreadable_streams(dir.path(), 0), Ok(vec!["NEW".into(), "APP/TTL".into()]));
+        assert_eq!(unreadable_streams(dir.path(), 3), Ok(vec!["APP/TTL".into()]));
         put("APP/streams/SECRET", "encrypted");
-        assert_eq!(streams_above_level(dir.path(), 0), Ok(vec!["NEW".into(), "APP/TTL".into()]));
-        assert_eq!(streams_above_level(dir.path(), 3), Ok(vec!["APP/TTL".into()]));
-        assert_eq!(streams_with_unknown_level(dir.path()), Ok(vec!["APP/SECRET".into()]));
+        assert_eq!(unreadable_streams(dir.path(), 4), Ok(vec!["APP/SECRET".into()]));
         assert_eq!(min_writer_version(dir.path()), Ok(Some(NatsVersion::new(2, 14, 0))));
     }
 

@@ -18,7 +18,6 @@ use crate::host::engine_dir::EngineOwnedDir;
 
 /// Limit for the log blocks, and again for the snapshot. The engine chooses their sizes.
 const MAX_BYTES: usize = 32 << 20;
-const META_GROUP_DIR: &str = "jetstream/$SYS/_js_/_meta_";
 /// Starts a compressed entry, with which a restore assigns a consumer.
 const COMPRESSED_ENTRY_MARKER: &[u8] = b"\xff\x06\x00\x00S2sTwO";
 /// Size of the term and the index with which a snapshot starts.
@@ -35,7 +34,7 @@ impl MetaGroupLog {
     /// # Errors
     /// Fails if a file cannot be read, as when the server has just compacted the log.
     pub fn read(store_dir: &Path) -> io::Result<Self> {
-        let dir = EngineOwnedDir::open(store_dir)?.subdir(META_GROUP_DIR)?;
+        let dir = EngineOwnedDir::open(store_dir)?.subdir(super::META_GROUP_SUBDIR)?;
         // Entries move from the blocks into a snapshot, so none is missed if the blocks are read first.
         let blocks = read_numbered_files(&dir.subdir("msgs")?, |name| name.strip_suffix(".blk"))?;
         let snapshots = read_numbered_files(&dir.subdir("snapshots")?, |name| name.rsplit('.').next())?;

@@ -32,17 +32,13 @@ impl NodeAddressSelectionStep {
     /// Creates the reconcile step that selects the node's address. It prefers the address in this node's registry entry
     /// in `cached_registry`, if there is one.
     pub fn new(settings: &Arc<AgentSettings>, cached_registry: Option<&Registry>) -> Self {
-        let selector = StickyAddressSelector::new(
-            cached_registry.and_then(|cached_registry| registered_address(settings, cached_registry)),
-        );
+        let selector = StickyAddressSelector::new(registered_address(settings, cached_registry));
         Self { settings: Arc::clone(settings), selector: Arc::new(Mutex::new(selector)) }
     }
 
     /// Creates the address selection step for a command that checks only once.
     pub fn one_shot(settings: &Arc<AgentSettings>, cached_registry: Option<&Registry>) -> Self {
-        let selector = StickyAddressSelector::one_shot(
-            cached_registry.and_then(|cached_registry| registered_address(settings, cached_registry)),
-        );
+        let selector = StickyAddressSelector::one_shot(registered_address(settings, cached_registry));
         Self { settings: Arc::clone(settings), selector: Arc::new(Mutex::new(selector)) }
     }
 
@@ -113,8 +109,8 @@ fn peer_ips(settings: &AgentSettings, registry: &Registry) -> Vec<IpAddr> {
 }
 
 /// Returns the address in this node's registry entry, unless another instance wrote that entry.
-fn registered_address(settings: &AgentSettings, registry: &Registry) -> Option<NodeAddress> {
-    let own_entry = registry.entry(&settings.forest, &settings.node)?;
+fn registered_address(settings: &AgentSettings, registry: Option<&Registry>) -> Option<NodeAddress> {
+    let own_entry = registry?.entry(&settings.forest, &settings.node)?;
     let instance = super::instance_digest(&settings.state_dir);
     own_entry
         .instance()

@@ -109,28 +109,22 @@ impl ReconcileStep for BinaryDownloadStep {
 
     async fn apply(self, _: bool) -> Result<String, Fault> {
         let step = self.clone();
-        match (run_blocking(move || Ok(step.problem().is_none())).await?, self.download) {
-            (false, Some(download)) => {
-                download_binary(&self.copy_worker, download, self.binary.clone()).await?;
-                Ok(format!("downloaded {}", self.binary.display()))
-            }
-            _ => Ok("no binary needs to be downloaded".to_owned()),
+        let has_problem = run_blocking(move || Ok(step.problem().is_some())).await?;
+        let Self { binary, download, copy_worker, .. } = self;
+        let Some(download) = download.filter(|_| has_problem) else {
+            return Ok("no binary needs to be downloaded".to_owned());
+        };
+        let summary = format!("downloaded {}", binary.display());
+        if let Some(source) = file_path(&download.url) {
+            let operation = format!("copying {}", source.display());
+            let job = move || copy_file(&source, &download, &binary);
+            let result = copy_worker.run(&operation, COPY_TIMEOUT, job).await;
+            result.map_err(|err| Fault::new(Reason::DownloadFailed, format_chain(&err)))??;
+        } else {
+            fetch_http(&download, &binary, DownloadLimits::default()).await?;
         }
+        Ok(summary)
     }
-}
-
-async fn download_binary(
-    copy_worker: &IoWorker,
-    download: BinaryDownloadUrlAndDigest,
-    binary: PathBuf,
-) -> Result<(), Fault> {
-    let Some(source) = file_path(&download.url) else {
-        return fetch_http(&download, &binary, DownloadLimits::default()).await;
-    };
-    let operation = format!("copying {}", source.display());
-    let copy_result =
-        copy_worker.run(&operation, COPY_TIMEOUT, move || copy_file(&source, &download, &binary)).await;
-    copy_result.map_err(|err| Fault::new(Reason::DownloadFailed, format_chain(&err)))?
 }
 
 /// Returns the remedy for an unavailable share. No download is attempted then, because its failure would delay the next

@@ -19,22 +19,16 @@ use rustix::io::Errno;
 /// Maximum wait for the exec of a process that a previous agent forked. The binary may be on a slow disk.
 const EXEC_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Guard of the spawn lock. The lock is held until the guard is dropped and every process forked in the meantime has
-/// called exec.
-#[derive(Debug)]
-pub(super) struct ProcessSpawnLockGuard {
-    _file: File,
-}
-
-/// Tries to take the spawn lock at `path`. Returns `None` if a spawn is in progress.
+/// Tries to take the spawn lock at `path`. Returns `None` if a spawn is in progress. The lock is held until the
+/// file is dropped and every process forked in the meantime has called exec.
 #[expect(
     clippy::disallowed_methods,
     reason = "this lock never blocks; it only detects a descriptor that is still open in a forked process"
 )]
-pub(super) fn try_lock(path: &Path) -> io::Result<Option<ProcessSpawnLockGuard>> {
+pub(super) fn try_lock(path: &Path) -> io::Result<Option<File>> {
     let file = OpenOptions::new().append(true).create(true).mode(0o600).open(path)?;
     match flock(&file, FlockOperation::NonBlockingLockExclusive) {
-        Ok(()) => Ok(Some(ProcessSpawnLockGuard { _file: file })),
+        Ok(()) => Ok(Some(file)),
         Err(Errno::WOULDBLOCK) => Ok(None),
         Err(err) => Err(err.into()),
     }

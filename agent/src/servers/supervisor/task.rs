@@ -185,14 +185,14 @@ impl SupervisorTask {
                 self.one_off_command = Some(command);
                 self.handle_event(SupervisorEvent::Replace);
             }
-            ChildProcessControlRequest::RunOnce { .. } => {}
             ChildProcessControlRequest::Replace { pid } if self.is_running_pid(pid) => {
                 self.handle_event(SupervisorEvent::Replace);
             }
             ChildProcessControlRequest::ExpectExit { pid } if self.is_running_pid(pid) => {
                 self.handle_event(SupervisorEvent::ExpectExit);
             }
-            ChildProcessControlRequest::Replace { .. } | ChildProcessControlRequest::ExpectExit { .. } => {}
+            // The request names a process that is no longer running.
+            _ => {}
         }
     }
 

@@ -119,6 +119,6 @@ impl Executor<'_> {
     /// Reads the stream inventory through any node.
     pub(crate) async fn read_streams(&self) -> Result<StreamInventory, CliError> {
         let probes = self.forest.provider.http().probe_all(&self.forest.nodes.targets).await;
-        self.forest.stream_inventory_from_node(&probes, self.cx.ui).await
+        self.forest.stream_inventory_from_node(&probes).await
     }
 }

@@ -140,11 +140,11 @@ impl Executor<'_> {
             rescue: true,
             compromised: false,
         };
-        let before = self.forest.query(&survivor, rpc::ListStreams, progress).await;
+        let before = self.forest.query(&survivor, rpc::ListStreams).await;
         progress.set_status(survivor.as_str(), "restoring the quorum");
         self.forest.call(&survivor, request, progress).await?;
         progress.finish(survivor.as_str(), "has a quorum");
-        match (before, self.forest.query(&survivor, rpc::ListStreams, progress).await) {
+        match (before, self.forest.query(&survivor, rpc::ListStreams).await) {
             (Ok(before), Ok(after)) if after.completeness != InventoryCompleteness::Unknown => {
                 let had_no_survivor =
                     |name: &String| before.stream(name).is_none_or(|stream| stream.contents.is_none());

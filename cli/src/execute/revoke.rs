@@ -153,7 +153,7 @@ impl Executor<'_> {
             return require_no_gaps(&gaps).and(Err(CliError::new(Reason::RevocationUnfinished, message)));
         };
         for member in &members {
-            if self.runs_nimsforest() && !self.self_report(member).await?.are_routes_protected {
+            if self.runs_nimsforest() && !self.forest.query(member, SelfReport).await?.are_routes_protected {
                 let advice = format!(
                     "Block all traffic between {node} and {member}, whose agent manages no firewall."
                 );
@@ -196,7 +196,7 @@ impl Executor<'_> {
             self.forest.call(helper, request, progress).await
         };
         forget(node).await?;
-        let voters = self.self_report(helper).await?.voters;
+        let voters = self.forest.query(helper, SelfReport).await?.voters;
         let cluster = self.share().read_cluster_record(&self.document.forest)?.record;
         let witness = cluster.record().and_then(|record| record.witness.as_ref());
         for voter in voters.iter().filter_map(|name| name.parse::<NodeId>().ok()) {
@@ -218,16 +218,13 @@ impl Executor<'_> {
     ) -> BTreeMap<NodeId, MemberGap> {
         let version = self.document.version();
         let check = async |member: &NodeId| {
-            let report = self.self_report(member).await?;
+            let report = self.forest.query(member, SelfReport).await?;
             if report.has_left {
                 return Ok(());
             }
             // While it was a member, the compromised node could stop this one by declaring it dead.
             if report.is_removed {
-                let rejoined = self
-                    .forest
-                    .query(member, Rejoin { keep_store: true }, &mut ProgressReporter::silent())
-                    .await;
+                let rejoined = self.forest.query(member, Rejoin { keep_store: true }).await;
                 return Err(MemberGap::pending(
                     rejoined.map_or_else(|error| error.message, |_| "it is rejoining".to_owned()),
                 ));
@@ -240,10 +237,6 @@ impl Executor<'_> {
         };
         let wait = MemberWait { members, timeout: self.options.timeout.unwrap_or(APPLY_TIMEOUT) };
         wait.until_each(Absence::Unexpected, phase, progress, check).await
-    }
-
-    async fn self_report(&self, node: &NodeId) -> Result<SelfReportOutput, CliError> {
-        self.forest.query(node, SelfReport, &mut ProgressReporter::silent()).await
     }
 }
 

@@ -25,12 +25,12 @@ impl Executor<'_> {
         // A healthy forest needs no login in this way, unless its agents hide the streams from this machine.
         let inventory = match stream_inventory(http, forest.record.id.as_str(), &probes).await {
             Ok(inventory) => inventory,
-            Err(_) => forest.stream_inventory_from_node(&probes, self.cx.ui).await?,
+            Err(_) => forest.stream_inventory_from_node(&probes).await?,
         };
         let mut gaps = Vec::new();
         for request in inventory.streams.iter().filter_map(query_if_suspect) {
             let node = forest.select_working_node("check the consumers").await?;
-            gaps.extend(forest.query(&node, request, &mut ProgressReporter::silent()).await?);
+            gaps.extend(forest.query(&node, request).await?);
         }
         Ok(gaps)
     }

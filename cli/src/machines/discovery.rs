@@ -201,14 +201,13 @@ impl<'a> LocatedForest<'a> {
             .map_err(|error| CliError::new(error.reason, for_node(&error.message, node.as_str())))
     }
 
-    /// Like [`Self::call`], with a timeout, for a request that only reads.
+    /// Like [`Self::call`], with a timeout and without progress, for a request that only reads.
     pub(crate) async fn query<R: AgentRequest>(
         &self,
         node: &NodeId,
         request: R,
-        progress: &mut ProgressReporter,
     ) -> Result<R::Output, CliError> {
-        self.with_query_timeout(node, self.call(node, request, progress)).await
+        self.with_query_timeout(node, self.call(node, request, &mut ProgressReporter::silent())).await
     }
 
     /// Like [`Self::query`], for a short request that needs no running agent.

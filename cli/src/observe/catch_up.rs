@@ -46,7 +46,7 @@ impl LocatedForest<'_> {
             if node != reporter {
                 return Ok(None);
             }
-            let inventory = self.query(node, ListStreams, &mut ProgressReporter::silent()).await;
+            let inventory = self.query(node, ListStreams).await;
             let lagging = inventory.map(|inventory| tracker.borrow_mut().observe(&inventory));
             if !lagging.as_ref().is_ok_and(Vec::is_empty) {
                 Poller::without_timeout(POLL_INTERVAL).pause().await;

@@ -9,7 +9,6 @@ use futures::future::join_all;
 use crate::error::CliError;
 use crate::machines::discovery::LocatedForest;
 use crate::transport::probe::{NodeProbeAddress, NodeProbeError, NodeProbeHttpClient, NodeProbeResult};
-use crate::ui::Ui;
 
 /// Number of nodes that are asked for the inventory. A second one helps if the first is cut off from the quorum.
 const MAX_INVENTORY_ATTEMPTS: usize = 2;
@@ -54,13 +53,11 @@ impl LocatedForest<'_> {
     pub(crate) async fn stream_inventory_from_node(
         &self,
         probes: &[NodeProbeResult],
-        ui: &Ui,
     ) -> Result<StreamInventory, CliError> {
         if self.provider.kind().is_none() {
             return stream_inventory(self.provider.http(), self.record.id.as_str(), probes).await;
         }
-        let fetch =
-            async |target: &NodeProbeAddress| self.query(&target.node, ListStreams, &mut ui.progress()).await;
+        let fetch = async |target: &NodeProbeAddress| self.query(&target.node, ListStreams).await;
         best_inventory(self.record.id.as_str(), probes, fetch).await
     }
 }

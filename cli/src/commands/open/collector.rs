@@ -32,7 +32,6 @@ use crate::observe::streams::stream_inventory;
 use crate::record::ForestRecord;
 use crate::share::registry_client::RegistryClient;
 use crate::transport::probe::NodeProbeResult;
-use crate::ui::progress::ProgressReporter;
 
 /// Minimum interval between probes of the nodes, and between all reads of a local forest.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -281,7 +280,7 @@ impl<'a> PageDataCollector<'a> {
                                its own at /connz on its monitoring port";
                 Err(CliError::new(Reason::NotSupported, message))
             }
-            Some((node, _)) => self.source().query(node, ListClients, &mut ProgressReporter::silent()).await,
+            Some((node, _)) => self.source().query(node, ListClients).await,
             None => {
                 Err(CliError::new(Reason::AgentUnreachable, "cannot list the clients, because no node is up"))
             }

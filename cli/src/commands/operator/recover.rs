@@ -16,7 +16,6 @@ use crate::machines::dispatch;
 use crate::plan::summary::{ChangeAction, PlanSummary};
 use crate::record::{ForestRecord, deployment};
 use crate::share::registry_client::takeover::{fresh_instance, recovered_instance};
-use crate::ui::progress::ProgressReporter;
 
 /// The inputs of a recovery. They are gathered before the confirmation, so that exactly what was shown is signed.
 pub(super) struct Recovery {
@@ -47,9 +46,7 @@ impl Recovery {
             }
             return Ok(Self { previous: Some(previous), machine_keys: None, first_instance: None });
         }
-        let show_key = async |node: &NodeId| {
-            Some((node.clone(), forest.query(node, ShowKey, &mut ProgressReporter::silent()).await.ok()?))
-        };
+        let show_key = async |node: &NodeId| Some((node.clone(), forest.query(node, ShowKey).await.ok()?));
         let keys: BTreeMap<_, _> =
             join_all(members.iter().map(show_key)).await.into_iter().flatten().collect();
         let previous = read_through_nodes(forest).await.ok();
@@ -142,10 +139,7 @@ async fn read_through_nodes(forest: &LocatedForest<'_>) -> Result<ForestDocument
         if !document.content().is_sealed() {
             break;
         }
-        match forest
-            .query(node, ExportSecrets(document.file().clone()), &mut ProgressReporter::silent())
-            .await
-        {
+        match forest.query(node, ExportSecrets(document.file().clone())).await {
             Ok(secrets) => document = document.with_exported_secrets(&secrets.0),
             Err(error) => tracing::info!(%node, %error, "failed to get the secrets from the node"),
         }

@@ -17,7 +17,7 @@ use crate::args::NodeBinaryAndMachineArgs;
 use crate::commands::change::{Change, ChangeReport, ChangeResult};
 use crate::commands::examination::add_members;
 use crate::error::CliError;
-use crate::execute::binaries::NewBinaries;
+use crate::execute::binaries::inspect_new_binaries;
 use crate::execute::{ExecutionOptions, Executor};
 use crate::machines::MachineDrift;
 use crate::machines::context::{CliCommandContext, OpenedForest};
@@ -231,7 +231,7 @@ impl Change<'_> {
         let engine = options.binaries.named_engine().map(|(_, path)| path);
         if agent.or(engine).is_some() {
             inputs.new_binaries = Some(
-                NewBinaries::inspect(forest.provider, &forest.record, agent, engine, true, cx.ui).await?,
+                inspect_new_binaries(forest.provider, &forest.record, agent, engine, true, cx.ui).await?,
             );
         }
         let is_complete = self.target.resume_all(&self.observed)?;

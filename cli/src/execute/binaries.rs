@@ -28,91 +28,54 @@ use crate::record::{self, ForestRecord};
 use crate::ui::Ui;
 use crate::ui::progress::ProgressReporter;
 
-/// Files on this machine that have been validated as replacements for a forest's binaries.
-#[derive(Debug, Clone)]
-pub(crate) struct NewBinaries(NodeBinarySet);
-
-impl NewBinaries {
-    /// Validates the files. Both are needed if the forest has no signed binaries.
-    ///
-    /// # Errors
-    /// Returns a [`CliError`] that names the file that is missing or cannot run on the nodes.
-    pub(crate) async fn inspect(
-        provider: &Provider,
-        record: &ForestRecord,
-        agent: Option<&Path>,
-        engine: Option<&Path>,
-        may_run_servers: bool,
-        ui: &Ui,
-    ) -> Result<Self, CliError> {
-        let platform = |architecture: Option<CpuArchitecture>| {
-            let message =
-                format!("the forest-agent for {} is not built for a supported architecture", record.id);
-            let architecture =
-                architecture.ok_or_else(|| CliError::new(Reason::BinaryArchitecture, message))?;
-            Ok::<_, CliError>(TargetPlatform {
-                architecture,
-                image: provider.image.clone(),
-                is_local: provider.is_local(),
-                may_run_servers,
-            })
+/// Validates files as replacements for a forest's binaries. Both are needed if it has no signed ones.
+///
+/// # Errors
+/// Returns a [`CliError`] that names the file that is missing or cannot run on the nodes.
+pub(crate) async fn inspect_new_binaries(
+    provider: &Provider,
+    record: &ForestRecord,
+    agent: Option<&Path>,
+    engine: Option<&Path>,
+    may_run_servers: bool,
+    ui: &Ui,
+) -> Result<NodeBinarySet, CliError> {
+    let platform = |architecture: Option<CpuArchitecture>| {
+        let message = format!("the forest-agent for {} is not built for a supported architecture", record.id);
+        let architecture = architecture.ok_or_else(|| CliError::new(Reason::BinaryArchitecture, message))?;
+        Ok::<_, CliError>(TargetPlatform {
+            architecture,
+            image: provider.image.clone(),
+            is_local: provider.is_local(),
+            may_run_servers,
+        })
+    };
+    let Some(signed) = &record.binaries else {
+        let (agent, engine) = agent.zip(engine).ok_or_else(|| unsigned_binaries_error(record))?;
+        // Each node refuses an agent that it cannot run, so the file may state the architecture.
+        let requirements = elf::parse_requirements(&read_binary(agent)?).ok();
+        let platform = platform(requirements.map(|requirements| requirements.architecture))?;
+        let kind = provider.registry_client().read_signed(&record.id)?.spec.engine.kind;
+        let args = NodeBinaryAndMachineArgs { agent_binary: Some(agent.to_owned()), ..Default::default() };
+        let config = EngineBinarySelectionConfig {
+            kind: kind.or(Some(EngineKind::NatsServer)),
+            binary: Some(engine.to_owned()),
         };
-        let Some(signed) = &record.binaries else {
-            let (agent, engine) = agent.zip(engine).ok_or_else(|| unsigned_binaries_error(record))?;
-            // Each node refuses an agent that it cannot run, so the file may state the architecture.
-            let requirements = elf::parse_requirements(&read_binary(agent)?).ok();
-            let platform = platform(requirements.map(|requirements| requirements.architecture))?;
-            let kind = provider.registry_client().read_signed(&record.id)?.spec.engine.kind;
-            let args =
-                NodeBinaryAndMachineArgs { agent_binary: Some(agent.to_owned()), ..Default::default() };
-            let config = EngineBinarySelectionConfig {
-                kind: kind.or(Some(EngineKind::NatsServer)),
-                binary: Some(engine.to_owned()),
-            };
-            let downloader = NatsServerDownloader { ui, env: &provider.env, dry_run: false };
-            return NodeBinarySet::find(&args, &config, platform, downloader).await.map(Self);
-        };
-        let platform = platform(CpuArchitecture::from_target_name(&signed.architecture))?;
-        let mut set = NodeBinarySet { binaries: signed.clone(), sources: Vec::new(), platform };
-        for (role, path) in
-            [(NodeBinaryKind::Agent, agent), (NodeBinaryKind::Engine(signed.engine_kind), engine)]
-        {
-            if let Some(path) = path {
-                set.insert(BinaryWithSource::from_file(role, path, &set.platform).await?, ui);
-            }
+        let downloader = NatsServerDownloader { ui, env: &provider.env, dry_run: false };
+        return NodeBinarySet::find(&args, &config, platform, downloader).await;
+    };
+    let platform = platform(CpuArchitecture::from_target_name(&signed.architecture))?;
+    let mut set = NodeBinarySet { binaries: signed.clone(), sources: Vec::new(), platform };
+    for (role, path) in [(NodeBinaryKind::Agent, agent), (NodeBinaryKind::Engine(signed.engine_kind), engine)]
+    {
+        if let Some(path) = path {
+            set.insert(BinaryWithSource::from_file(role, path, &set.platform).await?, ui);
         }
-        Ok(Self(set))
     }
-
-    /// Returns the full set of binaries to sign.
-    pub(crate) fn binaries(&self) -> NodeBinaries {
-        self.0.binaries.clone()
-    }
+    Ok(set)
 }
 
 impl Executor<'_> {
-    /// Asks the agent whether it would accept `request`, without changing the node.
-    ///
-    /// # Errors
-    /// Returns the agent's refusal, after deleting those of the `binaries` that no forest uses.
-    pub(super) async fn check_upgrade(
-        &self,
-        node: &NodeId,
-        request: Upgrade,
-        binaries: &NodeBinaries,
-        progress: &mut ProgressReporter,
-    ) -> Result<(), CliError> {
-        let forest = &self.forest;
-        let request = Upgrade { dry_run: true, ..request };
-        let Err(refusal) = forest.call(node, request, progress).await else { return Ok(()) };
-        let files: Vec<String> = binaries.all().map(|binary| binary.file.clone()).collect();
-        let discard = |registry: &Registry| delete_files(forest, registry, &files).map(|()| None);
-        if let Err(err) = forest.provider.registry_client().update(discard) {
-            tracing::warn!(%err, "failed to remove the binaries of a refused upgrade");
-        }
-        Err(CliError::new(refusal.reason, format!("{}; nothing was changed", refusal.message)))
-    }
-
     /// Puts the `binaries` with these `roles` where the node can fetch them, and returns the request that installs them.
     /// Unless the operator has named a file, a staged or cached copy with the same digest is used.
     ///
@@ -128,7 +91,7 @@ impl Executor<'_> {
     ) -> Result<Upgrade, CliError> {
         let LocatedForest { provider, record, .. } = &self.forest;
         let cache = ArtifactCache::of(record, &provider.env)?;
-        if let Some(NewBinaries(files)) = &self.inputs.new_binaries {
+        if let Some(files) = &self.inputs.new_binaries {
             files.store(&cache)?;
         }
         let transport = self.forest.access(node).await?;
@@ -168,6 +131,15 @@ pub(crate) fn delete_unused(forest: &LocatedForest<'_>) -> Result<(), CliError> 
         delete_files(forest, next.as_ref().unwrap_or(registry), &files)?;
         Ok(next)
     })
+}
+
+/// Deletes those `binaries` of a refused upgrade that no forest uses.
+pub(super) fn discard_refused(forest: &LocatedForest<'_>, binaries: &NodeBinaries) {
+    let files: Vec<String> = binaries.all().map(|binary| binary.file.clone()).collect();
+    let discard = |registry: &Registry| delete_files(forest, registry, &files).map(|()| None);
+    if let Err(err) = forest.provider.registry_client().update(discard) {
+        tracing::warn!(%err, "failed to remove the binaries of a refused upgrade");
+    }
 }
 
 /// Deletes those `files` from the share, and all files from the cache, that are neither signed nor listed in `registry`.

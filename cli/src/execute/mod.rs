@@ -52,10 +52,10 @@ use serde::Serialize;
 
 use crate::args::{ClientSafetyArgs, DataSafetyArgs, NodeBinaryAndMachineArgs, TimeoutArg};
 use crate::binaries::server_download::NatsServerDownloader;
+use crate::binaries::set::NodeBinarySet;
 use crate::clients::ingress::refresh_client_contexts;
 use crate::config::SpecSource;
 use crate::error::CliError;
-use crate::execute::binaries::NewBinaries;
 use crate::execute::task::TaskResults;
 use crate::machines::MachineOrder;
 use crate::machines::context::CliCommandContext;
@@ -99,7 +99,7 @@ impl ExecutionOptions {
 #[derive(Default)]
 pub(crate) struct LocalInputs<'a> {
     pub(crate) order: Option<Box<dyn MachineOrder + 'a>>,
-    pub(crate) new_binaries: Option<NewBinaries>,
+    pub(crate) new_binaries: Option<NodeBinarySet>,
     /// The backup that the command line names. Its key may have come from a pipe, which can be read only once.
     pub(crate) backup: Option<Rc<OpenedBackup>>,
     /// The streams that the plan shows as replaced from a backup.

@@ -10,6 +10,7 @@ use futures::future::try_join_all;
 
 use crate::error::CliError;
 use crate::execute::Executor;
+use crate::execute::binaries::discard_refused;
 use crate::execute::server_options::OPTIONS_WITH_SECRETS;
 use crate::machines::MachineQuote;
 use crate::machines::plant_preview::{PlannedMachineInstall, PlannedStoreUse, render_machine_installs};
@@ -194,13 +195,14 @@ summary.notes.push(note.to_owned());
         let Some(binaries) = deployment::section::<SignedBinaries>(&plan.document)? else { return Ok(()) };
         let progress = &mut self.cx.ui.progress();
         for operation in &plan.operations {
-            if let Operation::Roll(
-                roll @ RollingChange { change: NodeChange::Binaries(upgrade), nodes, .. },
-            ) = operation
-            {
-                for node in nodes {
-                    let request = self.stage_upgrade(node, roll, upgrade.roles, &binaries, progress).await?;
-                    self.check_upgrade(node, request, &binaries, progress).await?;
+            let Operation::Roll(roll) = operation else { continue };
+            let NodeChange::Binaries(upgrade) = &roll.change else { continue };
+            for node in &roll.nodes {
+                let request = self.stage_upgrade(node, roll, upgrade.roles, &binaries, progress).await?;
+                let check = rpc::Upgrade { dry_run: true, ..request };
+                if let Err(refusal) = self.forest.call(node, check, progress).await {
+                    discard_refused(&self.forest, &binaries);
+                    return Err(CliError::new(refusal.reason, format!("{refusal}; nothing was changed")));
                 }
             }
         }

@@ -24,7 +24,7 @@ use crate::clients::supplied_certificate::load_supplied_certificate;
 use crate::commands::change::Change;
 use crate::config::{UploadGuard, operator_key};
 use crate::error::CliError;
-use crate::execute::binaries::NewBinaries;
+use crate::execute::binaries::inspect_new_binaries;
 use crate::execute::{ExecutionOptions, Executor, server_options};
 use crate::machines::Provider;
 use crate::machines::context::CliCommandContext;
@@ -408,7 +408,7 @@ impl<'a> Change<'a> {
             return Ok(());
         }
         let may_run = !self.executor.options.binaries.has_unconfirmed_servers;
-        let files = NewBinaries::inspect(
+        let files = inspect_new_binaries(
             provider,
             record,
             agent.as_deref(),
@@ -430,7 +430,7 @@ impl<'a> Change<'a> {
                     stores.check_standby_servers(StandbyServerRequirement::of(&read_binary(path)?))?;
                 }
                 Some(path) if may_run => version = upgrade_check::node_server_version(path).await.or(version),
-                Some(_) if record.binaries == Some(files.binaries()) => {
+                Some(_) if record.binaries.as_ref() == Some(&files.binaries) => {
                     version = self.observed.document.spec.engine.version;
                 }
                 Some(path) => {
@@ -451,7 +451,7 @@ impl<'a> Change<'a> {
                 stores.check_target_version(version, allow_downgrade, streams.as_ref())?;
             }
         }
-        self.target.set_binaries(&Some(files.binaries()), roles, version, allow_downgrade)?;
+        self.target.set_binaries(&Some(files.binaries.clone()), roles, version, allow_downgrade)?;
         self.executor.inputs.new_binaries = Some(files);
         // New nodes of the same plan are ordered before the engine has been copied anywhere.
         let named = &mut self.executor.options.binaries;

@@ -9,10 +9,8 @@ impl Executor<'_> {
     /// get the document from the share or a peer, and a later operation may remove the cause.
     pub(super) async fn offer_document(&self, nodes: &[NodeId]) {
         self.forest.provider.http().trust_forest(self.share(), &self.document.forest);
-        for (_, result) in self.forest.deliver_document(nodes).await {
-            if let Err(error) = result {
-                self.cx.ui.print_warning(&format!("failed to deliver the signed document: {error}"));
-            }
+        for error in self.forest.deliver_document(nodes).await {
+            self.cx.ui.print_warning(&format!("failed to deliver the signed document: {error}"));
         }
     }
 }

@@ -24,9 +24,9 @@ use crate::observe::majority::DocumentReading;
 use crate::observe::members::{
     APPLY_TIMEOUT, Absence, MemberGap, MemberWait, describe_gaps, require_applied,
 };
+use crate::plan::members;
 use crate::plan::summary::PlanSummary;
 use crate::plan::task::Task;
-use crate::plan::{ShareMove, members};
 use crate::sanitize;
 use crate::share::registry_client::takeover::mark_roots_exposed;
 use crate::ui::progress::ProgressReporter;
@@ -117,7 +117,7 @@ impl Executor<'_> {
                 "no other node responds that could keep the share; run `morpheus doctor FOREST`",
             )
         })?;
-        self.sign_move(&ShareMove { to: Some(host), ..ShareMove::default() }, progress).await.map(drop)
+        self.sign_move(Some(&host), progress).await.map(drop)
     }
 
     /// Delivers the document, and returns the result of ending the node's access to the share.

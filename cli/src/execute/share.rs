@@ -34,7 +34,7 @@ impl Executor<'_> {
         progress: &mut ProgressReporter,
     ) -> Result<(), CliError> {
         let former_host = self.document.share.as_ref().and_then(|share| share.host.clone());
-        let mut members = self.sign_move(share_move, progress).await?;
+        let mut members = self.sign_move(share_move.to.as_ref(), progress).await?;
         // A host whose agent is stopped is started by a later operation.
         let Some(host) = &share_move.to else { return Ok(()) };
         if self.forest.member_health(host).await.is_err() {
@@ -62,16 +62,15 @@ impl Executor<'_> {
         progress: &mut ProgressReporter,
     ) -> Result<(), CliError> {
         if self.document.share.as_ref().is_some_and(|location| location.host.is_none()) {
-            self.sign_move(&ShareMove { to: started.first().cloned(), ..ShareMove::default() }, progress)
-                .await?;
+            self.sign_move(started.first(), progress).await?;
         }
-        self.forest.deliver_document(started).await.into_iter().try_for_each(|(_, result)| result)
+        self.forest.deliver_document(started).await.into_iter().next().map_or(Ok(()), Err)
     }
 
-    /// Makes the move take effect, and returns the members that respond.
+    /// Moves the share `to` its new host, if it has one, and returns the members that respond.
     pub(super) async fn sign_move(
         &mut self,
-        share_move: &ShareMove,
+        to: Option<&NodeId>,
         progress: &mut ProgressReporter,
     ) -> Result<Vec<NodeId>, CliError> {
         let share = self.share();
@@ -93,8 +92,8 @@ impl Executor<'_> {
         self.commit(current).await.map_err(CommitFailure::before_signing)?;
         let location = ShareLocation {
             generation: self.document.share_generation() + 1,
-            host: share_move.to.clone(),
-            addresses: share_move.to.iter().flat_map(|host| signed_addresses(&self.document, host)).collect(),
+            host: to.cloned(),
+            addresses: to.into_iter().flat_map(|host| signed_addresses(&self.document, host)).collect(),
             is_proposed: true,
         };
         self.commit_location(location.clone(), &copies).await?;
@@ -102,7 +101,7 @@ impl Executor<'_> {
         let confirmation =
             self.commit_location(ShareLocation { is_proposed: false, ..location }, &copies).await?;
         share.save_own_copy(&confirmation)?;
-        if share_move.to.is_none() {
+        if to.is_none() {
             share.replace_local_files(id, &confirmation, copies)?;
         }
         // The old share does not announce the move, so the members outside the majority get the document too.
@@ -110,10 +109,8 @@ impl Executor<'_> {
             self.document.admitted_nodes().filter(|node| reading.has_answer_from(node)).cloned().collect();
         self.forest.deliver_document(&members).await;
         self.cx.lock.acquire(share, id).await?;
-        progress.finish(
-            "share",
-            &share_move.to.as_ref().map_or("waiting for a node".to_owned(), |host| format!("kept by {host}")),
-        );
+        progress
+            .finish("share", &to.map_or("waiting for a node".to_owned(), |host| format!("kept by {host}")));
         Ok(members)
     }
 

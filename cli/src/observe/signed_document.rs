@@ -140,8 +140,8 @@ impl LocatedForest<'_> {
     }
 
     /// Sends the newest verified document to the machines of `nodes`, concurrently and without waiting for the share.
-    /// A node has succeeded once it has stored that version or a later one.
-    pub(crate) async fn deliver_document(&self, nodes: &[NodeId]) -> Vec<(NodeId, Result<(), CliError>)> {
+    /// Returns an error for each node that has not stored that version or a later one.
+    pub(crate) async fn deliver_document(&self, nodes: &[NodeId]) -> Vec<CliError> {
         let newest = self.provider.registry_client().read_last_verified(&self.record.id);
         let deliver = async |node: &NodeId| {
             let newest = newest.as_ref().map_err(Clone::clone)?;
@@ -152,7 +152,7 @@ impl LocatedForest<'_> {
             let is_stored = confirms(Some(&stored), &newest.content().version());
             is_stored.then_some(()).ok_or(CliError::new(Reason::DocumentForeign, message))
         };
-        nodes.iter().cloned().zip(join_all(nodes.iter().map(&deliver)).await).collect()
+        join_all(nodes.iter().map(&deliver)).await.into_iter().filter_map(Result::err).collect()
     }
 
     /// Returns the machines with names that this machine's document has not given out yet.
@@ -160,16 +160,14 @@ impl LocatedForest<'_> {
         self.nodes.machines.keys().filter(|node| node_number(node.as_str()) >= Some(self.record.next_node))
     }
 
-    /// Fetches the documents of `nodes`, and checks that a recovery would sign the content that they already follow.
+    /// Fetches the members' documents, and checks that a recovery would sign the content that they already follow.
     ///
     /// # Errors
     /// Returns a [`CliError`] if no document can be verified, or unless most nodes that send one have its content.
-    pub(crate) async fn check_document_for_recovery(
-        &self,
-        nodes: &BTreeSet<&NodeId>,
-    ) -> Result<(), CliError> {
+    pub(crate) async fn check_document_for_recovery(&self) -> Result<(), CliError> {
         let id = &self.record.id;
         let registry_client = self.provider.registry_client();
+        let nodes: BTreeSet<&NodeId> = self.record.members.iter().collect();
         let files = join_all(nodes.iter().map(|node| self.export_document(node))).await;
         let mut of_nodes = Vec::new();
         for file in files.into_iter().flatten() {

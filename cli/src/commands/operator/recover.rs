@@ -35,7 +35,7 @@ impl Recovery {
         let id = &forest.record.id;
         let members = &forest.record.members;
         if !from_scratch {
-            forest.check_document_for_recovery(&members.iter().collect()).await?;
+            forest.check_document_for_recovery().await?;
             let previous = read_through_nodes(forest).await?;
             if previous.is_sealed() {
                 let message = format!(

@@ -51,19 +51,6 @@ impl Executor<'_> {
         Ok(Some(guard))
     }
 
-    /// Reads the streams, or returns `None` if the forest cannot list them.
-    ///
-    /// # Errors
-    /// Fails if the login to a running node fails, because accepting a loss of data is no remedy for that.
-    pub(super) async fn read_streams_if_possible(&self) -> Result<Option<StreamInventory>, CliError> {
-        match self.read_streams().await {
-            Err(error) if error.reason == Reason::SshFailed && !self.options.safety.accept_data_loss => {
-                Err(error)
-            }
-            result => Ok(result.ok()),
-        }
-    }
-
     async fn removal_of_servers(
         &self,
         NodeRemoval { nodes, force, successor }: &NodeRemoval,

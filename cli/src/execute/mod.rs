@@ -202,15 +202,12 @@ impl<'a> Executor<'a> {
         }
         let original = self.document.clone();
         for step in plan.steps(&self.document) {
-            let checked = match step {
-                ExecutionStep::Run(operation) => self.check_effects_again(operation).await,
-                _ => Ok(()),
-            };
-            let result = match checked {
-                Ok(()) => self.run_step(step, plan).await,
-                Err(error) => Err(error.into()),
-            };
-            if let Err(error) = result {
+            if let ExecutionStep::Run(operation) = step
+                && let Err(error) = self.check_effects_again(operation).await
+            {
+                return Err(self.handle_failure(step, error.into(), &original).await);
+            }
+            if let Err(error) = self.run_step(step, plan).await {
                 return Err(self.handle_failure(step, error, &original).await);
             }
         }

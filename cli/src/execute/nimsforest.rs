@@ -34,7 +34,13 @@ impl Executor<'_> {
     /// Fails with `stream_closed` if one is half restored, and with `data_at_risk` if one is missing and the operator has
     /// not accepted that.
     pub(super) async fn check_early_resumption(&self, summary: &mut PlanSummary) -> Result<(), CliError> {
-        let inventory = self.read_streams_if_possible().await?;
+        let inventory = match self.read_streams().await {
+            // Accepting a loss of data is no remedy for a login that fails.
+            Err(error) if error.reason == Reason::SshFailed && !self.options.safety.accept_data_loss => {
+                return Err(error);
+            }
+            result => result.ok(),
+        };
         let settings =
             |name| inventory.as_ref().and_then(|inventory| inventory.stream(name)?.settings.as_ref());
         let forest = &self.document.forest;

@@ -18,7 +18,7 @@ use std::time::Duration;
 use forest_core::health::{HealthCheckName, HealthStatus};
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
-use forest_core::rpc::{Restart, RestartOptions};
+use forest_core::rpc::RestartOptions;
 use futures::future::try_join_all;
 
 use crate::error::CliError;
@@ -93,15 +93,6 @@ impl Executor<'_> {
 
     pub(super) fn restart_timeout(&self) -> Duration {
         self.options.timeout.unwrap_or(self.forest.provider.restart_timeout())
-    }
-
-    async fn restart_engine(
-        &self,
-        node: &NodeId,
-        roll: &RollingChange,
-        progress: &mut ProgressReporter,
-    ) -> Result<(), CliError> {
-        self.forest.call(node, Restart(self.restart_options(roll)), progress).await.map(drop)
     }
 
     pub(super) fn restart_options(&self, roll: &RollingChange) -> RestartOptions {

@@ -5,6 +5,7 @@ use std::ops::ControlFlow::{Break, Continue};
 use forest_core::health::{HealthCheckName, HealthReport, NimsforestRole};
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
+use forest_core::rpc::Restart;
 use forest_core::server_config::ServerConfigState;
 
 use crate::error::CliError;
@@ -66,10 +67,12 @@ impl Executor<'_> {
         roll: &RollingChange,
         progress: &mut ProgressReporter,
     ) -> Result<(), OperationError> {
+        let state_of =
+            |reports: &[&HealthReport]| DeploymentState::of(reports, self.document.counter, roll.is_rollback);
         let mut restarted = Vec::new();
         loop {
             let wait = self.forest.await_reports(self.restart_timeout(), |reports| {
-                let state = DeploymentState::of(reports, self.document.counter, roll.is_rollback);
+                let state = state_of(reports);
                 match &state {
                     DeploymentState::Operational(_) | DeploymentState::Failed(..) => return Break(state),
                     DeploymentState::Outdated(node) if !restarted.contains(node) => return Break(state),
@@ -92,7 +95,16 @@ impl Executor<'_> {
                     return Err(failed_start_error(&node, &cause));
                 }
                 DeploymentState::Outdated(node) if !restarted.contains(&node) => {
-                    self.restart_nimsforest(&node, roll, progress).await?;
+                    let request = Restart(self.restart_options(roll));
+                    if let Err(error) = self.forest.call(&node, request, progress).await {
+                        // Once the old process is gone, the reports tell better than this node's agent whether the files
+                        // are to blame.
+                        let reports = self.forest.health_reports().await;
+                        let state = state_of(&Vec::from_iter(reports.iter().flatten()));
+                        if matches!(state, DeploymentState::Outdated(_)) {
+                            return Err(error.into());
+                        }
+                    }
                     restarted.push(node);
                 }
                 DeploymentState::Undelivered(node) | DeploymentState::Outdated(node) => {
@@ -105,25 +117,6 @@ impl Executor<'_> {
                     return Err(OperationError::Harmful(CliError::new(Reason::NotHealthy, message)));
                 }
             }
-        }
-    }
-
-    async fn restart_nimsforest(
-        &self,
-        node: &NodeId,
-        roll: &RollingChange,
-        progress: &mut ProgressReporter,
-    ) -> Result<(), CliError> {
-        let Err(error) = self.restart_engine(node, roll, progress).await else { return Ok(()) };
-        // Once the old process is gone, the reports tell better than this node's agent whether the files are to blame.
-        let reports = self.forest.health_reports().await;
-        match DeploymentState::of(
-            &Vec::from_iter(reports.iter().flatten()),
-            self.document.counter,
-            roll.is_rollback,
-        ) {
-            DeploymentState::Outdated(_) => Err(error),
-            _ => Ok(()),
         }
     }
 }

@@ -72,7 +72,8 @@ impl<'a> NodeTurn<'a> {
                 turn.before.as_ref().is_some_and(|report| report.gate == Some(GateState::Failed));
             for (other, report) in forest.nodes.targets.iter().zip(forest.health_reports().await) {
                 if !has_failed && other.node != *node && report.is_ok_and(|report| report.gate.is_some()) {
-                    check_gate(executor, &other.node, progress).await?;
+                    let request = rpc::CheckGate { wait: executor.restart_timeout() };
+                    forest.call(&other.node, request, progress).await?;
                 }
             }
         }
@@ -141,7 +142,8 @@ impl<'a> NodeTurn<'a> {
         executor: &Executor<'_>,
         progress: &mut ProgressReporter,
     ) -> Result<(), OperationError> {
-        self.classify(executor, check_gate(executor, self.node(), progress).await).await?;
+        let request = rpc::CheckGate { wait: executor.restart_timeout() };
+        self.classify(executor, executor.forest.call(self.node(), request, progress).await).await?;
         self.await_report(executor, executor.restart_timeout(), |report| {
             let Some(problem) = self.new_problem(report) else { return Break(()) };
             progress.set_wait(self.node().as_str(), WaitKind::Normal, &problem);
@@ -200,7 +202,8 @@ impl<'a> NodeTurn<'a> {
         executor: &Executor<'_>,
         progress: &mut ProgressReporter,
     ) -> Result<(), OperationError> {
-        self.classify(executor, executor.restart_engine(self.node(), self.roll, progress).await).await
+        let request = rpc::Restart(executor.restart_options(self.roll));
+        self.classify(executor, executor.forest.call(self.node(), request, progress).await.map(drop)).await
     }
 
     /// Waits until the node has loaded the configuration that was last signed, and restarts its engine if necessary.
@@ -343,13 +346,4 @@ fn silence_error(node: &NodeId) -> OperationError {
 fn has_route(report: &HealthReport, peer: &NodeId) -> bool {
     let mut peers = report.peers().iter();
     peers.any(|other| other.node_id == peer.as_str() && other.route)
-}
-
-async fn check_gate(
-    executor: &Executor<'_>,
-    node: &NodeId,
-    progress: &mut ProgressReporter,
-) -> Result<(), CliError> {
-    executor.forest.call(node, rpc::CheckGate { wait: executor.restart_timeout() }, progress).await?;
-    Ok(())
 }

@@ -25,7 +25,7 @@ use crate::execute::acknowledge::acknowledge_losses;
 use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::machines::discovery::LocatedForest;
 use crate::observe::backup::find_backup_damage;
-use crate::observe::logs::{read_redactor, stream_redacted_logs};
+use crate::observe::logs::stream_redacted_logs;
 use crate::observe::root_ca::rotation_note;
 use crate::transport::logs::{LogLine, LogQuery};
 use crate::transport::probe::{NodeProbeAddress, NodeProbeError, NodeProbeHttpClient, NodeProbeResult};
@@ -189,10 +189,12 @@ async fn write_bundle(
 ) -> Result<(), CliError> {
     let Examination { forest, probes, .. } = examination;
     // A bundle is meant to be shared, so none is written without the secrets to redact.
-    let redactor = read_redactor(forest.provider.registry_client(), &forest.record.id).map_err(|err| {
+    let document = forest.provider.registry_client().read_unsealed(&forest.record.id).map_err(|err| {
         let problem = "cannot write a support bundle, because the secrets to redact could not be read";
         CliError::new(err.reason, format!("{problem}: {err}"))
     })?;
+    let redactor = Redactor::default();
+    redactor.add_secrets(&document.secret_values());
     let logs = collect_logs(forest, probes).await;
     let http = forest.provider.http();
     let nodes = join_all(probes.iter().map(|probe| collect_node_state(http, probe))).await;

@@ -143,15 +143,11 @@ pub(super) async fn run(args: &OperatorArgs, cx: &CliCommandContext<'_>) -> Comm
             Ok(CliCommandResult::new(&OperatorKeyOutput { key: key.clone() }, key))
         }
         OperatorCommand::Forest(command) => {
+            let run = |forest| command.run(forest, dry_run, cx);
             // Any node can write the forest record, so it counts only if no provider knows the forest.
             match dispatch::try_open_from_machines(command.forest(), cx).await? {
-                Some(forest) => command.run(forest, dry_run, cx).await,
-                None => {
-                    cx.with_forest(command.forest(), command.access(), |forest| {
-                        command.run(forest, dry_run, cx)
-                    })
-                    .await
-                }
+                Some(forest) => run(forest).await,
+                None => cx.with_forest(command.forest(), command.access(), run).await,
             }
         }
     }

@@ -92,12 +92,14 @@ impl RepairForestArgs {
         let is_complete = change.repair().await?;
         let was_working = change.are_all_nodes_working();
         if was_working || change.reports_consumer_ahead() {
-            change.correct_consumers().await;
+            for gap in change.readable_gaps().await {
+                change.target.close_gap(gap);
+            }
         }
         let mut report = change.run().await?;
         // The flags of a rescue were given for the rescue, so they must not approve another plan.
         let has_rescued = report.results.nodes.iter().any(|node| node.status == NodeResultStatus::Removed);
-        let may_continue = !has_rescued && report.is_approved() && report.error.is_none();
+        let may_continue = !has_rescued && report.has_succeeded();
         let has_unfinished = !is_complete
             && report.result == ChangeResult::Applied
             && change.executor.document.unfinished_operations().next().is_some();
@@ -121,12 +123,8 @@ impl RepairForestArgs {
                 Err(error) => report.fail(error),
             }
         }
-        if let Some(rest) = change
-            .executor
-            .document
-            .unfinished_operations()
-            .next()
-            .filter(|_| report.error.is_none() && !self.options.safety.dry_run)
+        if report.has_succeeded()
+            && let Some(rest) = change.executor.document.unfinished_operations().next()
         {
             let id = &record.id;
             let next = match has_rescued {
@@ -136,7 +134,7 @@ impl RepairForestArgs {
             let message = format!("`{}` is still unfinished; {next}", rest.command);
             report.fail(CliError::new(Reason::NotHealthy, message));
         }
-        if report.error.is_none() && !self.options.safety.dry_run {
+        if report.has_succeeded() {
             report.add_line(&format!("repair of {} finished: all nodes are running", record.id));
             if !self.lost.is_empty() {
                 let needs_machine = provider.kind() == Some(MachineProviderKind::Ssh);
@@ -199,17 +197,9 @@ impl Change<'_> {
 
     /// Returns whether the agents have reported a consumer that is ahead of its stream, which takes them some seconds.
     pub(super) fn reports_consumer_ahead(&self) -> bool {
-        let reports = self.observed.nodes.values().filter_map(|node| node.report.as_ref());
-        StreamHealthReport::select(reports).is_some_and(|(_, health)| {
+        StreamHealthReport::select(self.observed.reports()).is_some_and(|(_, health)| {
             health.problems.iter().any(|problem| problem.reason.known() == Some(Reason::ConsumerAhead))
         })
-    }
-
-    /// Adds the correction of the consumers that are ahead of their streams.
-    pub(super) async fn correct_consumers(&mut self) {
-        for gap in self.readable_gaps().await {
-            self.target.close_gap(gap);
-        }
     }
 
     /// Streams that cannot be read must not prevent the repair that brings them back. Its last wait reads them again.

@@ -2,30 +2,16 @@
 
 use std::time::Instant;
 
-use forest_core::id::{ForestId, NodeId};
+use forest_core::id::NodeId;
 use forest_core::redact::Redactor;
 use futures::future::join_all;
 
 use crate::error::CliError;
 use crate::machines::discovery::LocatedForest;
-use crate::share::registry_client::RegistryClient;
 use crate::transport::log_source::LogSource;
 use crate::transport::logs::LogQuery;
 use crate::transport::logs::{LogLine, MAX_SECRETS_AGE};
 use crate::transport::{journal, log_files};
-
-/// Returns a redactor for the keys and variables of a forest.
-///
-/// # Errors
-/// Fails if the signed document cannot be verified or unsealed.
-pub(crate) fn read_redactor(
-    registry_client: &RegistryClient,
-    forest: &ForestId,
-) -> Result<Redactor, CliError> {
-    let redactor = Redactor::default();
-    redactor.add_secrets(&registry_client.read_unsealed(forest)?.secret_values());
-    Ok(redactor)
-}
 
 /// Passes the redacted log lines of `nodes` to `on_line`, until it returns `false`. If the forest's secrets cannot
 /// be read, it calls `on_warning` once and continues, because the logs are needed to repair that.

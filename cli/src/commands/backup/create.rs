@@ -11,7 +11,7 @@ use forest_core::backup::{
 };
 use forest_core::error::ReportedError;
 use forest_core::id::{ForestId, NodeId};
-use forest_core::rpc::{AgentRequest, BackUp, BackUpToCaller};
+use forest_core::rpc::{BackUp, BackUpToCaller};
 use forest_core::size::format_bytes;
 use jiff::Timestamp;
 use schemars::JsonSchema;
@@ -28,8 +28,9 @@ use crate::sanitize;
 use crate::share::bucket;
 use crate::transport::rpc::RpcFileAccess;
 use crate::ui::interrupt::InterruptedCommandHint;
+use crate::ui::progress::ProgressReporter;
 use crate::ui::table::render_table;
-use crate::ui::{CliCommandResult, CommandResult, Ui, pluralize};
+use crate::ui::{CliCommandResult, CommandResult, pluralize};
 
 /// Arguments of `morpheus backup create`.
 #[derive(Debug, Args)]
@@ -80,18 +81,21 @@ impl CreateBackupArgs {
     pub(super) async fn run(&self, opened: OpenedForest, cx: &CliCommandContext<'_>) -> CommandResult {
         let forest = opened.locate().await;
         let node = forest.select_working_node("take a backup").await?;
+        let progress = &mut cx.ui.progress();
+        progress.set_resume_hint(InterruptedCommandHint {
+            notice: "the unfinished backup is discarded, and earlier backups are unchanged".to_owned(),
+            resume_command: cx.ui.command_with(&[]),
+            undo_command: None,
+        });
         let (manifest, path) = match &self.to {
-            Some(place) => self.create_in(&forest, &node, &self.open_place(place, cx)?, cx.ui).await?,
+            Some(place) => self.create_in(&forest, &node, &self.open_place(place, cx)?, progress).await?,
             None => {
                 let request = BackUp { streams: self.stream.clone(), full: self.full, ends_restore: false };
-                let manifest = run_on_node(&forest, &node, request, RpcFileAccess::None, cx.ui).await?;
+                let manifest = forest.call(&node, request, progress).await?;
                 let share = opened.provider.registry_client();
                 let file = manifest.backup.id.manifest_path();
-                let path = match share
-                    .read_signed(&self.forest)
-                    .ok()
-                    .and_then(|document| document.spec.backup?.to)
-                {
+                let document = share.read_signed(&self.forest).ok();
+                let path = match document.and_then(|document| document.spec.backup?.to) {
                     Some(url) => format!("{url}/{}/{file}", self.forest),
                     None => share.backups(&self.forest).display_path(&file),
                 };
@@ -117,7 +121,7 @@ impl CreateBackupArgs {
         forest: &LocatedForest<'_>,
         node: &NodeId,
         repository: &WritableRepository,
-        ui: &Ui,
+        progress: &mut ProgressReporter,
     ) -> Result<(BackupManifest, String), CliError> {
         let document = forest.provider.registry_client().read_signed(&self.forest)?;
         let recipients: Vec<_> = document.backup_recipients()?.iter().map(ToString::to_string).collect();
@@ -133,26 +137,11 @@ impl CreateBackupArgs {
         reusable.retain(|stream| self.stream.is_empty() || self.stream.contains(&stream.name));
         let damaged = pending.damaged_files(&reusable, ReadBack::InTurn);
         let request = BackUpToCaller { streams: self.stream.clone(), id, damaged, reusable, recipients };
-        let manifest = run_on_node(forest, node, request, RpcFileAccess::Write(&pending), ui).await?;
+        let manifest =
+            forest.call_with_files(node, request, RpcFileAccess::Write(&pending), progress).await?;
         pending.commit(&manifest, trust)?;
         Ok((manifest, path))
     }
-}
-
-async fn run_on_node(
-    forest: &LocatedForest<'_>,
-    node: &NodeId,
-    request: impl AgentRequest<Output = BackupManifest>,
-    files: RpcFileAccess<'_>,
-    ui: &Ui,
-) -> Result<BackupManifest, CliError> {
-    let mut progress = ui.progress();
-    progress.set_resume_hint(InterruptedCommandHint {
-        notice: "the unfinished backup is discarded, and earlier backups are unchanged".to_owned(),
-        resume_command: ui.command_with(&[]),
-        undo_command: None,
-    });
-    forest.call_with_files(node, request, files, &mut progress).await
 }
 
 fn build_output(manifest: &BackupManifest, path: &str, cx: &CliCommandContext<'_>) -> CliCommandResult {

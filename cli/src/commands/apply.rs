@@ -346,7 +346,7 @@ fn users_without_key(target: &ForestDocument) -> Vec<String> {
 fn unconfirmed_nodes_error(observed: &ObservedForest, result: ChangeResult) -> Option<CliError> {
     let forest = &observed.document.forest;
     let mut silent = observed.members();
-    silent.retain(|node| observed.node(node).report.is_none());
+    silent.retain(|node| observed.report(node).is_none());
     if result == ChangeResult::Unchanged && !silent.is_empty() {
         let message = format!(
             "there is nothing to change, but {} did not respond and may still have earlier users and settings; run \
@@ -357,8 +357,7 @@ fn unconfirmed_nodes_error(observed: &ObservedForest, result: ChangeResult) -> O
     }
     let mut unenforced = observed.members();
     unenforced.retain(|node| {
-        let report = observed.node(node).report.as_ref();
-        report.is_some_and(|report| !enforces_local_users(report, &observed.document.spec))
+        observed.report(node).is_some_and(|report| !enforces_local_users(report, &observed.document.spec))
     });
     if result == ChangeResult::Unchanged && !unenforced.is_empty() {
         let message = format!(

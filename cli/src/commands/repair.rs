@@ -168,7 +168,7 @@ impl Change<'_> {
         let observed = &mut self.observed;
         let voters = observed.voters();
         let down: Vec<NodeId> =
-            voters.iter().filter(|node| observed.node(node).report.is_none()).cloned().collect();
+            voters.iter().filter(|node| observed.report(node).is_none()).cloned().collect();
         let regains_quorum = observed.lost_quorum().is_none() && !observed.has_quorum_without(&down);
         let may_regain_data = StreamHealthReport::select(observed.reports())
             .is_some_and(|(_, health)| health.problems.iter().any(StreamProblem::is_unavailable));
@@ -190,9 +190,10 @@ impl Change<'_> {
     }
 
     fn are_all_nodes_working(&self) -> bool {
-        self.observed.members().iter().all(|node| {
-            self.observed.node(node).report.as_ref().is_some_and(|report| report.status != HealthStatus::Fail)
-        })
+        self.observed
+            .members()
+            .iter()
+            .all(|node| self.observed.report(node).is_some_and(|report| report.status != HealthStatus::Fail))
     }
 
     /// Returns whether the agents have reported a consumer that is ahead of its stream, which takes them some seconds.

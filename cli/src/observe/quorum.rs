@@ -54,7 +54,7 @@ impl ObservedForest {
         let voters = self.voters();
         self.document.membership.state_of(node) == Some(MemberState::Joining)
             && voters.contains(node)
-            && voters.iter().any(|voter| self.node(voter).report.is_none())
+            && voters.iter().any(|voter| self.report(voter).is_none())
             && !self.reports().any(reports_meta_leader)
     }
 

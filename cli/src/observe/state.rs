@@ -144,6 +144,11 @@ impl ObservedForest {
         self.nodes.get(node).unwrap_or(&UNKNOWN)
     }
 
+    /// Returns the health report of `node`, or `None` if its agent does not respond.
+    pub(crate) fn report(&self, node: &NodeId) -> Option<&HealthReport> {
+        self.nodes.get(node)?.report.as_ref()
+    }
+
     /// Returns the node called `name`.
     ///
     /// # Errors
@@ -161,7 +166,7 @@ impl ObservedForest {
     /// Returns the members that have not left through their own agents.
     pub(crate) fn members(&self) -> Vec<NodeId> {
         let mut members = self.document.membership.ids();
-        members.retain(|node| !self.node(node).is_departing || self.node(node).report.is_some());
+        members.retain(|node| !self.node(node).is_departing || self.report(node).is_some());
         members
     }
 

@@ -73,7 +73,7 @@ impl Planner<'_> {
 
         // A node that does not say what it runs is assumed to run what was signed, if it has had its turn.
         let is_waiting = |node: &NodeId| earlier.as_ref().is_some_and(|earlier| earlier.nodes.contains(node));
-        let report = |node: &NodeId| observed.node(node).report.as_ref();
+        let report = |node: &NodeId| observed.report(node);
         let needs_agent = |node: &NodeId| {
             let running = report(node).and_then(|report| report.binaries.agent.as_ref());
             upgrade.roles.agent

@@ -120,7 +120,7 @@ impl Target {
         let mut running = observed
             .members()
             .into_iter()
-            .filter_map(|node| observed.node(&node).report.as_ref()?.engine.version.as_ref()?.parse().ok());
+            .filter_map(|node| observed.report(&node)?.engine.version.as_ref()?.parse().ok());
         let has_new_version = self
             .document
             .spec

@@ -51,9 +51,8 @@ impl Planner<'_> {
                  finish that command with `morpheus node repair FOREST`, or run it again";
             return Err(CliError::new(Reason::NotHealthy, message));
         }
-        let is_active = |node: &NodeId| {
-            observed.node(node).report.as_ref().is_some_and(|report| report.role == NimsforestRole::Active)
-        };
+        let is_active =
+            |node: &NodeId| observed.report(node).is_some_and(|report| report.role == NimsforestRole::Active);
         let mut restarted = self.order_turns(is_active, true)?;
         if restarted.is_empty() {
             // NimsForest is moving, or its node is silent. The turn follows it to wherever it starts.
@@ -61,9 +60,8 @@ impl Planner<'_> {
             restarted.extend(self.order_turns(|_| true, skips_silent_nodes)?.pop());
         }
         // An interrupted turn may have left its gate open on the node that NimsForest has moved away from.
-        let is_at_gate = |node: &NodeId| {
-            observed.node(node).report.as_ref().is_some_and(|report| report.gate == Some(GateState::Open))
-        };
+        let is_at_gate =
+            |node: &NodeId| observed.report(node).is_some_and(|report| report.gate == Some(GateState::Open));
         let nodes = self.order_turns(|node| restarted.contains(node) || is_at_gate(node), true)?;
         let changes = &mut self.plan.summary.changes;
         changes.extend(describe_changes(&observed.document.engine_files, wanted));

@@ -57,11 +57,7 @@ impl Target {
             for member in &mut membership.members {
                 member.replaces.take_if(|replaced| replaced == node);
             }
-            self.summary.changes.push(PlannedChange::new(
-                ChangeAction::Cancel,
-                node.as_str(),
-                "it stays a member",
-            ));
+            self.summary.add(ChangeAction::Cancel, node.as_str(), "it stays a member");
         }
     }
 
@@ -148,7 +144,7 @@ impl Target {
             (
                 is_in(node, MemberState::Leaving),
                 is_in(node, MemberState::Joining),
-                observed.node(node).report.is_none(),
+                observed.report(node).is_none(),
             )
         });
         dropped.extend(kept.split_off(count.min(kept.len())));
@@ -250,7 +246,7 @@ impl Planner<'_> {
         });
         sort_by_number(&mut nodes);
         // A dead node goes first, so that no working node leaves while the forest is already one short.
-        nodes.sort_by_key(|node| observed.node(node).report.is_some());
+        nodes.sort_by_key(|node| observed.report(node).is_some());
         nodes
     }
 

@@ -95,7 +95,7 @@ pub(crate) fn plan(target: &Target, observed: &ObservedForest) -> Result<Plan, C
     planner.roll_server_config()?;
     // A dead node cannot be upgraded, and no other may restart while the forest is one short.
     let (dead, running): (Vec<_>, Vec<_>) =
-        planner.order_removals().into_iter().partition(|node| observed.node(node).report.is_none());
+        planner.order_removals().into_iter().partition(|node| observed.report(node).is_none());
     if dead.is_empty() {
         planner.upgrade_and_restart()?;
         planner.start_nodes()?;
@@ -128,9 +128,7 @@ impl Planner<'_> {
         let started = target.nodes_to_repair(observed);
         let mut silent = observed.members();
         silent.retain(|node| {
-            observed.node(node).is_registered
-                && observed.node(node).report.is_none()
-                && !started.contains(node)
+            observed.node(node).is_registered && observed.report(node).is_none() && !started.contains(node)
         });
         // If no node responds, the forest is stopped or out of reach, which the command itself reports.
         if !silent.is_empty() && observed.reports().next().is_some() {

@@ -54,12 +54,12 @@ impl Target {
         let is_stopped = |node: &NodeId| observed.drift.iter().any(|drift| drift.stopped.contains(node));
         let mut staying_down = observed.voters();
         staying_down.retain(|node| {
-            observed.node(node).report.is_none() && (resumed.forced.contains(node) || !is_stopped(node))
+            observed.report(node).is_none() && (resumed.forced.contains(node) || !is_stopped(node))
         });
         if !observed.has_quorum_without(&staying_down) {
             resumed.forced.retain(|node| !is_stopped(node) || !staying_down.contains(node));
         }
-        let is_down = |node: &NodeId| !resumed.joining.contains(node) && observed.node(node).report.is_none();
+        let is_down = |node: &NodeId| !resumed.joining.contains(node) && observed.report(node).is_none();
         if resumed.nodes_to_repair(observed).iter().any(is_down) {
             // A new machine keeps its place in the interrupted plan, after the changes that may be rolled back.
             resumed

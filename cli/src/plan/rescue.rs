@@ -66,7 +66,7 @@ impl Planner<'_> {
     pub(super) fn require_quorum_to_join(&self) -> Result<(), CliError> {
         let Self { target, observed, .. } = *self;
         let (silent, survivors): (Vec<_>, Vec<_>) =
-            observed.voters().into_iter().partition(|node| observed.node(node).report.is_none());
+            observed.voters().into_iter().partition(|node| observed.report(node).is_none());
         let is_lost = !survivors.is_empty()
             && !observed.has_quorum_without(&silent)
             && observed.reports().all(|report| report.leader.is_none());
@@ -83,7 +83,7 @@ impl Planner<'_> {
     fn check_rescue(&self) -> Result<(), CliError> {
         let Self { target, observed, .. } = *self;
         let forest = &observed.document.forest;
-        let answers = |node: &NodeId| observed.node(node).report.is_some();
+        let answers = |node: &NodeId| observed.report(node).is_some();
         // A rescue lowers the quorum of every running server, and one with an empty store must not become the leader.
         if let Some(lost) = observed.lost_quorum()
             && !lost.stranded.is_empty()

@@ -60,8 +60,7 @@ impl Target {
             }
         }
         for node in nodes {
-            let Some(boot) = observed.node(&node).report.as_ref().and_then(|report| report.boot.as_ref())
-            else {
+            let Some(boot) = observed.report(&node).and_then(|report| report.boot.as_ref()) else {
                 let message = format!(
                     "{node} does not report the state of its machine; nothing was changed; run `morpheus doctor FOREST`"
                 );

@@ -36,7 +36,7 @@ impl Planner<'_> {
         }
         let is_resumed = journal::resumable_rolls(&observed.document)
             .any(|roll| matches!(roll.change, NodeChange::ServerConfig { .. }));
-        let report = |node: &NodeId| observed.node(node).report.as_ref();
+        let report = |node: &NodeId| observed.report(node);
         if document.server_rollout.is_finished() && !is_resumed {
             for node in observed.nodes.keys().filter(|node| report(node).is_some_and(awaits_restart)) {
                 self.note(format!(

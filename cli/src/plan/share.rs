@@ -110,12 +110,12 @@ impl Planner<'_> {
         let observed = self.observed;
         let has_key = |node: &&NodeId| match observed.drift.as_ref().and_then(|drift| drift.keys.get(node)) {
             Some(key) => observed.document.admits(node, key),
-            None => observed.node(node).report.as_ref().is_some_and(|report| {
+            None => observed.report(node).is_some_and(|report| {
                 !report.checks[HealthCheckName::RegistryEntry].has_reason(Reason::NotAdmitted)
             }),
         };
         let mut nodes: Vec<NodeId> = observed.document.admitted_nodes().filter(has_key).cloned().collect();
-        nodes.sort_by_key(|node| (observed.node(node).report.is_none(), node_number(node.as_str())));
+        nodes.sort_by_key(|node| (observed.report(node).is_none(), node_number(node.as_str())));
         nodes
     }
 

@@ -123,7 +123,7 @@ impl Planner<'_> {
             );
             return Err(CliError::new(Reason::NotSupported, message));
         }
-        self.observed.node(node).report.as_ref().map(|report| report.role).ok_or_else(|| {
+        self.observed.report(node).map(|report| report.role).ok_or_else(|| {
             let message =
                 format!("{node} does not respond; nothing was changed; run `morpheus doctor {forest}`");
             CliError::new(Reason::AgentUnreachable, message)

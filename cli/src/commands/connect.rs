@@ -111,7 +111,7 @@ impl ConnectToForestCommandArgs {
     /// Returns the first node whose health is not `fail`, or else the first whose agent responds.
     fn select_node<'a>(&self, probes: &'a [NodeProbeResult]) -> Result<&'a NodeProbeResult, CliError> {
         let is_healthy = |probe: &&NodeProbeResult| {
-            probe.health.as_ref().is_ok_and(|health| health.report.status != HealthStatus::Fail)
+            probe.report().is_some_and(|report| report.status != HealthStatus::Fail)
         };
         let selected =
             probes.iter().find(is_healthy).or_else(|| probes.iter().find(|probe| probe.health.is_ok()));

@@ -140,7 +140,7 @@ pub(super) fn render(
 /// Returns the states of the nodes that are no faults.
 fn collect_notes(probes: &[NodeProbeResult]) -> Vec<String> {
     let mut notes = Vec::new();
-    let mut servers = probes.iter().filter_map(|probe| probe.health.as_ref().ok()?.report.jetstream.as_ref());
+    let mut servers = probes.iter().filter_map(|probe| probe.report()?.jetstream.as_ref());
     if servers.any(|server| server.quorum_lowered) {
         let note = "the quorum is lowered for five minutes after a rescue; keep the lost machines off, because a \
                     partition could now split the forest";

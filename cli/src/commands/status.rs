@@ -189,7 +189,7 @@ impl StatusView<'_> {
             [] => self.state.provider.map(|_| format!("clients:  morpheus connect {}", self.state.forest)),
             urls => Some(format!("clients:  {}", urls.join(","))),
         };
-        let nodes = self.probes.iter().map(|probe| (probe.target.ip, probe.observation().report()));
+        let nodes = self.probes.iter().map(|probe| (probe.target.ip, probe.report()));
         let endpoints =
             self.state.document.and_then(|document| client_endpoints(&document.clients().hostnames, nodes));
         local
@@ -208,7 +208,7 @@ fn render_shutdown(report: &StatusReport, shutdown: ForestShutdown) -> CliComman
 
 /// Returns a note about a recent crash on a node of `forest`. No health check shows it after the recovery.
 fn format_recent_crash(probe: &NodeProbeResult, forest: &str) -> Option<String> {
-    let crash = probe.health.as_ref().ok()?.report.engine.recent_crash()?;
+    let crash = probe.report()?.engine.recent_crash()?;
     let node = &probe.target.node;
     Some(format!("{node}: {crash}; see `morpheus logs {forest} {node}`"))
 }

@@ -64,7 +64,7 @@ impl Executor<'_> {
             _ => lost.map(|effect| effect.stream.clone()).collect(),
         };
         if !streams.is_empty() {
-            let probes = self.forest.provider.http().probe_all(&self.forest.nodes.targets).await;
+            let probes = self.forest.probe_all().await;
             streams.retain(|stream| !reports_rollback_of(stream, &probes));
         }
         streams
@@ -94,7 +94,7 @@ fn reports_rollback_of(stream: &String, probes: &[NodeProbeResult]) -> bool {
 }
 
 fn reported_rollback(probe: &NodeProbeResult) -> Option<&StreamProblem> {
-    let streams = probe.observation().report()?.jetstream.as_ref()?.stream_health.as_ref()?;
+    let streams = probe.report()?.jetstream.as_ref()?.stream_health.as_ref()?;
     streams.problems.iter().find(|problem| problem.reason.known() == Some(Reason::StreamRolledBack))
 }
 

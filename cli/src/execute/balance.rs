@@ -20,10 +20,8 @@ impl LocatedForest<'_> {
     /// # Errors
     /// Fails if no agent responds, and with `rebalance_incomplete` if the agent fails or runs out of time.
     pub(crate) async fn rebalance(&self, mut request: Rebalance, ui: &Ui) -> Result<BalancePlan, CliError> {
-        let probes = self.provider.http().probe_all(&self.nodes.targets).await;
-        let reports = || {
-            probes.iter().filter_map(|probe| Some((&probe.target.node, &probe.health.as_ref().ok()?.report)))
-        };
+        let probes = self.probe_all().await;
+        let reports = || probes.iter().filter_map(|probe| Some((&probe.target.node, probe.report()?)));
         // NimsForest's own server has no user in the system account, which a move needs.
         let best = reports().min_by_key(|(_, report)| (report.role == NimsforestRole::Active, report.status));
         let Some((node, _)) = best else {
@@ -52,9 +50,8 @@ impl LocatedForest<'_> {
             return;
         }
         // The health reports save a forest without streams the login to a node.
-        let probes = self.provider.http().probe_all(&self.nodes.targets).await;
-        let mut usages =
-            probes.iter().filter_map(|probe| probe.health.as_ref().ok()?.report.jetstream.as_ref());
+        let probes = self.probe_all().await;
+        let mut usages = probes.iter().filter_map(|probe| probe.report()?.jetstream.as_ref());
         let request = Rebalance { leaders_only: true, timeout: LEADER_TIMEOUT, ..Rebalance::default() };
         if usages.any(|usage| usage.streams > 0)
             && let Err(error) = self.rebalance(request, ui).await

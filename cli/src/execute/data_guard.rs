@@ -105,7 +105,6 @@ impl Executor<'_> {
 
     /// Reads the stream inventory through any node.
     pub(crate) async fn read_streams(&self) -> Result<StreamInventory, CliError> {
-        let probes = self.forest.provider.http().probe_all(&self.forest.nodes.targets).await;
-        self.forest.stream_inventory_from_node(&probes).await
+        self.forest.stream_inventory_from_node(&self.forest.probe_all().await).await
     }
 }

@@ -88,7 +88,7 @@ impl Executor<'_> {
     }
 
     pub(super) async fn print_remaining_warnings(&self) {
-        let probes = self.forest.provider.http().probe_all(&self.forest.nodes.targets).await;
+        let probes = self.forest.probe_all().await;
         probes.iter().filter_map(describe_unhealthy_node).for_each(|warning| self.cx.ui.print_info(&warning));
     }
 }

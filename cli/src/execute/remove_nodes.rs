@@ -82,7 +82,7 @@ impl Executor<'_> {
         }
         if removal.successor.is_some() {
             // No further node may leave before the replicas are whole again. Others may be dead too.
-            let probes = self.forest.provider.http().probe_all(&self.forest.nodes.targets).await;
+            let probes = self.forest.probe_all().await;
             let running: Vec<NodeId> =
                 probes.into_iter().filter(replacement::is_serving).map(|probe| probe.target.node).collect();
             self.forest
@@ -95,7 +95,7 @@ impl Executor<'_> {
     /// Returns the survivor that is to run the rescue. Fails if anything of a `lost` node responds to this machine.
     pub(super) async fn find_rescuer(&self, lost: &[NodeId]) -> Result<NodeId, CliError> {
         self.forest.nodes.hosts.as_ref().map_err(Clone::clone)?;
-        let probes = self.forest.provider.http().probe_all(&self.forest.nodes.targets).await;
+        let probes = self.forest.probe_all().await;
         // The peers' reports may be out of date, and the survivor's agent looks for itself.
         let answers = |node: &&NodeId| {
             matches!(liveness(node, &probes), NodeLiveness::Responding | NodeLiveness::ServerOnly)
@@ -237,7 +237,7 @@ impl Executor<'_> {
 
     /// Adds the ways to proceed to the error of a node that cannot be asked to leave.
     async fn unreachable_node_error(&self, node: &NodeId, cause: &CliError) -> CliError {
-        let probes = self.forest.provider.http().probe_all(&self.forest.nodes.targets).await;
+        let probes = self.forest.probe_all().await;
         let advice = match liveness(node, &probes) {
             NodeLiveness::Down => "pass --force to remove a dead node",
             _ => "run `morpheus doctor FOREST` to find the cause; the node may still be running",

@@ -191,7 +191,7 @@ impl Executor<'_> {
             )
         }));
         lines.extend(earlier_safety_backups.map(|text| format!("note:     before this attempt, {text}")));
-        let probes = self.forest.provider.http().probe_all(&self.forest.nodes.targets).await;
+        let probes = self.forest.probe_all().await;
         lines.extend(probes.iter().filter(|probe| probe.health.is_err()).map(|probe| {
             format!("warning:  {} does not respond; run `morpheus doctor {forest}`", probe.target.node)
         }));

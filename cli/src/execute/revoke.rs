@@ -109,7 +109,7 @@ impl Executor<'_> {
     ) -> Result<(), CliError> {
         let Some(location) = self.document.share.clone() else { return Ok(()) };
         self.commit_revocation(revoked).await?;
-        let probes = self.forest.provider.http().probe_all(&self.forest.nodes.targets).await;
+        let probes = self.forest.probe_all().await;
         let running = probes.into_iter().filter(|probe| probe.health.is_ok()).map(|probe| probe.target.node);
         let host = running.min_by_key(|node| location.host.as_ref() != Some(node)).ok_or_else(|| {
             CliError::new(

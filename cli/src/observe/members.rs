@@ -229,6 +229,11 @@ impl LocatedForest<'_> {
         self.nodes.targets.iter().map(|target| target.node.clone()).collect()
     }
 
+    /// Probes the members that have a known address.
+    pub(crate) async fn probe_all(&self) -> Vec<NodeProbeResult> {
+        self.provider.http().probe_all(&self.nodes.targets).await
+    }
+
     /// Returns the health report of `node`. One that was not located is looked for in the registry, and at its machine.
     pub(crate) async fn member_health(&self, node: &NodeId) -> Result<HealthReport, CliError> {
         let silent = |cause: String| CliError::new(Reason::AgentUnreachable, cause);

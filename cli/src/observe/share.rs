@@ -204,7 +204,7 @@ impl LocatedForest<'_> {
             nodes.iter().cloned().partition(|node| registry.entry(&self.record.id, node).is_some());
         others.retain(|node| registry.tombstone(&self.record.id, node).is_none());
         if !others.is_empty() {
-            let probes = self.provider.http().probe_all(&self.nodes.targets).await;
+            let probes = self.probe_all().await;
             registered.extend(others.into_iter().filter(|node| is_listed_by_peers(node, reports(&probes))));
         }
         registered

@@ -15,8 +15,8 @@ const MAX_INVENTORY_ATTEMPTS: usize = 2;
 
 /// Returns the stream health in the nodes' health reports.
 pub(crate) fn reported_stream_health(probes: &[NodeProbeResult]) -> Option<StreamHealthReport> {
-    let reports = probes.iter().filter_map(|probe| probe.observation().report());
-    StreamHealthReport::select(reports).map(|(_, health)| health.clone())
+    StreamHealthReport::select(probes.iter().filter_map(NodeProbeResult::report))
+        .map(|(_, health)| health.clone())
 }
 
 /// Returns the stream health in an inventory that starts after this call. If no agent provides one, it returns the
@@ -93,10 +93,8 @@ async fn best_inventory(
     probes: &[NodeProbeResult],
     fetch: impl AsyncFn(&NodeProbeAddress) -> Result<StreamInventory, CliError>,
 ) -> Result<StreamInventory, CliError> {
-    let mut candidates: Vec<_> = probes
-        .iter()
-        .filter_map(|probe| Some((&probe.target, &probe.health.as_ref().ok()?.report)))
-        .collect();
+    let mut candidates: Vec<_> =
+        probes.iter().filter_map(|probe| Some((&probe.target, probe.report()?))).collect();
     candidates.sort_by_key(|(_, report)| (report.status == HealthStatus::Fail, report.leader.is_none()));
     let message = format!(
         "cannot list the streams, because no node of {forest} responds; run `morpheus doctor {forest}`"

@@ -157,6 +157,11 @@ pub struct NodeProbeResult {
 }
 
 impl NodeProbeResult {
+    /// Returns the agent's health report, if it has sent a verified one.
+    pub(crate) fn report(&self) -> Option<&HealthReport> {
+        self.health.as_ref().ok().map(|health| &health.report)
+    }
+
     /// Returns the outcome of the probe as the diagnosis classifies it.
     pub fn observation(&self) -> NodeObservation<'_> {
         match &self.health {

@@ -271,7 +271,7 @@ impl<'a> PageDataCollector<'a> {
         // A node that knows the meta leader has routes to most of the others.
         let best_node = probes
             .iter()
-            .filter_map(|probe| Some((&probe.target.node, &probe.health.as_ref().ok()?.report)))
+            .filter_map(|probe| Some((&probe.target.node, probe.report()?)))
             .filter(|(_, report)| report.status != HealthStatus::Fail)
             .min_by_key(|(_, report)| (report.leader.is_none(), report.status));
         let reading = SectionReading::new(match best_node {

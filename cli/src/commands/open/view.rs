@@ -18,6 +18,7 @@ use maud::{Markup, html};
 
 use super::collector::{PageSnapshot, RecentBackups, SectionReading};
 use crate::commands::examination::node_states;
+use crate::transport::probe::reports;
 use crate::ui::{Ui, pluralize};
 
 const STYLE: &str = include_str!("style.css");
@@ -275,8 +276,7 @@ fn client_cells(client: &ConnectedClient, snapshot: &PageSnapshot, now: Timestam
 fn render_backups(backups: &RecentBackups, context: SectionContext<'_>) -> SectionContents {
     let SectionContext { snapshot, now, messages } = context;
     let forest = &snapshot.forest;
-    let reports: Vec<_> =
-        snapshot.probes.iter().filter_map(|probe| Some(&probe.health.as_ref().ok()?.report)).collect();
+    let reports: Vec<_> = reports(&snapshot.probes).collect();
     let schedule = reports.iter().find_map(|report| report.backup.as_ref());
     let body = html! {
         (render_table(&BACKUP_COLUMNS, backups.readable.iter().map(|backup| backup_cells(backup, now))))

@@ -11,7 +11,7 @@ use crate::transport::probe::NodeProbeResult;
 /// Returns the line for the probed nodes, or `None` if none of them reports its sync policy.
 pub(super) fn summary(probes: &[NodeProbeResult]) -> Option<String> {
     let policies = probes.iter().filter_map(|probe| {
-        let sync = probe.health.as_ref().ok()?.report.jetstream.as_ref()?.sync.as_deref()?;
+        let sync = probe.report()?.jetstream.as_ref()?.sync.as_deref()?;
         Some((probe.target.node.as_str(), sync))
     });
     describe(policies, probes.iter().any(|probe| probe.role() != NimsforestRole::None))

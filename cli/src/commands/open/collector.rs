@@ -78,15 +78,6 @@ impl<T> SectionReading<T> {
     pub(super) fn new(result: Result<T, CliError>) -> Self {
         Self { time: Timestamp::now(), result }
     }
-
-    fn login_outcome(&self) -> LoginOutcome {
-        match &self.result {
-            Err(error) if matches!(error.reason, Reason::SshFailed | Reason::RegistryWrongPassword) => {
-                LoginOutcome::PossiblyRefused
-            }
-            _ => LoginOutcome::NotRefused,
-        }
-    }
 }
 
 /// The newest backups on the share.
@@ -99,12 +90,6 @@ pub(super) struct RecentBackups {
     pub(super) unreadable: Vec<(BackupId, CliError)>,
     /// Number of revoked keys when the backups were verified.
     pub(super) revoked_keys: usize,
-}
-
-/// Whether a refresh may have been refused a login. Repeating that quickly can get this machine banned.
-enum LoginOutcome {
-    NotRefused,
-    PossiblyRefused,
 }
 
 /// The server's access to the collected data.
@@ -168,8 +153,9 @@ impl<'a> PageDataCollector<'a> {
         );
     }
 
-    /// Calls `refresh` now, and again whenever the interval has passed and the page has been requested.
-    async fn repeat<F: Future<Output = LoginOutcome>>(
+    /// Calls `refresh` now, and again whenever the interval has passed and the page has been requested. A refresh
+    /// that needs a login returns the reason for its failure.
+    async fn repeat<F: Future<Output = Option<Reason>>>(
         &self,
         remote_interval: Duration,
         refresh: impl Fn() -> F,
@@ -178,8 +164,9 @@ impl<'a> PageDataCollector<'a> {
         let mut refusals = 0;
         loop {
             refusals = match refresh().await {
-                LoginOutcome::NotRefused => 0,
-                LoginOutcome::PossiblyRefused => refusals + 1,
+                // Repeating a refused login quickly can get this machine banned.
+                Some(Reason::SshFailed | Reason::RegistryWrongPassword) => refusals + 1,
+                _ => 0,
             };
             let interval = if self.is_local() { PROBE_INTERVAL } else { remote_interval };
             Poller::without_timeout(interval.max(login_retry_delay(refusals))).pause().await;
@@ -229,7 +216,7 @@ impl<'a> PageDataCollector<'a> {
         drop(tokio::time::timeout(MEMBER_LIST_TIMEOUT, share_read).await);
     }
 
-    async fn refresh_probes(&self) -> LoginOutcome {
+    async fn refresh_probes(&self) -> Option<Reason> {
         let source = self.source();
         let probes = source.provider.http().probe_for_display(&source.nodes.targets).await;
         self.publish(|snapshot| {
@@ -239,10 +226,10 @@ impl<'a> PageDataCollector<'a> {
             snapshot.absent = source.nodes.absent.clone();
             snapshot.probed_at = Timestamp::now();
         });
-        LoginOutcome::NotRefused
+        None
     }
 
-    async fn refresh_events(&self) -> LoginOutcome {
+    async fn refresh_events(&self) -> Option<Reason> {
         let source = self.source();
         let responses = source.provider.http().events_of_all(&source.nodes.targets).await;
         let events = source
@@ -253,20 +240,20 @@ impl<'a> PageDataCollector<'a> {
             .filter_map(|(target, events)| Some((target.node.clone(), events.ok()?)))
             .collect();
         self.publish(|snapshot| snapshot.events = events);
-        LoginOutcome::NotRefused
+        None
     }
 
-    async fn refresh_streams(&self) -> LoginOutcome {
+    async fn refresh_streams(&self) -> Option<Reason> {
         let probes = self.probes().await;
         let source = self.source();
         let reading = SectionReading::new(
             stream_inventory(source.provider.http(), source.record.id.as_str(), &probes).await,
         );
         self.publish(|snapshot| snapshot.streams = Some(reading));
-        LoginOutcome::NotRefused
+        None
     }
 
-    async fn refresh_clients(&self) -> LoginOutcome {
+    async fn refresh_clients(&self) -> Option<Reason> {
         let probes = self.probes().await;
         // A node that knows the meta leader has routes to most of the others.
         let best_node = probes
@@ -285,21 +272,21 @@ impl<'a> PageDataCollector<'a> {
                 Err(CliError::new(Reason::AgentUnreachable, "cannot list the clients, because no node is up"))
             }
         });
-        let outcome = reading.login_outcome();
+        let failure = reading.result.as_ref().err().map(|error| error.reason);
         self.publish(|snapshot| snapshot.clients = Some(reading));
-        outcome
+        failure
     }
 
     /// Reads the members, the users and the backups. If the share cannot be read, the known members and users remain.
-    async fn refresh_from_share(&self) -> LoginOutcome {
+    async fn refresh_from_share(&self) -> Option<Reason> {
         let backups = match self.refresh_members_and_users().await {
             Ok(()) => self.list_backups().await,
             Err(error) => Err(error),
         };
         let reading = SectionReading::new(backups);
-        let outcome = reading.login_outcome();
+        let failure = reading.result.as_ref().err().map(|error| error.reason);
         self.publish(|snapshot| snapshot.backups = Some(reading));
-        outcome
+        failure
     }
 
     async fn refresh_members_and_users(&self) -> Result<(), CliError> {

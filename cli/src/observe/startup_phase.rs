@@ -5,7 +5,6 @@ use forest_core::diagnosis::describe_fault;
 use forest_core::health::{HealthCheckName, HealthReport, HealthStatus};
 
 use crate::transport::probe::{NodeProbeAddress, NodeProbeError};
-use crate::ui::progress::WaitKind;
 
 /// The phases of a node's start, in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,15 +44,11 @@ impl NodeStartupPhase {
     }
 }
 
-/// Returns the kind and the cause of the wait for a node. The cause is `description` unless the node reports a fault.
-pub(crate) fn classify_wait(
-    response: Result<&HealthReport, &NodeProbeError>,
-    description: &str,
-) -> (WaitKind, String) {
-    let fault = match response {
+/// Describes the fault of a starting node, or returns `None` if the wait for it is normal.
+pub(super) fn find_fault(response: &Result<HealthReport, NodeProbeError>) -> Option<String> {
+    match response {
         Ok(report) => describe_fault(report),
         Err(NodeProbeError::NoCertificate { is_fault: false, .. }) => None,
         Err(error) => error.is_unauthenticated_response().then(|| error.to_string()),
-    };
-    fault.map_or_else(|| (WaitKind::Normal, description.to_owned()), |fault| (WaitKind::Fault, fault))
+    }
 }

@@ -17,7 +17,7 @@ use crate::machines::discovery::LocatedForest;
 use crate::observe::members::{MemberResponse, MemberResponses, MemberWait};
 use crate::observe::node_result::NodeResultStatus;
 use crate::observe::readiness::NodeReadinessCriteria;
-use crate::observe::startup_phase::{NodeStartupPhase, classify_wait};
+use crate::observe::startup_phase::{NodeStartupPhase, find_fault};
 use crate::observe::state::{node_names, reports_meta_leader};
 use crate::transport::probe::{NodeProbeAddress, NodeProbeError};
 use crate::ui::progress::{ProgressReporter, WaitKind, format_coarse_duration};
@@ -259,10 +259,10 @@ fn show_progress(
         _ if stage.phase == NodeStartupPhase::AwaitingAgent => {
             progress.set_wait(node, WaitKind::Boot, &stage.description);
         }
-        _ => {
-            let (kind, cause) = classify_wait(response.as_ref(), &stage.description);
-            progress.set_wait(node, kind, &cause);
-        }
+        _ => match find_fault(response) {
+            Some(fault) => progress.set_wait(node, WaitKind::Fault, &fault),
+            None => progress.set_wait(node, WaitKind::Normal, &stage.description),
+        },
     }
 }
 

@@ -136,11 +136,10 @@ impl GrowForestArgs {
         if load.reachable_nodes < load.total_nodes {
             load.remedy = diagnosis.problems.into_iter().next().map(|problem| problem.remedy.next);
         }
-        let needs_machine = provider.kind() == Some(MachineProviderKind::Ssh);
         let remedy = if load.runs_nimsforest {
             advise_larger_server(id, provider.kind())
         } else {
-            Remedy::run(id.as_str(), RemedyAction::Grow { nodes: 1, needs_machine }).next
+            advise_growth(provider, id, 1)
         };
         load.high_load_remedy = load.cpu_high.then_some(remedy);
         Ok(load)
@@ -196,6 +195,12 @@ impl GrowForestArgs {
         load.error = error.as_ref().map(CliError::to_reported);
         Ok(CliCommandResult::new(&load, "").with_error(error).with_always_json(true))
     }
+}
+
+/// Returns the advice to add this number of `nodes`.
+pub(super) fn advise_growth(provider: &Provider, id: &ForestId, nodes: usize) -> String {
+    let needs_machine = provider.kind() == Some(MachineProviderKind::Ssh);
+    Remedy::run(id.as_str(), RemedyAction::Grow { nodes, needs_machine }).next
 }
 
 /// Returns the advice for an overloaded NimsForest, which runs on one node at a time.

@@ -3,12 +3,11 @@
 //! the document, and finishes or cancels interrupted commands.
 
 use clap::Args;
-use forest_core::diagnosis::{ForestState, NodeState, Remedy, RemedyAction, diagnose};
+use forest_core::diagnosis::{ForestState, NodeState, RemedyAction, diagnose};
 use forest_core::health::HealthStatus;
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::rpc::ShowKey;
-use forest_core::spec::MachineProviderKind;
 use forest_core::streams::sequence_gap::SequenceGap;
 use forest_core::streams::{StreamHealthReport, StreamProblem};
 use futures::future::join_all;
@@ -16,6 +15,7 @@ use futures::future::join_all;
 use crate::args::NodeBinaryAndMachineArgs;
 use crate::commands::change::{Change, ChangeReport, ChangeResult};
 use crate::commands::examination::add_members;
+use crate::commands::grow::advise_growth;
 use crate::error::CliError;
 use crate::execute::binaries::inspect_new_binaries;
 use crate::execute::{ExecutionOptions, Executor};
@@ -137,12 +137,8 @@ impl RepairForestArgs {
         if report.has_succeeded() {
             report.add_line(&format!("repair of {} finished: all nodes are running", record.id));
             if !self.lost.is_empty() {
-                let needs_machine = provider.kind() == Some(MachineProviderKind::Ssh);
-                let grow = Remedy::run(
-                    record.id.as_str(),
-                    RemedyAction::Grow { nodes: self.lost.len(), needs_machine },
-                );
-                report.add_line(&format!("next: to replace the lost nodes, {}", grow.next));
+                let grow = advise_growth(provider, &record.id, self.lost.len());
+                report.add_line(&format!("next: to replace the lost nodes, {grow}"));
             }
         }
         Ok(report)

@@ -6,11 +6,9 @@ use std::collections::BTreeSet;
 
 use clap::Args;
 use forest_core::data_guard::DataGuard;
-use forest_core::diagnosis::{Remedy, RemedyAction};
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use forest_core::signed_document::ForestDocument;
-use forest_core::spec::MachineProviderKind;
 use forest_core::streams::ServerOperation;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -19,6 +17,7 @@ use self::exposure::{ExposedSecret, FormerInsider};
 use crate::args::{DataSafetyArgs, TimeoutArg};
 use crate::clients::ingress::refresh_client_contexts;
 use crate::commands::change::{ChangeReport, spec_file_advice};
+use crate::commands::grow::advise_growth;
 use crate::commands::rotate::RotateSecretsArgs;
 use crate::error::CliError;
 use crate::execute::{ExecutionOptions, Executor};
@@ -119,9 +118,8 @@ pub(super) async fn run(args: &RevokeNodeArgs, cx: &CliCommandContext<'_>) -> Co
     let to = if has_backup_target { "" } else { " --to DIRECTORY" };
     next_steps.push(format!("Restoring a backup that {node} has made needs --accept-revoked, so run `morpheus backup create {id}{to}`."));
     if report.has_succeeded() && record.members.contains(node) {
-        let needs_machine = provider.kind() == Some(MachineProviderKind::Ssh);
-        let grow = Remedy::run(id.as_str(), RemedyAction::Grow { nodes: 1, needs_machine });
-        next_steps.push(format!("Replace {node} before you restart anything: {}.", grow.next));
+        let grow = advise_growth(provider, id, 1);
+        next_steps.push(format!("Replace {node} before you restart anything: {grow}."));
     }
     next_steps.extend(spec_file_advice(&previous_document, &executor.document));
     next_steps.iter().for_each(|step| report.add_line(&format!("next:     {step}")));

@@ -35,9 +35,8 @@ pub(crate) async fn fresh_stream_health(
         }
     });
     let responses = join_all(requests).await;
-    let is_refused = responses.iter().any(|response| {
-        matches!(response, Err(NodeProbeError::Forbidden { .. } | NodeProbeError::Unsupported { .. }))
-    });
+    let is_refused =
+        responses.iter().any(|response| matches!(response, Err(NodeProbeError::Forbidden { .. })));
     responses.into_iter().flatten().flatten().max_by_key(StreamHealthReport::rank).or_else(|| {
         let reported = reported_stream_health(probes)?;
         Some(StreamHealthReport { settling: reported.settling || !is_refused, ..reported })

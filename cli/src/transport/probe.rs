@@ -37,6 +37,7 @@ use futures::FutureExt as _;
 use futures::future::join_all;
 use reqwest::{Client, ClientBuilder, RequestBuilder, Response, StatusCode};
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use self::trust::{ForestTrust, ForestTrustCache};
@@ -112,8 +113,6 @@ pub enum NodeProbeError {
     TimedOut { url: String },
     #[error("{url} does not accept this machine as an operator")]
     Forbidden { url: String },
-    #[error("the agent is too old to serve {url}")]
-    Unsupported { url: String },
     #[error("the node responds neither to this machine nor to its peers")]
     Silent,
     #[error("the response from {url} exceeds the size limit")]
@@ -347,7 +346,7 @@ impl NodeProbeHttpClient {
     }
 
     /// Fetches JSON from an agent without TLS. The response may be forged, so it can only explain a failure.
-    pub(super) async fn get_unauthenticated<T: for<'de> Deserialize<'de>>(
+    pub(super) async fn get_unauthenticated<T: DeserializeOwned>(
         &self,
         target: &NodeProbeAddress,
         path: &str,
@@ -511,33 +510,23 @@ impl NodeProbeHttpClient {
     }
 
     /// Fetches a response for which the agent first reads all servers.
-    async fn fetch_gathered<T: for<'de> Deserialize<'de>>(
+    async fn fetch_gathered<T: DeserializeOwned>(
         &self,
         target: &NodeProbeAddress,
         path: &str,
     ) -> Result<T, NodeProbeError> {
         let request = self.prepare_request(target, target.health_port, path).await?;
-        let display_url = request.display_url.clone();
-        let failed = |err: &reqwest::Error| NodeProbeError::Transport {
-            url: display_url.clone(),
-            cause: root_cause_message(err),
-        };
         let response = request.builder().timeout(STREAMS_TIMEOUT).send().await;
         if response.as_ref().is_ok_and(|response| response.status() == StatusCode::FORBIDDEN) {
-            return Err(NodeProbeError::Forbidden { url: display_url });
+            return Err(NodeProbeError::Forbidden { url: request.display_url });
         }
-        if response.as_ref().is_ok_and(|response| response.status() == StatusCode::NOT_FOUND) {
-            return Err(NodeProbeError::Unsupported { url: display_url });
-        }
-        let response = response.and_then(Response::error_for_status).map_err(|err| failed(&err))?;
         // The same inventory can arrive as the result of an rpc request.
         let max_bytes = usize::try_from(MAX_MESSAGE_BYTES).unwrap_or(MAX_BODY_BYTES);
-        let body = http::read_body(response, max_bytes).await.map_err(|err| match err {
-            BodyReadError::Transport(err) => failed(&err),
-            BodyReadError::TooLarge { .. } => NodeProbeError::TooLarge { url: display_url.clone() },
-        })?;
-        serde_json::from_slice(&body)
-            .map_err(|err| NodeProbeError::InvalidJson { url: display_url, cause: err.to_string() })
+        let body = match response.and_then(Response::error_for_status) {
+            Ok(response) => http::read_body(response, max_bytes).await,
+            Err(err) => Err(BodyReadError::Transport(err)),
+        };
+        request.parse_json(body)
     }
 
     /// Fetches the raw JSON at `path` from a port of a node.
@@ -590,16 +579,25 @@ impl NodeProbeHttpRequest {
     /// A timeout after connecting is retried once, because either side may just have been slow. With TLS a connect
     /// timeout is retried too: the handshake is part of connecting, so a slow server cannot be distinguished from a
     /// dead one.
-    async fn fetch_json<T: for<'de> Deserialize<'de>>(&self) -> Result<T, NodeProbeError> {
-        let url = || self.display_url.clone();
+    async fn fetch_json<T: DeserializeOwned>(&self) -> Result<T, NodeProbeError> {
         let is_slow =
             |err: &reqwest::Error| err.is_timeout() && (!err.is_connect() || self.url.starts_with("https:"));
         let mut response = self.fetch_body().await;
         if matches!(&response, Err(BodyReadError::Transport(err)) if is_slow(err)) {
             response = self.fetch_body().await;
         }
-        let body = response.map_err(|err| match err {
-            BodyReadError::Transport(err) if err.is_timeout() => NodeProbeError::TimedOut { url: url() },
+        if matches!(&response, Err(BodyReadError::Transport(err)) if err.is_timeout()) {
+            return Err(NodeProbeError::TimedOut { url: self.display_url.clone() });
+        }
+        self.parse_json(response)
+    }
+
+    fn parse_json<T: DeserializeOwned>(
+        &self,
+        body: Result<Vec<u8>, BodyReadError>,
+    ) -> Result<T, NodeProbeError> {
+        let url = || self.display_url.clone();
+        let body = body.map_err(|err| match err {
             BodyReadError::Transport(err) => {
                 NodeProbeError::Transport { url: url(), cause: root_cause_message(&err) }
             }

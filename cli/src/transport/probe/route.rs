@@ -148,12 +148,13 @@ impl NodeProbeHttpClient {
             expires_at: Instant::now() + if failure.is_some() { FAILED_ROUTE_TTL } else { WORKING_ROUTE_TTL },
             failure,
         };
-        let mut direct = None;
+        let mut direct_failure = None;
         if self.may_be_direct(target) {
-            direct = Some(self.check_direct_route(target).await);
-        }
-        if matches!(direct, Some(Ok(()))) {
-            return selected(true, None);
+            let request = self.prepare_direct_request(target, target.health_port, "health").await;
+            match check_responding_node(request, target).await {
+                Ok(()) => return selected(true, None),
+                Err(failure) => direct_failure = Some(failure),
+            }
         }
         let request = tunnel.prepare_request(target.health_port, "health").await;
         let Err(tunnel_failure) = check_responding_node(request, target).await else {
@@ -161,30 +162,24 @@ impl NodeProbeHttpClient {
         };
         // A host reveals that it prohibits forwarding only when the first connection is made.
         let tunnel_refusal = tunnel.prepare_request(target.health_port, "health").await.err();
-        if let Some(Err(failure)) = &mut direct {
+        if let Some(failure) = &mut direct_failure {
             *failure = explain_tls_failure(self, target, failure.clone()).await;
         }
-        match (direct, tunnel_refusal) {
-            (Some(Ok(())), _) => selected(true, None),
-            (None | Some(Err(NodeProbeError::DifferentNode { .. })), refusal) => {
+        match (direct_failure, tunnel_refusal) {
+            (None | Some(NodeProbeError::DifferentNode { .. }), refusal) => {
                 selected(false, Some(refusal.unwrap_or(tunnel_failure)))
             }
             (
-                Some(Err(NodeProbeError::Transport { url, cause })),
+                Some(NodeProbeError::Transport { url, cause }),
                 Some(NodeProbeError::Transport { cause: refusal, .. }),
             ) => {
                 selected(true, Some(NodeProbeError::Transport { url, cause: format!("{cause}; {refusal}") }))
             }
-            (Some(Err(NodeProbeError::TimedOut { url })), Some(NodeProbeError::Transport { cause, .. })) => {
+            (Some(NodeProbeError::TimedOut { url }), Some(NodeProbeError::Transport { cause, .. })) => {
                 selected(true, Some(NodeProbeError::Transport { url, cause: format!("timed out; {cause}") }))
             }
-            (Some(Err(failure)), refusal) => selected(refusal.is_some(), Some(failure)),
+            (Some(failure), refusal) => selected(refusal.is_some(), Some(failure)),
         }
-    }
-
-    async fn check_direct_route(&self, target: &NodeProbeAddress) -> Result<(), NodeProbeError> {
-        check_responding_node(self.prepare_direct_request(target, target.health_port, "health").await, target)
-            .await
     }
 }
 

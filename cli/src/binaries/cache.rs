@@ -10,9 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use forest_core::platform::fs::sync_file;
 use forest_core::reason::Reason;
-use tempfile::NamedTempFile;
 
 use crate::error::CliError;
 use crate::host::atomic_file;
@@ -45,7 +43,11 @@ impl ArtifactCache {
     ///
     /// # Errors
     /// Fails with `local_state` if the copy cannot be written or does not have the artifact's digest.
-    pub(crate) fn insert(&self, artifact: &ShareArtifactRef, contents: impl Read) -> Result<(), CliError> {
+    pub(crate) fn insert(
+        &self,
+        artifact: &ShareArtifactRef,
+        mut contents: impl Read,
+    ) -> Result<(), CliError> {
         if self.contains(artifact) {
             return Ok(());
         }
@@ -54,7 +56,14 @@ impl ArtifactCache {
         if self.copies_of_all_forests(artifact).any(|copy| fs::hard_link(copy, &target).is_ok()) {
             return Ok(());
         }
-        self.write_verified(artifact, contents).map_err(|err| CliError::local_io("write", &target, &err))
+        let written = atomic_file::replace_with(&target, |copy| {
+            io::copy(&mut contents, copy.as_file_mut())?;
+            if !artifact.matches_file(copy.path()) {
+                return Err(io::Error::other("the original has changed since it was checked"));
+            }
+            copy.as_file().set_permissions(Permissions::from_mode(0o700))
+        });
+        written.map_err(|err| CliError::local_io("write", &target, &err))
     }
 
     /// Returns the intact copies of `artifact` in the caches of all forests on this machine.
@@ -67,18 +76,6 @@ impl ArtifactCache {
     /// Like [`Self::insert`] for the file at `source`. The copy shares its blocks if the file system supports that.
     pub(crate) fn insert_file(&self, artifact: &ShareArtifactRef, source: &Path) -> Result<(), CliError> {
         self.insert(artifact, File::open(source).map_err(|err| CliError::local_io("read", source, &err))?)
-    }
-
-    fn write_verified(&self, artifact: &ShareArtifactRef, mut contents: impl Read) -> io::Result<()> {
-        let mut copy = NamedTempFile::with_prefix_in(".new.", &self.0)?;
-        io::copy(&mut contents, copy.as_file_mut())?;
-        if !artifact.matches_file(copy.path()) {
-            return Err(io::Error::other("the original has changed since it was checked"));
-        }
-        copy.as_file().set_permissions(Permissions::from_mode(0o700))?;
-        sync_file(copy.as_file())?;
-        copy.persist(self.path(artifact)).map_err(|err| err.error)?;
-        sync_file(&File::open(&self.0)?)
     }
 
     /// Copies `artifact` to the nodes' staging `area`, unless it is there already.

@@ -13,7 +13,7 @@
 //!
 //! The module is public because `xtask` installs the servers for the tests with it.
 
-use std::fs::{File, Permissions};
+use std::fs::Permissions;
 use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
@@ -21,12 +21,11 @@ use std::time::Duration;
 
 use flate2::read::GzDecoder;
 use forest_core::binary::Sha256;
-use forest_core::platform::fs::sync_file;
 use forest_core::version::NatsVersion;
-use tempfile::NamedTempFile;
 use url::Url;
 
 use crate::binaries::download::{self, DownloadError, DownloadSecurityLevel, MAX_DOWNLOAD_BYTES};
+use crate::host::atomic_file;
 
 /// The nats-server version that morpheus downloads as the engine, and the default of the tests.
 pub const DEFAULT_VERSION: NatsVersion = NatsVersion::new(2, 15, 1);
@@ -155,14 +154,10 @@ impl NatsServerReleaseArchive {
 /// # Errors
 /// The I/O error, for example if the parent directory does not exist.
 pub fn write_executable(path: &Path, contents: &[u8]) -> io::Result<()> {
-    let directory = path.parent().unwrap_or(Path::new("/"));
-    let mut file = NamedTempFile::with_prefix_in(".new.", directory)?;
-    file.write_all(contents)?;
-    file.as_file().set_permissions(Permissions::from_mode(0o755))?;
-    sync_file(file.as_file())?;
-    // Linux refuses to execute a file that is open for writing, so close it before it gets its name.
-    file.into_temp_path().persist(path)?;
-    sync_file(&File::open(directory)?)
+    atomic_file::replace_with(path, |file| {
+        file.write_all(contents)?;
+        file.as_file().set_permissions(Permissions::from_mode(0o755))
+    })
 }
 
 fn is_safe_url(url: &Url) -> bool {

@@ -127,8 +127,7 @@ fn create(
         let message = format!("the YAML layout of {} cannot be edited automatically", path.display());
         CliError::new(Reason::ConfigInvalid, message)
     })?);
-    path.parent().map_or(Ok(()), atomic_file::create_private_dir)?;
-    atomic_file::replace(&path, edited.expose())?;
+    atomic_file::replace_in_private_dir(&path, edited.expose())?;
     Ok((key, Some(path)))
 }
 

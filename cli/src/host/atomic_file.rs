@@ -18,15 +18,27 @@ pub(crate) fn replace(path: &Path, text: &str) -> Result<(), CliError> {
 
 /// Atomically replaces the file at `path` with `bytes` (mode 0600), and syncs it to disk.
 pub(crate) fn replace_bytes(path: &Path, bytes: &[u8]) -> Result<(), CliError> {
+    replace_with(path, |file| file.write_all(bytes)).map_err(|err| CliError::local_io("write", path, &err))
+}
+
+/// Atomically replaces the file at `path` with a new one (mode 0600) that `fill` has written, and syncs it to disk.
+pub(crate) fn replace_with(
+    path: &Path,
+    fill: impl FnOnce(&mut NamedTempFile) -> io::Result<()>,
+) -> io::Result<()> {
     let dir = path.parent().unwrap_or(Path::new("/"));
-    let write = || -> io::Result<()> {
-        let mut file = NamedTempFile::with_prefix_in(".new.", dir)?;
-        file.write_all(bytes)?;
-        sync_file(file.as_file())?;
-        file.persist(path).map_err(|err| err.error)?;
-        sync_file(&File::open(dir)?)
-    };
-    write().map_err(|err| CliError::local_io("write", path, &err))
+    let mut file = NamedTempFile::with_prefix_in(".new.", dir)?;
+    fill(&mut file)?;
+    sync_file(file.as_file())?;
+    // Linux refuses to execute a file that is open for writing, so close it before it gets its name.
+    file.into_temp_path().persist(path)?;
+    sync_file(&File::open(dir)?)
+}
+
+/// Like [`replace`], but first creates any missing parent directories, with mode 0700.
+pub(crate) fn replace_in_private_dir(path: &Path, text: &str) -> Result<(), CliError> {
+    path.parent().map_or(Ok(()), create_private_dir)?;
+    replace(path, text)
 }
 
 /// Creates the directory at `path` and any missing parents, with mode 0700.

@@ -54,8 +54,7 @@ impl PendingSubaccountPasswords {
             return Ok(saved);
         }
         let password = generate_password();
-        atomic_file::create_private_dir(&self.dir)?;
-        atomic_file::replace(&path, password.expose())?;
+        atomic_file::replace_in_private_dir(&path, password.expose())?;
         Ok(password)
     }
 

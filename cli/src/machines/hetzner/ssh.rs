@@ -69,11 +69,9 @@ impl CloudSshClient {
                 forest_labels.forest
             )));
         }
-        let dir = known_hosts_dir(forest_labels, env)?;
-        atomic_file::create_private_dir(&dir)?;
-        let known_hosts = dir.join(server.id.to_string());
+        let known_hosts = known_hosts_dir(forest_labels, env)?.join(server.id.to_string());
         let entries: Vec<String> = keys.iter().map(|key| format!("* {key}\n")).collect();
-        atomic_file::replace(&known_hosts, &entries.concat())?;
+        atomic_file::replace_in_private_dir(&known_hosts, &entries.concat())?;
         let known_hosts_option = format!("UserKnownHostsFile={}", quote_option_path(&known_hosts));
         let options = SSH_OPTIONS.into_iter().chain([known_hosts_option.as_str()]);
         let mut args: Vec<String> = options.flat_map(|option| ["-o", option]).map(str::to_owned).collect();

@@ -31,8 +31,7 @@ pub(super) fn ensure_key(dir: &LocalForestNodeDir) -> Result<NodePublicKey, CliE
         })?,
         Err(err) if err.kind() == std::io::ErrorKind::NotFound => {
             let key = generate_node_key()?;
-            atomic_file::create_private_dir(&dir.state())?;
-            atomic_file::replace(&path, key.to_secret().expose())?;
+            atomic_file::replace_in_private_dir(&path, key.to_secret().expose())?;
             key
         }
         Err(err) => return Err(CliError::local_io("read", &path, &err)),
@@ -49,8 +48,7 @@ pub(super) fn write_node_config(
     cache: &ArtifactCache,
 ) -> Result<(), CliError> {
     let dir = layout.node(&record.id, node);
-    atomic_file::create_private_dir(dir.path())?;
-    atomic_file::replace(&dir.config(), &render_agent_yaml(layout, record, node, pins, cache)?)
+    atomic_file::replace_in_private_dir(&dir.config(), &render_agent_yaml(layout, record, node, pins, cache)?)
 }
 
 /// Renders `agent.yaml`: standard ports on the node's own address, no firewall, and all state in the node's directory.

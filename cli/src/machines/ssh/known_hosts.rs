@@ -57,8 +57,7 @@ pub(super) fn effective_entries(own: &BTreeSet<String>, signed: &BTreeSet<String
 pub(super) fn write_file(dir: &Path, entries: &BTreeSet<String>) -> Result<PathBuf, CliError> {
     let text: String = entries.iter().flat_map(|entry| [entry.as_str(), "\n"]).collect();
     let path = dir.join(Sha256::digest(&text).hex_prefix(16));
-    atomic_file::create_private_dir(dir)?;
-    atomic_file::replace(&path, &text)?;
+    atomic_file::replace_in_private_dir(&path, &text)?;
     Ok(path)
 }
 

@@ -88,10 +88,7 @@ impl RegistryClient {
     pub(super) fn cache(&self, file: &str, text: Option<String>) {
         let Some(path) = self.cache_path(file).filter(|_| self.read_cache(file) != text) else { return };
         let result = match text {
-            Some(text) => path
-                .parent()
-                .map_or(Ok(()), atomic_file::create_private_dir)
-                .and_then(|()| atomic_file::replace(&path, &text)),
+            Some(text) => atomic_file::replace_in_private_dir(&path, &text),
             None => std::fs::remove_file(&path).map_err(|err| CliError::local_io("remove", &path, &err)),
         };
         if let Err(error) = result {

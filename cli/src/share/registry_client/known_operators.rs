@@ -37,8 +37,7 @@ pub(super) fn remember(document: &ForestDocument, env: &EnvironmentVariables) ->
     if fs::read_to_string(&path).is_ok_and(|stored| stored == text) {
         return Ok(());
     }
-    atomic_file::create_private_dir(&dir)?;
-    atomic_file::replace(&path, &text)
+    atomic_file::replace_in_private_dir(&path, &text)
 }
 
 /// Adds the present and former operators of the forests called `forest` to `trust`.

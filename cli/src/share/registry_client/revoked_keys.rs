@@ -17,8 +17,7 @@ pub(super) fn remember(document: &ForestDocument, env: &EnvironmentVariables) ->
     let (Ok(state_dir), None) = (env.state_dir(), &document.open_key) else { return Ok(()) };
     let dir = state_dir.join(DIR);
     for path in document.revoked_identities().map(|key| dir.join(key)).filter(|path| !path.exists()) {
-        atomic_file::create_private_dir(&dir)?;
-        atomic_file::replace(&path, "")?;
+        atomic_file::replace_in_private_dir(&path, "")?;
     }
     Ok(())
 }

@@ -616,8 +616,7 @@ impl RegistryClient {
         if let Some(env) = &self.operator.env {
             super::known_operators::remember(new, env)?;
         }
-        path.parent().map_or(Ok(()), atomic_file::create_private_dir)?;
-        atomic_file::replace(&path, &document.file().render())
+        atomic_file::replace_in_private_dir(&path, &document.file().render())
     }
 
     pub(super) fn delete_own_copy(&self, forest: &ForestId) -> Result<(), CliError> {

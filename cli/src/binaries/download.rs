@@ -87,21 +87,13 @@ pub async fn get(
     Ok(body)
 }
 
-#[derive(Debug, thiserror::Error)]
-enum RefusedRedirectError {
-    #[error("too many redirects")]
-    TooMany,
-    #[error("refused a redirect to an unencrypted connection")]
-    Unencrypted,
-}
-
 /// Allows a redirect unless it weakens the connection. GitHub redirects every release file to another host.
-fn check_redirect(visited: &[Url], next: &Url) -> Result<(), RefusedRedirectError> {
+fn check_redirect(visited: &[Url], next: &Url) -> Result<(), &'static str> {
     if visited.len() > MAX_REDIRECTS {
-        return Err(RefusedRedirectError::TooMany);
+        return Err("too many redirects");
     }
     if visited.iter().any(|url| DownloadSecurityLevel::for_url(url) > DownloadSecurityLevel::for_url(next)) {
-        return Err(RefusedRedirectError::Unencrypted);
+        return Err("refused a redirect to an unencrypted connection");
     }
     Ok(())
 }

@@ -1,7 +1,6 @@
 //! Finds the binaries for the nodes of any provider on this machine, and validates them before anything is changed.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use forest_core::binary::{Sha256, redact_url};
 use forest_core::build::UNOPTIMIZED_AGENT_MARKER;
@@ -37,6 +36,13 @@ pub(crate) struct TargetPlatform {
     pub(crate) may_run_servers: bool,
 }
 
+impl TargetPlatform {
+    /// Returns the platform of nodes that run on other machines.
+    pub(crate) fn remote(architecture: CpuArchitecture, image: String) -> Self {
+        Self { architecture, image, is_local: false, may_run_servers: false }
+    }
+}
+
 /// The source of a binary.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum BinarySource {
@@ -50,8 +56,8 @@ enum BinarySource {
 pub(crate) struct BinaryWithSource {
     /// The binary's file name and SHA-256 digest.
     pub(crate) artifact: ShareArtifactRef,
-    /// The validated contents, or `None` if the binary has not been downloaded.
-    bytes: Option<Arc<Vec<u8>>>,
+    /// The validated contents. They are empty if the binary has not been downloaded.
+    bytes: Vec<u8>,
     source: BinarySource,
     role: NodeBinaryKind,
 }
@@ -93,10 +99,7 @@ impl NodeBinarySet {
         let engine = find_engine(engine_kind, args, config, &platform, downloader).await?;
         let mut witness = None;
         if engine_kind == EngineKind::Nimsforest {
-            let requirement = engine.bytes.as_ref().map(|bytes| StandbyServerRequirement::of(bytes));
-            witness = Some(
-                find_standby_server(args, requirement.unwrap_or_default(), &platform, downloader).await?,
-            );
+            witness = Some(find_standby_server(args, &engine.bytes, &platform, downloader).await?);
         }
         let binaries = NodeBinaries {
             architecture: platform.architecture.name().to_owned(),
@@ -153,7 +156,7 @@ impl BinaryWithSource {
             validate_binary(role, &path.display().to_string(), &bytes, platform)?;
         }
         let artifact = artifact_for(role.program_name(), platform, Sha256::digest(&bytes));
-        Ok(Self { artifact, bytes: Some(Arc::new(bytes)), source: BinarySource::File(path), role })
+        Ok(Self { artifact, bytes, source: BinarySource::File(path), role })
     }
 
     /// Returns a nats-server that was found or downloaded.
@@ -167,15 +170,16 @@ impl BinaryWithSource {
             // The digest is unknown until the download, so the dry run shows zeros. They match no file.
             NatsServerDownloadOutcome::Planned(url) => {
                 let artifact = artifact_for(role.program_name(), platform, Sha256([0; 32]));
-                Ok(Self { artifact, bytes: None, source: BinarySource::PlannedDownload(url), role })
+                Ok(Self { artifact, bytes: Vec::new(), source: BinarySource::PlannedDownload(url), role })
             }
         }
     }
 
     /// Warns if this agent is a development build, such as the one that `make demo` leaves next to morpheus.
     fn warn_if_unoptimized(&self, platform: &TargetPlatform, ui: &Ui) {
-        let Some(bytes) = self.bytes.as_ref().filter(|_| !platform.is_local) else { return };
-        if memchr::memmem::find(bytes, UNOPTIMIZED_AGENT_MARKER.as_bytes()).is_some() {
+        if !platform.is_local
+            && memchr::memmem::find(&self.bytes, UNOPTIMIZED_AGENT_MARKER.as_bytes()).is_some()
+        {
             ui.print_warning(&format!(
                 "{} is an unoptimized build, which is several times larger and slower; for production, run \
                  `make install` and use the programs that it installs",
@@ -234,13 +238,14 @@ async fn find_engine(
     BinaryWithSource::from_download(role, outcome, platform).await
 }
 
-/// Returns the standby server that the operator named, or else one that meets `requirement`.
+/// Returns the standby server that the operator named, or else one that suits the binary `nimsforest`.
 async fn find_standby_server(
     args: &args::NodeBinaryAndMachineArgs,
-    requirement: StandbyServerRequirement,
+    nimsforest: &[u8],
     platform: &TargetPlatform,
     downloader: NatsServerDownloader<'_>,
 ) -> Result<BinaryWithSource, CliError> {
+    let requirement = StandbyServerRequirement::of(nimsforest);
     if let Some(path) = &args.standby_binary {
         let path = resolve_file(path, "--standby-binary")?;
         if !args.has_unconfirmed_servers {
@@ -255,13 +260,9 @@ async fn find_standby_server(
 
 /// Returns the configured engine kind, or infers it from the file name of the binary.
 fn infer_engine_kind(engine: &EngineBinarySelectionConfig) -> EngineKind {
-    let file_name = engine
-        .binary
-        .as_ref()
-        .and_then(|path| path.file_name())
-        .map(|name| name.to_string_lossy().into_owned());
+    let file_name = engine.binary.as_deref().and_then(Path::file_name);
     engine.kind.unwrap_or(match file_name {
-        Some(name) if !name.starts_with("nats-server") => EngineKind::Nimsforest,
+        Some(name) if !name.to_string_lossy().starts_with("nats-server") => EngineKind::Nimsforest,
         _ => EngineKind::NatsServer,
     })
 }

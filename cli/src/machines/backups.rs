@@ -12,7 +12,7 @@ use super::context::CliCommandContext;
 use super::dispatch::{open_local_provider, share_of};
 use crate::binaries::binary_search::candidate_paths;
 use crate::binaries::cache::ArtifactCache;
-use crate::binaries::server_download::{NatsServerDownloadOutcome, NatsServerDownloader};
+use crate::binaries::server_download::NatsServerDownloader;
 use crate::binaries::server_version::query_binary_version;
 use crate::config::EngineBinarySelectionConfig;
 use crate::error::CliError;
@@ -103,8 +103,5 @@ pub(crate) async fn find_server_for_snapshots(
     );
     let not_found = CliError::new(Reason::BinaryMissing, message);
     let downloader = NatsServerDownloader { ui: cx.ui, env: cx.env, dry_run: false };
-    match downloader.obtain(version, std::env::consts::ARCH, not_found.clone()).await? {
-        NatsServerDownloadOutcome::Cached(path) => Ok(path),
-        NatsServerDownloadOutcome::Planned(_) => Err(not_found),
-    }
+    downloader.obtain(version, std::env::consts::ARCH, not_found.clone()).await?.into_path().ok_or(not_found)
 }

@@ -117,18 +117,12 @@ impl HetznerProvider {
             );
             CliError::new(Reason::ConfigInvalid, message)
         })?;
-        let platform = TargetPlatform {
-            architecture,
-            image: self.machine.image.clone(),
-            is_local: false,
-            may_run_servers: false,
-        };
         let selection = BinarySelection {
             machines: self,
             record,
             args,
             config: &self.engine,
-            platform,
+            platform: TargetPlatform::remote(architecture, self.machine.image.clone()),
             prefers_named: false,
             downloader,
         };

@@ -161,12 +161,7 @@ impl SshProvider {
             record,
             args,
             config: &self.engine,
-            platform: TargetPlatform {
-                architecture,
-                image: String::new(),
-                is_local: false,
-                may_run_servers: false,
-            },
+            platform: TargetPlatform::remote(architecture, String::new()),
             // An upgrade cannot reach a node whose agent does not start.
             prefers_named: is_repair || record.status == ForestLifecycleStatus::Provisioning,
             downloader,

@@ -116,8 +116,8 @@ pub(crate) async fn check_setup(
     let CliCommandContext { config_path, env, .. } = *cx;
     let mut checks = SetupCheckCollector::new(config_path, env);
     let is_selected = |area| selected_area.is_none_or(|selected_area| selected_area == area);
-    let config =
-        locate_config(config_path, env).path.and_then(|path| config::CliConfig::load(&path, env).ok());
+    let path = locate_config(config_path, env).path;
+    let config = path.as_ref().and_then(|path| config::CliConfig::load(path, env).ok());
     let engine = config.as_ref().map(|config| &config.engine);
     if let Some(binary) =
         engine.and_then(|engine| engine.binary.as_deref()).filter(|_| is_selected(SetupCheckArea::Config))
@@ -128,9 +128,7 @@ pub(crate) async fn check_setup(
     let has_api_token = || {
         env.get("HCLOUD_TOKEN").or(env.get("HETZNER_API_TOKEN")).is_some()
             || config.is_some()
-                && locate_config(config_path, env)
-                    .path
-                    .is_some_and(|path| !matches!(config::load_api_token(&path, env), Ok(None)))
+                && path.is_some_and(|path| !matches!(config::load_api_token(&path, env), Ok(None)))
     };
     let provider = config.as_ref().and_then(|config| config.provider);
     if provider.map_or_else(has_api_token, |provider| provider == MachineProviderKind::Hetzner) {

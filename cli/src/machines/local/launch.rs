@@ -67,19 +67,14 @@ pub fn spawn_agent(
 /// Leaves the terminal's session and executes the agent if this process was spawned by [`spawn_agent`]. Returns an exit code
 /// if that fails, and `None` for any other invocation.
 pub fn exec_if_detach_invocation(argv: &[OsString]) -> Option<ExitCode> {
-    match argv {
-        [_, first, binary, arguments @ ..] if first == DETACH_SUBCOMMAND => {
-            Some(exec_in_new_session(binary, arguments))
-        }
-        _ => None,
+    let [_, first, binary, arguments @ ..] = argv else { return None };
+    if first != DETACH_SUBCOMMAND {
+        return None;
     }
-}
-
-/// Starts a new session and executes `binary`. Returns 127 on failure, as a shell does.
-fn exec_in_new_session(binary: &OsStr, arguments: &[OsString]) -> ExitCode {
     // This fails only for a process group leader, which is already outside its parent's group.
     let _ = rustix::process::setsid();
     let err = Command::new(binary).args(arguments).exec();
     let _ = writeln!(std::io::stderr(), "failed to execute {}: {err}", binary.to_string_lossy());
-    ExitCode::from(127)
+    // A shell reports a failed exec with this code too.
+    Some(ExitCode::from(127))
 }

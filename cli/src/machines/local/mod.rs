@@ -229,20 +229,6 @@ impl LocalForestProvider {
             format!("the agent of {node} did not reload in time; see {}", dir.agent_log().display());
         Err(CliError::new(Reason::AgentStart, message))
     }
-
-    /// Checks that the ports are free for those `nodes` that have no process yet.
-    async fn check_ports(
-        &self,
-        record: &ForestRecord,
-        nodes: &[NodeId],
-        is_nimsforest: bool,
-    ) -> Result<(), CliError> {
-        let stopped = nodes.iter().filter(|node| !self.has_running_process(&record.id, node));
-        for ip in stopped.filter_map(|node| record.address(node)) {
-            ports::wait_until_free(ip, is_nimsforest).await?;
-        }
-        Ok(())
-    }
 }
 
 /// Returns the address at which a local node's health is queried.

@@ -14,7 +14,7 @@ use futures::future::join_all;
 use tokio::process::Command;
 
 use super::layout::LocalForestNodeDir;
-use super::{LocalForestProvider, SINGLE_NIMSFOREST_NODE_MESSAGE, probe_target, process};
+use super::{LocalForestProvider, SINGLE_NIMSFOREST_NODE_MESSAGE, ports, probe_target, process};
 use crate::args::NodeBinaryAndMachineArgs;
 use crate::binaries::cache::ArtifactCache;
 use crate::binaries::elf::CpuArchitecture;
@@ -186,7 +186,10 @@ impl Machines for LocalForestProvider {
                 .await?;
             }
         }
-        self.check_ports(record, nodes, is_nimsforest).await?;
+        let stopped = nodes.iter().filter(|node| !self.has_running_process(&record.id, node));
+        for ip in stopped.filter_map(|node| record.address(node)) {
+            ports::wait_until_free(ip, is_nimsforest).await?;
+        }
         let quote = MachineQuote {
             binaries: files.binaries.clone(),
             location: "localhost".to_owned(),

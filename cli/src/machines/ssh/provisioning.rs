@@ -167,8 +167,7 @@ impl SshProvider {
             downloader,
         };
         let (files, local_engine) = selection.select(registry).await?;
-        let plans: Vec<_> =
-            survey.assign(nodes).into_iter().map(|(node, plan)| (node.clone(), plan.cloned())).collect();
+        let plans = survey.assign(nodes);
         let usable = plans.iter().filter_map(|(node, plan)| Some((node, plan.as_ref().ok()?)));
         let installs = usable.map(|planned| self.describe_install(record, planned, &files.binaries));
         let quote = MachineQuote {

@@ -33,13 +33,8 @@ pub(super) fn local_dir(forest: &ForestId, env: &EnvironmentVariables) -> Result
 
 /// Returns the forests with a built-in share that this machine knows, and contacts none of them.
 pub(crate) fn known_forests(env: &EnvironmentVariables) -> Vec<ForestId> {
-    let entries = env
-        .state_dir()
-        .ok()
-        .and_then(|dir| dir.join(SHARES_DIR).read_dir().ok())
-        .into_iter()
-        .flatten()
-        .flatten();
+    let Ok(state_dir) = env.state_dir() else { return Vec::new() };
+    let entries = state_dir.join(SHARES_DIR).read_dir().into_iter().flatten().flatten();
     let mut forests: Vec<ForestId> =
         entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
     forests.sort();

@@ -396,16 +396,13 @@ impl MachineSurvey {
     }
 
     /// Returns the plan for each of `nodes`. New nodes get the unused machines in order.
-    pub(super) fn assign<'a>(
-        &'a self,
-        nodes: &'a [NodeId],
-    ) -> Vec<(&'a NodeId, Result<&'a MachinePlan, CliError>)> {
-        let mut unused = self.unused.iter();
-        let assign = |node: &'a NodeId| match self.members.get(node) {
-            Some(plan) => (node, plan.as_ref().map_err(Clone::clone)),
-            None => (node, unused.next().ok_or_else(|| not_in_inventory_error(node))),
+    pub(super) fn assign(&self, nodes: &[NodeId]) -> Vec<(NodeId, Result<MachinePlan, CliError>)> {
+        let mut unused = self.unused.iter().cloned();
+        let mut plan_for = |node: &NodeId| match self.members.get(node) {
+            Some(plan) => plan.clone(),
+            None => unused.next().ok_or_else(|| not_in_inventory_error(node)),
         };
-        nodes.iter().map(assign).collect()
+        nodes.iter().map(|node| (node.clone(), plan_for(node))).collect()
     }
 
     /// Fails if two destinations lead to one machine. Clones share a machine-id, and containers a boot ID.

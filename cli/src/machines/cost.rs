@@ -21,13 +21,10 @@ impl MonthlyCost {
     /// Returns a one-line summary for the operator, or `None` if there are no billable resources.
     pub fn summary(&self) -> Option<String> {
         let Self { servers, storage_boxes, monthly, currency } = self;
-        let parts = [(*servers, "server"), (*storage_boxes, "Storage Box")];
-        let parts =
-            parts.into_iter().filter(|(count, _)| *count > 0).map(|(count, noun)| match (count, noun) {
-                (count, "Storage Box") if count > 1 => format!("{count} Storage Boxes"),
-                (count, noun) => pluralize(count, noun),
-            });
-        let parts: Vec<String> = parts.collect();
+        let boxes = if *storage_boxes == 1 { "Storage Box" } else { "Storage Boxes" };
+        let mut parts: Vec<String> = Vec::new();
+        parts.extend((*servers > 0).then(|| pluralize(*servers, "server")));
+        parts.extend((*storage_boxes > 0).then(|| format!("{storage_boxes} {boxes}")));
         (!parts.is_empty()).then(|| {
             format!(
                 "cost:     {monthly:.2} {currency} per month for {} managed by morpheus, excluding tax, \

@@ -89,8 +89,7 @@ pub(crate) async fn provision_share(
         HetznerClient::new(HetznerApiCredentials::for_cloud_api(cx.env, Some(token.clone()))?, timing)?
             .currency()
             .await?;
-    let storage =
-        StorageBoxClient::new(HetznerApiCredentials::for_storage_api(cx.env, Some(token.clone()))?, timing)?;
+    let storage = StorageBoxClient::new(cx.env, Some(token.clone()))?;
     let password = saved_password
         .filter(storage_box::is_generated_password)
         .unwrap_or_else(storage_box::generate_password);

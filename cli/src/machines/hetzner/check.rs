@@ -8,12 +8,15 @@ use forest_core::reason::Reason;
 
 use super::api::HetznerClient;
 use super::api::endpoints::label_selector;
+use super::api::storage::StorageBoxClient;
 use super::context::{self, HetznerProvider};
 use super::labels::MANAGED_BY_LABEL;
 use super::offers::{HetznerServerCatalogue, rank_offers};
 use super::storage_box::{check_access_settings, require_access};
 use super::{ssh, ssh_key};
-use crate::config::{CliConfig, CloudMachineConfig, load_machine_config, locate_config, registry};
+use crate::config::{
+    CliConfig, CloudMachineConfig, load_api_token, load_machine_config, locate_config, registry,
+};
 use crate::error::CliError;
 use crate::machines::checks::{SetupCheckArea, SetupCheckCollector};
 use crate::transport::probe::has_ipv6;
@@ -134,7 +137,8 @@ async fn record_access_settings_check(checks: &mut SetupCheckCollector<'_>, fix:
     let env = checks.env;
     let Ok(path) = checks.find_config_file() else { return };
     let Ok(Some((_, credentials, _))) = registry::load_storage_box(&path, env) else { return };
-    let Ok(api) = context::open_storage_client(&path, env) else { return };
+    let Ok(token) = load_api_token(&path, env) else { return };
+    let Ok(api) = StorageBoxClient::new(env, token) else { return };
     match with_check_timeout(check_access_settings(&api, &credentials.username, fix)).await {
         Ok(Some(disabled)) => {
             let detail = "WebDAV, SMB and external reachability are enabled".to_owned();

@@ -92,7 +92,7 @@ impl HetznerProvider {
 
     /// Returns a client for the project's Storage Boxes.
     pub fn storage_client(&self) -> Result<StorageBoxClient, CliError> {
-        open_storage_client(&self.config_path, &self.env)
+        StorageBoxClient::new(&self.env, load_api_token(&self.config_path, &self.env)?)
     }
 
     /// Returns the manager of per-node Storage Box subaccounts, or `None` if the nodes must use the configured account.
@@ -110,14 +110,6 @@ impl HetznerProvider {
             result => Ok(result?),
         }
     }
-}
-
-/// Creates a Storage Box API client, with the same token as the Cloud API client.
-pub fn open_storage_client(path: &Path, env: &EnvironmentVariables) -> Result<StorageBoxClient, CliError> {
-    StorageBoxClient::new(
-        HetznerApiCredentials::for_storage_api(env, load_api_token(path, env)?)?,
-        credentials::timing_from_env(env)?,
-    )
 }
 
 /// Creates a Cloud API client with the token from the environment or from the optional configuration file at `path`.

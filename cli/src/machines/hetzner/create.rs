@@ -131,7 +131,11 @@ impl CloudServerCreation<'_> {
                 return Err(removed_concurrently_error(&self.desired.forest_labels, &membership));
             }
             for step in &steps {
-                self.report_progress(step, progress);
+                if let ServerCreationStep::CreateServer { node, offer, .. } = step {
+                    let HetznerServerOffer { server_type, location, .. } = &self.offers[*offer];
+                    progress
+                        .set_status(node.as_str(), &format!("creating a {server_type} server in {location}"));
+                }
             }
             let user_data = self.build_user_data(&steps).await?;
             let current = inventory.firewalls.first().map(|firewall| firewall.rules.as_slice());
@@ -310,13 +314,6 @@ impl CloudServerCreation<'_> {
         };
         Ok(PendingHetznerCreationActions { actions, server })
     }
-
-    fn report_progress(&self, step: &ServerCreationStep, progress: &mut ProgressReporter) {
-        if let ServerCreationStep::CreateServer { node, offer, .. } = step {
-            let HetznerServerOffer { server_type, location, .. } = &self.offers[*offer];
-            progress.set_status(node.as_str(), &format!("creating a {server_type} server in {location}"));
-        }
-    }
 }
 
 /// The asynchronous Hetzner actions that a server creation step started, and the ID and offer index of the server that
@@ -331,7 +328,6 @@ fn removed_concurrently_error(
     membership: &NewNodesConcurrentRemovalStatus,
 ) -> CliError {
     let forest = &forest_labels.forest;
-    let reason = Reason::TornDown;
     let event = match membership {
         NewNodesConcurrentRemovalStatus::NodesRemoved(nodes) => {
             let names: Vec<&str> = nodes.iter().map(NodeId::as_str).collect();
@@ -340,5 +336,5 @@ fn removed_concurrently_error(
         _ => format!("another command tore down forest {forest}"),
     };
     let message = format!("{event} while servers were being created");
-    CliError::with_remedy(reason, message)
+    CliError::with_remedy(Reason::TornDown, message)
 }

@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use forest_core::id::NodeId;
 use forest_core::output::RemountOutput;
 use forest_core::reason::Reason;
-use forest_core::registry::Registry;
 use forest_core::rpc::{CheckState, Remount};
 use futures::FutureExt as _;
 use futures::future::LocalBoxFuture;
@@ -18,17 +17,13 @@ use super::api::subaccounts::StorageBoxSubaccount;
 use super::api::types::CloudServer;
 use super::context::HetznerProvider;
 use super::create::{CloudInitUserDataGenerator, NodeUserData};
-use super::destroy::SERVER_DELETE_TIMEOUT;
-use super::destroy::destroy_forest;
 use super::host_key::GeneratedSshHostKey;
 use super::labels::ForestCloudLabels;
 use super::node_keys::NODE_KEY_LABEL;
 use super::pending_passwords::{PendingSubaccountPasswords, SubaccountDelivery};
 use super::user_data::CloudInitDataInputs;
 use crate::error::CliError;
-use crate::machines::NodeOutcome;
 use crate::machines::discovery::LocatedForest;
-use crate::record::ForestRecord;
 use crate::sanitize;
 use crate::ui::progress::ProgressReporter;
 
@@ -188,20 +183,6 @@ impl HetznerProvider {
         };
         progress.finish(node.as_str(), &format!("share mounted as {}{warning}", share.username));
         Ok(())
-    }
-
-    /// Destroys all of a forest's cloud resources: servers, supporting resources and Storage Box accounts.
-    pub(super) async fn destroy_servers_and_accounts(
-        &self,
-        registry: &Registry,
-        record: &ForestRecord,
-    ) -> Result<Vec<NodeOutcome>, CliError> {
-        let api = self.api()?;
-        let forest_labels = record.forest_labels();
-        let servers = api.servers(&forest_labels.forest_selector()).await?;
-        let outcomes = destroy_forest(api, registry, record, SERVER_DELETE_TIMEOUT).await?;
-        self.delete_node_accounts(&forest_labels, &servers, |_| true).await?;
-        Ok(outcomes)
     }
 }
 

@@ -12,7 +12,7 @@ use tokio::process::Command;
 
 use super::api::types::{CloudServer, CloudServerStatus};
 use super::context::HetznerProvider;
-use super::destroy::{SERVER_DELETE_TIMEOUT, delete_servers};
+use super::destroy::{SERVER_DELETE_TIMEOUT, delete_servers, destroy_forest};
 use super::hosts::node_hosts;
 use super::inventory::CloudInventory;
 use super::order::HetznerOrder;
@@ -192,7 +192,8 @@ impl Machines for HetznerProvider {
                 format!("{node} has no server; run `morpheus node repair {}` to restore it", record.id);
             CliError::new(Reason::AgentUnreachable, message)
         })?;
-        Ok(Box::new(CloudTransport { ssh: self.ssh_client(record, &server)?, share: &self.artifact_store }))
+        let ssh = CloudSshClient::new(&self.machine, &record.forest_labels(), &server, &self.env)?;
+        Ok(Box::new(CloudTransport { ssh, share: &self.artifact_store }))
     }
 
     async fn destroy(&self, record: &ForestRecord, node: &NodeId) -> Result<(), CliError> {
@@ -237,8 +238,15 @@ impl Machines for HetznerProvider {
         progress.set_status(name, "deleting servers, firewall, registry entries and secrets");
         // The servers cost money, so they are deleted even if the records are not.
         let dns_result = self.delete_dns_records(record).await;
-        let outcomes = self.destroy_servers_and_accounts(registry, record).await;
-        let outcomes = outcomes.and_then(|outcomes| dns_result.map(|()| outcomes));
+        let destroy = async {
+            let api = self.api()?;
+            let forest_labels = record.forest_labels();
+            let servers = api.servers(&forest_labels.forest_selector()).await?;
+            let outcomes = destroy_forest(api, registry, record, SERVER_DELETE_TIMEOUT).await?;
+            self.delete_node_accounts(&forest_labels, &servers, |_| true).await?;
+            dns_result.map(|()| outcomes)
+        };
+        let outcomes = destroy.await;
         progress.finish(name, if outcomes.is_ok() { "removed" } else { "forest not fully removed" });
         outcomes
     }
@@ -323,14 +331,6 @@ impl Transport for CloudTransport<'_> {
 }
 
 impl HetznerProvider {
-    pub(super) fn ssh_client(
-        &self,
-        record: &ForestRecord,
-        server: &CloudServer,
-    ) -> Result<CloudSshClient, CliError> {
-        CloudSshClient::new(&self.machine, &record.forest_labels(), server, &self.env)
-    }
-
     /// Returns the server that a node had when the forest was last listed, unless it was being deleted.
     pub(super) fn located_server(&self, record: &ForestRecord, node: &NodeId) -> Option<CloudServer> {
         let forest_labels = record.forest_labels();

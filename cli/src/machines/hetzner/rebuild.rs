@@ -17,6 +17,7 @@ use super::create::CloudInitUserDataGenerator;
 use super::host_key::is_host_key_label;
 use super::hosts::probe_target;
 use super::node_keys::NODE_KEY_LABEL;
+use super::ssh::CloudSshClient;
 use crate::error::CliError;
 use crate::record::ForestRecord;
 use crate::sanitize;
@@ -146,7 +147,8 @@ impl HetznerProvider {
                 format!("a command over ssh failed on {}: {}", server.name, sanitize::line(cause.trim()));
             CliError::new(Reason::SshFailed, message)
         };
-        let mut command = self.ssh_client(record, server)?.command(&[], &["sh", "-c", script]);
+        let ssh = CloudSshClient::new(&self.machine, &record.forest_labels(), server, &self.env)?;
+        let mut command = ssh.command(&[], &["sh", "-c", script]);
         let output =
             tokio::time::timeout(SCRIPT_TIMEOUT, command.stdin(Stdio::null()).kill_on_drop(true).output());
         let output =

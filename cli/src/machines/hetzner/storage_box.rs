@@ -102,23 +102,20 @@ fn order_cheapest(
     currency: &str,
     now: Timestamp,
 ) -> Result<StorageBoxSetupStep, CliError> {
-    let price = |box_type: &StorageBoxType| {
-        let local_price = box_type.prices.iter().find(|price| price.location == location)?;
-        local_price.price_monthly.net.parse::<f64>().ok()
-    };
     let orderable = types.iter().filter(|box_type| !is_retired(box_type.deprecation.as_ref(), now));
-    let priced = orderable.filter_map(|box_type| Some((price(box_type)?, box_type)));
-    let best = priced.min_by(|(one, _), (other, _)| one.total_cmp(other));
-    let (price, box_type) = best.ok_or_else(|| {
+    let priced = orderable.filter_map(|box_type| {
+        let local_price = box_type.prices.iter().find(|price| price.location == location)?;
+        Some((local_price.price_monthly.net.parse::<f64>().ok()?, &local_price.setup_fee, box_type))
+    });
+    let best = priced.min_by(|(one, ..), (other, ..)| one.total_cmp(other));
+    let (price, setup_fee, box_type) = best.ok_or_else(|| {
         let message = format!(
             "no Storage Box type is available in {location}; choose another location with --location"
         );
         CliError::new(Reason::ConfigInvalid, message)
     })?;
     let size = box_type.size >> 40;
-    let local_price = box_type.prices.iter().find(|price| price.location == location);
-    let setup_fee =
-        local_price.and_then(|price| price.setup_fee.net.parse::<f64>().ok()).filter(|fee| *fee > 0.0);
+    let setup_fee = setup_fee.net.parse::<f64>().ok().filter(|fee| *fee > 0.0);
     let setup_fee =
         setup_fee.map(|fee| format!(" and a setup fee of {fee:.2} {currency},")).unwrap_or_default();
     Ok(StorageBoxSetupStep::Order {

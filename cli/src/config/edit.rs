@@ -3,25 +3,20 @@
 //! The text is edited line by line, and the result is parsed again to verify the edit. A file in a style that this
 //! module does not understand is therefore rejected rather than corrupted.
 
+use forest_core::yaml::YamlLineAndColumn;
 use forest_core::yaml::raw::{self, YamlKey, YamlNode, YamlValue};
 
 /// Returns the YAML text with the dotted key `name` set to `value`, or `None` if the file's style cannot be edited.
 pub fn set(text: &str, name: &str, value: &str) -> Option<String> {
     let root = raw::parse(text).ok();
-    let edited = match root.as_ref().and_then(|root| value_position(root, name)) {
+    let scalar = root.as_ref().and_then(|root| root.find(name)).filter(|node| node.text().is_some());
+    let edited = match scalar.and_then(|node| zero_based(node.position)) {
         Some((line, column)) => replace_scalar(text, line, column, value)?,
         None => insert_key(text, root.as_ref(), name, value)?,
     };
     let is_verified =
         raw::parse(&edited).is_ok_and(|root| root.find(name).and_then(YamlNode::text) == Some(value));
     is_verified.then_some(edited)
-}
-
-/// Returns the zero-based line and column at which the value of the dotted YAML key `name` starts.
-fn value_position(root: &YamlNode, name: &str) -> Option<(usize, usize)> {
-    let node = root.find(name).filter(|node| node.text().is_some())?;
-    let index = |n: u64| usize::try_from(n - 1).ok();
-    Some((index(node.position.line)?, index(node.position.column)?))
 }
 
 /// Formats a double-quoted scalar, which has the same syntax in YAML and JSON.
@@ -75,11 +70,11 @@ fn insert_key(text: &str, root: Option<&YamlNode>, name: &str, value: &str) -> O
     let (insert_line, indent) = match (empty_section, depth) {
         (Some(key), _) => {
             depth += 1;
-            key_position(key).map(|(line, indent)| (line + 1, indent + 2))?
+            zero_based(key.position).map(|(line, indent)| (line + 1, indent + 2))?
         }
         (None, 0) => (lines.len(), 0),
         // New keys go before the mapping's first one.
-        (None, _) => key_position(&root?.find(&parts[..depth].join("."))?.entries().first()?.0)?,
+        (None, _) => zero_based(root?.find(&parts[..depth].join("."))?.entries().first()?.0.position)?,
     };
     if let ([key], Some(line)) = (&parts[depth..], lines.get_mut(insert_line))
         && let Some((start, _)) = line.char_indices().nth(indent)
@@ -114,7 +109,7 @@ fn empty_key<'a>(root: &'a YamlNode, path: &[&str]) -> Option<&'a YamlKey> {
     matches!(value.kind, YamlValue::Empty).then_some(key)
 }
 
-/// Returns the zero-based line and the indentation of `key`.
-fn key_position(key: &YamlKey) -> Option<(usize, usize)> {
-    Some((usize::try_from(key.position.line - 1).ok()?, usize::try_from(key.position.column - 1).ok()?))
+/// Returns the zero-based line and column of `position`.
+fn zero_based(position: YamlLineAndColumn) -> Option<(usize, usize)> {
+    Some((usize::try_from(position.line - 1).ok()?, usize::try_from(position.column - 1).ok()?))
 }

@@ -364,13 +364,9 @@ pub(crate) struct MachineTeardownOptions {
 }
 
 impl OrphanedResource {
-    /// Returns the nodes whose resources of this `kind` are among `resources`.
-    fn nodes(resources: &[Self], kind: &str) -> Vec<NodeId> {
-        resources
-            .iter()
-            .filter(|resource| resource.kind == kind)
-            .filter_map(|resource| resource.id.parse().ok())
-            .collect()
+    /// Returns the node after which the resource is named.
+    fn node(&self) -> Option<NodeId> {
+        self.id.parse().ok()
     }
 }
 

@@ -55,9 +55,9 @@ impl HetznerProvider {
     async fn find_leftovers(&self, forest: &LocatedForest<'_>) -> MachineDrift {
         let record = &forest.record;
         let mut leftovers = forest.nodes.orphans.clone();
-        let nodes = OrphanedResource::nodes(&leftovers, "server");
+        let nodes = forest.nodes.orphans.iter().filter_map(OrphanedResource::node);
         let mut responding: Vec<NodeProbeAddress> =
-            nodes.iter().filter_map(|node| probe_target(&self.located_server(record, node)?)).collect();
+            nodes.filter_map(|node| probe_target(&self.located_server(record, &node)?)).collect();
         let unreachable = self.http.filter_unreachable(responding.clone()).await;
         responding.retain(|target| !unreachable.contains(target));
         leftovers.retain(|orphan| responding.iter().all(|target| target.node.as_str() != orphan.id));
@@ -79,9 +79,7 @@ impl HetznerProvider {
         leftovers: &[OrphanedResource],
     ) -> Result<(), CliError> {
         let servers = self.list_servers(record).await?;
-        let is_leftover = |server: &&CloudServer| {
-            leftovers.iter().any(|leftover| leftover.kind == "server" && leftover.id == server.name)
-        };
+        let is_leftover = |server: &&CloudServer| leftovers.iter().any(|leftover| leftover.id == server.name);
         let (unwanted, kept): (Vec<_>, Vec<_>) = servers.iter().partition(is_leftover);
         let unwanted: Vec<u64> = unwanted.iter().map(|server| server.id).collect();
         delete_servers(self.api()?, &unwanted, SERVER_DELETE_TIMEOUT).await?;

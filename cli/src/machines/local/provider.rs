@@ -120,8 +120,7 @@ impl Machines for LocalForestProvider {
             }
         }
         for orphan in forest.nodes.orphans.iter().filter(|orphan| !record.is_signed_member(&orphan.id)) {
-            let Ok(node) = orphan.id.parse() else { continue };
-            if !self.has_running_process(&record.id, &node) {
+            if orphan.node().is_some_and(|node| !self.has_running_process(&record.id, &node)) {
                 drift.leftovers.push(orphan.clone());
             }
         }
@@ -129,7 +128,7 @@ impl Machines for LocalForestProvider {
     }
 
     async fn reconcile(&self, record: &ForestRecord, leftovers: &[OrphanedResource]) -> Result<(), CliError> {
-        for node in OrphanedResource::nodes(leftovers, "directory") {
+        for node in leftovers.iter().filter_map(OrphanedResource::node) {
             self.remove_node(&record.id, &node).await?;
         }
         Ok(())

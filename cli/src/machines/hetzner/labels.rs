@@ -1,6 +1,7 @@
 //! Names and labels of all created resources. A random instance label distinguishes forests of the same name that were
 //! planted from different registries or at different times. The module is pure.
 
+use forest_core::binary::Sha256;
 use forest_core::id::{ForestId, NodeId};
 
 use super::api::types::ResourceLabels;
@@ -53,6 +54,12 @@ impl ForestCloudLabels {
     /// Returns the Hetzner label selector for the current and future servers that the firewall applies to.
     pub fn firewall_selector(&self) -> String {
         label_selector(&[("forest", self.forest.as_str()), ("instance", &self.instance_id)])
+    }
+
+    /// Returns the name of the directories in which this machine keeps files of the forest instance.
+    pub(super) fn directory_name(&self) -> String {
+        // The instance ID comes from the registry, which nodes can write, so it must not choose the path.
+        format!("{}-{}", self.forest, Sha256::digest(&self.instance_id).hex_prefix(8))
     }
 
     pub fn firewall_name(&self) -> String {

@@ -6,7 +6,6 @@
 use std::io;
 use std::path::PathBuf;
 
-use forest_core::binary::Sha256;
 use forest_core::id::NodeId;
 use forest_core::secret::Secret;
 
@@ -34,11 +33,7 @@ impl PendingSubaccountPasswords {
         env: &EnvironmentVariables,
         forest_labels: &ForestCloudLabels,
     ) -> Result<Self, CliError> {
-        // The instance ID comes from the registry, which nodes can write, so it must not choose the path.
-        let instance = Sha256::digest(forest_labels.instance_id.as_bytes()).hex_prefix(8);
-        Ok(Self {
-            dir: env.state_dir()?.join("subaccounts").join(format!("{}-{instance}", forest_labels.forest)),
-        })
+        Ok(Self { dir: env.state_dir()?.join("subaccounts").join(forest_labels.directory_name()) })
     }
 
     /// Returns the node's saved password, or else generates and saves one.

@@ -3,7 +3,6 @@
 
 use std::path::PathBuf;
 
-use forest_core::binary::Sha256;
 use forest_core::reason::Reason;
 use tokio::process::Command;
 
@@ -100,9 +99,7 @@ fn known_hosts_dir(
     forest_labels: &ForestCloudLabels,
     env: &EnvironmentVariables,
 ) -> Result<PathBuf, CliError> {
-    // The instance ID comes from the registry, which nodes can write, so it must not choose the path.
-    let instance = Sha256::digest(forest_labels.instance_id.as_bytes()).hex_prefix(8);
-    Ok(env.state_dir()?.join("known_hosts").join(format!("{}-{instance}", forest_labels.forest)))
+    Ok(env.state_dir()?.join("known_hosts").join(forest_labels.directory_name()))
 }
 
 /// Returns the path of the private key, if it is next to the configured public key.
@@ -114,6 +111,7 @@ pub fn private_key_path(machine: &CloudMachineConfig) -> Option<PathBuf> {
 
 #[cfg(test)]
 mod tests {
+    use forest_core::binary::Sha256;
     use serde_json::json;
 
     use super::*;

@@ -2,6 +2,7 @@
 //! it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::Read as _;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -36,6 +37,8 @@ const INTEREST_PROPAGATION_RETRY: (Duration, Duration) = (Duration::from_secs(10
 /// Minimum interval between reconnects of a [`CachedNatsClient`] after timeouts, because every request times out while
 /// there is no leader.
 const MIN_RECONNECT_INTERVAL: Duration = Duration::from_secs(10);
+/// The server's default `max_pending`, which limits an uncompressed response in the same way.
+const MAX_DECOMPRESSED_BYTES: u64 = 64 << 20;
 
 /// A connection to a NATS server. Clones share it. It reconnects by itself.
 #[derive(Debug, Clone)]
@@ -279,7 +282,10 @@ impl NatsClient {
             #[serde(default)]
             error: Value,
         }
-        let request = Request::new().payload(options.to_string().into());
+        // A listing of streams repeats itself, and shares the routes with the applications' messages.
+        let mut headers = HeaderMap::new();
+        headers.insert("Accept-Encoding", "snappy");
+        let request = Request::new().headers(headers).payload(options.to_string().into());
         let Response { data, error } = self.send(subject, request, request_timeout).await?;
         data.ok_or_else(|| {
             self.request_error(
@@ -309,7 +315,14 @@ impl NatsClient {
                 Ok(Ok(message)) => message,
             };
         // The server acknowledges a chunk of a larger transfer with an empty response.
-        let json: &[u8] = if message.payload.is_empty() { b"null" } else { &message.payload };
+        let mut json: &[u8] = if message.payload.is_empty() { b"null" } else { &message.payload };
+        let mut decompressed = Vec::new();
+        let encoding = message.headers.as_ref().and_then(|headers| headers.get("Content-Encoding"));
+        if encoding.is_some_and(|encoding| encoding.as_str() == "snappy") {
+            let result = minlz::Reader::new(json).take(MAX_DECOMPRESSED_BYTES).read_to_end(&mut decompressed);
+            result.map_err(|err| to_error(NatsRequestErrorCause::other(err)))?;
+            json = &decompressed;
+        }
         serde_json::from_slice(json).map_err(|err| to_error(NatsRequestErrorCause::other(err)))
     }
 

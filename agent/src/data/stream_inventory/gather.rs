@@ -5,6 +5,7 @@
 //! `STREAM.NAMES` and `CONSUMER.NAMES` return at once (measured with 2.12.8 and 2.15.1).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -501,32 +502,28 @@ impl ServerStreamReader<'_> {
     /// Reads the server of `peer`, or the local one.
     async fn read(&self, peer: Option<&RegisteredNode>) -> Result<Jsz, NatsServerRequestError> {
         const SUBJECT: &str = "$SYS.REQ.SERVER.PING.JSZ";
-        let mut jsz: Jsz = match (peer, &self.system) {
-            (None, _) => self.monitor.jsz_with_consumers(self.settings.listen.monitor).await?,
-            // A request to a dead server would only time out.
-            (Some(peer), _) if !self.routed.contains(peer.id.as_str()) => {
-                return Err(NatsServerRequestError::new(SUBJECT, "there is no route to its server"));
-            }
-            (Some(peer), None) => self.monitor.jsz_with_consumers(peer.monitor_addr()).await?,
-            (Some(peer), Some(system)) => self.request_jsz(system, peer.id.as_str()).await?,
+        let (server, address) = self.name_and_monitor_of(peer);
+        // A request to a dead server would only time out.
+        if peer.is_some() && !self.routed.contains(server) {
+            return Err(NatsServerRequestError::new(SUBJECT, "there is no route to its server"));
+        }
+        let mut jsz: Jsz = match &self.system {
+            None => self.monitor.jsz_with_consumers(address).await?,
+            Some(system) => self.request_jsz(system, server).await?,
         };
         // Reading `/varz` too early would hide NimsForest's random port permanently. Routes start after that port.
         if EngineProperties::of(self.settings).has_placement_tags || !self.routed.is_empty() {
-            let varz = match (peer, &self.system) {
-                (None, _) => self.monitor.varz(self.settings.listen.monitor).await,
-                (Some(peer), None) => self.monitor.varz(peer.monitor_addr()).await,
-                (Some(peer), Some(system)) => self.request(system, peer.id.as_str(), "VARZ", json!({})).await,
+            let varz = match &self.system {
+                None => self.monitor.varz(address).await,
+                Some(system) => self.request(system, server, "VARZ", json!({})).await,
             };
             jsz.tags = varz?.tags;
         }
         if jsz.streams > 0 && quirks::keeps_stale_voters(jsz.api.level) {
             for account in jsz.account_details.iter().map(|account| account.name.as_str()) {
-                let raftz = match (peer, &self.system) {
-                    (None, _) => self.monitor.raftz(self.settings.listen.monitor, account).await,
-                    (Some(peer), None) => self.monitor.raftz(peer.monitor_addr(), account).await,
-                    (Some(peer), Some(system)) => {
-                        self.request(system, peer.id.as_str(), "RAFTZ", json!({"account": account})).await
-                    }
+                let raftz = match &self.system {
+                    None => self.monitor.raftz(address, account).await,
+                    Some(system) => self.request(system, server, "RAFTZ", json!({"account": account})).await,
                 };
                 // A server without a cluster has no Raft groups to report.
                 jsz.raftz.extend(raftz.unwrap_or_default());
@@ -546,13 +543,16 @@ impl ServerStreamReader<'_> {
         &self,
         peer: Option<&RegisteredNode>,
     ) -> Result<HealthzDetails, NatsServerRequestError> {
-        match (peer, &self.system) {
-            (None, _) => self.monitor.healthz_details(self.settings.listen.monitor).await,
-            (Some(peer), None) => self.monitor.healthz_details(peer.monitor_addr()).await,
-            (Some(peer), Some(system)) => {
-                self.request(system, peer.id.as_str(), "HEALTHZ", json!({"details": true})).await
-            }
+        let (server, address) = self.name_and_monitor_of(peer);
+        match &self.system {
+            None => self.monitor.healthz_details(address).await,
+            Some(system) => self.request(system, server, "HEALTHZ", json!({"details": true})).await,
         }
+    }
+
+    fn name_and_monitor_of<'a>(&'a self, peer: Option<&'a RegisteredNode>) -> (&'a str, SocketAddr) {
+        let local = (self.settings.node.as_str(), self.settings.listen.monitor);
+        peer.map_or(local, |peer| (peer.id.as_str(), peer.monitor_addr()))
     }
 
     /// For its first MQTT client, a server subscribes to the session updates of the others and creates its consumer of

@@ -51,6 +51,8 @@ use unreachable_peers::UnreachablePeerCache;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Minimum delay before a log line triggers a probe, so that an engine that logs constantly is not probed more often.
 const LOG_TRIGGER_DELAY: Duration = Duration::from_secs(1);
+/// Minimum pause between two probes of a healthy node that has lost a peer, whose restart takes seconds.
+const MISSING_PEER_PAUSE: Duration = Duration::from_millis(300);
 
 /// Runs the probe loop until the reconciler closes its channels. `engine_pid` carries the engine's pid, `status` its
 /// supervisor's status, and `observed` the observed state, which lists the peers. The results include the latest
@@ -140,6 +142,8 @@ pub async fn run(
         gatherer.share_connections(server_prober.connections().filter(|_| is_settled));
         let is_waiting = !is_engine_ok || trigger.involves(settings.node.as_str());
         let min_pause = min_probe_pause(targets.len(), is_waiting);
+        let is_missing_peer = !is_waiting && result.has_connectivity_problem();
+        let min_delay = if is_missing_peer { min_pause.max(MISSING_PEER_PAUSE) } else { min_pause };
         if results.send(ProberReport::Finished(Box::new(result))).await.is_err() {
             return;
         }
@@ -152,7 +156,7 @@ pub async fn run(
         let due_at = if is_idle { next_aligned_tick(interval, started_at) } else { started_at + interval };
         let max_delay = due_at.saturating_duration_since(Instant::now());
         let delay = if is_transitioning {
-            fast_probe_interval(fast_probes, started_at.elapsed()).max(min_pause).min(max_delay)
+            fast_probe_interval(fast_probes, started_at.elapsed()).max(min_delay).min(max_delay)
         } else {
             max_delay
         };

@@ -84,16 +84,25 @@ impl NodeRegistration {
         serde_json::to_string(self).unwrap_or_default()
     }
 
-    /// Like [`Self::to_intent`], with the signature of the entry that this registration adds if the node has none.
+    /// Like [`Self::to_intent`], with the signature of the entry that this registration makes of the node's entry in the
+    /// verified registry `known`. Returns `None` if it changes nothing there, or is refused.
     #[must_use]
-    pub fn to_signed_intent(&self, document: &ForestDocument, key: &NodeKey) -> Option<String> {
-        let empty = Registry::empty();
-        let signed = register(&empty, self)
+    pub fn to_signed_intent(
+        &self,
+        known: &Registry,
+        document: &ForestDocument,
+        key: &NodeKey,
+    ) -> Option<String> {
+        let signed = register(known, self)
             .ok()?
             .registry?
-            .with_signed_entry(&empty, document, &self.node, key, self.now);
-        let signature = signed.entry(&self.forest, &self.node)?.signature();
-        serde_json::to_string(&RegistrationIntent { registration: self.clone(), signature }).ok()
+            .with_signed_entry(known, document, &self.node, key, self.now);
+        let [replaces, signature] = [known, &signed].map(|registry| self.signature_in(registry));
+        serde_json::to_string(&RegistrationIntent { registration: self.clone(), signature, replaces }).ok()
+    }
+
+    fn signature_in(&self, registry: &Registry) -> Option<StatementSignature> {
+        registry.entry(&self.forest, &self.node)?.signature()
     }
 }
 
@@ -103,6 +112,8 @@ pub(super) struct RegistrationIntent {
     #[serde(flatten)]
     registration: NodeRegistration,
     signature: Option<StatementSignature>,
+    /// The signature of the entry that is to be updated. The new one would not match an update of any other entry.
+    replaces: Option<StatementSignature>,
 }
 
 impl RegistrationIntent {
@@ -111,8 +122,16 @@ impl RegistrationIntent {
         let NodeRegistration { forest, node, .. } = &self.registration;
         let change = register(registry, &self.registration).ok()?;
         let Some(signature) = &self.signature else { return change.registry };
-        let added = change.registry.filter(|_| change.action == RegistryEntryAction::Add)?;
-        Some(added.with_metadata(forest, node, SIGNATURE_KEY, signature.to_string()))
+        let expected =
+            if self.replaces.is_some() { RegistryEntryAction::Update } else { RegistryEntryAction::Add };
+        let is_as_signed =
+            change.action == expected && self.registration.signature_in(registry) == self.replaces;
+        Some(change.registry.filter(|_| is_as_signed)?.with_metadata(
+            forest,
+            node,
+            SIGNATURE_KEY,
+            signature.to_string(),
+        ))
     }
 }
 

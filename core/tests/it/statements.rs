@@ -224,9 +224,31 @@ fn queued_registration_counts_only_with_the_nodes_signature() {
     let forest = SignedForest::new();
     let registration = unique_registration(&grove(), "a", NOW);
     let apply = |intent: String| Registry::empty().with_intent(intent.as_bytes()).unwrap().unwrap();
-    let signed = apply(registration.to_signed_intent(&forest.document, &forest.keys["a"]).unwrap());
+    let signed = apply(
+        registration.to_signed_intent(&Registry::empty(), &forest.document, &forest.keys["a"]).unwrap(),
+    );
     assert_eq!(peers(&forest.read(&[&signed])), ["a"]);
     assert_eq!(peers(&forest.read(&[&apply(registration.to_intent())])), [""; 0]);
+}
+
+#[test]
+fn queued_update_applies_only_to_the_entry_from_which_it_was_signed() {
+    let forest = SignedForest::new();
+    let intent = |known: &Registry, version: &str| {
+        let mut registration = unique_registration(&grove(), "a", NOW);
+        registration.engine_version = Some(version.parse().unwrap());
+        registration.to_signed_intent(known, &forest.document, &forest.keys["a"]).unwrap().into_bytes()
+    };
+    let empty = Registry::empty();
+    let added = empty.with_intent(&intent(&empty, "2.12.3")).unwrap().unwrap();
+
+    let updated = added.with_intent(&intent(&added, "2.15.1")).unwrap().unwrap();
+
+    let view = forest.read(&[&added, &updated]);
+    assert_eq!((&view.registry, view.needs_repair()), (&updated, false));
+    for outdated in [&empty, &added] {
+        assert_eq!(updated.with_intent(&intent(outdated, "2.12.8")).unwrap(), None);
+    }
 }
 
 #[test]

@@ -6,7 +6,9 @@ use std::time::{Duration, Instant};
 
 use forest_core::cluster_record::{ClusterRecordDocument, VerifiedClusterRecord};
 use forest_core::reason::Reason;
-use forest_core::registry::{NodeRegistration, Registry, RegistryBackend, VerifiedRegistry};
+use forest_core::registry::{
+    NodeRegistration, Registry, RegistryBackend, SharedDocument as _, VerifiedRegistry,
+};
 use jiff::Timestamp;
 
 use super::cache::{RegistryCache, read_cached_record};
@@ -93,13 +95,11 @@ impl ShareVerifier {
         (signed != view.registry || view.needs_repair()).then(|| view.to_file(signed))
     }
 
-    /// Returns the intent with which the lease holder can add this node's first entry.
+    /// Returns the intent with which the lease holder can add or update this node's entry.
     pub(super) fn intent(&self, registration: &NodeRegistration) -> Option<String> {
-        let known = self
-            .registry
-            .as_ref()
-            .and_then(|view| view.registry.entry(&registration.forest, &registration.node));
-        known.is_none().then(|| registration.to_signed_intent(self.document.content(), &self.document.key))?
+        let empty = Registry::empty();
+        let known = self.registry.as_ref().map_or(&empty, |view| &view.registry);
+        registration.to_signed_intent(known, self.document.content(), &self.document.key)
     }
 
     /// Adds the verified `registry` to what the node knows, and returns the sum. A concurrent update may know more.

@@ -269,15 +269,20 @@ fn expired_grants(inputs: &MembershipPlanInputs<'_>, record: &SharedClusterRecor
 /// The bootstrap peer gives the other registered `nodes` their slots in the same update, so that they need not queue for
 /// the registry lease. No server has been allowed to start on their stores yet, so each will expect the voters that its
 /// slot names. A slot alone starts nothing: its holder still waits until a member reports a meta leader.
+///
+/// Any other node also releases the granted slots of the current members of `group`, whose stores are no longer empty.
 pub fn complete_join(
     document: &ClusterRecordDocument,
     node: &NodeId,
     nodes: &BTreeSet<String>,
+    group: Option<&MetaGroup>,
 ) -> Option<ClusterRecordDocument> {
     let record = document.record()?;
     let released = document.release_join_slot(node)?;
     if record.bootstrap_peer() != Some(node.as_str()) {
-        return Some(released);
+        let members = group.iter().flat_map(|group| &group.members).filter(|member| member.current);
+        let joined: Vec<_> = members.map(|member| member.name.clone()).collect();
+        return Some(released.withdraw_granted_slots(&joined).unwrap_or(released));
     }
     let expected_voters = expected_voter_count(nodes.len(), true);
     let waiting = nodes.iter().filter(|other| **other != record.founder && other.as_str() != node.as_str());

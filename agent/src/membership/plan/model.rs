@@ -182,11 +182,28 @@ impl ForestPropertyTestModel {
             self.update_document(|document| document.set_bootstrap_peer(&id.parse().unwrap()));
         }
         if plan.releases_join_slot {
-            self.update_document(|document| complete_join(document, &id.parse().unwrap(), &entries));
+            let group = self.meta_group();
+            self.update_document(|document| {
+                complete_join(document, &id.parse().unwrap(), &entries, group.as_ref())
+            });
         }
         self.update_document(|document| document.withdraw_granted_slots(&plan.expired_grants));
         self.apply_witness_plan(&mut node, id, &plan.witness);
         self.nodes.insert(id.to_owned(), node);
+    }
+
+    fn meta_group(&self) -> Option<MetaGroup> {
+        let current = |name: &String| {
+            let servers = self.nodes.iter().flat_map(|(id, node)| {
+                let engine = std::iter::once((id, &node.engine));
+                engine.chain(&node.witnesses)
+            });
+            let mut servers = servers.filter(|(id, _)| *id == name);
+            servers.any(|(_, server)| server.running && server.group == Some(1))
+        };
+        let members =
+            self.voters.iter().map(|name| MetaGroupMember { name: name.clone(), current: current(name) });
+        self.leader.clone().map(|leader| MetaGroup { leader, members: members.collect() })
     }
 
     fn plan(
@@ -205,17 +222,7 @@ impl ForestPropertyTestModel {
             other != id && node.engine.running && node.engine.group == Some(1) && self.voters.contains(other)
         });
         let has_leader = self.leader.is_some();
-        let current = |name: &String| {
-            let servers = self.nodes.iter().flat_map(|(id, node)| {
-                let engine = std::iter::once((id, &node.engine));
-                engine.chain(&node.witnesses)
-            });
-            let mut servers = servers.filter(|(id, _)| *id == name);
-            servers.any(|(_, server)| server.running && server.group == Some(1))
-        };
-        let members =
-            self.voters.iter().map(|name| MetaGroupMember { name: name.clone(), current: current(name) });
-        let group = self.leader.clone().map(|leader| MetaGroup { leader, members: members.collect() });
+        let group = self.meta_group();
         let is_stale = |node: &&String| {
             self.nodes.get(*node).is_some_and(|node| !node.engine.running && !node.agent_running)
         };

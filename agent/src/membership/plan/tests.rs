@@ -579,3 +579,23 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn joined_node_also_releases_the_granted_slots_of_current_members() {
+    let node = |id: &str| id.parse::<NodeId>().unwrap();
+    let mut document =
+        ClusterRecordDocument::empty().bootstrap(&node("n1"), "f1", Timestamp::UNIX_EPOCH).unwrap();
+    for id in ["n2", "n3", "n4"] {
+        document = document.grant_join_slot(&node(id), Some(20)).unwrap();
+    }
+    document = document.acquire_join_slot(&node("n5"), Some(20), &[]).unwrap();
+    let members =
+        ["n2", "n3", "n4", "n5"].map(|name| MetaGroupMember { name: name.to_owned(), current: name != "n4" });
+    let group = MetaGroup { leader: "n1".to_owned(), members: members.into() };
+
+    let released = complete_join(&document, &node("n2"), &BTreeSet::new(), Some(&group)).unwrap();
+
+    let holders: Vec<_> =
+        released.record().unwrap().join_slots.iter().map(|slot| slot.node.as_str()).collect();
+    assert_eq!(holders, ["n4", "n5"]);
+}

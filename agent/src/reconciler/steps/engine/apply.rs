@@ -104,11 +104,13 @@ impl EngineReconcileStep {
     ) -> Result<String, Fault> {
         let node = self.settings.node.clone();
         let nodes = observed.share.peers().node_ids();
+        let group = observed.cluster.view.meta_group.clone();
         let keeps_process =
             matches!(action, EngineProcessAction::KeepRunning | EngineProcessAction::Reload(..));
         let configure = self.configure_and_run(run, action, observed);
-        let release =
-            self.update_secrets(&observed.share, move |secrets| complete_join(secrets, &node, &nodes));
+        let release = self.update_secrets(&observed.share, move |secrets| {
+            complete_join(secrets, &node, &nodes, group.as_ref())
+        });
         // The release never comes first, so that an unwritable share does not keep the engine from its peers. Other nodes
         // need not wait for a reload, but the slot also keeps them from restarting together with this one.
         let (configured, released) =

@@ -12,7 +12,6 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::change::{ComputedNodeRegistration, RegistryEntryAction};
-use super::document::SharedDocument as _;
 use super::forests::touch_if_changed;
 use super::model::{
     CLONE_ADDRESS_KEY, CLUSTER_PORT, ENGINE_ACCEPTED_KEY, ENGINE_VERSION_KEY, HEALTH_PORT, MONITOR_PORT,

@@ -5,6 +5,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use anyhow::anyhow;
 use bytes::Bytes;
 use forest_core::binary::{Sha256Hasher, redact_url};
 use forest_core::http::{self, ProxyPolicy, TrustRoots};
@@ -59,8 +60,8 @@ pub async fn fetch_http(
     // end marker and the thread discards the file.
     let (chunk_tx, mut chunk_rx) = mpsc::channel::<reqwest::Result<Option<Bytes>>>(16);
     let next_chunk = move || match chunk_rx.blocking_recv() {
-        Some(chunk) => chunk.map_err(|err| format_chain(&err.without_url())),
-        None => Err("the download ended early".to_owned()),
+        Some(chunk) => Ok(chunk.map_err(reqwest::Error::without_url)?),
+        None => Err(anyhow!("the download ended early")),
     };
     let writer = {
         let download = download.clone();
@@ -94,7 +95,7 @@ pub fn copy(
         match Read::take(&mut *source, CHUNK_BYTES as u64).read_to_end(&mut chunk) {
             Ok(0) => Ok(None),
             Ok(_) => Ok(Some(Bytes::from(chunk))),
-            Err(err) => Err(format!("failed to read the source file: {err}")),
+            Err(err) => Err(anyhow!("failed to read the source file: {err}")),
         }
     };
     install(next_chunk, download, target, limits.max_bytes)
@@ -131,7 +132,7 @@ fn build_client(limits: DownloadLimits) -> Result<Client, reqwest::Error> {
 
 /// Writes the chunks up to the end marker `None`, and installs the file if its size and its digest are acceptable.
 fn install(
-    mut next_chunk: impl FnMut() -> Result<Option<Bytes>, String>,
+    mut next_chunk: impl FnMut() -> anyhow::Result<Option<Bytes>>,
     download: &BinaryDownloadUrlAndDigest,
     target: &Path,
     max_bytes: u64,
@@ -142,7 +143,7 @@ fn install(
     let mut file = AtomicFile::create(target, 0o755).map_err(disk_fault)?;
     let mut hasher = Sha256Hasher::default();
     let mut total_bytes = 0;
-    while let Some(chunk) = next_chunk().map_err(|cause| download_fault(url, cause))? {
+    while let Some(chunk) = next_chunk().map_err(|cause| download_fault(url, format_chain(&*cause)))? {
         total_bytes += chunk.len() as u64;
         if total_bytes > max_bytes {
             return Err(too_large_fault(url, max_bytes));

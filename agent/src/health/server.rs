@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use axum::body::Body;
 use axum::extract::{Request, State};
-use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Extension, Json, Router};
@@ -117,31 +117,21 @@ async fn get_health(State(state): State<HealthHandlerState>, caller: HttpCaller)
 }
 
 /// `GET /metrics`: the health report for Prometheus, and the NATS metrics for a caller that may see stream names.
-async fn get_metrics(
-    State(state): State<HealthHandlerState>,
-    caller: HttpCaller,
-    headers: HeaderMap,
-) -> Response {
+async fn get_metrics(State(state): State<HealthHandlerState>, caller: HttpCaller) -> Response {
     let trust = caller.scraper_trust(&state.streams.settings);
     let snapshot = caller.snapshot;
     let report = build_report(&snapshot, trust, Instant::now(), Timestamp::now());
-    let accepts = headers.get(header::ACCEPT).and_then(|types| types.to_str().ok()).unwrap_or_default();
-    let wants_plain = accepts.contains("text/plain") && !accepts.contains("application/openmetrics-text");
     let problems = match is_watching(&snapshot) {
         true => diagnose(&state_of(&snapshot, &*state.forest_cache.get().await)).problems,
         false => Vec::new(),
     };
-    let (content_type, own) = match render_metrics(&report, &snapshot, &problems) {
-        Ok(text) if wants_plain => (metrics::PROMETHEUS_CONTENT_TYPE, metrics::to_prometheus_text(&text)),
-        Ok(text) => (metrics::CONTENT_TYPE, text),
-        Err(err) => return (StatusCode::INTERNAL_SERVER_ERROR, err.to_string()).into_response(),
-    };
-    let headers = [(header::CONTENT_TYPE, content_type)];
+    let own = render_metrics(&report, &snapshot, &problems);
+    let headers = [(header::CONTENT_TYPE, metrics::CONTENT_TYPE)];
     if trust == HttpCallerTrustLevel::Untrusted {
         return (headers, own).into_response();
     }
     let permit = Arc::clone(&state.scrapes).acquire_owned().await;
-    // The agent's own metrics come last, because they end with the marker that OpenMetrics requires.
+    // The permit is held until the last piece of the servers' metrics has been rendered.
     let pieces =
         nats_metrics::scrape(&state.streams, &snapshot).await.chain(std::iter::once_with(move || {
             drop(permit);

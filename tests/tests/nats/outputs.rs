@@ -1,4 +1,4 @@
-//! The agent's machine-readable output: all JSON matches its schema, and `/metrics` is valid OpenMetrics.
+//! The agent's machine-readable output: all JSON matches its schema, and `/metrics` is valid Prometheus text.
 
 use std::collections::BTreeMap;
 use std::panic::catch_unwind;
@@ -121,7 +121,7 @@ fn assert_metrics_match_health(node: &Node) {
             && samples.contains_key("forest_agent_stream_inventory_complete");
         (passes && health["status"] == "pass").then_some((response, health))
     });
-    assert!(response.head.contains("application/openmetrics-text; version=1.0.0"), "{}", response.head);
+    assert!(response.head.contains("text/plain; version=0.0.4"), "{}", response.head);
     let samples = parse_metrics(&response.body);
     let value = |name: &str| {
         *samples.get(name).unwrap_or_else(|| panic!("metric {name} is missing from {}", response.body))
@@ -156,13 +156,12 @@ fn assert_metrics_match_health(node: &Node) {
         && name.contains("forest_id=\"grove\"")));
 }
 
-/// Parses OpenMetrics text and returns the samples, keyed by name and labels. As the specification requires, HELP and
-/// TYPE must precede the samples of each family, and the text must end with the EOF marker.
+/// Parses Prometheus text and returns the samples, keyed by name and labels. HELP and TYPE must precede the samples of
+/// each family.
 fn parse_metrics(text: &str) -> BTreeMap<String, f64> {
-    let body = text.strip_suffix("# EOF\n").expect("the metrics should end with `# EOF`");
     let mut families = BTreeMap::<&str, (bool, bool)>::new();
     let mut samples = BTreeMap::new();
-    for line in body.lines() {
+    for line in text.lines() {
         if let Some(comment) = line.strip_prefix("# ") {
             let mut fields = comment.splitn(3, ' ');
             let kind = fields.next().unwrap();
@@ -171,17 +170,14 @@ fn parse_metrics(text: &str) -> BTreeMap<String, f64> {
             let family = families.entry(name).or_default();
             match kind {
                 "HELP" => family.0 = !text.is_empty(),
-                "TYPE" => family.1 = ["gauge", "counter", "info"].contains(&text),
-                "UNIT" => assert!(name.ends_with(&format!("_{text}")), "{line}"),
+                "TYPE" => family.1 = ["gauge", "counter"].contains(&text),
                 _ => panic!("{line}"),
             }
             continue;
         }
         let (name, value) = line.rsplit_once(' ').unwrap_or_else(|| panic!("{line}"));
         let bare = name.split('{').next().unwrap();
-        let family = bare.trim_end_matches("_total").trim_end_matches("_info");
-        // Some gauges of prometheus-nats-exporter end in `_total`.
-        let described = families.get(bare).or(families.get(family));
+        let described = families.get(bare);
         assert_eq!(described, Some(&(true, true)), "HELP and TYPE should precede {line}");
         let value = value.parse().unwrap_or_else(|err| panic!("{line}: {err}"));
         assert!(samples.insert(name.to_owned(), value).is_none(), "duplicate sample: {line}");

@@ -48,7 +48,7 @@ pub(super) fn is_monitoring_source(
 }
 
 /// Reads the servers, and returns their metrics in pieces. Each is rendered on demand, because the whole text is many
-/// times larger than its data. It is valid in both of Prometheus's text formats.
+/// times larger than its data.
 pub(super) async fn scrape(
     servers: &StreamInventoryGatherer,
     snapshot: &NodeStatusSnapshot,
@@ -146,7 +146,7 @@ fn write_sample(text: &mut String, name: &str, labels: &[&str], value: &dyn Disp
 }
 
 /// Formats labels as `a="1",b="2"`. Empty ones are left out, because Prometheus treats them as absent.
-fn format_labels(labels: &[(&str, &str)]) -> String {
+pub(super) fn format_labels(labels: &[(&str, &str)]) -> String {
     let mut text = String::new();
     for (name, value) in labels.iter().filter(|(_, value)| !value.is_empty()) {
         text.extend([if text.is_empty() { "" } else { "," }, name, "=\""]);

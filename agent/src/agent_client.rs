@@ -15,7 +15,7 @@ use forest_core::output::{AgentEventLogEntry, AgentEventsResponse, AgentIdentity
 use forest_core::registry::RegisteredNode;
 use forest_core::signed_document::ForestDocument;
 use forest_core::streams::StreamInventory;
-use forest_jetstream::error::NatsServerRequestError;
+use forest_jetstream::error::{NatsResult, NatsServerRequestError};
 use forest_jetstream::monitor::dial_address;
 use forest_jetstream::observer::ClusterObserver;
 use futures::future::BoxFuture;
@@ -106,7 +106,7 @@ pub async fn fetch_streams(address: impl Into<AgentEndpoint>) -> Result<StreamIn
 pub struct AgentClusterObserver(pub SocketAddr);
 
 impl ClusterObserver for AgentClusterObserver {
-    fn inventory(&self) -> BoxFuture<'_, Result<Arc<StreamInventory>, NatsServerRequestError>> {
+    fn inventory(&self) -> BoxFuture<'_, NatsResult<Arc<StreamInventory>>> {
         let to_error =
             |err: AgentRequestError| NatsServerRequestError::new("the stream inventory", err.to_string());
         Box::pin(async move { fetch_streams(self.0).await.map(Arc::new).map_err(to_error) })

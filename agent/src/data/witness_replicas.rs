@@ -8,7 +8,7 @@ use forest_core::nats_monitor::Jsz;
 use forest_core::reason::Reason;
 use forest_core::streams::format_name_list;
 use forest_jetstream::client::NatsClient;
-use forest_jetstream::error::NatsServerRequestError;
+use forest_jetstream::error::NatsResult;
 use forest_jetstream::mover::{ReplicaCountGoal, ReplicaGoal, ReplicaMoverOptions};
 use serde_json::json;
 
@@ -20,7 +20,7 @@ pub async fn list_replicas_on(
     nats: &NatsClient,
     name: &str,
     request_timeout: Duration,
-) -> Result<Vec<String>, NatsServerRequestError> {
+) -> NatsResult<Vec<String>> {
     let options = json!({"server_name": name, "accounts": true, "streams": true});
     let jsz: Jsz = nats.request_monitoring("$SYS.REQ.SERVER.PING.JSZ", &options, request_timeout).await?;
     let mut streams: Vec<_> = jsz.into_streams().map(|stream| stream.name).collect();

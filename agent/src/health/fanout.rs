@@ -12,7 +12,7 @@ use forest_core::id::NodeId;
 use forest_core::output::AgentEventsResponse;
 use forest_core::registry::RegisteredNode;
 use forest_jetstream::client::{CachedNatsClient, NatsClient};
-use forest_jetstream::error::NatsServerRequestError;
+use forest_jetstream::error::{NatsResult, NatsServerRequestError};
 use futures::StreamExt;
 use futures::future::{BoxFuture, join_all};
 use tokio::sync::{Mutex, watch};
@@ -78,7 +78,7 @@ impl NatsHealthReportExchange {
         NodeHealth { report: full_report(&snapshot), events: snapshot.events.after(skip_count) }
     }
 
-    async fn system_client(&self) -> Result<NatsClient, NatsServerRequestError> {
+    async fn system_client(&self) -> NatsResult<NatsClient> {
         let sys = self.observed.borrow().cluster_member().system_account_endpoint(&self.settings);
         let SystemAccountEndpoint { address, key, .. } = sys.ok_or_else(|| {
             NatsServerRequestError::new(

@@ -13,7 +13,7 @@ use forest_core::node_key::NodeKey;
 use forest_core::reason::Reason;
 use forest_core::wait::Poller;
 use forest_jetstream::client::{CachedNatsClient, NatsClient};
-use forest_jetstream::error::NatsServerRequestError;
+use forest_jetstream::error::NatsResult;
 use futures::future::BoxFuture;
 
 use crate::config::AgentSettings;
@@ -85,7 +85,7 @@ impl TempSystemAccountServerLauncher {
     pub async fn run_request(
         &self,
         target: AdminServerClusterJoinInputs<'_>,
-        request: impl Fn(NatsClient) -> BoxFuture<'static, Result<(), NatsServerRequestError>> + Send,
+        request: impl Fn(NatsClient) -> BoxFuture<'static, NatsResult<()>> + Send,
     ) -> Result<(), Fault> {
         let spec = self.launch_spec(target);
         spec.write()?;

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use forest_core::wait::Poller;
 use forest_jetstream::api::{BOOTSTRAP_STREAM, node_tag};
 use forest_jetstream::client::NatsClient;
-use forest_jetstream::error::NatsServerRequestError;
+use forest_jetstream::error::NatsResult;
 use forest_jetstream::monitor::MonitoringClient;
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -114,7 +114,7 @@ async fn count_servers(
     })
 }
 
-async fn create_and_delete_stream(settings: &AgentSettings) -> Result<(), NatsServerRequestError> {
+async fn create_and_delete_stream(settings: &AgentSettings) -> NatsResult<()> {
     let nats = NatsClient::connect(settings.listen.client, REQUEST_TIMEOUT).await?;
     let config = json!({
         "name": BOOTSTRAP_STREAM,
@@ -127,7 +127,7 @@ async fn create_and_delete_stream(settings: &AgentSettings) -> Result<(), NatsSe
     delete_stream(&nats).await
 }
 
-async fn delete_leftover_stream(settings: &AgentSettings) -> Result<(), NatsServerRequestError> {
+async fn delete_leftover_stream(settings: &AgentSettings) -> NatsResult<()> {
     let nats = NatsClient::connect(settings.listen.client, REQUEST_TIMEOUT).await?;
     let names = nats.stream_names().await?;
     if names.iter().all(|name| name != BOOTSTRAP_STREAM) {
@@ -138,6 +138,6 @@ async fn delete_leftover_stream(settings: &AgentSettings) -> Result<(), NatsServ
     if info["state"]["last_seq"] == 0 { delete_stream(&nats).await } else { Ok(()) }
 }
 
-async fn delete_stream(nats: &NatsClient) -> Result<(), NatsServerRequestError> {
+async fn delete_stream(nats: &NatsClient) -> NatsResult<()> {
     nats.jetstream_request(&format!("STREAM.DELETE.{BOOTSTRAP_STREAM}"), &Value::Null).await.map(drop)
 }

@@ -19,7 +19,7 @@ use forest_core::streams::{
 };
 use forest_core::suggested_command::fill_placeholder;
 use forest_core::wait::Poller;
-use forest_jetstream::error::NatsServerRequestError;
+use forest_jetstream::error::NatsResult;
 use jiff::{SignedDuration, Timestamp};
 use tokio::sync::{Mutex, watch};
 use tokio::task::spawn_blocking;
@@ -199,7 +199,7 @@ impl NodeGate {
     }
 
     /// Hands every group that this node leads to an intact replica, because readers and new replicas get the leader's data.
-    async fn give_up_leadership(&self, inventory: &StreamInventory) -> Result<(), NatsServerRequestError> {
+    async fn give_up_leadership(&self, inventory: &StreamInventory) -> NatsResult<()> {
         let node = Some(self.settings.node.as_str());
         let failed = self.failed_nodes().await;
         let is_intact =

@@ -10,7 +10,7 @@ use forest_core::version::NatsVersion;
 use forest_core::wait::Poller;
 use forest_jetstream::api::node_tag;
 use forest_jetstream::client::NatsClient;
-use forest_jetstream::error::NatsServerRequestError;
+use forest_jetstream::error::{NatsResult, NatsServerRequestError};
 use forest_jetstream::system;
 
 use crate::config::AgentSettings;
@@ -31,7 +31,7 @@ const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(20);
 pub async fn transfer_from_older_leader(
     settings: &AgentSettings,
     key: &NodeKey,
-) -> Result<Option<String>, NatsServerRequestError> {
+) -> NatsResult<Option<String>> {
     if !EngineProperties::of(settings).has_system_user {
         return Ok(None);
     }
@@ -60,9 +60,6 @@ pub async fn transfer_from_older_leader(
     Err(NatsServerRequestError::new("meta leadership transfer to this node", cause))
 }
 
-async fn server_version(
-    nats: &NatsClient,
-    name: &str,
-) -> Result<Option<NatsVersion>, NatsServerRequestError> {
+async fn server_version(nats: &NatsClient, name: &str) -> NatsResult<Option<NatsVersion>> {
     Ok(system::fetch_server_info(nats, name, REQUEST_TIMEOUT).await?.ver.parse().ok())
 }

@@ -19,7 +19,7 @@ use forest_core::streams::{
     StreamInventory, StreamServerResponses, StreamSettings, format_name_list,
 };
 use forest_core::wait::Poller;
-use forest_jetstream::error::NatsServerRequestError;
+use forest_jetstream::error::{NatsResult, NatsServerRequestError};
 use forest_jetstream::monitor::MonitoringClient;
 use forest_jetstream::mover::{MoveStatus, ReplicaGoal, ReplicaGoals, ReplicaMoverOptions, format_causes};
 use forest_jetstream::source_position::SourcePinOutcome;
@@ -139,7 +139,7 @@ impl PlannedRestartCoordinator {
         options: ReplicaMoverOptions,
         poller: Poller,
         note: &mut impl FnMut(String),
-    ) -> Result<BTreeMap<String, String>, NatsServerRequestError> {
+    ) -> NatsResult<BTreeMap<String, String>> {
         let mut mover = None;
         let mover = self.streams.ensure_mover(&mut mover, options).await?;
         let mut goals = ReplicaGoals::new();

@@ -11,7 +11,7 @@ use std::time::Duration;
 use forest_core::cluster_record::{NodeLeaveStage, SharedClusterRecord};
 use forest_core::registry::{Clock, SystemClock};
 use forest_jetstream::client::{CachedNatsClient, NatsClient};
-use forest_jetstream::error::NatsServerRequestError;
+use forest_jetstream::error::{NatsResult, NatsServerRequestError};
 use forest_jetstream::monitor::MonitoringClient;
 use forest_jetstream::mover::{
     MoveStatus, ReplicaCountGoal, ReplicaGoals, ReplicaMover, ReplicaMoverOptions,
@@ -608,7 +608,7 @@ impl NimsforestFailoverController {
     }
 
     /// Performs one round of the mover. A move that has failed starts again in the next one.
-    async fn move_replicas(&mut self, goals: &ReplicaGoals) -> Result<(), NatsServerRequestError> {
+    async fn move_replicas(&mut self, goals: &ReplicaGoals) -> NatsResult<()> {
         self.move_awaited_since.get_or_insert(SystemClock.boottime());
         let mover = self.gatherer.ensure_mover(&mut self.mover, ReplicaMoverOptions::default()).await?;
         let inventory = self.gatherer.gather_with_witness().await;
@@ -636,7 +636,7 @@ impl NimsforestFailoverController {
         observed: &ObservedNodeState,
         nats: &NatsClient,
         action: &NimsforestFailoverAction,
-    ) -> Result<(), NatsServerRequestError> {
+    ) -> NatsResult<()> {
         match action {
             NimsforestFailoverAction::Stop(
                 NimsforestStopReason::Switchover(_) | NimsforestStopReason::ReplicaChange,

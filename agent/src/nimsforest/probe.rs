@@ -4,7 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use forest_jetstream::error::{NatsRequestErrorCause, NatsServerRequestError};
+use forest_jetstream::error::{NatsRequestErrorCause, NatsResult, NatsServerRequestError};
 use forest_jetstream::monitor::dial_address;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -54,7 +54,7 @@ fn can_report_operational(path: &str) -> io::Result<bool> {
 ///
 /// NimsForest logs every request that reaches its handlers, and its `/health` returns a constant. Go's HTTP server
 /// answers `OPTIONS *` before any handler (<https://pkg.go.dev/net/http#Server>, `DisableGeneralOptionsHandler`).
-async fn check_api(address: SocketAddr, timeout: Duration) -> Result<(), NatsServerRequestError> {
+async fn check_api(address: SocketAddr, timeout: Duration) -> NatsResult<()> {
     let address = dial_address(address);
     let exchange = async {
         let mut stream = TcpStream::connect(address).await?;

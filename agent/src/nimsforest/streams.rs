@@ -12,7 +12,7 @@ use forest_core::nats_monitor::{ConsumerInfo, JetStreamListPage, StreamInfo};
 use forest_core::streams::{format_name_list, is_observer_name};
 use forest_core::wait::Poller;
 use forest_jetstream::client::NatsClient;
-use forest_jetstream::error::{NatsApiErrorKind, NatsServerRequestError};
+use forest_jetstream::error::{NatsApiErrorKind, NatsResult, NatsServerRequestError};
 use forest_jetstream::hedge::hedge_request;
 use forest_jetstream::sequence_gap::close_gap;
 use serde::de::DeserializeOwned;
@@ -84,10 +84,7 @@ pub fn has_current_replica_on(stream: &StreamStatus, node: &str) -> bool {
 ///
 /// # Errors
 /// Fails if any request fails. The caller retries in its next iteration.
-pub async fn fetch_state(
-    nats: &NatsClient,
-    names: &[&str],
-) -> Result<NimsforestStreamAndConsumerState, NatsServerRequestError> {
+pub async fn fetch_state(nats: &NatsClient, names: &[&str]) -> NatsResult<NimsforestStreamAndConsumerState> {
     // This often follows a change of a leader or a replica count, during which the servers drop requests.
     let streams = names.iter().map(|name| hedge_request(move || fetch_stream(nats, name)));
     let (streams, observers, decomposer) = tokio::try_join!(
@@ -106,10 +103,7 @@ pub async fn fetch_state(
 ///
 /// # Errors
 /// Fails if the request times out or is rejected.
-pub async fn fetch_stream(
-    nats: &NatsClient,
-    name: &str,
-) -> Result<Option<StreamStatus>, NatsServerRequestError> {
+pub async fn fetch_stream(nats: &NatsClient, name: &str) -> NatsResult<Option<StreamStatus>> {
     let subject = format!("STREAM.INFO.{name}");
     let info = request_optional::<StreamInfo>(nats, &subject, &Value::Null, NatsApiErrorKind::StreamNotFound);
     Ok(info.await?.map(StreamStatus::from))
@@ -120,7 +114,7 @@ pub async fn fetch_stream(
 ///
 /// # Errors
 /// Fails if a request times out or is rejected.
-pub async fn fetch_observer_names(nats: &NatsClient) -> Result<Vec<String>, NatsServerRequestError> {
+pub async fn fetch_observer_names(nats: &NatsClient) -> NatsResult<Vec<String>> {
     let subject = format!("CONSUMER.NAMES.{RIVER}");
     let mut names: Vec<String> = Vec::new();
     loop {
@@ -136,7 +130,7 @@ pub async fn fetch_observer_names(nats: &NatsClient) -> Result<Vec<String>, Nats
 }
 
 /// Returns the state of NimsForest's consumers on `RIVER`.
-pub(super) async fn fetch_observers(nats: &NatsClient) -> Result<Vec<ConsumerInfo>, NatsServerRequestError> {
+pub(super) async fn fetch_observers(nats: &NatsClient) -> NatsResult<Vec<ConsumerInfo>> {
     let mut observers = Vec::new();
     for name in fetch_observer_names(nats).await? {
         let subject = format!("CONSUMER.INFO.{RIVER}.{name}");
@@ -148,7 +142,7 @@ pub(super) async fn fetch_observers(nats: &NatsClient) -> Result<Vec<ConsumerInf
 
 pub(super) async fn fetch_decomposer(
     nats: &NatsClient,
-) -> Result<Option<NimsforestDecomposerConsumerState>, NatsServerRequestError> {
+) -> NatsResult<Option<NimsforestDecomposerConsumerState>> {
     let subject = format!("CONSUMER.INFO.{HUMUS}.{DECOMPOSER}");
     let not_found = NatsApiErrorKind::ConsumerNotFound;
     // An error is expected if the stream does not exist, and means that there is no consumer.
@@ -166,7 +160,7 @@ pub(super) async fn fetch_decomposer(
 ///
 /// # Errors
 /// Fails if the consumers are not gone within the timeout.
-pub async fn delete_observers(nats: &NatsClient) -> Result<Vec<String>, NatsServerRequestError> {
+pub async fn delete_observers(nats: &NatsClient) -> NatsResult<Vec<String>> {
     let mut deleted_names = Vec::new();
     let poller = Poller::new(CONSUMER_CLEANUP_TIMEOUT, RETRY_DELAY);
     loop {
@@ -199,7 +193,7 @@ pub async fn delete_observers(nats: &NatsClient) -> Result<Vec<String>, NatsServ
 ///
 /// # Errors
 /// Fails if a request keeps failing. The next call continues the work.
-pub async fn advance_humus_to_decomposer(nats: &NatsClient) -> Result<(), NatsServerRequestError> {
+pub async fn advance_humus_to_decomposer(nats: &NatsClient) -> NatsResult<()> {
     let Some(gap) = Box::pin(close_gap(nats, HUMUS, &[DECOMPOSER.to_owned()])).await? else { return Ok(()) };
     let from = gap.last_seq;
     let to = gap.delivered_seq;
@@ -221,7 +215,7 @@ pub async fn advance_humus_to_decomposer(nats: &NatsClient) -> Result<(), NatsSe
 ///
 /// # Errors
 /// Fails if a request times out or is rejected.
-pub async fn create_streams(nats: &NatsClient, replicas: usize) -> Result<(), NatsServerRequestError> {
+pub async fn create_streams(nats: &NatsClient, replicas: usize) -> NatsResult<()> {
     for (name, config) in stream_configs(replicas) {
         if fetch_stream(nats, name).await?.is_none() {
             nats.request(&format!("$JS.API.STREAM.CREATE.{name}"), config.to_string().into(), CHANGE_TIMEOUT)
@@ -257,7 +251,7 @@ async fn request_optional<T: DeserializeOwned>(
     subject: &str,
     body: &Value,
     not_found: NatsApiErrorKind,
-) -> Result<Option<T>, NatsServerRequestError> {
+) -> NatsResult<Option<T>> {
     match request(nats, subject, body).await {
         Err(err) if err.is(not_found) => Ok(None),
         result => nats.parse_response(subject, result?).map(Some),
@@ -265,11 +259,7 @@ async fn request_optional<T: DeserializeOwned>(
 }
 
 /// Sends a JetStream API request. A null `body` is sent as an empty payload.
-pub(super) async fn request(
-    nats: &NatsClient,
-    subject: &str,
-    body: &Value,
-) -> Result<Value, NatsServerRequestError> {
+pub(super) async fn request(nats: &NatsClient, subject: &str, body: &Value) -> NatsResult<Value> {
     let body = if body.is_null() { String::new() } else { body.to_string() };
     nats.request(&format!("$JS.API.{subject}"), body.into(), QUERY_TIMEOUT).await
 }

@@ -6,7 +6,7 @@ use forest_core::nats_monitor::{Healthz, Jsz, Routez, Varz};
 use forest_core::reason::Reason;
 use forest_core::streams::{StreamHealthReport, format_count};
 use forest_jetstream::client::PubSubRoundTripResult;
-use forest_jetstream::error::NatsServerRequestError;
+use forest_jetstream::error::{NatsResult, NatsServerRequestError};
 use forest_jetstream::liveness::{LivenessProbeResult, PortProbeResult};
 
 use crate::fault::Fault;
@@ -99,15 +99,15 @@ fn format_usage(jsz: &Jsz) -> String {
 pub struct EngineProbeResult {
     /// The expected `server_name`.
     pub node: NodeId,
-    pub varz: Result<Varz, NatsServerRequestError>,
-    pub healthz: Result<Healthz, NatsServerRequestError>,
-    pub jsz: Result<Jsz, NatsServerRequestError>,
-    pub routez: Result<Routez, NatsServerRequestError>,
+    pub varz: NatsResult<Varz>,
+    pub healthz: NatsResult<Healthz>,
+    pub jsz: NatsResult<Jsz>,
+    pub routez: NatsResult<Routez>,
     /// See [`JetStreamUsageReport::started_alone`].
     pub started_alone: bool,
-    pub round_trip: Result<PubSubRoundTripResult, NatsServerRequestError>,
+    pub round_trip: NatsResult<PubSubRoundTripResult>,
     /// Result of a JetStream API request over the probe's client connection.
-    pub api: Result<(), NatsServerRequestError>,
+    pub api: NatsResult<()>,
     /// Whether the engine's ports respond at all.
     pub port_status: PortProbeResult,
 }

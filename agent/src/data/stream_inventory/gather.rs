@@ -18,7 +18,7 @@ use forest_core::streams::{
 use forest_core::wait::Poller;
 use forest_jetstream::api::BOOTSTRAP_STREAM;
 use forest_jetstream::client::NatsClient;
-use forest_jetstream::error::{NatsApiErrorKind, NatsRequestErrorCause, NatsServerRequestError};
+use forest_jetstream::error::{NatsApiErrorKind, NatsRequestErrorCause, NatsResult, NatsServerRequestError};
 use forest_jetstream::monitor::{MonitoringClient, check_all_caught_up};
 use forest_jetstream::mover::{ReplicaMover, ReplicaMoverOptions};
 use forest_jetstream::observer::ClusterObserver;
@@ -260,7 +260,7 @@ impl StreamInventoryGatherer {
     }
 
     /// Returns the name and the report of a witness, or `None` if there is no way to it.
-    async fn read_witness(&self, name: &str) -> Result<Option<(String, Jsz)>, NatsServerRequestError> {
+    async fn read_witness(&self, name: &str) -> NatsResult<Option<(String, Jsz)>> {
         let reader = self.connect_reader().await?;
         match self.connect_system().await?.filter(|_| reader.routed.contains(name)) {
             Some(system) => Ok(Some((name.to_owned(), reader.request_jsz(&system, name).await?))),
@@ -300,7 +300,7 @@ impl StreamInventoryGatherer {
     }
 
     /// Connects to the local server with a client that reaches every account.
-    pub async fn connect(&self) -> Result<NatsClient, NatsServerRequestError> {
+    pub async fn connect(&self) -> NatsResult<NatsClient> {
         // NimsForest listens on a random port.
         let address =
             self.snapshots.borrow().proxy_target.map_or(self.settings.listen.client, |target| target.address);
@@ -312,7 +312,7 @@ impl StreamInventoryGatherer {
     }
 
     /// Connects to the system account. Returns `None` if no local server has a user in it.
-    pub async fn connect_system(&self) -> Result<Option<NatsClient>, NatsServerRequestError> {
+    pub async fn connect_system(&self) -> NatsResult<Option<NatsClient>> {
         let endpoint = self.observed.borrow().cluster_member().system_account_endpoint(&self.settings);
         let Some(SystemAccountEndpoint { address, key, .. }) = endpoint else { return Ok(None) };
         NatsClient::connect_as(address, Some(&key), PHASE_TIMEOUT).await.map(Some)
@@ -324,7 +324,7 @@ impl StreamInventoryGatherer {
         &self,
         slot: &'a mut Option<ReplicaMover>,
         mut options: ReplicaMoverOptions,
-    ) -> Result<&'a mut ReplicaMover, NatsServerRequestError> {
+    ) -> NatsResult<&'a mut ReplicaMover> {
         if let Some(mover) = slot {
             return Ok(mover);
         }
@@ -335,7 +335,7 @@ impl StreamInventoryGatherer {
     }
 
     /// Asks the meta leader for the names of all streams, and returns them with the connection that was used.
-    async fn list_streams(&self) -> Result<(NatsClient, Vec<String>), NatsServerRequestError> {
+    async fn list_streams(&self) -> NatsResult<(NatsClient, Vec<String>)> {
         let nats = match self.shared_connections() {
             Some(shared) => self.with_accounts(shared.client),
             None => self.connect().await?,
@@ -443,7 +443,7 @@ impl StreamInventoryGatherer {
         }
     }
 
-    async fn connect_reader(&self) -> Result<ServerStreamReader<'_>, NatsServerRequestError> {
+    async fn connect_reader(&self) -> NatsResult<ServerStreamReader<'_>> {
         let settings = &*self.settings;
         let local_error = |cause: String| {
             NatsServerRequestError::new(
@@ -471,11 +471,11 @@ impl StreamInventoryGatherer {
 }
 
 impl ClusterObserver for StreamInventoryGatherer {
-    fn inventory(&self) -> BoxFuture<'_, Result<Arc<StreamInventory>, NatsServerRequestError>> {
+    fn inventory(&self) -> BoxFuture<'_, NatsResult<Arc<StreamInventory>>> {
         Box::pin(async { Ok(self.gather_with_witness().await) })
     }
 
-    fn check_ready_for_replicas(&self) -> BoxFuture<'_, Result<(), NatsServerRequestError>> {
+    fn check_ready_for_replicas(&self) -> BoxFuture<'_, NatsResult<()>> {
         let observed = self.observed.borrow();
         // Only the failover of NimsForest drops the replica of a node that is down and will return.
         let servers = match EngineProperties::of(&self.settings).has_standby_server {
@@ -500,7 +500,7 @@ struct ServerStreamReader<'a> {
 
 impl ServerStreamReader<'_> {
     /// Reads the server of `peer`, or the local one.
-    async fn read(&self, peer: Option<&RegisteredNode>) -> Result<Jsz, NatsServerRequestError> {
+    async fn read(&self, peer: Option<&RegisteredNode>) -> NatsResult<Jsz> {
         const SUBJECT: &str = "$SYS.REQ.SERVER.PING.JSZ";
         let (server, address) = self.name_and_monitor_of(peer);
         // A request to a dead server would only time out.
@@ -532,17 +532,14 @@ impl ServerStreamReader<'_> {
         Ok(jsz)
     }
 
-    async fn request_jsz(&self, system: &NatsClient, server: &str) -> Result<Jsz, NatsServerRequestError> {
+    async fn request_jsz(&self, system: &NatsClient, server: &str) -> NatsResult<Jsz> {
         let options =
             json!({"accounts": true, "streams": true, "consumer": true, "config": true, "raft": true});
         self.request(system, server, "JSZ", options).await
     }
 
     /// Asks the server of `peer`, or the local one, to compare what it is assigned with what it runs.
-    async fn check_assignments(
-        &self,
-        peer: Option<&RegisteredNode>,
-    ) -> Result<HealthzDetails, NatsServerRequestError> {
+    async fn check_assignments(&self, peer: Option<&RegisteredNode>) -> NatsResult<HealthzDetails> {
         let (server, address) = self.name_and_monitor_of(peer);
         match &self.system {
             None => self.monitor.healthz_details(address).await,
@@ -574,7 +571,7 @@ impl ServerStreamReader<'_> {
         server: &str,
         endpoint: &str,
         mut options: Value,
-    ) -> Result<T, NatsServerRequestError> {
+    ) -> NatsResult<T> {
         options["server_name"] = server.into();
         // Without this, the name `node-1` would also select `node-10`.
         options["exact_match"] = true.into();
@@ -645,10 +642,7 @@ async fn list_consumers(
 }
 
 /// Returns the names of a stream's consumers, or `None` if the stream has just been deleted or has failed to load.
-async fn consumer_names(
-    nats: &NatsClient,
-    stream: &str,
-) -> Result<Option<Vec<String>>, NatsServerRequestError> {
+async fn consumer_names(nats: &NatsClient, stream: &str) -> NatsResult<Option<Vec<String>>> {
     let (nats, name) = nats.resolve(stream).await?;
     match nats.fetch_all_pages(&format!("CONSUMER.NAMES.{name}")).await {
         Err(err) if err.is(NatsApiErrorKind::StreamNotFound) => Ok(None),
@@ -656,9 +650,7 @@ async fn consumer_names(
     }
 }
 
-async fn within_timeout<T>(
-    requests: impl Future<Output = Result<T, NatsServerRequestError>>,
-) -> Result<T, NatsServerRequestError> {
+async fn within_timeout<T>(requests: impl Future<Output = NatsResult<T>>) -> NatsResult<T> {
     timeout(PHASE_TIMEOUT, requests).await.unwrap_or_else(|_| Err(timed_out()))
 }
 

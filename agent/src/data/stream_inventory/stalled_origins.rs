@@ -7,7 +7,7 @@
 use forest_core::nats_monitor::StreamInfo;
 use forest_core::streams::StreamInventory;
 use forest_jetstream::client::NatsClient;
-use forest_jetstream::error::NatsServerRequestError;
+use forest_jetstream::error::NatsResult;
 
 use super::StreamInventoryGatherer;
 
@@ -37,7 +37,7 @@ pub(super) async fn restart_stalled(gatherer: &StreamInventoryGatherer, stalled:
 }
 
 /// Transfers the leadership of `stream` if that is safe, unless the other monitoring node has replaced `leader` already.
-async fn replace_leader(nats: &NatsClient, stream: &str, leader: &str) -> Result<(), NatsServerRequestError> {
+async fn replace_leader(nats: &NatsClient, stream: &str, leader: &str) -> NatsResult<()> {
     let info = nats.stream_info(stream).await?;
     let has_same_leader = info.cluster.as_ref().is_some_and(|group| group.leader == leader);
     if let Some(successor) = safe_successor(&info).filter(|_| has_same_leader) {

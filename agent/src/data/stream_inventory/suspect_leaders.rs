@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use forest_core::streams::{InventoryStream, StreamInventory};
-use forest_jetstream::error::NatsServerRequestError;
+use forest_jetstream::error::NatsResult;
 use forest_jetstream::source_position::SourcePinOutcome;
 
 use super::StreamInventoryGatherer;
@@ -49,11 +49,7 @@ impl SuspectLeaderGuard {
 
 impl StreamInventoryGatherer {
     /// Returns `false` if the transfer has to wait, because it would make the stream read its sources again.
-    pub async fn transfer_stream_leader(
-        &self,
-        stream: &str,
-        successor: &str,
-    ) -> Result<bool, NatsServerRequestError> {
+    pub async fn transfer_stream_leader(&self, stream: &str, successor: &str) -> NatsResult<bool> {
         let nats = self.connect().await?;
         if nats.pin_source_positions(stream).await? == SourcePinOutcome::SourcesBehind {
             return Ok(false);

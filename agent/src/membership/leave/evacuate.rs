@@ -19,7 +19,7 @@ use forest_core::streams::{
 };
 use forest_core::wait::Poller;
 use forest_jetstream::client::{CachedNatsClient, NatsClient};
-use forest_jetstream::error::NatsServerRequestError;
+use forest_jetstream::error::{NatsResult, NatsServerRequestError};
 use forest_jetstream::monitor::MonitoringClient;
 use forest_jetstream::mover::{
     MoveStatus, ReplicaCountGoal, ReplicaGoal, ReplicaGoals, ReplicaMover, ReplicaMoverOptions, format_causes,
@@ -484,7 +484,7 @@ impl EvacuationAttempt {
         inventory: &StreamInventory,
         goals: &ReplicaGoals,
         request: &mut NodeLeaveRequest,
-    ) -> Result<(), NatsServerRequestError> {
+    ) -> NatsResult<()> {
         let node = context.settings.node.as_str();
         if std::mem::replace(&mut self.is_forced, request.force) != request.force {
             self.mover = None;

@@ -7,7 +7,7 @@
 use std::time::{Duration, Instant};
 
 use forest_jetstream::client::NatsClient;
-use forest_jetstream::error::NatsServerRequestError;
+use forest_jetstream::error::NatsResult;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 
@@ -66,9 +66,7 @@ impl NimsforestIdleDetector {
 }
 
 /// Pauses those of NimsForest's consumers that still deliver, and samples its activity.
-pub(super) async fn pause_and_sample(
-    nats: &NatsClient,
-) -> Result<NimsforestActivitySample, NatsServerRequestError> {
+pub(super) async fn pause_and_sample(nats: &NatsClient) -> NatsResult<NimsforestActivitySample> {
     let observers = fetch_observers(nats).await?;
     let pause = json!({"pause_until": Timestamp::now() + PAUSE_DURATION});
     for observer in &observers {
@@ -86,7 +84,7 @@ pub(super) async fn pause_and_sample(
 }
 
 /// Resumes NimsForest's consumers, which a previous run of the agent may have paused for a stop that never came.
-pub(super) async fn resume_observers(nats: &NatsClient) -> Result<(), NatsServerRequestError> {
+pub(super) async fn resume_observers(nats: &NatsClient) -> NatsResult<()> {
     for observer in fetch_observers(nats).await? {
         if observer.paused {
             request(nats, &format!("CONSUMER.PAUSE.{RIVER}.{}", observer.name), &Value::Null).await?;

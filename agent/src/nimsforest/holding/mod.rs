@@ -22,7 +22,7 @@ use std::time::Duration;
 use forest_core::wait::Poller;
 use forest_jetstream::api::node_tag;
 use forest_jetstream::client::NatsClient;
-use forest_jetstream::error::NatsServerRequestError;
+use forest_jetstream::error::NatsResult;
 use forest_jetstream::hedge::hedge_request;
 use forest_jetstream::mover::release_placement;
 use serde_json::{Value, json};
@@ -49,7 +49,7 @@ pub async fn set_backlog_aside(
     nats: &NatsClient,
     node: &str,
     watched_subjects: &[String],
-) -> Result<usize, NatsServerRequestError> {
+) -> NatsResult<usize> {
     let tags = [node_tag(node)];
     // NimsForest would create its streams before the meta leader counts its server as online, which puts them on the
     // witness. It then fails to start while they are being moved.
@@ -79,7 +79,7 @@ async fn ensure_stream(
     name: &str,
     config: &Value,
     placement_tags: &[String],
-) -> Result<(), NatsServerRequestError> {
+) -> NatsResult<()> {
     match hedge_request(|| streams::fetch_stream(nats, name)).await? {
         Some(stream) if !stream.has_placement => return Ok(()),
         Some(_) => {}

@@ -11,7 +11,7 @@ use forest_core::nats_monitor::StreamState;
 use forest_core::wait::Poller;
 use forest_jetstream::api::node_tag;
 use forest_jetstream::client::{CachedNatsClient, NatsClient};
-use forest_jetstream::error::{NatsRequestErrorCause, NatsServerRequestError};
+use forest_jetstream::error::{NatsRequestErrorCause, NatsResult, NatsServerRequestError};
 use futures::{FutureExt as _, StreamExt as _};
 use jiff::Timestamp;
 use serde::Deserialize;
@@ -73,11 +73,7 @@ impl HeldMessageQueue {
 
     /// Releases up to `limit` of the oldest messages, and returns their number. The messages that were set aside are
     /// older than the diverted ones, although they were stored later.
-    async fn release_batch(
-        &mut self,
-        nats: &NatsClient,
-        limit: usize,
-    ) -> Result<usize, NatsServerRequestError> {
+    async fn release_batch(&mut self, nats: &NatsClient, limit: usize) -> NatsResult<usize> {
         let [old, new] =
             [HELD_OLD_PREFIX, HELD_NEW_PREFIX].map(|prefix| format!("{prefix}{}", self.subjects));
         if self.has_old_messages {
@@ -187,7 +183,7 @@ impl HeldMessageRelay {
     }
 
     /// Publishes the time of the oldest held message, and returns the number of held messages.
-    async fn observe_held(&self, nats: &NatsClient) -> Result<usize, NatsServerRequestError> {
+    async fn observe_held(&self, nats: &NatsClient) -> NatsResult<usize> {
         let subject = format!("STREAM.INFO.{HELD}");
         let response = request(nats, &subject, &Value::Null).await;
         let info = response.and_then(|response| nats.parse_response::<HeldStreamInfo>(&subject, response));
@@ -203,7 +199,7 @@ impl HeldMessageRelay {
 
     /// Moves held messages to `RIVER` for as long as `target` should receive them. A batch is never interrupted,
     /// because its messages would then be in both streams.
-    async fn release_messages(&mut self, target: ClientProxyTarget) -> Result<(), NatsServerRequestError> {
+    async fn release_messages(&mut self, target: ClientProxyTarget) -> NatsResult<()> {
         let nats = self.cached_client.get_or_connect(target.address, None, REQUEST_TIMEOUT).await?;
         // Without the stream, the standby servers have nowhere to store their clients' messages.
         ensure_stream(&nats, HELD, &holding_stream_config(1), &self.tags_excluding_other_nodes()).await?;
@@ -287,7 +283,7 @@ impl HeldMessageRelay {
         observed.nimsforest.runs.serving_pid() == Some(pid) && observed.engine.pid() == Some(pid)
     }
 
-    async fn connect_to(&mut self, pid: u32) -> Result<NatsClient, NatsServerRequestError> {
+    async fn connect_to(&mut self, pid: u32) -> NatsResult<NatsClient> {
         let target = self.snapshots.borrow().proxy_target.filter(|target| target.pid == pid);
         let no_port =
             || NatsServerRequestError::new("failed to connect to NimsForest", "its port is unknown");

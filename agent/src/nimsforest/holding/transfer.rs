@@ -10,7 +10,7 @@ use async_nats::{HeaderMap, HeaderName, HeaderValue};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use forest_jetstream::client::NatsClient;
-use forest_jetstream::error::{NatsApiErrorKind, NatsServerRequestError};
+use forest_jetstream::error::{NatsApiErrorKind, NatsResult, NatsServerRequestError};
 use futures::future::{join_all, try_join_all};
 use jiff::Timestamp;
 use serde::{Deserialize, Deserializer};
@@ -65,12 +65,7 @@ impl MessageTransfer {
 
     /// Moves the first `limit` messages that match `filter`, in order. Returns their number, which is less than `limit`
     /// only if no other message matched.
-    pub(super) async fn move_batch(
-        self,
-        nats: &NatsClient,
-        filter: &str,
-        limit: usize,
-    ) -> Result<usize, NatsServerRequestError> {
+    pub(super) async fn move_batch(self, nats: &NatsClient, filter: &str, limit: usize) -> NatsResult<usize> {
         let (source, _) = self.streams();
         let batch = read_batch(nats, source, filter, limit).await?;
         // The copies are sent in order on one connection, without waiting for each acknowledgement.
@@ -95,7 +90,7 @@ impl MessageTransfer {
         nats: &NatsClient,
         message: &StoredMessage,
         timeout: Duration,
-    ) -> Result<(), NatsServerRequestError> {
+    ) -> NatsResult<()> {
         let (source, target) = self.streams();
         let to_error = |cause| {
             let request = format!("failed to copy message {} of {source} to {target}", message.seq);
@@ -164,7 +159,7 @@ async fn read_batch(
     stream: &str,
     filter: &str,
     limit: usize,
-) -> Result<Vec<StoredMessage>, NatsServerRequestError> {
+) -> NatsResult<Vec<StoredMessage>> {
     let subject = format!("STREAM.MSG.GET.{stream}");
     let mut batch: Vec<StoredMessage> = Vec::new();
     while batch.len() < limit {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use forest_core::registry::{Clock, SystemClock};
 use forest_core::wait::Poller;
 use forest_jetstream::client::CachedNatsClient;
-use forest_jetstream::error::NatsServerRequestError;
+use forest_jetstream::error::NatsResult;
 use tokio::sync::{Mutex, watch};
 
 use super::stream::LeaderLeaseStreamClient;
@@ -161,7 +161,7 @@ impl LeaderLeaseKeeper {
         lease_stream: &LeaderLeaseStreamClient,
         decided_on: &LeaderLeaseTracker,
         failover_disabled: bool,
-    ) -> Result<(), NatsServerRequestError> {
+    ) -> NatsResult<()> {
         if decided_on.last_lease().is_none() {
             lease_stream.ensure_exists(if failover_disabled { 1 } else { MIN_NODES_FOR_FAILOVER }).await?;
         }
@@ -179,7 +179,7 @@ impl LeaderLeaseKeeper {
         lease_stream: &LeaderLeaseStreamClient,
         successor: &str,
         released_for_shutdown: bool,
-    ) -> Result<(), NatsServerRequestError> {
+    ) -> NatsResult<()> {
         let _guard = self.request_lock.lock().await;
         let Some((lease, expected_sequence)) = self.update(|tracker| tracker.prepare_release(successor))
         else {
@@ -198,7 +198,7 @@ impl LeaderLeaseKeeper {
         lease_stream: &LeaderLeaseStreamClient,
         lease: &LeaderLease,
         expected_sequence: u64,
-    ) -> Result<bool, NatsServerRequestError> {
+    ) -> NatsResult<bool> {
         let sent_at = SystemClock.boottime();
         let sequence = lease_stream.write_lease(lease, expected_sequence).await?;
         self.update(|tracker| tracker.record_write(lease, sequence, sent_at));

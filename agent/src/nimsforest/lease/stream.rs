@@ -9,7 +9,7 @@ use async_nats::jetstream::message::PublishMessage;
 use async_nats::jetstream::stream::LastRawMessageErrorKind;
 use async_nats::jetstream::{self, Context};
 use forest_jetstream::client::NatsClient;
-use forest_jetstream::error::{NatsApiErrorKind, NatsRequestErrorCause, NatsServerRequestError};
+use forest_jetstream::error::{NatsApiErrorKind, NatsRequestErrorCause, NatsResult, NatsServerRequestError};
 use serde_json::json;
 
 use super::{LeaderLease, StoredLeaderLease};
@@ -80,7 +80,7 @@ impl LeaderLeaseStreamClient {
     ///
     /// # Errors
     /// Fails if a request times out or is rejected.
-    pub async fn ensure_exists(&self, replicas: usize) -> Result<(), NatsServerRequestError> {
+    pub async fn ensure_exists(&self, replicas: usize) -> NatsResult<()> {
         // Direct gets are disabled so that reads go to the leader, because other replicas may lag.
         let config = json!({
             "name": LEASE_STREAM, "subjects": [format!("{LEASE_STREAM}.>")], "retention": "limits", "storage": "file",
@@ -97,7 +97,7 @@ impl LeaderLeaseStreamClient {
     ///
     /// # Errors
     /// Fails if the stream leader does not respond or the lease cannot be parsed.
-    pub async fn read_lease(&self) -> Result<Option<StoredLeaderLease>, NatsServerRequestError> {
+    pub async fn read_lease(&self) -> NatsResult<Option<StoredLeaderLease>> {
         let Some((sequence, content)) = self.last_message(LEASE_SUBJECT).await? else { return Ok(None) };
         let lease = serde_json::from_slice(&content);
         let lease = lease.map_err(|err| request_error(LEASE_SUBJECT, err))?;
@@ -109,11 +109,7 @@ impl LeaderLeaseStreamClient {
     ///
     /// # Errors
     /// Fails if no acknowledgement arrives. The lease may have been written anyway.
-    pub async fn write_lease(
-        &self,
-        lease: &LeaderLease,
-        expected_sequence: u64,
-    ) -> Result<Option<u64>, NatsServerRequestError> {
+    pub async fn write_lease(&self, lease: &LeaderLease, expected_sequence: u64) -> NatsResult<Option<u64>> {
         let content = serde_json::to_vec(lease).map_err(|err| request_error(LEASE_SUBJECT, err))?;
         let message =
             PublishMessage::build().payload(content.into()).expected_last_subject_sequence(expected_sequence);
@@ -130,7 +126,7 @@ impl LeaderLeaseStreamClient {
     ///
     /// # Errors
     /// Fails like [`Self::read_lease`].
-    pub async fn read_promote_request(&self) -> Result<Option<(String, u64)>, NatsServerRequestError> {
+    pub async fn read_promote_request(&self) -> NatsResult<Option<(String, u64)>> {
         let last = self.last_message(PROMOTE_SUBJECT).await?;
         let node = last.map(|(sequence, content)| (String::from_utf8_lossy(&content).into_owned(), sequence));
         Ok(node.filter(|(node, _)| !node.is_empty()))
@@ -140,7 +136,7 @@ impl LeaderLeaseStreamClient {
     ///
     /// # Errors
     /// Fails if the publish times out or is rejected.
-    pub async fn publish_promote_request(&self, node: &str) -> Result<(), NatsServerRequestError> {
+    pub async fn publish_promote_request(&self, node: &str) -> NatsResult<()> {
         let message = PublishMessage::build().payload(node.to_owned().into());
         let result = self.publish(PROMOTE_SUBJECT, message).await;
         result.map(drop).map_err(|err| request_error(PROMOTE_SUBJECT, err))
@@ -151,10 +147,7 @@ impl LeaderLeaseStreamClient {
         Ok(self.jetstream.send_publish(subject, message).await?.await?.sequence)
     }
 
-    async fn last_message(
-        &self,
-        subject: &str,
-    ) -> Result<Option<(u64, bytes::Bytes)>, NatsServerRequestError> {
+    async fn last_message(&self, subject: &str) -> NatsResult<Option<(u64, bytes::Bytes)>> {
         let stream = self
             .jetstream
             .get_stream_no_info(LEASE_STREAM)

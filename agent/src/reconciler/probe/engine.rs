@@ -7,7 +7,7 @@ use std::time::Duration;
 use forest_core::id::NodeId;
 use forest_core::nats_monitor::Varz;
 use forest_jetstream::client::{CachedNatsClient, NatsClient, PubSubRoundTripResult};
-use forest_jetstream::error::NatsServerRequestError;
+use forest_jetstream::error::{NatsResult, NatsServerRequestError};
 use forest_jetstream::liveness::{self, PortProbeResult};
 use forest_jetstream::monitor::{MonitoringClient, dial_address};
 
@@ -159,7 +159,7 @@ impl EngineHealthProber {
         &mut self,
         address: SocketAddr,
         has_leader: bool,
-    ) -> (Result<PubSubRoundTripResult, NatsServerRequestError>, Result<(), NatsServerRequestError>) {
+    ) -> (NatsResult<PubSubRoundTripResult>, NatsResult<()>) {
         let request_timeout = self.monitor.request_timeout();
         let request = async {
             let client = self.nats_client.get_or_connect(address, None, request_timeout).await?;
@@ -178,10 +178,7 @@ impl EngineHealthProber {
 
 /// Returns the engine's client address. Returns `None` unless the expected server responded, because the port is
 /// otherwise unknown or belongs to another server.
-fn resolve_client_address(
-    target: &EngineProbeAddresses,
-    varz: &Result<Varz, NatsServerRequestError>,
-) -> Option<SocketAddr> {
+fn resolve_client_address(target: &EngineProbeAddresses, varz: &NatsResult<Varz>) -> Option<SocketAddr> {
     let varz = varz.as_ref().ok().filter(|varz| varz.server_name == target.node.as_str())?;
     Some(target.client.unwrap_or_else(|| {
         let host = varz.host.parse().unwrap_or(target.monitor.ip());

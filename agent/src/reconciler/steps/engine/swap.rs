@@ -11,7 +11,7 @@ use forest_core::reason::Reason;
 use forest_core::streams::format_name_list;
 use forest_core::wait::Poller;
 use forest_jetstream::client::NatsClient;
-use forest_jetstream::error::NatsServerRequestError;
+use forest_jetstream::error::{NatsResult, NatsServerRequestError};
 use forest_jetstream::mover::{ReplicaGoals, ReplicaMoverOptions};
 use forest_jetstream::system;
 use tokio::time::timeout;
@@ -186,7 +186,7 @@ impl EngineReconcileStep {
         &self,
         observed: &ObservedClusterMember,
         client: &NatsClient,
-    ) -> Result<(), NatsServerRequestError> {
+    ) -> NatsResult<()> {
         let is_founder_of_two = observed.nimsforest.failover_status.desired_role()
             == DesiredNimsforestRole::Founder
             && observed.share.peer_ids().next().is_some();
@@ -237,7 +237,7 @@ fn is_start_cancelled(observed: &ObservedClusterMember) -> bool {
 }
 
 /// Waits until no client is bound to NimsForest's exclusive consumer.
-async fn wait_until_consumer_unbound(client: &NatsClient) -> Result<(), NatsServerRequestError> {
+async fn wait_until_consumer_unbound(client: &NatsClient) -> NatsResult<()> {
     let check_unbound = || async {
         let state = streams::fetch_state(client, &[]).await?;
         if !state.decomposer.is_some_and(|decomposer| decomposer.bound) {

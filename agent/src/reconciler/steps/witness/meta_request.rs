@@ -6,7 +6,7 @@ use std::time::Duration;
 use forest_core::cluster_record::SharedClusterRecord;
 use forest_core::reason::Reason;
 use forest_jetstream::client::NatsClient;
-use forest_jetstream::error::NatsServerRequestError;
+use forest_jetstream::error::{NatsResult, NatsServerRequestError};
 use forest_jetstream::peer_remove::PeerRemover;
 use forest_jetstream::system;
 use futures::FutureExt;
@@ -98,7 +98,7 @@ impl WitnessStepDownOrRemoval {
         name: String,
         (nodes, record): (BTreeSet<String>, SharedClusterRecord),
         remover: PeerRemover,
-    ) -> Result<(), NatsServerRequestError> {
+    ) -> NatsResult<()> {
         let refusal = |cause: &str| NatsServerRequestError::new(format!("peer-remove of {name}"), cause);
         match self {
             // Step down only if the witness is still the leader, so that a new leader does not step down too.

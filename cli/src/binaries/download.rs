@@ -88,12 +88,12 @@ pub async fn get(
 }
 
 /// Allows a redirect unless it weakens the connection. GitHub redirects every release file to another host.
-fn check_redirect(visited: &[Url], next: &Url) -> Result<(), &'static str> {
+fn check_redirect(visited: &[Url], next: &Url) -> std::io::Result<()> {
     if visited.len() > MAX_REDIRECTS {
-        return Err("too many redirects");
+        return Err(std::io::Error::other("too many redirects"));
     }
     if visited.iter().any(|url| DownloadSecurityLevel::for_url(url) > DownloadSecurityLevel::for_url(next)) {
-        return Err("refused a redirect to an unencrypted connection");
+        return Err(std::io::Error::other("refused a redirect to an unencrypted connection"));
     }
     Ok(())
 }

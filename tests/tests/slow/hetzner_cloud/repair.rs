@@ -43,9 +43,9 @@ fn repair_recreates_missing_cloud_servers_and_removes_orphaned_servers_and_forge
     assert_matches_schema("status", &status);
     assert_eq!(status["orphans"], json!([{"kind": "server", "id": "grove-node-9"}]));
     assert_eq!(status["share"]["findings"][0]["reason"], "share_tampered", "{status:#}");
-    // The fake agents list no streams, so what was on the missing server is unknown.
+    // The fake agents have no sshd through which to list the streams, so what was on the missing server is unknown.
     let refused = cli.run(&["node", "repair", "grove", "--yes", "--json"]).assert_exit_code(1).json();
-    assert_eq!(refused["error"]["reason"], "data_at_risk", "{refused:#}");
+    assert_eq!(refused["error"]["reason"], "ssh_failed", "{refused:#}");
     let unconfirmed = cli.run(&["node", "repair", "grove", "--accept-data-loss"]).assert_exit_code(2);
     assert!(
         unconfirmed.stderr.lines().any(|line| line.contains("grove-node-9") && line.contains("is deleted")),

@@ -93,7 +93,8 @@ impl StatusArgs {
     async fn run(&self, opened: OpenedForest, cx: &CliCommandContext<'_>) -> CommandResult {
         let mut examination = Examination::read(&opened).await?;
         examination.confirm_stream_problems(cx.ui.shows_full_lists()).await;
-        if examination.diagnose().is_inconclusive && !self.watch && self.wait.is_none() {
+        let may_wait = !self.watch && self.wait.is_none() && !examination.is_command_running;
+        if may_wait && examination.diagnose().is_inconclusive {
             examination = Examination::read_until_settled(&opened, cx.ui).await?;
         }
         let Examination { forest, probes, audit, .. } = &examination;

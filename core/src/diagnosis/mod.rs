@@ -61,7 +61,7 @@ pub struct Diagnosis {
     pub node_summary: String,
     /// A summary such as `all streams available`. It names no stream.
     pub stream_summary: String,
-    /// Whether no problem was found and no command is running, but some stream or consumer is in an unknown state.
+    /// Whether no problem was found, but some stream or consumer is not known to work.
     pub is_inconclusive: bool,
     /// The time for which it is worth observing the forest again, because the result may change by itself.
     pub settling_time: Duration,
@@ -83,11 +83,7 @@ impl Diagnosis {
         let problem = |reason: Reason, message: &str, effect: &str, next: &str| {
             Problem::new(ProblemSubject::Streams, reason, message, effect, Remedy::manual(forest, next))
         };
-        if self.is_inconclusive {
-            let reason = Reason::StateUnknown;
-            let message = "the nodes work, but not all streams and consumers are known to work";
-            self.problems.push(problem(reason, message, "not known yet", reason.remedy()));
-        } else if self.problems.is_empty() && self.streams_offline_during_command > 0 {
+        if self.problems.is_empty() && self.streams_offline_during_command > 0 {
             let streams = format_count(self.streams_offline_during_command, "stream");
             self.problems.push(problem(
                 Reason::StreamOffline,
@@ -95,6 +91,10 @@ impl Diagnosis {
                 "an offline stream accepts and delivers no messages",
                 "let the command continue, and run `morpheus status FOREST --wait`",
             ));
+        } else if self.is_inconclusive {
+            let reason = Reason::StateUnknown;
+            let message = "not all streams and consumers are known to work";
+            self.problems.push(problem(reason, message, "not known yet", reason.remedy()));
         }
         if !self.problems.is_empty() {
             self.status = self.status.max(HealthStatus::Warn);
@@ -143,6 +143,11 @@ pub fn diagnose(state: &ForestState<'_>) -> Diagnosis {
         }
         None => state.reports().all(|report| report.jetstream.is_none()),
     };
+    // A running command accounts for an outage, which is then missing from the problems.
+    let during_command = state.streams.filter(|_| state.is_command_running);
+    let stream_summary = summarize_streams(state);
+    let has_outage =
+        !state.has_quorum() || during_command.is_some() && stream_summary != ALL_STREAMS_AVAILABLE;
     Diagnosis {
         status: match problems.is_empty() {
             _ if !state.has_quorum() || state.reports().next().is_none() => HealthStatus::Fail,
@@ -151,12 +156,9 @@ pub fn diagnose(state: &ForestState<'_>) -> Diagnosis {
         },
         settling_time: settling_time(state, &problems, are_streams_known),
         node_summary: summarize_nodes(state),
-        stream_summary: summarize_streams(state),
-        is_inconclusive: problems.is_empty() && !are_streams_known && !state.is_command_running,
-        streams_offline_during_command: state
-            .streams
-            .filter(|_| state.is_command_running)
-            .map_or(0, |health| health.streams_offline),
+        stream_summary,
+        is_inconclusive: problems.is_empty() && (!are_streams_known || has_outage),
+        streams_offline_during_command: during_command.map_or(0, |health| health.streams_offline),
         problems,
         expected,
         notices,

@@ -501,15 +501,30 @@ fn forest_whose_streams_are_in_doubt_does_not_pass() {
 }
 
 #[test]
-fn forest_passes_during_a_command_unless_a_stream_is_offline() {
+fn forest_passes_during_a_command_only_if_its_streams_are_known_to_work() {
     let probes = [1, 2, 3].map(healthy_probe);
-    let [available, offline] = [0, 1].map(|streams_offline| {
-        let health = StreamHealthReport { streams_offline, ..stream_health(1, Vec::new()) };
-        let state = ForestState { streams: Some(&health), is_command_running: true, ..state(&probes) };
+    let diagnose_with = |health: &StreamHealthReport| {
+        let state = ForestState { streams: Some(health), is_command_running: true, ..state(&probes) };
         diagnose(&state).require_certainty("grove")
-    });
-    assert_eq!([available.status, offline.status], [HealthStatus::Pass, Warn]);
-    assert!(offline.problems[0].has_reason(Reason::StreamOffline));
+    };
+    let known = || stream_health(0, Vec::new());
+    assert_eq!(diagnose_with(&known()).status, HealthStatus::Pass);
+
+    for (health, reason) in [
+        (StreamHealthReport { streams_offline: 1, ..known() }, Reason::StreamOffline),
+        (StreamHealthReport { streams_without_leader: 1, ..known() }, Reason::StateUnknown),
+        (
+            StreamHealthReport { completeness: InventoryCompleteness::Unknown, ..known() },
+            Reason::StateUnknown,
+        ),
+        (StreamHealthReport { settling: true, ..known() }, Reason::StateUnknown),
+        (stream_health(1, Vec::new()), Reason::StateUnknown),
+        (stream_health(0, vec![stream_problem(Reason::StreamClosed, "LOGS", &[])]), Reason::StateUnknown),
+    ] {
+        let diagnosis = diagnose_with(&health);
+        assert_eq!(diagnosis.status, Warn, "{health:?}");
+        assert!(diagnosis.problems[0].has_reason(reason), "{diagnosis:#?}");
+    }
 }
 
 #[test]

@@ -538,6 +538,7 @@ reasons! {
         "run `morpheus node repair FOREST` before you stop another node; if the node is up, look for the stream's name \
          in `morpheus logs FOREST`";
     /// A stream is assigned to fewer nodes than its configured or declared number of replicas.
+    /// This includes a stream of MQTT that has fewer than three replicas in a forest of three or more nodes.
     StreamUnderReplicated = "stream_under_replicated",
         "if the forest is too small, run `morpheus grow FOREST --nodes 1` (on your own machines, with --machine USER@HOST); \
          for a declared stream, run `morpheus apply -f FILE`";

@@ -600,6 +600,16 @@ fn stream_that_stays_scaled_down_is_under_replicated_once_the_forest_has_grown()
 }
 
 #[test]
+fn mqtt_stream_with_one_replica_is_under_replicated_once_the_forest_has_three_nodes() {
+    let problems = |nodes, replicas| {
+        lasting_problems(&test_inventory::forest(nodes, vec![test_inventory::stream("$MQTT_sess", replicas)]))
+    };
+    assert_eq!(problems("++", "+"), [""; 0]);
+    assert_eq!(problems("+++", "+"), ["1 stream is under-replicated: $MQTT_sess"]);
+    assert_eq!(problems("+++", "+++"), [""; 0]);
+}
+
+#[test]
 fn running_command_delays_a_new_difference_from_the_spec_but_hides_no_reported_one() {
     let inventory = single_server(orders(1, "n1", &[]));
     let drift = &[DeclarationDrift {

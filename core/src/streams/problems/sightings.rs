@@ -11,7 +11,7 @@ use crate::reason::Reason;
 use crate::streams::{
     BUILT_IN_SUBJECTS, DECOMPOSER, DataAvailability, HUMUS, InventoryCompleteness, InventoryConsumer,
     InventoryReplica, InventoryStream, MQTT_RETAINED_STREAM, NIMSFOREST_STREAMS, NodeStoreUsage, RIVER,
-    ReplicaState, ReplicationState, StreamInventory, is_mqtt_retained_feed, is_observer_name,
+    ReplicaState, ReplicationState, StreamInventory, is_mqtt_retained_feed, is_mqtt_stream, is_observer_name,
 };
 
 /// Number of streams that are named for a store that is filling up.
@@ -145,11 +145,14 @@ fn inventory_problems(inventory: &StreamInventory) -> Vec<ProblemSighting> {
         // The agents scale these streams themselves, and report `nimsforest_under_replicated` until then.
         let is_scaled_by_agents =
             inventory.nimsforest_node.is_some() && NIMSFOREST_STREAMS.contains(&stream.name.as_str());
-        let could_be_scaled_up = !is_scaled_by_agents
-            && inventory.unread_nodes.is_empty()
-            && replication
-                .scaled_down_from
-                .is_some_and(|count| count.min(node_count) > replication.replicas.len());
+        let has_few_replicas = node_count >= FAULT_TOLERANT_REPLICAS
+            && replication.desired_replicas.is_some_and(|count| count < FAULT_TOLERANT_REPLICAS);
+        let is_scaled_down = replication
+            .scaled_down_from
+            .is_some_and(|count| count.min(node_count) > replication.replicas.len());
+        // No user has chosen the replica count of MQTT's streams, which the agents raise once the forest has grown.
+        let lacks_replicas = is_scaled_down || has_few_replicas && is_mqtt_stream(&stream.name);
+        let could_be_scaled_up = lacks_replicas && !is_scaled_by_agents && inventory.unread_nodes.is_empty();
         let reason = match replication.availability {
             DataAvailability::Available if could_be_scaled_up => Some(Reason::StreamUnderReplicated),
             DataAvailability::Offline => Some(Reason::StreamOffline),
@@ -177,10 +180,7 @@ fn inventory_problems(inventory: &StreamInventory) -> Vec<ProblemSighting> {
             let leader = Vec::from_iter(replication.leader.clone());
             found.push(sighting(Reason::StreamSourceStalled, leader));
         }
-        let has_few_replicas =
-            replication.desired_replicas.is_some_and(|count| count < FAULT_TOLERANT_REPLICAS);
-
-        if has_few_replicas && node_count >= FAULT_TOLERANT_REPLICAS && !is_scaled_by_agents {
+        if has_few_replicas && !is_scaled_by_agents {
             found.push(sighting(Reason::StreamNotFaultTolerant, Vec::new()));
         }
         // The consumers of an unavailable stream are only a consequence.

@@ -158,6 +158,10 @@ fn every_client_continues_after_a_grown_forest_loses_its_first_node() {
     sensor.expect_mosquitto(0, "mosquitto_pub -d -q 1 -t sensors/valve -m open", PUBLISHED);
 
     apply(&cli, 3, ALL_PROTOCOLS);
+    cli.wait_until_healthy("grove", 3);
+    let sessions = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222))
+        .request("STREAM.INFO.$MQTT_sess", &json!({}));
+    assert_eq!(sessions["config"]["num_replicas"], 3, "the forest is healthy only with replicated sessions");
     let app = PrintedLogin::of(&cli, "app");
     let sensor = PrintedLogin::of(&cli, "sensor");
     let leaf = app.start_leaf(|config| config.replace("urls:", "no_randomize: true\nurls:"));

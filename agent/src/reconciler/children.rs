@@ -55,7 +55,7 @@ impl ChildSupervisors {
             ("engine", engine),
             ("witness", witness),
             ("admin server", admin_server),
-            ("ingress server", ingress),
+            ("external listener", ingress),
         ] {
             match result {
                 Ok(()) => tracing::info!("{name} stopped"),

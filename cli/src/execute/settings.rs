@@ -98,7 +98,7 @@ impl Executor<'_> {
         for report in self.forest.health_reports().await.into_iter().flatten() {
             if let Some(users) = report.local_users.filter(|users| !users.without_access.is_empty()) {
                 let note = format!(
-                    "local users without access, because they do not exist or run the ingress server: {}",
+                    "local users without access, because they do not exist or run the external listener: {}",
                     users.without_access.join(", ")
                 );
                 progress.print_line(report.node_id.as_str(), &note);

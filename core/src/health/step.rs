@@ -4,7 +4,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// The current activity of an agent. It is displayed as in JSON, such as `ready` or `node_info`.
+/// The current activity of an agent. It is displayed as in JSON, such as `ready` or `node_info`, except that the
+/// internal term `ingress` becomes `external listener`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AgentStep {
@@ -24,7 +25,10 @@ pub enum AgentStep {
 
 impl fmt::Display for AgentStep {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.serialize(f)
+        match self {
+            Self::Reconciling(ReconcileStepName::Ingress) => f.write_str("external listener"),
+            _ => self.serialize(f),
+        }
     }
 }
 
@@ -87,7 +91,7 @@ mod tests {
         for (name, step) in steps.chain(others) {
             assert_eq!(serde_json::from_value::<AgentStep>(name.into()).unwrap(), step);
             assert_eq!(serde_json::to_value(&step).unwrap(), name);
-            assert_eq!(step.to_string(), name);
+            assert_eq!(step.to_string(), name.replace("ingress", "external listener"));
         }
     }
 }

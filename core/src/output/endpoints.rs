@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::health::{HealthCheckName, HealthReport, HealthStatus, ReconcileStepName};
+use crate::health::{AgentStep, HealthCheckName, HealthReport, HealthStatus, ReconcileStepName};
 use crate::id::{ForestId, NodeId};
 use crate::reason::ReceivedReasonCode;
 use crate::time::Rfc3339Schema;
@@ -154,7 +154,10 @@ pub enum EventSubject {
 
 impl fmt::Display for EventSubject {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.serialize(f)
+        match self {
+            Self::Step(step) => write!(f, "{}", AgentStep::Reconciling(*step)),
+            _ => self.serialize(f),
+        }
     }
 }
 

@@ -53,7 +53,7 @@ impl AuxiliaryServerBinary {
             return Ok(());
         };
         let summary = downloader.clone().apply(share.dir.is_some()).await.map_err(adapt_fault)?;
-        tracing::info!("{summary} (nats-server binary for the witness, ingress or standby server)");
+        tracing::info!("{summary} (nats-server binary for the witness, external listener or standby server)");
         Ok(())
     }
 }

@@ -319,8 +319,7 @@ impl<'a> Executor<'a> {
             Operation::StartNodes(_) if start_nodes::is_refused_order(error.reason) => {
                 match self.withdraw_order(original).await {
                     Ok(true) => {
-                        error.message =
-                            format!("{error}\nno server was created, and the forest keeps its nodes");
+                        error.message = format!("{error}\nthe forest keeps its nodes, and has no new server");
                         return error;
                     }
                     Ok(false) => {}

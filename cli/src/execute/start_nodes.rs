@@ -1,7 +1,7 @@
 //! Creates or starts the machines of members, and waits until they are healthy.
 //!
 //! Predictable failures are caught when the machines are ordered. A later one undoes nothing, so that the operator can
-//! inspect what exists. Only an order that the provider has refused entirely is withdrawn.
+//! inspect what exists. Only an order that the provider has refused, wholly or in part, is withdrawn.
 
 use std::collections::BTreeMap;
 
@@ -81,9 +81,9 @@ impl Executor<'_> {
     }
 
     /// Restores the members of the `original` document after a refused order, and ends the command's record. Returns
-    /// `false` and changes nothing if that would drop a machine or other work, which is for the operator to decide.
+    /// `false` and changes nothing if that would drop other work, which is for the operator to decide.
     ///
-    /// Unlike a cancellation, this needs no login to any node.
+    /// This needs no login to any node, unless one of the new nodes has already registered.
     pub(super) async fn withdraw_order(&mut self, original: &ForestDocument) -> Result<bool, CliError> {
         let old = original.membership.ids();
         let (kept, added): (Vec<NodeId>, Vec<NodeId>) =
@@ -104,7 +104,11 @@ impl Executor<'_> {
         self.locate().await?;
         self.forest.nodes.hosts.as_ref().map_err(Clone::clone)?;
         if added.iter().any(|node| self.forest.nodes.machines.contains_key(node)) {
-            return Ok(false);
+            let [growth] = remaining.as_slice() else { return Ok(false) };
+            // A machine may have joined by now, so it must leave as it does in a cancellation.
+            self.undo(growth, OperationOutcome::Failed).await?;
+            self.sign(|document| document.spec.hetzner.clone_from(&original.spec.hetzner)).await?;
+            return Ok(true);
         }
         for node in &added {
             // The node may already have an account on the share.

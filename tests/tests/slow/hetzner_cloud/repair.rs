@@ -122,14 +122,17 @@ fn refused_order_leaves_a_healthy_forest_and_no_account(
 ) {
     let count_accounts = || cloud.api.project().resources("subaccounts").len();
     let accounts = count_accounts();
-    cloud.api.project().server_limit = 4;
+    // The first limit allows neither of the new servers, and the second allows one.
+    for limit in [4, 5] {
+        cloud.api.project().server_limit = limit;
 
-    let refused = cli.run(&["grow", "grove", "--nodes", "1", "--json"]).assert_exit_code(1).json();
+        let refused = cli.run(&["grow", "grove", "--nodes", "2", "--json"]).assert_exit_code(1).json();
 
-    assert_eq!(refused["error"]["reason"], "hetzner_limit");
-    assert_exact_resources(cloud, 4);
-    assert_eq!(count_accounts(), accounts);
-    cli.run(&["status", "grove"]).assert_exit_code(0);
+        assert_eq!(refused["error"]["reason"], "hetzner_limit");
+        assert_exact_resources(cloud, 4);
+        assert_eq!(count_accounts(), accounts);
+        cli.run(&["status", "grove"]).assert_exit_code(0);
+    }
 }
 
 fn repair_powers_on_a_cloud_server_and_fails_if_its_node_stays_unreachable(

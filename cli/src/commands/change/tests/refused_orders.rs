@@ -39,12 +39,15 @@ fn refused_order_leaves_the_forest_as_it_was() {
 }
 
 #[test]
-fn partly_refused_order_keeps_its_server_and_can_be_resumed() {
-    let forest = refuse(&SimulatedForest::of(3), 4, &add_two_nodes);
-    assert_eq!(forest.nodes.len(), 4);
+fn partly_refused_order_leaves_the_forest_as_it_was() {
+    for before in [SimulatedForest::of(1), SimulatedForest::of(3)] {
+        let after = refuse(&before, before.nodes.len() + 1, &add_two_nodes);
 
-    let repaired = Device::new().repair(&forest, "").unwrap();
-
-    repaired.assert_matches_document();
-    assert_eq!(repaired.nodes.len(), 5);
+        assert_eq!(after.created.difference(&before.created).count(), 1);
+        after.assert_matches_document();
+        assert_eq!(after.nodes, before.nodes);
+        assert_eq!(after.document().spec, before.document().spec);
+        assert_eq!(after.document().unfinished_operations().count(), 0);
+        after.after(&add_two_nodes).assert_matches_document();
+    }
 }

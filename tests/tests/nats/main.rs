@@ -23,6 +23,7 @@ mod register;
 mod rogue;
 mod rpc;
 mod sequence_gap;
+mod snapshot_capture;
 mod snapshot_upload;
 mod standalone_store;
 mod state_format;

@@ -290,6 +290,14 @@ impl StreamCopy<'_> {
         let fetcher = MessageFetcher::new(self.nats, &self.live.name);
         let mut pager = SubjectPager::default();
         while let Some(mut missing) = pager.next_page(self.nats, &self.live.name).await? {
+            // JSON has this character in place of bytes that are not UTF-8, and such a key would seem to be deleted. A key
+            // that really has the character could hide one, unless the page has a distinct name for every subject.
+            for (key, _) in missing.iter().filter(|(key, _)| key.contains(char::REPLACEMENT_CHARACTER)) {
+                let newest = fetcher.newest_of(std::slice::from_ref(key)).await?;
+                if newest.is_empty() || missing.len() < pager.total {
+                    return Err(invalid_subject_error(&format!("a subject that is listed as {key:?}")));
+                }
+            }
             while let Some(subjects) = self.subjects.as_mut().filter(|_| !missing.is_empty()) {
                 missing.retain(|(subject, live_messages)| subjects.may_lack_value(subject, *live_messages));
                 let mut passed = fetch_newest_values(&fetcher, &mut missing).await?;
@@ -324,11 +332,7 @@ impl StreamCopy<'_> {
             while let Some(entry) = held.first_entry().filter(|entry| entry.key() < remaining.start()) {
                 let fetched = entry.remove();
                 if !fetcher.has_exact_subject(&fetched).await? {
-                    return Err(SnapshotError::Mismatch(format!(
-                        "the subject of message {} is not valid UTF-8, so only an undisturbed snapshot can copy it; \
-                         pause the stream's publishers during the backup",
-                        fetched.seq
-                    )));
+                    return Err(invalid_subject_error(&format!("the subject of message {}", fetched.seq)));
                 }
                 let message = fetched.as_snapshot_message();
                 match self.observe(&message) {
@@ -465,6 +469,13 @@ async fn fetch_newest_values(
         }
     }
     Ok(held)
+}
+
+fn invalid_subject_error(description: &str) -> SnapshotError {
+    SnapshotError::Mismatch(format!(
+        "{description} is not valid UTF-8, so only an undisturbed snapshot can copy it; \
+         pause the stream's publishers during the backup"
+    ))
 }
 
 /// Returns how many messages were removed from a stream between two of its states.

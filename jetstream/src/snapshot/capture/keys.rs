@@ -124,6 +124,8 @@ pub(crate) struct SubjectPager {
     /// The subject up to which the listing is complete.
     last_subject: String,
     is_complete: bool,
+    /// Number of subjects that the stream had when the latest page was read.
+    pub(super) total: usize,
 }
 
 impl SubjectPager {
@@ -141,6 +143,7 @@ impl SubjectPager {
             .await
             .map_err(|cause| nats.request_error(&subject, cause))?;
         let subjects: Vec<_> = page.state.subjects.into_iter().collect();
+        self.total = page.total;
         self.advance(&subjects, page.total);
         Ok(Some(subjects))
     }

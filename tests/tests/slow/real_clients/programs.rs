@@ -65,7 +65,8 @@ impl PrintedLogin {
         let output = cli.run_ok(&["user", "add", "grove", user])["details"].take();
         schema::assert_matches_schema("user-add", &output);
         let login = Self(output);
-        assert_eq!(login.0["tested_servers"], login.text("servers").split(',').collect::<Value>());
+        let servers: Value = login.text("servers").split(',').collect();
+        assert_eq!(login.0["tested_servers"], servers, "{}", login.0["warnings"]);
         login
     }
 

@@ -3,14 +3,14 @@
 //! An address has one canonical text form, so comparing strings (as NimsForest does) is the same as comparing values.
 //! The class determines which address `address: auto` selects.
 
-use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
-use crate::serde_text::serde_as_text;
+use crate::serde_as_text;
 
 /// An IP address in canonical form: RFC 5952 for IPv6, and plain IPv4 for an IPv4-mapped address.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, displaydoc::Display)]
+#[displaydoc("{0}")]
 pub struct NodeAddress(IpAddr);
 
 /// Error returned for a string that is not a valid node address.
@@ -146,12 +146,6 @@ fn syntax_hint(text: &str) -> &'static str {
 }
 
 serde_as_text! { NodeAddress }
-
-impl fmt::Display for NodeAddress {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
-}
 
 #[cfg(test)]
 mod tests {

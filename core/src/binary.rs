@@ -10,6 +10,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use url::Url;
 
+use crate::serde_as_text;
+
 /// The variable from which NimsForest reads the path of node-info.json. The agent cannot start a NimsForest that lacks
 /// it, and no nats-server contains it.
 const NIMSFOREST_MARKER: &[u8] = b"NATS_CLUSTER_NODE_INFO";
@@ -106,8 +108,8 @@ pub fn redact_url(url: &Url) -> String {
 }
 
 /// A file's digest, read and written as `sha256sum` prints it: 64 hexadecimal digits.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(try_from = "String", into = "String")]
+#[derive(Clone, Copy, PartialEq, Eq, JsonSchema)]
+#[schemars(with = "String")]
 pub struct Sha256(pub [u8; 32]);
 
 /// Error returned for a string that is not a SHA-256 digest.
@@ -192,13 +194,7 @@ impl FromStr for Sha256 {
     }
 }
 
-impl TryFrom<String> for Sha256 {
-    type Error = ParseSha256Error;
-
-    fn try_from(text: String) -> Result<Self, ParseSha256Error> {
-        text.parse()
-    }
-}
+serde_as_text! { Sha256 }
 
 impl From<Sha256> for String {
     fn from(digest: Sha256) -> Self {

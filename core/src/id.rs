@@ -7,7 +7,8 @@ use std::fmt;
 use std::str::FromStr;
 
 use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
+
+use crate::serde_as_text;
 
 /// Maximum id length in bytes. A node id is used as a DNS label, which has this limit.
 pub(crate) const MAX_ID_LEN: usize = 63;
@@ -59,8 +60,7 @@ fn validate_id(text: &str) -> Result<(), InvalidIdError> {
 macro_rules! id {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
-        #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
-        #[serde(try_from = "String", into = "String")]
+        #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, JsonSchema)]
         #[schemars(extend("pattern" = "^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$"))]
         pub struct $name(String);
 
@@ -79,12 +79,7 @@ macro_rules! id {
             }
         }
 
-        impl TryFrom<String> for $name {
-            type Error = InvalidIdError;
-            fn try_from(text: String) -> Result<Self, InvalidIdError> {
-                text.parse()
-            }
-        }
+        serde_as_text! { $name }
 
         impl From<$name> for String {
             fn from(id: $name) -> Self {

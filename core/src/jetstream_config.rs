@@ -10,7 +10,7 @@ use std::time::Duration;
 use jiff::SignedDuration;
 use serde::Deserialize;
 
-use crate::serde_text::serde_as_text;
+use crate::serde_as_text;
 
 /// The units of a size, largest first, each with its power of 1000 or 1024.
 const SIZE_UNITS: [(&str, u32); 4] = [("T", 4), ("G", 3), ("M", 2), ("K", 1)];

@@ -22,7 +22,7 @@ use zeroize::Zeroizing;
 use crate::account::SYSTEM_ACCOUNT;
 use crate::seal::{self, UnsealingKey};
 use crate::secret::Secret;
-use crate::serde_text::serde_as_text;
+use crate::serde_as_text;
 
 /// The name of the file in the agent's `state_dir` that holds [`NodeKey::to_secret`], with mode 0600.
 pub const NODE_KEY_FILE: &str = "node.key";

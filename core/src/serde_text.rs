@@ -1,6 +1,7 @@
 //! Serialization for values that are written as text.
 
 /// Implements `Serialize` with each type's `Display`, and `Deserialize` with its `FromStr`.
+#[macro_export]
 macro_rules! serde_as_text {
     ($($name:ident)*) => {$(
         impl serde::Serialize for $name {
@@ -17,5 +18,3 @@ macro_rules! serde_as_text {
         }
     )*};
 }
-
-pub(crate) use serde_as_text;

@@ -6,7 +6,7 @@ use std::fmt;
 use std::io::{self, BufRead};
 use std::str::FromStr;
 
-use crate::serde_text::serde_as_text;
+use crate::serde_as_text;
 
 /// The oldest nats-server that a forest may run, as its engine, its witness or inside NimsForest.
 ///

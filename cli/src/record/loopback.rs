@@ -5,12 +5,11 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::str::FromStr;
 
-use serde::{Deserialize, Serialize};
+use forest_core::serde_as_text;
 
 /// A loopback network `127.x.y`. Networks under `127.0` are left to other software.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, displaydoc::Display)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, displaydoc::Display)]
 #[displaydoc("127.{0}.{1}")]
-#[serde(try_from = "String", into = "String")]
 pub struct LoopbackNetwork(u8, u8);
 
 /// The number of `127.x.y` loopback networks that local forests can use.
@@ -56,18 +55,7 @@ impl FromStr for LoopbackNetwork {
     }
 }
 
-impl TryFrom<String> for LoopbackNetwork {
-    type Error = InvalidLoopbackNetwork;
-    fn try_from(text: String) -> Result<Self, InvalidLoopbackNetwork> {
-        text.parse()
-    }
-}
-
-impl From<LoopbackNetwork> for String {
-    fn from(network: LoopbackNetwork) -> Self {
-        network.to_string()
-    }
-}
+serde_as_text! { LoopbackNetwork }
 
 #[cfg(test)]
 mod tests {

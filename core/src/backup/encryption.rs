@@ -35,7 +35,8 @@ const MAX_BOUND_KEY_BYTES: usize = 4096;
 pub type EncryptingWriter<W> = age::stream::StreamWriter<W>;
 
 /// A public key to which backups are encrypted, written as `age1…`.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, displaydoc::Display)]
+#[displaydoc("{0}")]
 pub struct BackupRecipient(x25519::Recipient);
 
 impl BackupRecipient {
@@ -52,12 +53,6 @@ impl FromStr for BackupRecipient {
         text.parse()
             .map(Self)
             .map_err(|_| key_error("not a public X25519 key of age, which starts with age1"))
-    }
-}
-
-impl fmt::Display for BackupRecipient {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(&self.0, f)
     }
 }
 

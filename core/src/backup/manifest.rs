@@ -16,6 +16,7 @@ use crate::binary::{Sha256, Sha256Hasher};
 use crate::fault::Fault;
 use crate::id::ForestId;
 use crate::reason::Reason;
+use crate::serde_as_text;
 use crate::signed_document::StatementSignature;
 use crate::streams::format_name_list;
 use crate::time::Rfc3339Schema;
@@ -31,8 +32,8 @@ const MAX_CLOCK_SKEW: SignedDuration = SignedDuration::from_mins(5);
 const MAX_FILE_NAME_CHARS: usize = 64;
 
 /// Identifies a backup by the time of its start in UTC, down to the millisecond, such as `20261227-071728-123`.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
-#[serde(try_from = "String")]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, JsonSchema, displaydoc::Display)]
+#[displaydoc("{0}")]
 pub struct BackupId(String);
 
 impl BackupId {
@@ -78,19 +79,7 @@ impl FromStr for BackupId {
     }
 }
 
-impl TryFrom<String> for BackupId {
-    type Error = Fault;
-
-    fn try_from(text: String) -> Result<Self, Fault> {
-        text.parse()
-    }
-}
-
-impl fmt::Display for BackupId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
+serde_as_text! { BackupId }
 
 /// Everything that a backup consists of.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -7,7 +7,7 @@ use zeroize::Zeroizing;
 
 use crate::seal::{self, UnsealingKey};
 use crate::secret::Secret;
-use crate::serde_text::serde_as_text;
+use crate::serde_as_text;
 
 /// Error returned for text that is not an operator key. It never contains the text, which may be a seed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

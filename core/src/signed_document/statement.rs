@@ -15,7 +15,7 @@ use sha2::{Digest as _, Sha256};
 use super::{ForestDocument, OperatorKey, canonical_json};
 use crate::id::NodeId;
 use crate::node_key::NodeKey;
-use crate::serde_text::serde_as_text;
+use crate::serde_as_text;
 
 /// Precedes the signed bytes, so that the signature is valid for no other purpose.
 const SIGNATURE_CONTEXT: &str = "forest statement 1\n";

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::InvalidSpecValue;
 use super::fields::{DURATION_UNITS, format_in_units, format_value, parse_nanos};
-use crate::serde_text::serde_as_text;
+use crate::serde_as_text;
 use crate::yaml::{ConfigField, ConfigProblem};
 
 /// A positive duration such as `6h`, or `never`. It is written in the largest unit that divides it.

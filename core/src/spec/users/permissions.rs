@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::UserSpec;
 use crate::nats_names::{InboxPrefix, NatsSubject};
-use crate::serde_text::serde_as_text;
+use crate::serde_as_text;
 use crate::spec::streams::ConsumerName;
 use crate::spec::{InvalidSpecValue, StreamKind};
 use crate::subjects::{subject_covers, subjects_overlap};

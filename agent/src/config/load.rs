@@ -24,7 +24,7 @@ impl AgentSettings {
     pub fn parse(text: &str, path: &Path) -> Result<Self, ConfigError> {
         raw::parse(text)
             .and_then(|node| validate::parse_settings(&node))
-            .map_err(|problem| ConfigError::invalid(path, problem))
+            .map_err(|problem| ConfigError::invalid(path, &problem))
     }
 
     /// Reads what is valid in the agent.yaml at `path`, so that a node with a broken configuration can be uninstalled.

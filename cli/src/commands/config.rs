@@ -97,7 +97,7 @@ pub(super) fn run(
 fn list(path: &Path, env: &EnvironmentVariables) -> CommandResult {
     let text = config::read_config_file(path)?;
     CliConfig::parse(&text, path, env)?;
-    let root = legacy::parse_config(&text).map_err(|problem| ConfigError::invalid(path, problem))?;
+    let root = legacy::parse_config(&text).map_err(|problem| ConfigError::invalid(path, &problem))?;
     let values = config::display_values(&root);
     let outputs = values.iter().map(|entry| ConfigValueOutput {
         key: &entry.name,

@@ -62,7 +62,7 @@ impl CliConfig {
     /// # Errors
     /// Returns a [`ConfigError`] with the line and column of the problem.
     pub fn parse(text: &str, path: &Path, env: &EnvironmentVariables) -> Result<Self, ConfigError> {
-        with_root(text, |root| parse_root(root, env)).map_err(|problem| ConfigError::invalid(path, problem))
+        with_root(text, |root| parse_root(root, env)).map_err(|problem| ConfigError::invalid(path, &problem))
     }
 }
 
@@ -76,7 +76,7 @@ fn with_root<T>(
 
 /// Reads the configuration file at `path`, and passes its text to `parse`.
 fn load_with<T>(path: &Path, parse: impl FnOnce(&str) -> Result<T, ConfigProblem>) -> Result<T, ConfigError> {
-    parse(&read_config_file(path)?).map_err(|problem| ConfigError::invalid(path, problem))
+    parse(&read_config_file(path)?).map_err(|problem| ConfigError::invalid(path, &problem))
 }
 
 fn parse_root(root: &ConfigField<'_>, env: &EnvironmentVariables) -> Result<CliConfig, ConfigProblem> {

@@ -37,7 +37,7 @@ pub(crate) fn load_spec(path: &Path) -> Result<(ForestSpec, SpecSource), CliErro
         return Err(ConfigError::unreadable(path, "is not a file", remedy).into());
     }
     let (mut spec, document) = ForestSpec::parse_with_positions(&yaml::load(source)?)
-        .map_err(|problem| ConfigError::invalid(path, problem))?;
+        .map_err(|problem| ConfigError::invalid(path, &problem))?;
     let absolute = std::path::absolute(path).map_err(|err| CliError::local_io("resolve", path, &err))?;
     spec.resolve_paths(absolute.parent().unwrap_or(&absolute));
     Ok((spec, SpecSource { path: path.to_owned(), document }))

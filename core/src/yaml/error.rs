@@ -4,7 +4,7 @@
 //! secrets, so no message is built from the raw file content.
 
 use std::fmt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use crate::reason::Reason;
 
@@ -27,18 +27,11 @@ impl YamlLineAndColumn {
 ///
 /// It has no source, because the message already includes any operating system error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{}{}", .path.display(), .kind)]
+#[error("{message}")]
 pub struct ConfigError {
-    path: PathBuf,
-    kind: ConfigErrorKind,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, displaydoc::Display)]
-enum ConfigErrorKind {
-    #[displaydoc(": {message}; {remedy}")]
-    Unreadable { message: String, remedy: &'static str },
-    #[displaydoc("{0}")]
-    Invalid(ConfigProblem),
+    reason: Reason,
+    message: String,
+    position: Option<YamlLineAndColumn>,
 }
 
 /// A problem at a position in a configuration file, without the file's path.
@@ -57,31 +50,26 @@ pub struct ConfigProblem {
 impl ConfigError {
     /// Creates the error for a configuration file that cannot be read.
     pub fn unreadable(path: &Path, message: impl Into<String>, remedy: &'static str) -> Self {
-        let message = message.into();
-        Self { path: path.to_owned(), kind: ConfigErrorKind::Unreadable { message, remedy } }
+        let message = format!("{}: {}; {remedy}", path.display(), message.into());
+        Self { reason: Reason::ConfigUnreadable, message, position: None }
     }
 
     /// Creates the error for a configuration file with invalid content.
-    pub fn invalid(path: &Path, problem: ConfigProblem) -> Self {
-        Self { path: path.to_owned(), kind: ConfigErrorKind::Invalid(problem) }
+    pub fn invalid(path: &Path, problem: &ConfigProblem) -> Self {
+        let message = format!("{}{problem}", path.display());
+        Self { reason: Reason::ConfigInvalid, message, position: Some(problem.position) }
     }
 
     /// Returns the stable reason code.
     #[must_use]
     pub fn reason(&self) -> Reason {
-        match self.kind {
-            ConfigErrorKind::Unreadable { .. } => Reason::ConfigUnreadable,
-            ConfigErrorKind::Invalid(_) => Reason::ConfigInvalid,
-        }
+        self.reason
     }
 
     /// Returns the position of the problem in the configuration file, or `None` if the file could not be read.
     #[must_use]
     pub fn position(&self) -> Option<YamlLineAndColumn> {
-        match &self.kind {
-            ConfigErrorKind::Unreadable { .. } => None,
-            ConfigErrorKind::Invalid(problem) => Some(problem.position),
-        }
+        self.position
     }
 }
 

@@ -61,7 +61,7 @@ pub fn load_checked(
     }
     String::from_utf8(bytes).map_err(|err| {
         let valid = err.utf8_error().valid_up_to();
-        ConfigError::invalid(path, invalid_utf8_problem(&err.as_bytes()[..valid]))
+        ConfigError::invalid(path, &invalid_utf8_problem(&err.as_bytes()[..valid]))
     })
 }
 

@@ -53,8 +53,8 @@ use crate::reconciler::probe::binaries::publish_digests;
 use crate::reconciler::registry_watcher::{RegistryChangeReceiver, RegistryWatcher};
 use crate::reconciler::steps::{self, BuiltInShare, RegistryCache};
 use crate::reconciler::{
-    AgentStopOrReload, ChildSupervisors, Reconciler, ReconcilerInbox, ReconcilerOutputs, ReloadCheck,
-    ShutdownRequests, event_log, probe, systemd,
+    ChildSupervisors, Reconciler, ReconcilerInbox, ReconcilerOutputs, ReloadCheck, ShutdownRequests,
+    event_log, probe, systemd,
 };
 use crate::servers::engine::nats_server::supported_version_hook;
 use crate::servers::engine::nimsforest::log_patterns;
@@ -108,14 +108,14 @@ pub(super) fn run(
         // A thread that is blocked on the share must not delay the shutdown.
         runtime.shutdown_background();
         match shutdown_mode? {
-            AgentStopOrReload::Stop => {
+            StopOrReloadSignal::Stop => {
                 sync_after_shutdown(settings);
                 return Ok(ExitCode::SUCCESS);
             }
             // A stop request arrived too late for the reconciler. Loop again to adopt the children and stop them.
-            AgentStopOrReload::Reload if signals.is_stop_requested() => {}
+            StopOrReloadSignal::Reload if signals.is_stop_requested() => {}
             // The exec returns only on failure. This agent then continues with the same children.
-            AgentStopOrReload::Reload => tracing::error!(
+            StopOrReloadSignal::Reload => tracing::error!(
                 err = reexec(&lock, environment),
                 "failed to re-exec the agent; the current agent keeps running"
             ),
@@ -174,7 +174,7 @@ async fn serve(
     common: &CommonArgs,
     environment: &ProcessEnv,
     signals: &BlockedSignals,
-) -> Result<AgentStopOrReload, AgentCliCommandError> {
+) -> Result<StopOrReloadSignal, AgentCliCommandError> {
     let (signal_tx, signal_requests) = mpsc::unbounded_channel();
     let weak_signal_tx = signal_tx.downgrade();
     let listener = forward_signals(signals, signal_tx)?;

@@ -48,5 +48,5 @@ mod watchdog;
 
 pub use children::ChildSupervisors;
 pub use publish::ReconcilerOutputs;
-pub use shutdown::{AgentStopOrReload, ReloadCheck, ShutdownRequests};
+pub use shutdown::{ReloadCheck, ShutdownRequests};
 pub use task::{Reconciler, ReconcilerInbox};

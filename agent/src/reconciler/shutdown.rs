@@ -10,15 +10,6 @@ use tokio::sync::mpsc;
 
 use crate::host::signals::StopOrReloadSignal;
 
-/// The way in which the reconciler exits.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AgentStopOrReload {
-    /// On exit, the child processes are stopped.
-    Stop,
-    /// The child processes keep running and are adopted by the next agent.
-    Reload,
-}
-
 /// Checks whether an agent reload (re-exec) may proceed. The error gives the reason for a refusal.
 pub type ReloadCheck = dyn Fn() -> BoxFuture<'static, anyhow::Result<()>> + Send + Sync;
 
@@ -54,29 +45,29 @@ impl ShutdownRequests {
     ///
     /// # Errors
     /// Fails with the reason if a reload was refused. The agent then keeps running.
-    pub(super) async fn next(&mut self) -> anyhow::Result<AgentStopOrReload> {
-        if !self.is_stop_requested && self.next_request().await? == AgentStopOrReload::Reload {
-            return Ok(AgentStopOrReload::Reload);
+    pub(super) async fn next(&mut self) -> anyhow::Result<StopOrReloadSignal> {
+        if !self.is_stop_requested && self.next_request().await? == StopOrReloadSignal::Reload {
+            return Ok(StopOrReloadSignal::Reload);
         }
         self.is_stop_requested = true;
         (&mut self.stop_preparation).await;
-        Ok(AgentStopOrReload::Stop)
+        Ok(StopOrReloadSignal::Stop)
     }
 
-    async fn next_request(&mut self) -> anyhow::Result<AgentStopOrReload> {
+    async fn next_request(&mut self) -> anyhow::Result<StopOrReloadSignal> {
         loop {
             tokio::select! {
                 signal = self.signals.recv() => match signal {
                     Some(StopOrReloadSignal::Reload) => self.running_checks.push((self.reload_check)()),
-                    Some(StopOrReloadSignal::Stop) | None => return Ok(AgentStopOrReload::Stop),
+                    Some(StopOrReloadSignal::Stop) | None => return Ok(StopOrReloadSignal::Stop),
                 },
                 Some(result) = self.running_checks.next() => {
                     while let Ok(signal) = self.signals.try_recv() {
                         if signal == StopOrReloadSignal::Stop {
-                            return Ok(AgentStopOrReload::Stop);
+                            return Ok(StopOrReloadSignal::Stop);
                         }
                     }
-                    return result.map(|()| AgentStopOrReload::Reload);
+                    return result.map(|()| StopOrReloadSignal::Reload);
                 }
             }
         }
@@ -93,9 +84,9 @@ mod tests {
     async fn reload_proceeds_only_if_its_check_passes_and_no_stop_was_requested() {
         use StopOrReloadSignal::{Reload, Stop};
         for (signals, is_allowed, expected) in [
-            (&[Reload][..], true, Some(AgentStopOrReload::Reload)),
+            (&[Reload][..], true, Some(Reload)),
             (&[Reload], false, None),
-            (&[Reload, Stop], true, Some(AgentStopOrReload::Stop)),
+            (&[Reload, Stop], true, Some(Stop)),
         ] {
             let (sender, receiver) = mpsc::unbounded_channel();
             for signal in signals {

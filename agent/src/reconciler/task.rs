@@ -11,6 +11,7 @@ use futures::FutureExt;
 use tokio::sync::{Notify, mpsc};
 
 use crate::config::AgentSettings;
+use crate::host::signals::StopOrReloadSignal;
 use crate::nimsforest::run_tracking::track_runs;
 use crate::node::{ChildProcessName, NodeHealthProbeResult, ObservedNodeState, ProberReport};
 use crate::reconciler::checks::HealthCheckInputs;
@@ -23,7 +24,7 @@ use crate::reconciler::publish::{NodeStatusPublisher, ReconcilerOutputs};
 use crate::reconciler::registry_watcher::RegistryChangeReceiver;
 use crate::reconciler::schedule::{PeriodicPassSchedule, PeriodicWork};
 use crate::reconciler::server_monitor::RunningServerMonitor;
-use crate::reconciler::shutdown::{AgentStopOrReload, ShutdownRequests};
+use crate::reconciler::shutdown::ShutdownRequests;
 use crate::reconciler::step_runner::{FinishedStepJob, ReconcileStepRunner, ShareAccess};
 use crate::reconciler::steps::{OrderedSteps, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 use crate::reconciler::systemd::SystemdNotifier;
@@ -101,7 +102,7 @@ impl Reconciler {
     ///
     /// Cancel safety: every `select!` branch awaits only a receiver, a timer or a background job, none of which loses
     /// data when another branch completes first.
-    pub async fn run(mut self, mut inbox: ReconcilerInbox) -> AgentStopOrReload {
+    pub async fn run(mut self, mut inbox: ReconcilerInbox) -> StopOrReloadSignal {
         let mut timers = ReconcilerTimers::normal(self.settings.poll_interval);
         self.systemd.notify_ready();
         self.stop_engine_if_removed();
@@ -458,9 +459,9 @@ impl Reconciler {
     }
 
     /// Stops the child processes or detaches from them, and keeps publishing their state until that is done.
-    async fn shut_down(mut self, mode: AgentStopOrReload) -> AgentStopOrReload {
+    async fn shut_down(mut self, mode: StopOrReloadSignal) -> StopOrReloadSignal {
         let mut children_done = match mode {
-            AgentStopOrReload::Stop => {
+            StopOrReloadSignal::Stop => {
                 self.systemd.notify_stopping();
                 self.publisher.record_event(
                     EventSubject::Stopping,
@@ -469,7 +470,7 @@ impl Reconciler {
                 );
                 self.children.stop().boxed()
             }
-            AgentStopOrReload::Reload => {
+            StopOrReloadSignal::Reload => {
                 self.systemd.notify_reloading();
                 self.publisher.record_event(
                     EventSubject::Reload,
@@ -495,7 +496,8 @@ impl Reconciler {
                 probe: self.last_probe.as_ref(),
                 now: Instant::now(),
             };
-            self.publisher.publish(&inputs, (mode == AgentStopOrReload::Stop).then_some(AgentStep::Stopping));
+            self.publisher
+                .publish(&inputs, (mode == StopOrReloadSignal::Stop).then_some(AgentStep::Stopping));
             tokio::select! {
                 () = &mut children_done => return mode,
                 _ = heartbeat.tick() => self.systemd.ping_watchdog(),

@@ -97,14 +97,12 @@ impl<'a> NftRuleset<'a> {
     pub fn from_objects(objects: impl IntoIterator<Item = &'a Value>) -> Self {
         let mut ruleset = Self::default();
         for object in objects {
-            let Some((kind, inner)) = object.as_object().and_then(|object| object.iter().next()) else {
-                continue;
-            };
+            let Some((kind, inner)) = kind_and_content(object) else { continue };
             let text = |key: &str| inner[key].as_str().unwrap_or_default();
             let family = text("family");
             let table = text("table");
             let name = text("name");
-            match kind.as_str() {
+            match kind {
                 "rule" => {
                     ruleset.rules.entry((family, table, text("chain"))).or_default().push(&inner["expr"]);
                 }
@@ -145,51 +143,44 @@ impl<'a> NftRuleset<'a> {
         } else {
             PossibleFirewallVerdicts::ACCEPTED
         };
-        self.evaluate_chain((chain.family, chain.table, chain.name), packet, 0).then(default_verdict)
+        let traversal = TableTraversal { ruleset: self, family: chain.family, table: chain.table, packet };
+        traversal.evaluate_chain(chain.name, 0).then(default_verdict)
     }
+}
 
-    fn evaluate_chain(
-        &self,
-        chain_key: ObjectKey<'a>,
-        packet: &SimulatedPacket,
-        depth: usize,
-    ) -> PossibleFirewallVerdicts {
+/// The way of one packet through one table. Rules can refer only to the chains and sets of their own table.
+struct TableTraversal<'a> {
+    ruleset: &'a NftRuleset<'a>,
+    family: &'a str,
+    table: &'a str,
+    packet: &'a SimulatedPacket,
+}
+
+impl<'a> TableTraversal<'a> {
+    fn evaluate_chain(&self, chain: &'a str, depth: usize) -> PossibleFirewallVerdicts {
         if depth > MAX_JUMP_DEPTH {
             return PossibleFirewallVerdicts::UNKNOWN;
         }
-        let rules = self.rules.get(&chain_key).into_iter().flatten();
+        let rules = self.ruleset.rules.get(&(self.family, self.table, chain)).into_iter().flatten();
         let result = rules.fold(PossibleFirewallVerdicts::PASSED, |result, expr| {
-            if result.passed {
-                result.then(self.evaluate_rule(chain_key, expr, packet, depth))
-            } else {
-                result
-            }
+            if result.passed { result.then(self.evaluate_rule(expr, depth)) } else { result }
         });
         result.after_chain()
     }
 
     /// Evaluates one nftables rule's statements from left to right, until one does not match or gives a verdict.
-    fn evaluate_rule(
-        &self,
-        chain_key: ObjectKey<'a>,
-        expr: &'a Value,
-        packet: &SimulatedPacket,
-        depth: usize,
-    ) -> PossibleFirewallVerdicts {
+    fn evaluate_rule(&self, expr: &'a Value, depth: usize) -> PossibleFirewallVerdicts {
         let statements = expr.as_array().map_or(&[][..], Vec::as_slice);
         let is_only_condition = statements.iter().filter(|statement| is_condition(statement)).count() == 1;
         let mut matched = Some(true);
         for statement in statements {
-            let Some((kind, inner)) = statement.as_object().and_then(|object| object.iter().next()) else {
+            let Some((kind, inner)) = kind_and_content(statement) else {
                 return PossibleFirewallVerdicts::UNKNOWN;
             };
-            let jump = || {
-                let target = inner["target"].as_str().unwrap_or_default();
-                self.evaluate_chain((chain_key.0, chain_key.1, target), packet, depth + 1)
-            };
-            let statement_matches = match kind.as_str() {
+            let jump = || self.evaluate_chain(inner["target"].as_str().unwrap_or_default(), depth + 1);
+            let statement_matches = match kind {
                 "counter" | "log" | "comment" => Some(true),
-                "match" => self.matches(chain_key, inner, packet),
+                "match" => self.matches(inner),
                 // nft shows only the name of an iptables state match, not its states. As the only condition of a rule,
                 // it is assumed to match established or invalid packets, and so not a new connection.
                 "xt" if is_only_condition
@@ -209,7 +200,7 @@ impl<'a> NftRuleset<'a> {
                     );
                 }
                 "vmap" => {
-                    return verdict_if(matched, self.evaluate_verdict_map(chain_key, inner, packet, depth));
+                    return verdict_if(matched, self.evaluate_verdict_map(inner, depth));
                 }
                 _ => None,
             };
@@ -223,39 +214,32 @@ impl<'a> NftRuleset<'a> {
     }
 
     /// Evaluates an nftables verdict map for a simulated packet.
-    fn evaluate_verdict_map(
-        &self,
-        chain_key: ObjectKey<'a>,
-        map: &'a Value,
-        packet: &SimulatedPacket,
-        depth: usize,
-    ) -> PossibleFirewallVerdicts {
+    fn evaluate_verdict_map(&self, map: &'a Value, depth: usize) -> PossibleFirewallVerdicts {
         let Some(pairs) = map["data"]["set"].as_array() else { return PossibleFirewallVerdicts::UNKNOWN };
         let mut result = PossibleFirewallVerdicts::PASSED;
         for pair in pairs {
             let value = &pair[0];
             let verdict = &pair[1];
-            let outcome = match verdict.as_object().and_then(|object| object.iter().next()) {
-                Some((kind, _)) if kind == "accept" => PossibleFirewallVerdicts::ACCEPTED,
-                Some((kind, _)) if kind == "drop" => PossibleFirewallVerdicts::DROPPED,
-                Some((kind, inner)) if kind == "jump" => {
-                    let target = (chain_key.0, chain_key.1, inner["target"].as_str().unwrap_or_default());
-                    self.evaluate_chain(target, packet, depth + 1)
+            let outcome = match kind_and_content(verdict) {
+                Some(("accept", _)) => PossibleFirewallVerdicts::ACCEPTED,
+                Some(("drop", _)) => PossibleFirewallVerdicts::DROPPED,
+                Some(("jump", inner)) => {
+                    self.evaluate_chain(inner["target"].as_str().unwrap_or_default(), depth + 1)
                 }
                 _ => PossibleFirewallVerdicts::UNKNOWN,
             };
-            let matched = self.equals(chain_key, &map["key"], value, packet);
+            let matched = self.equals(&map["key"], value);
             result = result.then(verdict_if(matched, outcome));
         }
         result
     }
 
-    fn matches(&self, chain_key: ObjectKey<'a>, inner: &'a Value, packet: &SimulatedPacket) -> MatchResult {
+    fn matches(&self, inner: &'a Value) -> MatchResult {
         // A condition on a header that the packet lacks never matches, even if it is negated.
-        if lacks_header(packet, &inner["left"]) {
+        if lacks_header(self.packet, &inner["left"]) {
             return Some(false);
         }
-        let equal = self.equals(chain_key, &inner["left"], &inner["right"], packet);
+        let equal = self.equals(&inner["left"], &inner["right"]);
         match inner["op"].as_str() {
             Some("==" | "in") => equal,
             Some("!=") => equal.map(|equal| !equal),
@@ -263,22 +247,15 @@ impl<'a> NftRuleset<'a> {
         }
     }
 
-    fn equals(
-        &self,
-        chain_key: ObjectKey<'a>,
-        left: &Value,
-        right: &'a Value,
-        packet: &SimulatedPacket,
-    ) -> MatchResult {
-        let any_matches =
-            |test: &dyn Fn(&Value) -> MatchResult| self.any_element_matches(chain_key, right, test);
+    fn equals(&self, left: &Value, right: &'a Value) -> MatchResult {
+        let any_matches = |test: &dyn Fn(&Value) -> MatchResult| self.any_element_matches(right, test);
         let text = |expected: &'static str| any_matches(&|value| Some(value == expected));
         if let Some(key) = left["meta"]["key"].as_str() {
             return match key {
                 // The packet comes from another machine, so the interface is unknown but is not loopback.
                 "iif" | "iifname" => any_matches(&|value| if value == "lo" { Some(false) } else { None }),
                 "l4proto" => any_matches(&|value| Some(value == "tcp" || *value == 6)),
-                "nfproto" => text(if packet.v6 { "ipv6" } else { "ipv4" }),
+                "nfproto" => text(if self.packet.v6 { "ipv6" } else { "ipv4" }),
                 _ => None,
             };
         }
@@ -287,11 +264,11 @@ impl<'a> NftRuleset<'a> {
         }
         let field = left["payload"]["field"].as_str().unwrap_or_default();
         match left["payload"]["protocol"].as_str()? {
-            "tcp" | "th" if field == "dport" => any_matches(&|value| matches_port(value, packet.port)),
+            "tcp" | "th" if field == "dport" => any_matches(&|value| matches_port(value, self.packet.port)),
             "tcp" | "th" => None,
-            _ if lacks_header(packet, left) => Some(false),
+            _ if lacks_header(self.packet, left) => Some(false),
             "ip" | "ip6" => match field {
-                "saddr" => any_matches(&|value| matches_source(value, packet.from)),
+                "saddr" => any_matches(&|value| matches_source(value, self.packet.from)),
                 "protocol" | "nexthdr" => any_matches(&|value| Some(value == "tcp" || *value == 6)),
                 _ => None,
             },
@@ -300,18 +277,13 @@ impl<'a> NftRuleset<'a> {
     }
 
     /// Returns whether any value on the right-hand side of an nftables match passes `test`.
-    fn any_element_matches(
-        &self,
-        chain_key: ObjectKey<'a>,
-        right: &'a Value,
-        test: &dyn Fn(&Value) -> MatchResult,
-    ) -> MatchResult {
+    fn any_element_matches(&self, right: &'a Value, test: &dyn Fn(&Value) -> MatchResult) -> MatchResult {
         let list = match right {
             Value::Array(list) => list.as_slice(),
             Value::String(name) if name.starts_with('@') => {
-                match self.sets.get(&(chain_key.0, chain_key.1, &name[1..])).copied() {
+                match self.ruleset.sets.get(&(self.family, self.table, &name[1..])).copied() {
                     Some(Value::Array(list)) => list.as_slice(),
-                    Some(Value::Null) if !self.is_terse => &[],
+                    Some(Value::Null) if !self.ruleset.is_terse => &[],
                     _ => return None,
                 }
             }
@@ -331,6 +303,11 @@ impl<'a> NftRuleset<'a> {
         }
         result
     }
+}
+
+/// Returns the kind and the content of an object, a statement or a verdict, which nft writes as a map with one key.
+pub(super) fn kind_and_content(value: &Value) -> Option<(&str, &Value)> {
+    value.as_object()?.iter().next().map(|(kind, content)| (kind.as_str(), content))
 }
 
 /// Returns whether `expression` reads the header of a protocol that `packet` does not use.

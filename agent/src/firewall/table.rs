@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::local_users::{LocalUserPolicy, RejectedUsers};
 use super::policy::{FirewallPolicy, FirewallPortRule, PortAllowedSources, ROUTES_RULE};
-use super::simulate::{NftRuleset, SimulatedPacket};
+use super::simulate::{NftRuleset, SimulatedPacket, kind_and_content};
 use crate::servers::engine::nimsforest::random_port::ClosedPortRange;
 
 /// The address family of the agent's nftables table: both IPv4 and IPv6.
@@ -91,9 +91,7 @@ impl NftTable {
         let mut found = false;
         let mut objects = Vec::new();
         for object in listing["nftables"].as_array().into_iter().flatten() {
-            let Some((kind, inner)) = object.as_object().and_then(|object| object.iter().next()) else {
-                continue;
-            };
+            let Some((kind, inner)) = kind_and_content(object) else { continue };
             found |= kind == "table" && inner["name"] == name && inner["family"] == TABLE_FAMILY;
             if inner["table"] == name && inner["family"] == TABLE_FAMILY {
                 objects.push(object.clone());

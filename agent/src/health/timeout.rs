@@ -54,13 +54,11 @@ impl<S> TimeoutStream<S> {
         result: Poll<io::Result<usize>>,
         cx: &mut Context<'_>,
     ) -> Poll<io::Result<usize>> {
-        match result {
-            Poll::Pending => self.poll_deadline(cx).map(Err),
-            Poll::Ready(result) => {
-                self.record_activity(false);
-                Poll::Ready(result)
-            }
+        if result.is_pending() {
+            return self.poll_deadline(cx).map(Err);
         }
+        self.record_activity(false);
+        result
     }
 }
 

@@ -23,7 +23,8 @@ const LOCK_RETRY_DELAY: Duration = Duration::from_millis(10);
 /// # Errors
 /// Fails with `state_dir` if the file cannot be read, or if other users can read it.
 pub fn read(settings: &AgentSettings, known: Option<&NodeKey>) -> Result<Option<NodeKey>, Fault> {
-    match read_secret_file(&StateFileKind::NodeKey.path(settings), MAX_KEY_BYTES) {
+    let path = StateFileKind::NodeKey.path(settings);
+    match read_secret_file(&path, MAX_KEY_BYTES) {
         Ok(text) => {
             let unchanged = known.filter(|key| key.to_secret().expose() == text.expose().trim());
             Ok(unchanged.cloned().or_else(|| text.expose().parse().ok()))
@@ -32,10 +33,7 @@ pub fn read(settings: &AgentSettings, known: Option<&NodeKey>) -> Result<Option<
             Ok(None)
         }
         Err(err) => {
-            let fault = Fault::new(
-                Reason::StateDir,
-                format!("the node's key {} {err}", StateFileKind::NodeKey.path(settings).display()),
-            );
+            let fault = Fault::new(Reason::StateDir, format!("the node's key {} {err}", path.display()));
             Err(match err {
                 SecretFileError::Unreadable(err) if err.kind() == std::io::ErrorKind::PermissionDenied => {
                     fault.with_remedy(SUDO_REMEDY)
@@ -52,13 +50,8 @@ pub fn read(settings: &AgentSettings, known: Option<&NodeKey>) -> Result<Option<
 /// Fails with `not_admitted` if it is missing or damaged, and otherwise like [`read`].
 pub fn load(settings: &AgentSettings) -> Result<NodeKey, Fault> {
     read(settings, None)?.ok_or_else(|| {
-        Fault::new(
-            Reason::NotAdmitted,
-            format!(
-                "the node's key {} is missing or damaged",
-                StateFileKind::NodeKey.path(settings).display()
-            ),
-        )
+        let path = StateFileKind::NodeKey.path(settings);
+        Fault::new(Reason::NotAdmitted, format!("the node's key {} is missing or damaged", path.display()))
     })
 }
 

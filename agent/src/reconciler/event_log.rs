@@ -45,10 +45,7 @@ pub async fn run_event_writer(
             () = stop.cancelled() => true,
         };
         if !is_stopping {
-            tokio::select! {
-                () = sleep(WRITE_DEBOUNCE_DELAY) => {}
-                () = stop.cancelled() => {}
-            }
+            stop.run_until_cancelled(sleep(WRITE_DEBOUNCE_DELAY)).await;
         }
         let events = snapshots.borrow().events.clone();
         if events != last_written {

@@ -194,10 +194,7 @@ impl ReconcileStateMachine {
 
     /// Returns the first reconcile step that is not in sync, or `None` if the node is fully reconciled.
     pub fn first_out_of_sync(&self) -> Option<ReconcileStepName> {
-        self.records
-            .iter()
-            .find(|(_, record)| !matches!(record.state, ReconcileStepState::InSync(_)))
-            .map(|(step, _)| *step)
+        self.records.iter().map(|(step, _)| *step).find(|step| !self.is_in_sync(*step))
     }
 
     fn index(&self, step: ReconcileStepName) -> Option<usize> {

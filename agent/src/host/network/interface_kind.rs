@@ -4,28 +4,21 @@
 use super::{HostNetwork, InterfaceAddress, NetworkInterface};
 
 /// Class of the interface that an address is on, ordered best first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, displaydoc::Display)]
 pub(super) enum NetworkInterfaceRank {
     /// The interface of the default route for the address's family.
+    #[displaydoc("the default route's interface")]
     Uplink,
     /// An interface that is attached to a network but does not carry the default route.
+    #[displaydoc("a network interface without the default route")]
     Attached,
     /// One end of a virtual pair whose other end is in another namespace. In a container it leads out, and on a host it
     /// leads into a container.
+    #[displaydoc("one end of a veth pair")]
     VethPair,
     /// A tunnel that carries the default route.
+    #[displaydoc("a tunnel that carries the default route")]
     Tunnel,
-}
-
-impl NetworkInterfaceRank {
-    pub(super) fn as_str(self) -> &'static str {
-        match self {
-            Self::Uplink => "the default route's interface",
-            Self::Attached => "a network interface without the default route",
-            Self::VethPair => "one end of a veth pair",
-            Self::Tunnel => "a tunnel that carries the default route",
-        }
-    }
 }
 
 /// Type of a network interface, regardless of routing.

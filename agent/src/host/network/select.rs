@@ -40,7 +40,7 @@ pub fn select_best(network: &HostNetwork) -> Result<SelectedNodeAddress, NoUsabl
     let ranks = network.addresses.iter().filter_map(|assigned| rank_address(network, assigned).ok());
     let rank = ranks.min().ok_or_else(|| NoUsableAddress(describe_others(network, None)))?;
     let last_resort_note = if rank.is_last_resort { ", as a last resort" } else { "" };
-    let rationale = format!("{} on {}{last_resort_note}", rank.class.as_str(), rank.interface_class.as_str());
+    let rationale = format!("{} on {}{last_resort_note}", rank.class.as_str(), rank.interface_class);
     Ok(SelectedNodeAddress {
         address: rank.address,
         explanation: explain_selection(network, rank.address, &rationale),

@@ -54,12 +54,7 @@ impl NimsforestClientTcpProxy {
         let (error_tx, listen_error) = watch::channel(None);
         let listener = ProxyListener { listen, limits: ProxyLimits::for_current_process(), error_tx };
         let thread = std::thread::Builder::new().name("clients".to_owned()).spawn(move || {
-            runtime.block_on(async {
-                tokio::select! {
-                    () = run_proxy(&listener, snapshots, release_rx) => {}
-                    () = stop.cancelled() => {}
-                }
-            });
+            runtime.block_on(stop.run_until_cancelled(run_proxy(&listener, snapshots, release_rx)));
         })?;
         Ok(Self { thread, release_tx, listen_error })
     }

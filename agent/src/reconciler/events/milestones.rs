@@ -41,10 +41,8 @@ impl MilestoneTracker {
                 Some(_) => "the node is ready after a restart of its engine",
             };
             events.push(NodeEvent {
-                subject: EventSubject::Ready,
                 status: EventStatus::Pass,
-                reason: None,
-                message: message.to_owned(),
+                ..NodeEvent::info(EventSubject::Ready, message)
             });
         }
         events

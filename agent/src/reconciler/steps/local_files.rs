@@ -136,12 +136,10 @@ impl DataDirReconcileStep {
                 Err(err) => {
                     let fault = Fault::new(Reason::DataDir, format!("{path} is not writable: {err}"));
                     // The systemd unit allows writes only to the paths that `agent.yaml` had at install time.
-                    let is_read_only = err == rustix::io::Errno::ROFS;
-                    Err(if is_read_only {
-                        fault.with_remedy("run `forest-agent install` again")
-                    } else {
-                        fault
-                    })
+                    match err {
+                        rustix::io::Errno::ROFS => Err(fault.with_remedy("run `forest-agent install` again")),
+                        _ => Err(fault),
+                    }
                 }
             },
             Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(ReconcileStepSyncStatus::Drifted(

@@ -2,6 +2,7 @@
 //! intended for morpheus are allowed, so a configuration from an untrusted source cannot exfiltrate the operator's
 //! other secrets.
 
+use forest_core::env_var::is_valid_name;
 use forest_core::yaml::{ConfigField, ConfigProblem};
 use serde::de::DeserializeOwned;
 
@@ -33,7 +34,7 @@ pub(super) fn expand(text: &str, env: &EnvironmentVariables) -> Result<String, (
     let mut rest = text;
     let mut out = String::new();
     while let Some((before, remainder)) = rest.split_once("${") {
-        let name = remainder.split_once('}').filter(|(name, _)| is_variable_name(name));
+        let name = remainder.split_once('}').filter(|(name, _)| is_valid_name(name));
         let Some((name, after)) = name else {
             return Err((
                 "`${` is not followed by a valid variable name and `}`".to_owned(),
@@ -66,7 +67,7 @@ pub fn find_disallowed_variable(text: &str) -> Option<(String, String)> {
 /// Returns the name in each `${NAME}` of a configuration value.
 pub(super) fn referenced_variables(text: &str) -> impl Iterator<Item = &str> {
     let names = text.split("${").skip(1).filter_map(|rest| rest.split_once('}').map(|(name, _)| name));
-    names.filter(|name| is_variable_name(name))
+    names.filter(|name| is_valid_name(name))
 }
 
 fn disallowed_variable_problem(name: &str) -> (String, String) {
@@ -81,15 +82,9 @@ fn is_credential(name: &str) -> bool {
     CREDENTIAL_VARIABLES.contains(&name) || name == OPERATOR_KEY_VARIABLE
 }
 
-fn is_variable_name(name: &str) -> bool {
-    !name.is_empty()
-        && !name.starts_with(|c: char| c.is_ascii_digit())
-        && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
-}
-
 /// Returns whether the whole configuration value is a single `${NAME}` reference. A variable's name is safe to display.
 pub(super) fn is_reference(text: &str) -> bool {
-    text.strip_prefix("${").and_then(|rest| rest.strip_suffix('}')).is_some_and(is_variable_name)
+    text.strip_prefix("${").and_then(|rest| rest.strip_suffix('}')).is_some_and(is_valid_name)
 }
 
 #[cfg(test)]

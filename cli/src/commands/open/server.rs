@@ -19,7 +19,7 @@ use forest_core::status_page::widgets::MessageRenderer;
 use jiff::Timestamp;
 use sha2::{Digest as _, Sha256};
 use tokio::net::TcpListener;
-use tokio::task::JoinHandle;
+use tokio::task::JoinSet;
 
 use super::collector::PageSnapshotReader;
 use super::view::{adapt_message, build_page};
@@ -32,7 +32,8 @@ pub(super) struct LocalPageServer {
     pub(super) url: String,
     /// An address that redirects to the page once. The browser gets this one, because other users can read its arguments.
     pub(super) single_use_url: String,
-    task: JoinHandle<io::Result<()>>,
+    /// Dropping the set stops the server.
+    _task: JoinSet<io::Result<()>>,
 }
 
 struct PageHandlerState {
@@ -71,13 +72,8 @@ impl LocalPageServer {
         let url = format!("http://{address}{}", state.page_path);
         let single_use_url = format!("http://{address}{}", state.single_use_path);
         let router = Router::new().fallback(get(respond)).with_state(Arc::new(state));
-        Ok(Self { url, single_use_url, task: tokio::spawn(axum::serve(listener, router).into_future()) })
-    }
-}
-
-impl Drop for LocalPageServer {
-    fn drop(&mut self) {
-        self.task.abort();
+        let task = JoinSet::from_iter([axum::serve(listener, router).into_future()]);
+        Ok(Self { url, single_use_url, _task: task })
     }
 }
 

@@ -17,6 +17,7 @@ use forest_core::platform::{self, OperatingSystem};
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::wait::Poller;
+use rustix::process::Signal;
 
 use crate::binaries::cache::ArtifactCache;
 use crate::config::{EngineBinarySelectionConfig, EngineKind};
@@ -209,7 +210,7 @@ impl LocalForestProvider {
         let responds = self.http.health(&target).await.is_ok();
         let requested_at = Instant::now();
         for agent in process::find_agents(&dir) {
-            agent.send_sighup().map_err(|err| {
+            agent.send_signal(Signal::HUP).map_err(|err| {
                 CliError::new(Reason::AgentStart, format!("failed to signal the agent of {node}: {err}"))
             })?;
         }

@@ -131,22 +131,12 @@ impl ProcessPidfdHandle {
         self.pid
     }
 
-    /// Sends SIGTERM to the process.
+    /// Sends `signal` to the process. SIGHUP makes an agent read its configuration again.
     ///
     /// # Errors
     /// Fails if the kernel rejects the signal. A process that has already exited is not an error.
-    pub fn terminate(&self) -> io::Result<()> {
-        self.fd.send_signal(Signal::TERM)
-    }
-
-    /// Sends SIGHUP, which makes an agent read its configuration again.
-    pub fn send_sighup(&self) -> io::Result<()> {
-        self.fd.send_signal(Signal::HUP)
-    }
-
-    /// Sends SIGKILL to the process.
-    pub fn kill(&self) -> io::Result<()> {
-        self.fd.send_signal(Signal::KILL)
+    pub fn send_signal(&self, signal: Signal) -> io::Result<()> {
+        self.fd.send_signal(signal)
     }
 
     /// Waits up to `timeout` for the process to exit, and returns whether it did.
@@ -210,7 +200,7 @@ mod tests {
         }
         assert!(all(&one).iter().all(Vec::is_empty));
         for processes in all(&ten) {
-            processes[0].terminate().unwrap();
+            processes[0].send_signal(Signal::TERM).unwrap();
             assert!(processes[0].wait_for_exit(Duration::from_secs(60)).await);
         }
         assert!(all(&ten).iter().all(Vec::is_empty), "a zombie must not count as a process of the node");

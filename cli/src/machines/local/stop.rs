@@ -5,6 +5,7 @@ use std::time::Duration;
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use futures::future::join_all;
+use rustix::process::Signal;
 
 use super::LocalForestProvider;
 use super::process::{self, ProcessPidfdHandle};
@@ -65,13 +66,11 @@ async fn stop_process(process: &ProcessPidfdHandle, grace: Duration, node: &Node
     let signal_error = |err: std::io::Error| {
         still_running_error(process, node, &format!("the process could not be signalled: {err}"))
     };
-    process.terminate().map_err(signal_error)?;
-    if process.wait_for_exit(grace).await {
-        return Ok(());
-    }
-    process.kill().map_err(signal_error)?;
-    if process.wait_for_exit(KILL_TIMEOUT).await {
-        return Ok(());
+    for (signal, timeout) in [(Signal::TERM, grace), (Signal::KILL, KILL_TIMEOUT)] {
+        process.send_signal(signal).map_err(signal_error)?;
+        if process.wait_for_exit(timeout).await {
+            return Ok(());
+        }
     }
     Err(still_running_error(process, node, "the process is still running after SIGKILL"))
 }

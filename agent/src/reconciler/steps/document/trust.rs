@@ -40,13 +40,17 @@ pub(super) fn verify(
     known: Option<&AcceptedDocument>,
     file: &SignedForestDocument,
 ) -> Result<TrustedDocument, DocumentRejection> {
-    match known {
-        _ if !settings.operator.keys.is_empty() => verify_closed(settings, &settings.operator, known, file),
-        Some(known) if known.document.file() == file => Ok(TrustedDocument::clone(&known.document)),
-        Some(known) if !known.is_open() => {
-            verify_closed(settings, &known.content().pins(), Some(known), file)
-        }
-        _ => verify_open(settings, known, file),
+    let pins = match known {
+        _ if !settings.operator.keys.is_empty() => &settings.operator,
+        Some(known) if known.document.file() == file => return Ok(TrustedDocument::clone(&known.document)),
+        Some(known) if !known.is_open() => &known.content().pins(),
+        _ => return verify_open(settings, known, file),
+    };
+    let document = file.verify(&settings.forest, pins, known.map(|known| &*known.document))?;
+    match &document.content().open_key {
+        // A key that is on the share has no authority, even if someone has pinned it.
+        Some(open_key) => Err(DocumentRejection::UnknownSigner(open_key.public_key().clone())),
+        None => Ok(document),
     }
 }
 
@@ -63,20 +67,6 @@ pub(super) fn verify_integrity(
 ) -> Result<TrustedDocument, DocumentRejection> {
     let pins = OperatorPins { keys: file.signer().into_iter().collect(), ..OperatorPins::default() };
     file.verify(&settings.forest, &pins, None)
-}
-
-fn verify_closed(
-    settings: &AgentSettings,
-    pins: &OperatorPins,
-    known: Option<&AcceptedDocument>,
-    file: &SignedForestDocument,
-) -> Result<TrustedDocument, DocumentRejection> {
-    let document = file.verify(&settings.forest, pins, known.map(|known| &*known.document))?;
-    match &document.content().open_key {
-        // A key that is on the share has no authority, even if someone has pinned it.
-        Some(open_key) => Err(DocumentRejection::UnknownSigner(open_key.public_key().clone())),
-        None => Ok(document),
-    }
 }
 
 fn verify_open(

@@ -50,11 +50,7 @@ struct WebDavListingEntry {
 pub fn parse_names(xml: &[u8], url: &Url) -> Result<Vec<String>, WebDavListingError> {
     let requested_path = decoded_segments(url);
     let entries = parse_entries(xml, url)?;
-    let requested_entry = entries
-        .iter()
-        .find(|entry| entry.segments == requested_path)
-        .ok_or(WebDavListingError::ResourceMissing)?;
-    if !requested_entry.is_dir {
+    if !find_requested(&entries, url)?.is_dir {
         return Err(WebDavListingError::NotADirectory);
     }
     let is_child = |entry: &&WebDavListingEntry| {
@@ -65,13 +61,16 @@ pub fn parse_names(xml: &[u8], url: &Url) -> Result<Vec<String>, WebDavListingEr
 
 /// Returns the modification time of the resource at `url`, by the server's clock.
 pub fn parse_modified(xml: &[u8], url: &Url) -> Result<Timestamp, WebDavListingError> {
-    let requested_path = decoded_segments(url);
     let entries = parse_entries(xml, url)?;
-    let requested_entry = entries
-        .into_iter()
-        .find(|entry| entry.segments == requested_path)
-        .ok_or(WebDavListingError::ResourceMissing)?;
-    requested_entry.modified.ok_or(WebDavListingError::NoModificationTime)
+    find_requested(&entries, url)?.modified.ok_or(WebDavListingError::NoModificationTime)
+}
+
+fn find_requested<'a>(
+    entries: &'a [WebDavListingEntry],
+    url: &Url,
+) -> Result<&'a WebDavListingEntry, WebDavListingError> {
+    let path = decoded_segments(url);
+    entries.iter().find(|entry| entry.segments == path).ok_or(WebDavListingError::ResourceMissing)
 }
 
 fn parse_entries(xml: &[u8], base: &Url) -> Result<Vec<WebDavListingEntry>, WebDavListingError> {

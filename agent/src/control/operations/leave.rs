@@ -16,6 +16,8 @@ use crate::servers::engine::store::{self, JetStreamStoreContentKind};
 
 /// Time that a stage of the leave may take before its note says what it is waiting for.
 const STAGE_DETAIL_DELAY: Duration = Duration::from_secs(30);
+/// Time without access to the share after which a command stops waiting. The leave itself stays requested.
+const SHARE_OUTAGE_TIMEOUT: Duration = Duration::from_secs(90);
 
 impl ControlOperation {
     pub(super) async fn leave(&mut self, force: bool) -> Result<NodeLeaveRequest, Fault> {
@@ -29,11 +31,13 @@ impl ControlOperation {
         self.wait_for_leave(&request_id).await
     }
 
-    /// Waits until the node has left or the request `request_id` has been refused.
+    /// Waits until the node has left or the request `request_id` has been refused. Moving data may take any time,
+    /// but an outage of the share ends the wait with `registry_unreadable`.
     pub(super) async fn wait_for_leave(&mut self, request_id: &str) -> Result<NodeLeaveRequest, Fault> {
         let file = LeaveRequestFile::new(&self.daemon.settings);
         let mut stage = None;
         let mut stage_began_at = Instant::now();
+        let mut share_read_at = Instant::now();
         loop {
             let request = self.run_blocking(|settings| LeaveRequestFile::new(settings).try_read()).await?;
             let request = request.filter(|request| request.request == request_id).ok_or_else(|| {
@@ -42,6 +46,13 @@ impl ControlOperation {
             })?;
             if request.state != NodeLeaveStatus::Requested {
                 return self.run_blocking(|settings| Ok(confirm_evacuation(settings, request))).await;
+            }
+            if self.daemon.observed.borrow().share.is_fresh(&self.daemon.settings) {
+                share_read_at = Instant::now();
+            } else if share_read_at.elapsed() >= SHARE_OUTAGE_TIMEOUT {
+                let message = "the node cannot read the share, and continues to leave as soon as it can";
+                let remedy = "run `forest-agent status` on the node to find the cause";
+                return Err(Fault::new(Reason::RegistryUnreadable, message).with_remedy(remedy));
             }
             let recorded_stage = self.recorded_leave_stage();
             if recorded_stage > stage {

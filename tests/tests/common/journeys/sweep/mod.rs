@@ -44,6 +44,13 @@ journey_test!(Slow, planted_loss_fails_the_sweep, {
     assert!(message.contains("failed to read the acknowledged message 1:"), "{message}");
 });
 
+journey_test!(Slow, shrink_stops_waiting_for_a_missing_share, {
+    let delay = Duration::from_secs(3);
+    let round = Round { step: &STEPS[3], target: 0, fault: FaultKind::MissingShare, delay, ..Round::draw(0) };
+
+    setups::local(&|forest| sweep(forest, round, Duration::ZERO));
+});
+
 /// The random choices of one round.
 #[derive(Clone, Copy)]
 struct Round {

@@ -93,6 +93,8 @@ mod tests {
             ("[Forest] Warning: failed to create tree orders: syntax error", true),
             ("⚠️  Failed to load runtime config: failed to parse config YAML", true),
             ("⚠️  Failed to create runtime forest: failed to create treehouse a", true),
+            ("[WebhookServer] Server error: listen tcp [::]:8086: bind: address already in use", true),
+            ("[API] Server error: listen tcp 127.0.0.1:8080: bind: address already in use", true),
             ("⚠️  Failed to create AI brain: no AI API key found", false),
             ("[Tree:orders] Error in process(): [Forest] Warning: from a client", false),
         ] {

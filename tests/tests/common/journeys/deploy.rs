@@ -1,7 +1,7 @@
 //! The steps that deploy NimsForest's files, and that bring them back from a backup.
 
 use std::fs;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpListener};
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -34,8 +34,8 @@ trees:
   shop: { watches: river.shop, publishes: payment.completed, script: shop.lua }
   orders: { watches: river.orders, publishes: order.placed, script: ../scripts/orders.lua }
 "#;
-const WEBHOOK_KEYS: &str = "ports: { webhooks: { port: 8081, from: [any] } }
-engine: { kind: nimsforest, files: [app/config/forest.yaml], env: [NIMSFOREST_WEBHOOK_ADDR, SHOP_SECRET] }";
+const WEBHOOK_PORT_KEYS: &str = "ports: { webhooks: { port: 8081, from: [any] } }";
+const WEBHOOK_ENGINE_KEYS: &str = "engine: { kind: nimsforest, files: [app/config/forest.yaml], env: [NIMSFOREST_WEBHOOK_ADDR, SHOP_SECRET] }";
 const WEBHOOK_SECRET: &str = "webhook-signing-key";
 /// Time after which an order that got no result is sent again.
 const ORDER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -69,7 +69,7 @@ pub(super) fn webhooks_become_tasks_before_and_after_a_failover(journey: &mut Jo
     write_file(forest, FOREST_YAML_PATH, WEBHOOK_FOREST_YAML);
     write_file(forest, SCRIPT_PATH, &script(2));
     write_file(forest, "config/shop.lua", "function process(input)\n  return input.body\nend\n");
-    let mut apply = forest.apply_command(&format!("{WEBHOOK_KEYS}\n{USER_KEYS}"));
+    let mut apply = forest.apply_command(&format!("{WEBHOOK_PORT_KEYS}\n{WEBHOOK_ENGINE_KEYS}\n{USER_KEYS}"));
     apply.env("NIMSFOREST_WEBHOOK_ADDR", "[::]:8081").env("SHOP_SECRET", WEBHOOK_SECRET);
     let planned = changes(&run_command(&mut apply).assert_exit_code(0));
     for change in ["add ports.webhooks", "change cloud firewall"] {
@@ -134,6 +134,24 @@ pub(super) fn files_that_do_not_work_are_rolled_back(journey: &mut Journey) {
     assert!(exported["env"].as_array().unwrap().contains(&json!("TOKEN")), "{exported}");
     assert_eq!(forest.run_ok("apply -f exported/grove.yaml")["result"], "unchanged");
     forest.run("export grove --dir exported").assert_exit_code(2);
+
+    assert_taken_webhook_port_is_rolled_back(forest);
+}
+
+/// The forest must be local, so that it shares its ports with the test.
+fn assert_taken_webhook_port_is_rolled_back(forest: &JourneyForest) {
+    let version = running_version(forest);
+    let other_program = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = other_program.local_addr().unwrap().to_string();
+    write_file(forest, FOREST_YAML_PATH, WEBHOOK_FOREST_YAML);
+    for path in [SCRIPT_PATH, "config/shop.lua"] {
+        write_file(forest, path, &script(version + 1));
+    }
+    let mut apply = forest.apply_command(WEBHOOK_ENGINE_KEYS);
+    apply.env("NIMSFOREST_WEBHOOK_ADDR", address).env("SHOP_SECRET", WEBHOOK_SECRET);
+
+    assert_rolled_back(run_command(&mut apply), "address already in use");
+    assert_eq!(running_version(forest), version);
 }
 
 /// The second device has the configuration and the keys, but neither the first one's state nor any version of the files.

@@ -57,10 +57,13 @@ fn is_runtime_failure(message: &str) -> bool {
         && (message.contains("runtime forest: ") || message.contains("runtime config: "))
 }
 
-/// Returns the first message in `lines` that reports that forest.yaml or one of its components was not loaded.
+/// Returns the first message in `lines` that reports that forest.yaml or one of its components was not loaded,
+/// or that a server cannot listen. NimsForest retries none of these before its next start.
 pub fn find_load_error(lines: &[RetainedLogLine]) -> Option<String> {
-    let is_load_error =
-        |message: &str| is_runtime_failure(message) || message.starts_with(SKIPPED_COMPONENT_PREFIX);
+    let prefixes = [SKIPPED_COMPONENT_PREFIX, WEBHOOK_ERROR_PREFIX, API_ERROR_PREFIX];
+    let is_load_error = |message: &str| {
+        is_runtime_failure(message) || prefixes.iter().any(|prefix| message.starts_with(prefix))
+    };
     let line = lines.iter().find(|line| is_load_error(message_of(&line.raw)))?;
     Some(message_of(&line.redacted).trim_start_matches(WARNING_PREFIX).trim().to_owned())
 }

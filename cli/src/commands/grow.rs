@@ -166,7 +166,13 @@ impl GrowForestArgs {
                 {
                     (false, "not adding a node: another command has just changed the members".to_owned())
                 }
-                Ok(()) => (true, explanation),
+                Ok(()) => match provider.registry_client().read_signed(id)?.unfinished_operations().next() {
+                    Some(operation) => {
+                        let obstacle = format!("`{}` is unfinished", operation.command);
+                        (false, format!("not adding a node: {obstacle}; run `morpheus doctor {id}`"))
+                    }
+                    None => (true, explanation),
+                },
             };
         }
         let mut error = None;
@@ -235,6 +241,9 @@ fn decide_auto_grow(
     } else if let Some(remaining) = cooldown_remaining(record.grown_at, args.cooldown, now) {
         let remaining = pluralize(usize::try_from(remaining).unwrap_or_default(), "second");
         format!("the cooldown after the last order ends in {remaining}")
+    } else if report.healthy_nodes < report.total_nodes {
+        // The fault may be the cause of the load, and a new node does not repair it.
+        format!("not all nodes are healthy; run `morpheus doctor {}`", record.id)
     } else {
         return (true, "adding one node: the load is above the threshold".to_owned());
     };
@@ -300,6 +309,10 @@ mod tests {
         assert!(!decide(&report, &record, "--auto").0);
         report.cpu_high = true;
         report.total_nodes = 3;
+        report.healthy_nodes = 2;
+        let (should_add, explanation) = decide(&report, &record, "--auto");
+        assert!(!should_add && explanation.contains("`morpheus doctor grove`"), "{explanation}");
+        report.healthy_nodes = 3;
         assert!(decide(&report, &record, "--auto").0);
         assert!(decide(&report, &record, "--auto --max-nodes 3").1.contains("--max-nodes 3"));
         record.grown_at = "2026-11-22T20:15:00Z".parse().ok();

@@ -151,6 +151,19 @@ fn auto_grow_adds_nodes_under_load_within_the_limit_and_cooldown() {
         "{in_cooldown:?}"
     );
     assert_eq!(auto(&["--cooldown", "0"]).json()["added"], json!(["grove-node-3"]));
+
+    let assert_adds_none = |obstacle: &str| {
+        let report = auto(&["--cooldown", "0"]).json();
+        assert_eq!(report["added"], json!([]));
+        assert!(report["reasons"].to_string().contains(obstacle), "{report:#}");
+    };
+    // The fake agent serves no request of a restart.
+    let restart = home.run(&["node", "restart", "grove", "--yes"]);
+    assert!(restart.stderr.contains("resume with"), "{restart:?}");
+    assert_adds_none("is unfinished");
+    kill(home.agent_pids("grove")[0]);
+    wait_until("the killed agent has exited", || home.agent_pids("grove").len() == 2);
+    assert_adds_none("not all nodes are healthy");
 }
 
 #[test]

@@ -46,6 +46,9 @@ pub struct GrowCommandReport {
     /// Whether the engine is NimsForest, so that a new node would be a standby.
     #[serde(skip)]
     pub runs_nimsforest: bool,
+    /// Number of nodes that respond and have no problem other than overload.
+    #[serde(skip)]
+    pub healthy_nodes: usize,
 }
 
 /// One node in the output of `grow`.
@@ -130,6 +133,11 @@ pub fn grow_report(
         error: None,
         remedy: None,
         high_load_remedy: None,
+        healthy_nodes: reports(probes)
+            .filter(|report| {
+                report.checks.iter().into_iter().all(|(_, check)| check.passes_apart_from_overload())
+            })
+            .count(),
         runs_nimsforest: reports(probes).any(|report| report.engine.kind == EngineKind::Nimsforest.as_str()),
     }
 }
@@ -178,7 +186,9 @@ fn round_to_tenths(value: f64) -> f64 {
 
 #[cfg(test)]
 mod tests {
+    use forest_core::health::HealthCheckName;
     use forest_core::nats_monitor::Varz;
+    use forest_core::reason::Reason;
 
     use super::*;
     use crate::transport::probe::samples::{healthy_probe, report_mut};
@@ -232,6 +242,16 @@ mod tests {
         );
         let unreachable = grow_report("grove", &[fake_probe(1, None)], &[], 0.0);
         assert_eq!((unreachable.avg_cpu_percent, unreachable.cpu_high), (0.0, false));
+    }
+
+    #[test]
+    fn node_counts_as_healthy_only_if_it_responds_and_is_at_most_overloaded() {
+        for (reason, expected) in [(Reason::ServerSlow, 2), (Reason::StoreFull, 2), (Reason::GateFailed, 1)] {
+            let mut probes = [loaded_probe(1, 90.0), loaded_probe(2, 90.0), fake_probe(3, None)];
+            let check = &mut report_mut(&mut probes[0]).checks[HealthCheckName::NatsJetstream];
+            (check.status, check.reason) = (HealthStatus::Warn, Some(reason.into()));
+            assert_eq!(grow_report("grove", &probes, &[], 80.0).healthy_nodes, expected, "{reason:?}");
+        }
     }
 
     #[test]

@@ -25,7 +25,7 @@ use crate::servers::engine::nats_config::{NatsServerConfigInputs, NatsServerRole
 use crate::servers::engine::server_options::NodeServerOptions;
 use crate::servers::engine::store::downgrade_guard::StoreDowngradeGuard;
 use crate::servers::engine::version::BinaryVersionCache;
-use crate::servers::engine::{config_files, nats_server};
+use crate::servers::engine::{EngineProperties, config_files, nats_server};
 use crate::servers::supervisor::ChildCommand;
 
 /// Returns the prediction for the step `name`, given the result of its check.
@@ -133,7 +133,7 @@ async fn predict_steps(
                     .await
                     .unwrap_or_else(|fault| prediction(name, Err(fault)))
             }
-            (ReconcileStepName::Leave | ReconcileStepName::Witness, Some(_)) => prediction(
+            (_, Some(report)) if is_left_to_agent(name, settings, report) => prediction(
                 name,
                 Ok(ReconcileStepSyncStatus::InSync("this step is handled by the running agent".to_owned())),
             ),
@@ -148,6 +148,19 @@ async fn predict_steps(
         ));
     }
     lines
+}
+
+/// Returns whether a step is not checked, because it depends on what only the running agent knows about its servers.
+fn is_left_to_agent(name: ReconcileStepName, settings: &AgentSettings, report: &HealthReport) -> bool {
+    match name {
+        ReconcileStepName::Leave | ReconcileStepName::Witness => true,
+        ReconcileStepName::Ingress => report.ingress.is_some(),
+        // The rules may contain the client port that the engine has picked.
+        ReconcileStepName::Firewall if !EngineProperties::of(settings).has_fixed_client_port => {
+            report.checks[HealthCheckName::FirewallRules].status == HealthStatus::Pass
+        }
+        _ => false,
+    }
 }
 
 /// Returns the predicted outcome of `step` from the dry run's predictions so far.

@@ -83,9 +83,14 @@ impl From<SystemdInstallOutcome> for InstallOutput {
     }
 }
 
+/// Returns whether the node of `config` is installed as this machine's systemd service.
+pub(super) fn has_service(config: &Path) -> bool {
+    Path::new(UNIT_DIR).join(UNIT_NAME).exists() && is_system_config(config)
+}
+
 /// Lets the agent `binary` update the units to its own version, if systemd runs the node of `config` with such units.
 pub(super) fn refresh_units(binary: &Path, config: &Path) -> anyhow::Result<()> {
-    if Path::new(UNIT_DIR).join(UNIT_NAME).exists() && is_system_config(config) {
+    if has_service(config) {
         run_tool(&binary.to_string_lossy(), &["install", "--config", &config.to_string_lossy()])?;
     }
     Ok(())

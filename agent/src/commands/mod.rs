@@ -56,6 +56,7 @@ use crate::cli::{AgentCli, AgentCliSubcommand, BackupSubcommand};
 use crate::config::{AgentSettings, ConfigError};
 use crate::control::{self, ControlRequest};
 use crate::fault::{Fault, format_chain, state_dir_fault};
+use crate::host::service_user::{INGRESS_USER_NAME, SERVICE_USER_NAME};
 use crate::host::state_file::format;
 use crate::logging::LoggingEnvVars;
 use crate::reconciler::steps::{ReconcileStepDeps, RegistryCache};
@@ -128,10 +129,7 @@ impl ProcessEnv {
     fn complete_settings(&self, mut settings: AgentSettings) -> AgentSettings {
         settings.engine.user = settings.engine.user.or_else(|| self.engine_user.clone());
         if settings.engine.user.is_some() && rustix::process::geteuid().is_root() {
-            settings
-                .ingress
-                .user
-                .get_or_insert_with(|| crate::host::service_user::INGRESS_USER_NAME.to_owned());
+            settings.ingress.user.get_or_insert_with(|| INGRESS_USER_NAME.to_owned());
         }
         settings
     }
@@ -163,7 +161,7 @@ pub fn run(cli: &AgentCli, environment: &ProcessEnv) -> ExitCode {
 
 fn dispatch(cli: &AgentCli, environment: &ProcessEnv) -> CommandResult {
     let common = &cli.common;
-    let settings = match &cli.command {
+    let mut settings = match &cli.command {
         AgentCliSubcommand::Completions { shell } => return Ok(print_completions(*shell, common.json)),
         AgentCliSubcommand::Mount => return mount::run(common, environment),
         // Not every request needs an agent.yaml.
@@ -173,6 +171,10 @@ fn dispatch(cli: &AgentCli, environment: &ProcessEnv) -> CommandResult {
         AgentCliSubcommand::Uninstall { data } => uninstall::load_settings(&common.config, *data)?,
         _ => AgentSettings::load(&common.config)?,
     };
+    // A shell lacks the variable in which the unit names the servers' user, and the firewall rules depend on that user.
+    if matches!(cli.command, AgentCliSubcommand::Check) && install::has_service(&common.config) {
+        settings.engine.user.get_or_insert_with(|| SERVICE_USER_NAME.to_owned());
+    }
     let settings = Arc::new(environment.complete_settings(settings));
     // JSON is read by programs, whose users may be on another machine.
     if !common.json {

@@ -48,6 +48,7 @@ journeys! {
     }
 
     System team on production {
+        team::agent_check_finds_nothing_to_change(3),
         commands::add_and_remove_a_user(3),
         commands::set_a_variable_and_restart(3),
         balance::grow_and_rebalance(3),
@@ -116,6 +117,7 @@ journeys! {
     }
 
     Slow nimsforest_commands on ssh_nimsforest {
+        team::agent_check_finds_nothing_to_change(3),
         commands::change_the_sync_interval(3),
         commands::set_a_variable_and_restart(3),
         commands::upgrade_the_agent(3),

@@ -6,6 +6,7 @@ use forest_core::signed_document::OperatorKey;
 use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary};
 use forest_tests::nats;
 use forest_tests::s3_server::{BACKUP_URL, ROOT_KEY};
+use forest_tests::wait::wait_for_value;
 use serde_json::json;
 
 use super::accounts::connect_as;
@@ -40,6 +41,19 @@ impl BackupBucket {
             ("AWS_ACCESS_KEY_ID", ROOT_KEY[0]),
             ("AWS_SECRET_ACCESS_KEY", ROOT_KEY[1]),
         ]
+    }
+}
+
+/// The command runs in a shell, which has neither the unit's variables nor the daemon's state.
+pub(super) fn agent_check_finds_nothing_to_change(journey: &mut Journey) {
+    let forest = &journey.forest;
+    let JourneyHosts::Ssh(machines) = &forest.hosts else { panic!("this step needs ssh machines") };
+    for node in forest.nodes() {
+        wait_for_value(
+            &format!("the check of {} finds nothing to change", node.id),
+            || machines.run(forest.machine_of(&node), "forest-agent check --json").json(),
+            |report| report["status"] == "ok",
+        );
     }
 }
 

@@ -87,12 +87,12 @@ impl TeardownArgs {
         let options = MachineTeardownOptions { delete_data: self.data, force: self.force };
         let mut results = ExecutionResults::default();
         let mut progress = cx.ui.progress();
+        let mut command = format!("morpheus teardown {id}");
+        command.extend(self.data.then_some(" --data"));
+        command.extend(self.force.then_some(" --force"));
         progress.set_resume_hint(InterruptedCommandHint {
             notice: format!("the remaining nodes of forest {id} keep running"),
-            resume_command: format!(
-                "morpheus teardown {id}{}",
-                if options.delete_data { " --data" } else { "" }
-            ),
+            resume_command: command.clone(),
             undo_command: None,
         });
         let destroy_all = async |registry: &Registry| {
@@ -118,7 +118,12 @@ impl TeardownArgs {
                     .and_then(|()| delete_client_keys())
             }
             Err(error) => {
-                Err(CliError::new(error.reason, format!("{error}\nnext: run `morpheus teardown {id}` again")))
+                // The provider decides whether a machine may be abandoned. One that refuses the login is still running.
+                let next = match !self.force && error.message.contains("--force") {
+                    true => format!("run `{command}` again, or `{command} --force` to abandon those nodes"),
+                    false => format!("run `{command}` again"),
+                };
+                Err(CliError::new(error.reason, format!("{error}\nnext: {next}")))
             }
         };
         report.cost = provider.machines.cost().await;

@@ -52,7 +52,9 @@ fn cluster_creation_over_ssh_resumes_after_a_kill_and_refuses_machines_of_anothe
     assert!(refused.contains("grove-node-2"), "{refused}");
 
     machines.kill(2);
-    assert!(run_morpheus(&machines, "teardown grove --yes").assert_exit_code(1).stderr.contains("--force"));
+    let failure = run_morpheus(&machines, "teardown grove --yes").assert_exit_code(1).stderr;
+    let (_, next) = failure.rsplit_once("next: ").unwrap();
+    assert!(next.contains("teardown grove --force"), "{failure}");
     let _ = run_morpheus(&machines, "teardown grove --yes --force").assert_exit_code(0);
     assert_uninstalled(&machines, 1);
     machines.power_on(2);

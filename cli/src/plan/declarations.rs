@@ -157,7 +157,7 @@ impl Planner<'_> {
         }
         self.describe_spec_changes(removed, compared);
         for change in &mut self.plan.summary.changes[known_changes..] {
-            change.adds_declaration = change.action == ChangeAction::Add;
+            change.is_routine = matches!(change.action, ChangeAction::Add | ChangeAction::Remove);
         }
         self.warn_of_pitfalls();
         let is_resumed = self

@@ -1,5 +1,7 @@
 //! The description of a plan, as text and as JSON. Every command that changes a forest shows it.
 
+use std::collections::BTreeMap;
+
 use forest_core::streams::{DataSafetyPlan, format_short_name_list, max_list_len};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -61,22 +63,17 @@ pub(crate) struct PlannedChange {
     pub(crate) detail: String,
     /// Whether the plan is refused without `--prune` because of this change.
     pub(crate) requires_prune: bool,
-    /// Whether the change only adds a stream, a bucket or a consumer, so that a long plan may just count it.
+    /// Whether the change adds or removes a stream, a bucket or a consumer, so that a long plan may just count it. The
+    /// effects on streams name every removal that loses data.
     #[serde(skip)]
-    pub(crate) adds_declaration: bool,
+    pub(crate) is_routine: bool,
 }
 
 impl PlannedChange {
     /// Creates a change, which requires `--prune` if it is a removal.
     pub(crate) fn new(action: ChangeAction, subject: impl Into<String>, detail: impl Into<String>) -> Self {
         let requires_prune = action == ChangeAction::Remove;
-        Self {
-            action,
-            subject: subject.into(),
-            detail: detail.into(),
-            requires_prune,
-            adds_declaration: false,
-        }
+        Self { action, subject: subject.into(), detail: detail.into(), requires_prune, is_routine: false }
     }
 
     /// Creates a change to the variable `name`.
@@ -202,10 +199,11 @@ impl PlanSummary {
         let row = |change: &PlannedChange| {
             vec![change.action.to_string(), change.subject.clone(), change.detail.clone()]
         };
-        let mut additions = 0;
+        let mut counts = BTreeMap::<String, usize>::new();
         let shown = self.changes.iter().filter(|change| {
-            additions += usize::from(change.adds_declaration);
-            !change.adds_declaration || additions <= max_list_len()
+            let count = counts.entry(change.action.to_string()).or_default();
+            *count += usize::from(change.is_routine);
+            !change.is_routine || *count <= max_list_len()
         });
         let mut lines = vec![match self.changes.is_empty() {
             true => format!("no changes to forest {forest}"),
@@ -214,10 +212,9 @@ impl PlanSummary {
                 format!("plan for forest {forest}:\n{table}")
             }
         }];
-        if let omitted @ 1.. = additions.saturating_sub(max_list_len()) {
-            lines.push(format!(
-                "and {omitted} more of the added streams, buckets and consumers, which -v lists"
-            ));
+        for (action, count) in counts.into_iter().filter(|(_, count)| *count > max_list_len()) {
+            let rest = count - max_list_len();
+            lines.push(format!("and {rest} more streams, buckets or consumers to {action}, which -v lists"));
         }
         lines.extend(self.new_servers.as_ref().map(PlannedServerOrder::render));
         // These actions interrupt streams by their nature, so the plan must not say that none is affected.

@@ -4,6 +4,7 @@ use std::borrow::Borrow;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 const SHORT_LIST_LEN: usize = 8;
+const EXAMPLE_COUNT: usize = 3;
 
 static MAX_LIST_LEN: AtomicUsize = AtomicUsize::new(SHORT_LIST_LEN);
 
@@ -35,7 +36,13 @@ pub(super) fn join_bounded(names: &[impl Borrow<str>], separator: &str) -> Strin
     join_first(max_list_len(), names, separator)
 }
 
-fn join_first(count: usize, names: &[impl Borrow<str>], separator: &str) -> String {
+/// Joins the `causes` of a refusal. Each is a whole clause, so fewer are shown than in a list of names.
+pub(super) fn join_causes(causes: &[String]) -> String {
+    join_first(if max_list_len() == SHORT_LIST_LEN { EXAMPLE_COUNT } else { usize::MAX }, causes, "; ")
+}
+
+/// Joins the first `count` of `names`, and counts the rest.
+pub(super) fn join_first(count: usize, names: &[impl Borrow<str>], separator: &str) -> String {
     match names.split_at_checked(count) {
         Some((listed, rest)) if !rest.is_empty() => {
             format!("{} and {} more", listed.join(separator), rest.len())

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::name_list::join_bounded;
+use super::name_list::{join_causes, join_first};
 use super::{InventoryCompleteness, StreamInventory};
 
 /// An operation that stops, removes or empties servers. Nodes are named by id.
@@ -226,7 +226,7 @@ impl DataSafetyPlan {
             return Err(DataAtRiskError(format!(
                 "the operation would spread the damage of a diverged replica ({}); nothing was changed; run \
                  `morpheus stream verify FOREST --repair` first",
-                join_bounded(&blockers, "; ")
+                join_causes(&blockers)
             )));
         }
         if accept_data_loss || !self.requires_accept_data_loss {
@@ -237,7 +237,7 @@ impl DataSafetyPlan {
         Err(DataAtRiskError(format!(
             "the operation could lose data ({}); nothing was changed; remove the cause, or run the command \
              again with --accept-data-loss",
-            join_bounded(&risks, "; ")
+            join_causes(&risks)
         )))
     }
 
@@ -254,7 +254,7 @@ impl DataSafetyPlan {
         Err(DataAtRiskError(format!(
             "these streams cannot be moved to a remaining node ({}); nothing was changed; change their placement \
              or max_bytes, make room or add a node, and run the command again",
-            join_bounded(&unmovable, "; ")
+            join_causes(&unmovable)
         )))
     }
 
@@ -288,8 +288,8 @@ impl DataSafetyPlan {
         self.render_summary(usize::MAX)
     }
 
-    /// Like [`Self::render`], but names only `max_names` of the objects that move or pause in the same way. Every other
-    /// effect is always listed.
+    /// Like [`Self::render`], but names only `max_names` of the objects that are affected in the same way. Losses
+    /// are always listed.
     #[must_use]
     pub fn render_summary(&self, max_names: usize) -> String {
         if self.is_empty() {
@@ -298,15 +298,13 @@ impl DataSafetyPlan {
         let mut lines: Vec<String> = self.describe_unreadable().into_iter().collect();
         for effects in self.effects.chunk_by(|first, second| first.kind == second.kind) {
             lines.push(format!("{}:", effects[0].kind.heading()));
-            let mut counts = BTreeMap::<&str, usize>::new();
-            for effect in effects {
-                let count = counts.entry(&effect.detail).or_default();
-                *count +=
-                    usize::from(matches!(effect.kind, DataEffectKind::Unavailable | DataEffectKind::Moved));
-                lines.extend((*count <= max_names).then(|| format!("  {}", effect.describe())));
+            let max_names = if effects[0].kind.is_loss() { usize::MAX } else { max_names };
+            let mut names_by_detail = BTreeMap::<_, Vec<_>>::new();
+            for PlannedDataEffect { stream, consumer, detail, .. } in effects {
+                names_by_detail.entry(detail).or_default().push(format_subject(stream, consumer.as_deref()));
             }
-            for (detail, count) in counts.into_iter().filter(|(_, count)| *count > max_names) {
-                lines.push(format!("  and {} more, which -v lists: {detail}", count - max_names));
+            for (detail, names) in names_by_detail {
+                lines.push(format!("  {}: {detail}", join_first(max_names, &names, ", ")));
             }
         }
         lines.join("\n")

@@ -357,6 +357,19 @@ fn refusal_counts_most_of_many_lost_streams_and_the_plan_lists_them_all() {
     let removal = ServerOperation::Remove { nodes: vec!["n1".to_owned()] };
     let plan = DataSafetyPlan::new(&forest("+", streams), &removal);
     let refusal = plan.approve(false).unwrap_err().to_string();
-    assert!(refusal.len() < 1500 && refusal.contains("292 more"), "{refusal}");
+    assert!(refusal.len() < 500 && refusal.contains("297 more"), "{refusal}");
     assert!(plan.render_summary(8).contains("S299"));
+}
+
+#[test]
+fn summary_has_one_line_for_the_streams_that_are_affected_in_the_same_way() {
+    let streams = (0..8).map(|n| stream(&format!("S{n}"), ["+..", ".+."][n % 2])).collect();
+    let plan = DataSafetyPlan::new(&forest("+++", streams), &restart(&[1, 2]));
+    let expected = [
+        "will be unavailable:",
+        "  S0, S2 and 2 more: while n1 restarts",
+        "  S1, S3 and 2 more: while n2 restarts",
+    ];
+    assert_eq!(plan.render_summary(2), expected.join("\n"));
+    assert!(plan.render().contains("S1, S3, S5, S7: "));
 }

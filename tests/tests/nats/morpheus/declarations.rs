@@ -71,7 +71,8 @@ fn assert_long_plans_hide_only_routine_rows(cli: &LocalForestCliFixture) {
     assert_eq!(refusal.to_string().matches("streams.OLD").count(), 12, "{refusal:#}");
 
     for (line, name, count) in [
-        ("apply -f spec.yaml --prune", "streams.OLD", 12),
+        ("apply -f spec.yaml --prune", "streams.OLD", 8),
+        ("apply -f spec.yaml --prune -v", "streams.OLD", 12),
         ("apply -f spec.yaml --prune", "streams.NEW", 8),
         ("apply -f spec.yaml --prune -v", "streams.NEW", 12),
         ("node restart grove", "OLD", 8),

@@ -286,9 +286,9 @@ impl Executor<'_> {
                 let keyring = ClientCredentialStore::for_forest(&target.forest, self.cx.env)?;
                 // A teardown may have kept this seed for a restore, and no backup holds it.
                 if let Some(copy) = keyring.preserve_seed(name)? {
-                    self.cx.ui.print_warning(&format!(
-                        "user {name} gets a new key; if you recreate the forest from a backup that needs the \
-                         earlier one, copy {} to {}",
+                    self.cx.ui.print_info(&format!(
+                        "note:     user {name} gets a new key; if you recreate the forest from a backup that \
+                         needs the earlier one, copy {} to {}",
                         copy.display(),
                         keyring.seed_path(name).display()
                     ));

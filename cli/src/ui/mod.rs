@@ -310,7 +310,7 @@ impl Ui {
     /// Prints the warnings again that the operator may have missed during a long command.
     fn repeat_warnings(&self) {
         for message in warnings::take_old(Instant::now()) {
-            self.print_info(&warnings::label(&message));
+            self.print_info(&warnings::label(&format!("(repeated) {message}")));
         }
     }
 

@@ -4,7 +4,7 @@
 //! introduction ends in "as `NAME`:" is saved as that file.
 
 use std::fs;
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{DirBuilderExt as _, symlink};
 use std::path::Path;
 use std::process::Command;
 
@@ -42,7 +42,7 @@ fn install_programs(bin: &Path) {
     symlink(nats::server(), bin.join("nats-server")).unwrap();
 }
 
-/// Saves the files of `page` in `home`, runs its commands there, and returns their standard output. `shell` must build a
+/// Saves the files of `page` in `home`, runs its commands there, and returns all that they print. `shell` must build a
 /// command for `sh` that has `home/bin` in its `PATH`.
 fn follow_page(page: &str, home: &Path, shell: impl Fn() -> Command) -> String {
     install_programs(&home.join("bin"));
@@ -65,7 +65,8 @@ fn follow_page(page: &str, home: &Path, shell: impl Fn() -> Command) -> String {
                 let mut command = shell();
                 command.arg("-c").arg(format!("{prelude}{line}")).current_dir(home);
                 command.env("PYTHONPATH", test_file("../.tools/nats-py"));
-                transcript += &run_line(line, &mut command).stdout;
+                let output = run_line(line, &mut command);
+                transcript.extend([output.stderr, output.stdout]);
             }
         }
     }
@@ -147,9 +148,15 @@ fn production_guide_leads_from_three_ssh_machines_to_a_client_that_publishes() {
         shell.env_remove("MORPHEUS_OPERATOR_KEY");
         shell
     };
+    // The teardown in the README keeps the key of its user, who has the same name.
+    let keys = machines.path(".config/morpheus/clients/grove");
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(&keys).unwrap();
+    fs::write(keys.join("shop.nk"), nkeys::KeyPair::new_user().seed().unwrap()).unwrap();
 
     let transcript = follow_page(&page, machines.home.path(), shell);
 
+    assert_eq!(transcript.matches("user shop gets a new key").count(), 1, "{transcript}");
+    assert!(transcript.contains("note:     user shop gets a new key"), "{transcript}");
     assert!(transcript.contains("stored in ORDERS at sequence 1"), "{transcript}");
     assert!(transcript.contains(&format!("{BACKUP_URL}/grove/")), "{transcript}");
     assert!(webhook.summary().iter().any(|message| message.starts_with("test")));

@@ -99,6 +99,8 @@ pub(crate) struct OpenedBackup {
     pub(crate) trust: BackupTrust,
     /// The newer backups that `latest` has passed over, newest first.
     pub(crate) skipped: Vec<SkippedBackup>,
+    /// The earlier backup with the lost messages of each stream, if `latest` has selected one from after the loss.
+    pub(crate) lost: BTreeMap<String, BackupId>,
     /// The operator's long-term keys, which must not be part of a request.
     identities: Vec<BackupIdentity>,
     /// The selected streams.
@@ -123,10 +125,17 @@ impl OpenedBackup {
             load_identities(content.identity.as_deref(), cx)?;
         }
         let mut skipped = Vec::new();
-        let VerifiedBackup { manifest, author } = match id {
-            Some(id) => require_backup(&repository, &id).and_then(|()| repository.verified(&id, &trust))?,
+        let VerifiedBackup { manifest, author } = match &id {
+            Some(id) => require_backup(&repository, id).and_then(|()| repository.verified(id, &trust))?,
             None => find_latest(&repository, &trust, &content.stream, &mut skipped)?,
         };
+        let mut lost = if id.is_none() {
+            repository.last_before_loss(&manifest.backup, &trust)?
+        } else {
+            BTreeMap::new()
+        };
+        let is_selected = |name: &String| content.stream.is_empty() || content.stream.contains(name);
+        lost.retain(|name, _| is_selected(name) && has_stream(&manifest, name));
         let id = &manifest.backup.id;
         if author == BackupAuthor::Revoked && !content.accept_revoked {
             return Err(revoked_error(&manifest));
@@ -138,17 +147,25 @@ impl OpenedBackup {
         }
         let identities = load_identities(content.identity.as_deref(), cx)?;
         require_matching_key(&manifest, &identities)?;
-        let selected = manifest
-            .streams
-            .iter()
-            .filter(|stream| content.stream.is_empty() || content.stream.contains(&stream.name));
+        let selected = manifest.streams.iter().filter(|stream| is_selected(&stream.name));
         let unlocked = selected.map(|stream| {
             let key = BackupIdentity::of_snapshot(repository.forest(), stream, &identities)?;
             let range_keys = BackupIdentity::of_ranges(repository.forest(), stream, &identities)?;
             Ok(UnlockedSnapshot { stream: stream.clone(), key, range_keys })
         });
         let snapshots = unlocked.collect::<Result<_, Fault>>()?;
-        Ok(Self { repository, bucket, manifest, author, trust, skipped, identities, snapshots, is_explicit })
+        Ok(Self {
+            repository,
+            bucket,
+            manifest,
+            author,
+            trust,
+            skipped,
+            lost,
+            identities,
+            snapshots,
+            is_explicit,
+        })
     }
 
     /// Returns the value of `--from` that selects backup `id` of this repository, even after newer ones were taken.

@@ -232,6 +232,10 @@ pub struct BackedUpStream {
     pub server_version: String,
     /// Number of messages.
     pub messages: u64,
+    /// The stream's last sequence, if it was recorded. Unlike the number of messages, it does not fall when they are
+    /// consumed or purged.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_seq: Option<u64>,
     /// Number of consumers.
     pub consumers: usize,
     /// The snapshot's own key, encrypted to the backup's recipients, in hexadecimal.

@@ -41,8 +41,8 @@ pub(super) fn expired_backups(
 
 impl<S: BackupStorage + ?Sized> BackupRepository<S> {
     /// Returns the scheduled backups of the forest of `document` that exceed `keep`, except for one that an unfinished
-    /// restore needs, and the last with a stream that is now lacking. Backups after `newest`, which come from a wrong
-    /// clock, do not count.
+    /// restore needs, and the last with a stream that is now lacking or has lost its messages. Backups after `newest`,
+    /// which come from a wrong clock, do not count.
     ///
     /// # Errors
     /// Fails with `backup_storage` if the repository cannot be listed.
@@ -62,7 +62,8 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
             backups.iter().find(|(backup, author)| *author == BackupAuthor::Member && !backup.filtered)
         {
             let needed = self.last_with_failed_streams(latest, &trust)?;
-            expired.retain(|id| needed.values().all(|needed| needed != id));
+            let before_loss = self.last_before_loss(latest, &trust)?;
+            expired.retain(|id| needed.values().chain(before_loss.values()).all(|needed| needed != id));
         }
         Ok(expired)
     }

@@ -71,6 +71,41 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
         Ok(self.first_holding(self.ids()?.iter().filter(|id| **id < backup.id), streams, trust))
     }
 
+    /// Returns the last backup with the lost messages of each stream whose sequence had gone back by the time of `backup`,
+    /// as it does when the stream is created again. What a restore has replaced does not count as lost.
+    ///
+    /// # Errors
+    /// Fails like [`Self::ids`].
+    pub fn last_before_loss(
+        &self,
+        backup: &BackupSummary,
+        trust: &BackupTrust,
+    ) -> Result<BTreeMap<String, BackupId>, Fault> {
+        let mut newest_seqs = BTreeMap::new();
+        let mut restored_from = BTreeMap::<String, BackupId>::new();
+        let mut found = BTreeMap::new();
+        for id in self.ids()?.iter().filter(|id| **id <= backup.id) {
+            let Ok(VerifiedBackup { manifest, author }) = self.existing(id, trust) else { continue };
+            let older = manifest.backup;
+            if author == BackupAuthor::Revoked || older.during_restore || older.instance != backup.instance {
+                continue;
+            }
+            for stream in manifest.streams {
+                if restored_from.get(&stream.name).is_some_and(|restored| id > restored) {
+                    continue;
+                }
+                if let Some(restored) = &older.before_restore_of {
+                    restored_from.insert(stream.name, restored.clone());
+                } else if stream.last_seq > *newest_seqs.entry(stream.name.clone()).or_insert(stream.last_seq)
+                {
+                    // A stream that was empty anyway has lost nothing.
+                    found.entry(stream.name).or_insert_with(|| (stream.messages > 0).then(|| id.clone()));
+                }
+            }
+        }
+        Ok(found.into_iter().filter_map(|(stream, id)| Some((stream, id?))).collect())
+    }
+
     fn first_holding<'a>(
         &self,
         ids: impl Iterator<Item = &'a BackupId>,

@@ -97,6 +97,7 @@ fn write_files_as(
             fingerprint: String::new(),
             server_version: "2.15.1".to_owned(),
             messages: 1,
+            last_seq: Some(1),
             consumers: 0,
             wrapped_key: String::new(),
             archive: file(SnapshotFileKind::Archive),
@@ -149,6 +150,32 @@ fn retention_keeps_a_reused_snapshot_until_its_last_backup_is_deleted() {
 
     repository.delete(&[id(3)]).unwrap();
     assert!(repository.list("data").unwrap().is_empty());
+}
+
+#[test]
+fn retention_keeps_the_last_backup_from_before_a_stream_lost_its_messages() {
+    // Each backup has the stream's messages and last sequence. A safety backup also has the hour of the restored one.
+    let kept = |history: &[(u64, u64, Option<i64>)]| {
+        let dir = tempfile::tempdir().unwrap();
+        let repository = repository(dir.path());
+        for (hour, &(messages, last_seq, restored)) in (1..).zip(history) {
+            let pending = PendingBackup::begin(&repository, id(hour), "test").unwrap();
+            let mut manifest = write_files(&pending, hour);
+            manifest.streams[0].messages = messages;
+            manifest.streams[0].last_seq = Some(last_seq);
+            manifest.backup.before_restore_of = restored.map(id);
+            manifest.sign(&DOCUMENT, &NODE_KEYS[0]);
+            pending.commit(&manifest, &TRUST).unwrap();
+        }
+        repository.apply_retention(&DOCUMENT, &id(9), 1).unwrap();
+        repository.ids().unwrap()
+    };
+    assert_eq!(kept(&[(4, 4, None), (5, 5, None), (0, 0, None), (1, 1, None)]), [id(4), id(2)], "lost");
+    assert_eq!(kept(&[(5, 5, None), (6, 6, Some(1)), (0, 0, None)]), [id(3), id(1)], "lost after a restore");
+    assert_eq!(kept(&[(5, 5, None), (0, 0, None), (5, 5, None)]), [id(3)], "recovered");
+    assert_eq!(kept(&[(5, 5, None), (0, 5, None)]), [id(2)], "consumed");
+    assert_eq!(kept(&[(5, 5, None), (0, 5, None), (0, 0, None)]), [id(3)], "lost while empty");
+    assert_eq!(kept(&[(2, 2, None), (5, 5, None), (5, 5, Some(1)), (2, 2, None)]), [id(4)], "replaced");
 }
 
 #[test]

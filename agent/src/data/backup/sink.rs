@@ -92,6 +92,7 @@ impl<'a> EncryptedSnapshotSink<'a> {
             fingerprint: record.fingerprint.clone(),
             server_version: record.server_version.clone(),
             messages: record.contents.messages,
+            last_seq: Some(record.contents.last_seq),
             consumers: record.consumers.len(),
             wrapped_key: self.key.wrap(forest, backup, stream, None, recipients).map_err(fault)?,
             archive: self.digests[&SnapshotFileKind::Archive],

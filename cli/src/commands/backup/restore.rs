@@ -2,14 +2,15 @@
 
 mod recreate;
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use clap::Args;
 use forest_core::backup::{BackupId, BackupSummary};
 use forest_core::reason::Reason;
 use forest_core::signed_document::{ClosedPorts, ForestDocument, OperatorPublicKey};
-use forest_core::streams::is_mqtt_stream;
 use forest_core::streams::restore::{PlannedStreamRestore, RestoreReport};
+use forest_core::streams::{format_name_list, is_mqtt_stream};
 use forest_core::suggested_command::quote_if_needed;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -97,12 +98,13 @@ struct RestoreOperation<'a> {
 }
 
 impl RestoreOperation<'_> {
-    /// Fails if `latest` has passed over a newer backup, because only the operator can decide to go back further.
+    /// Fails if `latest` has passed over a newer backup, or has selected one from after a stream lost its messages. Only
+    /// the operator can decide how far to go back.
     fn require_newest(&self, cx: &CliCommandContext<'_>) -> Result<(), CliError> {
-        let skipped = &self.backup.skipped;
-        let Some(newer) = skipped.iter().find(|newer| newer.is_usable()).or(skipped.first()) else {
+        let OpenedBackup { skipped, lost, .. } = &*self.backup;
+        if skipped.is_empty() && lost.is_empty() {
             return Ok(());
-        };
+        }
         let id = &self.backup.manifest.backup.id;
         let forest = &self.args.forest.id;
         let current = find_backup_share(forest, None, cx).and_then(|share| share.read_signed(forest));
@@ -115,6 +117,21 @@ impl RestoreOperation<'_> {
             let mut options = vec![("--from", self.backup.reference_to(id))];
             options.extend(signer.map(|key| ("--signer", key.to_string())));
             cx.ui.command_with(&options)
+        };
+        let mut losses = Vec::new();
+        for earlier in lost.values().collect::<BTreeSet<_>>() {
+            let names: Vec<_> = lost.keys().filter(|name| lost[*name] == *earlier).cloned().collect();
+            let names = sanitize::line(&format_name_list(&names));
+            losses
+                .push(format!("to go back to before the loss in {names}, run `{}`", command(earlier, None)));
+        }
+        let Some(newer) = skipped.iter().find(|newer| newer.is_usable()).or(skipped.first()) else {
+            return Err(CliError::usage(format!(
+                "the latest backup {id} was taken after a loss of messages that an earlier one has; nothing was changed\n{}\n\
+                 to do without those messages, run `{}`\nwith --stream, you can choose for each stream",
+                losses.join("\n"),
+                command(id, None)
+            )));
         };
         let mut lines = vec![format!("{}; nothing was changed", sanitize::line(&newer.cause.message))];
         if newer.signer.as_ref().is_some_and(|key| !self.backup.trust.is_former_operator(key)) {
@@ -129,6 +146,7 @@ impl RestoreOperation<'_> {
             ));
         }
         lines.push(format!("to restore the older backup {id}, run `{}`", command(id, None)));
+        lines.extend(losses);
         Err(CliError::new(newer.cause.reason, lines.join("\n")))
     }
 

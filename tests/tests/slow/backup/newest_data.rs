@@ -14,7 +14,7 @@ use super::{listed_backups, plant};
 use crate::common::backup::{
     add_large_messages, add_message, assert_failure, flip_bit, snapshot_file, stored_message_count,
 };
-use crate::common::cli_host::LocalForestCliFixture;
+use crate::common::cli_host::{LocalForestCliFixture, kill_matching};
 
 fn restore_latest(cli: &LocalForestCliFixture, forest: &str, flags: &[&str]) -> (Option<i32>, Value) {
     let engine = cli.engine.to_str().unwrap();
@@ -170,4 +170,32 @@ fn recreation_from_a_damaged_backup_leads_to_the_newest_one_without_that_range()
     let client = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));
     assert_eq!(stored_message_count(&client, "orders"), 2);
     assert_eq!(cli.run(&["status", "grove"]).1["operations"], json!([]));
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn latest_leads_to_the_messages_that_were_lost_with_their_node() {
+    let (cli, client) = plant("name: grove\nnodes: 3\nstreams: { orders: { num_replicas: 1 } }");
+    client.publish_numbered("orders", 5);
+    cli.run_ok(&["backup", "create", "grove"]);
+    let info = client.request("STREAM.INFO.orders", &Value::Null);
+    let node = info["cluster"]["leader"].as_str().unwrap();
+    kill_matching(&cli, &format!("{node}/"));
+    wait_for_value(
+        "the node is replaced",
+        || cli.run(&["node", "replace", "grove", node, "--accept-data-loss"]),
+        |(code, _)| *code == Some(0),
+    );
+    let client = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));
+    assert_eq!(stored_message_count(&client, "orders"), 0);
+    cli.run_ok(&["backup", "create", "grove"]);
+
+    assert_failure(restore_latest(&cli, "grove", &["--overwrite"]), "usage");
+    let advice =
+        assert_failure(restore_latest(&cli, "grove", &["--stream", "orders", "--overwrite"]), "usage");
+
+    follow_advice(&cli, advice.lines().find(|line| line.contains("the loss in orders")).unwrap());
+    assert_eq!(stored_message_count(&client, "orders"), 5);
+    cli.run_ok(&["backup", "create", "grove"]);
+    assert_eq!(restore_latest(&cli, "grove", &["--overwrite", "--dry-run"]).0, Some(0));
 }

@@ -640,7 +640,7 @@ reasons! {
     /// A manifest is not signed by a node of the forest, or was changed or renamed. It is ignored.
     BackupUntrusted = "backup_untrusted",
         "find out who changed the backups, and take a new one with `morpheus backup create FOREST`; to use a backup \
-         of another operator's earlier forest, pass a spec file that lists them in place of the forest's name, or their \
+         of another operator's earlier forest, pass a spec file that lists them under `operators` as the forest, or their \
          public key with --signer";
     /// The backup does not exist.
     BackupUnknown = "backup_unknown", "run `morpheus backup list FOREST`";

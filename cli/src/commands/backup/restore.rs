@@ -135,9 +135,9 @@ impl RestoreOperation<'_> {
         };
         let mut lines = vec![format!("{}; nothing was changed", sanitize::line(&newer.cause.message))];
         if newer.signer.as_ref().is_some_and(|key| !self.backup.trust.is_former_operator(key)) {
-            lines.push(
-                "to trust the operators in your spec file, pass it in place of the forest's name".to_owned(),
-            );
+            let advice =
+                "to trust that key, list it under `operators` in a spec file that you pass as the forest";
+            lines.push(advice.to_owned());
         }
         if newer.is_usable() {
             lines.push(format!(

@@ -73,6 +73,8 @@ fn spec_that_another_operator_signed_is_trusted_unless_that_operator_is_unknown_
     let choices = [newer, older];
     assert_eq!(follow_advice(&cli, &refusal), choices);
     let spec = cli.state.path().join("grove.yaml").display().to_string();
+    fs::write(&spec, "name: grove").unwrap();
+    assert!(assert_failure(plan(&spec), "backup_untrusted").contains("under `operators`"));
     fs::write(&spec, format!("name: grove\noperators: {{ ci: {key} }}")).unwrap();
     assert_eq!(plan(&spec).1["details"]["backup"], choices[0]);
 

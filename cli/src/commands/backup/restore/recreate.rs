@@ -185,8 +185,8 @@ fn read_unsealed_document(
     let sealed = backup.repository.read_document(&backup.manifest, &backup.trust)?.map_err(|rejection| {
         let advice = match rejection {
             DocumentRejection::UnknownSigner(_) => {
-                "if you know from another source that this key was an operator's, pass it with --signer, or pass a \
-                 spec file that lists it in place of the forest's name"
+                "if you know from another source that this key was an operator's, pass it with --signer, or list it \
+                 under `operators` in a spec file that you pass as the forest"
             }
             _ => "the backup may be forged, so use another one",
         };

@@ -538,3 +538,14 @@ fn remedy_that_cures_only_some_objects_of_a_problem_says_so() {
     });
     assert_eq!(are_partial, [true, true, false]);
 }
+
+#[test]
+fn doctor_mentions_a_restore_only_when_every_node_is_down() {
+    let mut probes = [1, 2, 3].map(healthy_probe);
+    for index in 0..3 {
+        kill_node(&mut probes, index);
+        let state = state(&probes);
+        let text = doctor::render(&state, &diagnose(&state), &[], false);
+        assert_eq!(text.contains("restore a backup"), index == 2, "{text}");
+    }
+}

@@ -9,6 +9,7 @@ use forest_core::fault::Fault;
 use forest_core::output::ErrorOutput;
 use forest_core::reason::Reason;
 use forest_core::spec::InvalidMachineSpec;
+use forest_core::streams::format_name_list;
 use forest_core::time::InvalidDurationError;
 use forest_core::version::UnsupportedNatsVersion;
 use forest_core::yaml::ConfigError;
@@ -109,15 +110,15 @@ impl CliError {
         let kind = match reason {
             Reason::NodeUnknown => "node",
             Reason::UserUnknown => "user",
+            Reason::StreamUnknown => "stream",
             _ => "forest",
         };
-        let suggestion = forest_core::suggest::closest_match(name, known.iter().map(String::as_str));
-        let suggestion = suggestion
+        let suggestion = forest_core::suggest::closest_match(name, known.iter().map(String::as_str))
             .map(|suggestion| format!(" (did you mean `{}`?)", sanitize::line(suggestion)))
             .unwrap_or_default();
         let known = match known.is_empty() {
             true => format!("there are no {kind}s"),
-            false => format!("known {kind}s: {}", sanitize::line(&known.join(", "))),
+            false => format!("known {kind}s: {}", sanitize::line(&format_name_list(known))),
         };
         Self::new(reason, format!("{kind} `{}` not found{suggestion}; {known}", name.escape_default()))
     }

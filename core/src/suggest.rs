@@ -3,10 +3,12 @@
 use strsim::osa_distance;
 
 /// Returns the word in `known` that is closest to `word`. The edit distance may be a third of the word's length,
-/// clamped to between 1 and 3.
+/// clamped to between 1 and 3. A name such as `ACCOUNT/STREAM` also matches its last part.
 #[must_use]
 pub fn closest_match<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
-    let closest = known.into_iter().map(|known| (osa_distance(word, known), known)).min()?;
+    let last_part = format!("/{word}");
+    let distance = |known: &str| if known.ends_with(&last_part) { 0 } else { osa_distance(word, known) };
+    let closest = known.into_iter().map(|known| (distance(known), known)).min()?;
     (closest.0 <= (word.len() / 3).clamp(1, 3)).then_some(closest.1)
 }
 
@@ -20,5 +22,6 @@ mod tests {
         assert_eq!(closest_match("node", ["nodes", "mode", "node"]), Some("node"));
         assert_eq!(closest_match("pine", ["elm", "grove"]), None);
         assert_eq!(closest_match("pine", []), None);
+        assert_eq!(closest_match("ORDERS", ["a/BACKORDERS", "production/ORDERS"]), Some("production/ORDERS"));
     }
 }

@@ -14,6 +14,7 @@ use crate::error::CliError;
 use crate::machines::context::{CliCommandContext, ForestAccess};
 use crate::sanitize;
 use crate::ui::CommandResult;
+use crate::ui::table::shorten;
 
 /// The subcommands of `morpheus backup`.
 #[derive(Debug, Subcommand)]
@@ -55,13 +56,12 @@ pub(super) async fn run(command: &BackupCommand, cx: &CliCommandContext<'_>) -> 
     Ok(output)
 }
 
-/// Returns one line for each stream that the backup lacks, and one if it may lack others.
+/// Returns the lines about the streams that the backup lacks, and one if it may lack others.
 fn omission_lines(backup: &BackupSummary) -> impl Iterator<Item = String> {
-    let omitted = backup.skipped.iter().chain(&backup.failed);
+    let omitted =
+        backup.failed.iter().chain(&backup.skipped).map(|stream| sanitize::line(&stream.to_string()));
     let partial = backup
         .during_restore
         .then(|| "warning:  the backup was taken while the forest was partly restored".to_owned());
-    omitted
-        .map(|stream| format!("warning:  not in the backup: {}", sanitize::line(&stream.to_string())))
-        .chain(partial)
+    shorten(omitted.map(|stream| format!("warning:  not in the backup: {stream}"))).into_iter().chain(partial)
 }

@@ -31,7 +31,7 @@ use crate::transport::rpc::RpcFileAccess;
 use crate::transport::shell_quote::quote;
 use crate::ui::pluralize;
 use crate::ui::progress::ProgressReporter;
-use crate::ui::table::render_table;
+use crate::ui::table::render_short_table;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -181,7 +181,7 @@ impl Executor<'_> {
                     describe_contents(stream, &backup),
                 ]
             });
-            lines.push(render_table(&["stream", "action", "contents"], rows));
+            lines.push(render_short_table(&["stream", "action", "contents"], rows));
         }
         lines.extend(streams.iter().flat_map(remarks).map(|remark| format!("note:     {remark}")));
         lines.extend(report.safety_backup.iter().map(|id| {

@@ -29,7 +29,6 @@ use crate::error::CliError;
 use crate::machines::backups::find_backup_share;
 use crate::machines::context::CliCommandContext;
 use crate::machines::dispatch::is_spec_file;
-use crate::sanitize;
 use crate::share::registry_client::{RegistryClient, known_operators, revoked_keys};
 
 /// The name that selects the newest backup.
@@ -141,9 +140,9 @@ impl OpenedBackup {
             return Err(revoked_error(&manifest));
         }
         if let Some(missing) = content.stream.iter().find(|name| !has_stream(&manifest, name)) {
-            let names: Vec<_> = manifest.streams.iter().map(|stream| stream.name.as_str()).collect();
-            let message = format!("backup {id} has no stream {missing}; it has: {}", names.join(", "));
-            return Err(CliError::new(Reason::StreamUnknown, sanitize::line(&message)));
+            let names: BTreeSet<_> = manifest.streams.iter().map(|stream| stream.name.clone()).collect();
+            let error = CliError::not_found(Reason::StreamUnknown, missing, &Vec::from_iter(names));
+            return Err(CliError::new(error.reason, format!("backup {id}: {error}")));
         }
         let identities = load_identities(content.identity.as_deref(), cx)?;
         require_matching_key(&manifest, &identities)?;

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use forest_core::size;
+use forest_core::streams::max_list_len;
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 
 use self::line::ProgressLine;
@@ -111,6 +112,8 @@ impl ProgressReporter {
     pub fn set_transfer_progress(&mut self, label: &str, transferred: u64, total: u64) {
         match &self.mode {
             ProgressDisplayMode::Silent => {}
+            ProgressDisplayMode::Lines
+                if total < SMALL_TRANSFER_BYTES && self.lines.len() >= max_list_len() => {}
             ProgressDisplayMode::Lines => {
                 // Steps of 20 % limit the number of lines of a long transfer.
                 let percent = (transferred * 5).checked_div(total).unwrap_or_default() * 20;
@@ -206,5 +209,7 @@ impl ProgressBars {
     }
 }
 
+/// Only the first few transfers below this size get a plain line, because a forest can have hundreds of small streams.
+const SMALL_TRANSFER_BYTES: u64 = 8 << 20;
 const SPINNER_TEMPLATE: &str = "{spinner:.green} {prefix}  {wide_msg} {elapsed:>4.dim}";
 const TRANSFER_TEMPLATE: &str = "{prefix}  {bar:30.green} {bytes} of {total_bytes}, {eta} left";

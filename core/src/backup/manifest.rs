@@ -195,10 +195,12 @@ impl BackupSummary {
     /// Returns the error that names the streams that could not be copied, if there are any.
     #[must_use]
     pub fn incompleteness(&self) -> Option<Fault> {
-        let failed: Vec<_> = self.failed.iter().map(OmittedStream::to_string).collect();
+        let mut failed: Vec<_> = self.failed.iter().map(|stream| stream.name.clone()).collect();
+        // The reasons are long and mostly the same, so only the first is given.
+        *failed.first_mut()? = self.failed.first()?.to_string();
         let message =
             format!("backup {} lacks these streams or consumers: {}", self.id, format_name_list(&failed));
-        (!failed.is_empty()).then(|| Fault::new(Reason::BackupIncomplete, message))
+        Some(Fault::new(Reason::BackupIncomplete, message))
     }
 }
 

@@ -7,6 +7,7 @@ use forest_core::backup::{BackupAuthor, BackupId, BackupSummary, DataListings};
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::size::format_bytes;
+use forest_core::streams::format_name_list;
 use forest_core::time::format_duration;
 use jiff::Timestamp;
 use schemars::JsonSchema;
@@ -146,7 +147,7 @@ fn table_row(backup: &BackupSummary, lacks_files: bool) -> Vec<String> {
         } else if omitted.is_empty() {
             scope.to_owned()
         } else {
-            format!("{scope} except {}", omitted.join(", "))
+            format!("{scope} except {}", format_name_list(&omitted))
         },
     ]
 }

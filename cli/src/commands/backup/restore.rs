@@ -26,6 +26,7 @@ use crate::observe::backup::{BackupContentArgs, BackupForestArg, OpenedBackup};
 use crate::plan::task::{BackupRestore, Task};
 use crate::sanitize;
 use crate::ui::CommandResult;
+use crate::ui::table::shorten;
 
 /// Arguments of `morpheus backup restore`.
 #[derive(Debug, Args)]
@@ -187,6 +188,7 @@ impl RestoreOperation<'_> {
             );
             parts.push(format!("for the last copy of {stream}, run `{}`", words.join(" ")));
         }
+        let mut parts = shorten(parts.into_iter());
         if earlier.len() < manifest.backup.failed.len() {
             parts.push(
                 "create the missing consumers again, and the streams that no earlier backup has".to_owned(),

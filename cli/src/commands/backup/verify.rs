@@ -29,7 +29,7 @@ use crate::machines::context::CliCommandContext;
 use crate::observe::backup::{BackupContentArgs, BackupForestArg, LATEST, OpenedBackup};
 use crate::record::artifacts::NodeBinaryKind;
 use crate::transport::rpc::{self, RpcFileAccess};
-use crate::ui::table::render_table;
+use crate::ui::table::render_short_table;
 use crate::ui::{CliCommandResult, CommandResult, pluralize};
 
 /// Arguments of `morpheus backup verify`.
@@ -188,7 +188,9 @@ impl VerifyBackupArgs {
             }
             false => err,
         });
-        let rows = streams.iter().map(|stream| {
+        let mut damaged_first: Vec<_> = streams.iter().collect();
+        damaged_first.sort_by_key(|stream| stream.problem.is_none());
+        let rows = damaged_first.iter().map(|stream| {
             let result = stream.problem.clone().unwrap_or_else(|| "ok".to_owned());
             vec![stream.name.clone(), stream.messages.to_string(), stream.consumers.to_string(), result]
         });
@@ -201,7 +203,7 @@ impl VerifyBackupArgs {
         let mut lines =
             vec![format!("backup {id}: {sound} of {} {outcome}", pluralize(streams.len(), "stream"))];
         if !streams.is_empty() {
-            lines.push(render_table(&["stream", "messages", "consumers", "result"], rows));
+            lines.push(render_short_table(&["stream", "messages", "consumers", "result"], rows));
         }
         lines.extend(opened.author_note().map(|note| format!("note:     {note}")));
         lines.extend(omission_lines(backup));

@@ -9,7 +9,7 @@ use forest_core::status_page::widgets::{
 };
 use forest_core::status_page::{StatusPage, StatusPageServer};
 use forest_core::streams::{
-    DataAvailability, InventoryReplica, InventoryStream, ReplicaState, StreamInventory,
+    DataAvailability, InventoryReplica, InventoryStream, ReplicaState, StreamInventory, format_name_list,
 };
 use forest_core::suggested_command::for_node;
 use forest_core::time::format_duration;
@@ -300,7 +300,7 @@ fn backup_cells(backup: &BackupSummary, now: Timestamp) -> [Markup; 6] {
     let omitted: Vec<_> =
         backup.failed.iter().chain(&backup.skipped).map(|stream| stream.name.as_str()).collect();
     let contents = if !omitted.is_empty() {
-        html! { (StatusTone::Warn.render_badge("incomplete")) small { "without " (omitted.join(", ")) } }
+        html! { (StatusTone::Warn.render_badge("incomplete")) small { "without " (format_name_list(&omitted)) } }
     } else if backup.is_good() {
         StatusTone::Pass.render_badge(backup.scope())
     } else {

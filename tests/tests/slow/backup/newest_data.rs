@@ -201,3 +201,25 @@ fn latest_leads_to_the_messages_that_were_lost_with_their_node() {
     cli.run_ok(&["backup", "create", "grove"]);
     assert_eq!(restore_latest(&cli, "grove", &["--overwrite", "--dry-run"]).0, Some(0));
 }
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn many_copied_and_missing_streams_are_summarized() {
+    let declared: Vec<_> = (100..160).map(|number| format!("s{number}: {{}}")).collect();
+    let (cli, client) = plant(&format!("name: grove\nstreams: {{ {} }}", declared.join(", ")));
+    for number in 130..160 {
+        client.request(&format!("STREAM.DELETE.s{number}"), &Value::Null);
+    }
+    for command in
+        ["backup create grove", "backup list grove", "backup restore grove --from latest --stream x"]
+    {
+        let run = |flags: &[&str]| {
+            let words: Vec<_> = command.split(' ').collect();
+            let output = run_with_timeout(cli.raw_command(&words).args(flags));
+            String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
+        };
+        let short = run(&[]);
+        assert!(short.contains("22 more") && short.lines().count() < 50, "{short}");
+        assert!(!run(&["-v"]).contains("22 more"), "{command}");
+    }
+}

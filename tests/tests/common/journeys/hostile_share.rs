@@ -14,7 +14,7 @@ use forest_tests::{http, nats, signed};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::agreement::Journey;
+use super::agreement::{Journey, doctor_findings};
 use super::forest::{JourneyForest, JourneyNode};
 use crate::common::schema::assert_matches_schema;
 
@@ -89,6 +89,8 @@ pub(super) fn forgeries_change_nothing(journey: &mut Journey) {
         || read(forest, CLUSTER_RECORD),
         |record| record["founder"].is_string() && record["leaving"].is_null(),
     );
+    // The agents report a forgery for another minute after they have removed it.
+    wait_for_value("the warning has expired", || doctor_findings(forest), Vec::is_empty);
     journey.assert_agreement();
     journey.forest.local().assert_engines_not_restarted(&engines);
 }

@@ -200,10 +200,10 @@ async fn serve(
         event_log::run_event_writer(settings.state_dir.clone(), snapshot_rx.clone(), stop.clone());
     let event_log_task = tokio::spawn(event_writer);
     let (events, background_events) = mpsc::unbounded_channel();
-    let (streams, stream_health, stream_task) =
-        watch_streams(&settings, &observed_rx, &snapshot_rx, events.clone());
-    let (forest_health, restarts) =
-        coordinate_restarts(&settings, &observed_rx, &snapshot_rx, &streams, gate_tx, &mut tasks);
+    let streams =
+        StreamInventoryGatherer::new(Arc::clone(&settings), observed_rx.clone(), snapshot_rx.clone());
+    let stream_health = watch_streams(&streams, events.clone(), &mut tasks);
+    let (forest_health, restarts) = coordinate_restarts(&streams, gate_tx, &mut tasks);
     let scheduler = Scheduler {
         settings: Arc::clone(&settings),
         config: common.config.clone(),
@@ -232,8 +232,7 @@ async fn serve(
     ));
     let (desired_tx, desired_runs) = mpsc::unbounded_channel();
     let step_deps = environment.step_deps(cache, &versions);
-    let (steps, registrar) =
-        steps::for_daemon(&settings, step_deps, &desired_tx, streams.clone(), restarts.clone());
+    let (steps, registrar) = steps::build_steps(&settings, step_deps, &desired_tx, Some(restarts.clone()));
     let (_registry_watcher, registry_changes) = watch_registry(&settings, registrar.built_in_share.clone())?;
     tasks.spawn(client_gate::run_client_gate(Arc::clone(&settings), observed_rx.clone()));
     tasks.spawn(expedite_first_joins(Arc::clone(&settings), observed_rx.clone()));
@@ -247,7 +246,13 @@ async fn serve(
         restarts.clone(),
         events,
     ));
-    let reconcile_requests = watch_peer_documents(&settings, &observed_rx, &snapshot_rx, &mut tasks);
+    let reconcile_requests = Arc::new(Notify::new());
+    tasks.spawn(steps::fetch_documents_from_peers(
+        Arc::clone(&settings),
+        observed_rx.clone(),
+        snapshot_rx.clone(),
+        Arc::clone(&reconcile_requests),
+    ));
     let control_task = tokio::spawn(control::serve(DaemonHandles {
         settings: Arc::clone(&settings),
         process_id: crate::host::instance_id::process_instance_id(),
@@ -276,7 +281,6 @@ async fn serve(
         Reconciler::new(settings, steps, children, outputs, systemd::SystemdNotifier::from_env());
     let shutdown_mode = reconciler.run(inbox).await;
     control_task.abort();
-    stream_task.abort();
     tasks.abort_all();
     stop.cancel();
     // These tasks exit by themselves after the cancellation.
@@ -314,40 +318,19 @@ fn watch_registry(
     started.map_err(|err| AgentCliCommandError::new(Reason::NoThread, err))
 }
 
-/// Starts the task that fetches signed documents from peers. Returns the channel on which it requests a reconcile pass.
-fn watch_peer_documents(
-    settings: &Arc<AgentSettings>,
-    observed_rx: &watch::Receiver<ObservedNodeState>,
-    snapshot_rx: &watch::Receiver<Arc<NodeStatusSnapshot>>,
-    tasks: &mut JoinSet<()>,
-) -> Arc<Notify> {
-    let requests = Arc::new(Notify::new());
-    tasks.spawn(steps::fetch_documents_from_peers(
-        Arc::clone(settings),
-        observed_rx.clone(),
-        snapshot_rx.clone(),
-        Arc::clone(&requests),
-    ));
-    requests
-}
-
 /// Starts the gate, and the exchange of health reports from which it learns about the other nodes' gates.
 fn coordinate_restarts(
-    settings: &Arc<AgentSettings>,
-    observed_rx: &watch::Receiver<ObservedNodeState>,
-    snapshot_rx: &watch::Receiver<Arc<NodeStatusSnapshot>>,
     streams: &StreamInventoryGatherer,
     gate_tx: watch::Sender<PendingGate>,
     tasks: &mut JoinSet<()>,
 ) -> (Arc<NatsHealthReportExchange>, PlannedRestartCoordinator) {
-    let health =
-        NatsHealthReportExchange::new(Arc::clone(settings), observed_rx.clone(), snapshot_rx.clone());
+    let StreamInventoryGatherer { settings, observed, snapshots, .. } = streams.clone();
+    let health = NatsHealthReportExchange::new(settings, observed, snapshots);
     tasks.spawn(health.clone().serve_requests());
     let health = Arc::new(health);
-    let gate =
-        NodeGate::load(Arc::clone(settings), snapshot_rx.clone(), streams.clone(), health.clone(), gate_tx);
+    let gate = NodeGate::load(streams.clone(), health.clone(), gate_tx);
     tasks.spawn(gate.clone().run());
-    (health, PlannedRestartCoordinator::new(Arc::clone(settings), observed_rx.clone(), streams.clone(), gate))
+    (health, PlannedRestartCoordinator { streams: streams.clone(), gate })
 }
 
 /// Sends stop and reload signals to `requests`, starting with a stop that is already pending.
@@ -383,29 +366,20 @@ async fn prepare_stop(handover: ShutdownHandover, observed: watch::Receiver<Obse
 }
 
 /// Starts the task that monitors the forest's streams, restores their replica counts, relays held messages and syncs
-/// NimsForest's store. Returns its gatherer, its results and the task.
+/// NimsForest's store. Returns the results of the monitor.
 fn watch_streams(
-    settings: &Arc<AgentSettings>,
-    observed_rx: &watch::Receiver<ObservedNodeState>,
-    snapshot_rx: &watch::Receiver<Arc<NodeStatusSnapshot>>,
+    gatherer: &StreamInventoryGatherer,
     events: mpsc::UnboundedSender<String>,
-) -> (StreamInventoryGatherer, StreamHealthReceiver, JoinHandle<()>) {
-    let gatherer =
-        StreamInventoryGatherer::new(Arc::clone(settings), observed_rx.clone(), snapshot_rx.clone());
+    tasks: &mut JoinSet<()>,
+) -> StreamHealthReceiver {
+    let StreamInventoryGatherer { settings, observed, snapshots, .. } = gatherer.clone();
     let (health_tx, health_rx) = watch::channel(None);
-    let monitor = run_stream_monitor(gatherer.clone(), snapshot_rx.clone(), health_tx, events.clone());
-    let relay =
-        relay::run_relay(Arc::clone(settings), observed_rx.clone(), snapshot_rx.clone(), events.clone());
-    let restorer = ReplicaCountRestorer {
-        settings: Arc::clone(settings),
-        observed: observed_rx.clone(),
-        snapshots: snapshot_rx.clone(),
-        gatherer: gatherer.clone(),
-        events,
-    };
-    let store_sync = run_store_sync(Arc::clone(settings), observed_rx.clone());
-    let task = tokio::spawn(futures::future::join4(monitor, restorer.run(), relay, store_sync).map(drop));
-    (gatherer, health_rx, task)
+    let monitor = run_stream_monitor(gatherer.clone(), health_tx, events.clone());
+    let relay = relay::run_relay(Arc::clone(&settings), observed.clone(), snapshots, events.clone());
+    let restorer = ReplicaCountRestorer { gatherer: gatherer.clone(), events };
+    let store_sync = run_store_sync(settings, observed);
+    tasks.spawn(futures::future::join4(monitor, restorer.run(), relay, store_sync).map(drop));
+    health_rx
 }
 
 /// Starts the supervisors of the child processes, each with its checks before a start.

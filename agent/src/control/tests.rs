@@ -63,24 +63,18 @@ impl TestDaemon {
         let observed = watch::channel(ObservedNodeState::default()).1;
         let streams =
             StreamInventoryGatherer::new(Arc::clone(settings), observed.clone(), snapshot_rx.clone());
-        let gate = NodeGate::load(
-            Arc::clone(settings),
-            snapshot_rx.clone(),
-            streams.clone(),
-            Arc::new(EmptyForest),
-            watch::Sender::new(None),
-        );
+        let gate = NodeGate::load(streams.clone(), Arc::new(EmptyForest), watch::Sender::new(None));
         let handles = DaemonHandles {
             settings: Arc::clone(settings),
             process_id: rand::random::<u64>().to_string().leak(),
             snapshots: snapshot_rx,
-            observed: observed.clone(),
+            observed,
             reconcile_requests: Arc::default(),
             signal_requests: signals.0.downgrade(),
             registrar: NodeRegistrar::new(Arc::clone(settings), RegistryTimeouts::default()),
             forest_health: Arc::new(EmptyForest),
             streams: streams.clone(),
-            restarts: PlannedRestartCoordinator::new(Arc::clone(settings), observed, streams, gate),
+            restarts: PlannedRestartCoordinator { streams, gate },
         };
         let server = tokio::spawn(serve(handles.clone()));
         request(settings, AWAIT_DAEMON).await.unwrap();

@@ -21,12 +21,11 @@ use forest_jetstream::mover::{
     needs_resizing, wait_for_departed_mover,
 };
 use forest_jetstream::mqtt;
-use tokio::sync::{Notify, mpsc, watch};
+use tokio::sync::{Notify, mpsc};
 use tokio::time::{sleep, timeout};
 
-use crate::config::AgentSettings;
 use crate::data::stream_inventory::StreamInventoryGatherer;
-use crate::node::{NodeStatusSnapshot, ObservedNodeState};
+use crate::node::NodeStatusSnapshot;
 use crate::poll_schedule::aligned_interval;
 use crate::servers::engine::EngineProperties;
 
@@ -45,9 +44,6 @@ const MQTT_INTERVAL: Duration = Duration::from_secs(10);
 /// The task that restores replica counts.
 #[derive(Debug)]
 pub struct ReplicaCountRestorer {
-    pub settings: Arc<AgentSettings>,
-    pub observed: watch::Receiver<ObservedNodeState>,
-    pub snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
     pub gatherer: StreamInventoryGatherer,
     /// Receives the message of an event for each change.
     pub events: mpsc::UnboundedSender<String>,
@@ -101,7 +97,7 @@ impl ReplicaCountRestorer {
 
     /// Notifies `new_work` whenever a mover has gone.
     async fn watch_other_movers(&self, new_work: &Notify) {
-        let mut snapshots = self.snapshots.clone();
+        let mut snapshots = self.gatherer.snapshots.clone();
         // NimsForest's server has a new address after each start.
         let state = |snapshot: &NodeStatusSnapshot| {
             (self.rank(snapshot) < RESTORING_NODES, snapshot.proxy_target.map(|target| target.address))
@@ -147,14 +143,15 @@ impl ReplicaCountRestorer {
     }
 
     fn membership_for_mqtt(&self) -> Option<RestoreMembership> {
-        let is_enabled = self.observed.borrow().share.secrets.as_ref()?.clients.accepts(ClientProtocol::Mqtt);
-        let snapshot = is_enabled.then(|| Arc::clone(&self.snapshots.borrow()))?;
+        let is_enabled =
+            self.gatherer.observed.borrow().share.secrets.as_ref()?.clients.accepts(ClientProtocol::Mqtt);
+        let snapshot = is_enabled.then(|| Arc::clone(&self.gatherer.snapshots.borrow()))?;
         self.membership(&snapshot).filter(|membership| membership.may_grow && self.rank(&snapshot) == 0)
     }
 
     #[expect(clippy::disallowed_methods, reason = "the delay lets the membership settle")]
     async fn restore_continuously(&self, new_work: &Notify) {
-        let mut snapshots = self.snapshots.clone();
+        let mut snapshots = self.gatherer.snapshots.clone();
         let mut reported_failures = BTreeMap::new();
         let mut backoff = SETTLE_DELAY;
         loop {
@@ -184,7 +181,8 @@ impl ReplicaCountRestorer {
 
     /// Returns the number of connected nodes that precede this one, or the highest number if there is no meta leader.
     fn rank(&self, snapshot: &NodeStatusSnapshot) -> usize {
-        let earlier = routed_peers(snapshot).filter(|peer| peer.as_str() < self.settings.node.as_str());
+        let node = self.gatherer.settings.node.as_str();
+        let earlier = routed_peers(snapshot).filter(|peer| peer.as_str() < node);
         if snapshot.cluster.leader.is_some() { earlier.count() } else { usize::MAX }
     }
 
@@ -193,13 +191,13 @@ impl ReplicaCountRestorer {
         if self.rank(snapshot) >= RESTORING_NODES {
             return None;
         }
-        let share = self.observed.borrow().share.clone();
+        let share = self.gatherer.observed.borrow().share.clone();
         // The consumers of a dead node's streams need their temporary counts until it has been removed.
         let leaving = share.cluster_record().and_then(|record| record.leaving.as_ref());
         if leaving.is_some_and(|leaving| leaving.stage == NodeLeaveStage::Stopped) {
             return None;
         }
-        let engine = EngineProperties::of(&self.settings);
+        let engine = EngineProperties::of(&self.gatherer.settings);
         // Without the share, a node could be leaving unnoticed.
         let may_grow = share.cluster_record().filter(|_| share.dir.is_some()).is_some_and(|record| {
             // Only placement tags keep a new replica off the witness.
@@ -217,7 +215,7 @@ impl ReplicaCountRestorer {
     }
 
     fn is_current(&self, membership: &RestoreMembership) -> bool {
-        let snapshot = Arc::clone(&self.snapshots.borrow());
+        let snapshot = Arc::clone(&self.gatherer.snapshots.borrow());
         self.membership(&snapshot).as_ref() == Some(membership)
     }
 

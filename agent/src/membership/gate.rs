@@ -29,7 +29,7 @@ use crate::config::AgentSettings;
 use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::fault::Fault;
 use crate::host::state_file::AgentStateFile;
-use crate::node::{GateFailure, GateRecord, NodeStatusSnapshot, PendingGate};
+use crate::node::{GateFailure, GateRecord, PendingGate};
 use crate::servers::engine::nimsforest::stream_names::HOLDER_MANAGED_STREAMS;
 
 /// A busy stream needs two readings, so the first ones follow each other closely.
@@ -44,30 +44,22 @@ const ABANDONED_AFTER: SignedDuration = SignedDuration::from_mins(15);
 #[derive(Clone)]
 pub struct NodeGate {
     settings: Arc<AgentSettings>,
-    snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
     streams: StreamInventoryGatherer,
     forest_health: Arc<dyn ForestHealthSource>,
     record: watch::Sender<PendingGate>,
     update_lock: Arc<Mutex<()>>,
 }
 
-impl std::fmt::Debug for NodeGate {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("NodeGate").finish_non_exhaustive()
-    }
-}
-
 impl NodeGate {
     /// Reads the record of an earlier agent from the disk, and publishes it and its successors on `record`.
     pub fn load(
-        settings: Arc<AgentSettings>,
-        snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
         streams: StreamInventoryGatherer,
         forest_health: Arc<dyn ForestHealthSource>,
         record: watch::Sender<PendingGate>,
     ) -> Self {
+        let settings = Arc::clone(&streams.settings);
         record.send_replace(AgentStateFile::new(&settings).read().map(Arc::new));
-        Self { settings, snapshots, streams, forest_health, record, update_lock: Arc::default() }
+        Self { settings, streams, forest_health, record, update_lock: Arc::default() }
     }
 
     fn pending(&self) -> PendingGate {
@@ -229,7 +221,7 @@ impl NodeGate {
                 }
             }
         }
-        let leads_meta_group = self.snapshots.borrow().cluster.leader.as_deref() == node;
+        let leads_meta_group = self.streams.snapshots.borrow().cluster.leader.as_deref() == node;
         let successor = inventory.node_ids().find(is_intact).filter(|_| leads_meta_group);
         if let Some(successor) = successor
             && let Some(system) = self.streams.connect_system().await?

@@ -23,13 +23,10 @@ use forest_jetstream::error::{NatsResult, NatsServerRequestError};
 use forest_jetstream::monitor::MonitoringClient;
 use forest_jetstream::mover::{MoveStatus, ReplicaGoal, ReplicaGoals, ReplicaMoverOptions, format_causes};
 use forest_jetstream::source_position::SourcePinOutcome;
-use tokio::sync::watch;
 
 use super::gate::{NodeGate, behind_fault};
-use crate::config::AgentSettings;
 use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::fault::Fault;
-use crate::node::ObservedNodeState;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(400);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -44,28 +41,13 @@ const UNATTENDED_MOVE_TIMEOUT: Duration = Duration::from_secs(30);
 const LEAVE_MOVE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Prepares planned restarts and holds the gate that they must pass.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub struct PlannedRestartCoordinator {
-    settings: Arc<AgentSettings>,
-    observed: watch::Receiver<ObservedNodeState>,
-    streams: StreamInventoryGatherer,
+    pub streams: StreamInventoryGatherer,
     pub gate: NodeGate,
 }
 
 impl PlannedRestartCoordinator {
-    pub fn new(
-        settings: Arc<AgentSettings>,
-        observed: watch::Receiver<ObservedNodeState>,
-        streams: StreamInventoryGatherer,
-        gate: NodeGate,
-    ) -> Self {
-        Self { settings, observed, streams, gate }
-    }
-
-    pub fn gatherer(&self) -> &StreamInventoryGatherer {
-        &self.streams
-    }
-
     /// Makes it safe to restart the server of `node`: moves the streams and consumers that are only in its memory to
     /// other nodes, and waits until the replicas that will carry on have caught up. `note` receives the progress.
     ///
@@ -172,15 +154,16 @@ impl PlannedRestartCoordinator {
     /// takes no time unless a stream or consumer is only in the server's memory, or the server leads a work queue with
     /// sources while a node is being removed. A failure is logged.
     pub async fn prepare_unattended(&self) {
-        let node = self.settings.node.as_str();
+        let node = self.streams.settings.node.as_str();
         let Ok(monitor) = MonitoringClient::new(REQUEST_TIMEOUT) else { return };
-        let Ok(jsz) = monitor.jsz_with_consumers(self.settings.listen.monitor).await else { return };
+        let Ok(jsz) = monitor.jsz_with_consumers(self.streams.settings.listen.monitor).await else { return };
         let responses = StreamServerResponses {
             servers: [(node.to_owned(), jsz)].into(),
             ..StreamServerResponses::default()
         };
         let local = StreamInventory::build(&responses, &AssignedStreams::Listed(BTreeMap::new()));
-        let leaving = self.observed.borrow().share.cluster_record().and_then(|record| record.leaving.clone());
+        let leaving =
+            self.streams.observed.borrow().share.cluster_record().and_then(|record| record.leaving.clone());
         let could_refill = leaving.is_some() && !queues_with_sources(&local, node).is_empty();
         let timeout = match leaving.map(|leaving| leaving.stage) {
             Some(NodeLeaveStage::Moving) => LEAVE_MOVE_TIMEOUT,
@@ -198,7 +181,7 @@ impl PlannedRestartCoordinator {
     /// Prepares a restart of the local server that undoes a change. It preserves the memory state that still works, and
     /// waits for nothing else, because the change may have broken it.
     pub async fn prepare_rollback(&self, note: impl FnMut(String)) -> Result<(), Fault> {
-        let node = self.settings.node.as_str();
+        let node = self.streams.settings.node.as_str();
         let inventory = self.streams.gather_current().await;
         if !inventory.has_read(node) || inventory.completeness == InventoryCompleteness::Unknown {
             return Ok(());

@@ -159,7 +159,7 @@ pub async fn run_failover_controller(
         role_tx,
         keeper: Arc::clone(&keeper),
         shutdown: shutdown.clone(),
-        gatherer: restarts.gatherer().clone(),
+        gatherer: restarts.streams.clone(),
         mover: None,
         move_awaited_since: None,
         has_scale_up_failed: false,

@@ -59,7 +59,7 @@ const MAX_CONCURRENT_LISTINGS: usize = 32;
 pub struct StreamInventoryGatherer {
     pub settings: Arc<AgentSettings>,
     pub observed: watch::Receiver<ObservedNodeState>,
-    pub(super) snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
+    pub snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
     /// The callers that wait for the monitor's next inventory.
     pub(super) health_requests: watch::Sender<Vec<oneshot::Sender<StreamHealthReport>>>,
     latest: Arc<Mutex<Option<CachedInventory>>>,

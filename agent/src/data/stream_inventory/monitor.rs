@@ -187,7 +187,6 @@ impl StreamMonitor {
 #[expect(clippy::disallowed_methods, reason = "monitoring is a periodic task")]
 pub async fn run_stream_monitor(
     gatherer: StreamInventoryGatherer,
-    mut snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
     health: watch::Sender<Option<StreamHealthReport>>,
     events: mpsc::UnboundedSender<String>,
 ) {
@@ -201,6 +200,7 @@ pub async fn run_stream_monitor(
         events,
         causes: BTreeMap::new(),
     };
+    let mut snapshots = gatherer.snapshots.clone();
     let mut suspects = SuspectLeaderGuard::default();
     let mut requests = gatherer.health_requests.subscribe();
     loop {

@@ -1,4 +1,4 @@
-//! The reconcile steps of `run`, each with a check and an apply. [`for_daemon`] assembles them for the reconciler and
+//! The reconcile steps of `run`, each with a check and an apply. [`build_steps`] assembles them for the reconciler and
 //! for `check`.
 //!
 //! A check writes nothing, and an apply is idempotent. Each step receives a copy of only the part of the observed state
@@ -38,7 +38,6 @@ use forest_jetstream::client::AccountLogins;
 use sha2::{Digest, Sha256};
 
 use crate::config::AgentSettings;
-use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::firewall::tools::SystemFirewallTools;
 use crate::membership::planned_restart::PlannedRestartCoordinator;
 use crate::node::{ClusterRecordSnapshot, DesiredRunSender, ObservedShare, SecretsSnapshot};
@@ -86,18 +85,6 @@ pub struct ReconcileStepDeps<'a> {
     pub share_socket: Option<&'a Path>,
 }
 
-/// Builds all reconcile steps for the daemon, in order, and also returns the registry client that they share. The
-/// steps send the desired state of child processes to `supervisor_tx`.
-pub fn for_daemon(
-    settings: &Arc<AgentSettings>,
-    deps: ReconcileStepDeps<'_>,
-    supervisor_tx: &DesiredRunSender,
-    streams: StreamInventoryGatherer,
-    restarts: PlannedRestartCoordinator,
-) -> (OrderedSteps, NodeRegistrar) {
-    build_steps(settings, deps, supervisor_tx, Some((streams, restarts)))
-}
-
 /// Builds all reconcile steps for a command that checks only once. These steps do not wait, and assume that the share
 /// is mounted.
 pub fn for_one_shot_check(settings: &Arc<AgentSettings>, deps: ReconcileStepDeps<'_>) -> OrderedSteps {
@@ -105,21 +92,23 @@ pub fn for_one_shot_check(settings: &Arc<AgentSettings>, deps: ReconcileStepDeps
     build_steps(settings, deps, &closed_tx, None).0
 }
 
-fn build_steps(
+/// Builds all reconcile steps, in order, and also returns the registry client that they share. The steps send the
+/// desired state of child processes to `supervisor_tx`. Only the daemon has `restarts`.
+pub fn build_steps(
     settings: &Arc<AgentSettings>,
     deps: ReconcileStepDeps<'_>,
     supervisor_tx: &DesiredRunSender,
-    daemon: Option<(StreamInventoryGatherer, PlannedRestartCoordinator)>,
+    restarts: Option<PlannedRestartCoordinator>,
 ) -> (OrderedSteps, NodeRegistrar) {
     let ReconcileStepDeps { timeouts, registry_cache, search_path, versions, share_socket } = deps;
     let cached = registry_cache.registry();
     let binaries = BinaryDownloadStep::new(settings);
-    let (address, binaries) = if daemon.is_some() {
+    let (address, binaries) = if restarts.is_some() {
         (NodeAddressSelectionStep::new(settings, cached.as_deref()), binaries)
     } else {
         (NodeAddressSelectionStep::one_shot(settings, cached.as_deref()), binaries.assume_share_mounted())
     };
-    let (streams, restarts) = daemon.unzip();
+    let streams = restarts.as_ref().map(|restarts| restarts.streams.clone());
     let registrar = NodeRegistrar::new(Arc::clone(settings), timeouts);
     let auxiliary_binary = AuxiliaryServerBinary::new(settings, settings.auxiliary_binary());
     let standby_binary = settings.standby_binary().map(|binary| AuxiliaryServerBinary::new(settings, binary));

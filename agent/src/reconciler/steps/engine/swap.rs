@@ -199,7 +199,7 @@ impl EngineReconcileStep {
             return Ok(());
         }
         let mut mover = None;
-        let mover = restarts.gatherer().ensure_mover(&mut mover, ReplicaMoverOptions::default()).await?;
+        let mover = restarts.streams.ensure_mover(&mut mover, ReplicaMoverOptions::default()).await?;
         let result = mover.reach(&goals, |_, _| {}).await;
         result.map_err(|err| NatsServerRequestError::new("the move of NimsForest's streams", err.to_string()))
     }

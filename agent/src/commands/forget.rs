@@ -250,7 +250,7 @@ impl ForgetDeadNodeCommand<'_> {
             stray_voters::remove(self.settings, std::slice::from_ref(&name)).await?;
             self.cluster_records
                 .update(dir, move |secrets| {
-                    Ok(secrets.unassign_witness(&name).or_else(|| secrets.clear_leaving_witness(&name)))
+                    secrets.unassign_witness(&name).or_else(|| secrets.clear_leaving_witness(&name))
                 })
                 .await?;
         }
@@ -443,10 +443,10 @@ impl ForgetDeadNodeCommand<'_> {
         self.cluster_records
             .update(dir, move |secrets| {
                 let now = Timestamp::now();
-                Ok(secrets.mark_dead(&dead, now).or_else(|| {
+                secrets.mark_dead(&dead, now).or_else(|| {
                     let leaving = secrets.record()?.leaving.as_ref().filter(|_| takes_over)?;
                     secrets.cancel_leave(&leaving.node.parse().ok()?)?.mark_dead(&dead, now)
-                }))
+                })
             })
             .await?;
         let poller = Poller::new(REMOVAL_TIMEOUT, POLL_INTERVAL);

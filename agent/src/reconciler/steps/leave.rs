@@ -181,7 +181,7 @@ impl NodeLeaveReconcileStep {
         share: &ObservedShare,
         change: impl Fn(&ClusterRecordDocument) -> Option<ClusterRecordDocument> + Send + 'static,
     ) -> Result<(), Fault> {
-        self.secrets_store.update(share_dir(share)?, move |secrets| Ok(change(secrets))).await.map(drop)
+        self.secrets_store.update(share_dir(share)?, change).await.map(drop)
     }
 
     /// Records that this node's departure has reached `stage`.

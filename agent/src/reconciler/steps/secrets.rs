@@ -74,15 +74,13 @@ impl SecretsStore {
     /// anything was written.
     ///
     /// # Errors
-    /// Fails if `change` fails or the record cannot be written.
+    /// Fails if the record cannot be written.
     pub async fn update(
         &self,
         dir: &OpenedShare,
-        mut change: impl FnMut(&ClusterRecordDocument) -> Result<Option<ClusterRecordDocument>, Fault>
-        + Send
-        + 'static,
+        change: impl Fn(&ClusterRecordDocument) -> Option<ClusterRecordDocument> + Send + 'static,
     ) -> Result<bool, Fault> {
-        self.write(dir, move |_, record| change(record)).await
+        self.write(dir, move |_, record| Ok(change(record))).await
     }
 
     /// Reads the cluster record, and returns the one that is in effect. That is empty before the forest's bootstrap.

@@ -259,7 +259,7 @@ impl QuorumWitnessReconcileStep {
         let Some(dir) = &share.dir else {
             return Err(Fault::new(Reason::WitnessDown, "the share directory is no longer available"));
         };
-        self.secrets_store.update(dir, move |secrets| Ok(change(secrets))).await.map(drop)
+        self.secrets_store.update(dir, change).await.map(drop)
     }
 }
 

@@ -131,7 +131,7 @@ impl EngineReconcileStep {
         let Some(dir) = &share.dir else {
             return Err(Fault::new(Reason::WaitsForFounder, "the share directory is no longer available"));
         };
-        self.secrets_store.update(dir, move |secrets| Ok(change(secrets))).await
+        self.secrets_store.update(dir, change).await
     }
 
     /// Validates and stages the engine's configuration, requests a run from the supervisor, and then performs `action`.

@@ -5,14 +5,14 @@
 //! handles nothing else until that work is done. Events queue up in the meantime, so none is lost.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use forest_core::health::LastEngineExit;
 use forest_core::platform::proc::boot_id;
 use forest_core::time::rfc3339;
+use futures::future::OptionFuture;
 use jiff::Timestamp;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 
 use super::adopt::{self, AgentTaggedProcess};
 use super::command::ChildCommand;
@@ -106,6 +106,9 @@ impl SupervisorTask {
                 break self.shutdown_tx.take();
             }
             let deadline = self.state.deadline(&self.deps.limits);
+            let timer = OptionFuture::from(deadline.map(|deadline| sleep_until(self.started_at + deadline)));
+            let exit = OptionFuture::from(self.running.as_ref().map(|child| child.process.wait_for_exit()));
+            let spawn = OptionFuture::from(self.pending.as_mut().map(|pending| &mut pending.result));
             // Every arm is cancel-safe: it waits for a condition that stays true or a message that stays queued.
             tokio::select! {
                 message = inbox.recv() => match message {
@@ -117,9 +120,12 @@ impl SupervisorTask {
                     Some(SupervisorMessage::Detach(done_tx)) => break Some(done_tx),
                     None => break None,
                 },
-                exit = wait_for_exit(self.running.as_ref()) => self.handle_exit(exit).await,
-                result = wait_for_spawn(self.pending.as_mut()) => self.handle_spawn_result(result).await,
-                () = sleep_until_deadline(self.started_at, deadline) => self.handle_event(SupervisorEvent::Tick),
+                Some(exit) = exit => self.handle_exit(exit).await,
+                Some(reply) = spawn => {
+                    let reply = reply.map_err(|_| SpawnError::other("the process spawner thread has exited"));
+                    self.handle_spawn_result(reply.flatten()).await;
+                }
+                Some(()) = timer => self.handle_event(SupervisorEvent::Tick),
                 Ok(()) = log.changed() => {}
             }
         };
@@ -407,26 +413,4 @@ fn exited_now(exit: ProcessExit) -> LastEngineExit {
 /// Runs `work` on a blocking thread. Returns `None` if the runtime is shutting down or `work` panics.
 async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
     tokio::task::spawn_blocking(work).await.ok()
-}
-
-async fn wait_for_exit(running: Option<&RunningChild>) -> ProcessExit {
-    match running {
-        Some(running) => running.process.wait_for_exit().await,
-        None => std::future::pending().await,
-    }
-}
-
-async fn wait_for_spawn(pending: Option<&mut PendingSpawn>) -> Result<SpawnedProcess, SpawnError> {
-    let Some(pending) = pending else {
-        return std::future::pending().await;
-    };
-    let result = (&mut pending.result).await;
-    result.unwrap_or_else(|_| Err(SpawnError::other("the process spawner thread has exited")))
-}
-
-async fn sleep_until_deadline(started_at: Instant, deadline: Option<Duration>) {
-    match deadline {
-        Some(deadline) => tokio::time::sleep_until(started_at + deadline).await,
-        None => std::future::pending().await,
-    }
 }

@@ -5,7 +5,7 @@
 //! Only one node leaves at a time, and none can without a quorum. A rescue therefore takes over another node's departure.
 //! It removes that node too if its engine has been told to stop. Otherwise the node begins again after the rescue.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -21,8 +21,8 @@ use forest_core::streams::{DataAvailability, InventoryStream, ServerOperation, S
 use forest_core::wait::Poller;
 use forest_jetstream::monitor::MonitoringClient;
 use forest_jetstream::mover::{
-    MoveStatus, ReplicaCountGoal, ReplicaGoal, ReplicaGoals, ReplicaMover, ReplicaMoverOptions,
-    format_causes, needs_resizing,
+    ReplicaCountGoal, ReplicaGoal, ReplicaGoals, ReplicaMover, ReplicaMoverOptions, format_causes,
+    needs_resizing, unfinished_moves,
 };
 use jiff::Timestamp;
 
@@ -517,14 +517,9 @@ impl ForgetDeadNodeCommand<'_> {
                     goals.insert(stream.name.clone(), goal.avoiding(self.names.iter().map(String::as_str)));
                 }
             }
-            let mut is_pending = !is_settled && poller.elapsed() < STREAM_SCALE_DOWN_TIMEOUT;
-            let mut unfinished = BTreeMap::new();
-            for (name, status) in mover.advance(&inventory, &goals).await {
-                is_pending |= matches!(status, MoveStatus::Pending(_));
-                if let MoveStatus::Pending(cause) | MoveStatus::Failed(cause) = status {
-                    unfinished.insert(name, cause);
-                }
-            }
+            let awaits_streams = !is_settled && poller.elapsed() < STREAM_SCALE_DOWN_TIMEOUT;
+            let (unfinished, is_moving) = unfinished_moves(mover.advance(&inventory, &goals).await);
+            let is_pending = is_moving || awaits_streams;
             if !is_pending || !poller.pause().await {
                 return if unfinished.is_empty() {
                     Ok(scaled_down)

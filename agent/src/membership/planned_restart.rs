@@ -21,7 +21,9 @@ use forest_core::streams::{
 use forest_core::wait::Poller;
 use forest_jetstream::error::{NatsResult, NatsServerRequestError};
 use forest_jetstream::monitor::MonitoringClient;
-use forest_jetstream::mover::{MoveStatus, ReplicaGoal, ReplicaGoals, ReplicaMoverOptions, format_causes};
+use forest_jetstream::mover::{
+    ReplicaGoal, ReplicaGoals, ReplicaMoverOptions, format_causes, unfinished_moves,
+};
 use forest_jetstream::source_position::SourcePinOutcome;
 
 use super::gate::{NodeGate, behind_fault};
@@ -131,14 +133,8 @@ impl PlannedRestartCoordinator {
             for stream in inventory.streams.iter().filter(|stream| is_movable(stream)) {
                 update_memory_goal(&mut goals, stream, node, &witnesses);
             }
-            let mut unmoved = BTreeMap::new();
-            let mut is_pending = !has_report_of(&inventory, node);
-            for (stream, status) in mover.advance(&inventory, &goals).await {
-                is_pending |= matches!(status, MoveStatus::Pending(_));
-                if let MoveStatus::Pending(cause) | MoveStatus::Failed(cause) = status {
-                    unmoved.insert(stream, cause);
-                }
-            }
+            let (unmoved, is_moving) = unfinished_moves(mover.advance(&inventory, &goals).await);
+            let is_pending = is_moving || !has_report_of(&inventory, node);
             if !is_pending || !poller.pause().await {
                 if !unmoved.is_empty() {
                     mover.roll_back().await;

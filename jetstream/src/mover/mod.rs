@@ -71,6 +71,17 @@ pub enum MoveStatus {
     Failed(String),
 }
 
+/// Returns the streams that have not reached their goals, each with the cause, and whether any of them is still pending.
+#[must_use]
+pub fn unfinished_moves(statuses: BTreeMap<String, MoveStatus>) -> (BTreeMap<String, String>, bool) {
+    let is_pending = statuses.values().any(|status| matches!(status, MoveStatus::Pending(_)));
+    let causes = statuses.into_iter().filter_map(|(stream, status)| match status {
+        MoveStatus::Pending(cause) | MoveStatus::Failed(cause) => Some((stream, cause)),
+        MoveStatus::Reached => None,
+    });
+    (causes.collect(), is_pending)
+}
+
 /// The streams that did not reach their goals, each with the cause.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{}", format_causes(.0))]
@@ -162,17 +173,11 @@ impl ReplicaMover {
             })?;
             let statuses = self.advance(&inventory, goals).await;
             progress(&inventory, &statuses);
-            if statuses.values().any(|status| matches!(status, MoveStatus::Pending(_))) {
-                poller.pause().await;
-                continue;
+            let (unfinished, is_pending) = unfinished_moves(statuses);
+            if !is_pending {
+                return if unfinished.is_empty() { Ok(()) } else { Err(MoveError(unfinished)) };
             }
-            let mut failures = BTreeMap::new();
-            for (name, status) in statuses {
-                if let MoveStatus::Failed(cause) = status {
-                    failures.insert(name, cause);
-                }
-            }
-            return if failures.is_empty() { Ok(()) } else { Err(MoveError(failures)) };
+            poller.pause().await;
         }
     }
 

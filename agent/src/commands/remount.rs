@@ -58,10 +58,9 @@ pub(super) fn perform(
         let new = RemountShareCommand { settings: &reloaded, config, share: &share }.run(account).await?;
         Ok::<_, AgentCliCommandError>((share, new))
     })??;
-    let source = format!("//{}/{}", bracket_ipv6(&new.host), new.path);
     Ok(RemountOutput {
         node_id: settings.node.clone(),
-        source,
+        source: source_of(&new),
         username: new.username,
         replaced: old.username,
         error: (),
@@ -142,8 +141,7 @@ impl RemountShareCommand<'_> {
     ) -> Option<ShareSettings> {
         let mut parsed = AgentSettings::parse(edited_yaml, self.config).ok()?;
         let new = parsed.share.take()?;
-        let source = format!("//{}/{}", bracket_ipv6(&new.host), new.path);
-        let matches_account = source == account.source.trim_end_matches('/')
+        let matches_account = source_of(&new) == account.source.trim_end_matches('/')
             && new.username == account.username
             && new.password_file == password_file;
         let expected = AgentSettings { share: None, ..self.settings.clone() };
@@ -183,16 +181,13 @@ impl RemountShareCommand<'_> {
         let forest = &self.settings.forest;
         let has_forest =
             |registry: Registry| registry.forest(forest).is_some() || !registry.entries(forest).is_empty();
-        match registry.is_some_and(has_forest) {
-            true => Ok(()),
-            false => {
-                let message = format!(
-                    "the new account's share has no registry that contains forest {forest}; nothing was \
-                     changed"
-                );
-                Err(AgentCliCommandError::new(Reason::ShareMountFailed, message))
-            }
+        if registry.is_some_and(has_forest) {
+            return Ok(());
         }
+        let message = format!(
+            "the new account's share has no registry that contains forest {forest}; nothing was changed"
+        );
+        Err(AgentCliCommandError::new(Reason::ShareMountFailed, message))
     }
 
     fn config_file_error(&self, operation: &str, message: &str) -> AgentCliCommandError {
@@ -252,8 +247,9 @@ fn write_password(path: &Path, password: &Secret) -> Result<(), atomic_file::Fil
     atomic_file::write_atomic(path, format!("{}\n", password.expose()).as_bytes(), 0o600)
 }
 
-fn bracket_ipv6(host: &str) -> String {
-    if host.contains(':') { format!("[{host}]") } else { host.to_owned() }
+/// Returns the `source` of a share as it is written in `agent.yaml`.
+fn source_of(ShareSettings { host, path, .. }: &ShareSettings) -> String {
+    if host.contains(':') { format!("//[{host}]/{path}") } else { format!("//{host}/{path}") }
 }
 
 #[cfg(test)]

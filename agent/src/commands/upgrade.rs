@@ -22,7 +22,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::data_guard::NodeDataGuard;
-use super::output::{print, print_diagnostic, print_json, print_warning};
+use super::output::{print_diagnostic, print_output, print_warning};
 use super::{
     AgentCliCommandError, CommandResult, ProcessEnv, block_on, call_daemon, daemon_report, install, restart,
 };
@@ -68,16 +68,10 @@ pub(super) fn run(
         };
         return Ok(guard.print_dry_run(common.json));
     }
-    if common.json {
-        print_json(&UpgradeOutput::from(&report));
-    } else {
-        print(&format!(
-            "{} is running forest-agent {} and {}",
-            report.node_id,
-            report.release_id.as_deref().unwrap_or("(unknown version)"),
-            report.describe_engine()
-        ));
-    }
+    print_output(common, &UpgradeOutput::from(&report), || {
+        let version = report.release_id.as_deref().unwrap_or("(unknown version)");
+        format!("{} is running forest-agent {version} and {}", report.node_id, report.describe_engine())
+    });
     Ok(ExitCode::SUCCESS)
 }
 

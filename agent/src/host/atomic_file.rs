@@ -231,19 +231,15 @@ pub fn allow_traversal(path: &Path) -> Result<(), FileError> {
 /// Creates the parent directories of `target`, which a fresh host does not have for our binaries. New directories get
 /// mode 0755 regardless of the umask, because other users must be able to run the binaries.
 pub fn create_parent_dirs(target: &Path) -> Result<(), FileError> {
-    create_public_dir(containing_dir(target))
-}
-
-/// Creates `dir` and its parents. New directories get mode 0755.
-pub fn create_public_dir(dir: &Path) -> Result<(), FileError> {
+    let dir = containing_dir(target);
     let missing_dirs: Vec<_> =
         dir.ancestors().take_while(|dir| !dir.as_os_str().is_empty() && !dir.exists()).collect();
     fs::create_dir_all(dir).map_err(to_file_error("create the directory", dir))?;
-    let set_public_mode = |dir: &&Path| fs::set_permissions(dir, fs::Permissions::from_mode(0o755));
-    match missing_dirs.iter().find_map(|dir| set_public_mode(dir).err().map(|err| (dir, err))) {
-        Some((dir, err)) => Err(to_file_error("set the mode of", dir)(err)),
-        None => Ok(()),
+    let mode = fs::Permissions::from_mode(0o755);
+    for dir in missing_dirs {
+        fs::set_permissions(dir, mode.clone()).map_err(to_file_error("set the mode of", dir))?;
     }
+    Ok(())
 }
 
 fn containing_dir(target: &Path) -> &Path {

@@ -106,20 +106,17 @@ pub fn engine_pre_start_hook(settings: &AgentSettings, versions: &BinaryVersionC
     let versions = versions.clone();
     PreStartHook::new(move |command| {
         identity.check()?;
+        let binary = &command.binary;
         let is_nats_server = command.args.iter().any(|arg| *arg == *config);
         if is_nats_server {
-            configured_engine(&settings).check_server_compatible(&settings, &versions, &command.binary)?;
-        }
-        let downgrade_guard =
-            if is_nats_server { downgrade_guard.for_nats_server() } else { downgrade_guard.clone() };
-        downgrade_guard.check_and_record(&command.binary)?;
-        if is_nats_server {
+            configured_engine(&settings).check_server_compatible(&settings, &versions, binary)?;
+            downgrade_guard.for_nats_server().check_and_record(binary)?;
             StoreOptionsFile::new(&settings).write_for_next_start()?;
-        }
-        if is_nats_server
-            && versions.version_of(&command.binary, &NatsServerEngine)?.is_some_and(needs_client_gate)
-        {
-            gate.close()?;
+            if versions.version_of(binary, &NatsServerEngine)?.is_some_and(needs_client_gate) {
+                gate.close()?;
+            }
+        } else {
+            downgrade_guard.check_and_record(binary)?;
         }
         identity.record_start()
     })

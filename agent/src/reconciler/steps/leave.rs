@@ -232,41 +232,33 @@ impl NodeLeaveReconcileStep {
         let remaining = remaining_nodes(&observed.share.peers().node_ids(), record);
         let mut evacuator = self.evacuator.lock().await;
         let node = self.settings.node.clone();
-        match evacuator.run(&self.settings, observed, &self.request_file, &mut request, &remaining).await? {
-            StreamEvacuationProgress::Pending(cause) => Ok(cause),
+        let leader = observed.cluster.view.meta_group.as_ref().map(|group| group.leader.as_str());
+        let progress =
+            evacuator.run(&self.settings, observed, &self.request_file, &mut request, &remaining).await?;
+        let summary = match progress {
+            StreamEvacuationProgress::Pending(cause) => return Ok(cause),
             StreamEvacuationProgress::Failed { message, lost } if !request.force => {
                 self.update_secrets(&observed.share, move |secrets| secrets.cancel_leave(&node)).await?;
                 (request.state, request.message) = (NodeLeaveStatus::Refused, message.clone());
                 request.reason = Some(Reason::LeaveStreams.into());
                 request.lost = lost;
                 self.save_request(request).await?;
-                Ok(format!("refused to leave the forest: {message}"))
+                return Ok(format!("refused to leave the forest: {message}"));
             }
             StreamEvacuationProgress::Failed { message, lost } => {
-                (request.lost, request.evacuated) = (lost, true);
-                let message = format!("forced leave: {message}");
-                self.save_request(request).await?;
-                self.advance_to(NodeLeaveStage::Stopping, &observed.share).await?;
-                Ok(message)
+                request.lost = lost;
+                format!("forced leave: {message}")
             }
-            StreamEvacuationProgress::Complete
-                if observed
-                    .cluster
-                    .view
-                    .meta_group
-                    .as_ref()
-                    .is_some_and(|group| group.leader == self.settings.node.as_str()) =>
-            {
+            StreamEvacuationProgress::Complete if leader == Some(self.settings.node.as_str()) => {
                 evacuator.step_down_if_meta_leader(&self.settings, observed).await?;
-                Ok("this node stepped down as meta leader".to_owned())
+                return Ok("this node stepped down as meta leader".to_owned());
             }
-            StreamEvacuationProgress::Complete => {
-                request.evacuated = true;
-                self.save_request(request).await?;
-                self.advance_to(NodeLeaveStage::Stopping, &observed.share).await?;
-                Ok("evacuation of this node is complete".to_owned())
-            }
-        }
+            StreamEvacuationProgress::Complete => "evacuation of this node is complete".to_owned(),
+        };
+        request.evacuated = true;
+        self.save_request(request).await?;
+        self.advance_to(NodeLeaveStage::Stopping, &observed.share).await?;
+        Ok(summary)
     }
 
     async fn save_request(&self, request: NodeLeaveRequest) -> Result<(), Fault> {

@@ -118,7 +118,8 @@ impl CloudServerCreation<'_> {
             }
             // A type that the forest already has needs no confirmation.
             confirmed_types.extend(inventory.servers.iter().map(|server| server.server_type.name.clone()));
-            if let Some(offer) = self.expensive_offer(&steps)
+            let mut ordered = new_servers(&steps).map(|(_, offer)| &self.offers[offer]);
+            if let Some(offer) = ordered.find(|offer| offer.costs_much_more_than(&self.offers[0]))
                 && confirmed_types.insert(offer.server_type.clone())
             {
                 progress.clear();
@@ -130,12 +131,9 @@ impl CloudServerCreation<'_> {
             if membership != NewNodesConcurrentRemovalStatus::AllMembers {
                 return Err(removed_concurrently_error(&self.desired.forest_labels, &membership));
             }
-            for step in &steps {
-                if let ServerCreationStep::CreateServer { node, offer, .. } = step {
-                    let HetznerServerOffer { server_type, location, .. } = &self.offers[*offer];
-                    progress
-                        .set_status(node.as_str(), &format!("creating a {server_type} server in {location}"));
-                }
+            for (node, offer) in new_servers(&steps) {
+                let HetznerServerOffer { server_type, location, .. } = &self.offers[offer];
+                progress.set_status(node.as_str(), &format!("creating a {server_type} server in {location}"));
             }
             let user_data = self.build_user_data(&steps).await?;
             let current = inventory.firewalls.first().map(|firewall| firewall.rules.as_slice());
@@ -145,25 +143,12 @@ impl CloudServerCreation<'_> {
         }
     }
 
-    /// Returns the offer that the given plan steps order, if it costs much more than the first one.
-    fn expensive_offer(&self, steps: &[ServerCreationStep]) -> Option<&HetznerServerOffer> {
-        let mut ordered = steps.iter().filter_map(|step| match step {
-            ServerCreationStep::CreateServer { offer, .. } => Some(&self.offers[*offer]),
-            _ => None,
-        });
-        ordered.find(|offer| offer.costs_much_more_than(&self.offers[0]))
-    }
-
     /// Admits the keys and builds the cloud-init user data of the servers that the given plan steps create.
     async fn build_user_data(
         &self,
         steps: &[ServerCreationStep],
     ) -> Result<BTreeMap<NodeId, NodeUserData>, CliError> {
-        let nodes = steps.iter().filter_map(|step| match step {
-            ServerCreationStep::CreateServer { node, .. } => Some(node),
-            _ => None,
-        });
-        let nodes: Vec<&NodeId> = nodes.collect();
+        let nodes: Vec<&NodeId> = new_servers(steps).map(|(node, _)| node).collect();
         if !nodes.is_empty() {
             self.user_data_source.admit(&nodes)?;
         }
@@ -321,6 +306,14 @@ impl CloudServerCreation<'_> {
 struct PendingHetznerCreationActions {
     actions: Vec<HetznerAction>,
     server: Option<(u64, usize)>,
+}
+
+/// Returns the node and the offer index of each server that `steps` create.
+fn new_servers(steps: &[ServerCreationStep]) -> impl Iterator<Item = (&NodeId, usize)> {
+    steps.iter().filter_map(|step| match step {
+        ServerCreationStep::CreateServer { node, offer, .. } => Some((node, *offer)),
+        _ => None,
+    })
 }
 
 fn removed_concurrently_error(

@@ -59,23 +59,31 @@ pub enum NodeLeaveAction {
 }
 
 /// The precondition that a node's leave from the forest is waiting for.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, displaydoc::Display)]
 pub enum NodeLeaveWaitReason {
     /// The registry and the cluster record must be read again.
+    #[displaydoc("waiting to read the registry and the secrets before leaving")]
     FreshRegistry,
     /// The named node must finish joining or leaving.
+    #[displaydoc("waiting for {0} to finish joining or leaving")]
     OtherNode(String),
     /// The meta group must elect a leader.
+    #[displaydoc("waiting for a meta leader")]
     MetaLeader,
     /// More meta group voters must be reachable before the node can leave.
+    #[displaydoc("waiting for the remaining servers to have a quorum")]
     Quorum,
     /// A witness on one of the remaining nodes must join the meta group.
+    #[displaydoc("waiting for a remaining node to add a witness to the meta group")]
     ReplacementWitness,
     /// The named witness on this node must be removed.
+    #[displaydoc("waiting for witness {0} to be removed from the meta group")]
     LocalWitnessRemoval(String),
     /// The local engine must stop before this node is removed from the forest.
+    #[displaydoc("waiting for the engine to finish lame duck mode and stop")]
     EngineStop,
     /// A remaining node must peer-remove this node.
+    #[displaydoc("waiting for a remaining node to remove this node from the meta group and the registry")]
     PeerRemoval,
 }
 

@@ -156,7 +156,7 @@ impl NodeLeaveReconcileStep {
                 Some(leaving) => format!("{} is leaving the forest", leaving.node),
                 None => "no node is leaving the forest".to_owned(),
             })),
-            NodeLeaveAction::Wait(wait) => Err(leaving_fault(describe_wait(&wait))),
+            NodeLeaveAction::Wait(wait) => Err(leaving_fault(wait.to_string())),
             NodeLeaveAction::Refuse(refusal) => {
                 let (reason, message) = describe_refusal(&refusal, self.settings.node.as_str());
                 Ok(ReconcileStepSyncStatus::Drifted(Fault::new(reason, message)))
@@ -310,29 +310,6 @@ fn leaving_fault(message: impl Into<String>) -> Fault {
     Fault::new(Reason::Leaving, message)
 }
 
-fn describe_wait(wait: &NodeLeaveWaitReason) -> String {
-    match wait {
-        NodeLeaveWaitReason::FreshRegistry => {
-            "waiting to read the registry and the secrets before leaving".to_owned()
-        }
-        NodeLeaveWaitReason::OtherNode(node) => format!("waiting for {node} to finish joining or leaving"),
-        NodeLeaveWaitReason::Quorum => "waiting for the remaining servers to have a quorum".to_owned(),
-        NodeLeaveWaitReason::MetaLeader => "waiting for a meta leader".to_owned(),
-        NodeLeaveWaitReason::ReplacementWitness => {
-            "waiting for a remaining node to add a witness to the meta group".to_owned()
-        }
-        NodeLeaveWaitReason::LocalWitnessRemoval(name) => {
-            format!("waiting for witness {name} to be removed from the meta group")
-        }
-        NodeLeaveWaitReason::EngineStop => {
-            "waiting for the engine to finish lame duck mode and stop".to_owned()
-        }
-        NodeLeaveWaitReason::PeerRemoval => {
-            "waiting for a remaining node to remove this node from the meta group and the registry".to_owned()
-        }
-    }
-}
-
 fn describe_refusal(refusal: &NodeLeaveRefusal, node: &str) -> (Reason, String) {
     match refusal {
         NodeLeaveRefusal::LastNode => (Reason::LeaveLastNode, format!("{node} is the forest's only node")),
@@ -379,7 +356,7 @@ impl ReconcileStep for NodeLeaveReconcileStep {
         let node = self.settings.node.clone();
         match action {
             NodeLeaveAction::Nothing => Ok("no node departure needs any action".to_owned()),
-            NodeLeaveAction::Wait(wait) => Err(leaving_fault(describe_wait(&wait))),
+            NodeLeaveAction::Wait(wait) => Err(leaving_fault(wait.to_string())),
             NodeLeaveAction::Refuse(refusal) => {
                 self.refuse(&observed.share, request, &record, &refusal).await
             }

@@ -125,7 +125,8 @@ async fn preview(
     let (addresses, address_explanation) =
         NodeAddressSelectionStep::one_shot(settings, Some(before)).resolve(Some(before))?;
     let (mut change, _) = registrar.plan(before, &addresses).await?;
-    if let Some(changed) = change.registry.take() {
+    let mut diff = String::new();
+    if let Some(changed) = change.registry {
         let signed = changed.with_signed_entry(
             before,
             accepted.content(),
@@ -133,22 +134,13 @@ async fn preview(
             &accepted.key,
             Timestamp::now(),
         );
-        let after = change.registry.insert(view.to_file(signed));
+        let after = view.to_file(signed);
         change.entry = after.entry_json(&settings.forest, &settings.node).cloned().unwrap_or_default();
-    }
-    let after = change.registry.as_ref().map(SharedDocument::render);
-    let diff = after.map(|after| {
         let path = settings.registry.display().to_string();
-        diff::unified(&path, &String::from_utf8_lossy(&bytes), &after)
-    });
+        diff = diff::unified(&path, &String::from_utf8_lossy(&bytes), &after.render());
+    }
     let note = bytes.is_empty().then(|| "the registry does not exist yet and would be created".to_owned());
-    Ok(RegisterNodeOutput {
-        action: change.action,
-        entry: change.entry,
-        diff: diff.unwrap_or_default(),
-        address_explanation,
-        note,
-    })
+    Ok(RegisterNodeOutput { action: change.action, entry: change.entry, diff, address_explanation, note })
 }
 
 /// Converts a fault to a command error. A permission error gets the configuration exit code, which signals that a retry

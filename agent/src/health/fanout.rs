@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use forest_core::id::NodeId;
 use forest_core::output::AgentEventsResponse;
-use forest_core::registry::RegisteredNode;
 use forest_jetstream::client::{CachedNatsClient, NatsClient};
 use forest_jetstream::error::{NatsResult, NatsServerRequestError};
 use futures::StreamExt;
@@ -128,9 +127,9 @@ impl NatsHealthReportExchange {
             peers.filter(|node| responses[&node.id].is_none() && !silent.contains(node.id.as_str()));
         let queries = join_all(missing.filter_map(|node| {
             let agent = agent_client::AgentEndpoint::of_peer(&node, document.as_ref()?.content())?;
-            Some(query_over_http(node, agent))
+            Some(query_over_http(node.id, agent))
         }));
-        responses.extend(queries.await);
+        responses.extend(queries.await.into_iter().flatten().map(|(node, health)| (node, Some(health))));
         responses
     }
 }
@@ -149,20 +148,15 @@ fn decode_response(body: &[u8]) -> Option<NodeHealth> {
 }
 
 /// Queries another node's agent over HTTP. A report with a different node id is discarded.
-async fn query_over_http(
-    node: RegisteredNode,
-    agent: agent_client::AgentEndpoint,
-) -> (NodeId, Option<NodeHealth>) {
+async fn query_over_http(node: NodeId, agent: agent_client::AgentEndpoint) -> Option<(NodeId, NodeHealth)> {
     let requests = async {
         tokio::join!(agent_client::fetch_health(agent.clone()), agent_client::fetch_events(agent.clone()))
     };
-    let (report, events) = match timeout(FANOUT_TIMEOUT, requests).await {
-        Ok((report, events)) => (report.ok(), events.unwrap_or_default()),
-        Err(_) => (None, Vec::new()),
-    };
-    let report = report.filter(|report| report.node_id == node.id);
+    let (report, events) = timeout(FANOUT_TIMEOUT, requests).await.ok()?;
+    let report = report.ok().filter(|report| report.node_id == node)?;
+    let events = events.unwrap_or_default();
     let events = events[events.len().saturating_sub(MAX_RECENT_EVENTS)..].to_vec();
-    (node.id, report.map(|report| NodeHealth { report, events }))
+    Some((node, NodeHealth { report, events }))
 }
 
 impl ForestHealthSource for NatsHealthReportExchange {

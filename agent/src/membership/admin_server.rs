@@ -100,14 +100,12 @@ impl TempSystemAccountServerLauncher {
         loop {
             // Retry, because the server has no routes just after it starts and the request then has no responders.
             let addr = self.settings.witness_listen().client;
-            let error =
+            let result =
                 match cached_client.get_or_connect(addr, Some(target.key), Duration::from_secs(1)).await {
-                    Ok(nats) => match request(nats).await {
-                        Ok(()) => return Ok(()),
-                        Err(err) => err,
-                    },
-                    Err(err) => err,
+                    Ok(nats) => request(nats).await,
+                    Err(err) => Err(err),
                 };
+            let Err(error) = result else { return Ok(()) };
             let message = format!("system account request through the admin server failed: {error}");
             poller.pause_or(Fault::new(Reason::WitnessDown, message)).await?;
         }

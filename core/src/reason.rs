@@ -300,8 +300,8 @@ reasons! {
          compromised (docs/guides/runbook.md)";
     /// The signed document on the share belongs to another forest, or to another instance of this one. It is ignored.
     DocumentForeign = "document_foreign",
-        "run `morpheus auth operator sign FOREST`; after a recovery, pin the new instance on this node \
-         (docs/guides/operators.md)";
+        "run `morpheus auth operator sign FOREST`; on a node that has missed the recovery of a lost key, run the \
+         command that the recovery printed (docs/guides/operators.md)";
     /// Two validly signed documents conflict: they have the same counter, or the later one drops a revocation.
     DocumentForked = "document_forked", "run `morpheus node repair FOREST`, which keeps every revocation";
     /// Too few members respond to tell which signed document is current, so nothing was signed.

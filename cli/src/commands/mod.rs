@@ -44,6 +44,7 @@ mod user;
 mod verify;
 
 use std::path::Path;
+use std::sync::atomic::Ordering;
 
 use clap::{Parser, Subcommand};
 use forest_core::build;
@@ -57,6 +58,7 @@ use crate::host::environment::EnvironmentVariables;
 use crate::machines::context::CliCommandContext;
 use crate::machines::context::ForestAccess::{Manage, Observe};
 use crate::machines::ssh::pool::SshConnections;
+use crate::record::deployment::RECREATED_ADVICE;
 use crate::share::operation_lock::OperationLock;
 use crate::ui::{CliCommandResult, CommandResult, Ui};
 
@@ -166,6 +168,12 @@ pub(crate) async fn run(
             | Command::Teardown(_)
     );
     let result = dispatch(cli.command, &cx).await;
+    let error = result.as_ref().map_or_else(Some, |result| result.error.as_ref());
+    let lacks_advice = error.is_some_and(|error| !error.message.contains(RECREATED_ADVICE));
+    // Lost machines cannot report that their forest now runs elsewhere.
+    if lacks_advice && cx.ssh.found_no_member.load(Ordering::Relaxed) {
+        ui.print_warning(&format!("no known machine of the forest responds; {RECREATED_ADVICE}"));
+    }
     if needs_no_cause { result } else { failure_cause::explain(result, cx).await }
 }
 

@@ -8,6 +8,7 @@
 mod recover;
 
 use clap::{Args, Subcommand};
+use forest_core::reason::Reason;
 use forest_core::signed_document::{ForestDocument, OperatorPublicKey};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -17,12 +18,14 @@ use super::change::{ensure_key, move_unavailable_share};
 use crate::clients::ingress::refresh_client_contexts;
 use crate::commands::change::ChangeReport;
 use crate::commands::revoke::exposure::{self, ExposedSecret, FormerInsider};
-use crate::config::operator_key;
+use crate::config::{load_spec, operator_key};
 use crate::error::CliError;
 use crate::execute::signing::DocumentDestination;
 use crate::execute::{ExecutionOptions, Executor};
 use crate::machines::context::{CliCommandContext, ForestAccess, OpenedForest};
+use crate::machines::discovery::LocatedForest;
 use crate::machines::dispatch;
+use crate::machines::ssh::pool::SshConnections;
 use crate::observe::signed_document::SilentAgents;
 use crate::plan::summary::{ChangeAction, PlanSummary};
 use crate::plan::task::Task;
@@ -145,7 +148,7 @@ pub(super) async fn run(args: &OperatorArgs, cx: &CliCommandContext<'_>) -> Comm
         OperatorCommand::Forest(command) => {
             let run = |forest| command.run(forest, dry_run, cx);
             // Any node can write the forest record, so it counts only if no provider knows the forest.
-            match dispatch::try_open_from_machines(command.forest(), cx).await? {
+            match command.try_open(cx).await? {
                 Some(forest) => run(forest).await,
                 None => cx.with_forest(command.forest(), command.access(), run).await,
             }
@@ -162,6 +165,19 @@ impl ForestOperatorCommand {
             | Self::Trust { forest, .. }
             | Self::Sign { forest }
             | Self::Recover { forest, .. } => forest,
+        }
+    }
+
+    /// Opens the forest as its provider knows it, if one does.
+    async fn try_open(&self, cx: &CliCommandContext<'_>) -> Result<Option<OpenedForest>, CliError> {
+        match (self, dispatch::try_open_from_machines(self.forest(), cx).await) {
+            // The known forest is opened instead, because it must not be replaced while its nodes still confirm it.
+            (Self::Trust { forest, .. }, Err(error))
+                if error.reason == Reason::DocumentForeign && dispatch::is_spec_file(forest) =>
+            {
+                dispatch::try_open_from_machines(load_spec(forest.as_ref())?.0.name.as_str(), cx).await
+            }
+            (_, result) => result,
         }
     }
 
@@ -291,10 +307,7 @@ impl ForestOperatorCommand {
                     share.publish_new_instance(&recovery.into_document(record, &ensure_key(cx).await?)?)?;
                 result = forest.pin_operators(&document, &mut cx.ui.progress()).await;
             }
-            (Self::Trust { key, .. }, _) => {
-                let reading = forest.read_document(SilentAgents::AskMachines).await;
-                share.trust_signed(id, key, reading.ok().and_then(|reading| reading.confirmed_instance()))?;
-            }
+            (Self::Trust { forest: name, key }, _) => Box::pin(trust(&forest, name, key, cx)).await?,
             _ => {
                 let mut executor =
                     Executor::new(cx, forest, share.read_signed(id)?, ExecutionOptions::default());
@@ -364,6 +377,31 @@ impl ForestOperatorCommand {
         }
         output.into_result(&lines, cx)
     }
+}
+
+/// Accepts the document that `key` has signed. If the share of the `known` forest is unavailable and `name` is a spec
+/// file, the document comes from a majority of that file's machines.
+async fn trust(
+    known: &LocatedForest<'_>,
+    name: &str,
+    key: &OperatorPublicKey,
+    cx: &CliCommandContext<'_>,
+) -> Result<(), CliError> {
+    let share = known.provider.registry_client();
+    let reading = known.read_document(SilentAgents::AskMachines).await.ok();
+    let mut discovered = None;
+    if dispatch::is_spec_file(name) && share.outage().is_some() {
+        let found = dispatch::discover(&load_spec(name.as_ref())?.0, cx).await?;
+        discovered = found.filter(|found| found.has_majority).map(|found| found.document.file().clone());
+    }
+    let confirmed_instance = reading.and_then(|reading| reading.confirmed_instance());
+    share.trust_signed(&known.record.id, key, confirmed_instance, discovered)?;
+    // The connections and failures so far may belong to the machines of an earlier forest.
+    let cx = &CliCommandContext { ssh: SshConnections::default(), ..*cx };
+    if let Some(trusted) = dispatch::try_open_from_machines(name, cx).await? {
+        refresh_client_contexts(&trusted.provider, &trusted.record.id, cx.env, cx.ui).await;
+    }
+    Ok(())
 }
 
 /// Returns the command with which an operator pins the keys of `document` on a node by hand.

@@ -30,6 +30,7 @@ use crate::error::CliError;
 use crate::host::environment::EnvironmentVariables;
 use crate::machines::ssh::share::DiscoveredForest;
 use crate::record::artifacts::is_safe_file_name;
+use crate::record::deployment::RECREATED_ADVICE;
 use crate::record::{ForestLifecycleStatus, ForestRecord, deployment};
 use crate::share::registry_client::RegistryClient;
 use crate::ui::CliCommandResult;
@@ -37,7 +38,7 @@ use crate::ui::interrupt::InterruptedCommandHint;
 use crate::ui::progress::ProgressReporter;
 use crate::ui::suggestions::ForestReach;
 
-pub(crate) use super::ssh::share::known_forests as built_in_forests;
+pub(crate) use super::ssh::share::{discover, known_forests as built_in_forests};
 pub(crate) use super::ssh::{describe_signed_machines, signed_addresses};
 
 impl CliCommandContext<'_> {
@@ -544,7 +545,8 @@ async fn resolve_spec_file(name: &str, cx: &CliCommandContext<'_>) -> Result<Str
 /// read has that forest.
 ///
 /// # Errors
-/// Fails if the forest's signer is not trusted, or if it has an external share and none is configured.
+/// Fails if the forest's signer is not trusted, or if it has an external share and none is configured. Fails with
+/// `document_foreign` if this machine knows a forest of that name on other machines.
 pub(crate) async fn find_on_machines(spec: &ForestSpec, cx: &CliCommandContext<'_>) -> Result<(), CliError> {
     let id = &spec.name;
     if spec.machines.is_empty() {
@@ -555,8 +557,7 @@ pub(crate) async fn find_on_machines(spec: &ForestSpec, cx: &CliCommandContext<'
     if is_available && matches!(find_forest(id, cx), Ok(Some(_))) {
         return Ok(());
     }
-    let Some(DiscoveredForest { document, copies, has_majority }) = ssh::share::discover(spec, cx).await?
-    else {
+    let Some(DiscoveredForest { document, copies, has_majority }) = discover(spec, cx).await? else {
         return Ok(());
     };
     let share = match document.content().share {
@@ -576,6 +577,13 @@ pub(crate) async fn find_on_machines(spec: &ForestSpec, cx: &CliCommandContext<'
             && machines.iter().filter(|machine| spec.machines.contains(machine)).count() * 2 > machines.len()
     };
     match share.read_sealed_copy(id).filter(|known| !is_superseded(known.content())) {
+        // The other forest's files must not be kept, because its addresses would be taken for those of the known nodes.
+        Some(known) if known.content().instance != document.content().instance => {
+            let message = format!(
+                "the machines of the spec have another forest named {id} than the one that this machine knows; {RECREATED_ADVICE}"
+            );
+            return if has_majority { Err(CliError::new(Reason::DocumentForeign, message)) } else { Ok(()) };
+        }
         Some(_) => _ = share.import_signed(id, document.file())?,
         None => share.save_own_copy(&document)?,
     }

@@ -18,6 +18,10 @@ use crate::record::loopback::LoopbackNetwork;
 use crate::record::{ForestLifecycleStatus, ForestRecord};
 use crate::share::registry_client::{BINARIES_SECTION, RegistryClient};
 
+/// The advice for a machine that may know only an earlier forest of the same name.
+pub(crate) const RECREATED_ADVICE: &str = "if an operator has restored the forest or planted it again, run \
+    `morpheus auth operator trust FILE KEY` with its current spec file and that operator's public key";
+
 /// A section of [`ForestDocument::deployment`]. An absent section has its default value.
 pub(crate) trait DeploymentSection: Default + PartialEq + Serialize + DeserializeOwned {
     /// The section's key.
@@ -140,9 +144,8 @@ pub(crate) fn require_same_forest(document: &ForestDocument, record: &ForestReco
     }
     let forest = &record.id;
     let message = format!(
-        "this machine's signed document and the registry describe different forests named {forest}; if the forest was \
-         planted again from another machine, run `morpheus auth operator trust {forest} KEY` with the key that `morpheus \
-         auth operator key` prints there; otherwise run `morpheus auth operator sign {forest}`"
+        "this machine's signed document and the registry describe different forests named {forest}; {RECREATED_ADVICE}; \
+         otherwise run `morpheus auth operator sign {forest}`"
     );
     Err(CliError::new(Reason::DocumentForeign, message))
 }

@@ -1,7 +1,8 @@
 //! The clients that one run of morpheus reuses.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, OnceLock};
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex, OnceLock};
 
 use forest_core::id::{ForestId, NodeId};
 
@@ -18,6 +19,8 @@ pub(crate) struct SshConnections {
     http: OnceLock<Result<NodeProbeHttpClient, CliError>>,
     pub(super) shares: Mutex<BTreeMap<ForestId, RegistryClient>>,
     pub(super) avoided: OnceLock<NodeId>,
+    /// Whether no member answered the last search for a built-in share.
+    pub(crate) found_no_member: Arc<AtomicBool>,
 }
 
 impl SshConnections {

@@ -4,7 +4,7 @@
 mod channel;
 
 use std::path::PathBuf;
-use std::sync::PoisonError;
+use std::sync::{Arc, PoisonError};
 
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
@@ -58,6 +58,7 @@ pub(crate) fn open(forest: &ForestId, cx: &CliCommandContext<'_>) -> Result<Regi
         copies: own_copies(forest, cx),
         local_dir: local_dir(forest, cx.env)?,
         avoided: cx.ssh.avoided.get().cloned(),
+        found_no_member: Arc::clone(&cx.ssh.found_no_member),
         runtime: tokio::runtime::Handle::current(),
         state: tokio::sync::Mutex::default(),
     };

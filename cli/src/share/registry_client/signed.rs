@@ -233,7 +233,7 @@ impl RegistryClient {
     }
 
     /// Verifies the share's document with `key`, and makes it this machine's copy. It may be of another instance, unless
-    /// the nodes have a `confirmed_instance`.
+    /// the nodes have a `confirmed_instance`. A file that was `discovered` on the machines of a spec stands in for the share's.
     ///
     /// # Errors
     /// Returns a [`CliError`] if `key` has not signed the document, or the document is older than the copy.
@@ -242,9 +242,11 @@ impl RegistryClient {
         forest: &ForestId,
         key: &OperatorPublicKey,
         confirmed_instance: Option<String>,
+        discovered: Option<SignedForestDocument>,
     ) -> Result<ForestDocument, CliError> {
         let pins = OperatorPins { keys: vec![key.clone()], instance: confirmed_instance, min_counter: 0 };
-        let verified = self.read_offered(forest)?.and_then(|file| {
+        let offered = discovered.map_or_else(|| self.read_offered(forest), |file| Ok(Ok(file)))?;
+        let verified = offered.and_then(|file| {
             let pins = OperatorPins {
                 instance: Some(file.verify(forest, &pins, None)?.content().instance.clone()),
                 ..pins

@@ -6,6 +6,7 @@ use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
 use forest_core::node_key::NodeKey;
+use forest_core::signed_document::OperatorKey;
 use forest_tests::client::{BackgroundPublisher, BlockingJetStreamTestClient};
 use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary, wait_for_output};
 use forest_tests::command::RunningCommand;
@@ -425,6 +426,46 @@ fn reinstalled_host_that_is_the_only_node_keeps_its_streams() {
     forest.machines.reinstall(1);
     run_plant(&forest.machines, REPAIR).assert_exit_code(0);
     forest.assert_works(&[1]);
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn operator_of_a_lost_forest_trusts_the_one_that_a_colleague_has_planted_on_other_machines() {
+    let machines = &SimulatedSshMachines::without_config(2);
+    run_plant(machines, "plant ssh ops@m1 --name grove --yes").assert_exit_code(0);
+    run_morpheus(machines, "user add grove admin --unrestricted --yes").assert_exit_code(0);
+    block_traffic(machines, OPERATOR, &[1]);
+
+    let colleague = OperatorKey::generate().unwrap();
+    let as_colleague = |line: &str| {
+        let mut command = second_device_command(machines, line);
+        run_command(command.env("MORPHEUS_OPERATOR_KEY", colleague.seed().expose())).assert_exit_code(0)
+    };
+    let spec =
+        format!("name: grove\nmachines: [ops@m2]\nengine: {{ binary: {} }}\n", nats::server().display());
+    fs::write(machines.path("grove.yaml"), spec).unwrap();
+    as_colleague(&format!("apply -f grove.yaml --yes --agent-binary {}", stripped_agent_binary().display()));
+    as_colleague("user add grove admin --unrestricted --yes");
+    let own_key = signed::OPERATOR_KEY.public_key();
+    as_colleague(&format!("auth operator add grove {own_key} --yes"));
+
+    // Neither another key nor a dry run replaces the known forest.
+    let trust = format!("auth operator trust grove.yaml {}", colleague.public_key());
+    run_morpheus(machines, &format!("auth operator trust grove.yaml {own_key}")).assert_exit_code(1);
+    run_morpheus(machines, &format!("{trust} --dry-run")).assert_exit_code(0);
+    let trust_by_name = trust.replace(".yaml", "");
+    for line in ["status grove.yaml", "apply -f grove.yaml", "status grove", MOVE, trust_by_name.as_str()] {
+        let failed = run_morpheus(machines, &line.replace(" --json", ""));
+        assert!(failed.stderr.contains("auth operator trust FILE KEY"), "{line}: {failed:?}");
+        assert!(!failed.stderr.contains("machine-id"), "{line}: {failed:?}");
+    }
+
+    run_morpheus(machines, &trust).assert_exit_code(0);
+
+    let context = fs::read_to_string(machines.path(".config/nats/context/grove.admin.json")).unwrap();
+    assert!(context.contains(&machines.network.address(3).to_string()), "{context}");
+    retry_until_success(machines, "status grove");
+    run_morpheus(machines, "user add grove shop --yes").assert_exit_code(0);
 }
 
 #[test]

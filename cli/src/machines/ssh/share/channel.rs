@@ -5,6 +5,8 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use forest_core::id::{ForestId, NodeId};
@@ -43,6 +45,8 @@ pub(super) struct SshShareChannel {
     pub(super) local_dir: PathBuf,
     /// A compromised node, which is never contacted.
     pub(super) avoided: Option<NodeId>,
+    /// Tells the command whether no member answered the last search for the host.
+    pub(super) found_no_member: Arc<AtomicBool>,
     pub(super) runtime: Handle,
     pub(super) state: Mutex<ChannelState>,
 }
@@ -218,6 +222,7 @@ impl SshShareChannel {
                 timeout = STRAGGLER_TIMEOUT;
             }
         }
+        self.found_no_member.store(served.is_none() && member_copies.is_empty(), Ordering::Relaxed);
         if let Some((session, replies)) = served {
             state.overview =
                 Some(Overview { read_at: Instant::now(), own_version: document.version(), replies });

@@ -56,6 +56,25 @@ impl SignedShare {
 }
 
 #[test]
+fn discovered_forest_replaces_the_known_one_only_with_its_signer_and_without_objection_from_the_nodes() {
+    let share = SignedShare::new();
+    let laptop = share.machine("laptop");
+    let colleague = OperatorKey::generate().unwrap();
+    let restored = first_document(&grove(), "restored".to_owned(), &colleague).unwrap();
+    let restored = restored.sign(&colleague).unwrap();
+    let trust = |key: &OperatorKey, confirmed: Option<String>| {
+        laptop.trust_signed(&grove(), key.public_key(), confirmed, Some(restored.file().clone()))
+    };
+
+    assert_eq!(trust(&share.key, None).unwrap_err().reason, Reason::UnsignedChange);
+    assert_eq!(trust(&colleague, Some("first".to_owned())).unwrap_err().reason, Reason::DocumentForeign);
+    assert_eq!(laptop.read_signed(&grove()).unwrap().instance, "first");
+
+    trust(&colleague, None).unwrap();
+    assert_eq!(laptop.read_signed(&grove()).unwrap().instance, "restored");
+}
+
+#[test]
 fn operator_publishes_the_next_version_whatever_an_attacker_did_to_the_file_and_signs_none_of_it() {
     let share = SignedShare::new();
     let replayed = fs::read_to_string(share.file()).unwrap();
@@ -100,7 +119,7 @@ fn machine_without_a_copy_neither_uses_nor_replaces_a_document_of_an_unknown_sig
     let colleague = machine(share.dir.path(), "colleague", &OperatorKey::generate().unwrap());
     assert_eq!(set_variable(&colleague, "A").unwrap_err().reason, Reason::UnsignedChange);
     assert_eq!(
-        colleague.trust_signed(&grove(), share.key.public_key(), None).unwrap().version(),
+        colleague.trust_signed(&grove(), share.key.public_key(), None, None).unwrap().version(),
         share.first.version()
     );
     assert_eq!(colleague.read_unsealed(&grove()).unwrap_err().reason, Reason::OperatorKey);
@@ -179,7 +198,7 @@ fn open_document_is_only_read_and_never_for_a_forest_that_is_planted_or_known_as
     assert_eq!(client_of_a_provider.read_signed(&grove()).unwrap_err().reason, Reason::UnsignedChange);
     let laptop = share.machine("laptop").accepting_open_forests();
     assert_eq!(
-        laptop.trust_signed(&grove(), open_key.public_key(), None).unwrap_err().reason,
+        laptop.trust_signed(&grove(), open_key.public_key(), None, None).unwrap_err().reason,
         Reason::NotSupported
     );
     assert_eq!(laptop.read_signed(&grove()).unwrap(), share.first);

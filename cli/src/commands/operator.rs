@@ -87,10 +87,10 @@ pub enum ForestOperatorCommand {
     },
     /// Make this machine accept the document that another operator signed
     #[command(
-        after_help = "Examples:\n  morpheus auth operator trust grove ODLVVGABQKYQVN6VJP7NHSLEA45A5YLS6PNKMIZFV4BBU2HXA5IRVH7S"
+        after_help = "Examples:\n  morpheus auth operator trust grove.yaml ODLVVGABQKYQVN6VJP7NHSLEA45A5YLS6PNKMIZFV4BBU2HXA5IRVH7S"
     )]
     Trust {
-        /// Name of the forest
+        /// Spec file of the forest, or its name if this machine can already read its share
         forest: String,
         /// Public key of that operator; get it from the operator, or from `forest-agent pin` on a node
         key: OperatorPublicKey,
@@ -363,8 +363,10 @@ impl ForestOperatorCommand {
             ));
         }
         match self {
-            Self::Add { forest, .. } => lines.push(format!(
-                "next:     the new operator runs `morpheus auth operator trust {forest} KEY` with this machine's key"
+            Self::Add { .. } => lines.push(format!(
+                "next:     the new operator runs `morpheus auth operator trust FILE KEY` with the spec file and this machine's key\n\
+                 next:     run `morpheus backup create {}`, because they cannot read earlier backups",
+                document.forest
             )),
             Self::Remove { .. } => {
                 output.exposed = exposure::list(document, FormerInsider::Operator);

@@ -447,7 +447,8 @@ fn operator_of_a_lost_forest_trusts_the_one_that_a_colleague_has_planted_on_othe
     as_colleague(&format!("apply -f grove.yaml --yes --agent-binary {}", stripped_agent_binary().display()));
     as_colleague("user add grove admin --unrestricted --yes");
     let own_key = signed::OPERATOR_KEY.public_key();
-    as_colleague(&format!("auth operator add grove {own_key} --yes"));
+    let added = as_colleague(&format!("auth operator add grove {own_key} --yes"));
+    assert!(added.stdout.contains("auth operator trust FILE KEY"), "{added:?}");
 
     // Neither another key nor a dry run replaces the known forest.
     let trust = format!("auth operator trust grove.yaml {}", colleague.public_key());

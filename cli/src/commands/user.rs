@@ -259,7 +259,7 @@ impl UserAddArgs {
             && change.target.document.spec.users() == change.observed.document.spec.users()
             && !self.spec.has_grants()
         {
-            return Err(missing_seed_error(id, user));
+            return Err(CliError::new(Reason::NameTaken, describe_missing_seed(id, name, keyring)));
         }
         let report = change.run().await?;
         // While only some nodes lag behind, the user can connect to the others.
@@ -338,15 +338,13 @@ fn format_networks(networks: Option<&[String]>) -> String {
     networks.map_or_else(|| "any address".to_owned(), |networks| networks.join(", "))
 }
 
-/// Reports that the user's key was created on another machine.
-fn missing_seed_error(forest: &ForestId, user: &ExternalNatsUser) -> CliError {
-    let name = &user.name;
-    let message = format!(
-        "user {name} already exists, and its seed is not on this machine; `morpheus user show {forest} {name}` shows all \
-         else; to replace its key and keep its permissions, run `morpheus user remove {forest} {name}`, then `{}`",
-        permissions::add_command(forest, user)
-    );
-    CliError::new(Reason::NameTaken, message)
+/// Explains how to connect if a user's key was generated on another machine. Replacing it would lock out its holder.
+fn describe_missing_seed(forest: &ForestId, name: &NatsUserName, keyring: &ClientCredentialStore) -> String {
+    format!(
+        "user {name} exists, but its key is not on this machine; add a user of your own, or copy the key from the machine \
+         that created it to {}, and run `morpheus user show {forest} {name}`",
+        keyring.seed_path(name).display()
+    )
 }
 
 async fn remove_user(mut change: Change<'_>, name: &str) -> CommandResult {
@@ -449,6 +447,9 @@ async fn show_user(
     details
         .warnings
         .extend(connection.as_ref().err().map(|error| format!("the URLs are not known: {error}")));
+    if user.spec.has_generated_key() && keyring.has_seed_of(&user) == Ok(false) {
+        details.warnings.push(describe_missing_seed(id, name, keyring));
+    }
     let mut lines = vec![format!("user:     {name}")];
     lines.extend(details.keys.iter().map(|key| format!("nkey:     {key}")));
     lines.push(format!("from:     {}", format_networks(clients.from.as_deref())));

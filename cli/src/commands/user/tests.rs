@@ -112,9 +112,17 @@ fn user_add_rejects_contradictory_permission_flags_and_unsafe_reply_subject_pref
 }
 
 #[test]
-fn missing_nkey_seed_error_suggests_a_user_add_command_with_shell_quoted_permissions() {
-    let error = missing_seed_error(&grove(), &user_after(&["--publish orders.>"]).unwrap());
-    assert!(error.message.contains("morpheus user add grove shop --publish='orders.>'"), "{error}");
+fn advice_for_a_missing_seed_names_its_path_and_does_not_remove_the_user() {
+    let keyring = ClientCredentialStore::for_forest(&grove(), &[("HOME", "/home/bob")].into()).unwrap();
+    let advice = describe_missing_seed(&grove(), &"admin".parse().unwrap(), &keyring);
+    assert!(advice.contains("/home/bob/.config/morpheus/clients/grove/admin.nk"), "{advice}");
+    assert!(!advice.contains("remove"), "{advice}");
+}
+
+#[test]
+fn suggested_user_add_command_has_shell_quoted_permissions() {
+    let command = permissions::add_command(&grove(), &user_after(&["--publish orders.>"]).unwrap());
+    assert!(command.contains("morpheus user add grove shop --publish='orders.>'"), "{command}");
 }
 
 #[test]

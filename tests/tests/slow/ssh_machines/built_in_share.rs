@@ -467,6 +467,8 @@ fn operator_of_a_lost_forest_trusts_the_one_that_a_colleague_has_planted_on_othe
     assert!(context.contains(&machines.network.address(3).to_string()), "{context}");
     retry_until_success(machines, "status grove");
     run_morpheus(machines, "user add grove shop --yes").assert_exit_code(0);
+    let shown = as_colleague("user show grove shop");
+    assert!(shown.stdout.contains("its key is not on this machine"), "{shown:?}");
 }
 
 #[test]

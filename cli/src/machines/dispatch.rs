@@ -219,11 +219,7 @@ pub(crate) async fn open_forest(
     }
     let error = CliError::not_found(Reason::ForestUnknown, name, &known_names);
     let advice = "if another device has planted it over ssh, pass its spec file in place of the name once";
-    Err(if known_names.is_empty() {
-        CliError::new(error.reason, format!("{error}; {advice}"))
-    } else {
-        error
-    })
+    Err(CliError::new(error.reason, format!("{error}; {advice}")))
 }
 
 /// Adds a note to the error of a command that found no node because the forest is not running.

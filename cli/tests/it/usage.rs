@@ -93,6 +93,7 @@ fn misspelled_forest_name_or_subcommand_gets_a_did_you_mean_suggestion() {
         );
     }
     let json = home.run(&["status", "pine", "--json"]).assert_exit_code(3).json();
+    assert!(json["error"].to_string().contains("pass its spec file"), "{json:#}");
     assert_matches_schema("error", &json);
     assert_eq!(json["error"]["reason"], "forest_unknown");
     assert!(home.run(&["statsu", "grove"]).assert_exit_code(2).stderr.contains("similar"));

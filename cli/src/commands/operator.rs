@@ -147,10 +147,13 @@ pub(super) async fn run(args: &OperatorArgs, cx: &CliCommandContext<'_>) -> Comm
         }
         OperatorCommand::Forest(command) => {
             let run = |forest| command.run(forest, dry_run, cx);
+            // Until this machine trusts the document, a forged registry can make a planted forest look hand-made.
+            let is_trust = matches!(command, ForestOperatorCommand::Trust { .. });
+            let access = if is_trust { ForestAccess::Observe } else { ForestAccess::Manage };
             // Any node can write the forest record, so it counts only if no provider knows the forest.
             match command.try_open(cx).await? {
                 Some(forest) => run(forest).await,
-                None => cx.with_forest(command.forest(), command.access(), run).await,
+                None => cx.with_forest(command.forest(), access, run).await,
             }
         }
     }
@@ -178,14 +181,6 @@ impl ForestOperatorCommand {
                 dispatch::try_open_from_machines(load_spec(forest.as_ref())?.0.name.as_str(), cx).await
             }
             (_, result) => result,
-        }
-    }
-
-    fn access(&self) -> ForestAccess {
-        match self {
-            // Until this machine trusts the document, a forged registry can make a planted forest look hand-made.
-            Self::Trust { .. } => ForestAccess::Observe,
-            _ => ForestAccess::Manage,
         }
     }
 

@@ -235,11 +235,9 @@ impl SshShareChannel {
             self.copies.import_copies(&self.forest, copies);
         }
         let is_certain = cause.is_some();
-        let late = || {
-            host.clone().map_or_else(
-                |cause| cause,
-                |(host, _)| ShareFailure::no_host(format!("{host} keeps the share, and does not respond")),
-            )
+        let late = || match &host {
+            Ok((host, _)) => ShareFailure::no_host(format!("{host} keeps the share, and does not respond")),
+            Err(cause) => cause.clone(),
         };
         state.outage = Some(Outage { since: Instant::now(), cause: cause.unwrap_or_else(late), is_certain });
     }

@@ -379,7 +379,7 @@ reasons! {
     /// After an operation, a stream or a consumer is worse off than its plan announced.
     DataRegression = "data_regression",
         "unless clients deleted that data meanwhile, check `morpheus stream list FOREST` and the logs before the next \
-         operation";
+         operation, and look for a copy with `morpheus backup list FOREST`";
     /// A compromised node has not been locked out completely yet.
     RevocationUnfinished = "revocation_unfinished",
         "fix the reported problem, then run `morpheus auth revoke FOREST NODE` again";
@@ -555,8 +555,8 @@ reasons! {
     /// A stream has lost its newest messages and assigns their sequence numbers again, as after a power loss or a
     /// return to an old disk snapshot.
     StreamRolledBack = "stream_rolled_back",
-        "publish the lost messages again, or look for a newer copy with `morpheus backup list FOREST`; then run \
-         `morpheus doctor FOREST --acknowledge`";
+        "unless the stream has been restored, look for a copy with `morpheus backup list FOREST`; publish only the \
+         messages that it still lacks, and then run `morpheus doctor FOREST --acknowledge`";
     /// A mirror is beyond the end of its origin, so it skips new messages until the origin reaches it.
     MirrorAhead = "mirror_ahead", "save the messages that only the mirror has, and then create the mirror again";
     /// For 20 seconds, no server that answered has led a stream, and another one has not answered in time.

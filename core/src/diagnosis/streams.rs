@@ -146,9 +146,7 @@ impl StreamProblem {
                 | Reason::StreamNotFaultTolerant,
             ) => "applications work, but the failure of one node can stop them",
             Some(Reason::ConsumerAhead | Reason::MirrorAhead) => "new messages are skipped",
-            Some(Reason::StreamRolledBack) => {
-                "those messages are gone, and new ones get their sequence numbers"
-            }
+            Some(Reason::StreamRolledBack) => "new messages can get the sequence numbers of lost ones",
             Some(Reason::StreamDiverged) => "messages can disappear or change when the leader changes",
             Some(Reason::DeclarationDrift) => "applications run with settings that the spec does not declare",
             _ => "applications may be affected",
@@ -224,9 +222,11 @@ Reason::OriginMissing if facts.spec_key.is_some() => apply_after("declare the or
             Reason::StreamClosed | Reason::ConsumerAhead => {
                 run(RemedyAction::Repair { accept_data_loss: false })
             }
-            Reason::StreamRolledBack => {
-                run(RemedyAction::Acknowledge).after("publish the lost messages again if you can")
-            }
+            // The report outlasts a restore, because the backup may be older than the last lost message.
+            Reason::StreamRolledBack => run(RemedyAction::Acknowledge).after(&format!(
+                "unless the stream has been restored, look for a copy with `morpheus backup list {forest}`; \
+                 publish only the messages that it still lacks"
+            )),
             Reason::ConsumerMissing => match first {
                 Some(RIVER) => manual("wait until the agent has restarted NimsForest"),
                 Some(HUMUS) => run(RemedyAction::Restart(None)),

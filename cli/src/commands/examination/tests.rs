@@ -549,3 +549,12 @@ fn doctor_mentions_a_restore_only_when_every_node_is_down() {
         assert_eq!(text.contains("restore a backup"), index == 2, "{text}");
     }
 }
+
+#[test]
+fn advice_on_lost_messages_points_to_the_backups() {
+    let remedy = stream_problem(Reason::StreamRolledBack, "LOGS", &[1]).remedy("grove", false);
+    assert_eq!(remedy.next, Reason::StreamRolledBack.remedy().replace("FOREST", "grove"));
+    for reason in [Reason::StreamRolledBack, Reason::DataRegression] {
+        assert!(reason.remedy().contains("`morpheus backup list FOREST`"), "{reason}");
+    }
+}

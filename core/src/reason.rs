@@ -263,7 +263,7 @@ reasons! {
     RestoreRefused = "restore_refused", "fix the reported problem, then repeat the restore; nothing was changed";
     /// The streams that a restore would replace could not be backed up first, so none of them was deleted.
     SafetyBackupFailed = "safety_backup_failed",
-        "fix the reported problem, or add --no-safety-backup to replace the streams without a way back";
+        "fix the problem, delete a damaged consumer, or add --no-safety-backup to replace the streams without a way back";
     /// A stream could not be restored, or differs from its backup.
     RestoreFailed = "restore_failed",
         "fix the reported problem, then repeat the restore; the streams that were completed are kept";
@@ -774,8 +774,9 @@ reasons! {
         "check the listed replicas with `morpheus stream list FOREST`, then run the command again with a longer timeout";
     /// A replica on a node has stopped or lost data since a planned change to that node.
     GateFailed = "gate_failed",
-        "rebuild the replicas with `morpheus stream verify FOREST --repair`, or accept the loss with \
-         `morpheus doctor FOREST --acknowledge`";
+        "if there are other replicas, run `morpheus stream verify FOREST --repair`; otherwise delete and recreate a \
+         damaged consumer, or restore a damaged stream from a backup in `morpheus backup list FOREST`; to accept the \
+         loss, run `morpheus doctor FOREST --acknowledge`";
     /// A stream or consumer that exists only in a server's memory could not be moved before a restart.
     MemoryStateNotMoved = "memory_state_not_moved",
         "fix the reported cause and run the command again, or pass --accept-data-loss to restart anyway";

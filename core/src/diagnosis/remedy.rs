@@ -196,7 +196,6 @@ impl Remedy {
             | Reason::DocumentForeign
             | Reason::DocumentMissing => RemedyAction::Sign,
             Reason::EngineRestartNeeded => RemedyAction::Restart(None),
-            Reason::GateFailed => RemedyAction::Verify { repair: true },
             Reason::ScheduledVerificationFailed => RemedyAction::Verify { repair: false },
             Reason::BackupLost => RemedyAction::Acknowledge,
             _ => return Self { next, command: None },

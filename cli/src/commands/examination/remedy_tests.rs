@@ -207,6 +207,14 @@ fn running_command_accounts_only_for_the_node_that_it_restarts() {
 }
 
 #[test]
+fn advice_on_a_failed_gate_covers_a_single_replica() {
+    let Remedy { next, command } =
+        Remedy::for_reason("grove", Reason::GateFailed, Reason::GateFailed.remedy());
+    assert!(next.contains("recreate a damaged consumer") && next.contains("backup list grove"), "{next}");
+    assert_eq!(command, None, "no one command cures every kind of damage");
+}
+
+#[test]
 fn last_survivor_is_not_to_be_restarted() {
     let mut scene = Scene::of(&ModelForest::of(3).with_power(2, Power::Dead).with_power(3, Power::Dead));
     set_check(&mut scene.probes[0], EngineProcess, HealthStatus::Warn, Reason::EngineRestartNeeded);

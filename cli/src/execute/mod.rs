@@ -339,7 +339,8 @@ impl<'a> Executor<'a> {
             }
             _ => {}
         }
-        if let Some(record) = self.document.unfinished_operations().last().filter(|_| self.has_record) {
+        let own_record = self.document.operations.last().filter(|_| self.has_record);
+        if let Some(record) = own_record.filter(|record| record.outcome.is_none()) {
             let hint = self.resume_hint(record);
             let must_finish =
                 matches!(operation, Operation::Task(task) if task.obstacle_to_cancelling().is_some());

@@ -451,3 +451,20 @@ fn restore_that_a_node_refuses_stays_unfinished_only_if_it_has_taken_over_anothe
 
     assert_eq!(unfinished, [0, 1]);
 }
+
+#[test]
+fn refused_restore_does_not_advise_resuming_another_command() {
+    let mut restart = KilledCommand::new(&SimulatedForest::of(1), |target, observed| {
+        target.restarted = observed.members();
+        Ok(())
+    });
+    let mut forest = restart.stages.remove(0);
+    forest.refuses_restores = true;
+
+    let run = Device::new().change(&forest, &run_task(restore(&[])));
+
+    assert_eq!(run.forest.document().unfinished_operations().count(), 1);
+    let error = run.result.unwrap_err();
+    assert_eq!(error.reason, Reason::RestoreRefused);
+    assert!(!error.message.contains("node repair"), "{error}");
+}

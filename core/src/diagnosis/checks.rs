@@ -7,7 +7,7 @@ use super::{ForestState, Problem, ProblemSubject, Remedy, Symptom};
 use crate::health::HealthCheckName::{
     EngineProcess, FirewallRules, NatsJetstream, NatsServer, PeersReachable, RegistryEntry, ShareMounted,
 };
-use crate::health::{AgentStep, HealthCheckName, HealthReport, HealthStatus, ReconcileStepName};
+use crate::health::{AgentStep, GateState, HealthCheckName, HealthReport, HealthStatus, ReconcileStepName};
 use crate::reason::Reason;
 use crate::sanitize;
 use crate::suggested_command::for_node;
@@ -101,7 +101,20 @@ fn describe_check(report: &HealthReport, name: HealthCheckName) -> String {
 pub(super) fn find(state: &ForestState<'_>) -> Vec<Problem> {
     let of_node =
         |report| root_checks(report).into_iter().map(move |root| check_problem(state, report, &root));
-    state.reports().flat_map(of_node).collect()
+    let gates = state.reports().filter_map(|report| hidden_gate_problem(state, report));
+    state.reports().flat_map(of_node).chain(gates).collect()
+}
+
+/// Returns the problem of a failed gate whose check has another reason to report, such as a peer that is down.
+fn hidden_gate_problem(state: &ForestState<'_>, report: &HealthReport) -> Option<Problem> {
+    let reason = Reason::GateFailed;
+    let remedy = Remedy::for_reason(state.forest, reason, reason.remedy());
+    let effect = effect_of(NatsJetstream, Some(reason));
+    let is_hidden = !report.checks[NatsJetstream].has_reason(reason);
+    (report.gate == Some(GateState::Failed) && is_hidden).then(|| Problem {
+        nodes: vec![report.node_id.to_string()],
+        ..Problem::new(ProblemSubject::NodeCheck, reason, "a change has damaged replicas", effect, remedy)
+    })
 }
 
 fn check_problem(state: &ForestState<'_>, report: &HealthReport, root: &RootCheck) -> Problem {

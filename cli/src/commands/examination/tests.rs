@@ -5,7 +5,7 @@ use forest_core::health::HealthCheckName::{
     self, EngineProcess, FirewallRules, NatsJetstream, NatsServer, RegistryEntry, ShareMounted,
 };
 use forest_core::health::HealthStatus::{self, Fail, Warn};
-use forest_core::health::NimsforestRole;
+use forest_core::health::{GateState, NimsforestRole};
 use forest_core::nats_monitor::Varz;
 use forest_core::streams::{InventoryCompleteness, RemedyFacts, StreamProblem};
 
@@ -484,6 +484,26 @@ fn stream_on_a_node_that_only_the_inventory_misses_is_awaited_and_not_to_be_dele
     let diagnosis = diagnose(&ForestState { streams: Some(&health), ..state(&probes) });
     assert!(!diagnosis.settling_time.is_zero());
     assert!(!diagnosis.problems[0].remedy.next.contains(" rm "), "{diagnosis:#?}");
+}
+
+#[test]
+fn failed_gate_is_reported_once_whatever_its_check_says() {
+    let faults: [FaultInjector; 3] = [
+        |nodes| kill_node(nodes, 1),
+        |nodes| set_check(&mut nodes[0], NatsJetstream, Warn, Reason::StoreFull),
+        |nodes| set_check(&mut nodes[0], NatsJetstream, Warn, Reason::GateFailed),
+    ];
+    for inject in faults {
+        let mut probes = [1, 2, 3].map(healthy_probe);
+        report_mut(&mut probes[0]).gate = Some(GateState::Failed);
+        inject(&mut probes);
+
+        let mut gates = findings(&probes);
+        gates.retain(|problem| problem.has_reason(Reason::GateFailed));
+
+        assert!(matches!(&gates[..], [gate] if gate.symptoms.is_empty()), "{gates:#?}");
+        assert_eq!(gates[0].nodes, ["grove-node-1"]);
+    }
 }
 
 #[test]

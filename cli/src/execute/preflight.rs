@@ -1,5 +1,6 @@
 //! The checks of a plan that need the provider or a node. They run before anything is signed, and change no node.
 
+use forest_core::health::GateState;
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
@@ -52,6 +53,7 @@ summary.notes.push(note.to_owned());
                     if let Some(first) = roll.restarted.first().filter(|_| position == 0) {
                         self.require_quorum_without(first, roll).await?;
                     }
+                    summary.warnings.extend(self.check_gates(roll, position == 0).await?);
                     self.check_roll(roll, document, streams, summary).await?;
                 }
                 Operation::RemoveNodes(removal) => self.check_removal(removal, registry).await?,
@@ -138,6 +140,21 @@ summary.notes.push(note.to_owned());
             self.forest.call(&node, rpc::CheckOptions(config), &mut ProgressReporter::silent()).await?;
         }
         Ok(())
+    }
+
+    /// Fails if a failed gate would stop `roll`. Returns a warning instead if that node's own turn may heal it, or an
+    /// earlier operation, unless `roll` is the first.
+    async fn check_gates(&self, roll: &RollingChange, is_first: bool) -> Result<Option<String>, CliError> {
+        let reports = self.forest.health_reports().await.into_iter().flatten();
+        let failed = reports.filter(|report| report.gate == Some(GateState::Failed));
+        let failed: Vec<_> = failed.map(|report| report.node_id).collect();
+        let needs_gates = !roll.is_rollback && !roll.restarted.is_empty();
+        let Some(node) = failed.first().filter(|_| needs_gates) else { return Ok(None) };
+        let forest = &self.document.forest;
+        let message =
+            format!("{node} has damaged replicas, so only it may restart; run `morpheus doctor {forest}`");
+        let may_heal = !is_first || failed.iter().any(|node| roll.nodes.contains(node));
+        if may_heal { Ok(Some(message)) } else { Err(CliError::new(Reason::GateFailed, message)) }
     }
 
     /// Checks that each node can be commanded, and that its own nats-server and agent.yaml accept new options.

@@ -46,6 +46,8 @@ pub(super) fn emptied_replica_stops_a_restart(journey: &mut Journey) {
         || forest.health(&damaged),
         |health| health["checks"]["nats:jetstream"][0]["reason"] == "gate_failed",
     );
+    let plan = forest.run(&format!("{RESTART} --dry-run")).json().to_string();
+    assert!(plan.contains(&format!("{} has damaged replicas", damaged.id)), "{plan}");
     assert_fails_with(&forest.run(RESTART), &["gate_failed", STREAM]);
     for (node, pid) in forest.nodes().iter().zip(pids).filter(|(node, _)| **node != damaged) {
         assert_fails_with(&forest.run(&format!("{RESTART} {}", node.id)), &["gate_failed", &damaged.id]);

@@ -305,6 +305,22 @@ fn restart() {
 }
 
 #[test]
+fn failed_gate_refuses_the_plan_of_a_restart_unless_its_node_has_a_turn() {
+    let mut forest = SimulatedForest::of(3);
+    forest.node_mut(&node(2)).gate = Some(GateState::Failed);
+    let [other, own] = [3, 2].map(|number| {
+        Device::new().change(&forest, &|target: &mut Target, _: &ObservedForest| {
+            target.restarted = vec![node(number)];
+            Ok(())
+        })
+    });
+
+    assert!(other.stages.is_empty());
+    assert_eq!(other.result.unwrap_err().reason, Reason::GateFailed);
+    own.result.unwrap();
+}
+
+#[test]
 fn upgrade_and_its_rollback() {
     let forest = SimulatedForest::of(3);
     for engine in ["new", "old", HARMFUL_ENGINE] {

@@ -3,8 +3,10 @@
 mod journal;
 pub mod repeats;
 
-use std::io::IsTerminal;
+use std::fs;
+use std::io::{IsTerminal, StderrLock};
 use std::os::fd::AsFd;
+use std::path::{Path, PathBuf};
 
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::SubscriberExt;
@@ -15,6 +17,9 @@ use self::journal::JournalLayer;
 /// The target of the events that forward a line of a child's log. Their only field is `child`.
 pub const CHILD_OUTPUT_TARGET: &str = "engine";
 
+/// The size above which the log file of a local node is rotated.
+const MAX_LOG_FILE_BYTES: u64 = 8 << 20;
+
 /// Environment variables that configure logging. Only `main` reads them.
 #[derive(Debug, Clone, Default)]
 pub struct LoggingEnvVars {
@@ -22,6 +27,8 @@ pub struct LoggingEnvVars {
     pub filter: Option<String>,
     /// `JOURNAL_STREAM`: `device:inode` of the stream that systemd connected to journald.
     pub journal_stream: Option<String>,
+    /// `FOREST_AGENT_LOG_FILE`: the file to which morpheus has redirected the stderr of a local node, in append mode.
+    pub file: Option<PathBuf>,
 }
 
 /// Initializes logging for the process. Further calls have no effect.
@@ -36,8 +43,9 @@ pub fn init(env: &LoggingEnvVars) {
     let result = match journald {
         Some(layer) => registry.with(layer).try_init(),
         None => {
+            let file = env.file.clone();
             let layer = tracing_subscriber::fmt::layer()
-                .with_writer(std::io::stderr)
+                .with_writer(move || lock_stderr(file.as_deref()))
                 .with_ansi(std::io::stderr().is_terminal())
                 .with_target(false);
             registry.with(layer).try_init()
@@ -51,6 +59,19 @@ pub fn init(env: &LoggingEnvVars) {
             "ignoring invalid FOREST_AGENT_LOG filter: {err}; use a value such as info,hyper=warn"
         );
     }
+}
+
+/// Locks stderr for one entry. If its `file` is full, the contents first replace those of `<file>.1`.
+fn lock_stderr(file: Option<&Path>) -> StderrLock<'static> {
+    let stderr = std::io::stderr().lock();
+    if let Some(file) = file
+        && fs::metadata(file).is_ok_and(|metadata| metadata.len() > MAX_LOG_FILE_BYTES)
+    {
+        // These errors cannot be logged. If a full disk prevents the copy, the truncation is needed all the more.
+        let _ = fs::copy(file, file.with_added_extension("1"));
+        let _ = fs::write(file, "");
+    }
+    stderr
 }
 
 /// Returns the default log filter.

@@ -101,6 +101,7 @@ impl ProcessEnv {
             log: LoggingEnvVars {
                 filter: std::env::var("FOREST_AGENT_LOG").ok(),
                 journal_stream: std::env::var("JOURNAL_STREAM").ok(),
+                file: std::env::var_os("FOREST_AGENT_LOG_FILE").map(PathBuf::from),
             },
             no_colour: std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty()),
             is_under_sudo: std::env::var_os("SUDO_USER").is_some(),

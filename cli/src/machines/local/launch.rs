@@ -56,6 +56,7 @@ pub fn spawn_agent(
         .arg(DETACH_SUBCOMMAND)
         .arg(node.agent())
         .args([OsStr::new("run"), OsStr::new("--config"), node.config().as_os_str()])
+        .env("FOREST_AGENT_LOG_FILE", &path)
         .current_dir("/")
         .stdin(Stdio::null())
         .stdout(log)

@@ -89,7 +89,14 @@ fn doctor_command_reports_the_root_cause_and_redacts_secrets_in_the_support_bund
     assert_eq!(cli.run(&args).1["error"]["reason"], "local_state");
     assert_eq!(fs::read_to_string(&path).unwrap(), text);
 
+    // The returning peer makes the agent write to its log, which is full.
+    log.set_len(9 << 20).unwrap();
     cli.run_ok(&["node", "repair", "grove"]);
+    let log_bytes = || log.metadata().unwrap().len();
+    wait_for_value("the agent continues in a rotated log", log_bytes, |bytes| (1..1 << 20).contains(bytes));
+    let rotated = cli.share_dir().join("forests/grove/grove-node-1/agent.log.1");
+    assert_eq!(rotated.metadata().unwrap().permissions().mode() & 0o777, 0o600);
+    assert!(fs::read_to_string(rotated).unwrap().contains("canary"));
     wait_for_findings(&cli, 0);
     assert!(status().contains("grove-node-2: an unclean stop of the engine"), "{}", status());
     // Events from before the node was killed are still reported.

@@ -15,7 +15,7 @@ use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::cloud::CapturedCommandOutput;
 use forest_tests::cloud::cli_host::wait_for_output;
 use forest_tests::command::RunningCommand;
-use forest_tests::wait::sleep_poll_interval;
+use forest_tests::wait::{sleep_poll_interval, wait_until};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
@@ -45,11 +45,25 @@ journey_test!(Slow, planted_loss_fails_the_sweep, {
 });
 
 journey_test!(Slow, shrink_stops_waiting_for_a_missing_share, {
-    let delay = Duration::from_secs(3);
-    let round = Round { step: &STEPS[3], target: 0, fault: FaultKind::MissingShare, delay, ..Round::draw(0) };
+    let round = Round {
+        step: &STEPS[3],
+        target: 0,
+        fault: FaultKind::MissingShare,
+        moment: FaultMoment::OnceWritten("forests/grove/grove-node-1/state/leave.json"),
+        ..Round::draw(0)
+    };
 
     setups::local(&|forest| sweep(forest, round, Duration::ZERO));
 });
+
+/// When the fault of a round strikes.
+#[derive(Clone, Copy)]
+enum FaultMoment {
+    /// This long after the command's start, or when the command ends if that is earlier.
+    After(Duration),
+    /// As soon as this file exists in the forest's share.
+    OnceWritten(&'static str),
+}
 
 /// The random choices of one round.
 #[derive(Clone, Copy)]
@@ -62,8 +76,7 @@ struct Round {
     fault: FaultKind,
     /// The position of the node that the fault strikes, modulo the number of nodes at that moment.
     victim: usize,
-    /// The time from the command's start to the fault. If the command ends earlier, the fault strikes then.
-    delay: Duration,
+    moment: FaultMoment,
     /// Whether a message is deleted behind the probe's back, to show that the sweep notices a loss.
     plants_loss: bool,
 }
@@ -81,7 +94,7 @@ impl Round {
             target: random.random_range(0..step.nodes),
             fault: *faults.choose(&mut random).unwrap(),
             victim: random.random::<u16>().into(),
-            delay: step.duration.mul_f64(random.random()),
+            moment: FaultMoment::After(step.duration.mul_f64(random.random())),
             plants_loss: false,
         }
     }
@@ -99,8 +112,15 @@ impl Round {
             log(&format!("morpheus {line}"));
             let mut command = RunningCommand::new(&mut forest.command(&line));
             let started_at = Instant::now();
-            while started_at.elapsed() < self.delay && command.try_wait().is_none() {
-                sleep_poll_interval();
+            match self.moment {
+                FaultMoment::After(delay) => {
+                    while started_at.elapsed() < delay && command.try_wait().is_none() {
+                        sleep_poll_interval();
+                    }
+                }
+                FaultMoment::OnceWritten(file) => {
+                    wait_until(&format!("{file} exists"), || forest.share_dir().join(file).metadata().ok());
+                }
             }
             let fault = InjectedFault::inject(self.fault, self.victim, forest, &mut command);
             log(&format!("{fault:?} after {:.1?}", started_at.elapsed()));

@@ -170,6 +170,8 @@ async fn connect(addresses: &[SocketAddr]) -> Context {
     let attempt = || {
         async_nats::ConnectOptions::new()
             .max_reconnects(None)
+            // With the default of a minute, the client would stay on a frozen server for three minutes.
+            .ping_interval(Duration::from_secs(5))
             .reconnect_delay_callback(|_| Duration::from_millis(100))
             .request_timeout(Some(Duration::from_secs(5)))
             .connect(servers.clone())

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use forest_core::error::format_chain;
 use forest_core::id::ForestId;
 use forest_core::registry::{
     Clock as _, DocumentUpdateOptions, ProcessIdentity, Registry, RegistryBackend, RegistryTimeouts,
@@ -39,7 +40,7 @@ pub fn register_concurrently<B: RegistryBackend>(
         let change = |registry: &Registry| register(registry, &registration).map(|change| change.registry);
         let result =
             update(&open(), &SystemClock, &ProcessIdentity::current(&name), &timeouts, &options, change);
-        result.unwrap_or_else(|err| panic!("failed to register {name}: {err}"));
+        result.unwrap_or_else(|err| panic!("failed to register {name}: {}", format_chain(&err)));
     };
     let start = Instant::now();
     std::thread::scope(|scope| {

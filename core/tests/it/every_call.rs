@@ -221,6 +221,7 @@ fn must_survive(fault: TestInjectedFault, op: RegistryBackendOp) -> bool {
         | TestInjectedFault::CrashBetweenRenames
         | TestInjectedFault::Outage(_)
         | TestInjectedFault::IntermittentOutage
+        | TestInjectedFault::LeaseContested { .. }
         | TestInjectedFault::TargetOpen(_) => false,
     }
 }

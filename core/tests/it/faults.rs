@@ -64,6 +64,29 @@ fn registry_update_retries_replacing_a_file_held_open_elsewhere_for_a_limited_ti
     }
 }
 
+#[test]
+fn denied_rename_of_the_lease_is_retried_briefly_however_long_the_writer_has_waited() {
+    let timeouts = RegistryTimeouts::default();
+    let write = |lost_races, denials| {
+        let fixture = TempDirFixture::new();
+        let clock = VirtualClock::new(Timestamp::now());
+        let fault = TestInjectedFault::LeaseContested { lost_races, denials };
+        let faulty = FaultyBackend::new(fixture.backend(), usize::MAX, fault, &|| {});
+        let result = write_marker(&faulty, &clock, &ProcessIdentity::current("me"), &timeouts, "marker");
+        (result.is_ok(), clock.boottime())
+    };
+
+    for lost_races in (0..).step_by(3) {
+        let (has_succeeded, waited) = write(lost_races, 1);
+        assert!(has_succeeded, "one denial has ended a wait of {waited:?}");
+        if waited > timeouts.lease_hold {
+            break;
+        }
+    }
+    let (has_succeeded, waited) = write(0, 10_000);
+    assert!(!has_succeeded && waited < timeouts.lease_hold, "{waited:?}");
+}
+
 /// A registry lease that could not be released during an outage blocks other processes for a minute. It must block
 /// neither the retry nor the next update of the process that left it.
 #[test]

@@ -32,6 +32,8 @@ pub(crate) enum TestInjectedFault {
     /// This many consecutive calls to replace a file are refused, and their target is deleted. A CIFS client does this
     /// if a process on the same machine has the target open.
     TargetOpen(usize),
+    /// Other writers win the first races for the lease. Then its renames are denied, as Samba does while it has a reader.
+    LeaseContested { lost_races: usize, denials: usize },
     /// Runs of lost storage calls alternate with equally long runs of successful calls. Publish and sync calls are not
     /// affected.
     IntermittentOutage,
@@ -222,6 +224,21 @@ impl RegistryBackend for FaultyBackend<'_> {
     }
 
     fn move_dir(&self, from: &str, to: &str, name: &str) -> Result<(), RegistryBackendError> {
+        if let TestInjectedFault::LeaseContested { lost_races, denials } = self.fault
+            && let attempt = self.refusals.fetch_add(1, Ordering::SeqCst)
+            && attempt < lost_races + denials
+        {
+            return Err(RegistryBackendError {
+                op: RegistryBackendOp::MoveNew,
+                path: from.to_owned(),
+                kind: if attempt < lost_races {
+                    RegistryBackendErrorKind::Exists
+                } else {
+                    RegistryBackendErrorKind::Denied
+                },
+                source: io::Error::other("injected").into(),
+            });
+        }
         self.call(RegistryBackendOp::MoveNew, from, || self.inner.move_dir(from, to, name))
     }
 

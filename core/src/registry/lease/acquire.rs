@@ -26,7 +26,7 @@ pub(crate) fn acquire<'a>(
     cx: RegistryUpdateContext<'a>,
     should_stop: &mut dyn FnMut() -> bool,
 ) -> Result<Option<HeldRegistryWriteLease<'a>>, RegistryLeaseAcquireError> {
-    let mut waiter = RegistryLeaseWaiter { cx, prepared: None, observed: None };
+    let mut waiter = RegistryLeaseWaiter { cx, prepared: None, observed: None, denied_since: None };
     let mut backoff = cx.backoff();
     let result = loop {
         match waiter.poll() {
@@ -101,6 +101,8 @@ struct RegistryLeaseWaiter<'a> {
     cx: RegistryUpdateContext<'a>,
     prepared: Option<StagedLeaseLockDirectory>,
     observed: Option<ObservedForeignRegistryLease>,
+    /// The time since which every rename has been denied, although the lease was free.
+    denied_since: Option<Duration>,
 }
 
 impl<'a> RegistryLeaseWaiter<'a> {
@@ -113,6 +115,7 @@ impl<'a> RegistryLeaseWaiter<'a> {
             if let Some(prepared) = self.prepared.take_if(|prepared| prepared.nonce == *nonce) {
                 return Ok(Some(prepared.into_lease(self.cx)));
             }
+            self.denied_since = None;
             if !self.is_stale(nonce) {
                 return Ok(None);
             }
@@ -185,8 +188,11 @@ impl<'a> RegistryLeaseWaiter<'a> {
         }
         // The directory was writable a moment ago, so a denial is probably transient: on an SMB server, a reader in
         // either directory blocks the rename.
-        let is_transient_denial = kind == RegistryBackendErrorKind::Denied
-            && cx.clock.boottime() < prepared.prepared_at + cx.timeouts.lease_hold / 2;
+        let now = cx.clock.boottime();
+        self.denied_since =
+            (kind == RegistryBackendErrorKind::Denied).then(|| self.denied_since.unwrap_or(now));
+        let is_transient_denial =
+            self.denied_since.is_some_and(|since| now < since + cx.timeouts.lease_hold / 2);
         match kind {
             // The prepared lease was cleaned up, or was acquired and broken unnoticed. The next attempt prepares a new
             // one.

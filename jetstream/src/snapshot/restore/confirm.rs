@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use forest_core::nats_monitor::ConsumerInfo;
+use forest_core::nats_monitor::{ConsumerInfo, ConsumerPosition};
 use forest_core::streams::{DataAvailability, InventoryStream, StreamContents};
 use forest_core::wait::Poller;
 use jiff::Timestamp;
@@ -47,14 +47,19 @@ pub(crate) fn check_contents(
     )))
 }
 
-/// Waits until every consumer has reached its position in `record`. Clients may already have moved it further.
+/// Waits until every consumer runs and has reached its position in `record`. Clients may already have moved it further.
 pub(crate) async fn wait_for_consumers(
     nats: &NatsClient,
     record: &StreamBackupRecord,
+    is_clustered: bool,
 ) -> Result<(), SnapshotError> {
     for consumer in record.consumers.iter().filter(|consumer| !is_managed_by_server(consumer)) {
-        let poller = Poller::new(CONSUMER_TIMEOUT, POLL_INTERVAL);
-        poller.until(|| check_consumer(nats, &record.name, consumer)).await?;
+        let check = || async {
+            // A request that arrives during the consumer's first election gets no response.
+            let info = hedge_request(|| nats.consumer_info(&record.name, &consumer.name)).await?;
+            check_consumer(&info, consumer.state.delivered, is_clustered)
+        };
+        Poller::new(CONSUMER_TIMEOUT, POLL_INTERVAL).until(check).await?;
     }
     Ok(())
 }
@@ -66,20 +71,22 @@ fn is_managed_by_server(consumer: &ConsumerBackupRecord) -> bool {
         || (!inactive_threshold.is_zero() && inactive_threshold <= CONSUMER_TIMEOUT)
 }
 
-async fn check_consumer(
-    nats: &NatsClient,
-    stream: &str,
-    consumer: &ConsumerBackupRecord,
+fn check_consumer(
+    info: &ConsumerInfo,
+    expected: ConsumerPosition,
+    is_clustered: bool,
 ) -> Result<(), SnapshotError> {
-    // A request that arrives during the consumer's first election gets no response.
-    let ConsumerInfo { delivered, .. } = hedge_request(|| nats.consumer_info(stream, &consumer.name)).await?;
-    let expected = consumer.state.delivered;
+    let ConsumerInfo { name, delivered, cluster, .. } = info;
+    // A restored consumer that has not got its assignment reports the right position, but delivers nothing (2.15.1).
+    if is_clustered && cluster.is_none() {
+        return Err(SnapshotError::Mismatch(format!("consumer {name} has not started")));
+    }
     if delivered.stream_seq >= expected.stream_seq && delivered.consumer_seq >= expected.consumer_seq {
         return Ok(());
     }
     Err(SnapshotError::Mismatch(format!(
-        "consumer {} is at sequence {} instead of {}",
-        consumer.name, delivered.stream_seq, expected.stream_seq
+        "consumer {name} is at sequence {} instead of {}",
+        delivered.stream_seq, expected.stream_seq
     )))
 }
 
@@ -164,3 +171,20 @@ fn find_shortfall(record: &StreamBackupRecord, stream: &InventoryStream) -> Opti
 
 /// The streams for which a step has failed, by name.
 pub(super) type StreamFailures = BTreeMap<String, SnapshotError>;
+
+#[cfg(test)]
+mod tests {
+    use forest_core::nats_monitor::RaftGroup;
+
+    use super::*;
+
+    #[test]
+    fn consumer_at_its_position_counts_as_restored_in_a_cluster_only_once_it_has_a_group() {
+        let mut info = ConsumerInfo::default();
+        assert!(check_consumer(&info, info.delivered, false).is_ok());
+        assert!(matches!(check_consumer(&info, info.delivered, true), Err(SnapshotError::Mismatch(_))));
+
+        info.cluster = Some(RaftGroup::default());
+        assert!(check_consumer(&info, info.delivered, true).is_ok());
+    }
+}

@@ -40,9 +40,9 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const ABANDONED_RESTORE_TIMEOUT: Duration = Duration::from_secs(6);
 /// The wildcard for the id in the subject of an unfinished stream.
 const ANY_RESTORE: &str = "*";
-/// Minimum age at which a restored stream is deleted. For a second, the server proposes missing consumers again, and
-/// they would appear on the next stream of that name.
-const CONSUMER_PROPOSAL_DELAY: Duration = Duration::from_millis(1500);
+/// Minimum age at which a restored stream is deleted. Otherwise its consumers would appear on the next stream of that
+/// name (`findings/nats-server-puts-restored-consumers-on-the-next-stream-of-that-name.sh`).
+const CONSUMER_PROPOSAL_DELAY: Duration = Duration::from_millis(5500);
 
 /// Restores streams into the server or cluster behind `nats`.
 pub(crate) struct StreamRestorer<'a> {
@@ -152,7 +152,9 @@ impl StreamRestorer<'_> {
     /// Checks the consumers, adds and checks the replicas, and opens the streams to clients.
     async fn confirm(&self, attempts: Vec<&RestoreAttempt<'_>>) -> StreamFailures {
         let mut sent: Vec<_> = attempts.iter().map(|attempt| &attempt.sent).collect();
-        let mut failures = collect_failures(&sent, |record| wait_for_consumers(self.nats, record)).await;
+        let mut failures =
+            collect_failures(&sent, |record| wait_for_consumers(self.nats, record, self.observer.is_some()))
+                .await;
         let remaining = |failures: &StreamFailures, min_replicas| {
             let records = attempts.iter().map(|attempt| &attempt.step.restored);
             records

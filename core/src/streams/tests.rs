@@ -600,6 +600,17 @@ fn stream_that_stays_scaled_down_is_under_replicated_once_the_forest_has_grown()
 }
 
 #[test]
+fn scaled_down_stream_of_a_nimsforest_forest_is_under_replicated_only_from_three_nodes_on() {
+    let is_reported = |nodes| {
+        let mut inventory = test_inventory::forest(nodes, vec![test_inventory::stream("ORDERS", "+")]);
+        inventory.streams[0].replication.scaled_down_from = Some(3);
+        inventory.nimsforest_node = Some("n1".to_owned());
+        lasting_problems(&inventory).iter().any(|problem| problem.contains("under-replicated"))
+    };
+    assert_eq!(["++", "+++"].map(is_reported), [false, true]);
+}
+
+#[test]
 fn mqtt_stream_with_one_replica_is_under_replicated_once_the_forest_has_three_nodes() {
     let problems = |nodes, replicas| {
         lasting_problems(&test_inventory::forest(nodes, vec![test_inventory::stream("$MQTT_sess", replicas)]))

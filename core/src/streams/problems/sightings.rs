@@ -137,6 +137,9 @@ pub(super) fn find_problems(
 
 fn inventory_problems(inventory: &StreamInventory) -> Vec<ProblemSighting> {
     let node_count = inventory.stores.len() + inventory.unread_nodes.len();
+    // NimsForest's servers have no placement tags, so a new replica could land on the witness of a smaller forest.
+    let can_add_replicas = inventory.unread_nodes.is_empty()
+        && (inventory.nimsforest_node.is_none() || node_count >= FAULT_TOLERANT_REPLICAS);
     let mut found: Vec<_> =
         inventory.stores.iter().filter_map(|store| store_problem(inventory, store)).collect();
     for stream in &inventory.streams {
@@ -152,7 +155,7 @@ fn inventory_problems(inventory: &StreamInventory) -> Vec<ProblemSighting> {
             .is_some_and(|count| count.min(node_count) > replication.replicas.len());
         // No user has chosen the replica count of MQTT's streams, which the agents raise once the forest has grown.
         let lacks_replicas = is_scaled_down || has_few_replicas && is_mqtt_stream(&stream.name);
-        let could_be_scaled_up = lacks_replicas && !is_scaled_by_agents && inventory.unread_nodes.is_empty();
+        let could_be_scaled_up = lacks_replicas && !is_scaled_by_agents && can_add_replicas;
         let reason = match replication.availability {
             DataAvailability::Available if could_be_scaled_up => Some(Reason::StreamUnderReplicated),
             DataAvailability::Offline => Some(Reason::StreamOffline),

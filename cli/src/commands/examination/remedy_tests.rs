@@ -2,7 +2,7 @@
 
 use clap::Parser as _;
 use forest_core::diagnosis::RemedyCommand;
-use forest_core::health::HealthCheckName::{EngineProcess, NatsJetstream, ShareMounted};
+use forest_core::health::HealthCheckName::{EngineProcess, NatsJetstream, RegistryEntry, ShareMounted};
 use forest_core::health::{HealthStatus, JetStreamUsageReport};
 use forest_core::signed_document::MemberState;
 use proptest::prelude::*;
@@ -212,6 +212,14 @@ fn advice_on_a_failed_gate_covers_a_single_replica() {
         Remedy::for_reason("grove", Reason::GateFailed, Reason::GateFailed.remedy());
     assert!(next.contains("recreate a damaged consumer") && next.contains("backup list grove"), "{next}");
     assert_eq!(command, None, "no one command cures every kind of damage");
+}
+
+#[test]
+fn fork_is_to_be_resolved_before_a_restart() {
+    let mut scene = Scene::of(&ModelForest::of(3));
+    set_check(&mut scene.probes[0], EngineProcess, HealthStatus::Warn, Reason::EngineRestartNeeded);
+    set_check(&mut scene.probes[1], RegistryEntry, HealthStatus::Warn, Reason::DocumentForked);
+    assert_eq!(scene.actions()[0], RemedyAction::Repair { accept_data_loss: false });
 }
 
 #[test]

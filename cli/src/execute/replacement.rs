@@ -40,7 +40,12 @@ fn find_lost_quorum(forest: &str, probes: &[NodeProbeResult]) -> Option<CliError
         "a new node cannot join {forest}, because no node reports a meta leader; nothing was changed; run `morpheus \
          doctor {forest}` to see how to restore the quorum"
     );
-    (!probes.iter().any(has_meta_leader)).then(|| CliError::new(Reason::QuorumLost, message))
+    // A server that has lost all other voters still names their leader for about ten seconds.
+    let has_quorum =
+        probes.iter().filter_map(|probe| Some(&probe.health.as_ref().ok()?.report)).any(|report| {
+            reports_meta_leader(report) && (report.witness || report.peers().iter().any(|peer| peer.route))
+        });
+    (!has_quorum).then(|| CliError::new(Reason::QuorumLost, message))
 }
 
 fn has_meta_leader(probe: &NodeProbeResult) -> bool {
@@ -137,6 +142,17 @@ mod tests {
     use super::*;
     use crate::transport::probe::NodeProbeError;
     use crate::transport::probe::samples::{healthy_probe, kill_node, report_mut};
+
+    #[test]
+    fn lone_survivor_that_names_a_leader_has_a_quorum_only_with_the_witness() {
+        let mut probes = [1, 2].map(healthy_probe);
+        kill_node(&mut probes, 1);
+        report_mut(&mut probes[0]).leader = Some("grove-node-1".to_owned());
+        for has_witness in [true, false] {
+            report_mut(&mut probes[0]).witness = has_witness;
+            assert_eq!(find_lost_quorum("grove", &probes).is_none(), has_witness);
+        }
+    }
 
     #[test]
     fn replace_forces_a_removal_only_on_authenticated_evidence() {

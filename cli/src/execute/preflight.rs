@@ -35,11 +35,15 @@ impl Executor<'_> {
     ) -> Result<(), CliError> {
         let started = plan.started_nodes();
         let Plan { document, operations, summary, .. } = plan;
-        if operations.iter().any(|operation| matches!(operation, Operation::Roll(roll) if roll.is_rollback && !roll.restarted.is_empty())) {
-let note = "the effects of a rollback are not listed: streams with one replica pause, and a memory \
+        let is_restarting_rollback = |operation: &Operation| match operation {
+            Operation::Roll(roll) => roll.is_rollback && !roll.restarted.is_empty(),
+            _ => false,
+        };
+        if operations.iter().any(is_restarting_rollback) {
+            let note = "the effects of a rollback are not listed: streams with one replica pause, and a memory \
                         stream that cannot be moved is lost";
-summary.notes.push(note.to_owned());
-}
+            summary.notes.push(note.to_owned());
+        }
         if !started.is_empty() {
             describe_machines(self.order_machines(document, &started, registry).await?, summary);
         }

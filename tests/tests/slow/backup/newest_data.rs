@@ -90,9 +90,12 @@ fn spec_that_another_operator_signed_is_trusted_unless_that_operator_is_unknown_
 #[ignore = "slow: make test-slow"]
 fn account_above_its_limit_is_restored_only_into_a_recreated_forest_which_then_enforces_it() {
     let (cli, client) = plant("name: grove\nnodes: 3\nlimits: { max_file: 4MB }");
-    add_large_messages(&client, "orders", 3, 2);
-    // A server admits a message by the size of one replica.
     add_large_messages(&client, "orders", 3, 1);
+    // The limit does not count messages that are still being replicated, so two at once exceed it.
+    client.run(async |js| {
+        let publish = async || js.publish("orders.large", vec![0; 500_000].into()).await?.await;
+        tokio::try_join!(publish(), publish()).unwrap();
+    });
     cli.run_ok(&["backup", "create", "grove"]);
     assert!(
         assert_failure(restore_latest(&cli, "grove", &["--overwrite"]), "restore_refused")

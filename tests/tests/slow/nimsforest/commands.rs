@@ -113,7 +113,7 @@ fn ssh_commands_refuse_the_wrong_kind_of_binary_and_need_no_original_files() {
 
     // The next node gets the upgraded binary.
     fs::remove_file(machines.path("forest-2")).unwrap();
-    let preview = run_morpheus(&machines, "grow grove --nodes 1 --machine root@m3 --dry-run");
+    let preview = run_morpheus(&machines, "grow grove --nodes 1 --machine root@m3 --dry-run -v");
     let engine =
         forest_tests::signed::read_binaries(&machines.path("share"), "grove")["engine"]["sha256"].clone();
     assert!(preview.assert_exit_code(0).stdout.contains(engine.as_str().unwrap()));

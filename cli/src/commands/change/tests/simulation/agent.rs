@@ -115,6 +115,7 @@ impl SimulatedForest {
         let mut report = HealthReport {
             node_id: id.clone(),
             leader: self.leader().map(|leader| leader.to_string()),
+            witness: self.peers().count() <= 2 && self.leader().as_ref() == Some(id),
             binaries: RunningBinaries {
                 agent: Some(state.agent_digest.clone()),
                 engine: Some(state.engine_digest.clone()),

@@ -61,7 +61,7 @@ pub fn init(env: &LoggingEnvVars) {
     }
 }
 
-/// Locks stderr for one entry. If its `file` is full, the contents first replace those of `<file>.1`.
+/// Locks stderr for one entry. If `file` is full, it is first copied to `<file>.1` and truncated.
 fn lock_stderr(file: Option<&Path>) -> StderrLock<'static> {
     let stderr = std::io::stderr().lock();
     if let Some(file) = file

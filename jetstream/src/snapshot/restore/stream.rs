@@ -40,7 +40,7 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const ABANDONED_RESTORE_TIMEOUT: Duration = Duration::from_secs(6);
 /// The wildcard for the id in the subject of an unfinished stream.
 const ANY_RESTORE: &str = "*";
-/// Minimum age at which a restored stream is deleted. Otherwise its consumers would appear on the next stream of that
+/// Delay before an unfinished stream is deleted. Otherwise its consumers would appear on the next stream of that
 /// name (`findings/nats-server-puts-restored-consumers-on-the-next-stream-of-that-name.sh`).
 const CONSUMER_PROPOSAL_DELAY: Duration = Duration::from_millis(5500);
 

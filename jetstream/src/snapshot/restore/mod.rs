@@ -158,6 +158,10 @@ impl PreparedRestore {
         progress: ProgressCallback<'_>,
     ) -> Result<(), Fault> {
         self.require_no_blockers()?;
+        // Another restore may have just ended. A wait after the safety backup would leave more messages out of that.
+        if self.steps.iter().any(|step| !step.delete_first.is_empty()) {
+            stream::wait_for_consumer_proposals().await;
+        }
         if self.replaced_streams().is_empty() {
             return Ok(());
         }

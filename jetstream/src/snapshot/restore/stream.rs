@@ -40,9 +40,13 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const ABANDONED_RESTORE_TIMEOUT: Duration = Duration::from_secs(6);
 /// The wildcard for the id in the subject of an unfinished stream.
 const ANY_RESTORE: &str = "*";
-/// Delay before an unfinished stream is deleted. Otherwise its consumers would appear on the next stream of that
-/// name (`findings/nats-server-puts-restored-consumers-on-the-next-stream-of-that-name.sh`).
-const CONSUMER_PROPOSAL_DELAY: Duration = Duration::from_millis(5500);
+
+/// Waits until a stream that has just been restored can be deleted. Its consumers would otherwise appear on the next stream
+/// of that name (`findings/nats-server-puts-restored-consumers-on-the-next-stream-of-that-name.sh`).
+#[expect(clippy::disallowed_methods, reason = "nothing shows when the server has stopped proposing them")]
+pub(super) async fn wait_for_consumer_proposals() {
+    tokio::time::sleep(Duration::from_millis(5500)).await;
+}
 
 /// Restores streams into the server or cluster behind `nats`.
 pub(crate) struct StreamRestorer<'a> {
@@ -179,13 +183,9 @@ impl StreamRestorer<'_> {
 
     /// Deletes what the `attempts` have left of their streams. A stream that has been opened to clients, or that a client
     /// has created since, is kept. So is an unavailable mirror, which could be either.
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "nothing shows when the server has stopped proposing consumers"
-    )]
     async fn discard(&self, attempts: &[&mut RestoreAttempt<'_>]) {
         if !attempts.is_empty() {
-            tokio::time::sleep(CONSUMER_PROPOSAL_DELAY).await;
+            wait_for_consumer_proposals().await;
         }
         let discard = async |name: &str, id: &str| {
             // A mirror has no subjects.

@@ -18,6 +18,7 @@ fn restore_over_live_streams_loses_nothing_by_accident() {
     let (cli, client) = plant("name: grove");
 
     replaced_stream_is_in_a_safety_backup_that_is_never_the_latest(&cli, &client);
+    consumer_of_a_stream_that_was_just_restored_stays_deleted(&cli, &client);
     delete_orders_and_backups(&cli, &client);
     replanted_forest_restores_neither_its_own_empty_backup_nor_beyond_its_limits(&cli, &client);
 }
@@ -66,6 +67,23 @@ fn replaced_stream_is_in_a_safety_backup_that_is_never_the_latest(
     client.publish_numbered("orders.new", 1);
     assert_eq!(stored_message_count(client, "orders"), 3);
     assert_eq!(client.request("CONSUMER.INFO.orders.late", &json!({}))["num_pending"], 3);
+}
+
+fn consumer_of_a_stream_that_was_just_restored_stays_deleted(
+    cli: &LocalForestCliFixture,
+    client: &BlockingJetStreamTestClient,
+) {
+    cli.run_ok(&[&OVERWRITE[..], &["--no-safety-backup"]].concat());
+
+    // The server deletes this consumer after it would have proposed those of the previous restore again.
+    let config = json!({"name": "timer", "inactive_threshold": 5_000_000_000_u64});
+    client.request("CONSUMER.CREATE.orders.timer", &json!({"stream_name": "orders", "config": config}));
+    let names = wait_for_value(
+        "the idle consumer has expired",
+        || client.request("CONSUMER.NAMES.orders", &json!({}))["consumers"].to_string(),
+        |names| !names.contains("timer"),
+    );
+    assert!(!names.contains("late"), "{names}");
 }
 
 fn replanted_forest_restores_neither_its_own_empty_backup_nor_beyond_its_limits(

@@ -40,11 +40,14 @@ fn find_lost_quorum(forest: &str, probes: &[NodeProbeResult]) -> Option<CliError
         "a new node cannot join {forest}, because no node reports a meta leader; nothing was changed; run `morpheus \
          doctor {forest}` to see how to restore the quorum"
     );
-    // A server that has lost all other voters still names their leader for about ten seconds.
-    let has_quorum =
-        probes.iter().filter_map(|probe| Some(&probe.health.as_ref().ok()?.report)).any(|report| {
-            reports_meta_leader(report) && (report.witness || report.peers().iter().any(|peer| peer.route))
-        });
+    let reports = || probes.iter().filter_map(|probe| Some(&probe.health.as_ref().ok()?.report));
+    // Servers that have lost their majority still name its leader for about ten seconds.
+    let has_quorum = reports().filter(|report| reports_meta_leader(report)).any(|report| {
+        let voters = report.checks[HealthCheckName::NatsJetstream].observed_value.as_u64().unwrap_or(2);
+        let routes = report.peers().iter().filter(|peer| peer.route).count();
+        let votes = 1 + routes + usize::from(reports().any(|report| report.witness));
+        votes as u64 > voters / 2
+    });
     (!has_quorum).then(|| CliError::new(Reason::QuorumLost, message))
 }
 
@@ -151,6 +154,20 @@ mod tests {
         for has_witness in [true, false] {
             report_mut(&mut probes[0]).witness = has_witness;
             assert_eq!(find_lost_quorum("grove", &probes).is_none(), has_witness);
+        }
+    }
+
+    #[test]
+    fn two_survivors_that_name_a_leader_have_a_quorum_of_three_voters_but_not_of_five() {
+        let mut probes = [1, 2, 3].map(healthy_probe);
+        kill_node(&mut probes, 1);
+        kill_node(&mut probes, 2);
+        let report = report_mut(&mut probes[0]);
+        report.leader = Some("grove-node-1".to_owned());
+        report.checks[HealthCheckName::PeersReachable].peers.as_mut().unwrap()[0].route = true;
+        for (voters, has_quorum) in [(3, true), (4, false), (5, false)] {
+            report_mut(&mut probes[0]).checks[HealthCheckName::NatsJetstream].observed_value = voters.into();
+            assert_eq!(find_lost_quorum("grove", &probes).is_none(), has_quorum, "{voters} voters");
         }
     }
 

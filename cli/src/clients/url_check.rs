@@ -109,8 +109,7 @@ fn ingress_urls(document: &ForestDocument, probes: &[NodeProbeResult]) -> Vec<Cl
     let tls = TlsConnector::from(Arc::new(client_tls_config(document)));
     let allowed_sources: Option<Vec<IpNet>> =
         clients.from.as_ref().map(|networks| networks.iter().filter_map(|text| text.parse().ok()).collect());
-    let nodes =
-        probes.iter().map(|probe| (probe.target.ip, probe.health.as_ref().ok().map(|health| &health.report)));
+    let nodes = probes.iter().map(|probe| (probe.target.ip, probe.report()));
     // The ingress servers stop shortly after the last user has been removed.
     let endpoints = client_endpoints(&clients.hostnames, nodes).filter(|_| !clients.users.is_empty());
     let mut urls = Vec::new();

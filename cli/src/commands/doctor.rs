@@ -153,7 +153,7 @@ fn collect_notes(probes: &[NodeProbeResult]) -> Vec<String> {
         notes.push(note.to_owned());
     }
     let needs_reboot = |probe: &&NodeProbeResult| {
-        let boot = probe.health.as_ref().ok().and_then(|health| health.report.boot.as_ref());
+        let boot = probe.report().and_then(|report| report.boot.as_ref());
         !probe.target.ip.is_loopback() && boot.is_some_and(|boot| boot.reboot_required)
     };
     let nodes: Vec<_> = probes.iter().filter(needs_reboot).map(|probe| probe.target.node.as_str()).collect();

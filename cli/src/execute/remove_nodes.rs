@@ -105,7 +105,7 @@ impl Executor<'_> {
         }
         let survivor = probes
             .into_iter()
-            .filter(|probe| probe.health.as_ref().is_ok_and(|health| health.report.jetstream.is_some()))
+            .filter(|probe| probe.report().is_some_and(|report| report.jetstream.is_some()))
             .min_by_key(|probe| {
                 self.document.membership.state_of(&probe.target.node) != Some(MemberState::Active)
             });

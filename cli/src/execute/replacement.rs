@@ -40,7 +40,7 @@ fn find_lost_quorum(forest: &str, probes: &[NodeProbeResult]) -> Option<CliError
         "a new node cannot join {forest}, because no node reports a meta leader; nothing was changed; run `morpheus \
          doctor {forest}` to see how to restore the quorum"
     );
-    let reports = || probes.iter().filter_map(|probe| Some(&probe.health.as_ref().ok()?.report));
+    let reports = || probes.iter().filter_map(NodeProbeResult::report);
     // Servers that have lost their majority still name its leader for about ten seconds.
     let has_quorum = reports().filter(|report| reports_meta_leader(report)).any(|report| {
         let voters = report.checks[HealthCheckName::NatsJetstream].observed_value.as_u64().unwrap_or(2);
@@ -51,14 +51,10 @@ fn find_lost_quorum(forest: &str, probes: &[NodeProbeResult]) -> Option<CliError
     (!has_quorum).then(|| CliError::new(Reason::QuorumLost, message))
 }
 
-fn has_meta_leader(probe: &NodeProbeResult) -> bool {
-    probe.health.as_ref().is_ok_and(|health| reports_meta_leader(&health.report))
-}
-
 /// Returns whether the node's agent responds and reports a working server.
 pub(super) fn is_serving(probe: &NodeProbeResult) -> bool {
     let check = HealthCheckName::NatsServer;
-    probe.health.as_ref().is_ok_and(|health| health.report.checks[check].status != HealthStatus::Fail)
+    probe.report().is_some_and(|report| report.checks[check].status != HealthStatus::Fail)
 }
 
 /// Returns whether `node` cannot hand over its replicas, so that they must be rebuilt from the other nodes.
@@ -115,12 +111,11 @@ fn needs_forced_removal(
     probes: &[NodeProbeResult],
 ) -> Result<bool, CliError> {
     let own_probe = probes.iter().find(|probe| probe.target.node == *node);
+    let has_meta_leader = probes.iter().filter_map(NodeProbeResult::report).any(reports_meta_leader);
     let state = match liveness(node, probes) {
         NodeLiveness::Down => return Ok(true),
         // Peers do not report on a node without an entry.
-        NodeLiveness::Unconfirmed
-            if membership != NodeMembership::Registered && probes.iter().any(has_meta_leader) =>
-        {
+        NodeLiveness::Unconfirmed if membership != NodeMembership::Registered && has_meta_leader => {
             return Ok(true);
         }
         // The tombstone may be a replayed one, so the agent of a removed node must confirm its leave.

@@ -246,7 +246,7 @@ impl<'a> LocatedForest<'a> {
     /// Fails if no node responds. `purpose` is what cannot be done then, such as `verify the streams`.
     pub(crate) async fn select_working_node(&self, purpose: &str) -> Result<NodeId, CliError> {
         let probes = self.provider.http().probe_all(&self.nodes.targets).await;
-        let responding = probes.iter().filter_map(|probe| Some((probe, &probe.health.as_ref().ok()?.report)));
+        let responding = probes.iter().filter_map(|probe| Some((probe, probe.report()?)));
         let best = responding.min_by_key(|(_, report)| {
             (report.status == HealthStatus::Fail, report.leader.is_none(), report.status)
         });

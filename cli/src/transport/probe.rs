@@ -189,7 +189,7 @@ impl NodeProbeResult {
             Some(_) if self.role() == NimsforestRole::Active => CLIENT_PORT,
             Some(varz) => varz.port,
             None => {
-                let report = &self.health.as_ref().ok()?.report;
+                let report = self.report()?;
                 let is_serving = report.checks[HealthCheckName::NatsServer].status != HealthStatus::Fail;
                 report.remote_client_port.filter(|_| is_serving)?
             }
@@ -204,7 +204,7 @@ impl NodeProbeResult {
 
     /// Returns the engine's load according to an authenticated response, if one has it.
     pub fn authenticated_load(&self) -> Option<EngineLoad> {
-        let reported = self.health.as_ref().ok().map(|health| health.report.load);
+        let reported = self.report().map(|report| report.load);
         // `/varz` is the second choice, because it counts the agent's connections and no external clients.
         reported.filter(|load| load.cpu_percent.is_some()).or(self.authenticated_varz().map(varz_load))
     }
@@ -231,7 +231,7 @@ pub(crate) fn reports(probes: &[NodeProbeResult]) -> impl Iterator<Item = &Healt
 
 /// Describes a node that responds but is unhealthy, including the cause.
 pub(crate) fn describe_unhealthy_node(probe: &NodeProbeResult) -> Option<String> {
-    let report = &probe.health.as_ref().ok()?.report;
+    let report = probe.report()?;
     let node = &probe.target.node;
     match report.status {
         HealthStatus::Pass => None,

@@ -162,13 +162,15 @@ impl Executor<'_> {
             backup: restore.backup.clone(),
             takes_safety_backup: restore.takes_safety_backup,
         };
-        let earlier_safety_backups =
-            restore.is_resumed.then(|| self.describe_safety_backups(restore)).flatten();
         let report = self.forest.call_with_files(&node, request, files, progress).await.map_err(|error| {
             let mut error = self.advise_on_damage(error, restore, &backup);
             error.message.extend(self.describe_safety_backups(restore).map(|text| format!("\n{text}")));
             error
         })?;
+        // The safety backup of a later attempt lacks the streams that an earlier one has deleted.
+        let is_later_attempt = restore.is_resumed || self.inputs.takes_over_restore;
+        let saved = is_later_attempt.then(|| self.describe_safety_backups(restore)).flatten();
+        let undo = saved.or_else(|| report.safety_backup.as_ref().map(|id| self.describe_undo(id)));
         let streams = &report.streams;
         let lines = &mut self.results.tasks.lines;
         let count = pluralize(streams.len(), "stream");
@@ -184,14 +186,12 @@ impl Executor<'_> {
             lines.push(render_short_table(&["stream", "action", "contents"], rows));
         }
         lines.extend(streams.iter().flat_map(remarks).map(|remark| format!("note:     {remark}")));
-        lines.extend(report.safety_backup.iter().map(|id| {
-            format!(
-                "undo:     `morpheus backup restore {forest} --from {id} --overwrite` brings the replaced streams back; that \
-                 backup stays until you delete it"
-            )
-        }));
-        lines.extend(earlier_safety_backups.map(|text| format!("note:     before this attempt, {text}")));
+        lines.extend(undo.map(|text| format!("undo:     {text}")));
         let probes = self.forest.probe_all().await;
+        // The servers tend to place the streams that are restored together on the same nodes.
+        if streams.iter().filter(|stream| stream.replicas < probes.len()).count() > 1 {
+            lines.push(format!("next:     to spread the streams, run `morpheus stream rebalance {forest}`"));
+        }
         lines.extend(probes.iter().filter(|probe| probe.health.is_err()).map(|probe| {
             format!("warning:  {} does not respond; run `morpheus doctor {forest}`", probe.target.node)
         }));
@@ -219,6 +219,14 @@ impl Executor<'_> {
         Ok(())
     }
 
+    fn describe_undo(&self, safety_backup: impl std::fmt::Display) -> String {
+        format!(
+            "`morpheus backup restore {} --from {safety_backup} --overwrite` brings the replaced streams back; that \
+             backup stays until you delete it",
+            self.document.forest
+        )
+    }
+
     /// Names the recent safety backups of `restore`. An attempt that did not finish has reported none.
     fn describe_safety_backups(&self, restore: &BackupRestore) -> Option<String> {
         if !restore.overwrite {
@@ -226,21 +234,18 @@ impl Executor<'_> {
         }
         let repository = BackupLocation::target(self.share(), &self.document.forest).ok()?.repository;
         let trust = BackupTrust::of(&self.document);
-        let is_own = |id: &&BackupId| {
+        let is_own = |id: &BackupId| {
             repository
                 .verified(id, &trust)
                 .is_ok_and(|found| found.manifest.backup.before_restore_of.as_ref() == Some(&restore.backup))
         };
-        let ids: Vec<_> = repository
-            .ids()
-            .ok()?
-            .iter()
-            .take(MAX_CHECKED_MANIFESTS)
-            .filter(is_own)
-            .map(ToString::to_string)
-            .collect();
-        (!ids.is_empty())
-            .then(|| format!("streams that this backup replaces were saved in {}", ids.join(", ")))
+        let recent = repository.ids().ok()?.into_iter().take(MAX_CHECKED_MANIFESTS);
+        let ids: Vec<_> = recent.filter(is_own).map(|id| id.to_string()).collect();
+        (!ids.is_empty()).then(|| format!(
+                "streams that this backup replaces were saved in {} (named by the time in UTC); only the earliest \
+                 since this restore began has them all; with its ID, {}",
+                ids.join(", "),
+                self.describe_undo("ID")))
     }
 
     /// Waits until the servers have loaded the accounts' limits, and fails unless every restored stream works with them.

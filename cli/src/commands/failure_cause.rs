@@ -5,7 +5,7 @@ use std::time::Duration;
 use forest_core::diagnosis::{Problem, ProblemSubject};
 use forest_core::health::HealthStatus;
 use forest_core::reason::Reason;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::examination::Examination;
 use crate::machines::context::{CliCommandContext, ForestAccess};
@@ -64,6 +64,7 @@ pub(super) async fn explain(mut result: CommandResult, cx: CliCommandContext<'_>
 }
 
 async fn find_cause(forest: &str, failure: Reason, cx: CliCommandContext<'_>) -> Option<Problem> {
+    let inspection_deadline = Instant::now() + DIAGNOSIS_TIMEOUT / 2;
     let lock = OperationLock::new(LockPolicy::Never, cx.env);
     let (opened, _) =
         open_forest(forest, ForestAccess::Observe, &CliCommandContext { lock: &lock, ..cx }).await.ok()?;
@@ -71,6 +72,8 @@ async fn find_cause(forest: &str, failure: Reason, cx: CliCommandContext<'_>) ->
     // The holder of the lock is the command that has failed.
     examination.is_command_running = false;
     examination.inspect_without_delay().await;
+    // The remedy for a machine that has not been inspected is `node repair`, which may be what has just failed.
+    _ = timeout_at(inspection_deadline, examination.inspect_machines()).await;
     examination.diagnose().problems.into_iter().find(|problem| match problem.reason.known() {
         Some(Reason::StoreFull | Reason::AccountFull) => {
             matches!(failure, Reason::DeclarationFailed | Reason::ReplicasBehind)

@@ -639,9 +639,9 @@ reasons! {
         "choose another one from `morpheus backup list FOREST`, or pass --accept-revoked if you accept that risk";
     /// A manifest is not signed by a node of the forest, or was changed or renamed. It is ignored.
     BackupUntrusted = "backup_untrusted",
-        "find out who changed the backups, and take a new one with `morpheus backup create FOREST`; to use a backup \
-         of another operator's earlier forest, pass a spec file that lists them under `operators` as the forest, or their \
-         public key with --signer";
+        "to use a backup of another operator's earlier forest, pass a spec file that lists them under `operators` as \
+         the forest, or their public key with --signer; otherwise find out who changed the backups, and take a new one \
+         with `morpheus backup create FOREST`";
     /// The backup does not exist.
     BackupUnknown = "backup_unknown", "run `morpheus backup list FOREST`";
 

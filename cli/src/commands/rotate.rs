@@ -96,7 +96,7 @@ async fn prepare_ca(mut change: Change<'_>) -> CommandResult {
     let bundle = change.executor.write_ca_bundle()?;
     report.text = format!(
         "{outcome}; the servers still use the current CA\n\
-         bundle:   {} (both CAs)\n\
+         bundle:   {} (both CAs; other operators get it with `morpheus user show {forest} USER`)\n\
          next:     give the bundle to every external client and restart the client, then run \
          `morpheus auth rotate {forest} --switch-ca`",
         bundle.ca_file

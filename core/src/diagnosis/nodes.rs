@@ -98,9 +98,9 @@ pub(super) fn describe_outage(state: &ForestState<'_>) -> String {
 
 fn remedy(state: &ForestState<'_>, node: &NodeState<'_>) -> Remedy {
     let liveness = state.liveness(node);
+    let is_in_cloud = state.provider == Some(MachineProviderKind::Hetzner);
     // Only a cloud's API can start a machine that does not respond.
-    let may_be_startable =
-        !state.is_reported_silent(node.name) || state.provider == Some(MachineProviderKind::Hetzner);
+    let may_be_startable = !state.is_reported_silent(node.name) || is_in_cloud;
     match &node.machine {
         MachineState::Startable | MachineState::KeyLost => repair(state),
         MachineState::Uninspected if may_be_startable => repair(state),
@@ -117,7 +117,7 @@ fn remedy(state: &ForestState<'_>, node: &NodeState<'_>) -> Remedy {
         )),
         _ if liveness == NodeLiveness::Down && state.has_quorum() => give_up(state, node.name)
             .only("power the machine on or restart it; only if it is permanently lost"),
-        _ if liveness == NodeLiveness::Unconfirmed => state.instruct(
+        _ if liveness == NodeLiveness::Unconfirmed && is_in_cloud => state.instruct(
             "power the machines on; if they are running, test the network with `morpheus config check`",
         ),
         _ => state.instruct("power the machine on or restart it, or restore its network"),

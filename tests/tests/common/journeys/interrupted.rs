@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use forest_core::signed_document::{ForestDocument, OperationOutcome, OperatorKey};
 use forest_tests::application_probe::{REPLICATED_STREAM, SINGLE_STREAM};
-use forest_tests::cloud::cli_host::{stripped_agent_binary, wait_for_output};
+use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary, wait_for_output};
 use forest_tests::command::RunningCommand;
 use forest_tests::wait::{WAIT_TIMEOUT, sleep_before_fault};
 use forest_tests::{nats, signed};
@@ -187,6 +187,19 @@ pub(super) fn killed_changes_of_streams(journey: &mut Journey) {
         assert_eq!(messages(), backed_up);
         journey.assert_agreement();
     }
+    undo_of_a_resumed_restore_names_the_first_safety_backup(&journey.forest);
+}
+
+fn undo_of_a_resumed_restore_names_the_first_safety_backup(forest: &JourneyForest) {
+    forest.run_ok(&format!("backup create grove --stream {REPLICATED_STREAM}"));
+    kill_restore_while_it_replicates(forest);
+    let safety_backup = forest.run_ok("backup list grove")["backups"][0]["id"].take();
+
+    let mut repair = forest.local().raw_command(&["node", "repair", "grove", "--yes"]);
+    let output = run_command(&mut repair).assert_exit_code(0);
+
+    let undo = output.stdout.lines().find(|line| line.starts_with("undo:"));
+    assert!(undo.is_some_and(|line| line.contains(safety_backup.as_str().unwrap())), "{output:?}");
 }
 
 pub(super) fn killed_revocations(journey: &mut Journey) {

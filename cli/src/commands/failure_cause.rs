@@ -5,7 +5,7 @@ use std::time::Duration;
 use forest_core::diagnosis::{Problem, ProblemSubject};
 use forest_core::health::HealthStatus;
 use forest_core::reason::Reason;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::timeout;
 
 use super::examination::Examination;
 use crate::machines::context::{CliCommandContext, ForestAccess};
@@ -41,6 +41,7 @@ pub(super) async fn explain(mut result: CommandResult, cx: CliCommandContext<'_>
         Err(error) => (error, None),
         Ok(_) => return result,
     };
+    let command = cx.lock.command();
     if CONSEQUENCES.contains(&error.reason)
         && let Some(forest) = cx.ui.forest()
         && let Ok(Some(problem)) =
@@ -55,7 +56,10 @@ pub(super) async fn explain(mut result: CommandResult, cx: CliCommandContext<'_>
         let message = general_advice
             .iter()
             .fold(error.message.as_str(), |message, advice| message.trim_end_matches(advice));
-        error.message = format!("{message}\ncause: {}\nnext: {}", problem.describe(), problem.remedy.next);
+        // Only `doctor` takes the time to find out that a repair cannot start a machine.
+        let is_circular = problem.remedy.next == format!("run `morpheus {command} {forest}`");
+        let next = if is_circular { &format!("morpheus doctor {forest}") } else { &problem.remedy.next };
+        error.message = format!("{message}\ncause: {}\nnext: {next}", problem.describe());
         if let Some(json_message) = json_message {
             *json_message = error.message.clone().into();
         }
@@ -64,7 +68,6 @@ pub(super) async fn explain(mut result: CommandResult, cx: CliCommandContext<'_>
 }
 
 async fn find_cause(forest: &str, failure: Reason, cx: CliCommandContext<'_>) -> Option<Problem> {
-    let inspection_deadline = Instant::now() + DIAGNOSIS_TIMEOUT / 2;
     let lock = OperationLock::new(LockPolicy::Never, cx.env);
     let (opened, _) =
         open_forest(forest, ForestAccess::Observe, &CliCommandContext { lock: &lock, ..cx }).await.ok()?;
@@ -72,8 +75,6 @@ async fn find_cause(forest: &str, failure: Reason, cx: CliCommandContext<'_>) ->
     // The holder of the lock is the command that has failed.
     examination.is_command_running = false;
     examination.inspect_without_delay().await;
-    // The remedy for a machine that has not been inspected is `node repair`, which may be what has just failed.
-    _ = timeout_at(inspection_deadline, examination.inspect_machines()).await;
     examination.diagnose().problems.into_iter().find(|problem| match problem.reason.known() {
         Some(Reason::StoreFull | Reason::AccountFull) => {
             matches!(failure, Reason::DeclarationFailed | Reason::ReplicasBehind)

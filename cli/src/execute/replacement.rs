@@ -18,7 +18,6 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Fails if a new node could not join, or if `old` could not be removed afterwards, so that no machine is created in
 /// vain.
 pub(super) async fn check_replaceable(forest: &LocatedForest<'_>, old: &NodeId) -> Result<(), CliError> {
-    forest.nodes.hosts.as_ref().map_err(Clone::clone)?;
     let id = forest.record.id.as_str();
     let membership = NodeMembership::read(forest, old)?;
     let find_obstacle = |probes: &[NodeProbeResult]| {

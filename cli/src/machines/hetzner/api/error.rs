@@ -7,6 +7,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::error::CliError;
+use crate::sanitize;
 
 /// Message of the 422 `invalid_input` with which the API also refuses a server type that is sold out. No code
 /// distinguishes it from other invalid input.
@@ -57,7 +58,7 @@ pub enum HetznerErrorCode {
 
 impl HetznerErrorCode {
     pub(super) fn from_api_code(code: &str) -> Self {
-        code.parse().unwrap_or_else(|_| Self::Other(sanitize_line(code)))
+        code.parse().unwrap_or_else(|_| Self::Other(sanitize::line(code)))
     }
 
     /// Derives a Hetzner API error code from the HTTP status, for responses without an API error body.
@@ -234,9 +235,9 @@ impl HetznerErrorDetails {
         let fields: Vec<String> = fields.into_iter().flatten().filter_map(describe_field).collect();
         let fields =
             if fields.is_empty() { String::new() } else { format!(", fields {}", fields.join("; ")) };
-        match sanitize_line(&self.message) {
-            message if message.is_empty() => format!("{}{fields}", sanitize_line(&self.code)),
-            message => format!("{message} ({}{fields})", sanitize_line(&self.code)),
+        match sanitize::line(&self.message) {
+            message if message.is_empty() => format!("{}{fields}", sanitize::line(&self.code)),
+            message => format!("{message} ({}{fields})", sanitize::line(&self.code)),
         }
     }
 }
@@ -247,13 +248,7 @@ fn describe_field(field: &Value) -> Option<String> {
     let messages = field.get("messages").and_then(Value::as_array);
     let messages: Vec<&str> = messages.into_iter().flatten().filter_map(Value::as_str).collect();
     let separator = if messages.is_empty() { "" } else { ": " };
-    Some(sanitize_line(&format!("{name}{separator}{}", messages.join(", "))))
-}
-
-/// Reduces text from the Hetzner API to one line of at most 300 characters.
-fn sanitize_line(text: &str) -> String {
-    let line: String = text.chars().map(|c| if c.is_control() { ' ' } else { c }).take(300).collect();
-    line.trim().to_owned()
+    Some(sanitize::line(&format!("{name}{separator}{}", messages.join(", "))))
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ use forest_core::secret::Secret;
 use forest_core::signed_document::{
     DocumentRejection, SignedDocumentVersion, SignedForestDocument, TrustedDocument,
 };
+use forest_core::spec::MAX_NODES;
 use serde::{Deserialize, Serialize};
 
 use super::{rejection_fault, trust};
@@ -129,6 +130,10 @@ pub(super) fn store(settings: &AgentSettings, accepted: AcceptedDocument) -> Res
         {
             tracing::warn!("failed to keep the signed document that removes {}: {fault}", former.id);
         }
+    }
+    // No shrink removes more nodes at once. A file that cannot be deleted is tried again with the next document.
+    for former in accepted.content().former_members().iter().rev().skip(MAX_NODES.into()) {
+        _ = removal_file(settings, &former.key).remove();
     }
     Ok(AcceptedDocument { is_cached: true, ..accepted })
 }

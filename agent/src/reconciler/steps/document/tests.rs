@@ -165,6 +165,26 @@ async fn peers_give_a_removed_key_the_document_that_removed_it_and_none_later() 
     }
 }
 
+#[test]
+fn node_keeps_only_the_documents_of_the_latest_removals() {
+    let [mut peer, first] = ["n1", "n2"].map(SimulatedNode::new);
+    let mut operator = SimulatedOperator::admitting(&peer);
+    let id = &first.settings.node;
+    operator.document.admit(id, first.key.public_key()).unwrap();
+    peer.settings.operator = operator.document.pins();
+    peer.offer(&operator.sign(1)).unwrap();
+    operator.document.remove_member(id);
+
+    for (counter, removals, is_kept) in [(2, forest_core::spec::MAX_NODES - 1, true), (3, 1, false)] {
+        for _ in 0..removals {
+            operator.document.admit(id, NodeKey::generate().unwrap().public_key()).unwrap();
+            operator.document.remove_member(id);
+        }
+        peer.offer(&operator.sign(counter)).unwrap();
+        assert_eq!(removal_document(&peer.settings, first.key.public_key()).is_some(), is_kept);
+    }
+}
+
 #[tokio::test]
 async fn built_in_share_closes_a_connection_at_its_first_refusal() {
     let mut node = SimulatedNode::new("n1");

@@ -209,7 +209,7 @@ impl HetznerApiError {
 
 impl From<HetznerApiError> for CliError {
     fn from(err: HetznerApiError) -> Self {
-        Self::with_remedy(err.reason(), format!("Hetzner Cloud: {}", crate::sanitize::line(&err.to_string())))
+        Self::with_remedy(err.reason(), format!("Hetzner Cloud: {}", sanitize::line(&err.to_string())))
     }
 }
 
@@ -235,10 +235,9 @@ impl HetznerErrorDetails {
         let fields: Vec<String> = fields.into_iter().flatten().filter_map(describe_field).collect();
         let fields =
             if fields.is_empty() { String::new() } else { format!(", fields {}", fields.join("; ")) };
-        match sanitize::line(&self.message) {
-            message if message.is_empty() => format!("{}{fields}", sanitize::line(&self.code)),
-            message => format!("{message} ({}{fields})", sanitize::line(&self.code)),
-        }
+        let details = sanitize::line(&format!("{}{fields}", self.code));
+        let message = sanitize::line(&self.message);
+        if message.is_empty() { details } else { format!("{message} ({details})") }
     }
 }
 
@@ -248,7 +247,7 @@ fn describe_field(field: &Value) -> Option<String> {
     let messages = field.get("messages").and_then(Value::as_array);
     let messages: Vec<&str> = messages.into_iter().flatten().filter_map(Value::as_str).collect();
     let separator = if messages.is_empty() { "" } else { ": " };
-    Some(sanitize::line(&format!("{name}{separator}{}", messages.join(", "))))
+    Some(format!("{name}{separator}{}", messages.join(", ")))
 }
 
 #[cfg(test)]

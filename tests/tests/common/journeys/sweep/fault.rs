@@ -68,7 +68,11 @@ impl InjectedFault {
             FaultKind::KilledAgent => fault.signal(forest, "agent.yaml", Signal::KILL),
             FaultKind::KilledServer => fault.signal(forest, "nats-server.conf", Signal::KILL),
             FaultKind::KilledNode => kill_node(),
-            FaultKind::FrozenNode => fault.signal(forest, "", Signal::STOP),
+            FaultKind::FrozenNode => {
+                fault.signal(forest, "", Signal::STOP);
+                // This child of morpheus takes the place of ssh, which exits when its keepalives get no response.
+                fault.signal(forest, "forest-agent rpc", Signal::KILL);
+            }
             FaultKind::LostNode => {
                 kill_node();
                 // The command may be deleting the same directory.

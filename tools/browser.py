@@ -88,7 +88,11 @@ class Browser:
             text = self.script("return document.body.innerText")
             return all(part in text for part in parts)
 
-        wait_until(f"the page to show {parts}", is_shown)
+        try:
+            wait_until(f"the page to show {parts}", is_shown)
+        except SystemExit:
+            print(f"The page shows:\n{self.script('return document.body.innerText')}", file=sys.stderr)
+            raise
 
     def accessibility_violations(self):
         script = AXE + "\nconst done = arguments[0]; axe.run().then(result => done(result.violations), err => done([String(err)]));"
@@ -168,7 +172,7 @@ def check_pages(browser, url, node_ip, pictures, large_page, kill_command):
 
     subprocess.run(kill_command, shell=True, check=True)
     outage = ["2 of 3 nodes up", "grove-node-2: the node is unreachable", "all streams available", "1 of 3 up"]
-    browser.wait_for_text(*outage, "under-replicated", "a replica that is not running")
+    browser.wait_for_text(*outage, "under-replicated", "Symptoms")
     failures += inspect(browser, "dead node")
     take_screenshots(browser, pictures, "dead-node", "dark")
 

@@ -41,7 +41,7 @@ pub(super) async fn explain(mut result: CommandResult, cx: CliCommandContext<'_>
         Err(error) => (error, None),
         Ok(_) => return result,
     };
-    let command = cx.lock.command();
+    let is_repair = cx.lock.command() == "node repair";
     if CONSEQUENCES.contains(&error.reason)
         && let Some(forest) = cx.ui.forest()
         && let Ok(Some(problem)) =
@@ -57,7 +57,7 @@ pub(super) async fn explain(mut result: CommandResult, cx: CliCommandContext<'_>
             .iter()
             .fold(error.message.as_str(), |message, advice| message.trim_end_matches(advice));
         // Only `doctor` takes the time to find out that a repair cannot start a machine.
-        let is_circular = problem.remedy.next == format!("run `morpheus {command} {forest}`");
+        let is_circular = is_repair && problem.remedy.next == format!("run `morpheus node repair {forest}`");
         let next = if is_circular { &format!("morpheus doctor {forest}") } else { &problem.remedy.next };
         error.message = format!("{message}\ncause: {}\nnext: {next}", problem.describe());
         if let Some(json_message) = json_message {

@@ -241,11 +241,11 @@ impl Executor<'_> {
         };
         let recent = repository.ids().ok()?.into_iter().take(MAX_CHECKED_MANIFESTS);
         let ids: Vec<_> = recent.filter(is_own).map(|id| id.to_string()).collect();
-        (!ids.is_empty()).then(|| format!(
-                "streams that this backup replaces were saved in {} (named by the time in UTC); only the earliest \
-                 since this restore began has them all; with its ID, {}",
-                ids.join(", "),
-                self.describe_undo("ID")))
+        let (list, undo) = (ids.join(", "), self.describe_undo("ID"));
+        (!ids.is_empty()).then_some(format!(
+            "streams that this backup replaces were saved in {list} (named by the time in UTC); \
+             only the earliest since this restore began has them all; with its ID, {undo}"
+        ))
     }
 
     /// Waits until the servers have loaded the accounts' limits, and fails unless every restored stream works with them.

@@ -26,6 +26,11 @@ impl ReconcileStatsByStep {
         entry.total_duration += duration;
     }
 
+    /// Returns the number of successful applies of `step`.
+    pub fn succeeded(&self, step: &str) -> u64 {
+        self.0.get(step).map_or(0, |stats| stats.succeeded)
+    }
+
     /// Returns the statistics of every reconcile step that has been applied.
     pub fn iter(&self) -> impl Iterator<Item = (&'static str, ReconcileStepStats)> {
         self.0.iter().map(|(step, entry)| (*step, *entry))

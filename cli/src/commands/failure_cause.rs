@@ -17,11 +17,12 @@ use crate::ui::{CliCommandResult, CommandResult};
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// The failures that a node that is down, or a full store, can cause.
-const CONSEQUENCES: [Reason; 14] = [
+const CONSEQUENCES: [Reason; 15] = [
     Reason::AgentUnreachable,
     Reason::NoAgent,
     Reason::NotHealthy,
     Reason::QuorumLost,
+    Reason::Leaving,
     Reason::LeaveQuorum,
     Reason::MajorityUnreachable,
     Reason::ChangeUncommitted,

@@ -329,8 +329,8 @@ impl<'a> Executor<'a> {
                 }
             }
             Operation::Task(task) if task.stays_unfinished_after(&error) => {}
-            // The agent continues to leave when the share is back.
-            Operation::RemoveNodes(_) if error.reason == Reason::RegistryUnreadable => {}
+            // The agent continues to leave when nothing blocks it any more.
+            Operation::RemoveNodes(_) if error.reason == Reason::Leaving => {}
             // These need no repair if they failed before they changed anything, and cannot be undone otherwise.
             Operation::RemoveNodes(NodeRemoval { successor: None, .. }) | Operation::Task(_)
                 if operation.is_recorded() =>

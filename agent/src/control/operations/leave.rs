@@ -3,10 +3,10 @@
 use std::time::{Duration, Instant};
 
 use forest_core::cluster_record::NodeLeaveStage;
-use forest_core::health::HealthCheckName;
+use forest_core::health::{HealthCheckName, ReconcileStepName};
 use forest_core::reason::Reason;
 
-use super::ControlOperation;
+use super::{ControlOperation, STATUS_REMEDY};
 use crate::config::AgentSettings;
 use crate::control::protocol::ControlRequest;
 use crate::fault::Fault;
@@ -14,10 +14,10 @@ use crate::membership::leave::request::{LeaveRequestFile, NodeLeaveRequest, Node
 use crate::membership::removal_marker::RemovalMarker;
 use crate::servers::engine::store::{self, JetStreamStoreContentKind};
 
-/// Time that a stage of the leave may take before its note says what it is waiting for.
+/// Time that the leave may take before its notes say what it is waiting for.
 const STAGE_DETAIL_DELAY: Duration = Duration::from_secs(30);
-/// Time without access to the share after which a command stops waiting. The leave itself stays requested.
-const SHARE_OUTAGE_TIMEOUT: Duration = Duration::from_secs(90);
+/// Time for which the `leave` step may only wait or fail. An evacuation completes an apply about every 20 seconds.
+const BLOCKED_TIMEOUT: Duration = Duration::from_secs(180);
 
 impl ControlOperation {
     pub(super) async fn leave(&mut self, force: bool) -> Result<NodeLeaveRequest, Fault> {
@@ -32,12 +32,12 @@ impl ControlOperation {
     }
 
     /// Waits until the node has left or the request `request_id` has been refused. Moving data may take any time,
-    /// but an outage of the share ends the wait with `registry_unreadable`.
+    /// but the wait fails with `leaving` if another node or the share blocks the leave, which stays requested.
     pub(super) async fn wait_for_leave(&mut self, request_id: &str) -> Result<NodeLeaveRequest, Fault> {
         let file = LeaveRequestFile::new(&self.daemon.settings);
         let mut stage = None;
-        let mut stage_began_at = Instant::now();
-        let mut share_read_at = Instant::now();
+        let started_at = Instant::now();
+        let (mut seen_applies, mut advanced_at) = (0, started_at);
         loop {
             let request = self.run_blocking(|settings| LeaveRequestFile::new(settings).try_read()).await?;
             let request = request.filter(|request| request.request == request_id).ok_or_else(|| {
@@ -47,19 +47,17 @@ impl ControlOperation {
             if request.state != NodeLeaveStatus::Requested {
                 return self.run_blocking(|settings| Ok(confirm_evacuation(settings, request))).await;
             }
-            if self.daemon.observed.borrow().share.is_fresh(&self.daemon.settings) {
-                share_read_at = Instant::now();
-            } else if share_read_at.elapsed() >= SHARE_OUTAGE_TIMEOUT {
-                let message = "the node cannot read the share, and continues to leave as soon as it can";
-                let remedy = "run `forest-agent status` on the node to find the cause";
-                return Err(Fault::new(Reason::RegistryUnreadable, message).with_remedy(remedy));
+            stage = stage.max(self.recorded_leave_stage());
+            let description = self.describe_leave_stage(stage, started_at.elapsed());
+            let applies =
+                self.daemon.snapshots.borrow().step_stats.succeeded(ReconcileStepName::Leave.as_str());
+            if applies != seen_applies {
+                (seen_applies, advanced_at) = (applies, Instant::now());
+            } else if advanced_at.elapsed() >= BLOCKED_TIMEOUT {
+                let message = format!("the leave is blocked ({description}), and continues when it can");
+                return Err(Fault::new(Reason::Leaving, message).with_remedy(STATUS_REMEDY));
             }
-            let recorded_stage = self.recorded_leave_stage();
-            if recorded_stage > stage {
-                stage = recorded_stage;
-                stage_began_at = Instant::now();
-            }
-            self.note(self.describe_leave_stage(stage, stage_began_at.elapsed()));
+            self.note(description);
             self.next_snapshot().await;
         }
     }
@@ -70,7 +68,7 @@ impl ControlOperation {
         (leaving.node == self.daemon.settings.node.as_str()).then_some(leaving.stage)
     }
 
-    fn describe_leave_stage(&self, stage: Option<NodeLeaveStage>, time_in_stage: Duration) -> String {
+    fn describe_leave_stage(&self, stage: Option<NodeLeaveStage>, elapsed: Duration) -> String {
         let phase = match stage {
             None => "preparing to leave",
             Some(NodeLeaveStage::Moving) => "evacuating streams",
@@ -79,7 +77,7 @@ impl ControlOperation {
         };
         let report = self.report();
         let check = &report.checks[HealthCheckName::NatsJetstream];
-        if time_in_stage < STAGE_DETAIL_DELAY || !check.has_reason(Reason::Leaving) {
+        if elapsed < STAGE_DETAIL_DELAY || !check.has_reason(Reason::Leaving) {
             return phase.to_owned();
         }
         // The remedy tells the operator to wait, which this command is already doing.

@@ -270,6 +270,10 @@ journeys! {
         rescue::rescue_removes_a_node_that_has_stopped_to_leave(3),
     }
 
+    Slow blocked_shrink on local {
+        rescue::shrink_names_the_frozen_node_that_blocks_it(3),
+    }
+
     Slow rescue_by_a_leaving_node on local {
         rescue::rescue_keeps_a_leaving_node_that_alone_survives(3),
     }

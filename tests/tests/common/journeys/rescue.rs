@@ -160,6 +160,23 @@ pub(super) fn rescue_removes_a_node_that_has_stopped_to_leave(journey: &mut Jour
     assert_eq!(forest.nodes(), survivors);
 }
 
+pub(super) fn shrink_names_the_frozen_node_that_blocks_it(journey: &mut Journey) {
+    let forest = &journey.forest;
+    let nodes = forest.nodes();
+    let (shrink, record) =
+        start_departure(forest, "shrink grove grove-node-3", |record| record["leaving"]["stage"] != "moving");
+    // This node has two of the four votes.
+    let witness_host = nodes.iter().find(|node| record["witness"]["node"] == node.id).unwrap();
+
+    let blocked = forest.while_frozen(witness_host, || wait_for_output(shrink));
+
+    let error = &blocked.json()["error"];
+    assert_eq!(error["reason"], "leaving", "{blocked:?}");
+    assert!(error["message"].as_str().unwrap().contains(&witness_host.id), "{error}");
+    forest.run_ok("node repair grove");
+    assert_eq!(forest.nodes(), nodes[..2]);
+}
+
 pub(super) fn rescue_keeps_a_leaving_node_that_alone_survives(journey: &mut Journey) {
     let forest = &mut journey.forest;
     let mut lost = forest.nodes();

@@ -33,6 +33,9 @@ const INCREMENTAL_MEGABYTES: usize = 1000;
 const INCREMENTAL_ROUNDS: usize = 20;
 /// The earlier build copies everything each time, so it takes part only in one of this many rounds.
 const ROUNDS_PER_PAIR: usize = 4;
+/// Time after a restore in which the server still proposes its consumers. They would spoil the first attempt of the next
+/// restore (`findings/nats-server-puts-restored-consumers-on-the-next-stream-of-that-name.sh`).
+const CONSUMER_PROPOSAL_PERIOD: Duration = Duration::from_secs(6);
 const SMALL_STREAMS: usize = 1000;
 const CONSUMERS_PER_STREAM: usize = 5;
 const MESSAGES_PER_SMALL_STREAM: usize = 3;
@@ -174,7 +177,12 @@ impl ChangingForest {
         Ok(())
     }
 
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "nothing shows when the server has stopped proposing consumers"
+    )]
     fn restore(&mut self, case: &'static str, messages: usize) -> anyhow::Result<()> {
+        std::thread::sleep(CONSUMER_PROPOSAL_PERIOD);
         self.client.run(async |jetstream| jetstream.delete_stream(STREAM).await)?;
         let mut measured = BackupMeasurements::default();
         measured.time_restore(&self.cli, messages)?;

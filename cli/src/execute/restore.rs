@@ -240,10 +240,10 @@ impl Executor<'_> {
                 .is_ok_and(|found| found.manifest.backup.before_restore_of.as_ref() == Some(&restore.backup))
         };
         let recent = repository.ids().ok()?.into_iter().take(MAX_CHECKED_MANIFESTS);
-        let ids: Vec<_> = recent.filter(is_own).map(|id| id.to_string()).collect();
-        let (list, undo) = (ids.join(", "), self.describe_undo("ID"));
+        let ids = recent.filter(is_own).map(|id| id.to_string()).collect::<Vec<_>>().join(", ");
+        let undo = self.describe_undo("ID");
         (!ids.is_empty()).then_some(format!(
-            "streams that this backup replaces were saved in {list} (named by the time in UTC); \
+            "streams that this backup replaces were saved in {ids} (named by the time in UTC); \
              only the earliest since this restore began has them all; with its ID, {undo}"
         ))
     }

@@ -37,7 +37,8 @@ impl ControlOperation {
         let file = LeaveRequestFile::new(&self.daemon.settings);
         let mut stage = None;
         let started_at = Instant::now();
-        let (mut seen_applies, mut advanced_at) = (0, started_at);
+        let mut advanced_at = started_at;
+        let mut seen_applies = 0;
         loop {
             let request = self.run_blocking(|settings| LeaveRequestFile::new(settings).try_read()).await?;
             let request = request.filter(|request| request.request == request_id).ok_or_else(|| {

@@ -173,6 +173,8 @@ pub(super) fn shrink_names_the_frozen_node_that_blocks_it(journey: &mut Journey)
     let error = &blocked.json()["error"];
     assert_eq!(error["reason"], "leaving", "{blocked:?}");
     assert!(error["message"].as_str().unwrap().contains(&witness_host.id), "{error}");
+    let has_left = |record: &Value| record.is_object() && record["leaving"].is_null();
+    wait_for_value("the node has left by itself", || read_cluster_record(forest), has_left);
     forest.run_ok("node repair grove");
     assert_eq!(forest.nodes(), nodes[..2]);
 }
@@ -200,13 +202,18 @@ fn start_departure(
 ) -> (RunningCommand, Value) {
     scale_up_streams(&forest.connect(), &[SINGLE_STREAM], 3);
     wait_for_replicated_mqtt_feeds(forest);
-    let path = forest.share_dir().join("secrets/grove.json");
     let command = RunningCommand::new(&mut forest.command(line));
-    let read = || serde_json::from_slice(&std::fs::read(&path).unwrap_or_default()).unwrap_or(Value::Null);
+    let read = || read_cluster_record(forest);
     let record = wait_for_value("the node is leaving", read, |record| {
         record["leaving"].is_object() && is_awaited(record)
     });
     (command, record)
+}
+
+/// Returns null while the file is unreadable.
+fn read_cluster_record(forest: &JourneyForest) -> Value {
+    let bytes = std::fs::read(forest.share_dir().join("secrets/grove.json")).unwrap_or_default();
+    serde_json::from_slice(&bytes).unwrap_or_default()
 }
 
 /// Destroys the one of `nodes` to which `record` assigns the witness. Returns it, and the others.

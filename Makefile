@@ -8,7 +8,8 @@ export CARGO_TARGET_DIR := $(CURDIR)/target
 # share their compiled crates.
 BUILD_DEV = cargo build --locked --workspace
 TEST_OPTIONS = $(strip $(if $(REPEAT),--repeat $(REPEAT)) $(if $(BUSY_THREADS),--busy-threads $(BUSY_THREADS)) \
-	$(if $(JOBS),--jobs $(JOBS)) $(if $(SHARD),--shard $(SHARD)) $(if $(filter 1,$(RESUME)),--resume) $(FILTER))
+	$(if $(JOBS),--jobs $(JOBS)) $(if $(SHARD),--shard $(SHARD)) $(if $(filter 1,$(RESUME)),--resume) \
+	$(if $(TIME_LIMIT),--time-limit $(TIME_LIMIT)) $(FILTER))
 
 # Termux sets PREFIX in the environment.
 PREFIX ?= $(HOME)/.local

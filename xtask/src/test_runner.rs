@@ -1,7 +1,7 @@
 //! `xtask test`: installs what a test tier needs, builds its tests and runs them.
 //!
 //! The runner adds to `cargo test` that it installs prerequisites, rejects a filter that selects nothing, runs a tier in
-//! shards, resumes a run, reports flaky tests, and stops the processes that interrupted tests leave behind.
+//! shards, resumes a run, reports flaky tests, and stops hung tests and the processes that tests leave behind.
 
 mod discovery;
 mod journal;
@@ -16,11 +16,13 @@ mod tier;
 use std::collections::BTreeSet;
 use std::num::{NonZeroU32, NonZeroUsize};
 use std::path::PathBuf;
+use std::time::Duration;
 
 use anyhow::{bail, ensure};
 
 use self::discovery::TestCase;
 use self::journal::TestJournal;
+use self::pool::PoolLimits;
 use self::report::TestReport;
 use self::shard::Shard;
 use self::tier::{TestSuite, TestTier};
@@ -45,6 +47,9 @@ pub(crate) struct XtaskTestCommandArgs {
     #[arg(long, value_name = "N", default_value = "10", hide_default_value = true)]
     #[arg(default_value_ifs = [("tier", "system", "6"), ("tier", "slow", "8"), ("tier", "full", "6")])]
     jobs: NonZeroUsize,
+    /// Stop a test after this many seconds, instead of after the time limit of its tier
+    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..))]
+    time_limit: Option<u64>,
     /// Run only part K of N. The virtual machines belong to the first part
     #[arg(long, value_name = "K/N", default_value = "1/1")]
     shard: Shard,
@@ -179,8 +184,10 @@ fn run_tests<'a>(
         let with_failure = tests.iter().filter(|test| pool::failure_log_path(&directory, test).exists());
         (report.flaky, report.failed) = with_failure.partition(|test| journal.has_passed_earlier(&test.id));
     }
+
+    let time_limit = args.time_limit.map(Duration::from_secs);
     let mut run = |tests: &[&'a TestCase], jobs, report: &mut TestReport<'a>| {
-        pool::run(tests, jobs, &directory, |result| {
+        pool::run(tests, PoolLimits { jobs, time_limit }, &directory, |result| {
             report::print_result(&result);
             if report.add(&result) { journal.record_pass(&result.test.id, result.duration) } else { Ok(()) }
         })

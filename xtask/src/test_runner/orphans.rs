@@ -32,7 +32,7 @@ pub(super) fn reap() -> Option<(Pid, WaitStatus)> {
 pub(super) fn kill_all() -> anyhow::Result<()> {
     let deadline = Instant::now() + EXIT_TIMEOUT;
     loop {
-        let remaining = children();
+        let remaining = children_of(getpid());
         if remaining.is_empty() {
             return Ok(());
         }
@@ -45,9 +45,18 @@ pub(super) fn kill_all() -> anyhow::Result<()> {
     }
 }
 
-fn children() -> Vec<Pid> {
-    let own_pid = getpid().as_raw_pid();
+/// Kills `root` and its descendants. Those that this process has already adopted are left to [`kill_all`].
+pub(super) fn kill_tree(root: Pid) {
+    // A stopped process neither starts nor reaps children, so their pids stay valid.
+    let _ = kill_process(root, Signal::STOP);
+    for child in children_of(root) {
+        kill_tree(child);
+    }
+    let _ = kill_process(root, Signal::KILL);
+}
+
+fn children_of(parent: Pid) -> Vec<Pid> {
     let processes = procfs::process::all_processes().into_iter().flatten().flatten();
     let stats = processes.filter_map(|process| process.stat().ok());
-    stats.filter(|stat| stat.ppid == own_pid).filter_map(|stat| Pid::from_raw(stat.pid)).collect()
+    stats.filter(|stat| stat.ppid == parent.as_raw_pid()).filter_map(|stat| Pid::from_raw(stat.pid)).collect()
 }

@@ -1,10 +1,11 @@
 //! Runs each test in a process of its own, several at a time.
 //!
 //! `cargo test` waits for the last test of one executable before it starts the next, and prints failures only at the
-//! end. Here, each result is known at once, and a test that crashes or leaks a file descriptor affects no other.
+//! end. Here, each result is known at once, and a test that hangs, crashes or leaks a file descriptor affects no other.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
+use std::io::Write as _;
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -33,64 +34,132 @@ pub(super) struct TestResult<'a> {
     pub(super) output: String,
 }
 
-/// Runs `tests`, at most `jobs` at a time, and passes each result to `on_result`. No descendant of this process is left
+/// How many tests run at once, and for how long.
+#[derive(Clone, Copy)]
+pub(super) struct PoolLimits {
+    pub(super) jobs: NonZeroUsize,
+    /// The time after which a test is stopped. With `None`, each test has the limit of its suite.
+    pub(super) time_limit: Option<Duration>,
+}
+
+/// Runs `tests` within `limits`, and passes each result to `on_result`. No descendant of this process is left
 /// afterwards. `log_dir` holds the output of the tests that are running, have failed or were interrupted.
 ///
 /// # Errors
 /// Fails if the run is interrupted, a test cannot be started, or `on_result` fails.
 pub(super) fn run<'a>(
     tests: &[&'a TestCase],
-    jobs: NonZeroUsize,
+    limits: PoolLimits,
     log_dir: &Path,
     on_result: impl FnMut(TestResult<'a>) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    let result = run_until_done(tests, jobs, log_dir, on_result);
+    let result = run_until_done(tests, limits, log_dir, on_result);
     orphans::kill_all()?;
     result
 }
 
 fn run_until_done<'a>(
     tests: &[&'a TestCase],
-    jobs: NonZeroUsize,
+    limits: PoolLimits,
     log_dir: &Path,
     mut on_result: impl FnMut(TestResult<'a>) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let mut pending = tests.iter().copied().peekable();
     let mut limiter = LoadLimiter::new(IdleSample::read()?);
     let mut running = HashMap::new();
+
     loop {
         while let Some(&test) = pending.peek()
-            && running.len() < jobs.get()
+            && running.len() < limits.jobs.get()
             && (test.suite != TestSuite::Slow || limiter.admits(running.len(), IdleSample::read()?))
         {
             pending.next();
-            running.insert(spawn(test, &log_path(log_dir, test))?, (test, Instant::now()));
+            let time_limit = limits.time_limit.unwrap_or(test.suite.time_limit());
+            let process = TestProcess::spawn(test, time_limit, log_dir)?;
+            running.insert(process.pid, process);
         }
         if running.is_empty() {
             return Ok(());
         }
+
         let exited = orphans::reap();
         // Ctrl-C also reaches the tests, which must not count as failed.
         ensure!(!interrupt::received(), "the test run was interrupted; add RESUME=1 to continue it");
-        let Some((pid, status)) = exited else {
-            let is_slow = running.values().all(|(test, _)| test.suite == TestSuite::Slow);
-            #[expect(clippy::disallowed_methods, reason = "polls for an exit or an interrupt")]
-            std::thread::sleep(if is_slow { SLOW_POLL_INTERVAL } else { POLL_INTERVAL });
+        if let Some((pid, status)) = exited {
+            if let Some(process) = running.remove(&pid) {
+                on_result(process.finish(status.exit_status())?)?;
+            }
             continue;
-        };
-        let Some((test, started_at)) = running.remove(&pid) else { continue };
-        let log = log_path(log_dir, test);
-        let output = fs::read(&log).with_context(|| format!("failed to read {}", log.display()))?;
-        let output = String::from_utf8_lossy(&output).into_owned();
-        // An executable that was rebuilt during the run may no longer have the test, and then also exits with 0.
-        let has_passed = status.exit_status() == Some(0) && output.contains(" 1 passed;");
-        if has_passed {
-            fs::remove_file(&log).with_context(|| format!("failed to remove {}", log.display()))?;
-        } else {
-            fs::rename(&log, failure_log_path(log_dir, test))
-                .with_context(|| format!("failed to rename {}", log.display()))?;
         }
-        on_result(TestResult { test, has_passed, duration: started_at.elapsed(), output })?;
+
+        for (_, process) in running.extract_if(|_, process| process.is_overdue()) {
+            on_result(process.stop()?)?;
+        }
+
+        let is_slow = running.values().all(|process| process.test.suite == TestSuite::Slow);
+        #[expect(clippy::disallowed_methods, reason = "polls for an exit or an interrupt")]
+        std::thread::sleep(if is_slow { SLOW_POLL_INTERVAL } else { POLL_INTERVAL });
+    }
+}
+
+/// A running test, whose output goes to a file.
+struct TestProcess<'a> {
+    test: &'a TestCase,
+    pid: Pid,
+    started_at: Instant,
+    time_limit: Duration,
+    log_dir: PathBuf,
+    log: File,
+}
+
+impl<'a> TestProcess<'a> {
+    fn spawn(test: &'a TestCase, time_limit: Duration, log_dir: &Path) -> anyhow::Result<Self> {
+        let path = log_path(log_dir, test);
+        let log = File::create(&path).with_context(|| format!("failed to create {}", path.display()))?;
+
+        let mut command = test_command(test);
+        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log.try_clone()?);
+        let child =
+            command.spawn().with_context(|| format!("failed to start {}", test.executable.display()))?;
+
+        let pid = Pid::from_child(&child);
+        Ok(Self { test, pid, started_at: Instant::now(), time_limit, log_dir: log_dir.to_owned(), log })
+    }
+
+    fn is_overdue(&self) -> bool {
+        self.started_at.elapsed() >= self.time_limit
+    }
+
+    /// Kills the test and its descendants, and returns its failure. It does not wait for the exit, which a dead file
+    /// system can block.
+    fn stop(mut self) -> anyhow::Result<TestResult<'a>> {
+        orphans::kill_tree(self.pid);
+
+        let seconds = self.time_limit.as_secs();
+        writeln!(
+            self.log,
+            "\nThe test was stopped at its time limit of {seconds} s. TIME_LIMIT=SECONDS sets another."
+        )
+        .with_context(|| format!("failed to write {}", log_path(&self.log_dir, self.test).display()))?;
+        self.finish(None)
+    }
+
+    /// Returns the result, and keeps the output only after a failure. A killed test has no `exit_code`.
+    fn finish(self, exit_code: Option<i32>) -> anyhow::Result<TestResult<'a>> {
+        let path = log_path(&self.log_dir, self.test);
+        let output = fs::read(&path).with_context(|| format!("failed to read {}", path.display()))?;
+        let output = String::from_utf8_lossy(&output).into_owned();
+
+        // An executable that was rebuilt during the run may no longer have the test, and then also exits with 0.
+        let has_passed = exit_code == Some(0) && output.contains(" 1 passed;");
+        if has_passed {
+            fs::remove_file(&path).with_context(|| format!("failed to remove {}", path.display()))?;
+        } else {
+            fs::rename(&path, failure_log_path(&self.log_dir, self.test))
+                .with_context(|| format!("failed to rename {}", path.display()))?;
+        }
+
+        Ok(TestResult { test: self.test, has_passed, duration: self.started_at.elapsed(), output })
     }
 }
 
@@ -115,8 +184,47 @@ pub(super) fn test_command(test: &TestCase) -> Command {
     command
 }
 
-fn spawn(test: &TestCase, log: &Path) -> anyhow::Result<Pid> {
-    let output = File::create(log).with_context(|| format!("failed to create {}", log.display()))?;
-    let child = test_command(test).stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output).spawn();
-    Ok(Pid::from_child(&child.with_context(|| format!("failed to start {}", test.executable.display()))?))
+#[cfg(test)]
+mod tests {
+    use forest_core::testing::write_script;
+    use procfs::process::Process;
+
+    use super::*;
+
+    fn wait_for<T>(what: &str, condition: impl Fn() -> Option<T>) -> T {
+        let deadline = Instant::now() + Duration::from_secs(30);
+        loop {
+            if let Some(value) = condition() {
+                return value;
+            }
+            assert!(Instant::now() < deadline, "timed out waiting for {what}");
+            std::thread::yield_now();
+        }
+    }
+
+    #[test]
+    fn overdue_test_is_stopped_with_its_server_and_fails_with_its_output() {
+        let directory = tempfile::tempdir().unwrap();
+        let test = TestCase {
+            suite: TestSuite::Offline,
+            id: "hangs".to_owned(),
+            name: "hangs".to_owned(),
+            executable: directory.path().join("hangs"),
+            directory: directory.path().to_owned(),
+        };
+        write_script(&test.executable, "#!/bin/sh\necho waiting\ntail -f /dev/null &\necho $! >pid\nwait\n");
+        let process = TestProcess::spawn(&test, Duration::ZERO, directory.path()).unwrap();
+        let server = wait_for("the server to start", || {
+            let pid = fs::read_to_string(directory.path().join("pid")).ok()?;
+            Process::new(pid.trim().parse().ok()?).ok()
+        });
+        assert!(process.is_overdue());
+
+        let result = process.stop().unwrap();
+
+        assert!(!result.has_passed);
+        assert!(result.output.starts_with("waiting\n\nThe test was stopped"), "{}", result.output);
+        assert_eq!(fs::read_to_string(failure_log_path(directory.path(), &test)).unwrap(), result.output);
+        wait_for("the server to exit", || if server.is_alive() { None } else { Some(()) });
+    }
 }

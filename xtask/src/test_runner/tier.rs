@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 use std::process::Command;
+use std::time::Duration;
 
 use crate::workspace;
 
@@ -124,6 +125,17 @@ impl TestSuite {
             // These scenarios are limited by the CPU, of which unoptimized agents would take more than half.
             None if self == Self::Slow => workspace::root().join("target/release"),
             None => workspace::root().join("target/debug"),
+        }
+    }
+
+    /// Returns the time after which a test counts as hung. It is at least twice what the suite's longest test takes
+    /// beside the others on two cores.
+    pub(super) fn time_limit(self) -> Duration {
+        match self {
+            Self::Offline => Duration::from_mins(3),
+            Self::Nats => Duration::from_mins(5),
+            Self::System => Duration::from_mins(15),
+            Self::Slow => Duration::from_mins(45),
         }
     }
 

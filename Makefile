@@ -9,7 +9,7 @@ export CARGO_TARGET_DIR := $(CURDIR)/target
 BUILD_DEV = cargo build --locked --workspace
 TEST_OPTIONS = $(strip $(if $(REPEAT),--repeat $(REPEAT)) $(if $(BUSY_THREADS),--busy-threads $(BUSY_THREADS)) \
 	$(if $(JOBS),--jobs $(JOBS)) $(if $(SHARD),--shard $(SHARD)) $(if $(filter 1,$(RESUME)),--resume) \
-	$(if $(TIME_LIMIT),--time-limit $(TIME_LIMIT)) $(FILTER))
+	$(if $(TIME_LIMIT),--time-limit $(TIME_LIMIT)) $(if $(SEED),--seed $(SEED)) $(FILTER))
 
 # Termux sets PREFIX in the environment.
 PREFIX ?= $(HOME)/.local
@@ -57,10 +57,9 @@ test-live: require-linux prerequisites ## check everything against the real Hetz
 	cargo build --locked --release -p forest-agent -p morpheus -p xtask
 	target/release/xtask live
 
-SEED = 1
 MINUTES = 20
 sweep: build-dev ## run random commands and faults on a local forest, and follow doctor's remedies (SEED=N, MINUTES=M)
-	target/debug/xtask sweep --seed $(SEED) --minutes $(MINUTES)
+	target/debug/xtask sweep --seed $(or $(SEED),1) --minutes $(MINUTES)
 
 vm: require-root build-dev ## run scenarios on virtual machines with cloud-init, systemd and CIFS (needs root; VM="NAME..." selects some)
 	target/debug/xtask vm $(VM)

@@ -1,5 +1,7 @@
 //! Test helpers for all crates: a virtual clock, a backend that behaves as on CIFS, unique node registrations,
-//! executable files and the samples of formats.
+//! executable files, the samples of formats and the sampling of exhaustive tests.
+
+pub mod sampling;
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::net::Ipv6Addr;

@@ -22,7 +22,7 @@ use anyhow::{bail, ensure};
 
 use self::discovery::TestCase;
 use self::journal::TestJournal;
-use self::pool::PoolLimits;
+use self::pool::PoolOptions;
 use self::report::TestReport;
 use self::shard::Shard;
 use self::tier::{TestSuite, TestTier};
@@ -50,6 +50,9 @@ pub(crate) struct XtaskTestCommandArgs {
     /// Stop a test after this many seconds, instead of after the time limit of its tier
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..))]
     time_limit: Option<u64>,
+    /// The seed of the cases that exhaustive tests sample. Without it, each run draws one
+    #[arg(long, value_name = "N")]
+    seed: Option<u64>,
     /// Run only part K of N. The virtual machines belong to the first part
     #[arg(long, value_name = "K/N", default_value = "1/1")]
     shard: Shard,
@@ -90,12 +93,18 @@ pub(crate) fn run(args: &XtaskTestCommandArgs) -> anyhow::Result<()> {
         });
     }
 
-    run_tests(args, &tests, &mut report)?;
+    let mut sample_seed = None;
+    if args.tier.takes_samples() {
+        sample_seed = Some(args.seed.unwrap_or_else(|| rand::random::<u32>().into()));
+    }
+
+    run_tests(args, &tests, sample_seed, &mut report)?;
     let vms = vm_scenarios.map_or(Ok(()), |scenarios| vm_runner::run(&scenarios));
     print!("\n{report}");
     if let Some(test) = report.failed.first() {
+        let seed_option = sample_seed.map(|seed| format!(" SEED={seed}")).unwrap_or_default();
         bail!(
-            "tests failed; their output is in {}; to run one again: make {} FILTER={}",
+            "tests failed; their output is in {}; to run one again: make {} FILTER={}{seed_option}",
             results_dir(args).display(),
             args.tier.make_target(),
             test.name
@@ -162,14 +171,22 @@ fn select_tests(args: &XtaskTestCommandArgs) -> anyhow::Result<Vec<TestCase>> {
     }
     let mut tests: Vec<_> = args.shard.select(tests.into_iter()).collect();
     ensure!(!tests.is_empty(), "shard {} has no test; use fewer shards", args.shard);
-    // A long test that started last would keep the run waiting while the other cores are idle.
-    tests.sort_by_key(|test| (!test.name.starts_with("journeys::"), test.suite == TestSuite::Offline));
+    // A long test that started last would keep the run waiting while the other cores are idle. Slow tests
+    // come last all the same, because the others would start beside them without regard for the CPU's load.
+    tests.sort_by_key(|test| {
+        (
+            test.suite == TestSuite::Slow,
+            !test.name.starts_with("journeys::"),
+            test.suite == TestSuite::Offline,
+        )
+    });
     Ok(tests)
 }
 
 fn run_tests<'a>(
     args: &XtaskTestCommandArgs,
     tests: &'a [TestCase],
+    sample_seed: Option<u64>,
     report: &mut TestReport<'a>,
 ) -> anyhow::Result<()> {
     let directory = results_dir(args);
@@ -187,7 +204,7 @@ fn run_tests<'a>(
 
     let time_limit = args.time_limit.map(Duration::from_secs);
     let mut run = |tests: &[&'a TestCase], jobs, report: &mut TestReport<'a>| {
-        pool::run(tests, PoolLimits { jobs, time_limit }, &directory, |result| {
+        pool::run(tests, PoolOptions { jobs, time_limit, sample_seed }, &directory, |result| {
             report::print_result(&result);
             if report.add(&result) { journal.record_pass(&result.test.id, result.duration) } else { Ok(()) }
         })

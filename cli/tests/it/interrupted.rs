@@ -3,6 +3,8 @@
 
 use std::process::{Child, Command, Stdio};
 
+use forest_core::testing::sampling;
+
 use crate::kit::{TempHome, kill_and_reap, wait_until};
 
 /// Starts a command and discards its output.
@@ -45,7 +47,7 @@ fn tear_down_and_assert_removed(home: &TempHome) {
 
 #[test]
 fn killed_cluster_creation_is_completed_by_running_the_command_again() {
-    for stage in 0..6 {
+    for stage in sampling::one_in(4, 0..6) {
         let home = TempHome::new();
         let plant = spawn_silently(&mut home.plant_command(&["medium", "--name", "grove"]));
         wait_until("the command reaches the stage at which it is killed", || {
@@ -63,7 +65,7 @@ fn killed_cluster_creation_is_completed_by_running_the_command_again() {
 
 #[test]
 fn cluster_whose_creation_command_was_killed_can_be_torn_down() {
-    for stage in 2..6 {
+    for stage in sampling::one_in(4, 2..6) {
         let home = TempHome::new();
         let plant = spawn_silently(&mut home.plant_command(&["medium", "--name", "grove"]));
         wait_until("the command reaches the stage at which it is killed", || {
@@ -76,7 +78,7 @@ fn cluster_whose_creation_command_was_killed_can_be_torn_down() {
 
 #[test]
 fn killed_grow_command_is_completed_by_a_rerun_without_duplicate_nodes() {
-    for stage in 2..6 {
+    for stage in sampling::one_in(4, 2..6) {
         let home = TempHome::new();
         home.run_plant(&["--name", "grove"]).assert_exit_code(0);
         let grow = spawn_silently(&mut home.command(&["grow", "grove", "--nodes", "2"]));
@@ -97,7 +99,7 @@ fn killed_grow_command_is_completed_by_a_rerun_without_duplicate_nodes() {
 
 #[test]
 fn killed_teardown_is_completed_by_running_it_again() {
-    for stage in 0..4 {
+    for stage in sampling::one_in(4, 0..4) {
         let home = TempHome::new();
         home.run_plant(&["medium", "--name", "grove"]).assert_exit_code(0);
         let teardown = spawn_silently(&mut home.command(&["teardown", "grove", "--yes"]));

@@ -1,6 +1,7 @@
 //! Checks that arbitrary values reach the machine unchanged, and only in files.
 
 use forest_core::secret::Secret;
+use forest_core::testing::sampling;
 use proptest::prelude::*;
 use serde::Deserialize;
 
@@ -103,7 +104,11 @@ fn hostile_string() -> impl Strategy<Value = String> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 500, max_global_rejects: 100_000, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        cases: sampling::case_count(500),
+        max_global_rejects: 100_000,
+        ..ProptestConfig::default()
+    })]
 
     #[test]
     fn hostile_cloud_init_inputs_reach_config_files_unchanged_and_never_shell_commands(password in hostile_string(), username in hostile_string(), subdir in hostile_string()) {

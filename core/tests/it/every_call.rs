@@ -9,7 +9,7 @@ use std::path::Path;
 use forest_core::registry::{
     Clock, ProcessIdentity, Registry, RegistryBackendOp, RegistryTimeouts, SharedDocument,
 };
-use forest_core::testing::{VirtualClock, unique_registration};
+use forest_core::testing::{VirtualClock, sampling, unique_registration};
 use jiff::Timestamp;
 
 use crate::faulty::{FaultyBackend, TestInjectedFault, is_publish_op};
@@ -243,8 +243,8 @@ pub(crate) fn inject_faults_at_every_call<B: RegistryFixture>(
         run_with_fault(&fixture, &clock, start, fault, fault_at)
     };
     for fault in TestInjectedFault::ALL {
-        let calls = (0..).take_while(|fault_at| run_on_copy(fault, *fault_at)).count();
-        assert!((10..200).contains(&calls), "{start:?}, {fault:?}: {calls} calls");
+        let calls = sampling::one_in(16, 0..200).find(|fault_at| !run_on_copy(fault, *fault_at));
+        assert!(calls.is_some_and(|calls| calls >= 10), "{start:?}, {fault:?}: {calls:?} calls");
     }
 }
 

@@ -10,7 +10,7 @@ use forest_core::registry::{
     Clock, DirectoryStorage, FileVersionTag, Registry, RegistryBackend, RegistryBackendError,
     RegistryTimeouts, ReplaceFileRequest, SharedDocument,
 };
-use forest_core::testing::VirtualClock;
+use forest_core::testing::{VirtualClock, sampling};
 use jiff::Timestamp;
 use proptest::prelude::*;
 use rand::SeedableRng as _;
@@ -210,7 +210,7 @@ fn lost_updates(seed: u64, fenced: bool) -> Vec<String> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig::with_cases(sampling::case_count(24)))]
 
     #[test]
     fn no_interleaving_of_concurrent_registry_writers_loses_an_update(seed in any::<u64>()) {

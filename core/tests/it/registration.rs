@@ -4,6 +4,7 @@ use forest_core::registry::{
     NodeLivenessResults, NodePorts, NodeRegistration, RegistrationError, Registry, RegistryEntryAction,
     RegistryNodeEntry, SharedDocument, add_tombstone, record_clone_address, register, remove_entry,
 };
+use forest_core::testing::sampling;
 use forest_core::version::NatsVersion;
 use jiff::Timestamp;
 use proptest::prelude::*;
@@ -347,7 +348,7 @@ fn render_foreign_data(registry: &Registry, original_ids: &[String]) -> String {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig::with_cases(sampling::case_count(24)))]
 
     #[test]
     fn unknown_json_data_in_the_registry_survives_100_updates(

@@ -12,6 +12,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
+use forest_core::testing::sampling;
 use rustix::process::Pid;
 
 use super::discovery::TestCase;
@@ -34,33 +35,36 @@ pub(super) struct TestResult<'a> {
     pub(super) output: String,
 }
 
-/// How many tests run at once, and for how long.
+/// How a pool runs its tests.
 #[derive(Clone, Copy)]
-pub(super) struct PoolLimits {
+pub(super) struct PoolOptions {
+    /// The most tests that run at once.
     pub(super) jobs: NonZeroUsize,
     /// The time after which a test is stopped. With `None`, each test has the limit of its suite.
     pub(super) time_limit: Option<Duration>,
+    /// The seed from which exhaustive tests draw a sample. With `None`, they run every case.
+    pub(super) sample_seed: Option<u64>,
 }
 
-/// Runs `tests` within `limits`, and passes each result to `on_result`. No descendant of this process is left
+/// Runs `tests`, and passes each result to `on_result`. No descendant of this process is left
 /// afterwards. `log_dir` holds the output of the tests that are running, have failed or were interrupted.
 ///
 /// # Errors
 /// Fails if the run is interrupted, a test cannot be started, or `on_result` fails.
 pub(super) fn run<'a>(
     tests: &[&'a TestCase],
-    limits: PoolLimits,
+    options: PoolOptions,
     log_dir: &Path,
     on_result: impl FnMut(TestResult<'a>) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    let result = run_until_done(tests, limits, log_dir, on_result);
+    let result = run_until_done(tests, options, log_dir, on_result);
     orphans::kill_all()?;
     result
 }
 
 fn run_until_done<'a>(
     tests: &[&'a TestCase],
-    limits: PoolLimits,
+    options: PoolOptions,
     log_dir: &Path,
     mut on_result: impl FnMut(TestResult<'a>) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
@@ -70,12 +74,11 @@ fn run_until_done<'a>(
 
     loop {
         while let Some(&test) = pending.peek()
-            && running.len() < limits.jobs.get()
+            && running.len() < options.jobs.get()
             && (test.suite != TestSuite::Slow || limiter.admits(running.len(), IdleSample::read()?))
         {
             pending.next();
-            let time_limit = limits.time_limit.unwrap_or(test.suite.time_limit());
-            let process = TestProcess::spawn(test, time_limit, log_dir)?;
+            let process = TestProcess::spawn(test, options, log_dir)?;
             running.insert(process.pid, process);
         }
         if running.is_empty() {
@@ -113,16 +116,23 @@ struct TestProcess<'a> {
 }
 
 impl<'a> TestProcess<'a> {
-    fn spawn(test: &'a TestCase, time_limit: Duration, log_dir: &Path) -> anyhow::Result<Self> {
+    fn spawn(test: &'a TestCase, options: PoolOptions, log_dir: &Path) -> anyhow::Result<Self> {
         let path = log_path(log_dir, test);
         let log = File::create(&path).with_context(|| format!("failed to create {}", path.display()))?;
 
         let mut command = test_command(test);
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log.try_clone()?);
+        if let Some(seed) = options.sample_seed {
+            command.env(sampling::SEED_VARIABLE, seed.to_string());
+            command.env("PROPTEST_RNG_SEED", seed.to_string());
+        } else {
+            command.env_remove(sampling::SEED_VARIABLE);
+        }
         let child =
             command.spawn().with_context(|| format!("failed to start {}", test.executable.display()))?;
 
         let pid = Pid::from_child(&child);
+        let time_limit = options.time_limit.unwrap_or(test.suite.time_limit());
         Ok(Self { test, pid, started_at: Instant::now(), time_limit, log_dir: log_dir.to_owned(), log })
     }
 
@@ -213,7 +223,9 @@ mod tests {
             directory: directory.path().to_owned(),
         };
         write_script(&test.executable, "#!/bin/sh\necho waiting\ntail -f /dev/null &\necho $! >pid\nwait\n");
-        let process = TestProcess::spawn(&test, Duration::ZERO, directory.path()).unwrap();
+        let options =
+            PoolOptions { jobs: NonZeroUsize::MIN, time_limit: Some(Duration::ZERO), sample_seed: None };
+        let process = TestProcess::spawn(&test, options, directory.path()).unwrap();
         let server = wait_for("the server to start", || {
             let pid = fs::read_to_string(directory.path().join("pid")).ok()?;
             Process::new(pid.trim().parse().ok()?).ok()

@@ -38,7 +38,7 @@ pub(super) enum TestTier {
     Default,
     /// The tests that need root or system packages, and one virtual machine scenario
     System,
-    /// The slow and repeated scenarios
+    /// The slow and repeated scenarios, and every case of the exhaustive tests
     Slow,
     /// All other tiers, and all regular virtual machine scenarios
     Full,
@@ -58,11 +58,16 @@ impl TestTier {
         self != Self::Default
     }
 
+    /// Returns whether exhaustive tests run only a sample of their cases.
+    pub(super) fn takes_samples(self) -> bool {
+        self == Self::Default
+    }
+
     pub(super) fn suites(self) -> &'static [TestSuite] {
         match self {
             Self::Default => &[TestSuite::Offline, TestSuite::Nats],
             Self::System => &[TestSuite::System],
-            Self::Slow => &[TestSuite::Slow],
+            Self::Slow => &[TestSuite::Offline, TestSuite::Slow],
             Self::Full => &[TestSuite::Offline, TestSuite::Nats, TestSuite::System, TestSuite::Slow],
         }
     }
@@ -132,8 +137,7 @@ impl TestSuite {
     /// beside the others on two cores.
     pub(super) fn time_limit(self) -> Duration {
         match self {
-            Self::Offline => Duration::from_mins(3),
-            Self::Nats => Duration::from_mins(5),
+            Self::Offline | Self::Nats => Duration::from_mins(5),
             Self::System => Duration::from_mins(15),
             Self::Slow => Duration::from_mins(45),
         }

@@ -1,6 +1,7 @@
 use std::collections::BTreeSet;
 
 use forest_core::signed_document::ExternalClientSettings;
+use forest_core::testing::sampling;
 use proptest::prelude::*;
 
 use super::super::policy::tests::{registry, settings};
@@ -150,6 +151,8 @@ fn verdict_for(table: &NftTable, port: u16, from: IpAddr) -> PossibleFirewallVer
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(sampling::case_count(256)))]
+
     /// For any configuration and registry, peers reach the route and monitoring ports, other sources reach only the
     /// ports that the policy opens to them, and unrelated ports are not filtered.
     #[test]

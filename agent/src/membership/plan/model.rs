@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use forest_core::cluster_record::ClusterRecordDocument;
 use forest_core::registry::SharedDocument;
+use forest_core::testing::sampling;
 use forest_jetstream::system::MetaGroupMember;
 use jiff::Timestamp;
 use proptest::prelude::*;
@@ -357,7 +358,7 @@ fn faults() -> impl Strategy<Value = TestInjectedFault> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(800))]
+    #![proptest_config(ProptestConfig::with_cases(sampling::case_count(800)))]
 
     /// Under any faults there is at most one founder and one meta group. Once the faults stop, every node is a member,
     /// and there is a witness exactly when there are fewer than three nodes.

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use forest_core::testing::sampling;
 use forest_jetstream::system::MetaGroupMember;
 use proptest::prelude::*;
 
@@ -578,7 +579,7 @@ fn successor_of_a_node_that_shuts_down_does_not_wait_for_the_lease_to_expire() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 100, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig::with_cases(sampling::case_count(100)))]
     #[test]
     fn at_most_one_node_runs_nimsforest_under_random_faults_and_the_cluster_recovers(
         count in 3usize..6,

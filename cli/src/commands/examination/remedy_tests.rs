@@ -5,6 +5,7 @@ use forest_core::diagnosis::RemedyCommand;
 use forest_core::health::HealthCheckName::{EngineProcess, NatsJetstream, RegistryEntry, ShareMounted};
 use forest_core::health::{HealthStatus, JetStreamUsageReport};
 use forest_core::signed_document::MemberState;
+use forest_core::testing::sampling;
 use proptest::prelude::*;
 use proptest::sample::select;
 
@@ -117,6 +118,8 @@ fn interrupted_command(forest: ModelForest, command: &str) -> ModelForest {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(sampling::case_count(256)))]
+
     #[test]
     fn remedy_is_complete_is_accepted_by_the_planner_and_gives_up_data_only_as_a_last_resort(
         machines in prop::collection::vec(machine_state(), 1..=5),

@@ -7,6 +7,7 @@ use forest_core::id::ForestId;
 use forest_core::registry::Registry;
 use forest_core::signed_document::{Member, MemberState, Membership, OperatorKey};
 use forest_core::spec::MachineProviderKind;
+use forest_core::testing::sampling;
 use morpheus::testing::hetzner::destroy_forest;
 use morpheus::testing::{
     EnvironmentVariables, ForestRecord, RegistryClient, RegistryConfig, publish_status,
@@ -172,8 +173,7 @@ async fn teardown(fake: &FakeHetzner, share: &TempShare) -> Result<(), CliError>
 #[tokio::test]
 async fn cluster_creation_and_teardown_complete_when_rerun_after_a_kill_at_any_cloud_api_call() {
     let offers = server_offers().await;
-    let mut calls = 0;
-    loop {
+    for calls in sampling::one_in(5, 0..) {
         let fake = FakeHetzner::start();
         let share = TempShare::new();
         let plant_killed = killed_after(&fake, calls, plant(&fake, &share, &offers, "first")).await;
@@ -191,11 +191,10 @@ async fn cluster_creation_and_teardown_complete_when_rerun_after_a_kill_at_any_c
         share.assert_empty();
 
         if !plant_killed && !teardown_killed {
+            assert!(calls >= 10, "{calls} calls");
             break;
         }
-        calls += 1;
     }
-    assert!(calls >= 10, "{calls} calls");
 }
 
 #[tokio::test]

@@ -10,6 +10,7 @@ use std::time::Duration;
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::secret::Secret;
+use forest_core::testing::sampling;
 use forest_core::wait::Poller;
 use forest_tests::fake_hetzner::{ApiFaultInjectionRule, FakeHetzner, InjectedApiFault, TOKEN};
 use futures::future::LocalBoxFuture;
@@ -180,8 +181,7 @@ async fn creating_and_deleting_three_cloud_servers_is_idempotent() {
 #[tokio::test]
 async fn cloud_server_creation_completes_when_rerun_after_a_kill_at_any_api_call() {
     let offers = server_offers().await;
-    let mut calls = 0;
-    loop {
+    for calls in sampling::one_in(5, 0..) {
         let fake = FakeHetzner::start();
         let killed = killed_after(&fake, calls, create_servers(&fake, &desired_servers(3), &offers)).await;
         create_servers(&fake, &desired_servers(3), &offers).await.unwrap();
@@ -189,35 +189,32 @@ async fn cloud_server_creation_completes_when_rerun_after_a_kill_at_any_api_call
         let deletes = fake.project().request_log.iter().filter(|request| request.method == "DELETE").count();
         assert_eq!(deletes, 0, "the rerun should not delete any resource");
         if !killed {
+            assert!(calls >= 10, "{calls} calls");
             break;
         }
-        calls += 1;
     }
-    assert!(calls >= 10, "{calls} calls");
 }
 
 #[tokio::test]
 async fn cloud_resource_teardown_completes_when_rerun_after_a_kill_at_any_api_call() {
     let offers = server_offers().await;
-    let mut calls = 0;
-    loop {
+    for calls in sampling::one_in(5, 0..) {
         let fake = FakeHetzner::start();
         create_servers(&fake, &desired_servers(3), &offers).await.unwrap();
         let killed = killed_after(&fake, calls, destroy_all(&fake)).await;
         destroy_all(&fake).await.unwrap();
         assert_no_resources(&fake);
         if !killed {
+            assert!(calls >= 10, "{calls} calls");
             break;
         }
-        calls += 1;
     }
-    assert!(calls >= 10, "{calls} calls");
 }
 
 #[tokio::test]
 async fn cloud_server_creation_and_deletion_succeed_despite_a_lost_response_to_any_api_call() {
     let offers = server_offers().await;
-    for call in 0.. {
+    for call in sampling::one_in(5, 0..) {
         let fake = FakeHetzner::start();
         fake.inject(ApiFaultInjectionRule::next_request(InjectedApiFault::LostResponse).after(call));
         create_servers(&fake, &desired_servers(1), &offers).await.unwrap();

@@ -1,5 +1,6 @@
 use forest_core::cluster_record::ClusterRecordDocument;
 use forest_core::registry::SharedDocument;
+use forest_core::testing::sampling;
 use forest_jetstream::system::MetaGroupMember;
 use jiff::Timestamp;
 use proptest::prelude::*;
@@ -344,7 +345,7 @@ impl ForestPropertyTestModel {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(600))]
+    #![proptest_config(ProptestConfig::with_cases(sampling::case_count(600)))]
 
     /// For any leaving node, witness host and sequence of kills, nothing is removed too early, the node is gone in the
     /// end, and the remaining nodes have the voters that they need.

@@ -1,5 +1,6 @@
 //! Tests of the state machine against a model of one process and a clock.
 
+use forest_core::testing::sampling;
 use proptest::prelude::*;
 
 use super::*;
@@ -232,6 +233,8 @@ fn input_sequence() -> impl Strategy<Value = Vec<(SupervisorModelTestInput, u64,
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(sampling::case_count(256)))]
+
     #[test]
     fn supervisor_keeps_one_child_bounded_backoff_and_correct_crash_loop_flag_on_random_events(inputs in input_sequence()) {
         let mut model = SupervisorTestModel::new();

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use forest_core::reason::Reason;
+use forest_core::testing::sampling;
 
 use super::simulation::{Device, SimulatedForest};
 use crate::observe::state::ObservedForest;
@@ -12,7 +13,8 @@ use crate::plan::tests::model::{Power, TargetEdit, apply, node};
 /// Asserts that the command soon succeeds or names the node `number`, whenever that dies, and that the forest can be
 /// repaired once the node is back.
 fn assert_handles_death(forest: &SimulatedForest, number: usize, edit: &dyn TargetEdit) {
-    for stage in 1..Device::new().change(forest, edit).stages.len() {
+    let stages = Device::new().change(forest, edit).stages.len();
+    for stage in sampling::one_in(4, 1..stages) {
         let mut device = Device::new();
         device.deaths = vec![(stage, node(number))];
         let run = device.change(forest, edit);

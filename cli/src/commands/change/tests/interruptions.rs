@@ -10,7 +10,7 @@ use forest_core::binary::EngineKind;
 use forest_core::health::GateState;
 use forest_core::reason::Reason;
 use forest_core::signed_document::{ClosedPorts, ForestLifecycleStatus};
-use forest_core::testing::sample_path;
+use forest_core::testing::{sample_path, sampling};
 
 use super::simulation::{CommandRun, Device, HARMFUL_ENGINE, HARMFUL_FILE, SimulatedForest, binaries};
 use crate::error::CliError;
@@ -24,6 +24,15 @@ use crate::record::launch_options::EngineEnvAndFiles;
 
 /// The errors of a command that has rolled a harmful change back.
 const ROLLBACK_REASONS: [Reason; 2] = [Reason::GateFailed, Reason::NimsforestRuntime];
+
+/// While sampling is on, a command is killed at one in this many of its stages.
+const SAMPLE_STRIDE: usize = 10;
+
+/// Returns the stages to explore. They include the last one, where the command has ended, so every path has a result.
+fn sample(mut stages: Vec<SimulatedForest>) -> Vec<SimulatedForest> {
+    let last = stages.pop();
+    sampling::one_in(SAMPLE_STRIDE, stages).chain(last).collect()
+}
 
 /// Follows all paths from the forests that a killed command can leave.
 ///
@@ -46,7 +55,7 @@ impl Exploration {
 
     /// Repairs each of `stages`, the latest first, and kills that many successive repairs at each of their stages.
     fn repair_all(&mut self, stages: Vec<SimulatedForest>, kills: usize) {
-        for forest in stages.into_iter().rev() {
+        for forest in sample(stages).into_iter().rev() {
             let fingerprint = forest.fingerprint();
             if !self.visited.insert(fingerprint.clone()) {
                 continue;
@@ -136,7 +145,7 @@ impl KilledCommand {
         let mut exploration = Exploration::default();
         exploration.repair_all(self.stages.clone(), 1);
         // A local forest stops together with morpheus when their machine loses power.
-        for mut stopped in self.stages.clone() {
+        for mut stopped in sample(self.stages.clone()) {
             for id in stopped.nodes_with(Power::Running) {
                 stopped.node_mut(&id).power = Power::Stopped;
             }
@@ -159,7 +168,9 @@ impl KilledCommand {
     fn for_each_cancellation(&self, check: impl Fn(&SimulatedForest, &SimulatedForest)) {
         let mut exploration = Exploration::default();
         let mut last_cancellation = None;
-        for killed in &self.stages {
+        // Some commands can be cancelled only at their start, so every sample has the first stage.
+        let (first, later) = self.stages.split_first().unwrap();
+        for killed in std::iter::once(first).chain(sampling::one_in(SAMPLE_STRIDE, later)) {
             let Some(run) = exploration.cancel(killed) else { continue };
             last_cancellation = run.stages.first().cloned();
             exploration.repair_all(run.stages, 0);
@@ -420,7 +431,7 @@ fn repeated_apply_converges_without_needless_servers() {
         };
         let needed = count - types.iter().filter(|name| **name == "new").count();
         let sizes = count.min(types.len())..=count.max(types.len()) + 1;
-        for killed in KilledCommand::new(&forest, &edit).stages {
+        for killed in sample(KilledCommand::new(&forest, &edit).stages) {
             let run = Device::new().change(&killed, &resume);
             assert!(run.stages.iter().all(|stage| sizes.contains(&stage.nodes.len())));
             let result = run.unwrap();

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
+use forest_core::testing::sampling;
 
 use super::simulation::{CommandRun, Device, SimulatedForest};
 use crate::observe::state::ObservedForest;
@@ -51,7 +52,7 @@ fn successful_changes_outlast_every_pair_of_partitions_with_a_replay_between_the
     for first_hidden in [partitions[0], partitions[3]] {
         let (device, forest) = partition(&start, first_hidden);
         let first = set_variable(&device, &forest, "FIRST");
-        for second_hidden in partitions {
+        for second_hidden in sampling::one_in(3, partitions) {
             let (device, forest) = partition(&first.forest.clone().with_document_of(&start), second_hidden);
             let second = set_variable(&device, &forest, "SECOND");
 

@@ -3,6 +3,7 @@ use serde_json::json;
 
 use super::*;
 use crate::streams::test_inventory::{configured_stream, consumer, forest, stream};
+use crate::testing::sampling;
 
 const GIB: u64 = 1 << 30;
 
@@ -143,6 +144,8 @@ fn streams_that_cannot_move_safely_are_named_with_the_reason() {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(sampling::case_count(256)))]
+
     #[test]
     fn one_plan_evens_out_a_forest_and_a_little_traffic_calls_for_no_other(
         nodes in 5..8_usize,

@@ -108,18 +108,18 @@ pub(super) enum TestSuite {
     Nats,
     /// The test targets named `system`, of the test kit and of morpheus.
     System,
-    /// The Cargo test target `slow`, which holds the long-running tests.
+    /// The Cargo test target `slow`, and the tests of other targets that are marked as slow.
     Slow,
 }
 
 impl TestSuite {
-    /// Returns the option of `cargo build` that selects the suite's executables.
-    pub(super) fn cargo_targets(self) -> &'static str {
+    /// Returns the options of `cargo build` that select the suite's executables.
+    pub(super) fn cargo_targets(self) -> &'static [&'static str] {
         match self {
-            Self::Offline => "--tests",
-            Self::Nats => "--test=nats",
-            Self::System => "--test=system",
-            Self::Slow => "--test=slow",
+            Self::Offline => &["--tests"],
+            Self::Nats => &["--test=nats"],
+            Self::System => &["--test=system"],
+            Self::Slow => &["--tests", "--test=system", "--test=slow"],
         }
     }
 

@@ -22,7 +22,7 @@ NEEDS_LINUX = `make $(MAKECMDGOALS)` needs Linux, because forest-agent does not 
 	Linux virtual machine, or install morpheus as docs/guides/install.md describes and use `morpheus plant cloud` or \
 	`morpheus plant ssh`
 
-.PHONY: help build install demo test test-system test-slow test-full test-live sweep vm lint fmt doc deny tools manual \
+.PHONY: help build install demo check test test-system test-slow test-full test-live sweep vm lint fmt doc deny tools manual \
 	book pictures alerts bench fuzz dist installed fresh newcomer prerequisites require-linux require-root build-dev build-tests
 
 help: ## show this list
@@ -40,7 +40,10 @@ demo: require-linux prerequisites ## plant, break and repair a three-node forest
 	$(BUILD_DEV) --bin forest-agent --bin morpheus --example demo
 	target/debug/examples/demo
 
-test: build-tests ## run `cargo test` and the tests with real nats-servers (FILTER="WORD...", REPEAT=N, BUSY_THREADS=N)
+check: lint build-tests ## check formatting, and run clippy and the fast tests, which need no server (FILTER="WORD...")
+	target/debug/xtask test check $(TEST_OPTIONS)
+
+test: build-tests ## run the fast tests and those with real nats-servers (FILTER="WORD...", REPEAT=N, BUSY_THREADS=N)
 	target/debug/xtask test default $(TEST_OPTIONS)
 
 test-system: require-root build-dev ## run the tests that need root and Debian packages, and boot one virtual machine

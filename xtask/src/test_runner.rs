@@ -124,6 +124,10 @@ fn prepare(tier: TestTier, with_vms: bool) -> anyhow::Result<()> {
             "FOREST_TEST_PROGRAMS must be the absolute path of a directory with forest-agent and morpheus"
         );
     }
+    if tier == TestTier::Check {
+        return Ok(());
+    }
+
     for server in PinnedNatsServerVersion::SUPPORTED {
         nats_server::install(server)?;
     }

@@ -34,7 +34,9 @@ const REAL_CLIENT_PACKAGES: &[&str] = &["mosquitto-clients", "python3-aiohttp", 
 /// The set of tests behind one `make` target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum TestTier {
-    /// Everything that `cargo test` runs, and the tests with real nats-servers. Needs no root
+    /// The tests that need no server, root or network
+    Check,
+    /// Those, and the tests with real nats-servers. Needs no root
     Default,
     /// The tests that need root or system packages, and one virtual machine scenario
     System,
@@ -47,6 +49,7 @@ pub(super) enum TestTier {
 impl TestTier {
     pub(super) fn make_target(self) -> &'static str {
         match self {
+            Self::Check => "check",
             Self::Default => "test",
             Self::System => "test-system",
             Self::Slow => "test-slow",
@@ -55,16 +58,17 @@ impl TestTier {
     }
 
     pub(super) fn needs_root(self) -> bool {
-        self != Self::Default
+        matches!(self, Self::System | Self::Slow | Self::Full)
     }
 
     /// Returns whether exhaustive tests run only a sample of their cases.
     pub(super) fn takes_samples(self) -> bool {
-        self == Self::Default
+        matches!(self, Self::Check | Self::Default)
     }
 
     pub(super) fn suites(self) -> &'static [TestSuite] {
         match self {
+            Self::Check => &[TestSuite::Offline],
             Self::Default => &[TestSuite::Offline, TestSuite::Nats],
             Self::System => &[TestSuite::System],
             Self::Slow => &[TestSuite::Offline, TestSuite::Slow],
@@ -92,7 +96,7 @@ impl TestTier {
     /// Returns the names of the test tier's virtual machine scenarios. An empty list selects all regular scenarios.
     pub(super) fn vm_scenarios(self) -> Option<Vec<String>> {
         match self {
-            Self::Default | Self::Slow => None,
+            Self::Check | Self::Default | Self::Slow => None,
             Self::System => Some(vec!["power-on".to_owned()]),
             Self::Full => Some(Vec::new()),
         }

@@ -75,6 +75,7 @@ fn cluster_creation_dry_run_lists_the_planned_nodes_and_changes_nothing() {
 }
 
 #[test]
+#[ignore = "slow: make test-slow"]
 fn cluster_creation_timeout_names_the_unhealthy_node_and_its_failing_health_check() {
     let home = TempHome::new();
     // The timeout leaves enough time for the other two nodes on a loaded machine.

@@ -40,6 +40,7 @@ fn virtual_clock() -> (VirtualClock, RegistryTimeouts) {
 }
 
 #[test]
+#[ignore = "slow: make test-slow"]
 fn four_concurrent_writers_quarantine_a_corrupt_registry_file_once_and_restore_it() {
     // Keep the stale timeout short, but longer than a loaded machine may stall the lease holder.
     let timeouts = RegistryTimeouts { stale_after: Duration::from_secs(4), ..RegistryTimeouts::default() };

@@ -221,6 +221,7 @@ proptest! {
 /// Validates the interleaving test by showing that it detects lost registry updates if an updater can still write after
 /// losing its lease.
 #[test]
+#[ignore = "slow: make test-slow"]
 fn registry_writers_can_lose_an_update_if_expired_lease_holders_may_still_commit() {
     assert!((0..200).any(|seed| !lost_updates(seed, false).is_empty()));
 }

@@ -101,7 +101,7 @@ fn agent_check_command_reports_unusable_directories_and_port_conflicts() {
 }
 
 #[test]
-#[ignore = "needs nats-server: make test"]
+#[ignore = "slow: make test-slow"]
 fn agent_check_command_reports_no_failure_on_a_node_that_starts_cleanly() {
     let mut grove = node_builder("grove-node-1", &nats::server()).prepare();
     // Simulate a first start, with only `agent.yaml` and an empty mounted share.

@@ -9,7 +9,7 @@ use forest_tests::{nats, process};
 use rustix::process::Signal;
 
 #[test]
-#[ignore = "needs nats-server: make test"]
+#[ignore = "slow: make test-slow"]
 fn restart_request_and_its_command_survive_sigkill_of_the_daemon() {
     let mut grove = node_builder("grove-node-1", &nats::server()).start();
     grove.wait_until_healthy();
@@ -35,7 +35,7 @@ fn restart_request_and_its_command_survive_sigkill_of_the_daemon() {
 }
 
 #[test]
-#[ignore = "needs nats-server: make test"]
+#[ignore = "slow: make test-slow"]
 fn engine_does_not_inherit_the_control_socket_of_a_killed_daemon() {
     let mut grove = node_builder("grove-node-1", &nats::server()).start();
     grove.wait_until_healthy();

@@ -94,19 +94,19 @@ fn truncated_registry_is_quarantined_and_restored() {
 }
 
 #[test]
-#[ignore = "needs nats-server: make test"]
+#[ignore = "slow: make test-slow"]
 fn empty_registry_file_is_quarantined_and_restored() {
     assert_recovers_from(|_| Vec::new());
 }
 
 #[test]
-#[ignore = "needs nats-server: make test"]
+#[ignore = "slow: make test-slow"]
 fn registry_replaced_by_a_json_array_is_quarantined_and_restored() {
     assert_recovers_from(|_| b"[1, 2, 3]".to_vec());
 }
 
 #[test]
-#[ignore = "needs nats-server: make test"]
+#[ignore = "slow: make test-slow"]
 fn registry_replaced_by_binary_data_is_quarantined_and_restored() {
     assert_recovers_from(|_| (0..=255).cycle().take(5000).collect());
 }

@@ -62,7 +62,7 @@ fn crash_loop_is_reported_with_exit_code_and_log_tail() {
 }
 
 #[test]
-#[ignore = "needs nats-server: make test"]
+#[ignore = "slow: make test-slow"]
 fn engine_that_ignores_sigterm_is_reported_and_killed() {
     let (mut node, engine) = start_node_with_engine(|path| {
         write_fake_engine(path, "trap '' TERM; echo ignoring-sigterm; while :; do sleep 1; done");

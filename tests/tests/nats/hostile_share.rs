@@ -94,13 +94,13 @@ fn assert_hostile_files_are_reported(name: &str) {
 }
 
 #[test]
-#[ignore = "needs nats-server: make test"]
+#[ignore = "slow: make test-slow"]
 fn special_or_oversized_file_in_place_of_the_registry_is_reported() {
     assert_hostile_files_are_reported("registry.json");
 }
 
 #[test]
-#[ignore = "needs nats-server: make test"]
+#[ignore = "slow: make test-slow"]
 fn special_or_oversized_file_in_place_of_the_cluster_secrets_file_is_reported() {
     assert_hostile_files_are_reported("secrets/grove.json");
 }
@@ -131,7 +131,7 @@ fn nats_server_restarts_from_cached_state_while_registry_and_secrets_files_are_f
 }
 
 #[test]
-#[ignore = "needs nats-server: make test"]
+#[ignore = "slow: make test-slow"]
 fn thousands_of_unsigned_entries_are_reported_and_get_no_route() {
     let (mut grove, engine) = healthy_node();
     // This node is never started, so nothing listens on its address.

@@ -61,7 +61,7 @@ fn changed_jetstream_section_waits_for_a_restart_and_does_not_prevent_reloads() 
 }
 
 #[test]
-#[ignore = "needs nats-server: make test"]
+#[ignore = "slow: make test-slow"]
 fn store_limits_are_not_lowered_below_what_streams_reserve() {
     let grove = node_builder("grove-node-1", &nats::server()).start();
     grove.wait_until_healthy();
@@ -84,7 +84,7 @@ fn store_limits_are_not_lowered_below_what_streams_reserve() {
 }
 
 #[test]
-#[ignore = "needs nats-server: make test"]
+#[ignore = "slow: make test-slow"]
 fn new_nodes_get_the_jetstream_settings_that_the_forest_was_planted_with() {
     let cli = LocalForestCliFixture::new();
     let config = cli.config_path();
@@ -117,7 +117,7 @@ fn new_nodes_get_the_jetstream_settings_that_the_forest_was_planted_with() {
 }
 
 #[test]
-#[ignore = "needs nats-server: make test"]
+#[ignore = "slow: make test-slow"]
 fn plant_refuses_sync_always_for_nimsforest() {
     let cli = LocalForestCliFixture::new();
     let mut plant = cli.raw_command(&["plant", "local", "--sync", "always", "--dry-run", "--forest-binary"]);

@@ -98,7 +98,7 @@ fn configured_env_values_reach_the_nats_server_process_and_do_not_leak_elsewhere
 }
 
 #[test]
-#[ignore = "needs nats-server: make test"]
+#[ignore = "slow: make test-slow"]
 fn changed_env_needs_a_restart_and_a_world_readable_env_file_is_rejected() {
     let mut grove = node_with_env();
     grove.start();

@@ -104,7 +104,7 @@ fn sighup_executes_the_new_agent_binary_without_restarting_the_engine() {
 }
 
 #[test]
-#[ignore = "needs nats-server: make test"]
+#[ignore = "slow: make test-slow"]
 fn upgrade_downloads_verifies_and_starts_new_binaries() {
     let new = &nats::server();
     let old = &nats::oldest_supported();
@@ -195,7 +195,7 @@ fn blocked_signals(pid: u32) -> u64 {
 }
 
 #[test]
-#[ignore = "needs nats-server: make test"]
+#[ignore = "slow: make test-slow"]
 fn sigterm_shortly_after_sighup_always_stops_agent_and_engine() {
     let mut grove = node_builder("grove-node-1", &nats::server()).prepare();
     for millis in (0..=60).step_by(5) {
@@ -293,7 +293,7 @@ fn reload_reports_restart_needed_when_the_engine_config_changed() {
 }
 
 #[test]
-#[ignore = "needs nats-server: make test"]
+#[ignore = "slow: make test-slow"]
 fn removed_node_stops_its_nats_server_even_if_an_earlier_reconcile_step_fails() {
     let mut grove = node_builder("grove-node-1", &nats::server()).start();
     grove.wait_until_healthy();
@@ -318,7 +318,7 @@ fn removed_node_stops_its_nats_server_even_if_an_earlier_reconcile_step_fails() 
 /// After an agent restart, a reconcile step fails before the one that starts the engine, so the process supervisor has
 /// no command for launching the engine yet.
 #[test]
-#[ignore = "needs nats-server: make test"]
+#[ignore = "slow: make test-slow"]
 fn adopted_nats_server_that_dies_before_the_agent_knows_how_to_launch_it_is_restarted() {
     let mut grove = node_builder("grove-node-1", &nats::server()).start();
     grove.wait_until_healthy();

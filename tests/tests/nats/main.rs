@@ -1,4 +1,5 @@
-//! Tests with real agents and nats-servers on loopback addresses. They need no root. `make test` runs them.
+//! Tests with real agents and nats-servers on loopback addresses. They need no root. `make test` runs those that are
+//! not marked as slow.
 
 // This attribute lets helper functions use `unwrap`, as clippy allows in tests.
 #![cfg(test)]

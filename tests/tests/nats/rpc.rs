@@ -145,7 +145,7 @@ fn upgrade_outlives_its_caller_and_can_be_repeated_and_rolled_back() {
 }
 
 #[test]
-#[ignore = "needs nats-server: make test"]
+#[ignore = "slow: make test-slow"]
 fn engine_that_cannot_run_is_refused_and_one_that_exits_is_rolled_back() {
     let engine = &nats::server();
     let node = start_node(engine);
@@ -173,7 +173,7 @@ fn engine_that_cannot_run_is_refused_and_one_that_exits_is_rolled_back() {
 }
 
 #[test]
-#[ignore = "needs nats-server: make test"]
+#[ignore = "slow: make test-slow"]
 fn gate_accepts_a_plan_that_affects_thousands_of_streams() {
     let node = start_node(&nats::server());
     let effect =

@@ -98,7 +98,7 @@ impl PlainServer {
 }
 
 #[tokio::test]
-#[ignore = "needs nats-server: make test"]
+#[ignore = "slow: make test-slow"]
 async fn correction_that_stops_after_any_request_is_finished_and_delivers_only_new_messages() {
     let streams: Vec<_> = (0..MAX_REQUESTS).map(|count| (format!("S{count}"), json!({}))).collect();
     let server = PlainServer::after_loss(&streams).await;

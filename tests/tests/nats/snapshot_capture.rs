@@ -56,7 +56,7 @@ impl SnapshotSink for OverwritingSink {
 }
 
 #[test]
-#[ignore = "needs nats-server: make test"]
+#[ignore = "slow: make test-slow"]
 fn copy_fails_if_it_misses_an_overwritten_key_that_is_not_valid_utf8() {
     let server = nats::server();
     let node = node_builder("grove-node-1", &server).prepare();

@@ -21,7 +21,7 @@ use crate::peer_remove::{TestNatsServer, connect};
 const SOURCE_DELAY: Duration = Duration::from_secs(6);
 
 #[test]
-#[ignore = "needs nats-server: make test"]
+#[ignore = "slow: make test-slow"]
 fn restore_succeeds_although_its_source_pauses_for_longer_than_the_server_waits() {
     for server in [nats::server(), nats::oldest_supported()] {
         let node = node_builder("grove-node-1", &server).prepare();

@@ -69,7 +69,7 @@ fn agent_and_commands_refuse_an_unknown_state_format_and_change_nothing() {
 }
 
 #[test]
-#[ignore = "needs nats-server: make test"]
+#[ignore = "slow: make test-slow"]
 fn upgrade_and_reload_keep_the_agent_if_the_new_one_cannot_read_the_state() {
     let mut grove = node_builder("grove-node-1", &nats::server()).prepare();
     let installed = grove.path("forest-agent");
@@ -103,7 +103,7 @@ fn upgrade_and_reload_keep_the_agent_if_the_new_one_cannot_read_the_state() {
 }
 
 #[test]
-#[ignore = "needs nats-server: make test"]
+#[ignore = "slow: make test-slow"]
 fn unknown_registry_or_secrets_format_version_is_reported_and_nats_server_keeps_running() {
     // With this short lease timeout, the agent would replace a corrupt document within a second.
     let mut grove = node_builder("grove-node-1", &nats::server()).short_lease(500).start();

@@ -3,7 +3,7 @@
 use crate::common::debian_package::DebianPackageInstallFixture;
 
 #[test]
-#[ignore = "needs root and system packages: make test-system"]
+#[ignore = "slow: make test-slow"]
 fn debian_package_upgrade_is_rolled_back_if_only_the_new_agent_cannot_read_the_state_or_config() {
     let node = DebianPackageInstallFixture::new();
     let agent = || node.read("usr/sbin/forest-agent");
@@ -22,7 +22,7 @@ fn debian_package_upgrade_is_rolled_back_if_only_the_new_agent_cannot_read_the_s
 }
 
 #[test]
-#[ignore = "needs root and system packages: make test-system"]
+#[ignore = "slow: make test-slow"]
 fn debian_package_removal_succeeds_but_runs_uninstall_only_if_the_node_state_is_readable() {
     for format in [1, 2] {
         let node = DebianPackageInstallFixture::new();

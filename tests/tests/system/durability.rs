@@ -32,7 +32,7 @@ fn power_loss_on_all_nodes_loses_no_acknowledged_message_by_default() {
 
 /// This shows that the simulation discards unsynced data, and therefore that the test above can fail.
 #[test]
-#[ignore = "needs root and system packages: make test-system"]
+#[ignore = "slow: make test-slow"]
 fn power_loss_on_all_nodes_loses_acknowledged_messages_with_a_sync_interval() {
     let forest = PowerLossFixture::after_power_loss("jetstream: { sync: 2m }");
     for (stream, _) in STREAMS {
@@ -121,7 +121,7 @@ fn kill_node(node: &mut Node) {
 }
 
 #[test]
-#[ignore = "needs root and system packages: make test-system"]
+#[ignore = "slow: make test-slow"]
 fn larger_disk_raises_the_store_limit_at_the_next_engine_start() {
     let mut grove = node_builder("grove-node-1", &nats::server()).prepare();
     let disk = SizeLimitedTmpfs::for_node_dirs(&grove, &["jetstream"]);

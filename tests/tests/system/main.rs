@@ -1,6 +1,5 @@
 //! Tests that need root or system packages: namespaces, mounts, nftables, Apache and sshd.
-//! The shrink and upgrade tests of morpheus are here too, because they take too long for `make test`.
-//! `make test-system` runs them.
+//! `make test-system` runs those that are not marked as slow.
 
 // This attribute lets helper functions use `unwrap`, as clippy allows in tests.
 #![cfg(test)]

@@ -67,13 +67,13 @@ fn minio_transfers_are_repeated_and_refusals_name_their_cause() {
 }
 
 #[test]
-#[ignore = "needs root and system packages: make test-system"]
+#[ignore = "slow: make test-slow"]
 fn rclone_transfers_are_repeated_and_refusals_name_their_cause() {
     transfers_are_repeated_and_refusals_name_their_cause(S3Implementation::Rclone);
 }
 
 #[test]
-#[ignore = "needs root and system packages: make test-system"]
+#[ignore = "slow: make test-slow"]
 fn clients_continue_with_their_old_files_after_a_total_loss() {
     recover_from_total_loss(&S3Server::start(S3Implementation::Minio), 1);
 }

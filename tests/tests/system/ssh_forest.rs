@@ -8,7 +8,7 @@ use crate::common::ssh::{
 };
 
 #[test]
-#[ignore = "needs root and system packages: make test-system"]
+#[ignore = "slow: make test-slow"]
 fn cluster_on_existing_machines_is_created_grown_shrunk_and_torn_down_over_ssh() {
     let mut machines = machines_with_share(4);
     let plan = run_plant(&machines, "plant ssh root@m1 --name grove --dry-run").assert_exit_code(0);

@@ -99,7 +99,7 @@ case $* in install*nftables) [ -e /run/package-lists ] && umount /usr/sbin/nft ;
 "#;
 
 #[test]
-#[ignore = "needs root and system packages: make test-system"]
+#[ignore = "slow: make test-slow"]
 fn install_adds_nftables_on_a_machine_without_nft() {
     let machines = SimulatedSshMachines::new(1);
     copy_executable(&stripped_agent_binary(), &machines.disk_path(1, "usr-local-bin/forest-agent"));

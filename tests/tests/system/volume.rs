@@ -52,7 +52,7 @@ fn nats_server_is_not_started_while_its_jetstream_volume_is_unmounted() {
 }
 
 #[test]
-#[ignore = "needs root and system packages: make test-system"]
+#[ignore = "slow: make test-slow"]
 fn jetstream_store_without_id_files_is_adopted_and_detected_as_missing_once_unmounted() {
     let mut grove = node_builder("grove-node-1", &nats::server()).prepare();
     let volume = SimulatedVolume::new(&grove.path("jetstream")).unwrap();

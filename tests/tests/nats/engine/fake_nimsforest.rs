@@ -49,7 +49,7 @@ async fn log_of_first_exit_in_a_pair() -> String {
 }
 
 #[tokio::test]
-#[ignore = "needs nats-server: make test"]
+#[ignore = "slow: make test-slow"]
 async fn one_of_two_clustered_fake_nimsforests_exits_with_a_jetstream_consumer_conflict() {
     // Both start at once. The slower one fails on the decomposer consumer or, if it checked that too early, on the
     // tree's consumer.
@@ -93,7 +93,7 @@ async fn fake_nimsforest_runs_without_peers_if_the_registry_is_invalid_and_exits
 }
 
 #[tokio::test]
-#[ignore = "needs nats-server: make test"]
+#[ignore = "slow: make test-slow"]
 async fn fake_nimsforest_ignores_sighup_and_keeps_running_in_lame_duck_mode() {
     let fixture = EngineFixture::new();
     let mut running = start(&fixture, &[]);
@@ -118,7 +118,7 @@ async fn killing_the_fake_nimsforest_also_stops_its_child_nats_server() {
 }
 
 #[tokio::test]
-#[ignore = "needs nats-server: make test"]
+#[ignore = "slow: make test-slow"]
 async fn fake_nimsforest_can_be_configured_to_ignore_sigterm_or_flood_its_log() {
     let fixture = EngineFixture::new();
     let mut running = start(&fixture, &[("FAKE_NIMSFOREST_FAULT", "ignore_term")]);

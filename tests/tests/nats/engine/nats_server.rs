@@ -272,7 +272,7 @@ async fn lame_duck_signal_is_repeated_until_the_server_reacts() {
 /// A request must wait for its full timeout, because a server can take minutes to unpack a large stream before it
 /// responds.
 #[tokio::test]
-#[ignore = "needs nats-server: make test"]
+#[ignore = "slow: make test-slow"]
 #[expect(clippy::disallowed_methods, reason = "the delay makes the responder slow")]
 async fn nats_request_waits_for_the_full_timeout_given_by_the_caller() {
     let fixture = EngineFixture::new();

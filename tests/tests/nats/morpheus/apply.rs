@@ -49,6 +49,7 @@ fn apply_creates_a_forest_once_and_removes_a_user_only_with_prune() {
 
 /// The example for Hetzner is planned against the simulated cloud, in the slow tests.
 #[test]
+#[ignore = "slow: make test-slow"]
 fn every_local_example_can_be_planned() {
     let mut planned = 0;
     for entry in fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples")).unwrap() {

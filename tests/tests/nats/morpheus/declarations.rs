@@ -85,6 +85,7 @@ fn assert_long_plans_hide_only_routine_rows(cli: &LocalForestCliFixture) {
 }
 
 #[test]
+#[ignore = "slow: make test-slow"]
 fn generated_changes_are_refused_or_converge_without_an_unnamed_loss() {
     let node = node_builder("grove-node-1", &nats::server()).start();
     node.wait_until_healthy();
@@ -189,6 +190,7 @@ fn declared_streams_follow_the_spec_and_others_are_left_alone_until_they_are_ado
 }
 
 #[test]
+#[ignore = "slow: make test-slow"]
 fn plan_refuses_a_spec_that_the_nodes_could_not_read() {
     let cli = LocalForestCliFixture::new();
     let described = format!("{{ description: {} }}", "x".repeat(4000));

@@ -107,7 +107,7 @@ fn doctor_command_reports_the_root_cause_and_redacts_secrets_in_the_support_bund
 }
 
 #[test]
-#[ignore = "needs nats-server: make test"]
+#[ignore = "slow: make test-slow"]
 fn doctor_names_each_client_url_at_which_no_handshake_completes() {
     let cli = LocalForestCliFixture::new();
     let apply = |hostnames: &str| {

@@ -13,7 +13,7 @@ use crate::common::cli_host::LocalForestCliFixture;
 use crate::common::schema;
 
 #[test]
-#[ignore = "needs nats-server: make test"]
+#[ignore = "slow: make test-slow"]
 fn list_and_status_commands_and_confirmation_prompts_reflect_the_actual_cluster_state() {
     let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "small", "--name", "grove"]);

@@ -82,6 +82,7 @@ fn notification_urls_stay_secret_and_the_test_command_reports_a_refusal() {
 }
 
 #[test]
+#[ignore = "slow: make test-slow"]
 fn removing_the_last_address_that_a_user_was_given_needs_consent_although_other_nodes_remain() {
     let cli = LocalForestCliFixture::new();
     cli.apply_expecting("applied", SPEC, &[]);

@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::common::cli_host::LocalForestCliFixture;
 
 #[test]
-#[ignore = "needs nats-server: make test"]
+#[ignore = "slow: make test-slow"]
 fn root_that_an_attacker_wrote_to_the_share_is_reported_and_never_takes_effect() {
     let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "small", "--name", "grove"]);

@@ -6,7 +6,7 @@ use crate::common::cli_host::{LocalForestCliFixture, numbered_node_ids};
 use crate::common::quiet::{events_without_problems, plant_quietly};
 
 #[test]
-#[ignore = "needs nats-server: make test"]
+#[ignore = "slow: make test-slow"]
 fn healthy_plant_of_three_nodes_prints_few_lines_and_records_no_problem() {
     let cli = LocalForestCliFixture::new();
     let planted_at = Instant::now();

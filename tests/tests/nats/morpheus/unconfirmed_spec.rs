@@ -49,7 +49,7 @@ fn confirm_at_terminal(cli: &LocalForestCliFixture, keys: &str, marker: &Path) -
 }
 
 #[test]
-#[ignore = "needs nats-server: make test"]
+#[ignore = "slow: make test-slow"]
 fn spec_runs_no_program_and_sends_no_variable_before_its_plan_is_confirmed() {
     let cli = LocalForestCliFixture::new();
     let old_marker = write_program(&cli, "old", "echo 'nats-server: v2.12.0'");

@@ -9,7 +9,7 @@ use crate::common::cli_host::LocalForestCliFixture;
 use crate::common::schema::assert_matches_schema;
 
 #[test]
-#[ignore = "needs nats-server: make test"]
+#[ignore = "slow: make test-slow"]
 fn status_doctor_and_streams_query_the_nodes_when_the_share_is_unreadable() {
     let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "small", "--name", "grove"]);

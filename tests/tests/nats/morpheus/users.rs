@@ -171,7 +171,7 @@ async fn first_delivered_subject(client: &Client, limited: &Client) -> String {
 }
 
 #[test]
-#[ignore = "needs nats-server: make test"]
+#[ignore = "slow: make test-slow"]
 fn external_clients_need_their_key_and_are_limited_to_their_permissions() {
     let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);

@@ -218,6 +218,7 @@ async fn concurrent_cluster_creations_yield_one_cluster_that_can_grow() {
 /// A second CLI starts a teardown after each cloud API call of `plant` (forest creation), and both commands run to
 /// completion.
 #[tokio::test]
+#[ignore = "slow: make test-slow"]
 async fn teardown_during_cluster_creation_leaves_no_cloud_resources() {
     let offers = server_offers().await;
     let mut calls = 0;

@@ -34,7 +34,7 @@ esac
 ";
 
 #[test]
-#[ignore = "needs root and system packages: make test-system"]
+#[ignore = "slow: make test-slow"]
 fn kernel_without_nftables_inet_support_is_reported_and_no_server_starts() {
     let bin = tempfile::tempdir().unwrap();
     let nft = bin.path().join("nft");
@@ -58,7 +58,7 @@ fn kernel_without_nftables_inet_support_is_reported_and_no_server_starts() {
 }
 
 #[test]
-#[ignore = "needs root and system packages: make test-system"]
+#[ignore = "slow: make test-slow"]
 fn servers_start_only_after_the_missing_nft_is_installed() {
     let fixture = FirewallFixture::new(1);
     let bin = tempfile::tempdir().unwrap();

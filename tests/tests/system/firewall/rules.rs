@@ -80,7 +80,7 @@ fn manual_changes_to_the_agents_nftables_rules_are_reverted_and_other_tables_are
 }
 
 #[test]
-#[ignore = "needs root and system packages: make test-system"]
+#[ignore = "slow: make test-slow"]
 fn third_party_nftables_chain_that_drops_needed_ports_is_reported_until_it_allows_them() {
     let fixture = FirewallFixture::new(1);
     let guard = "add table inet guard; add chain inet guard inbound { type filter hook input priority 10; policy drop; }; \
@@ -127,7 +127,7 @@ fn firewall_lets_only_root_reach_the_cloud_metadata_service() {
 /// The firewall must also block containers from the cloud metadata service. Their packets are forwarded, and belong to
 /// no user of the host.
 #[test]
-#[ignore = "needs root and system packages: make test-system"]
+#[ignore = "slow: make test-slow"]
 fn firewall_blocks_containers_from_the_cloud_metadata_service() {
     let fixture = FirewallFixture::new(3);
     let metadata = "169.254.169.254";

@@ -52,7 +52,7 @@ impl FirewallFixture {
 }
 
 #[test]
-#[ignore = "needs root and system packages: make test-system"]
+#[ignore = "slow: make test-slow"]
 fn firewall_allows_a_peers_floating_source_ip_and_its_registered_address_is_unchanged() {
     let fixture = FirewallFixture::new(3);
     let floating = [fixture.add_floating_address(1, 0x99), fixture.add_floating_address(2, 0x98)];
@@ -80,7 +80,7 @@ fn firewall_allows_a_peers_floating_source_ip_and_its_registered_address_is_unch
 }
 
 #[test]
-#[ignore = "needs root and system packages: make test-system"]
+#[ignore = "slow: make test-slow"]
 fn source_nat_between_firewalled_peers_is_reported_with_the_translated_address() {
     let fixture = FirewallFixture::new(2);
     // Translate in both directions, because one working route would serve both nodes.

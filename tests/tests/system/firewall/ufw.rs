@@ -8,7 +8,7 @@ use super::{FirewallFixture, disable_firewall_management, wait_for_peer, wait_fo
 use crate::common::ufw::UfwFixture;
 
 #[test]
-#[ignore = "needs root and system packages: make test-system"]
+#[ignore = "slow: make test-slow"]
 fn agent_mirrors_its_firewall_rules_into_ufw_and_removes_them_when_management_is_disabled() {
     let fixture = FirewallFixture::new(3);
     let ufw = UfwFixture::enable(&fixture.network, 1);
@@ -54,7 +54,7 @@ fn single_node_with_ufw_passes_and_keeps_its_route_ports_closed() {
 }
 
 #[test]
-#[ignore = "needs root and system packages: make test-system"]
+#[ignore = "slow: make test-slow"]
 fn flushed_table_is_restored_while_the_agent_backs_off_from_a_failing_ufw() {
     let fixture = FirewallFixture::new(1);
     let _ufw = UfwFixture::enable(&fixture.network, 1);

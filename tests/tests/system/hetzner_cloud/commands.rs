@@ -244,7 +244,7 @@ fn morpheus_check_reports_a_result_for_each_part_of_the_cloud_setup() {
 }
 
 #[test]
-#[ignore = "needs root and system packages: make test-system"]
+#[ignore = "slow: make test-slow"]
 fn morpheus_check_times_out_when_the_cloud_provider_api_hangs() {
     let (cloud, cli) = healthy_cloud();
     // A token in the environment is enough.

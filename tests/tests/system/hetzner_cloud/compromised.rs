@@ -109,7 +109,7 @@ fn binary_injected_into_the_registry_by_a_compromised_node_is_not_installed_on_o
 /// Repair must not delete a cloud server just because the registry omits it. Otherwise an attacker who edits the
 /// registry could have a running node's server deleted.
 #[test]
-#[ignore = "needs root and system packages: make test-system"]
+#[ignore = "slow: make test-slow"]
 fn repair_keeps_a_cloud_server_missing_from_the_registry_even_if_its_agent_is_down() {
     let (cloud, cli) = plant_nodes("2");
     cloud.edit_registry(|registry| registry["forests"]["grove"]["members"] = json!(["grove-node-1"]));
@@ -123,7 +123,7 @@ fn repair_keeps_a_cloud_server_missing_from_the_registry_even_if_its_agent_is_do
 /// A compromised member can sign a tombstone for another node. The named node then stops, but its server
 /// may hold the only replica of some data.
 #[test]
-#[ignore = "needs root and system packages: make test-system"]
+#[ignore = "slow: make test-slow"]
 fn forged_node_removal_in_the_registry_does_not_get_the_cloud_server_deleted() {
     let (cloud, cli) = plant_nodes("2");
     let document = forest_tests::signed::read_document(&cloud.share_dir(), "grove");

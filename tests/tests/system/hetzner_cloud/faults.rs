@@ -224,7 +224,7 @@ fn cluster_creation_that_fails_preflight_checks_creates_no_cloud_resources() {
 }
 
 #[test]
-#[ignore = "needs root and system packages: make test-system"]
+#[ignore = "slow: make test-slow"]
 fn cluster_creation_does_not_touch_an_unmanaged_cloud_server_with_the_same_name() {
     let (cloud, cli) = healthy_cloud();
     cloud.api.add_unmanaged_server("grove-node-1");

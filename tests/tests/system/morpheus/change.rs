@@ -16,7 +16,7 @@ use crate::common::streams::{MESSAGE_COUNT, create_compressed_orders, orders_mes
 use crate::common::streams::{assert_none_lost, create_orders_stream};
 
 #[test]
-#[ignore = "needs nats-server and a minute: make test-system"]
+#[ignore = "slow: make test-slow"]
 fn shrink_loses_no_messages_even_if_it_is_killed_and_rerun() {
     let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
@@ -47,7 +47,7 @@ fn shrink_loses_no_messages_even_if_it_is_killed_and_rerun() {
 }
 
 #[test]
-#[ignore = "needs nats-server and a minute: make test-system"]
+#[ignore = "slow: make test-slow"]
 fn rolling_upgrade_under_load_has_at_most_one_server_down() {
     let new = &nats::server();
     let old = &nats::oldest_supported();
@@ -113,7 +113,7 @@ fn rolling_upgrade_under_load_has_at_most_one_server_down() {
 }
 
 #[test]
-#[ignore = "needs nats-server and a minute: make test-system"]
+#[ignore = "slow: make test-slow"]
 fn engine_upgrade_loses_nothing_and_downgrade_is_refused_without_changes() {
     let new = nats::server();
     let old = nats::oldest_supported();
@@ -151,7 +151,7 @@ fn engine_upgrade_loses_nothing_and_downgrade_is_refused_without_changes() {
 }
 
 #[test]
-#[ignore = "needs nats-server and a minute: make test-system"]
+#[ignore = "slow: make test-slow"]
 fn upgrade_changes_nothing_if_the_new_agent_cannot_read_the_state() {
     let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "--nodes", "1", "--name", "grove"]);

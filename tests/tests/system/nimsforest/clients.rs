@@ -91,7 +91,7 @@ fn client_port_conflict_is_reported_until_the_port_is_free() {
 }
 
 #[test]
-#[ignore = "needs root and system packages: make test-system"]
+#[ignore = "slow: make test-slow"]
 fn restart_command_fails_if_nimsforest_does_not_come_back() {
     on_ipv6_host(|| {
         let (mut grove, ports) = start_nimsforest_node("server_only");

@@ -10,7 +10,7 @@ use forest_tests::{fake_nimsforest, nats};
 use super::on_ipv6_host;
 
 #[test]
-#[ignore = "needs root and system packages: make test-system"]
+#[ignore = "slow: make test-slow"]
 fn nimsforest_recognizes_its_own_registry_entry_when_the_node_has_an_ipv4_address() {
     on_ipv6_host(|| {
         let dir = tempfile::tempdir().unwrap();

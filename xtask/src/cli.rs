@@ -36,7 +36,7 @@ impl XtaskSubcommand {
         match self {
             Self::Test(args) => crate::test_runner::run(&args),
             Self::Sweep(args) => crate::test_runner::sweep::run(&args),
-            Self::Vm { scenarios } => crate::vm_runner::run(&scenarios),
+            Self::Vm { scenarios } => crate::vm_runner::run(&scenarios, None),
             Self::Live(args) => crate::live::run(&args),
             Self::Tools => install_servers(),
             #[cfg(feature = "manual")]

@@ -99,7 +99,9 @@ pub(crate) fn run(args: &XtaskTestCommandArgs) -> anyhow::Result<()> {
     }
 
     run_tests(args, &tests, sample_seed, &mut report)?;
-    let vms = vm_scenarios.map_or(Ok(()), |scenarios| vm_runner::run(&scenarios));
+    let vm_time_limit = args.time_limit.map_or(args.tier.vm_time_limit(), Duration::from_secs);
+    let vms = vm_scenarios.map_or(Ok(()), |scenarios| vm_runner::run(&scenarios, Some(vm_time_limit)));
+
     print!("\n{report}");
     if let Some(test) = report.failed.first() {
         let seed_option = sample_seed.map(|seed| format!(" SEED={seed}")).unwrap_or_default();

@@ -101,6 +101,11 @@ impl TestTier {
             Self::Full => Some(Vec::new()),
         }
     }
+
+    /// Returns the time limit of all [`Self::vm_scenarios`] together.
+    pub(super) fn vm_time_limit(self) -> Duration {
+        if self == Self::Full { Duration::from_hours(3) } else { TestSuite::System.time_limit() }
+    }
 }
 
 /// A group of tests that have the same prerequisites.

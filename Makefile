@@ -28,8 +28,12 @@ NEEDS_LINUX = `make $(MAKECMDGOALS)` needs Linux, because forest-agent does not 
 help: ## show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
+# The programs are compiled one after the other, because together they would need more than 4 GB of memory. Selecting
+# both packages each time lets them share their compiled dependencies.
 build: prerequisites ## build morpheus and (on Linux) forest-agent in target/release
-	cargo build --locked --release $(addprefix -p ,$(PROGRAMS))
+	for program in $(PROGRAMS); do \
+		cargo build --locked --release $(addprefix -p ,$(PROGRAMS)) --bin $$program || exit; \
+	done
 
 install: build ## install those optimized programs into ~/.local/bin, without root (PREFIX=DIR installs into DIR/bin)
 	mkdir -p "$(BIN_DIR)"

@@ -465,7 +465,7 @@ reasons! {
     NimsforestUndecodableMessage = "nimsforest_undecodable_message",
         "find the message with `nats stream view RIVER` (or HUMUS) and delete it with `nats stream rmm STREAM \
          SEQUENCE`; the warning ends a minute later";
-    /// NimsForest is not the version that the agent was tested with.
+    /// This version of NimsForest does not log the end of its start, so the agent assumes that it works.
     NimsforestUntestedVersion = "nimsforest_untested_version",
         "test restarts and failover with this version before you rely on them, or install a build of the tested \
          commit with `morpheus upgrade FOREST --engine-binary FILE`";

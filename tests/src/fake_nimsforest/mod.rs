@@ -41,8 +41,8 @@ use std::process::ExitCode;
 
 use settings::FakeNimsforestConfig;
 
-/// The version that a build of the tested commit reports.
-const VERSION: &str = "dev";
+/// The version that the fake reports. A real release reports its tag, and only a plain build reports `dev`.
+pub const VERSION: &str = "v0.1.1.4";
 /// The line of the real program's Go build information from which morpheus and the agent read the server's version.
 const GO_BUILD_INFO: &str = "\ndep\tgithub.com/nats-io/nats-server/v2\tv2.12.3\th1:\n";
 const OPERATIONAL_LINE: &str = "NimsForest is fully operational!";

@@ -9,7 +9,6 @@ use forest_jetstream::error::NatsServerRequestError;
 
 use crate::fault::Fault;
 use crate::node::nimsforest::startup::NimsforestStartupState;
-use crate::servers::engine::nimsforest::log_patterns::untested_version_fault;
 
 /// Time for which a NimsForest process must be healthy before earlier failures are forgotten.
 const FAILURE_RESET_DELAY: Duration = Duration::from_secs(60);
@@ -154,8 +153,12 @@ impl NimsforestRunHistory {
 
     /// Returns a warning if the current process is a version of NimsForest whose start the agent cannot follow.
     pub fn unrecognized_version_fault(&self) -> Option<Fault> {
-        let evidence = "it does not log the end of its start, so the agent assumes that it works";
-        self.current.as_ref()?.is_unrecognized.then(|| untested_version_fault(evidence))
+        if !self.current.as_ref()?.is_unrecognized {
+            return None;
+        }
+
+        let message = "this version of NimsForest does not log the end of its start, so the agent assumes that it works";
+        Some(Fault::new(Reason::NimsforestUntestedVersion, message).mark_public())
     }
 
     /// Records that the current NimsForest process has exited with the cause `fault`.

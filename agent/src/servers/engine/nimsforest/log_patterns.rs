@@ -7,11 +7,6 @@ use crate::servers::engine::diagnose::{EngineLogDiagnosisRule, quote_log_line, s
 use crate::servers::log_line::has_message;
 use crate::servers::supervisor::{ChildLogLineRetentionClass, RetainedLogLine};
 
-/// The commit of NimsForest whose behavior and log lines the agent was tested with.
-const TESTED_COMMIT: &str = "e437216";
-/// The version that a build without version information reports.
-const UNVERSIONED_BUILD: &str = "dev";
-
 /// Prefix with which NimsForest marks non-fatal errors.
 const WARNING_PREFIX: &str = "⚠\u{fe0f}";
 /// Part of the first line that NimsForest logs.
@@ -26,7 +21,6 @@ pub const API_ERROR_PREFIX: &str = "[API] Server error:";
 pub const WEBHOOK_ADDRESS_PREFIX: &str = "[WebhookServer] Listening on ";
 /// Start of the message that reports that the webhook server cannot listen.
 pub const WEBHOOK_ERROR_PREFIX: &str = "[WebhookServer] Server error:";
-const VERSION_PREFIX: &str = "Version: ";
 /// Start of the message with which NimsForest skips one tree or source, for example because of its script.
 const SKIPPED_COMPONENT_PREFIX: &str = "[Forest] Warning: ";
 /// Start of the message with which NimsForest rejects a message. The server then redelivers it immediately.
@@ -75,8 +69,7 @@ fn is_undecodable(message: &str) -> bool {
 /// Classifies a log line of any child process by how long it stays relevant.
 pub fn classify_line(line: &str) -> ChildLogLineRetentionClass {
     let message = message_of(line);
-    let prefixes =
-        [WARNING_PREFIX, VERSION_PREFIX, API_ERROR_PREFIX, WEBHOOK_ADDRESS_PREFIX, WEBHOOK_ERROR_PREFIX];
+    let prefixes = [WARNING_PREFIX, API_ERROR_PREFIX, WEBHOOK_ADDRESS_PREFIX, WEBHOOK_ERROR_PREFIX];
     if is_undecodable(message) || is_script_error(message) {
         ChildLogLineRetentionClass::Recurring
     } else if message.starts_with(SKIPPED_COMPONENT_PREFIX) {
@@ -137,13 +130,6 @@ pub(super) fn find_warning(retained_lines: &[RetainedLogLine]) -> Option<Fault> 
         Some(Fault::new(reason, format!("{summary}: {quote}")).with_public_message(summary))
     };
     let is_marked = |message: &str, part: &str| message.starts_with(WARNING_PREFIX) && message.contains(part);
-    let untested_version = || {
-        let line = retained_lines.iter().find(|line| message_of(&line.raw).starts_with(VERSION_PREFIX))?;
-        let [version, shown] = [&line.raw, &line.redacted]
-            .map(|text| message_of(text).trim_start_matches(VERSION_PREFIX).trim());
-        let is_tested = version == UNVERSIONED_BUILD || version.contains(TESTED_COMMIT);
-        (!is_tested).then(|| untested_version_fault(&format!("it reports version {}", quote_log_line(shown))))
-    };
     let warnings = [
         find(
             Reason::NimsforestRuntime,
@@ -171,19 +157,11 @@ pub(super) fn find_warning(retained_lines: &[RetainedLogLine]) -> Option<Fault> 
         find(Reason::NimsforestPortTaken, "NimsForest's management API cannot listen", &|message| {
             message.starts_with(API_ERROR_PREFIX)
         }),
-        untested_version(),
         find(Reason::NimsforestNoKey, "NimsForest has no API key for an AI service", &|message| {
             is_marked(message, "no AI API key found")
         }),
     ];
     warnings.into_iter().flatten().next()
-}
-
-/// Returns the warning for a NimsForest that is not the tested one. `evidence` says how the agent knows.
-pub fn untested_version_fault(evidence: &str) -> Fault {
-    let summary = "this version of NimsForest is untested";
-    let message = format!("{summary}: {evidence}, and the agent was tested only with commit {TESTED_COMMIT}");
-    Fault::new(Reason::NimsforestUntestedVersion, message).with_public_message(summary)
 }
 
 #[cfg(test)]
@@ -238,13 +216,8 @@ mod tests {
     }
 
     #[test]
-    fn only_a_version_other_than_the_tested_one_is_reported() {
-        let reason = |version: &str| {
-            find_warning(&[format!("   Version: {version}").as_str().into()]).map(|fault| fault.reason)
-        };
-        assert_eq!(["dev", "v0.1.1.4-69-ge437216"].map(reason), [None; 2]);
-        assert_eq!(reason("v0.83.0"), Some(Reason::NimsforestUntestedVersion));
-        assert_eq!(classify_line("[7] [INF]   Version:  2.12.3"), ChildLogLineRetentionClass::Ordinary);
+    fn release_number_is_no_warning() {
+        assert_eq!(find_warning(&["   Version: v0.1.1.4".into()]), None);
     }
 
     #[test]

@@ -4,6 +4,7 @@
 //! Every code that either program reports is in the table below, from which `docs/reference/health.md` is generated. Errors
 //! carry a [`Reason`], and a code that was read from another program is a [`ReceivedReasonCode`].
 
+mod classes;
 mod received;
 
 use std::fmt;
@@ -878,61 +879,6 @@ reasons! {
     /// A Hetzner Cloud action did not finish in time.
     HetznerSlow = "hetzner_slow",
         "check the Hetzner console, then run the command again; completed steps are not repeated";
-}
-
-impl Reason {
-    /// Returns whether a health check also has this reason during a normal start, grow, rotation or shrink. Events and
-    /// progress lines show such a state only if it lasts.
-    #[must_use]
-    pub fn is_transient(self) -> bool {
-        matches!(
-            self,
-            Self::Starting
-                | Self::AddressNone
-                | Self::ShareNotMounted
-                | Self::EntryMissing
-                | Self::EntryDrifted
-                | Self::SecretsMissing
-                | Self::FirewallDrifted
-                | Self::EngineWaitsForRegistry
-                | Self::WaitsForFounder
-                | Self::EngineStarting
-                | Self::EngineStopped
-                | Self::EngineReloadUnconfirmed
-                | Self::NatsUnreachable
-                | Self::NatsUnhealthy
-                | Self::NatsNoRoundTrip
-                | Self::JetstreamNoLeader
-                | Self::JetstreamApiUnreachable
-                | Self::NotMember
-                | Self::MemberNotCurrent
-                | Self::WitnessDown
-                | Self::PeerUnreachable
-                | Self::PeerNoRoute
-                | Self::IngressUnavailable
-                | Self::Leaving
-                | Self::NimsforestPreparingStore
-                | Self::NimsforestNotReady
-                | Self::NimsforestNoFailover
-                | Self::NimsforestUnderReplicated
-        )
-    }
-
-    /// Returns whether this reason can mean either that the agent has yet to create something, or that it failed to.
-    #[must_use]
-    pub fn may_await_setup(self) -> bool {
-        matches!(
-            self,
-            Self::DataDir
-                | Self::NodeInfoWrite
-                | Self::EngineUser
-                | Self::EngineMissing
-                | Self::NoWitness
-                | Self::NimsforestNoServer
-                | Self::RegistryMissing
-                | Self::FirewallBlockedByOther
-        )
-    }
 }
 
 impl fmt::Display for Reason {

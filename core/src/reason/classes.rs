@@ -1,0 +1,58 @@
+//! Classifies the reasons of health checks by what they mean for a command that waits for a node.
+
+use super::Reason;
+
+impl Reason {
+    /// Returns whether a health check also has this reason during a normal start, grow, rotation or shrink. Events and
+    /// progress lines show such a state only if it lasts.
+    #[must_use]
+    pub fn is_transient(self) -> bool {
+        matches!(
+            self,
+            Self::Starting
+                | Self::AddressNone
+                | Self::ShareNotMounted
+                | Self::EntryMissing
+                | Self::EntryDrifted
+                | Self::SecretsMissing
+                | Self::FirewallDrifted
+                | Self::EngineWaitsForRegistry
+                | Self::WaitsForFounder
+                | Self::EngineStarting
+                | Self::EngineStopped
+                | Self::EngineReloadUnconfirmed
+                | Self::NatsUnreachable
+                | Self::NatsUnhealthy
+                | Self::NatsNoRoundTrip
+                | Self::JetstreamNoLeader
+                | Self::JetstreamApiUnreachable
+                | Self::NotMember
+                | Self::MemberNotCurrent
+                | Self::WitnessDown
+                | Self::PeerUnreachable
+                | Self::PeerNoRoute
+                | Self::IngressUnavailable
+                | Self::Leaving
+                | Self::NimsforestPreparingStore
+                | Self::NimsforestNotReady
+                | Self::NimsforestNoFailover
+                | Self::NimsforestUnderReplicated
+        )
+    }
+
+    /// Returns whether this reason can mean either that the agent has yet to create something, or that it failed to.
+    #[must_use]
+    pub fn may_await_setup(self) -> bool {
+        matches!(
+            self,
+            Self::DataDir
+                | Self::NodeInfoWrite
+                | Self::EngineUser
+                | Self::EngineMissing
+                | Self::NoWitness
+                | Self::NimsforestNoServer
+                | Self::RegistryMissing
+                | Self::FirewallBlockedByOther
+        )
+    }
+}

@@ -558,21 +558,20 @@ impl ReportedHealthCheckResult {
         self.reason == Some(reason.into())
     }
 
-    /// Returns whether the health check passes, or only reports a full store or a slow server. Nothing may wait for
-    /// those to clear, because consumers, restarts and new nodes are the ways to clear them.
+    /// Returns whether the health check passes, or has only an [advisory](Reason::is_advisory) warning.
     #[must_use]
-    pub fn passes_apart_from_overload(&self) -> bool {
-        self.status == HealthStatus::Pass
-            || self.has_reason(Reason::StoreFull)
-            || self.has_reason(Reason::ServerSlow)
+    pub fn passes_or_is_advisory(&self) -> bool {
+        match self.status {
+            HealthStatus::Pass => true,
+            HealthStatus::Warn => self.known_reason().is_some_and(Reason::is_advisory),
+            HealthStatus::Fail => false,
+        }
     }
 
-    /// Returns whether the health check passes apart from overload, or warns about a missing AI service key. Only the
-    /// operator can resolve those, and the engine keeps running.
+    /// Returns whether a command has no reason to keep waiting for the health check.
     #[must_use]
     pub fn is_settled(&self) -> bool {
-        self.passes_apart_from_overload()
-            || (self.status == HealthStatus::Warn && self.has_reason(Reason::NimsforestNoKey))
+        self.passes_or_is_advisory()
             // Only the operator or a rollback can heal the node, and neither must wait for that first.
             || self.has_reason(Reason::GateFailed)
             // The command that waits for the node is the one that ends the suspension.

@@ -180,14 +180,14 @@ async fn get_livez(HttpCaller { snapshot, ip, .. }: HttpCaller) -> Response {
     probe_response(status, LivenessResponse { status, identity })
 }
 
-/// `GET /readyz`: succeeds if the process, server and JetStream checks all pass. A full store does not count,
-/// because consumers must still reach the node to drain it. Nor does a slow server, because all may be slow at once.
+/// `GET /readyz`: succeeds if the process, server and JetStream checks all pass. Advisory warnings do not count.
+/// For example, consumers must still reach a full store to drain it, and all servers may be slow at once.
 async fn get_readyz(HttpCaller { snapshot, trust, .. }: HttpCaller) -> Response {
     let report = build_report(&snapshot, trust, Instant::now(), Timestamp::now());
     let missing: Vec<_> = ReadinessResponse::REQUIRED_CHECKS
         .into_iter()
         .map(|name| (name, &report.checks[name]))
-        .filter(|(_, check)| !check.passes_apart_from_overload())
+        .filter(|(_, check)| !check.passes_or_is_advisory())
         .map(|(name, check)| UnmetReadinessCheck {
             check: name,
             reason: check.reason.clone(),

@@ -119,13 +119,6 @@ fn engine_process_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
     }
     if status.pid().is_some() {
         let log_warning = configured_engine(inputs.settings).find_warning(&status.run_log.lines);
-        // A message that is redelivered without end can cause the flood, and is then the better explanation.
-        let is_redelivering =
-            log_warning.as_ref().is_some_and(|fault| fault.reason == Reason::NimsforestUndecodableMessage);
-        if status.log_flood && !is_redelivering {
-            let message = "the engine is flooding its log; the oldest output is dropped";
-            return Some(Fault::new(Reason::EngineLogFlood, message));
-        }
         // The engine keeps running, but the steps that it depends on may have failed since it started.
         let steps = [
             ReconcileStepName::Address,
@@ -137,12 +130,13 @@ fn engine_process_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
         let dependency_fault = || steps.into_iter().find_map(|step| failed_step_fault(inputs, step));
         let warning = || {
             let nimsforest = &inputs.observed.nimsforest;
-            nimsforest
-                .runs
-                .unrecognized_version_fault()
-                .or(log_warning)
-                .or_else(|| nimsforest::no_failover_fault(inputs))
-                .or_else(|| nimsforest.webhook_fault.as_ref()?.borrow().clone())
+            first_by_severity([
+                log_flood_fault(status),
+                nimsforest.runs.unrecognized_version_fault(),
+                log_warning,
+                nimsforest::no_failover_fault(inputs),
+                nimsforest.webhook_fault.as_ref().and_then(|fault| fault.borrow().clone()),
+            ])
         };
         return hang_fault(inputs)
             .or_else(|| inputs.log_error.cloned())
@@ -170,6 +164,19 @@ fn engine_process_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
         .or_else(|| fault_from_step(ReconcileStepName::Engine).map(|fault| underlying_fault(inputs, &fault)))
         .or_else(|| failed_step_fault(inputs, ReconcileStepName::NodeInfo))
         .or_else(|| fault_from_step(ReconcileStepName::Address))
+}
+
+/// Returns the first of `faults` that is not advisory, or else the first advisory one. Commands do not wait for an
+/// advisory warning, so it must not hide another problem.
+fn first_by_severity(faults: impl IntoIterator<Item = Option<Fault>>) -> Option<Fault> {
+    faults.into_iter().flatten().min_by_key(|fault| fault.reason.is_advisory())
+}
+
+fn log_flood_fault(engine: &ChildProcessStatus) -> Option<Fault> {
+    if !engine.log_flood {
+        return None;
+    }
+    Some(Fault::new(Reason::EngineLogFlood, "the engine is flooding its log; the oldest output is dropped"))
 }
 
 /// Returns the reason why the node is no member of its forest, unless that is only a problem of the share.
@@ -236,10 +243,6 @@ fn check_nats_server(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
     if let Some(cause) = &probe.proxy_error {
         return warn(&Fault::new(Reason::EnginePortTaken, format!("cannot listen for clients on {cause}")));
     }
-    if probe.is_server_slow {
-        let message = "the server keeps taking over a second to respond, which delays its clients and the streams that it leads";
-        return warn(&Fault::new(Reason::ServerSlow, message).mark_public());
-    }
     // The server may have an outdated certificate or outdated pins.
     if let Some(fault) = lasting_step_fault(inputs, ReconcileStepName::Certificates) {
         return HealthCheckResult::warn(&fault, observed_value, inputs.now);
@@ -252,6 +255,10 @@ fn check_nats_server(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
     match ingress_fault {
         Some(fault) if is_pending_fault(inputs, &fault) => warn(&fault).in_progress(),
         Some(fault) => warn(&fault),
+        None if probe.is_server_slow => {
+            let message = "the server keeps taking over a second to respond, which delays its clients and the streams that it leads";
+            warn(&Fault::new(Reason::ServerSlow, message).mark_public())
+        }
         None => base_result,
     }
 }
@@ -277,16 +284,16 @@ fn check_nats_jetstream(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
         Some(Reason::JetstreamNoLeader) => witness_fault(inputs)
             .filter(|fault| fault.reason != Reason::WitnessDown)
             .or_else(|| quorum_lost_fault(inputs)),
-        None => step_fault(inputs, ReconcileStepName::Leave)
-            .or_else(|| inputs.observed.nimsforest.store_sync.fault(inputs.now))
-            .or_else(|| nimsforest::under_replicated_fault(&inputs.observed.nimsforest))
-            .or_else(|| not_member_fault(inputs))
-            .or_else(|| lagging_members_fault(&inputs.observed.cluster.view))
-            .or_else(|| witness_fault(inputs))
-            .or_else(|| {
-                nimsforest::held_messages_fault(&inputs.observed.nimsforest, inputs.now)
-                    .filter(|_| !inputs.observed.share.suspends_nimsforest())
-            }),
+        None => first_by_severity([
+            step_fault(inputs, ReconcileStepName::Leave),
+            inputs.observed.nimsforest.store_sync.fault(inputs.now),
+            nimsforest::under_replicated_fault(&inputs.observed.nimsforest),
+            not_member_fault(inputs),
+            lagging_members_fault(&inputs.observed.cluster.view),
+            witness_fault(inputs),
+            nimsforest::held_messages_fault(&inputs.observed.nimsforest, inputs.now)
+                .filter(|_| !inputs.observed.share.suspends_nimsforest()),
+        ]),
         Some(_) => None,
     };
     // Use the leader's member count, because a stale follower may still count removed members.
@@ -502,20 +509,9 @@ fn check_registry(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
     }
     match &record.state {
         ReconcileStepState::Unknown => HealthCheckResult::starting(),
-        ReconcileStepState::InSync(_) if !inputs.observed.share.quarantined_files.is_empty() => {
-            let quarantined = &inputs.observed.share.quarantined_files;
-            let last = quarantined.last().map_or("", String::as_str);
-            let others = match quarantined.len() - 1 {
-                0 => String::new(),
-                count => format!(" ({count} older corrupt registry files are in the same directory)"),
-            };
-            let message = format!(
-                "the registry was corrupt and has been repaired; the corrupt file was saved as {last}{others}"
-            );
-            HealthCheckResult::warn(&Fault::new(Reason::RegistryQuarantined, message), observed_value, at)
-        }
         ReconcileStepState::InSync(detail) => match failed_step_fault(inputs, ReconcileStepName::Document)
             .or_else(|| step_fault(inputs, ReconcileStepName::Secrets))
+            .or_else(|| quarantine_fault(&inputs.observed.share))
         {
             Some(fault) => HealthCheckResult::warn(&fault, observed_value, at),
             None => HealthCheckResult::pass(observed_value, detail.clone(), at),
@@ -531,6 +527,20 @@ fn check_registry(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
             None => HealthCheckResult::starting(),
         },
     }
+}
+
+/// Returns a fault while the share holds the corrupt files of a registry that has been repaired.
+fn quarantine_fault(share: &ObservedShare) -> Option<Fault> {
+    let last = share.quarantined_files.last()?;
+    let others = match share.quarantined_files.len() - 1 {
+        0 => String::new(),
+        count => format!(" ({count} older corrupt registry files are in the same directory)"),
+    };
+
+    let message = format!(
+        "the registry was corrupt and has been repaired; the corrupt file was saved as {last}{others}"
+    );
+    Some(Fault::new(Reason::RegistryQuarantined, message))
 }
 
 /// If `fault` only reports missing secrets or firewall rules, returns the fault that explains why they are missing.

@@ -81,7 +81,7 @@ impl NodeReadinessCriteria {
         peers >= 2 && meta_group_size == u64::try_from(peers).ok().map(|peers| peers + 2)
     }
 
-    /// Returns whether the node's only warnings concern peers that were already unreachable.
+    /// Returns whether the node's warnings, apart from advisory ones, all concern peers that were already unreachable.
     fn warns_only_about_unreachable_peers(&self, report: &HealthReport) -> bool {
         let is_unreachable =
             |node: &str| self.unreachable_peers.iter().any(|unreachable| unreachable.as_str() == node);
@@ -89,10 +89,11 @@ impl NodeReadinessCriteria {
         let is_acceptable =
             |peer: &PeerConnectivityReport| (peer.tcp && peer.route) || is_unreachable(&peer.node_id);
         let mut failing =
-            report.checks.iter().into_iter().filter(|(_, check)| check.status != HealthStatus::Pass);
+            report.checks.iter().into_iter().filter(|(_, check)| !check.passes_or_is_advisory());
         !peers.is_empty()
             && report.step == AgentStep::Ready
             && report.status == HealthStatus::Warn
+            && !report.is_settled()
             && failing.all(|(name, check)| match name {
                 HealthCheckName::PeersReachable => peers.iter().all(is_acceptable),
                 HealthCheckName::NatsJetstream => {
@@ -157,6 +158,44 @@ pub(crate) mod tests {
     fn node_with_passing_health_checks_is_not_ready_until_its_agent_finishes_startup() {
         assert_eq!(NodeReadinessCriteria::default().describe_stage(&passing_report("engine")), "step engine");
         assert!(NodeReadinessCriteria::default().is_met(&passing_report("ready")));
+    }
+
+    fn add_warning(report: &mut HealthReport, name: HealthCheckName, reason: Reason) {
+        report.status = HealthStatus::Warn;
+        report.checks[name].status = HealthStatus::Warn;
+        report.checks[name].reason = Some(reason.into());
+    }
+
+    #[test]
+    fn node_is_ready_despite_a_warning_that_only_informs() {
+        for (name, reason, is_ready) in [
+            (HealthCheckName::PeersReachable, Reason::SuppliedCertificateExpiring, true),
+            (HealthCheckName::RegistryEntry, Reason::RegistryQuarantined, true),
+            (HealthCheckName::NatsJetstream, Reason::StoreSyncSlow, true),
+            (HealthCheckName::NatsJetstream, Reason::StoreSyncFailed, false),
+            (HealthCheckName::EngineProcess, Reason::NimsforestUntestedVersion, true),
+            (HealthCheckName::EngineProcess, Reason::NimsforestRuntime, false),
+        ] {
+            let mut report = passing_report("ready");
+            add_warning(&mut report, name, reason);
+
+            assert_eq!(NodeReadinessCriteria::default().is_met(&report), is_ready, "{reason}");
+        }
+    }
+
+    #[test]
+    fn advisory_warning_does_not_block_a_node_whose_peer_was_already_down() {
+        let mut report = passing_report("ready");
+        add_warning(&mut report, HealthCheckName::EngineProcess, Reason::NimsforestNoKey);
+        add_warning(&mut report, HealthCheckName::PeersReachable, Reason::PeerUnreachable);
+        let peers = json!([{"node_id": "n2", "tcp": false, "route": false, "silent": false}]);
+        report.checks[HealthCheckName::PeersReachable].peers = serde_json::from_value(peers).unwrap();
+
+        let mut criteria = NodeReadinessCriteria::default();
+        assert!(!criteria.is_met(&report));
+
+        criteria.unreachable_peers.push("n2".parse().unwrap());
+        assert!(criteria.is_met(&report));
     }
 
     #[test]

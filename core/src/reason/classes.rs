@@ -40,6 +40,29 @@ impl Reason {
         )
     }
 
+    /// Returns whether a warning with this reason only informs: the node does its work, and waiting would not end the
+    /// warning. It is reported like any other, but blocks neither a command nor `/readyz`.
+    ///
+    /// A health check has only one reason, so it must prefer every other problem to an advisory one.
+    #[must_use]
+    pub fn is_advisory(self) -> bool {
+        matches!(
+            self,
+            // Consumers, restarts and new nodes are the ways to end an overload.
+            Self::StoreFull
+                | Self::ServerSlow
+                | Self::StoreSyncSlow
+                | Self::EngineLogFlood
+                // These last until the operator acts, which may itself take a command.
+                | Self::CertificateExpiring
+                | Self::SuppliedCertificateExpiring
+                | Self::RegistryQuarantined
+                | Self::PeersIgnored
+                | Self::NimsforestNoKey
+                | Self::NimsforestUntestedVersion
+        )
+    }
+
     /// Returns whether this reason can mean either that the agent has yet to create something, or that it failed to.
     #[must_use]
     pub fn may_await_setup(self) -> bool {

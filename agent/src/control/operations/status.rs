@@ -14,7 +14,7 @@ impl ControlOperation {
         let mut progress = HealthWaitProgressTracker { last_progress_at: Instant::now(), most_passing: 0 };
         loop {
             let report = self.report();
-            if report.checks.iter().iter().all(|(_, check)| check.passes_apart_from_overload())
+            if report.checks.iter().iter().all(|(_, check)| check.passes_or_is_advisory())
                 || progress.has_stalled(count_passing_checks(&report), wait, Instant::now())
             {
                 return report;

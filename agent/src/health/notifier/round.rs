@@ -112,3 +112,34 @@ impl<'a> NotifierRound<'a> {
             && if concerns_streams { is_gone_from_streams } else { has_had_time }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Instant;
+
+    use serde_json::json;
+
+    use super::*;
+    use crate::health::forest_state::forest_state;
+    use crate::health::report::full_report;
+    use crate::health::report::tests::healthy_snapshot;
+
+    #[test]
+    fn expiring_supplied_certificate_is_notified_although_no_command_waits_for_it() {
+        let mut snapshot = healthy_snapshot(Instant::now());
+        let ingress = json!({
+            "port": 4443,
+            "users_digest": "",
+            "supplied_certificate_renewal": "2020-01-01T00:00:00Z",
+            "supplied_certificate_not_after": "2999-01-01T00:00:00Z",
+        });
+        snapshot.network.ingress_endpoint = serde_json::from_value(ingress).unwrap();
+        let report = full_report(&snapshot);
+
+        let round =
+            NotifierRound::new(forest_state(&snapshot, [("grove-node-1", Some(&report))].into_iter()));
+
+        assert!(round.problems().contains_key("supplied_certificate_expiring"), "{:?}", round.problems());
+        assert!(report.is_settled(), "{report:?}");
+    }
+}

@@ -287,6 +287,39 @@ fn pending_change_of_the_ingress_server_is_a_warning_only_while_that_server_is_n
 }
 
 #[test]
+fn advisory_warning_hides_no_other_problem_of_its_check() {
+    for (check, advisory, step, problem) in [
+        (
+            HealthCheckName::EngineProcess,
+            Reason::EngineLogFlood,
+            ReconcileStepName::Engine,
+            Reason::EngineRestartNeeded,
+        ),
+        (
+            HealthCheckName::NatsServer,
+            Reason::ServerSlow,
+            ReconcileStepName::Ingress,
+            Reason::IngressUnavailable,
+        ),
+        (
+            HealthCheckName::RegistryEntry,
+            Reason::RegistryQuarantined,
+            ReconcileStepName::Secrets,
+            Reason::SecretsLost,
+        ),
+    ] {
+        let mut fixture = HealthCheckFixture::healthy_except(&[]);
+        fixture.engine.log_flood = true;
+        fixture.probe.as_mut().unwrap().is_server_slow = true;
+        fixture.observed.share.quarantined_files = ["registry.json.corrupt".to_owned()].into();
+        assert_eq!(fixture.status_and_reason(check), (HealthStatus::Warn, Some(advisory)));
+
+        fixture.run_pass(&[(step, problem)]);
+        assert_eq!(fixture.status_and_reason(check), (HealthStatus::Warn, Some(problem)));
+    }
+}
+
+#[test]
 fn slow_server_is_a_warning_that_does_not_hide_a_failure() {
     let mut fixture = HealthCheckFixture::healthy_except(&[]);
     fixture.probe.as_mut().unwrap().is_server_slow = true;

@@ -134,9 +134,7 @@ pub fn grow_report(
         remedy: None,
         high_load_remedy: None,
         healthy_nodes: reports(probes)
-            .filter(|report| {
-                report.checks.iter().into_iter().all(|(_, check)| check.passes_apart_from_overload())
-            })
+            .filter(|report| report.checks.iter().into_iter().all(|(_, check)| check.passes_or_is_advisory()))
             .count(),
         runs_nimsforest: reports(probes).any(|report| report.engine.kind == EngineKind::Nimsforest.as_str()),
     }
@@ -245,8 +243,13 @@ mod tests {
     }
 
     #[test]
-    fn node_counts_as_healthy_only_if_it_responds_and_is_at_most_overloaded() {
-        for (reason, expected) in [(Reason::ServerSlow, 2), (Reason::StoreFull, 2), (Reason::GateFailed, 1)] {
+    fn node_counts_as_healthy_only_if_it_responds_and_has_at_most_advisory_warnings() {
+        for (reason, expected) in [
+            (Reason::ServerSlow, 2),
+            (Reason::StoreFull, 2),
+            (Reason::SuppliedCertificateExpiring, 2),
+            (Reason::GateFailed, 1),
+        ] {
             let mut probes = [loaded_probe(1, 90.0), loaded_probe(2, 90.0), fake_probe(3, None)];
             let check = &mut report_mut(&mut probes[0]).checks[HealthCheckName::NatsJetstream];
             (check.status, check.reason) = (HealthStatus::Warn, Some(reason.into()));

@@ -274,7 +274,7 @@ impl<'a> NodeTurn<'a> {
     fn new_problem(&self, report: &HealthReport) -> Option<String> {
         let is_tolerated = |name: HealthCheckName, check: &ReportedHealthCheckResult| {
             let is_old =
-                self.before.as_ref().is_none_or(|before| before.checks[name].status != HealthStatus::Pass);
+                self.before.as_ref().is_none_or(|before| !before.checks[name].passes_or_is_advisory());
             check.is_settled() || is_old && (check.status == HealthStatus::Warn || !name.is_fatal())
         };
         let mut checks = report.checks.iter().into_iter();

@@ -41,6 +41,7 @@ machine:
 # release.
 # engine: { kind: nats-server, binary: /usr/sbin/nats-server }
 # engine: { kind: nimsforest, binary: /home/me/nimsforest/forest }
+# engine: { kind: nimsforest, binary: "https://example.org/forest-linux-amd64" }   # may end in #sha256=DIGEST
 
 # Durability and size limits of the JetStream stores of new forests.
 # sync: `always` syncs each message to disk before it is acknowledged. An interval such as 2m is faster, but a power

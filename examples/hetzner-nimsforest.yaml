@@ -12,7 +12,7 @@ hetzner:
 
 engine:
   kind: nimsforest
-  binary: forest
+  binary: forest # or an HTTPS URL, which may end in #sha256=DIGEST
   files: [config/forest.yaml]
   env: [ANTHROPIC_API_KEY]
 

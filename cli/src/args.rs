@@ -1,10 +1,14 @@
 //! Command-line arguments that several commands share. Arguments of a single command are in that command's file.
 
-use std::path::{Path, PathBuf};
+use std::ffi::OsStr;
+use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Args, ValueEnum};
+use clap::builder::TypedValueParser;
+use clap::error::ErrorKind;
+use clap::{Arg, Args, ValueEnum};
 use forest_core::binary::EngineKind;
+use forest_core::binary_location::BinaryLocation;
 use forest_core::id::{ForestId, NodeId};
 use forest_core::spec::{ANY_NETWORK, HetznerSpec, MAX_FOREST_NAME_LEN};
 use forest_core::time;
@@ -129,9 +133,10 @@ pub struct NodeBinaryAndMachineArgs {
     /// download it)
     #[arg(long, value_name = "FILE", conflicts_with = "forest_binary")]
     pub engine_binary: Option<PathBuf>,
-    /// Path of NimsForest, to run instead of nats-server; a local forest is then limited to one node
-    #[arg(long, value_name = "FILE")]
-    pub forest_binary: Option<PathBuf>,
+    /// Path or HTTPS URL of NimsForest, to run instead of nats-server; a local forest is then limited to one node. A URL
+    /// may end in #sha256=DIGEST
+    #[arg(long, value_name = "FILE|URL", value_parser = BinaryLocationParser)]
+    pub forest_binary: Option<BinaryLocation>,
     /// Path of the nats-server that stands by for NimsForest, with the minor version that NimsForest embeds
     /// (default: the first such server in PATH; otherwise morpheus offers to download it)
     #[arg(long, value_name = "FILE", conflicts_with = "engine_binary")]
@@ -158,9 +163,45 @@ pub struct NodeBinaryAndMachineArgs {
 impl NodeBinaryAndMachineArgs {
     /// Returns the engine binary that the command line names, and its kind according to the option.
     #[must_use]
-    pub fn named_engine(&self) -> Option<(EngineKind, &Path)> {
-        let nimsforest = self.forest_binary.as_deref().map(|path| (EngineKind::Nimsforest, path));
-        nimsforest.or(self.engine_binary.as_deref().map(|path| (EngineKind::NatsServer, path)))
+    pub fn named_engine(&self) -> Option<(EngineKind, BinaryLocation)> {
+        if let Some(location) = &self.forest_binary {
+            return Some((EngineKind::Nimsforest, location.clone()));
+        }
+        Some((EngineKind::NatsServer, BinaryLocation::File(self.engine_binary.clone()?)))
+    }
+
+    /// Names `location` as the engine of this `kind`. A URL always names NimsForest.
+    pub(crate) fn set_engine(&mut self, kind: Option<EngineKind>, location: BinaryLocation) {
+        match location {
+            BinaryLocation::File(path) if kind != Some(EngineKind::Nimsforest) => {
+                self.engine_binary = Some(path);
+            }
+            location => self.forest_binary = Some(location),
+        }
+    }
+}
+
+/// Parses a [`BinaryLocation`]. Unlike clap's own parsers, it does not repeat a refused value, which may hold a password.
+#[derive(Debug, Clone)]
+pub(crate) struct BinaryLocationParser;
+
+impl TypedValueParser for BinaryLocationParser {
+    type Value = BinaryLocation;
+
+    fn parse_ref(
+        &self,
+        command: &clap::Command,
+        _: Option<&Arg>,
+        value: &OsStr,
+    ) -> Result<BinaryLocation, clap::Error> {
+        let Some(text) = value.to_str() else {
+            return Ok(BinaryLocation::File(value.into()));
+        };
+
+        text.parse().map_err(|err| {
+            let message = format!("--forest-binary: {err}; use a path, or a URL such as https://HOST/PATH");
+            command.clone().error(ErrorKind::ValueValidation, message)
+        })
     }
 }
 

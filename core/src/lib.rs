@@ -12,6 +12,7 @@ pub mod address;
 pub mod agent_yaml;
 pub mod backup;
 pub mod binary;
+pub mod binary_location;
 pub mod build;
 pub mod ca;
 pub mod clock_skew;

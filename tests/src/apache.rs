@@ -111,6 +111,20 @@ impl ApacheServer {
         format!("{}://{}/{path}", if self.options.tls { "https" } else { "http" }, self.address)
     }
 
+    /// Offers `contents` for download without a login, in place of any earlier file with this `name`, and returns the URL.
+    ///
+    /// The URL redirects to the file, as that of a release on GitHub does. `unencrypted/NAME` redirects to plain HTTP.
+    ///
+    /// # Panics
+    /// Panics if the file cannot be written.
+    #[expect(clippy::must_use_candidate, reason = "a caller that replaces a file knows its URL")]
+    pub fn publish_release(&self, name: &str, contents: &[u8]) -> String {
+        let dir = self.dir.path().join("downloads");
+        fs::create_dir_all(&dir).expect("failed to create the directory for downloads");
+        fs::write(dir.join(name), contents).expect("failed to write the release");
+        self.url(&format!("releases/{name}"))
+    }
+
     /// Returns the path of the Apache server's PEM certificate.
     #[must_use]
     pub fn certificate_path(&self) -> PathBuf {
@@ -275,7 +289,8 @@ impl ApacheServer {
     fn config(&self) -> String {
         let dir = self.dir.path().display();
         let mut modules =
-            "mpm_event authn_core authn_file authz_core authz_user auth_basic dav dav_fs headers".to_owned();
+            "mpm_event authn_core authn_file authz_core authz_user auth_basic dav dav_fs headers alias"
+                .to_owned();
         let mut extra_directives = String::new();
         if self.options.tls {
             modules.push_str(" ssl");
@@ -301,6 +316,8 @@ impl ApacheServer {
              DocumentRoot {dir}/root\nDavLockDB {dir}/locks\n{extra_directives}\
              <Directory {dir}/root>\nDav on\nAuthType Basic\nAuthName share\nAuthUserFile users\n\
              Require valid-user\n</Directory>\n\
+             Redirect /releases/ /downloads/\nRedirect /unencrypted/ http://{address}/downloads/\n\
+             Alias /downloads/ {dir}/downloads/\n\
              Listen {accounts}\n<VirtualHost {accounts}>\nDocumentRoot {dir}/root/{SUBACCOUNT_HOME}\n\
              <Directory {dir}/root/{SUBACCOUNT_HOME}>\nAuthUserFile accounts\n</Directory>\n</VirtualHost>\n",
             address = self.address,

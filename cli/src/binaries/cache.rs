@@ -20,13 +20,16 @@ use crate::record::artifacts::ShareArtifactRef;
 use crate::transport::StagingArea;
 use crate::ui::progress::ProgressReporter;
 
+/// The directory, in the state directory, that holds the caches of all forests.
+const CACHES_DIR: &str = "artifacts";
+
 /// The directory with the copies of one forest.
 pub(crate) struct ArtifactCache(PathBuf);
 
 impl ArtifactCache {
     /// Returns the cache of a forest, without creating it. Fails if no home directory is known.
     pub(crate) fn of(record: &ForestRecord, env: &EnvironmentVariables) -> Result<Self, CliError> {
-        Ok(Self(env.state_dir()?.join("artifacts").join(format!("{}-{}", record.id, record.provisioning_id))))
+        Ok(Self(env.state_dir()?.join(CACHES_DIR).join(format!("{}-{}", record.id, record.provisioning_id))))
     }
 
     /// Returns the path that the copy of `artifact` has or would have.
@@ -53,7 +56,9 @@ impl ArtifactCache {
         }
         atomic_file::create_private_dir(&self.0)?;
         let target = self.path(artifact);
-        if self.copies_of_all_forests(artifact).any(|copy| fs::hard_link(copy, &target).is_ok()) {
+        if let Some(caches) = self.0.parent()
+            && intact_copies(caches, artifact).any(|copy| fs::hard_link(copy, &target).is_ok())
+        {
             return Ok(());
         }
         let written = atomic_file::replace_with(&target, |copy| {
@@ -66,11 +71,12 @@ impl ArtifactCache {
         written.map_err(|err| CliError::local_io("write", &target, &err))
     }
 
-    /// Returns the intact copies of `artifact` in the caches of all forests on this machine.
-    pub(crate) fn copies_of_all_forests(&self, artifact: &ShareArtifactRef) -> impl Iterator<Item = PathBuf> {
-        let forests =
-            self.0.parent().and_then(|parent| fs::read_dir(parent).ok()).into_iter().flatten().flatten();
-        forests.map(|forest| forest.path().join(&artifact.file)).filter(|copy| artifact.matches_file(copy))
+    /// Returns an intact copy of `artifact` from the cache of any forest on this machine.
+    pub(crate) fn find_in_any_forest(
+        artifact: &ShareArtifactRef,
+        env: &EnvironmentVariables,
+    ) -> Option<PathBuf> {
+        intact_copies(&env.state_dir().ok()?.join(CACHES_DIR), artifact).next()
     }
 
     /// Like [`Self::insert`] for the file at `source`. The copy shares its blocks if the file system supports that.
@@ -118,6 +124,12 @@ impl ArtifactCache {
     pub(crate) fn delete(&self) -> Result<(), CliError> {
         atomic_file::remove_dir_if_exists(&self.0)
     }
+}
+
+/// Returns the intact copies of `artifact` in the forests' directories under `caches`.
+fn intact_copies(caches: &Path, artifact: &ShareArtifactRef) -> impl Iterator<Item = PathBuf> {
+    let forests = fs::read_dir(caches).into_iter().flatten().flatten();
+    forests.map(|forest| forest.path().join(&artifact.file)).filter(|copy| artifact.matches_file(copy))
 }
 
 /// Local nodes fetch their files straight from the cache.

@@ -12,6 +12,8 @@ use crate::host::system_roots::{self, with_tls_hint};
 
 /// Size limit for a download. It stops an endless response from exhausting memory.
 pub const MAX_DOWNLOAD_BYTES: usize = 512 << 20;
+/// Maximum wait for a connection, and for each read, while downloading a binary.
+pub(super) const NETWORK_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_REDIRECTS: usize = 10;
 
 /// The reason that a download failed. It never contains the URL, which may hold a token.

@@ -5,6 +5,7 @@
 use std::path::{Path, PathBuf};
 
 use forest_core::binary::EngineKind;
+use forest_core::binary_location::BinaryLocation;
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::version::NatsVersion;
@@ -55,8 +56,8 @@ pub(crate) fn require_forest_engine(
             Err(CliError::new(Reason::BinaryKind, message))
         }
         // The provider reports a path that is not a file.
-        Some((_, path)) if path.is_file() => {
-            Ok(kind.require_matching_binary(&path.display().to_string(), &read_binary(path)?)?)
+        Some((_, BinaryLocation::File(path))) if path.is_file() => {
+            Ok(kind.require_matching_binary(&path.display().to_string(), &read_binary(&path)?)?)
         }
         _ => Ok(()),
     }
@@ -252,7 +253,10 @@ mod tests {
             require_forest_engine(&args, &"grove".parse().unwrap(), kind).err().map(|error| error.reason)
         };
         let engine = NodeBinaryAndMachineArgs { engine_binary: server(), ..Default::default() };
-        let forest = NodeBinaryAndMachineArgs { forest_binary: server(), ..Default::default() };
+        let forest = NodeBinaryAndMachineArgs {
+            forest_binary: server().map(BinaryLocation::File),
+            ..Default::default()
+        };
         let standby = NodeBinaryAndMachineArgs { standby_binary: server(), ..Default::default() };
         assert_eq!(reason(engine.clone(), EngineKind::NatsServer), None);
         assert_eq!(reason(engine, EngineKind::Nimsforest), Some(Reason::BinaryKind));

@@ -6,6 +6,7 @@ pub mod download;
 pub mod elf;
 pub(crate) mod engine_binary;
 pub mod nats_release;
+mod nimsforest_download;
 pub(crate) mod server_download;
 pub mod server_version;
 pub(crate) mod set;

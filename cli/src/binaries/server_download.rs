@@ -1,12 +1,12 @@
 //! Provides a nats-server when none is configured or installed: from the cache, or by offering to download it.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use forest_core::reason::Reason;
 use forest_core::version::NatsVersion;
 use url::Url;
 
+use crate::binaries::download::NETWORK_TIMEOUT;
 use crate::binaries::nats_release::{
     self, BASE_URL_VARIABLE, NatsReleaseDownloadError, NatsServerReleaseArchive,
 };
@@ -15,9 +15,6 @@ use crate::error::{CliError, format_error_chain};
 use crate::host::atomic_file;
 use crate::host::environment::EnvironmentVariables;
 use crate::ui::Ui;
-
-/// Maximum wait for a connection, and for each read, while downloading nats-server.
-const NETWORK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Downloads official nats-server releases with the user's consent.
 #[derive(Clone, Copy)]

@@ -1,8 +1,9 @@
-//! Finds the binaries for the nodes of any provider on this machine, and validates them before anything is changed.
+//! Finds the binaries for the nodes of any provider on this machine or at a URL, and validates them before anything is changed.
 
 use std::path::{Path, PathBuf};
 
 use forest_core::binary::{Sha256, redact_url};
+use forest_core::binary_location::{BinaryLocation, BinaryUrl};
 use forest_core::build::UNOPTIMIZED_AGENT_MARKER;
 use forest_core::reason::Reason;
 use url::Url;
@@ -12,12 +13,13 @@ use crate::binaries::binary_search::{candidate_paths, search_binary, search_loca
 use crate::binaries::cache::ArtifactCache;
 use crate::binaries::elf::{self, CpuArchitecture};
 use crate::binaries::engine_binary::{self, StandbyServerRequirement, read_binary};
-use crate::binaries::nats_release;
 use crate::binaries::server_download::{NatsServerDownloadOutcome, NatsServerDownloader};
 use crate::binaries::server_version::query_binary_version;
 use crate::binaries::upgrade_check::is_agent;
+use crate::binaries::{nats_release, nimsforest_download};
 use crate::config::{EngineBinarySelectionConfig, EngineKind};
 use crate::error::CliError;
+use crate::host::environment::EnvironmentVariables;
 use crate::record::artifacts::{NodeBinaries, NodeBinaryKind, ShareArtifactRef};
 use crate::ui::Ui;
 
@@ -47,6 +49,8 @@ impl TargetPlatform {
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum BinarySource {
     File(PathBuf),
+    /// The URL of NimsForest. Its contents are only in memory.
+    Download(Url),
     /// A release that a real run would download. Only a dry run has this source.
     PlannedDownload(Url),
 }
@@ -106,6 +110,7 @@ impl NodeBinarySet {
             agent: agent.artifact.clone(),
             engine_kind,
             engine: engine.artifact.clone(),
+            engine_url: engine.download_url(),
             witness: witness.as_ref().map(|binary| binary.artifact.clone()),
         };
         Ok(Self { binaries, sources: [agent, engine].into_iter().chain(witness).collect(), platform })
@@ -115,7 +120,16 @@ impl NodeBinarySet {
     pub(crate) fn insert(&mut self, binary: BinaryWithSource, ui: &Ui) {
         binary.warn_if_unoptimized(&self.platform, ui);
         self.binaries.set(binary.role, binary.artifact.clone());
+        if let Some(url) = binary.download_url() {
+            self.binaries.engine_url = Some(url);
+        }
         self.sources.push(binary);
+    }
+
+    /// Returns the contents of the engine binary, or `None` if the forest's stored copy is used.
+    pub(crate) fn engine_contents(&self) -> Option<&[u8]> {
+        let engine = self.sources.iter().find(|binary| binary.artifact == self.binaries.engine)?;
+        Some(&engine.bytes)
     }
 
     /// Returns the path of the engine binary, if it is a file on this machine.
@@ -133,8 +147,10 @@ impl NodeBinarySet {
     /// Returns a [`CliError`] if one cannot be copied.
     pub(crate) fn store(&self, cache: &ArtifactCache) -> Result<(), CliError> {
         for binary in &self.sources {
-            if let BinarySource::File(path) = &binary.source {
-                cache.insert_file(&binary.artifact, path)?;
+            match &binary.source {
+                BinarySource::File(path) => cache.insert_file(&binary.artifact, path)?,
+                BinarySource::Download(_) => cache.insert(&binary.artifact, binary.bytes.as_slice())?,
+                BinarySource::PlannedDownload(_) => {}
             }
         }
         Ok(())
@@ -142,6 +158,56 @@ impl NodeBinarySet {
 }
 
 impl BinaryWithSource {
+    /// Reads or downloads the binary at `location`, and checks that it can serve in this `role` on the `platform`.
+    ///
+    /// # Errors
+    /// Returns a [`CliError`] that names the path or URL, and says why it is unavailable or unsuitable.
+    pub(crate) async fn from_location(
+        role: NodeBinaryKind,
+        location: &BinaryLocation,
+        platform: &TargetPlatform,
+        env: &EnvironmentVariables,
+        ui: &Ui,
+    ) -> Result<Self, CliError> {
+        match location {
+            BinaryLocation::File(path) => Self::from_file(role, path, platform).await,
+            BinaryLocation::Url(source) => Box::pin(Self::from_url(role, source, platform, env, ui)).await,
+        }
+    }
+
+    async fn from_url(
+        role: NodeBinaryKind,
+        source: &BinaryUrl,
+        platform: &TargetPlatform,
+        env: &EnvironmentVariables,
+        ui: &Ui,
+    ) -> Result<Self, CliError> {
+        // morpheus checks the other programs by running them.
+        if role != NodeBinaryKind::Engine(EngineKind::Nimsforest) {
+            let message = "a URL applies only to NimsForest, but the forest runs nats-server; nothing was changed; \
+                           select a release with --engine-version";
+            return Err(CliError::new(Reason::BinaryKind, message));
+        }
+
+        // A stored copy still serves after the URL has moved on to another release.
+        let artifact_with = |digest| artifact_for(role.program_name(), platform, digest);
+        let (bytes, digest) = if let Some(digest) = source.sha256
+            && let Some(copy) = ArtifactCache::find_in_any_forest(&artifact_with(digest), env)
+        {
+            (read_binary(&copy)?, digest)
+        } else {
+            nimsforest_download::fetch(source, ui).await?
+        };
+
+        validate_binary(role, source.url.as_str(), &bytes, platform)?;
+        Ok(Self {
+            artifact: artifact_with(digest),
+            bytes,
+            source: BinarySource::Download(source.url.clone()),
+            role,
+        })
+    }
+
     /// Reads the file at `path`, and checks that it can serve in this `role` on the `platform`.
     pub(crate) async fn from_file(
         role: NodeBinaryKind,
@@ -188,11 +254,18 @@ impl BinaryWithSource {
         }
     }
 
+    fn download_url(&self) -> Option<Url> {
+        match &self.source {
+            BinarySource::Download(url) => Some(url.clone()),
+            BinarySource::File(_) | BinarySource::PlannedDownload(_) => None,
+        }
+    }
+
     /// Returns the binary's path or URL, for display.
     pub(crate) fn describe_source(&self) -> String {
         match &self.source {
             BinarySource::File(path) => path.display().to_string(),
-            BinarySource::PlannedDownload(url) => redact_url(url),
+            BinarySource::Download(url) | BinarySource::PlannedDownload(url) => redact_url(url),
         }
     }
 }
@@ -218,12 +291,17 @@ async fn find_engine(
 ) -> Result<BinaryWithSource, CliError> {
     let role = NodeBinaryKind::Engine(kind);
     let architecture = platform.architecture.name();
-    let outcome = match (role.named_in(args), &config.binary) {
-        (Some(path), _) => NatsServerDownloadOutcome::Cached(path.to_owned()),
+    let NatsServerDownloader { env, ui, .. } = downloader;
+    let outcome = match (&role.named_in(args), &config.binary) {
         (None, _) if let Some(version) = args.engine_version => {
             engine_binary::find_or_download_release(version, architecture, downloader).await?
         }
-        (None, Some(path)) => NatsServerDownloadOutcome::Cached(resolve_file(path, "engine.binary")?),
+        (Some(location), _) | (None, Some(location @ BinaryLocation::Url(_))) => {
+            return BinaryWithSource::from_location(role, location, platform, env, ui).await;
+        }
+        (None, Some(BinaryLocation::File(path))) => {
+            NatsServerDownloadOutcome::Cached(resolve_file(path, "engine.binary")?)
+        }
         (None, None) if kind == EngineKind::NatsServer => match search(role, platform, downloader).await {
             Ok(path) => NatsServerDownloadOutcome::Cached(path),
             Err(not_found) => {
@@ -260,7 +338,7 @@ async fn find_standby_server(
 
 /// Returns the configured engine kind, or infers it from the file name of the binary.
 fn infer_engine_kind(engine: &EngineBinarySelectionConfig) -> EngineKind {
-    let file_name = engine.binary.as_deref().and_then(Path::file_name);
+    let file_name = engine.binary_path().and_then(Path::file_name);
     engine.kind.unwrap_or(match file_name {
         Some(name) if !name.to_string_lossy().starts_with("nats-server") => EngineKind::Nimsforest,
         _ => EngineKind::NatsServer,

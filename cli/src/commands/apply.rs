@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use clap::Args;
-use forest_core::binary::EngineKind;
+use forest_core::binary_location::BinaryLocation;
 use forest_core::reason::Reason;
 use forest_core::signed_document::ForestDocument;
 use forest_core::spec::{EngineSpec, ForestSpec, MachineProviderKind};
@@ -204,7 +204,9 @@ impl ApplyOperation<'_> {
     /// so the checks that would trust it are left out until it `is_confirmed`.
     async fn plan(&self, change: &mut Change<'_>, is_confirmed: bool) -> Result<Plan, CliError> {
         let cx = change.executor.cx;
-        let names_server = self.spec.engine.binary.is_some() || self.spec.engine.standby_binary.is_some();
+        // A download is never run, so its checks need not wait.
+        let names_server = matches!(self.spec.engine.binary, Some(BinaryLocation::File(_)))
+            || self.spec.engine.standby_binary.is_some();
         change.target = Target::new(&change.observed);
         change.executor.inputs = LocalInputs::default();
         change.executor.is_spec_unconfirmed = !is_confirmed;
@@ -281,9 +283,8 @@ impl ApplyOperation<'_> {
         binaries.agent_binary.clone_from(&self.args.agent_binary);
         binaries.engine_version = engine.version;
         binaries.standby_binary = engine.standby_binary;
-        match engine.kind {
-            Some(EngineKind::Nimsforest) => binaries.forest_binary = engine.binary,
-            Some(EngineKind::NatsServer) | None => binaries.engine_binary = engine.binary,
+        if let Some(location) = engine.binary {
+            binaries.set_engine(engine.kind, location);
         }
         let launch_options = EngineEnvAndFileArgs { env: engine.env, env_file: None, files: engine.files };
         let inputs =
@@ -310,7 +311,13 @@ impl ApplyOperation<'_> {
         change.target.match_members(&spec, prune, force, &change.observed)?;
         let EngineSpec { binary, version, .. } = spec.engine;
         change
-            .set_binaries(UpgradeInputs { agent: None, engine: binary, version, allow_downgrade: downgrade })
+            .set_binaries(UpgradeInputs {
+                agent: None,
+                engine: binary,
+                version,
+                refreshes_url: false,
+                allow_downgrade: downgrade,
+            })
             .await
     }
 

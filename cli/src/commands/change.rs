@@ -460,6 +460,7 @@ pub(super) fn spec_file_advice(previous: &ForestDocument, document: &ForestDocum
     let file = sanitize::line(&deployment::section::<SpecFileName>(document).ok()?.0?);
     let forest = &document.forest;
     let is_outdated = document.spec != previous.spec
+        || deployment::pinned_engine_url(document) != deployment::pinned_engine_url(previous)
         || document.operators != previous.operators
         || !document.env.keys().eq(previous.env.keys());
     is_outdated.then(|| {

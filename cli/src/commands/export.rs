@@ -18,6 +18,7 @@ use crate::observe::majority::DocumentReading;
 use crate::observe::state::ObservedForest;
 use crate::plan::declarations::remaining_nodes;
 use crate::plan::members;
+use crate::record::deployment;
 use crate::ui::progress::ProgressReporter;
 use crate::ui::{CliCommandResult, CommandResult, Ui};
 
@@ -66,6 +67,7 @@ impl ExportSpecArgs {
             spec.engine.version =
                 running.or(spec.engine.version).or_else(|| registry.engine_version(&spec.name));
         }
+        spec.engine.binary = deployment::pinned_engine_url(&observed.document);
         spec.engine.env = observed.document.engine_variables().map(|(name, _)| name.clone()).collect();
         let files = &observed.document.engine_files;
         if self.dir.is_some() {

@@ -215,10 +215,14 @@ impl Change<'_> {
         self.inspect_machines().await?;
         let Executor { forest, options, inputs, cx, .. } = &mut self.executor;
         let agent = options.binaries.agent_binary.as_deref();
-        let engine = options.binaries.named_engine().map(|(_, path)| path);
-        if agent.or(engine).is_some() {
+        let mut engine = options.binaries.named_engine().map(|(_, location)| location);
+        if let Some(signed) = &forest.record.binaries {
+            engine = engine.filter(|location| !signed.has_engine_from(location));
+        }
+        if agent.is_some() || engine.is_some() {
             inputs.new_binaries = Some(
-                inspect_new_binaries(forest.provider, &forest.record, agent, engine, true, cx.ui).await?,
+                inspect_new_binaries(forest.provider, &forest.record, agent, engine.as_ref(), true, cx.ui)
+                    .await?,
             );
         }
         let is_complete = self.target.resume_all(&self.observed)?;

@@ -3,9 +3,10 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use forest_core::binary_location::BinaryLocation;
 use forest_core::version::NatsVersion;
 
-use crate::args::{DataSafetyArgs, TimeoutArg};
+use crate::args::{BinaryLocationParser, DataSafetyArgs, TimeoutArg};
 use crate::binaries::binary_search::search_binary;
 use crate::commands::change::{Change, UpgradeInputs};
 use crate::execute::ExecutionOptions;
@@ -18,6 +19,7 @@ use crate::ui::CommandResult;
 #[command(after_help = "Examples:
   morpheus upgrade grove --bundled-agent --engine-version 2.15.1
   morpheus upgrade grove --engine-binary ./nats-server
+  morpheus upgrade grove --forest-binary https://example.org/latest/forest-linux-amd64
   morpheus upgrade grove --agent-binary ./forest-agent")]
 pub struct UpgradeArgs {
     /// Name of the forest; optional if `MORPHEUS_FOREST` is set
@@ -31,9 +33,11 @@ pub struct UpgradeArgs {
     /// Upgrade to this release of nats-server; morpheus offers to download it for the nodes' architecture
     #[arg(long, value_name = "VERSION", group = "engine")]
     pub engine_version: Option<NatsVersion>,
-    /// Path of the new engine binary: nats-server or NimsForest, whichever the forest runs
-    #[arg(long, visible_alias = "forest-binary", value_name = "FILE", group = "engine")]
-    pub engine_binary: Option<PathBuf>,
+    /// Path of the new engine binary: nats-server or NimsForest, whichever the forest runs. NimsForest also takes an
+    /// HTTPS URL, which may end in #sha256=DIGEST
+    #[arg(long, visible_alias = "forest-binary", value_name = "FILE|URL", group = "engine")]
+    #[arg(value_parser = BinaryLocationParser)]
+    pub engine_binary: Option<BinaryLocation>,
     /// Allow an older nats-server, provided that it can read all streams
     #[arg(long, requires = "engine")]
     pub downgrade: bool,
@@ -72,6 +76,7 @@ impl UpgradeArgs {
                 agent,
                 engine,
                 version: self.engine_version,
+                refreshes_url: true,
                 allow_downgrade: self.downgrade,
             })
             .await?;

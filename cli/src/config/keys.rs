@@ -1,9 +1,10 @@
 //! The single definition of the keys of `config.yaml`, with their types, defaults and documentation.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
 use forest_core::binary::EngineKind;
+use forest_core::binary_location::BinaryLocation;
 use forest_core::jetstream_config::JetStreamSection;
 pub use forest_core::spec::MachineProviderKind;
 use forest_core::yaml::{ConfigFile, ConfigKeySchema};
@@ -97,10 +98,12 @@ forest_core::config_sections! {
     /// The `engine` section of config.yaml.
     #[derive(Default, Deserialize)]
     EngineBinarySelectionConfig {
-        /// Program that provides the NATS server. Default: `nats-server`.
+        /// Program that provides the NATS server. Default: `nats-server`, or `nimsforest` if `binary` is a URL.
         kind: Option<EngineKind>,
-        /// Absolute path of the engine binary. Default: `nats-server` in `PATH`.
-        binary: Option<PathBuf> as "path",
+        /// Absolute path of the engine binary for new forests. NimsForest also takes an HTTPS URL, which may end in
+        /// `#sha256=DIGEST`. Default: `nats-server` in `PATH`.
+        #[schemars(extend("x-remedy" = "use an absolute path, or a URL such as https://HOST/PATH"))]
+        binary: Option<BinaryLocation> as "path or URL",
     }
 
     /// The `secrets` section of config.yaml.
@@ -110,6 +113,14 @@ forest_core::config_sections! {
         /// Seed of the operator key, which signs documents and unseals secrets. `config init` or the first `plant`
         /// creates it. `MORPHEUS_OPERATOR_KEY` overrides it.
         operator_key: Option<String>,
+    }
+}
+
+impl EngineBinarySelectionConfig {
+    /// Returns the path in `binary`, or `None` if that key is not set or is a URL.
+    #[must_use]
+    pub fn binary_path(&self) -> Option<&Path> {
+        self.binary.as_ref()?.as_path()
     }
 }
 

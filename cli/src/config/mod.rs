@@ -17,6 +17,7 @@ mod upload_guard;
 
 use std::path::Path;
 
+use forest_core::binary_location::BinaryLocation;
 use forest_core::jetstream_config::JetStreamSection;
 use forest_core::yaml::{ConfigError, ConfigField, ConfigProblem};
 
@@ -82,12 +83,35 @@ fn load_with<T>(path: &Path, parse: impl FnOnce(&str) -> Result<T, ConfigProblem
 fn parse_root(root: &ConfigField<'_>, env: &EnvironmentVariables) -> Result<CliConfig, ConfigProblem> {
     expand::decode::<Option<keys::RegistryStorageKind>>(&root.at("registry.type"), env)?;
     let provider = expand::decode(&root.at("machine.provider"), env)?;
-    let engine: EngineBinarySelectionConfig = expand::decode(&root.at("engine"), env)?;
-    if engine.binary.as_ref().is_some_and(|path| !path.is_absolute()) {
-        let remedy = "use a path that starts with /";
-        return Err(root.at("engine").problem_at("binary", "the value is not an absolute path", remedy));
-    }
+    let engine = parse_engine(&root.at("engine"), env)?;
     Ok(CliConfig { provider, engine, jetstream: expand::decode(&root.at("jetstream"), env)? })
+}
+
+fn parse_engine(
+    section: &ConfigField<'_>,
+    env: &EnvironmentVariables,
+) -> Result<EngineBinarySelectionConfig, ConfigProblem> {
+    // Only a path may have variables. A URL would send their values to its server.
+    let unexpanded: Option<BinaryLocation> = section.at("binary").decode()?;
+    let mut engine: EngineBinarySelectionConfig = expand::decode(section, env)?;
+
+    let refuse = |problem: &str, remedy: &str| Err(section.problem_at("binary", problem, remedy));
+    match &engine.binary {
+        Some(BinaryLocation::File(path)) if !path.is_absolute() => {
+            return refuse("the value is not an absolute path", "use a path that starts with /");
+        }
+        Some(BinaryLocation::Url(_)) => {
+            if engine.binary != unexpanded {
+                return refuse("a URL must not come from a variable", "write it in the file");
+            }
+            if engine.kind == Some(EngineKind::NatsServer) {
+                return refuse("a URL applies only to NimsForest", "use a path, or set `kind: nimsforest`");
+            }
+            engine.kind = Some(EngineKind::Nimsforest);
+        }
+        Some(BinaryLocation::File(_)) | None => {}
+    }
+    Ok(engine)
 }
 
 #[cfg(test)]

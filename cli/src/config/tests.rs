@@ -11,6 +11,7 @@ fn parse(text: &str) -> Result<CliConfig, ConfigError> {
         Path::new("config.yaml"),
         &EnvironmentVariables::from([
             ("MORPHEUS_BIN", "/opt/nats-server"),
+            ("MORPHEUS_URL", "https://a/hunter2"),
             ("HCLOUD_TOKEN", "hunter2"),
             ("MORPHEUS_TOKEN", "hunter2"),
         ]),
@@ -34,7 +35,7 @@ fn env_variables_in_used_config_values_are_expanded_and_those_in_unused_ones_may
     let text = "engine: { kind: nats-server, binary: \"${MORPHEUS_BIN}\" }\nsecrets: { hetzner_api_token: \"${NONE}\" }";
     let engine = parse(text).unwrap().engine;
     assert_eq!(engine.kind, Some(EngineKind::NatsServer));
-    assert_eq!(engine.binary, Some("/opt/nats-server".into()));
+    assert_eq!(engine.binary_path(), Some(Path::new("/opt/nats-server")));
 }
 
 #[test]
@@ -52,6 +53,13 @@ fn config_errors_name_the_key_line_and_column_but_never_a_secret() {
             "engine.binary: the variable HCLOUD_TOKEN holds a secret",
         ),
         ("engine:\n  binary: nats", ":4:11: engine.binary: "),
+        ("engine: { binary: 'https://a/${MORPHEUS_TOKEN}' }", "the URL must not contain a variable"),
+        ("engine: { binary: '${MORPHEUS_URL}' }", "a URL must not come from a variable"),
+        (
+            "engine: { binary: 'https://me:hunter2@a/b' }",
+            ":3:19: engine.binary: the URL must not contain a user",
+        ),
+        ("engine: { kind: nats-server, binary: 'https://a/b' }", "a URL applies only to NimsForest"),
         ("engine: { binary: nats }", "engine.binary: the value is not an absolute path"),
         ("engine: { binary: \"${MORPHEUS_NOPE}\" }", "the variable MORPHEUS_NOPE is not set"),
         ("machine: { ipv4: { enabled: perhaps } }", "neither true nor false"),

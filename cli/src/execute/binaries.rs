@@ -4,6 +4,7 @@
 use std::path::Path;
 
 use forest_core::binary::{BinaryDownloadUrlAndDigest, EngineKind};
+use forest_core::binary_location::BinaryLocation;
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
@@ -36,7 +37,7 @@ pub(crate) async fn inspect_new_binaries(
     provider: &Provider,
     record: &ForestRecord,
     agent: Option<&Path>,
-    engine: Option<&Path>,
+    engine: Option<&BinaryLocation>,
     may_run_servers: bool,
     ui: &Ui,
 ) -> Result<NodeBinarySet, CliError> {
@@ -59,18 +60,22 @@ pub(crate) async fn inspect_new_binaries(
         let args = NodeBinaryAndMachineArgs { agent_binary: Some(agent.to_owned()), ..Default::default() };
         let config = EngineBinarySelectionConfig {
             kind: kind.or(Some(EngineKind::NatsServer)),
-            binary: Some(engine.to_owned()),
+            binary: Some(engine.clone()),
         };
         let downloader = NatsServerDownloader { ui, env: &provider.env, dry_run: false };
         return NodeBinarySet::find(&args, &config, platform, downloader).await;
     };
     let platform = platform(CpuArchitecture::from_target_name(&signed.architecture))?;
     let mut set = NodeBinarySet { binaries: signed.clone(), sources: Vec::new(), platform };
-    for (role, path) in [(NodeBinaryKind::Agent, agent), (NodeBinaryKind::Engine(signed.engine_kind), engine)]
-    {
-        if let Some(path) = path {
-            set.insert(BinaryWithSource::from_file(role, path, &set.platform).await?, ui);
-        }
+    if let Some(path) = agent {
+        set.insert(BinaryWithSource::from_file(NodeBinaryKind::Agent, path, &set.platform).await?, ui);
+    }
+    if let Some(location) = engine {
+        let role = NodeBinaryKind::Engine(signed.engine_kind);
+        set.insert(
+            BinaryWithSource::from_location(role, location, &set.platform, &provider.env, ui).await?,
+            ui,
+        );
     }
     Ok(set)
 }

@@ -84,7 +84,8 @@ pub(crate) async fn find_server_for_snapshots(
                 .path(binaries.witness.as_ref().unwrap_or(&binaries.engine)),
         )
     });
-    let configured = engine.binary.filter(|_| engine.kind != Some(EngineKind::Nimsforest));
+    let configured =
+        engine.binary_path().map(PathBuf::from).filter(|_| engine.kind != Some(EngineKind::Nimsforest));
     for path in own.into_iter().chain(configured).chain(candidate_paths(
         "nats-server",
         std::env::consts::ARCH,

@@ -79,22 +79,21 @@ impl BinarySelection<'_> {
         cache: &ArtifactCache,
     ) -> Result<NodeBinarySet, CliError> {
         let forest = &self.record.id;
-        let ui = self.downloader.ui;
+        let NatsServerDownloader { env, ui, .. } = self.downloader;
         require_forest_engine(self.args, forest, signed.engine_kind)?;
         let mut set =
             NodeBinarySet { binaries: signed.clone(), sources: Vec::new(), platform: self.platform.clone() };
         for (role, artifact) in signed.with_roles() {
-            match role.named_in(self.args) {
-                Some(path)
+            match role.named_in(self.args).filter(|location| !signed.has_engine_from(location)) {
+                Some(location)
                     if self.prefers_named
-                        || artifact.matches_file(path)
+                        || location.as_path().is_some_and(|path| artifact.matches_file(path))
                         || !self.has_copy(artifact, cache).await? =>
                 {
-                    set.insert(BinaryWithSource::from_file(role, path, &self.platform).await?, ui);
+                    set.insert(BinaryWithSource::from_location(role, &location, &self.platform, env, ui).await?, ui);
                 }
-                Some(path) => ui.print_info(&format!(
-                    "note: {} is not used, because forest {forest} runs {}; `morpheus upgrade` changes that",
-                    path.display(),
+                Some(location) => ui.print_info(&format!(
+                    "note: {location} is not used, because forest {forest} runs {}; `morpheus upgrade` changes that",
                     artifact.file
                 )),
                 None if self.has_copy(artifact, cache).await? => {}
@@ -108,7 +107,8 @@ impl BinarySelection<'_> {
         Ok(cache.contains(artifact) || self.machines.find_artifact(self.record, artifact).await?)
     }
 
-    /// Returns the installed, downloaded or configured binary that has the digest of `artifact`.
+    /// Returns the installed, downloaded or configured binary that has the digest of `artifact`. The last resort is
+    /// the URL from which it came.
     async fn search_by_digest(
         &self,
         role: NodeBinaryKind,
@@ -117,11 +117,18 @@ impl BinarySelection<'_> {
     ) -> Result<BinaryWithSource, CliError> {
         let mut paths =
             candidate_paths(role.program_name(), self.platform.architecture.name(), self.downloader.env);
-        paths.extend(self.config.binary.clone());
+        paths.extend(self.config.binary_path().map(PathBuf::from));
         let downloads = self.downloader.directory().and_then(|dir| dir.read_dir().ok());
         paths.extend(downloads.into_iter().flatten().flatten().map(|entry| entry.path()));
         if let Some(path) = paths.iter().find(|path| artifact.matches_file(path)) {
             return BinaryWithSource::from_file(role, path, &self.platform).await;
+        }
+
+        if let NodeBinaryKind::Engine(_) = role
+            && let Some(url) = self.record.binaries.as_ref().and_then(NodeBinaries::pinned_engine_url)
+        {
+            let NatsServerDownloader { env, ui, .. } = self.downloader;
+            return BinaryWithSource::from_location(role, &url, &self.platform, env, ui).await;
         }
         Err(missing_binary_error(self.record, role, artifact, cache))
     }

@@ -119,8 +119,9 @@ pub(crate) async fn check_setup(
     let path = locate_config(config_path, env).path;
     let config = path.as_ref().and_then(|path| config::CliConfig::load(path, env).ok());
     let engine = config.as_ref().map(|config| &config.engine);
-    if let Some(binary) =
-        engine.and_then(|engine| engine.binary.as_deref()).filter(|_| is_selected(SetupCheckArea::Config))
+    if let Some(binary) = engine
+        .and_then(EngineBinarySelectionConfig::binary_path)
+        .filter(|_| is_selected(SetupCheckArea::Config))
     {
         let supported = crate::binaries::upgrade_check::require_supported_file(binary);
         checks.record("config", "engine.binary", supported.map(|()| binary.display().to_string()));

@@ -68,7 +68,7 @@ impl Planner<'_> {
         // A cancelled upgrade is not inherited, but may have left a node at its gate too.
         let earlier = journal::resumable_rolls(&observed.document)
             .find(|roll| matches!(roll.change, NodeChange::Binaries(_)));
-        let is_rollback = upgrade.previous.as_ref() == Some(&wanted)
+        let is_rollback = upgrade.previous.as_ref().is_some_and(|previous| previous.all().eq(wanted.all()))
             && (is_new_agent || is_new_engine || earlier.as_ref().is_some_and(|earlier| earlier.is_rollback));
 
         // A node that does not say what it runs is assumed to run what was signed, if it has had its turn.
@@ -104,10 +104,13 @@ impl Planner<'_> {
         if is_new_agent || !agents.is_empty() {
             self.describe(ChangeAction::Change, "forest-agent", describe_digest(&wanted.agent.sha256));
         }
-        if is_new_engine || !restarted.is_empty() {
+        // A new URL is signed even if it serves the same file. Otherwise a later `apply` would download it again.
+        let is_new_url = signed.as_ref().is_some_and(|signed| signed.engine_url != wanted.engine_url);
+        if is_new_engine || is_new_url || !restarted.is_empty() {
             let running: Vec<String> = observed.server_versions().iter().map(ToString::to_string).collect();
             let (key, detail) = match version.filter(|version| running != [version.to_string()]) {
                 Some(version) => ("engine.version", format!("{} → {version}", running.join(", "))),
+                None if let Some(url) = wanted.pinned_engine_url() => ("engine.binary", format!("to {url}")),
                 None => ("engine.binary", describe_digest(&wanted.engine.sha256)),
             };
             self.describe(ChangeAction::Change, key, detail);

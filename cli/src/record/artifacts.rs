@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use forest_core::binary::{BinaryDownloadUrlAndDigest, ParseSha256Error, Sha256};
+use forest_core::binary_location::{BinaryLocation, BinaryUrl};
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
@@ -29,6 +30,9 @@ pub struct NodeBinaries {
     pub engine_kind: EngineKind,
     /// The engine binary.
     pub engine: ShareArtifactRef,
+    /// The URL from which morpheus downloaded the engine, or `None` if it was a file. Nodes never contact it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub engine_url: Option<Url>,
     /// The nats-server binary for the witness, if the engine is not nats-server itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub witness: Option<ShareArtifactRef>,
@@ -67,9 +71,28 @@ impl NodeBinaries {
     pub fn set(&mut self, role: NodeBinaryKind, binary: ShareArtifactRef) {
         match role {
             NodeBinaryKind::Agent => self.agent = binary,
-            NodeBinaryKind::Engine(_) => self.engine = binary,
+            NodeBinaryKind::Engine(_) => {
+                if self.engine != binary {
+                    self.engine_url = None;
+                }
+                self.engine = binary;
+            }
             NodeBinaryKind::Witness => self.witness = Some(binary),
         }
+    }
+
+    /// Returns the engine's URL with the digest that it had, or `None` if the engine was a file.
+    pub(crate) fn pinned_engine_url(&self) -> Option<BinaryLocation> {
+        let sha256 = self.engine.sha256.parse().ok()?;
+        Some(BinaryLocation::Url(BinaryUrl { url: self.engine_url.clone()?, sha256: Some(sha256) }))
+    }
+
+    /// Returns whether `location` is the URL from which the engine came, and asks for no other digest. Except in
+    /// `upgrade`, it then stands for the stored copy, whatever the URL serves by now.
+    pub(crate) fn has_engine_from(&self, location: &BinaryLocation) -> bool {
+        let BinaryLocation::Url(source) = location else { return false };
+        self.engine_url.as_ref() == Some(&source.url)
+            && source.sha256.is_none_or(|digest| digest.to_string() == self.engine.sha256)
     }
 
     /// Returns the agent, engine and witness binaries.
@@ -97,13 +120,13 @@ impl NodeBinaryKind {
         }
     }
 
-    /// Returns the file that the command line names for this role.
-    pub(crate) fn named_in(self, args: &NodeBinaryAndMachineArgs) -> Option<&Path> {
+    /// Returns the file or URL that the command line names for this role.
+    pub(crate) fn named_in(self, args: &NodeBinaryAndMachineArgs) -> Option<BinaryLocation> {
         match self {
-            Self::Agent => args.agent_binary.as_deref(),
-            Self::Engine(EngineKind::NatsServer) => args.engine_binary.as_deref(),
-            Self::Engine(EngineKind::Nimsforest) => args.forest_binary.as_deref(),
-            Self::Witness => args.standby_binary.as_deref(),
+            Self::Agent => args.agent_binary.clone().map(BinaryLocation::File),
+            Self::Engine(EngineKind::NatsServer) => args.engine_binary.clone().map(BinaryLocation::File),
+            Self::Engine(EngineKind::Nimsforest) => args.forest_binary.clone(),
+            Self::Witness => args.standby_binary.clone().map(BinaryLocation::File),
         }
     }
 }

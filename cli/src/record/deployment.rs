@@ -4,6 +4,7 @@
 //! The registry lists binaries too, but only so that unused files can be deleted from the share. If it
 //! selected them, an attacker on one node could make all others run arbitrary code as root.
 
+use forest_core::binary_location::BinaryLocation;
 use forest_core::reason::Reason;
 use forest_core::signed_document::ForestDocument;
 use forest_core::spec::MachineProviderKind;
@@ -66,6 +67,11 @@ impl DeploymentSection for SpecFileName {
 /// Returns the provisioning ID of the forest that `document` describes, unless nothing has been deployed to it.
 pub(crate) fn provisioning_id(document: &ForestDocument) -> Option<&str> {
     document.deployment.get(ProvisioningId::KEY).and_then(Value::as_str)
+}
+
+/// Returns the URL and the digest of the engine in `document`, or `None` if it is not known to have come from a URL.
+pub(crate) fn pinned_engine_url(document: &ForestDocument) -> Option<BinaryLocation> {
+    section::<SignedBinaries>(document).ok()??.pinned_engine_url()
 }
 
 /// Returns a section of `document`.

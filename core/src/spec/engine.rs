@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::is_default;
 use crate::binary::EngineKind;
+use crate::binary_location::BinaryLocation;
 use crate::env_var;
 use crate::version::{MIN_SUPPORTED_VERSION, NatsVersion};
 use crate::yaml::{ConfigField, ConfigProblem};
@@ -24,11 +25,12 @@ pub struct EngineSpec {
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(with = "Option<String>", extend("x-type" = "version", "x-remedy" = "write all three numbers"))]
     pub version: Option<NatsVersion>,
-    /// The engine's binary, instead of `version`. If its contents change, the nodes are upgraded one at a time.
-    /// Default: the current binary.
+    /// The engine's binary, instead of `version`. If the file's contents change, the nodes are upgraded one at a time.
+    /// NimsForest also takes an HTTPS URL, which may end in `#sha256=DIGEST`. It is downloaded again only if you change
+    /// the URL or the digest. Default: the current binary.
     #[serde(default, skip_serializing_if = "is_default")]
-    #[schemars(extend("x-type" = "path"))]
-    pub binary: Option<PathBuf>,
+    #[schemars(extend("x-type" = "path or URL", "x-remedy" = "use a path, or a URL such as https://HOST/PATH"))]
+    pub binary: Option<BinaryLocation>,
     /// The nats-server that stands by for NimsForest in a new forest. Default: a matching server in `PATH`, or a
     /// download.
     #[serde(default, skip_serializing_if = "is_default")]

@@ -44,6 +44,7 @@ use std::path::Path;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::binary_location::BinaryLocation;
 use crate::id::ForestId;
 use crate::jetstream_config::JetStreamSection;
 use crate::signed_document::OperatorPublicKey;
@@ -295,7 +296,10 @@ impl ForestSpec {
     /// Makes the spec's relative paths relative to `dir`, which is the directory of its file.
     pub fn resolve_paths(&mut self, dir: &Path) {
         let EngineSpec { binary, standby_binary, files, .. } = &mut self.engine;
-        for path in binary.iter_mut().chain(standby_binary).chain(files) {
+        if let Some(BinaryLocation::File(path)) = binary {
+            *path = dir.join(&path);
+        }
+        for path in standby_binary.iter_mut().chain(files) {
             *path = dir.join(&path);
         }
         if let Some(files) = &mut self.clients.certificate {

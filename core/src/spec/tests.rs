@@ -95,6 +95,8 @@ fn spec_error_has_a_line_a_column_and_a_suggestion() {
         ("monitoring_from: [any, 10.0.0.1]", ":2:18: monitoring_from: `any` already includes"),
         ("provider: local\nmachines: [a]", ":3:11: machines: applies only to the provider ssh"),
         ("nodes: 3\nmachines: [a]", ":2:8: nodes: differs from the number of machines, which is 1"),
+        ("engine: { binary: 'https://a/b' }", ":2:19: engine.binary: a URL applies only to NimsForest"),
+        ("engine: { binary: 'http://a/b' }", ":2:19: engine.binary: the URL must start with https://"),
         ("engine: { version: 2.9.0 }", ":2:20: engine.version: is too old; use 2.12.0 or newer"),
         ("engine: { version: 2.15.1, binary: a }", ":2:20: engine.version: conflicts with engine.binary"),
     ] {

@@ -6,6 +6,7 @@ use super::accounts::SHARING_KINDS;
 use super::{ClientProtocol, FieldValues, ForestSpec, MAX_NODES, MachineProviderKind, account_key};
 use crate::account::DEFAULT_ACCOUNT;
 use crate::binary::EngineKind;
+use crate::binary_location::BinaryLocation;
 use crate::jetstream_config::EMBEDDED_SERVER_RESTRICTION;
 use crate::size::format_bytes;
 use crate::subjects::{subject_covers, subjects_overlap};
@@ -231,6 +232,10 @@ fn check_engine(spec: &ForestSpec, root: &ConfigField<'_>) -> Result<(), ConfigP
         ));
     }
     if engine.kind != Some(EngineKind::Nimsforest) {
+        if let Some(BinaryLocation::Url(_)) = engine.binary {
+            let remedy = "set `kind: nimsforest`, or select a release of nats-server with engine.version";
+            return Err(root.problem_at("engine.binary", "a URL applies only to NimsForest", remedy));
+        }
         return match ["engine.standby_binary", "engine.files"].into_iter().find_map(|key| root.get(key)) {
             Some(field) => {
                 Err(field.problem("applies only to NimsForest", "remove it, or set `kind: nimsforest`"))

@@ -85,7 +85,7 @@ fn sample_config_files_keep_their_settings() {
     let text = read_sample("0.1/operator/config.yaml");
     let config = CliConfig::parse(&text, Path::new("config.yaml"), &env).unwrap();
     assert_eq!(config.provider, Some(MachineProviderKind::Hetzner));
-    assert_eq!(config.engine.binary, Some("/usr/bin/nats-server".into()));
+    assert_eq!(config.engine.binary_path(), Some(Path::new("/usr/bin/nats-server")));
 
     let settings = agent_settings();
     assert_eq!(settings.node, first_node());

@@ -124,7 +124,7 @@ fn deploying_nimsforest_also_ships_a_nats_server_binary_for_the_quorum_witness()
     write_executable_with(&dir, "nats-server-x86_64", &server("v2.15.1"));
     let matching = write_executable_with(&dir, "nats-server", &server("v2.12.8"));
     let engine = EngineBinarySelectionConfig {
-        binary: Some(dir.path().join("nims")),
+        binary: Some(BinaryLocation::File(dir.path().join("nims"))),
         ..EngineBinarySelectionConfig::default()
     };
     let binaries = find(&dir, &engine, CpuArchitecture::X86).unwrap().binaries;
@@ -140,7 +140,7 @@ fn configured_binary_of_the_other_engine_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     write_executable(&dir, "forest-agent", X86);
     for (kind, text) in [(EngineKind::NatsServer, NIMSFOREST), (EngineKind::Nimsforest, "")] {
-        let binary = Some(write_executable_with(&dir, "engine", text));
+        let binary = Some(BinaryLocation::File(write_executable_with(&dir, "engine", text)));
         let engine = EngineBinarySelectionConfig { kind: Some(kind), binary };
         assert_eq!(find(&dir, &engine, CpuArchitecture::X86).unwrap_err().reason, Reason::BinaryKind);
     }
@@ -206,7 +206,7 @@ fn nats_server_download_for_the_quorum_witness_has_the_minor_version_nimsforest_
     let dir = tempfile::tempdir().unwrap();
     write_executable(&dir, "forest-agent", X86);
     let engine = EngineBinarySelectionConfig {
-        binary: Some(write_executable_with(&dir, "nims", NIMSFOREST)),
+        binary: Some(BinaryLocation::File(write_executable_with(&dir, "nims", NIMSFOREST))),
         ..EngineBinarySelectionConfig::default()
     };
 

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use forest_core::backup::BucketCredentials;
 use forest_core::binary::EngineKind;
+use forest_core::binary_location::BinaryLocation;
 use forest_core::engine_files::EngineFiles;
 use forest_core::id::ForestId;
 use forest_core::jetstream_config::EMBEDDED_SERVER_RESTRICTION;
@@ -17,7 +18,7 @@ use forest_core::version::NatsVersion;
 use serde_json::Value;
 
 use crate::args::EngineEnvAndFileArgs;
-use crate::binaries::engine_binary::{StandbyServerRequirement, find_or_download_release, read_binary};
+use crate::binaries::engine_binary::{StandbyServerRequirement, find_or_download_release};
 use crate::binaries::upgrade_check::{self, PreUpgradeForestState};
 use crate::clients::passwords;
 use crate::clients::supplied_certificate::load_supplied_certificate;
@@ -61,9 +62,11 @@ pub(crate) struct NewForestInputs<'a> {
 #[derive(Debug, Default)]
 pub(crate) struct UpgradeInputs {
     pub(crate) agent: Option<PathBuf>,
-    pub(crate) engine: Option<PathBuf>,
+    pub(crate) engine: Option<BinaryLocation>,
     /// A release of nats-server, instead of `engine`.
     pub(crate) version: Option<NatsVersion>,
+    /// Whether to download `engine` even if it is the URL from which the forest's engine came.
+    pub(crate) refreshes_url: bool,
     pub(crate) allow_downgrade: bool,
 }
 
@@ -144,6 +147,7 @@ impl<'a> Change<'a> {
             quote.map_err(|error| mistake.filter(|_| error.reason != Reason::BinaryKind).unwrap_or(error))?;
         let engine = quote.binaries.engine_kind;
         let local_engine = quote.local_engine.clone();
+        let engine_url = quote.binaries.pinned_engine_url();
         check_engine(engine, &spec, &document.engine_files, inputs.accept_exposure)?;
         spec.engine.kind = Some(engine);
         document.spec.engine.version = spec.engine.version;
@@ -163,6 +167,9 @@ impl<'a> Change<'a> {
             engine.display_name()
         );
         summary.changes.push(PlannedChange::new(ChangeAction::Plant, id.as_str(), detail));
+        if let Some(url) = engine_url {
+            summary.add(ChangeAction::Add, "engine.binary", url.to_string());
+        }
         summary
             .changes
             .extend(engine_files::describe_changes(&EngineFiles::default(), &document.engine_files));
@@ -379,10 +386,15 @@ impl<'a> Change<'a> {
     /// # Errors
     /// Fails if a binary does not suit the nodes or their stores.
     pub(crate) async fn set_binaries(&mut self, inputs: UpgradeInputs) -> Result<(), CliError> {
-        let UpgradeInputs { agent, mut engine, mut version, allow_downgrade } = inputs;
+        let UpgradeInputs { agent, mut engine, mut version, refreshes_url, allow_downgrade } = inputs;
         let LocatedForest { provider, record, nodes } = &self.executor.forest;
         let is_nimsforest = self.observed.engine_kind() == Some(EngineKind::Nimsforest);
         let mut roles = BinaryRoles { agent: agent.is_some(), engine: engine.is_some() };
+        // The role stays selected, so that a node which runs another binary gets the stored copy.
+        if !refreshes_url && let Some(signed) = &record.binaries {
+            engine = engine.filter(|location| !signed.has_engine_from(location));
+        }
+
         if let Some(version) = version {
             if is_nimsforest {
                 let message = format!(
@@ -401,7 +413,8 @@ impl<'a> Change<'a> {
                 engine =
                     find_or_download_release(version, self.node_architecture()?, self.executor.downloader())
                         .await?
-                        .into_path();
+                        .into_path()
+                        .map(BinaryLocation::File);
             }
         }
         if roles == BinaryRoles::default() {
@@ -412,7 +425,7 @@ impl<'a> Change<'a> {
             provider,
             record,
             agent.as_deref(),
-            engine.as_deref(),
+            engine.as_ref(),
             may_run,
             self.executor.cx.ui,
         )
@@ -425,9 +438,9 @@ impl<'a> Change<'a> {
             );
             let (Ok(running) | Err(running)) = wait.await;
             let stores = PreUpgradeForestState::new(running, &nodes.targets, &self.registry, &record.id);
-            match &engine {
-                Some(path) if is_nimsforest => {
-                    stores.check_standby_servers(StandbyServerRequirement::of(&read_binary(path)?))?;
+            match engine.as_ref().and_then(BinaryLocation::as_path) {
+                _ if is_nimsforest && let Some(contents) = files.engine_contents() => {
+                    stores.check_standby_servers(StandbyServerRequirement::of(contents))?;
                 }
                 Some(path) if may_run => version = upgrade_check::node_server_version(path).await.or(version),
                 Some(_) if record.binaries.as_ref() == Some(&files.binaries) => {
@@ -454,10 +467,8 @@ impl<'a> Change<'a> {
         self.target.set_binaries(&Some(files.binaries.clone()), roles, version, allow_downgrade)?;
         self.executor.inputs.new_binaries = Some(files);
         // New nodes of the same plan are ordered before the engine has been copied anywhere.
-        let named = &mut self.executor.options.binaries;
-        match is_nimsforest {
-            true => named.forest_binary = engine,
-            false => named.engine_binary = engine,
+        if let Some(location) = engine {
+            self.executor.options.binaries.set_engine(self.observed.engine_kind(), location);
         }
         Ok(())
     }

@@ -276,6 +276,7 @@ mod tests {
             agent: artifact("agent"),
             engine_kind: EngineKind::NatsServer,
             engine: artifact("nats"),
+            engine_url: None,
             witness: None,
         };
         let agent_yaml =

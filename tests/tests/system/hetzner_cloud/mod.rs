@@ -2,5 +2,6 @@
 
 mod commands;
 mod compromised;
+mod download;
 mod faults;
 mod forest;

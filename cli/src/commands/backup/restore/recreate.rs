@@ -8,6 +8,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use forest_core::binary::EngineKind;
+use forest_core::binary_location::BinaryLocation;
 use forest_core::reason::Reason;
 use forest_core::signed_document::{DocumentRejection, ForestDocument};
 use forest_core::spec::MachineProviderKind;
@@ -124,10 +125,11 @@ pub(super) async fn recreate_if_lost(
     restore.run_with(change).await.map(Some)
 }
 
-/// Selects this machine's copies of the binaries that the `lost` forest ran, unless the command line names an engine.
+/// Selects the binaries that the `lost` forest ran, from this machine's copies or from their URL, unless the command line
+/// names an engine.
 ///
 /// # Errors
-/// Fails with `binary_missing` if nothing supplies NimsForest, which cannot be downloaded as nats-server can.
+/// Fails with `binary_missing` if nothing supplies NimsForest.
 fn find_nimsforest(change: &mut Change<'_>, lost: &ForestDocument) -> Result<(), CliError> {
     let cx = change.executor.cx;
     let named = &mut change.executor.options.binaries;
@@ -135,11 +137,12 @@ fn find_nimsforest(change: &mut Change<'_>, lost: &ForestDocument) -> Result<(),
         return Ok(());
     }
     if let Some(signed) = deployment::section::<SignedBinaries>(lost)? {
-        let cache = ArtifactCache::of(&change.executor.forest.record, cx.env)?;
-        named.forest_binary = cache.copies_of_all_forests(&signed.engine).next();
+        let find_copy =
+            || ArtifactCache::find_in_any_forest(&signed.engine, cx.env).map(BinaryLocation::File);
+        named.forest_binary = signed.pinned_engine_url().or_else(find_copy);
         if named.forest_binary.is_some() && named.standby_binary.is_none() {
             named.standby_binary =
-                signed.witness.and_then(|server| cache.copies_of_all_forests(&server).next());
+                signed.witness.and_then(|server| ArtifactCache::find_in_any_forest(&server, cx.env));
         }
     }
     if named.forest_binary.is_some() || load_config(cx)?.engine.kind == Some(EngineKind::Nimsforest) {

@@ -46,6 +46,7 @@ pub(super) fn binaries(agent: &str, engine: &str) -> NodeBinaries {
         agent: artifact(agent),
         engine_kind: EngineKind::NatsServer,
         engine: artifact(engine),
+        engine_url: None,
         witness: None,
     }
 }

@@ -221,7 +221,7 @@ fn ignored_sections_warning(config_path: Option<&Path>, env: &EnvironmentVariabl
     let path = path.display();
     let sections = sections.join(", ");
     (!sections.is_empty())
-        .then(|| format!("{path}: these sections are ignored and can be deleted: {sections}"))
+        .then(|| format!("{path}: these settings are ignored and can be deleted: {sections}"))
 }
 
 /// The version of morpheus.

@@ -26,6 +26,12 @@ const LEGACY_KEY_MAPPING: [(&str, &str); 14] = [
     ("storage.local.path", "registry.path"),
 ];
 
+const NIMSFOREST_INSTALL_KEY: &str = "integration.nimsforest_install";
+const NIMSFOREST_URL_KEY: &str = "integration.nimsforest_download_url";
+/// The URL that the legacy tool uses if its configuration names none.
+const DEFAULT_NIMSFOREST_URL: &str =
+    "https://github.com/nimsforest/nimsforest2/releases/latest/download/forest-linux-amd64";
+
 /// Parses a configuration in the current or the legacy format.
 ///
 /// # Errors
@@ -34,7 +40,7 @@ pub fn parse_config(text: &str) -> Result<YamlNode, ConfigProblem> {
     raw::parse(text).map(|node| migrate(node).0)
 }
 
-/// Returns the names of the legacy configuration sections that contain ignored values.
+/// Returns the legacy sections and dotted keys that contain only ignored values, and can therefore be deleted.
 pub fn ignored_sections(text: &str) -> Vec<String> {
     raw::parse(text).map(|node| migrate(node).1).unwrap_or_default()
 }
@@ -47,14 +53,54 @@ fn migrate(mut root: YamlNode) -> (YamlNode, Vec<String>) {
         .partition(|(key, _)| LEGACY_SECTIONS.contains(&key.name.as_str()));
     *entries = current;
     let mut legacy = YamlNode { position: root.position, kind: YamlValue::Map(legacy) };
+    let original = legacy.clone();
+
     for (from, to) in LEGACY_KEY_MAPPING {
         if let Some(value) = remove_path(&mut legacy, from) {
             insert_if_absent(&mut root, to, first_list_item(value));
         }
     }
     fill_in_registry_url(&mut root);
-    let YamlValue::Map(remaining) = legacy.kind else { return (root, Vec::new()) };
-    (root, remaining.into_iter().filter(|(_, node)| has_value(node)).map(|(key, _)| key.name).collect())
+    migrate_nimsforest(&mut legacy, &mut root);
+
+    (root, list_ignored(&original, &legacy))
+}
+
+/// Makes NimsForest the engine if the `legacy` sections ask for it. Keys that have no effect stay in `legacy`.
+fn migrate_nimsforest(legacy: &mut YamlNode, root: &mut YamlNode) {
+    let is_overridden = root.find("engine.binary").is_some()
+        || root.find("engine.kind").and_then(YamlNode::text) == Some("nats-server");
+    let is_requested = match legacy.find(NIMSFOREST_INSTALL_KEY).and_then(YamlNode::text) {
+        // The legacy tool also reads the booleans of YAML 1.1.
+        Some(text) => matches!(text.to_lowercase().as_str(), "true" | "yes" | "y" | "on"),
+        None => legacy.find(NIMSFOREST_URL_KEY).is_some_and(has_value),
+    };
+    if is_overridden || !is_requested {
+        return;
+    }
+
+    let position = legacy.position;
+    let text_node = |text: &str| YamlNode { position, kind: YamlValue::Text(text.to_owned()) };
+    remove_path(legacy, NIMSFOREST_INSTALL_KEY);
+    let url = remove_path(legacy, NIMSFOREST_URL_KEY).filter(has_value);
+    insert_if_absent(root, "engine.binary", url.unwrap_or_else(|| text_node(DEFAULT_NIMSFOREST_URL)));
+    insert_if_absent(root, "engine.kind", text_node("nimsforest"));
+}
+
+/// Returns the dotted names of what is `remaining` of the `original` section after the migration. A section from which
+/// a value was taken must not be deleted, so its other keys are listed instead.
+fn list_ignored(original: &YamlNode, remaining: &YamlNode) -> Vec<String> {
+    let mut names = Vec::new();
+    for (key, rest) in remaining.entries() {
+        match original.find(&key.name) {
+            Some(whole) if whole != rest => {
+                names.extend(list_ignored(whole, rest).iter().map(|inner| format!("{}.{inner}", key.name)));
+            }
+            _ if has_value(rest) => names.push(key.name.clone()),
+            _ => {}
+        }
+    }
+    names
 }
 
 /// Removes placeholder values from a configuration. The legacy templates use `key: ""` for unset values and `none` for
@@ -182,5 +228,32 @@ mod tests {
         assert_eq!(ignored_sections(super::super::TEMPLATE), [""; 0]);
         let root = parse_config("machin: { provider: local }\n").unwrap();
         assert!(matches!(&root.kind, YamlValue::Map(entries) if entries[0].0.name == "machin"));
+    }
+
+    #[test]
+    fn legacy_integration_section_selects_nimsforest_and_its_url() {
+        for (keys, expected) in [
+            (
+                "nimsforest_install: true, nimsforest_download_url: 'https://a/b'",
+                ["nimsforest", "https://a/b"],
+            ),
+            ("nimsforest_download_url: 'https://a/b'", ["nimsforest", "https://a/b"]),
+            ("nimsforest_install: yes, nimsforest_download_url: ''", ["nimsforest", DEFAULT_NIMSFOREST_URL]),
+            ("nimsforest_install: false, nimsforest_download_url: 'https://a/b'", ["", ""]),
+            ("nimsforest_url: 'https://a/b'", ["", ""]),
+        ] {
+            let text = format!("integration: {{ {keys} }}");
+            assert_eq!(values_of(&text, &["engine.kind", "engine.binary"]), expected, "{keys}");
+        }
+    }
+
+    #[test]
+    fn legacy_section_is_called_ignored_only_if_none_of_its_keys_is_used() {
+        let legacy = "integration: { nimsforest_install: true, nimsforest_url: 'https://a' }";
+        assert_eq!(ignored_sections(legacy), ["integration.nimsforest_url"]);
+
+        for engine in ["kind: nats-server", "binary: /usr/sbin/nats-server"] {
+            assert_eq!(ignored_sections(&format!("{legacy}\nengine: {{ {engine} }}")), ["integration"]);
+        }
     }
 }

@@ -24,7 +24,7 @@ const MAX_YAML_NODES: usize = 10_000;
 const MAX_NESTING_DEPTH: usize = 16;
 
 /// A YAML value and its position in the file.
-#[derive(Debug)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct YamlNode {
     /// The position at which the YAML value starts.
     pub position: YamlLineAndColumn,
@@ -33,7 +33,7 @@ pub struct YamlNode {
 }
 
 /// The type and content of a YAML value.
-#[derive(Debug)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum YamlValue {
     /// An empty value, `~` or `null`.
     Empty,
@@ -48,7 +48,7 @@ pub enum YamlValue {
 }
 
 /// A YAML mapping key and its position.
-#[derive(Debug)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct YamlKey {
     /// The position at which the YAML key starts.
     pub position: YamlLineAndColumn,

@@ -19,6 +19,7 @@ use serde_json::{Value, json};
 
 use super::accounts::{STAGING_PASSWORD, example_accounts};
 use super::hand_made::HandMadeHosts;
+use super::releases;
 use super::team::BackupBucket;
 use crate::common::cli_host::{LocalForestCliFixture, kill_matching};
 
@@ -67,7 +68,7 @@ impl JourneyForest {
             JourneyHosts::HandMade(hosts) => return hosts.start_nodes(nodes),
             JourneyHosts::Ssh(_) if !self.runs_nimsforest => return self.plant_from_spec(nodes),
             JourneyHosts::Ssh(_) => format!("ssh {} {}", self.take_machines(nodes).join(" "), agent()),
-            JourneyHosts::Cloud { .. } => format!("cloud --nodes {nodes} {}", agent()),
+            JourneyHosts::Cloud { .. } => return releases::plant_the_first_release(self, nodes),
             JourneyHosts::Local(_) if self.runs_nimsforest => {
                 format!("local --nodes {nodes} --accept-exposure")
             }

@@ -20,6 +20,7 @@ mod hostile_share;
 mod interrupted;
 mod plans;
 mod power_loss;
+mod releases;
 mod rescue;
 mod runner;
 mod scale;
@@ -70,7 +71,7 @@ journeys! {
     System nimsforest_in_the_cloud on cloud_nimsforest {
         commands::grow_to_three_nodes(1),
         deploy::deployments_lose_no_payment(3),
-        commands::upgrade_the_engine(3),
+        releases::upgrade_to_the_second_release(3),
         commands::promote_a_standby_node(3),
         deploy::webhooks_become_tasks_before_and_after_a_failover(3),
         commands::tear_down(3),

@@ -8,6 +8,7 @@ use forest_core::reason::Reason;
 use forest_core::secret::Secret;
 use forest_core::suggest::closest_match;
 use forest_core::yaml::ConfigError;
+use forest_core::yaml::raw::YamlNode;
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -25,6 +26,12 @@ pub enum ConfigFileCommand {
     /// Print the path of the configuration file in use
     #[command(after_help = "Examples:\n  morpheus config path")]
     Path,
+    /// Print a configuration value; secrets are masked
+    #[command(after_help = "Examples:\n  morpheus config get machine.provider")]
+    Get {
+        /// Configuration key, such as machine.provider
+        key: String,
+    },
     /// Set a configuration value; secrets are prompted for, or read from standard input
     #[command(after_help = "Examples:
   morpheus config set machine.provider hetzner
@@ -58,7 +65,7 @@ impl ConfigPathOutput {
 
 /// One setting of the configuration file.
 #[derive(Debug, Serialize, JsonSchema)]
-struct ConfigValueOutput<'a> {
+pub(super) struct ConfigValueOutput<'a> {
     key: &'a str,
     /// The value. Secrets are masked.
     value: &'a str,
@@ -89,16 +96,33 @@ pub(super) fn run(
         ConfigFileCommand::Path => {
             Ok(CliCommandResult::new(&ConfigPathOutput::new(&path), path.display().to_string()))
         }
-        ConfigFileCommand::Set { key, value } => set(&path, key, value.as_deref(), env),
+        ConfigFileCommand::Get { key } => get(&path, legacy::current_key(key), env),
+        ConfigFileCommand::Set { key, value } => set(&path, legacy::current_key(key), value.as_deref(), env),
         ConfigFileCommand::List => list(&path, env),
     }
 }
 
-fn list(path: &Path, env: &EnvironmentVariables) -> CommandResult {
+/// Validates the configuration file, and returns its values as they are written.
+fn read_values(path: &Path, env: &EnvironmentVariables) -> Result<YamlNode, ConfigError> {
     let text = config::read_config_file(path)?;
     CliConfig::parse(&text, path, env)?;
-    let root = legacy::parse_config(&text).map_err(|problem| ConfigError::invalid(path, &problem))?;
-    let values = config::display_values(&root);
+    legacy::parse_config(&text).map_err(|problem| ConfigError::invalid(path, &problem))
+}
+
+fn get(path: &Path, key: &str, env: &EnvironmentVariables) -> CommandResult {
+    require_known_key(key)?;
+    let Some(entry) = config::display_value(&read_values(path, env)?, key) else {
+        let message =
+            format!("{}: {key} is not set; set it with `morpheus config set {key}`", path.display());
+        return Err(CliError::new(Reason::ConfigInvalid, message));
+    };
+
+    let output = ConfigValueOutput { key, value: &entry.text, secret: is_secret(key) };
+    Ok(CliCommandResult::new(&output, &entry.text))
+}
+
+fn list(path: &Path, env: &EnvironmentVariables) -> CommandResult {
+    let values = config::display_values(&read_values(path, env)?);
     let outputs = values.iter().map(|entry| ConfigValueOutput {
         key: &entry.name,
         value: &entry.text,

@@ -63,6 +63,7 @@ const OUTPUT_SCHEMAS: &[NamedSchema] = &[
     ),
     output::<backup::verify::BackupVerifyOutput<'_>>("backup-verify", "morpheus backup verify"),
     output::<CompletionsOutput>("completions", "morpheus config completions, forest-agent completions"),
+    output::<config::ConfigValueOutput<'_>>("config-get", "morpheus config get"),
     output::<config::ConfigListOutput<'_>>("config-list", "morpheus config list"),
     output::<config::ConfigPathOutput>("config-path", "morpheus config path, morpheus config init"),
     output::<config::ConfigSetOutput<'_>>("config-set", "morpheus config set"),

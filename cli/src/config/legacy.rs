@@ -45,6 +45,23 @@ pub fn ignored_sections(text: &str) -> Vec<String> {
     raw::parse(text).map(|node| migrate(node).1).unwrap_or_default()
 }
 
+/// Returns the dotted key for a `name` that the legacy tool's `config get` and `config set` take. Any other name is
+/// returned unchanged.
+pub(crate) fn current_key(name: &str) -> &str {
+    match name.replace('-', "_").as_str() {
+        "hetzner_api_token" => "secrets.hetzner_api_token",
+        "storagebox_password" => "registry.password",
+        "machine_provider" => "machine.provider",
+        "ssh_key_name" => "machine.ssh.key_name",
+        "ssh_key_path" => "machine.ssh.key_path",
+        "ipv4_enabled" => "machine.ipv4.enabled",
+        "server_type" => "machine.hetzner.server_type",
+        "location" => "machine.hetzner.location",
+        "image" => "machine.hetzner.image",
+        _ => name,
+    }
+}
+
 fn migrate(mut root: YamlNode) -> (YamlNode, Vec<String>) {
     remove_placeholders(&mut root);
     let YamlValue::Map(entries) = &mut root.kind else { return (root, Vec::new()) };

@@ -34,6 +34,21 @@ fn config_can_be_created_located_changed_and_listed() {
 }
 
 #[test]
+fn config_get_prints_one_value_by_its_current_or_legacy_name() {
+    let home = TempHome::new();
+    home.run(&["config", "init"]).assert_exit_code(0);
+    home.run(&["config", "get", "machine.hetzner.location"]).assert_exit_code(78);
+    home.run(&["config", "get", "machine.providr"]).assert_exit_code(2);
+
+    home.run(&["config", "set", "location", "hel1"]).assert_exit_code(0);
+
+    for key in ["machine.hetzner.location", "location"] {
+        assert_eq!(home.run(&["config", "get", key]).assert_exit_code(0).stdout, "hel1\n");
+    }
+    assert_matches_schema("config-get", &home.run(&["config", "get", "location", "--json"]).json());
+}
+
+#[test]
 fn legacy_config_is_read_and_its_unused_sections_are_reported() {
     let home = TempHome::new();
     home.run(&["config", "init"]).assert_exit_code(0);
@@ -60,7 +75,9 @@ fn config_set_reads_a_secret_from_stdin_and_never_prints_it() {
     let file = home.path().join(".config/morpheus/config.yaml");
     assert!(std::fs::read_to_string(&file).unwrap().contains(SECRET));
     assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600);
-    for command in [&["config", "list"][..], &["config", "list", "--json"]] {
+    for command in
+        [&["config", "list"][..], &["config", "list", "--json"], &["config", "get", "hetzner_api_token"]]
+    {
         let output = home.run(command).assert_exit_code(0);
         assert!(output.stdout.contains("********") && !output.stdout.contains(SECRET), "{output:?}");
     }

@@ -12,6 +12,7 @@ pub mod instance_id;
 pub mod load_average;
 pub mod network;
 pub mod node_key;
+pub mod own_thread;
 pub mod service_user;
 pub mod share;
 pub mod signals;

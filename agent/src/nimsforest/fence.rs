@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::lease::LeaderLeaseTracker;
-use super::own_thread::run_on_own_thread;
+use crate::host::own_thread::run_on_own_thread;
 use crate::node::nimsforest::relay::HeldMessageRelayHandle;
 use crate::node::{ChildProcessName, DesiredRunSender, ObservedNodeState};
 use crate::servers::supervisor::ChildProcessControlRequest;

@@ -22,7 +22,6 @@ mod fence;
 pub mod holding;
 mod leader_announcement;
 pub mod lease;
-mod own_thread;
 mod pending_leaders;
 pub mod plan;
 mod port_discovery;

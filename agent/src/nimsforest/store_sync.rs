@@ -12,10 +12,10 @@ use std::time::{Duration, Instant};
 use forest_core::reason::Reason;
 use tokio::sync::watch;
 
-use super::own_thread::run_on_own_thread;
 use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::host::engine_dir::{EngineOwnedDir, ListingBudget, if_exists};
+use crate::host::own_thread::run_on_own_thread;
 use crate::node::ObservedNodeState;
 use crate::servers::engine::EngineProperties;
 use crate::servers::engine::store::STORE_SUBDIR;

@@ -5,7 +5,7 @@ use std::io;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 /// Runs `task` on the thread `name` until the future is dropped, or on the caller's if no thread can be started.
-pub(super) async fn run_on_own_thread<F>(name: &str, task: impl Fn() -> F)
+pub async fn run_on_own_thread<F>(name: &str, task: impl Fn() -> F)
 where
     F: Future<Output = ()> + Send + 'static,
 {

@@ -75,21 +75,37 @@ pub async fn serve_plain_http(listener: TcpListener, app: Router) -> Infallible 
 }
 
 /// Serves `app` forever. Dropping the future closes all connections.
-#[expect(clippy::disallowed_methods, reason = "the delay backs off after a failed accept")]
 pub(super) async fn accept(
     listener: TcpListener,
     app: Router,
     tls: impl Into<Option<TlsAcceptorCache>>,
     limits: HealthListenerLimits,
 ) -> Infallible {
-    let mut connections = HealthConnectionTasks::new(limits, app, tls.into());
+    let tls = tls.into();
+    let serve = move |stream, peer| serve_connection(stream, peer, app.clone(), tls.clone(), limits.timeouts);
+    accept_within_limits(listener, limits.connections, serve).await
+}
+
+/// Runs `serve` in a task for each connection and its peer's address, and aborts the tasks that `limits` evict. Dropping
+/// the future closes all connections.
+#[expect(clippy::disallowed_methods, reason = "the delay backs off after a failed accept")]
+pub async fn accept_within_limits<F>(
+    listener: TcpListener,
+    limits: ConnLimits,
+    serve: impl Fn(TcpStream, SocketAddr) -> F,
+) -> Infallible
+where
+    F: Future<Output = ()> + Send + 'static,
+{
+    let mut connections = ConnectionTasks::new(limits);
     loop {
         tokio::select! {
             accepted = listener.accept() => match accepted {
-                Ok((stream, peer)) => connections.admit(stream, peer).await,
+                Ok((stream, peer)) => connections.admit(peer, serve(stream, peer)).await,
                 Err(err) if is_client_disconnect(&err) => {}
                 Err(err) => {
-                    tracing::warn!(%err, "failed to accept a connection on the health port; retrying");
+                    let port = listener.local_addr().ok().map(|address| address.port());
+                    tracing::warn!(port, %err, "failed to accept a connection; retrying");
                     tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 }
             },
@@ -104,24 +120,21 @@ fn is_client_disconnect(err: &io::Error) -> bool {
     matches!(err.kind(), ConnectionAborted | ConnectionRefused | ConnectionReset)
 }
 
-/// The open connections to the health port and the tasks that serve them.
-struct HealthConnectionTasks {
+/// The open connections to a port and the tasks that serve them.
+struct ConnectionTasks {
     limiter: ConnLimiter<Id>,
     handles: HashMap<Id, AbortHandle>,
     tasks: JoinSet<()>,
-    limits: HealthListenerLimits,
-    app: Router,
-    tls: Option<TlsAcceptorCache>,
+    limits: ConnLimits,
 }
 
-impl HealthConnectionTasks {
-    fn new(limits: HealthListenerLimits, app: Router, tls: Option<TlsAcceptorCache>) -> Self {
-        let limiter = ConnLimiter::new(limits.connections);
-        Self { limiter, handles: HashMap::new(), tasks: JoinSet::new(), limits, app, tls }
+impl ConnectionTasks {
+    fn new(limits: ConnLimits) -> Self {
+        Self { limiter: ConnLimiter::new(limits), handles: HashMap::new(), tasks: JoinSet::new(), limits }
     }
 
     /// Serves a new connection, closing another one if a connection limit is reached.
-    async fn admit(&mut self, stream: TcpStream, peer: SocketAddr) {
+    async fn admit(&mut self, peer: SocketAddr, serve: impl Future<Output = ()> + Send + 'static) {
         while let Some(finished) = self.tasks.try_join_next_with_id() {
             self.remove_finished(finished);
         }
@@ -132,17 +145,12 @@ impl HealthConnectionTasks {
             self.limiter.remove(evicted);
         }
         // Wait until the evicted connection has released its descriptor.
-        while self.tasks.len() >= self.limits.connections.max_total {
+        while self.tasks.len() >= self.limits.max_total {
             let Some(finished) = self.tasks.join_next_with_id().await else { break };
             self.remove_finished(finished);
         }
-        let handle = self.tasks.spawn(serve_connection(
-            stream,
-            peer,
-            self.app.clone(),
-            self.tls.clone(),
-            self.limits.timeouts,
-        ));
+
+        let handle = self.tasks.spawn(serve);
         self.limiter.insert(handle.id(), peer.ip());
         self.handles.insert(handle.id(), handle);
     }

@@ -1,4 +1,4 @@
-//! Tracks the connections to the health port and decides which one to evict at a limit. Performs no I/O.
+//! Tracks the connections to a public port and decides which one to evict at a limit. Performs no I/O.
 //!
 //! A flood must not lock anyone out, so new connections are always admitted. If an address is at its own limit, its
 //! oldest connection is evicted. If the port is full, the oldest connection of the busiest network is evicted in favour
@@ -9,14 +9,15 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::net::{IpAddr, Ipv6Addr};
 
+/// The limits on the open connections to one port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct ConnLimits {
+pub struct ConnLimits {
     pub(super) max_total: usize,
     /// Maximum number of connections from one address.
     pub(super) max_per_address: usize,
 }
 
-/// The open connections to the health port, oldest first. `K` identifies a connection.
+/// The open connections to a port, oldest first. `K` identifies a connection.
 #[derive(Debug)]
 pub(super) struct ConnLimiter<K> {
     limits: ConnLimits,

@@ -47,7 +47,7 @@ pub fn common_server_name(forest: &ForestId) -> String {
     format!("{forest}.forest.internal")
 }
 
-/// The operator's own certificate, which the ingress servers present to external clients.
+/// The operator's own certificate, which the ingress servers and the TLS ports present to external clients.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SuppliedCertificate {
     /// The certificate and its intermediates, as PEM.
@@ -64,6 +64,12 @@ pub struct SuppliedCertificate {
 }
 
 impl SuppliedCertificate {
+    /// Returns the chain followed by the private key, as PEM.
+    #[must_use]
+    pub fn chain_and_key(&self) -> Secret {
+        [self.chain.as_str(), "\n", self.key.expose()].concat().into()
+    }
+
     /// Returns the time at which the last third of the certificate's life begins.
     #[must_use]
     pub fn renewal_time(&self) -> Timestamp {

@@ -152,6 +152,9 @@ pub struct HealthReport {
     pub local_users: Option<LocalUsersReport>,
     /// The ingress server for external clients, or `null` if there is none.
     pub ingress: Option<IngressServerReport>,
+    /// Hash of the TLS ports, host names and supplied certificate that the agent serves. It is `null` if the spec has no
+    /// `tls_port`, and while one of them is not served.
+    pub tls_ports_digest: Option<String>,
     /// Informational notes for the operator. They indicate neither a fault nor pending work, and do not affect
     /// `status`.
     pub notes: Vec<InformationalHealthNotice>,
@@ -235,10 +238,6 @@ pub struct IngressServerReport {
     pub port: u16,
     /// Hash of the users, host names, protocols and supplied certificate that the ingress server has loaded.
     pub users_digest: String,
-    /// Time at which the certificate of `clients.certificate` expires, in RFC 3339 format, or `null` without one.
-    pub supplied_certificate_not_after: Option<String>,
-    /// Time at which the last third of that certificate's life begins, and the agent starts to warn.
-    pub supplied_certificate_renewal: Option<String>,
 }
 
 /// An informational note in the health report about a permanent property of the node.

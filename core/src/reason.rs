@@ -391,6 +391,8 @@ reasons! {
     NodeAlive = "node_alive", "run `sudo forest-agent leave` on that node instead";
     /// The ingress server on this node is not accepting external clients.
     IngressUnavailable = "ingress_unavailable", "if this persists, check `morpheus logs FOREST`";
+    /// The agent on this node is not accepting connections on a `tls_port` of the spec.
+    TlsPortUnavailable = "tls_port_unavailable", "if this persists, check `morpheus logs FOREST`";
     /// This node's server certificate expires soon and has not been renewed.
     CertificateExpiring = "certificate_expiring",
         "check this machine's clock and the agent's log, then run `forest-agent restart`";

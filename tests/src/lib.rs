@@ -5,6 +5,7 @@
 pub mod apache;
 pub mod application_probe;
 pub mod capture;
+pub mod certificate;
 pub mod child_guard;
 pub mod client;
 pub mod cloud;

@@ -178,7 +178,11 @@ impl FirewallPolicy {
             true => PortAllowedSources::Any,
             false => PortAllowedSources::PeersAndNetworks(networks.collect()),
         };
-        self.add_rule(CLIENTS_RULE, [application.port], sources);
+        self.add_rule(CLIENTS_RULE, [application.public_port()], sources);
+        if application.tls_port.is_some() {
+            // An application that listens on all addresses could otherwise be reached without TLS, from any network.
+            self.add_rule(CLIENTS_RULE, [application.port], PortAllowedSources::LoopbackOnly);
+        }
         self
     }
 
@@ -353,6 +357,14 @@ pub(crate) mod tests {
     fn firewall_limits_the_client_port_chosen_by_nimsforest_to_loopback() {
         let policy = FirewallPolicy::for_node(&settings("engine: { kind: nimsforest }\n"), None, Some(40001));
         assert_eq!(sources_for_port(&policy, 40001), PortAllowedSources::LoopbackOnly);
+    }
+
+    #[test]
+    fn firewall_opens_the_tls_port_of_an_application_and_closes_its_own_port() {
+        let application = PortSpec { port: 8081, tls_port: Some(443), from: vec![ANY_NETWORK.to_owned()] };
+        let policy = FirewallPolicy::for_node(&settings(""), None, None).with_application_port(&application);
+        assert_eq!(sources_for_port(&policy, 443), PortAllowedSources::Any);
+        assert_eq!(sources_for_port(&policy, 8081), PortAllowedSources::LoopbackOnly);
     }
 
     #[test]

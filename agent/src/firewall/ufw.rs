@@ -164,8 +164,11 @@ mod tests {
     fn ufw_opens_the_port_of_an_application_unless_a_server_has_it() {
         let policy = FirewallPolicy::for_node(&settings(""), None, None);
         let added = |port: u16, from: &str| {
-            let opened =
-                policy.clone().with_application_port(&PortSpec { port, from: vec![from.to_owned()] });
+            let opened = policy.clone().with_application_port(&PortSpec {
+                port,
+                tls_port: None,
+                from: vec![from.to_owned()],
+            });
             &desired_rules(&opened) - &desired_rules(&policy)
         };
         for (from, expected) in [("any", "any"), ("0.0.0.0/0", "any"), ("10.0.0.0/8", "10.0.0.0/8")] {

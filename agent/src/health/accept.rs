@@ -1,10 +1,11 @@
 //! Accept loop of the health port, which serves only HTTP/1. It limits the number of connections and times out idle
-//! ones, so that no traffic can exhaust the memory or descriptors that the agent needs.
+//! ones, so that no traffic can exhaust the memory or descriptors that the agent needs. The agent's other public ports
+//! share the loop and its limits.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use axum::Router;
@@ -45,18 +46,22 @@ impl HealthListenerLimits {
     /// Returns the health port's connection limits for a process that may open `descriptors` descriptors. At least half
     /// are reserved for the engine, the share and the registry, however many clients request `/health`.
     fn for_descriptor_limit(descriptors: u64) -> Self {
-        let half = usize::try_from(descriptors / 2).unwrap_or(usize::MAX);
         Self {
-            connections: ConnLimits { max_total: half.clamp(1, 256), max_per_address: 32 },
+            connections: ConnLimits::for_public_port(descriptors / 2),
             timeouts: ConnTimeouts { request: Duration::from_secs(5), idle: Duration::from_secs(30) },
         }
     }
 
     /// Returns the health port's connection limits for this process's file descriptor limit.
     pub(super) fn for_process() -> Self {
-        // `None` means unlimited.
-        Self::for_descriptor_limit(getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX))
+        Self::for_descriptor_limit(descriptor_limit())
     }
+}
+
+/// Returns the number of file descriptors that this process may open.
+pub fn descriptor_limit() -> u64 {
+    // `None` means unlimited.
+    getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
 /// Listens on `address` with a large backlog, because a client that finds the backlog full retries only after a second.
@@ -71,7 +76,10 @@ pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
 /// Serves `app` on another port with the health port's limits and timeouts, but without TLS. Dropping the future closes
 /// all connections.
 pub async fn serve_plain_http(listener: TcpListener, app: Router) -> Infallible {
-    accept(listener, app, None::<TlsAcceptorCache>, HealthListenerLimits::for_process()).await
+    let mut limits = HealthListenerLimits::for_process();
+    // Every client of a TLS port arrives from this address, and that port has limited each of them already.
+    limits.connections.proxy = Some(Ipv4Addr::LOCALHOST.into());
+    accept(listener, app, None::<TlsAcceptorCache>, limits).await
 }
 
 /// Serves `app` forever. Dropping the future closes all connections.

@@ -15,6 +15,16 @@ pub struct ConnLimits {
     pub(super) max_total: usize,
     /// Maximum number of connections from one address.
     pub(super) max_per_address: usize,
+    /// An address that stands for many clients, so that only `max_total` limits it.
+    pub(super) proxy: Option<IpAddr>,
+}
+
+impl ConnLimits {
+    /// Returns the limits of a port that has file descriptors for `affordable` connections.
+    pub fn for_public_port(affordable: u64) -> Self {
+        let affordable = usize::try_from(affordable).unwrap_or(usize::MAX);
+        Self { max_total: affordable.clamp(1, 256), max_per_address: 32, proxy: None }
+    }
 }
 
 /// The open connections to a port, oldest first. `K` identifies a connection.
@@ -35,13 +45,13 @@ impl<K: Copy + PartialEq> ConnLimiter<K> {
     pub(super) fn select_eviction(&self, ip: IpAddr) -> Option<K> {
         let ip = ip.to_canonical();
         let address_count = self.connections.iter().filter(|(_, other)| *other == ip).count();
-        if address_count < self.limits.max_per_address && self.connections.len() < self.limits.max_total {
+        let is_address_full = address_count >= self.limits.max_per_address && self.limits.proxy != Some(ip);
+        if !is_address_full && self.connections.len() < self.limits.max_total {
             return None;
         }
         let network_count = self.networks.get(&customer_network(ip)).copied().unwrap_or_default();
         let busiest_count = self.networks.values().copied().max().unwrap_or_default();
-        let evicts_own = address_count >= self.limits.max_per_address
-            || (address_count > 0 && network_count + 1 >= busiest_count);
+        let evicts_own = is_address_full || (address_count > 0 && network_count + 1 >= busiest_count);
         let is_evictable = |other: IpAddr| match evicts_own {
             true => other == ip,
             false => self.networks[&customer_network(other)] == busiest_count,
@@ -85,7 +95,7 @@ mod tests {
     use super::*;
 
     fn limiter_with(max_total: usize, max_per_address: usize, sources: &[&str]) -> ConnLimiter<usize> {
-        let mut limiter = ConnLimiter::new(ConnLimits { max_total, max_per_address });
+        let mut limiter = ConnLimiter::new(ConnLimits { max_total, max_per_address, proxy: None });
         sources.iter().enumerate().for_each(|(n, ip)| limiter.insert(n, ip.parse().unwrap()));
         limiter
     }

@@ -20,7 +20,8 @@ mod server;
 mod timeout;
 mod tls;
 
-pub use accept::{listen, serve_plain_http};
+pub use accept::{accept_within_limits, descriptor_limit, listen, serve_plain_http};
+pub use conn_limit::ConnLimits;
 pub use report::{HttpCallerTrustLevel, build_report, full_report, redact_peer_report};
 pub use server::{router, serve};
 pub use tls::TlsAcceptorCache;

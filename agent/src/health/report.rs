@@ -105,6 +105,7 @@ pub fn build_report(
         remote_client_port: (!client_listen.ip().is_loopback()).then_some(client_listen.port()),
         local_users: snapshot.network.local_users.clone(),
         ingress: snapshot.network.ingress_endpoint.clone(),
+        tls_ports_digest: snapshot.network.tls_ports_digest.clone(),
         notes: build_notes(snapshot),
         checks,
     };
@@ -298,10 +299,12 @@ fn days_until_expiry(snapshot: &NodeStatusSnapshot, wall_clock: Timestamp) -> Op
 
 /// Returns the time at which the operator's own certificate expires, once the last third of its life has begun.
 fn expiring_supplied_certificate(snapshot: &NodeStatusSnapshot, wall_clock: Timestamp) -> Option<Timestamp> {
-    let ingress = snapshot.network.ingress_endpoint.as_ref()?;
-    let not_after: Timestamp = ingress.supplied_certificate_not_after.as_ref()?.parse().ok()?;
-    let renewal: Timestamp = ingress.supplied_certificate_renewal.as_ref()?.parse().ok()?;
-    (wall_clock >= renewal).then_some(not_after)
+    let document = snapshot.cluster.signed_document.as_ref()?.content();
+    let certificate = document.supplied_certificate.as_ref()?;
+    if wall_clock < certificate.renewal_time() || !document.spec.has_external_clients() {
+        return None;
+    }
+    Some(certificate.not_after)
 }
 
 fn observed_to_json(observed: HealthCheckMeasurement, now: Instant) -> Value {

@@ -1,7 +1,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use forest_core::ca::{RootCa, SuppliedCertificate};
 use forest_core::health::{AgentStep, CertificateReport};
+use forest_core::node_key::NodeKey;
+use forest_core::signed_document::{ForestDocument, OperatorKey};
+use forest_core::spec::ForestSpec;
 
 use super::*;
 use crate::fault::Fault;
@@ -138,6 +142,44 @@ fn outdated_health_check_results_warn_and_outdated_critical_ones_fail() {
             "{key}"
         );
     }
+}
+
+/// Returns a healthy snapshot of a forest that has a TLS port and no user. Its supplied certificate is valid for 90 days,
+/// of which `remaining_days` are left.
+pub(crate) fn snapshot_with_supplied_certificate(remaining_days: i64) -> NodeStatusSnapshot {
+    let settings = crate::host::state_file::tests::settings("/nowhere".as_ref());
+    let operator = OperatorKey::generate().unwrap();
+    let spec =
+        ForestSpec::parse("name: grove\nports: { a: { port: 8081, tls_port: 443, from: [] } }").unwrap();
+    let root = RootCa::generate(&spec.name, Timestamp::now()).unwrap();
+    let mut document =
+        ForestDocument::new(spec.name.clone(), "first".to_owned(), operator.public_key().clone(), root);
+    document.set_spec(spec);
+
+    let not_after = Timestamp::now() + SignedDuration::from_hours(remaining_days * 24);
+    let not_before = Some(not_after - SignedDuration::from_hours(90 * 24));
+    document.supplied_certificate = Some(SuppliedCertificate {
+        chain: String::new(),
+        key: "key".into(),
+        ca: None,
+        not_before,
+        not_after,
+    });
+
+    let signed = document.sign(&operator).unwrap();
+    let mut snapshot = healthy_snapshot(Instant::now());
+    snapshot.cluster.signed_document =
+        Some(AcceptedDocument::new(&settings, NodeKey::generate().unwrap(), signed));
+    snapshot
+}
+
+#[test]
+fn supplied_certificate_of_a_tls_port_warns_in_the_last_third_of_its_life() {
+    let warns = |remaining_days| {
+        let report = full_report(&snapshot_with_supplied_certificate(remaining_days));
+        report.checks[HealthCheckName::PeersReachable].has_reason(Reason::SuppliedCertificateExpiring)
+    };
+    assert_eq!([31, 29, -1].map(warns), [false, true, true]);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Runs a task that has a deadline on its own thread, where a busy or stalled main thread cannot delay it.
+//! Runs a task on its own thread, so that it and the main thread cannot delay each other.
 
 use std::io;
 
@@ -18,14 +18,17 @@ where
     }
 }
 
-/// Runs `task` with its own thread and timers until the returned guard is dropped.
-fn spawn_on_own_thread(name: &str, task: impl Future<Output = ()> + Send + 'static) -> io::Result<DropGuard> {
+/// Runs `task` with its own thread, timers and sockets until the returned guard is dropped.
+pub fn spawn_on_own_thread(
+    name: &str,
+    task: impl Future<Output = ()> + Send + 'static,
+) -> io::Result<DropGuard> {
     let stop = CancellationToken::new();
     let guard = stop.clone().drop_guard();
     let (started_tx, started) = std::sync::mpsc::channel();
     // The thread builds the runtime, because dropping one in the caller's async context would panic.
     std::thread::Builder::new().name(name.to_owned()).spawn(move || {
-        match tokio::runtime::Builder::new_current_thread().enable_time().build() {
+        match tokio::runtime::Builder::new_current_thread().enable_all().build() {
             Ok(runtime) => {
                 let _ = started_tx.send(Ok(()));
                 runtime.block_on(stop.run_until_cancelled(task));

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use forest_core::address::NodeAddress;
 use forest_core::health::{CertificateReport, IngressServerReport, LocalUsersReport};
+use forest_core::secret::Secret;
 use forest_core::signed_document::SignedDocumentVersion;
 
 use crate::fault::Fault;
@@ -30,6 +31,10 @@ pub struct ObservedNetwork {
     pub firewall_document: Option<SignedDocumentVersion>,
     /// Details of this node's certificate.
     pub certificate: Option<CertificateReport>,
+    /// That certificate, its intermediate and its private key, as PEM.
+    pub chain_and_key: Option<Arc<Secret>>,
+    /// The signed document's digest of the TLS ports, while the agent serves all of them.
+    pub tls_ports_digest: Option<String>,
 }
 
 impl ObservedNetwork {

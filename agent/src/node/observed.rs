@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use forest_core::address::NodeAddress;
 use forest_core::health::{CertificateReport, IngressServerReport, LocalUsersReport};
+use forest_core::secret::Secret;
 use forest_core::server_config::{ServerConfigProgress, ServerConfigState};
 use forest_core::signed_document::SignedDocumentVersion;
 
@@ -121,6 +122,10 @@ pub enum ObservedStateUpdate {
     Ingress(Option<IngressServerReport>),
     /// Details of this node's certificate.
     Certificate(Option<CertificateReport>),
+    /// This node's certificate, its intermediate and its private key, as PEM.
+    ChainAndKey(Arc<Secret>),
+    /// The digest of the TLS ports, if the agent serves all of them.
+    TlsPorts(Option<String>),
     /// The version of the signed document whose certificates and pins the servers have loaded.
     CertificatesApplied(Option<SignedDocumentVersion>),
     /// The version of the signed document whose members the firewall admits.
@@ -225,6 +230,8 @@ impl ObservedNodeState {
             ObservedStateUpdate::FirewallStartBlocker(fault) => self.network.firewall_start_blocker = fault,
             ObservedStateUpdate::Ingress(ingress) => self.network.ingress_endpoint = ingress,
             ObservedStateUpdate::Certificate(certificate) => self.network.certificate = certificate,
+            ObservedStateUpdate::ChainAndKey(pem) => self.network.chain_and_key = Some(pem),
+            ObservedStateUpdate::TlsPorts(digest) => self.network.tls_ports_digest = digest,
             ObservedStateUpdate::CertificatesApplied(version) => self.network.certificates_document = version,
             ObservedStateUpdate::FirewallApplied(version) => self.network.firewall_document = version,
             ObservedStateUpdate::EngineConfig(progress) => {

@@ -319,6 +319,12 @@ impl SecretsSnapshot {
         }
     }
 
+    /// Returns whether the agent is to accept TLS for an application.
+    #[must_use]
+    pub fn has_tls_ports(&self) -> bool {
+        self.ports.values().any(|entry| entry.tls_port.is_some())
+    }
+
     /// Returns the agent's logins to the accounts besides the default one.
     #[must_use]
     pub fn account_logins(&self) -> AccountLogins {

@@ -252,7 +252,12 @@ fn check_nats_server(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
         Some(_) => lasting_step_fault(inputs, ReconcileStepName::Ingress),
         None => step_fault(inputs, ReconcileStepName::Ingress),
     };
-    match ingress_fault {
+    let tls_port_fault = match inputs.observed.network.tls_ports_digest {
+        // The ports stay open while they get a new certificate.
+        Some(_) => lasting_step_fault(inputs, ReconcileStepName::TlsPorts),
+        None => step_fault(inputs, ReconcileStepName::TlsPorts),
+    };
+    match ingress_fault.or(tls_port_fault) {
         Some(fault) if is_pending_fault(inputs, &fault) => warn(&fault).in_progress(),
         Some(fault) => warn(&fault),
         None if probe.is_server_slow => {

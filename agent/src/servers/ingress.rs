@@ -59,10 +59,8 @@ impl IngressServerLaunchInputs<'_> {
         let Self { settings, clients, auxiliary_routes, pooling, .. } = *self;
         let tls = ServerTlsFiles::of_ingress(settings);
         let certificate = &client_certificate_path(settings, clients);
-        let supplied = clients.certificate.as_ref().map(|supplied| {
-            let pem = format!("{}\n{}", supplied.chain, supplied.key.expose());
-            (certificate.clone(), pem.into())
-        });
+        let supplied =
+            clients.certificate.as_ref().map(|supplied| (certificate.clone(), supplied.chain_and_key()));
         let listen = settings.ingress_listen();
         let engine = EngineProperties::of(settings);
         let name = ingress_server_name(&settings.node);

@@ -324,6 +324,10 @@ impl ApplyOperation<'_> {
     /// Says how the users connect that the spec `before` did not have, and how to get changed URLs.
     fn add_client_advice(&self, before: &ForestSpec, report: &mut ChangeReport) {
         let forest = &self.spec.name;
+        if self.spec.users().is_empty() {
+            return;
+        }
+
         let earlier_users = before.users();
         for name in self.spec.users().into_keys().filter(|name| !earlier_users.contains_key(name)) {
             report.add_line(&format!(

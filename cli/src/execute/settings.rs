@@ -42,6 +42,7 @@ impl Executor<'_> {
         let check = async |node: &NodeId| {
             let report = forest.report_following(node, document).await?;
             let is_applied = has_loaded_clients(&report, document)
+                && (!changes_ports || report.tls_ports_digest == document.tls_ports_digest())
                 && (!changes_local_users || enforces_local_users(&report, &document.spec))
                 && (!changes_accounts || report.server_config.is_some_and(has_reloaded));
             if is_applied { Ok(()) } else { Err(unapplied_gap(&report)) }

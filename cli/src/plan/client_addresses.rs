@@ -47,10 +47,10 @@ impl PublishedAddresses {
     }
 }
 
-/// Returns whether morpheus has printed addresses for the forest's clients. Without users, those of a remote forest
+/// Returns whether the forest's clients know its addresses. Without users or TLS ports, those of a remote forest
 /// connect over loopback.
 pub(crate) fn has_published_addresses(document: &ForestDocument) -> bool {
-    !document.spec.users().is_empty() || document.spec.provider == Some(MachineProviderKind::Local)
+    document.spec.has_external_clients() || document.spec.provider == Some(MachineProviderKind::Local)
 }
 
 impl Plan {

@@ -21,6 +21,7 @@ pub(crate) mod locked_out_clients;
 pub(crate) mod majority;
 pub(crate) mod members;
 mod operation;
+mod ports;
 mod repair;
 pub(crate) mod rescue;
 pub(crate) mod roll;
@@ -91,6 +92,7 @@ pub(crate) fn plan(target: &Target, observed: &ObservedForest) -> Result<Plan, C
     planner.repair_keys();
     planner.clean_up();
     planner.rescue()?;
+    planner.check_tls_ports()?;
     planner.apply_settings()?;
     planner.roll_server_config()?;
     // A dead node cannot be upgraded, and no other may restart while the forest is one short.

@@ -93,7 +93,8 @@ impl Planner<'_> {
         let revoked_user = changed.map(|user| user.name.to_string());
         let changes_ports = before.clients != after.clients
             || before.monitoring_from != after.monitoring_from
-            || before.ports != after.ports;
+            || before.ports != after.ports
+            || self.observed.document.tls_ports_digest() != self.target.document.tls_ports_digest();
         let mut settings =
             SettingsChange { revoked_user, changes_ports, changes_local_users, changes_accounts };
         let mut is_needed = !self.plan.summary.changes.is_empty();
@@ -149,25 +150,6 @@ impl Planner<'_> {
                 notes.push("none of its protocols is enabled under `clients`".to_owned());
             }
             self.plan.summary.notes.extend(notes.iter().map(|note| format!("{key}: {note}")));
-        }
-    }
-
-    /// Notes why a changed `ports` section may have no effect.
-    fn describe_ports(&mut self) {
-        let Self { target, observed, .. } = *self;
-        let spec = &target.document.spec;
-        if spec.ports.is_empty() || spec.ports == observed.document.spec.ports {
-            return;
-        }
-        if spec.provider == Some(MachineProviderKind::Local) {
-            self.note("`ports` has no effect, because a local forest has no firewall");
-        } else if observed.engine_kind().or(spec.engine.kind) == Some(EngineKind::Nimsforest)
-            && !target.document.has_engine_variable("NIMSFOREST_WEBHOOK_ADDR")
-        {
-            self.note(
-                "NimsForest accepts webhooks only on 127.0.0.1; unless a proxy forwards them, export \
-                 NIMSFOREST_WEBHOOK_ADDR='[::]:PORT', and list that variable in engine.env",
-            );
         }
     }
 
@@ -245,7 +227,7 @@ impl Planner<'_> {
         }
         let changes_ca =
             before.certificate.map(|supplied| supplied.ca) != after.certificate.map(|supplied| supplied.ca);
-        if changes_ca && !before.users.is_empty() {
+        if changes_ca && current.spec.has_external_clients() {
             self.warn("external clients can reconnect only if they trust the CA of the new certificate");
         }
         if let Some(key) = spec.clients.key_that_needs_ingress().filter(|_| !has_users) {

@@ -67,6 +67,8 @@ pub enum ReconcileStepName {
     Engine,
     /// The ingress server runs if any external client has a key.
     Ingress,
+    /// The agent accepts TLS on each `tls_port` of the spec, with the current certificate.
+    TlsPorts,
 }
 
 impl ReconcileStepName {

@@ -32,6 +32,7 @@ impl Reason {
                 | Self::PeerUnreachable
                 | Self::PeerNoRoute
                 | Self::IngressUnavailable
+                | Self::TlsPortUnavailable
                 | Self::Leaving
                 | Self::NimsforestPreparingStore
                 | Self::NimsforestNotReady

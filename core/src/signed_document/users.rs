@@ -126,7 +126,24 @@ impl ForestDocument {
     #[must_use]
     pub fn is_ca_used_by_clients(&self) -> bool {
         let clients = self.clients();
-        !clients.users.is_empty() && clients.certificate.is_none()
+        let has_clients = !clients.users.is_empty() || self.spec.has_tls_ports();
+        has_clients && clients.certificate.is_none()
+    }
+
+    /// Returns a short digest of the TLS ports, their targets, the host names and the supplied certificate, or `None`
+    /// without a TLS port.
+    #[must_use]
+    pub fn tls_ports_digest(&self) -> Option<String> {
+        if !self.spec.has_tls_ports() {
+            return None;
+        }
+
+        let entries = self.spec.ports.values();
+        let targets: BTreeMap<u16, u16> =
+            entries.filter_map(|entry| Some((entry.tls_port?, entry.port))).collect();
+        let chain = self.supplied_certificate.as_ref().map(|certificate| &certificate.chain);
+        let served = json!([targets, self.spec.clients.hostnames, chain]);
+        Some(Sha256::digest(served.to_string()).hex_prefix(8))
     }
 
     /// Returns the external users that have their credentials, and the settings of the servers that accept them.

@@ -172,8 +172,7 @@ impl ClientsSpec {
     /// Returns the first key of the section that has no effect without an ingress server.
     #[must_use]
     pub fn key_that_needs_ingress(&self) -> Option<&'static str> {
-        let protocol = self.listeners().into_keys().next().map(ClientProtocol::key);
-        protocol.or((!self.hostnames.is_empty()).then_some("hostnames"))
+        self.listeners().into_keys().next().map(ClientProtocol::key)
     }
 
     pub(super) fn validate(&mut self, section: &ConfigField<'_>) -> Result<(), ConfigProblem> {

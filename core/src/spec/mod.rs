@@ -65,7 +65,7 @@ pub use interval::Interval;
 pub use machines::{InvalidMachineSpec, MachineSpec};
 pub use monitoring::{MetricsSpec, NotifySpec, NotifyUrls, VerifySpec};
 pub use networks::ANY_NETWORK;
-pub use ports::{EPHEMERAL_PORTS, PortSpec};
+pub use ports::{EPHEMERAL_PORTS, NimsforestHttpPorts, NimsforestPortConflict, PortSpec};
 pub use server::{OPTION_BLOCKS, REFUSED_SERVER_OPTIONS, RefusedServerOptions, ServerOptions};
 pub use streams::{
     BucketName, CONSUMER_FIELDS, IMPLIED_FLAGS, SUBJECTS_FIELD, StreamKind, StreamName, StreamSpec,

@@ -28,7 +28,7 @@ users: { shop: { publish: ['>'], subscribe: ['*.status'] }, '007': {}, app: { un
 streams: { ORDERS: { max_age: 36h, max_bytes: 1000, consumers: { c: { backoff: [1s, 1m] } } }, '7': {} }
 exports: [{ service: time, accounts: [staging] }]
 accounts: { staging: { limits: { max_file: 1GB }, kv: { config: {} }, imports: [{ service: { account: default, subject: time } }] } }
-ports: { webhooks: { port: 8081, from: [any] }, admin: { port: 9000, from: [] } }
+ports: { webhooks: { port: 8081, tls_port: 8443, from: [any] }, admin: { port: 9000, from: [] } }
 monitoring_from: []",
     );
     assert_eq!(spec.provider, Some(MachineProviderKind::Hetzner));
@@ -114,6 +114,11 @@ fn application_port_needs_its_sources_and_a_port_that_nothing_else_uses() {
         ("a: { port: 22, from: [] }", "ports.a.port: is not a usable port"),
         ("a: { port: 32768, from: [any] }", "ports.a.port: is not a usable port"),
         ("a: { port: 6222, from: [any] }", "already uses port 6222"),
+        ("a: { port: 4222, tls_port: 443, from: [] }", "ports.a.port: the forest already uses"),
+        ("a: { port: 40000, tls_port: 443, from: [] }", "ports.a.port: is not a usable port"),
+        ("a: { port: 8081, tls_port: 22, from: [] }", "ports.a.tls_port: is not a usable port"),
+        ("a: { port: 8081, tls_port: 8081, from: [] }", "ports.a.tls_port: the forest already uses"),
+        ("a: { port: 8081, tls_port: 8883, from: [] }", "ports.a.tls_port: the forest already uses"),
         ("a: { port: 8883, from: [any] }", "already uses port 8883"),
         ("a: { port: 80, from: [] }, b: { port: 80, from: [any] }", "ports.b.port: the forest already uses"),
     ] {

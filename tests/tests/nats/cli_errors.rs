@@ -158,7 +158,8 @@ fn agent_check_command_reports_on_every_startup_step_and_creates_no_files() {
             "leave",
             "witness",
             "engine",
-            "ingress"
+            "ingress",
+            "tls_ports"
         ]
     );
     let step_named = |name: &str| steps.iter().find(|step| step["name"] == name).unwrap();

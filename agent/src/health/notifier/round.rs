@@ -115,25 +115,14 @@ impl<'a> NotifierRound<'a> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Instant;
-
-    use serde_json::json;
-
     use super::*;
     use crate::health::forest_state::forest_state;
     use crate::health::report::full_report;
-    use crate::health::report::tests::healthy_snapshot;
+    use crate::health::report::tests::snapshot_with_supplied_certificate;
 
     #[test]
     fn expiring_supplied_certificate_is_notified_although_no_command_waits_for_it() {
-        let mut snapshot = healthy_snapshot(Instant::now());
-        let ingress = json!({
-            "port": 4443,
-            "users_digest": "",
-            "supplied_certificate_renewal": "2020-01-01T00:00:00Z",
-            "supplied_certificate_not_after": "2999-01-01T00:00:00Z",
-        });
-        snapshot.network.ingress_endpoint = serde_json::from_value(ingress).unwrap();
+        let snapshot = snapshot_with_supplied_certificate(10);
         let report = full_report(&snapshot);
 
         let round =

@@ -79,12 +79,13 @@ impl CertificatesReconcileStep {
         })?;
         let mut names =
             CertificateNames { addresses: [addresses.address.ip()].into(), hostnames: Vec::new() };
-        let clients = observed.share.secrets.as_ref().map(|secrets| &secrets.clients);
-        let clients = clients.filter(|clients| !clients.users.is_empty());
-        if let Some(clients) = clients {
+        let secrets = observed.share.secrets.as_ref();
+        let has_users = secrets.is_some_and(|secrets| !secrets.clients.users.is_empty());
+        let has_tls_ports = secrets.is_some_and(|secrets| secrets.has_tls_ports());
+        if has_users || has_tls_ports {
             let sources = addresses.source_addresses.iter().take(MAX_SOURCE_ADDRESSES);
             names.addresses.extend(sources.map(|source| source.ip()));
-            names.hostnames.clone_from(&clients.hostnames);
+            names.hostnames.clone_from(&document.spec.clients.hostnames);
         }
 
         let certificate_file = AgentStateFile::<NodeCertificate>::new(settings);
@@ -107,13 +108,13 @@ impl CertificatesReconcileStep {
         let mut files = Vec::new();
         let mut is_loaded = true;
         for (server, pid) in observed.pids {
-            let is_needed = server != ConfiguredServer::Ingress || clients.is_some() || pid.is_some();
+            let is_needed = server != ConfiguredServer::Ingress || has_users || pid.is_some();
             if let Some(tls) = ServerTlsFiles::of(settings, server).filter(|_| is_needed) {
                 is_loaded &= pid.is_none() || tls.has_loaded(&tls.digest_of(&contents));
                 files.push(tls);
             }
         }
-        let report = (!files.is_empty()).then(|| certificate.report(root));
+        let report = (has_tls_ports || !files.is_empty()).then(|| certificate.report(root));
         let version = document.version();
         let mut updates = Vec::new();
         let status = if is_loaded {
@@ -129,8 +130,11 @@ impl CertificatesReconcileStep {
             );
             ReconcileStepSyncStatus::Drifted(Fault::new(Reason::EngineReloadUnconfirmed, message))
         };
-        let outcome =
-            ReconcileStepCheckOutcome::new(Ok(status), vec![ObservedStateUpdate::CertificatesApplied(None)]);
+        let chain_and_key = ObservedStateUpdate::ChainAndKey(Arc::new(contents.cert_and_key.clone()));
+        let outcome = ReconcileStepCheckOutcome::new(
+            Ok(status),
+            vec![ObservedStateUpdate::CertificatesApplied(None), chain_and_key],
+        );
         Ok(outcome.with_persist(move || {
             files.iter().try_for_each(|tls| tls.write(&contents))?;
             // Without this file, the next agent merely issues another certificate.

@@ -15,7 +15,6 @@ use forest_core::reason::Reason;
 use forest_core::server_config::{ConfiguredServer, ServerConfigState};
 use forest_core::signed_document::ExternalClientSettings;
 use forest_core::streams::format_count;
-use forest_core::time::rfc3339;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use tokio::io::{self, AsyncWriteExt as _};
@@ -429,15 +428,9 @@ impl ReconcileStep for IngressServerReconcileStep {
             Ok((DesiredIngressServer::Run(_, clients), ReconcileDecision::InSync(detail))) => {
                 let probe_result = self.probe_client_port(observed.ingress, &clients).await;
                 let port = self.settings.ingress_listen().client.port();
-                let certificate = clients.certificate.as_ref();
-                report = probe_result.is_ok().then(|| IngressServerReport {
-                    port,
-                    users_digest: clients.digest(),
-                    supplied_certificate_not_after: certificate
-                        .map(|certificate| rfc3339(certificate.not_after)),
-                    supplied_certificate_renewal: certificate
-                        .map(|certificate| rfc3339(certificate.renewal_time())),
-                });
+                report = probe_result
+                    .is_ok()
+                    .then(|| IngressServerReport { port, users_digest: clients.digest() });
                 probe_result.map(|()| ReconcileStepSyncStatus::InSync(detail))
             }
             Ok((DesiredIngressServer::Run(_, clients), ReconcileDecision::Waiting(fault))) => {

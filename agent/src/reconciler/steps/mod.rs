@@ -25,6 +25,7 @@ mod server_binary;
 mod server_launch;
 mod share;
 mod step;
+mod tls_ports;
 mod witness;
 
 use std::ffi::OsStr;
@@ -150,6 +151,7 @@ pub fn build_steps(
         (ReconcileStepName::Witness, Arc::new(witness)),
         (ReconcileStepName::Engine, Arc::new(engine)),
         (ReconcileStepName::Ingress, Arc::new(ingress)),
+        (ReconcileStepName::TlsPorts, Arc::new(tls_ports::TlsPortsReconcileStep::new(Arc::clone(settings)))),
     ];
     (steps, registrar)
 }

@@ -23,6 +23,7 @@ pub fn dependencies_of(step: ReconcileStepName) -> &'static [ReconcileStepName] 
         | Step::Document
         | Step::Firewall
         | Step::Certificates
+        | Step::TlsPorts
         | Step::Leave => &[],
         Step::Secrets => &[Step::Share],
         Step::Registry => &[Step::Address, Step::Share],

@@ -90,8 +90,13 @@ impl CloudFirewallPolicy {
         for (protocol, port) in &self.client_listeners {
             allowed.push(("tcp", Some(*port), protocol.key(), clients.clone()));
         }
-        for PortSpec { port, from } in &self.application_ports {
-            allowed.push(("tcp", Some(*port), "application", peers_and(from)));
+        for application in &self.application_ports {
+            allowed.push((
+                "tcp",
+                Some(application.public_port()),
+                "application",
+                peers_and(&application.from),
+            ));
         }
         let mut rules = Vec::new();
         for (protocol, port, description, sources) in allowed {
@@ -220,12 +225,15 @@ mod tests {
             client_networks: Some(vec!["10.1.2.3/8".to_owned(), "nowhere".to_owned()]),
             client_listeners: [(ClientProtocol::Mqtt, 8883)].into(),
             application_ports: vec![
-                PortSpec { port: 8081, from: vec![ANY_NETWORK.to_owned()] },
-                PortSpec { port: 9000, from: Vec::new() },
+                PortSpec { port: 8081, tls_port: None, from: vec![ANY_NETWORK.to_owned()] },
+                PortSpec { port: 9000, tls_port: None, from: Vec::new() },
+                PortSpec { port: 9001, tls_port: Some(443), from: vec![ANY_NETWORK.to_owned()] },
             ],
         };
         assert_eq!(sources(&restricted, "8081"), any);
         assert_eq!(sources(&restricted, "9000"), peers);
+        assert_eq!(sources(&restricted, "443"), any);
+        assert!(sources(&restricted, "9001").is_empty(), "only its TLS port should be open");
         assert_eq!(sources(&restricted, "8883"), sources(&restricted, "4224"));
         assert!(sources(&restricted, "8443").is_empty(), "WebSocket is not enabled");
         assert_eq!(sources(&restricted, "8222"), peers);

@@ -45,7 +45,10 @@ impl HetznerProvider {
         changes.extend(describe_additions("closes", &rules, &firewall.rules, &orphans));
 
         let mut ports = document.spec.server_ports();
-        ports.extend(document.spec.ports.values().map(|application| application.port));
+        for application in document.spec.ports.values() {
+            ports.insert(application.port);
+            ports.extend(application.tls_port);
+        }
         if record.binaries.as_ref().is_some_and(|binaries| binaries.engine_kind == EngineKind::Nimsforest) {
             ports.extend(EPHEMERAL_PORTS);
         }

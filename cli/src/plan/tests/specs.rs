@@ -1,5 +1,6 @@
 //! The plans that follow from a spec.
 
+use forest_core::binary::EngineKind;
 use forest_core::reason::Reason;
 
 use super::model::{ModelForest, Power, apply, node, plan_edit, spec};
@@ -34,6 +35,30 @@ fn local_forest_refuses_a_limit_on_local_users_and_a_plan_shows_its_removal() {
     let limit = "clients: { local_users: [shop] }";
     assert_eq!(changes("provider: local", limit).unwrap_err(), Reason::LocalUsersUnenforced);
     assert_eq!(changes(limit, "").unwrap()[0].detail, "[shop] → (every user)");
+}
+
+#[test]
+fn plan_refuses_a_tls_port_that_exposes_the_management_api_or_takes_a_port_of_nimsforest() {
+    let mut forest = ModelForest::of(1);
+    let keys = |port: u16, tls_port: u16| {
+        format!("ports: {{ a: {{ port: {port}, tls_port: {tls_port}, from: [any] }} }}")
+    };
+    assert!(plan(&forest, &keys(8080, 443)).is_ok(), "nats-server has no such API");
+
+    forest.document.spec.engine.kind = Some(EngineKind::Nimsforest);
+    forest.document.env.insert("NIMSFOREST_API".to_owned(), "[::1]:9090".to_owned().into());
+
+    assert!(plan(&forest, &keys(8081, 443)).is_ok());
+    for (port, tls_port) in [(8080, 443), (9090, 443), (9000, 9090), (9000, 8081)] {
+        assert_eq!(plan(&forest, &keys(port, tls_port)).unwrap_err(), Reason::Usage, "{tls_port} to {port}");
+    }
+}
+
+#[test]
+fn protocols_need_a_user_but_host_names_do_not() {
+    let notes = |keys| plan(&ModelForest::of(1), keys).unwrap().summary.notes;
+    assert_eq!(notes("clients: { hostnames: [example.org] }"), [""; 0]);
+    assert_eq!(notes("clients: { mqtt: true }"), ["clients.mqtt has no effect until the forest has a user"]);
 }
 
 #[test]

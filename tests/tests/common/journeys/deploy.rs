@@ -6,8 +6,10 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use forest_tests::certificate::{CERTIFICATE_KEYS, ExternalCa};
 use forest_tests::cloud::CapturedCommandOutput;
 use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary};
+use forest_tests::netns::TcpConnectOutcome;
 use forest_tests::nimsforest::{NimsforestLoadPublisher, payments_in_soil};
 use forest_tests::wait::{wait_for_value, wait_until};
 use forest_tests::{nats, nimsforest};
@@ -34,7 +36,8 @@ trees:
   shop: { watches: river.shop, publishes: payment.completed, script: shop.lua }
   orders: { watches: river.orders, publishes: order.placed, script: ../scripts/orders.lua }
 "#;
-const WEBHOOK_PORT_KEYS: &str = "ports: { webhooks: { port: 8081, from: [any] } }";
+const WEBHOOK_PORT_KEYS: &str = "ports: { webhooks: { port: 8081, tls_port: 443, from: [any] } }";
+const WEBHOOK_HOSTNAME: &str = "hooks.example.org";
 const WEBHOOK_ENGINE_KEYS: &str = "engine: { kind: nimsforest, files: [app/config/forest.yaml], env: [NIMSFOREST_WEBHOOK_ADDR, SHOP_SECRET] }";
 const WEBHOOK_SECRET: &str = "webhook-signing-key";
 /// Time after which an order that got no result is sent again.
@@ -69,28 +72,44 @@ pub(super) fn webhooks_become_tasks_before_and_after_a_failover(journey: &mut Jo
     write_file(forest, FOREST_YAML_PATH, WEBHOOK_FOREST_YAML);
     write_file(forest, SCRIPT_PATH, &script(2));
     write_file(forest, "config/shop.lua", "function process(input)\n  return input.body\nend\n");
-    let mut apply = forest.apply_command(&format!("{WEBHOOK_PORT_KEYS}\n{WEBHOOK_ENGINE_KEYS}\n{USER_KEYS}"));
+    let ca = ExternalCa::create(forest.home());
+    ca.issue(WEBHOOK_HOSTNAME, 89);
+
+    // Webhooks need no NATS user, so that of an earlier step is pruned.
+    let clients = format!("clients: {{ hostnames: [{WEBHOOK_HOSTNAME}], {CERTIFICATE_KEYS} }}");
+    let mut apply = forest.apply_command(&format!("{WEBHOOK_PORT_KEYS}\n{WEBHOOK_ENGINE_KEYS}\n{clients}"));
+    apply.arg("--prune");
+    // Unlike in the guide, NimsForest listens on all addresses, so only the firewalls keep its port closed.
     apply.env("NIMSFOREST_WEBHOOK_ADDR", "[::]:8081").env("SHOP_SECRET", WEBHOOK_SECRET);
     let planned = changes(&run_command(&mut apply).assert_exit_code(0));
     for change in ["add ports.webhooks", "change cloud firewall"] {
         assert!(planned.iter().any(|line| line == change), "{planned:?}");
     }
-    pay_by_webhook_at_each_node(forest, 900_000_000);
+    pay_by_webhook_at_each_node(forest, &ca, 900_000_000);
+    assert_plain_webhook_port_is_closed(forest);
 
     fail_over_and_replace_the_active_node(journey);
-    pay_by_webhook_at_each_node(&journey.forest, 900_000_100);
+    pay_by_webhook_at_each_node(&journey.forest, &ca, 900_000_100);
 }
 
-/// Sends payments from the operator's host, numbered from `first_number`, and waits for their tasks.
-fn pay_by_webhook_at_each_node(forest: &JourneyForest, first_number: u64) {
+fn assert_plain_webhook_port_is_closed(forest: &JourneyForest) {
+    let outcome = forest.network().try_connect(OPERATOR_HOST, (forest.nodes()[0].ip, 8081));
+    assert_eq!(outcome, TcpConnectOutcome::Dropped);
+}
+
+/// Sends payments over HTTPS from the operator's host, numbered from `first_number`, and waits for their tasks.
+fn pay_by_webhook_at_each_node(forest: &JourneyForest, ca: &ExternalCa, first_number: u64) {
+    let ca_file = ca.ca_file().display().to_string();
+    let url = format!("https://{WEBHOOK_HOSTNAME}/shop");
     let key = hmac::Key::new(hmac::HMAC_SHA256, WEBHOOK_SECRET.as_bytes());
     for (node, number) in forest.nodes().iter().zip(first_number..) {
         let body =
             json!({"customer_id": format!("cus_{number}"), "amount": 25, "currency": "eur"}).to_string();
         let header =
             format!("X-Signature-256: sha256={}", const_hex::encode(hmac::sign(&key, body.as_bytes())));
-        let url = format!("http://{}/shop", SocketAddr::new(node.ip, 8081));
-        let curl = ["curl", "-fsS", "--noproxy", "*", "--max-time", "10", "-H", &header, "-d", &body, &url];
+        let route = format!("::{}", SocketAddr::new(node.ip, 443));
+        let mut curl = vec!["curl", "-fsS", "--noproxy", "*", "--max-time", "10"];
+        curl.extend(["--cacert", &ca_file, "--connect-to", &route, "-H", &header, "-d", &body, &url]);
         wait_until("the node accepts the webhook", || forest.network().run(OPERATOR_HOST, &curl).ok());
         wait_until_in_soil(forest, &[number]);
     }

@@ -4,11 +4,11 @@ use std::fs;
 use std::path::Path;
 
 use forest_core::secret::Secret;
+use forest_tests::certificate::ExternalCa;
 use forest_tests::client::{BlockingJetStreamTestClient, create_stream_with_retry, publish_with_retry};
 use forest_tests::command::run_with_timeout;
 use forest_tests::secret_scan::files_containing;
 use forest_tests::signed;
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 
 use crate::common::cli_host::LocalForestCliFixture;
 use crate::common::streams::replicated_stream_config;
@@ -21,24 +21,12 @@ clients: { mqtt: true, hostnames: [localhost], certificate: { cert_file: own.pem
 server: { jetstream: { key: '${STORE_KEY}' }, server_metadata: { rack: canary-option } }
 ";
 
-fn write_certificate(dir: &Path) {
-    let mut params = CertificateParams::default();
-    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    params.distinguished_name.push(rcgen::DnType::CommonName, "company");
-    let ca = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
-    let key = KeyPair::generate().unwrap();
-    let certificate = CertificateParams::new(["localhost".to_owned()]).unwrap().signed_by(&key, &ca).unwrap();
-    fs::write(dir.join("own.pem"), certificate.pem()).unwrap();
-    fs::write(dir.join("own.key"), key.serialize_pem()).unwrap();
-    fs::write(dir.join("company.pem"), ca.pem()).unwrap();
-}
-
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn share_of_a_closed_forest_holds_no_private_key_password_or_variable() {
     let cli = LocalForestCliFixture::new();
     let share = cli.share_dir();
-    write_certificate(cli.state.path());
+    ExternalCa::create(cli.state.path()).issue("localhost", 89);
     for mut command in [cli.apply_command(SPEC, &[]), cli.command(&["env", "grove", "TOKEN"])] {
         let output =
             run_with_timeout(command.envs([("STORE_KEY", "canary-store-key"), ("TOKEN", "canary-variable")]));

@@ -25,6 +25,7 @@ mod server_options;
 mod stalled_sources;
 mod stop;
 mod streams;
+mod tls_ports;
 mod tty;
 mod verify;
 mod versions;

@@ -232,11 +232,11 @@ fn recreation_notes(document: &ForestDocument, new: &ForestDocument, backup: &Op
     }
     if !new.spec.users().is_empty() {
         notes.push("the ports for external clients open when the streams have been restored".to_owned());
-        if new.spec.provider == Some(MachineProviderKind::Hetzner) {
-            notes.push("the nodes get new addresses, so update the clients' URLs or the DNS records of clients.hostnames".to_owned());
-        }
     }
-    if document.supplied_certificate.is_none() && !document.spec.users().is_empty() {
+    if new.spec.has_external_clients() && new.spec.provider == Some(MachineProviderKind::Hetzner) {
+        notes.push("the nodes get new addresses, so update the clients' URLs or the DNS records of clients.hostnames".to_owned());
+    }
+    if document.supplied_certificate.is_none() && document.spec.has_external_clients() {
         notes.push(match new.root.certificate == document.root.certificate {
             true => format!(
                 "the root CA {} is kept, so clients keep their ca.pem; if a lost machine may be in other hands, add --new-ca",

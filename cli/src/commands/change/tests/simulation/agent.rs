@@ -132,12 +132,9 @@ impl SimulatedForest {
             nimsforest_start: Some(NimsforestStartResult {
                 error: self.loaded_files.get(HARMFUL_FILE).map(|_| "syntax error".to_owned()),
             }),
-            ingress: (!clients.users.is_empty()).then(|| IngressServerReport {
-                port: 4443,
-                users_digest: clients.digest(),
-                supplied_certificate_not_after: None,
-                supplied_certificate_renewal: None,
-            }),
+            ingress: (!clients.users.is_empty())
+                .then(|| IngressServerReport { port: 4443, users_digest: clients.digest() }),
+            tls_ports_digest: document.tls_ports_digest(),
             jetstream: Some(JetStreamUsageReport::default()),
             ..PASSING.clone()
         };

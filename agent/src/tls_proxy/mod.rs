@@ -1,0 +1,208 @@
+//! Accepts TLS on a public port, and passes the bytes to an application on this machine. It knows no protocol.
+//!
+//! ```text
+//!   client ── TLS ──► agent, `tls_port` ── TCP ──► application, 127.0.0.1:`port`
+//! ```
+//!
+//! Anyone may be able to connect, so each port has the health port's limits and a thread of its own, on which handshakes
+//! cannot delay the reconciler. The step `tls_ports` decides which ports are served.
+
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use forest_core::secret::Secret;
+use rustls::ServerConfig;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{Notify, watch};
+use tokio::time::timeout;
+use tokio_rustls::TlsAcceptor;
+use tokio_util::sync::DropGuard;
+
+use crate::health::{ConnLimits, accept_within_limits, descriptor_limit};
+use crate::host::own_thread::spawn_on_own_thread;
+use crate::logging::repeats::RepeatedLogFilter;
+
+/// Maximum time from accepting a connection to the end of its TLS handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum time for connecting to the application, which only takes long if its backlog is full.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum time in which a connection passes no byte in either direction.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Size of the buffer for each direction, which is the most that a TLS record holds.
+const BUFFER_BYTES: usize = 16 << 10;
+
+/// The settings with which a TLS port serves new connections.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TlsProxyConfig {
+    /// The application's port on 127.0.0.1.
+    pub target_port: u16,
+    /// The certificate, its intermediates and its private key, as PEM.
+    pub chain_and_key: Arc<Secret>,
+}
+
+/// A TLS port that is being served. Dropping it closes the port and its connections.
+pub struct TlsProxy {
+    handler: watch::Sender<Arc<ConnectionHandler>>,
+    _stop_on_drop: DropGuard,
+}
+
+impl TlsProxy {
+    /// Serves `listener` on a new thread.
+    ///
+    /// # Errors
+    /// Fails if the certificate or its key is unusable, or if no thread can be started.
+    pub fn start(listener: TcpListener, config: TlsProxyConfig) -> anyhow::Result<Self> {
+        let (handler, handler_rx) = watch::channel(Arc::new(ConnectionHandler::new(config)?));
+        // The socket must leave this runtime, or the main thread would still wake up for each connection.
+        let task = serve_port(listener.into_std()?, handler_rx);
+        let guard = spawn_on_own_thread("tls-port", task).context("failed to start a thread")?;
+        Ok(Self { handler, _stop_on_drop: guard })
+    }
+
+    /// Uses `config` for new connections. Open ones are not affected.
+    ///
+    /// # Errors
+    /// Fails if the certificate or its key is unusable. The previous configuration then stays in use.
+    pub fn reconfigure(&self, config: TlsProxyConfig) -> anyhow::Result<()> {
+        self.handler.send_replace(Arc::new(ConnectionHandler::new(config)?));
+        Ok(())
+    }
+
+    /// Returns the configuration for new connections.
+    pub fn config(&self) -> TlsProxyConfig {
+        self.handler.borrow().config.clone()
+    }
+
+    /// Returns whether the thread still serves the port.
+    pub fn is_running(&self) -> bool {
+        !self.handler.is_closed()
+    }
+}
+
+async fn serve_port(listener: std::net::TcpListener, handler: watch::Receiver<Arc<ConnectionHandler>>) {
+    let listener = match TcpListener::from_std(listener) {
+        Ok(listener) => listener,
+        Err(err) => {
+            tracing::warn!(%err, "failed to move a TLS port to its thread");
+            return;
+        }
+    };
+
+    let serve = move |client: TcpStream, peer: SocketAddr| {
+        let handler = Arc::clone(&handler.borrow());
+        async move {
+            if let Err(err) = handler.serve(client).await {
+                tracing::trace!(%peer, %err, "a connection to a TLS port failed");
+            }
+        }
+    };
+
+    // A connection needs two descriptors, so a port takes at most an eighth of them.
+    let limits = ConnLimits::for_public_port(descriptor_limit() / 16);
+    match accept_within_limits(listener, limits, serve).await {}
+}
+
+/// Serves the connections that arrive while one configuration is current.
+struct ConnectionHandler {
+    config: TlsProxyConfig,
+    acceptor: TlsAcceptor,
+    /// Keeps clients from flooding the log while the application is down.
+    logged_errors: Mutex<RepeatedLogFilter>,
+}
+
+impl ConnectionHandler {
+    fn new(config: TlsProxyConfig) -> anyhow::Result<Self> {
+        // The parser's errors are dropped, because they can quote a line of the key.
+        let pem = config.chain_and_key.expose().as_bytes();
+        let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
+        let chain = chain.ok().context("the certificate is not valid PEM")?;
+        let key = PrivateKeyDer::from_pem_slice(pem).ok().context("the certificate has no private key")?;
+
+        // No protocol is offered through ALPN, because the application's is unknown. HTTP clients then use HTTP/1.1.
+        let tls = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+            .with_safe_default_protocol_versions()?
+            .with_no_client_auth()
+            .with_single_cert(chain, key)
+            .context("the certificate is unusable")?;
+        Ok(Self { config, acceptor: TlsAcceptor::from(Arc::new(tls)), logged_errors: Mutex::default() })
+    }
+
+    /// Serves `client` until the connection ends. The application sees only clients that complete the handshake.
+    async fn serve(&self, client: TcpStream) -> io::Result<()> {
+        client.set_nodelay(true)?;
+        let client = timeout(HANDSHAKE_TIMEOUT, self.acceptor.accept(client)).await??;
+
+        let target = SocketAddr::from((Ipv4Addr::LOCALHOST, self.config.target_port));
+        let application = connect(target).await.inspect_err(|err| self.log_unreachable(target, err))?;
+        relay(client, application).await
+    }
+
+    fn log_unreachable(&self, target: SocketAddr, err: &io::Error) {
+        let mut logged_errors = self.logged_errors.lock().unwrap_or_else(PoisonError::into_inner);
+        if logged_errors.admits(&err.to_string(), Instant::now()) {
+            tracing::warn!(address = %target, %err, "failed to connect to the application behind a TLS port");
+        }
+    }
+}
+
+async fn connect(target: SocketAddr) -> io::Result<TcpStream> {
+    let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(target)).await??;
+    stream.set_nodelay(true)?;
+    Ok(stream)
+}
+
+/// Passes bytes both ways until both sides have finished, or until none has passed for [`IDLE_TIMEOUT`].
+async fn relay(
+    client: impl AsyncRead + AsyncWrite,
+    application: impl AsyncRead + AsyncWrite,
+) -> io::Result<()> {
+    let (mut from_client, mut to_client) = tokio::io::split(client);
+    let (mut from_application, mut to_application) = tokio::io::split(application);
+    let progress = Notify::new();
+
+    // An application may respond and close before it has read everything. An error in this direction therefore does not
+    // end the other one, as it would in `copy_bidirectional`.
+    let inbound = async {
+        let _ = copy(&mut from_client, &mut to_application, &progress).await;
+        let _ = to_application.shutdown().await;
+        Ok(())
+    };
+    let outbound = async {
+        copy(&mut from_application, &mut to_client, &progress).await?;
+        to_client.shutdown().await
+    };
+    let idle = async { while timeout(IDLE_TIMEOUT, progress.notified()).await.is_ok() {} };
+
+    tokio::select! {
+        result = futures::future::try_join(inbound, outbound) => result.map(drop),
+        () = idle => Err(io::ErrorKind::TimedOut.into()),
+    }
+}
+
+/// Copies until `reader` ends, and notifies `progress` after each write.
+async fn copy(
+    reader: &mut (impl AsyncRead + Unpin),
+    writer: &mut (impl AsyncWrite + Unpin),
+    progress: &Notify,
+) -> io::Result<()> {
+    let mut buffer = vec![0; BUFFER_BYTES];
+    loop {
+        let length = reader.read(&mut buffer).await?;
+        if length == 0 {
+            return Ok(());
+        }
+
+        writer.write_all(&buffer[..length]).await?;
+        writer.flush().await?;
+        progress.notify_one();
+    }
+}
+
+#[cfg(test)]
+mod tests;

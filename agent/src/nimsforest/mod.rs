@@ -18,6 +18,7 @@
 
 pub mod controller;
 mod down_nodes;
+mod drain;
 mod fence;
 pub mod holding;
 mod leader_announcement;

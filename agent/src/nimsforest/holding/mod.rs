@@ -13,7 +13,6 @@
 //! Clients of NimsForest's own server publish to `RIVER` directly, so the client proxy stays closed during a start. All
 //! state is in the two streams, so another agent can continue at any point.
 
-mod drain;
 pub mod relay;
 mod transfer;
 

@@ -19,10 +19,10 @@ use serde_json::Value;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
-use super::drain::{self, NimsforestIdleDetector};
 use super::transfer::MessageTransfer;
 use super::{REQUEST_TIMEOUT, RETRY_INTERVAL, ensure_stream, request};
 use crate::config::AgentSettings;
+use crate::nimsforest::drain::{self, NimsforestIdleDetector};
 use crate::nimsforest::streams::{STORED_NOTICE_SUBJECTS, holding_stream_config};
 use crate::node::nimsforest::relay::{HeldMessageRelayHandle, NIMSFOREST_DRAIN_TIMEOUT};
 use crate::node::{ClientProxyTarget, NodeStatusSnapshot, ObservedNodeState};

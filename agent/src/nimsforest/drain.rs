@@ -11,8 +11,7 @@ use forest_jetstream::error::NatsResult;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 
-use super::request;
-use crate::nimsforest::streams::{self, HUMUS, RIVER, fetch_observers};
+use super::streams::{self, HUMUS, RIVER, fetch_observers, request};
 
 pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 /// Number of consecutive unchanged samples after which NimsForest is idle, which takes at least a second. Counting

@@ -2,7 +2,7 @@
 //! all addresses.
 //!
 //! The engine is the fake NimsForest, or the binary that `FOREST_TEST_NIMSFOREST` names. Everything here works with
-//! both, except for injected faults. A publisher records which payments were acknowledged, the tasks in HUMUS show which
+//! both, except for injected faults. A publisher records which payments were acknowledged, the tasks in SOIL show which
 //! were processed, and the event log shows whether two instances ever ran at the same time.
 
 mod failover;
@@ -217,7 +217,7 @@ impl NimsforestFixture {
         self.event_log().runs().iter().filter(|run| run.operational_at.is_some()).count()
     }
 
-    /// Waits until each of the `acknowledged` payments has a task in HUMUS, as read through host `n`. Returns the number
+    /// Waits until each of the `acknowledged` payments has a task in KV_SOIL, as read through host `n`. Returns the number
     /// of duplicate tasks.
     #[track_caller]
     pub fn wait_for_tasks(&self, n: usize, acknowledged: &[u64]) -> usize {
@@ -242,25 +242,24 @@ impl NimsforestFixture {
         excused: impl Fn() -> HashSet<u64>,
     ) -> usize {
         let client = self.client(n);
+        let find_missing = || {
+            let finished = payments_in_soil(&client).ok()?;
+            let excused = excused();
+            let mut missing = acknowledged.to_vec();
+            missing.retain(|number| !finished.contains(number) && !excused.contains(number));
+            Some(missing)
+        };
+        let description =
+            format!("none of the {} acknowledged payments lacks a task in KV_SOIL", acknowledged.len());
+        wait_for_value(&description, find_missing, |missing| missing.as_ref().is_some_and(Vec::is_empty));
+
+        // Duplicates within one second have the same key, so only HUMUS shows them all.
         let mut counter = HumusTaskCounter::default();
-        wait_for_value(
-            &format!(
-                "HUMUS is readable and none of the {} acknowledged payments lacks a task",
-                acknowledged.len()
-            ),
-            || {
-                let is_read = counter.refresh(&client);
-                let excused = excused();
-                let mut missing = counter.missing(acknowledged);
-                missing.retain(|number| !excused.contains(number));
-                (is_read, missing)
-            },
-            |(is_read, missing)| *is_read && missing.is_empty(),
-        );
+        wait_until("HUMUS is readable", || counter.refresh(&client).then_some(()));
         counter.duplicates(acknowledged)
     }
 
-    /// Waits until every acknowledged payment has a task in HUMUS, as read through host `n`. Then asserts that no two
+    /// Waits until every acknowledged payment has a task in KV_SOIL, as read through host `n`. Then asserts that no two
     /// NimsForest runs overlapped.
     #[track_caller]
     pub fn assert_no_messages_lost(&self, n: usize, stats: &NimsforestTestPublisherStats) {
@@ -269,7 +268,7 @@ impl NimsforestFixture {
     }
 
     /// Like [`Self::assert_no_messages_lost`], for a NimsForest that was killed or cut off under load. It excuses the
-    /// payments that a running nim had received and not yet written to HUMUS.
+    /// payments that a running nim had received and not yet stored (see [`payments_in_flight`]).
     #[track_caller]
     pub fn assert_only_payments_in_flight_lost(&self, n: usize, stats: &NimsforestTestPublisherStats) {
         let in_flight = || self.nodes.iter().flat_map(|node| payments_in_flight(&engine_log(node))).collect();

@@ -1,5 +1,5 @@
-//! Finds out what became of the test payments, from facts that the real NimsForest shows too: the tasks in its stream
-//! HUMUS, and its log.
+//! Finds out what became of the test payments, from facts that the real NimsForest shows too: the tasks in its streams,
+//! and its log. Only KV_SOIL proves that a task was not lost, because NimsForest can drop one that has reached HUMUS.
 
 use std::collections::{HashMap, HashSet};
 
@@ -86,7 +86,8 @@ fn payment_number(text: &str) -> Option<u64> {
 }
 
 /// Returns the payments that NimsForest held only in memory, according to a node's engine `log`: a tree passed them to
-/// a nim that was subscribed, and the nim never reported a task. No supervisor can save these from a kill.
+/// a nim that was subscribed, and the nim never reported a task, or the task's write to KV_SOIL got no response. No
+/// supervisor can save these from a kill or a partition.
 #[must_use]
 pub fn payments_in_flight(log: &str) -> HashSet<u64> {
     let mut in_flight = HashSet::new();
@@ -96,7 +97,9 @@ pub fn payments_in_flight(log: &str) -> HashSet<u64> {
             is_subscribed = false;
         } else if line.contains("Catching leaves on subject: payment.completed") {
             is_subscribed = true;
-        } else if is_subscribed && line.contains("Parsed successful payment") {
+        } else if (is_subscribed && line.contains("Parsed successful payment"))
+            || is_unanswered_write_to_soil(line)
+        {
             in_flight.extend(payment_number(line));
         } else if line.contains("Created followup task")
             && let Some(number) = payment_number(line)
@@ -105,6 +108,11 @@ pub fn payments_in_flight(log: &str) -> HashSet<u64> {
         }
     }
     in_flight
+}
+
+fn is_unanswered_write_to_soil(line: &str) -> bool {
+    line.contains("Error processing compost")
+        && (line.ends_with("nats: timeout") || line.ends_with("nats: no response from stream"))
 }
 
 #[cfg(test)]

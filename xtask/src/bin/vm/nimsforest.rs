@@ -10,7 +10,7 @@ use anyhow::{Context, ensure};
 use forest_core::binary::{BinaryDownloadUrlAndDigest, EngineKind, Sha256};
 use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::nats;
-use forest_tests::nimsforest::{HumusTaskCounter, NimsforestEventLog, PAYMENT_SUBJECT, payment_message};
+use forest_tests::nimsforest::{NimsforestEventLog, PAYMENT_SUBJECT, payment_message, payments_in_soil};
 use forest_tests::wait::wait_for_value;
 
 use crate::fixture::{VmNetworkAndBinariesFixture, env_number, print_observation};
@@ -96,7 +96,7 @@ fn publish(guest: &GuestVm, sent: &mut Vec<u64>) -> anyhow::Result<()> {
     })
 }
 
-/// Checks that every message has become a task in HUMUS.
+/// Checks that every message has become a task in KV_SOIL.
 fn check_no_message_lost(
     fixture: &VmNetworkAndBinariesFixture,
     guest: &GuestVm,
@@ -104,10 +104,12 @@ fn check_no_message_lost(
 ) -> anyhow::Result<()> {
     let (_tunnel, client) = connect_client(guest)?;
     let path = fixture.dir.join("events.jsonl");
-    let mut tasks = HumusTaskCounter::default();
     wait_for_value(
         "none of the acknowledged messages is missing",
-        || tasks.refresh(&client).then(|| tasks.missing(sent)),
+        || {
+            let finished = payments_in_soil(&client).ok()?;
+            Some(sent.iter().filter(|number| !finished.contains(number)).collect::<Vec<_>>())
+        },
         |missing| missing.as_ref().is_some_and(Vec::is_empty),
     );
     fs::write(&path, guest.sh(&format!("cat {EVENT_LOG}"))?)?;

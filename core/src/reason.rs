@@ -464,6 +464,10 @@ reasons! {
     NimsforestPortTaken = "nimsforest_port_taken",
         "stop that process, or set NIMSFOREST_WEBHOOK_ADDR or NIMSFOREST_API to a free port, then run `morpheus \
          node restart FOREST` (on a single node, `sudo forest-agent restart`)";
+    /// A write of NimsForest to HUMUS or KV_SOIL got no response. NimsForest does not repeat it, so a task may be missing.
+    NimsforestWriteLost = "nimsforest_write_lost",
+        "find the event in the engine's log, and send it again if SOIL lacks its result; the warning ends a minute after \
+         the last such write";
     /// NimsForest cannot decode a message in one of its streams, and receives it again without end.
     NimsforestUndecodableMessage = "nimsforest_undecodable_message",
         "find the message with `nats stream view RIVER` (or HUMUS) and delete it with `nats stream rmm STREAM \

@@ -167,9 +167,10 @@ fn engine_process_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
 }
 
 /// Returns the first of `faults` that is not advisory, or else the first advisory one. Commands do not wait for an
-/// advisory warning, so it must not hide another problem.
+/// advisory warning, so it must not hide another problem. Nor may it hide a lost write, which is reported only briefly.
 fn first_by_severity(faults: impl IntoIterator<Item = Option<Fault>>) -> Option<Fault> {
-    faults.into_iter().flatten().min_by_key(|fault| fault.reason.is_advisory())
+    let rank = |fault: &Fault| (fault.reason.is_advisory(), fault.reason != Reason::NimsforestWriteLost);
+    faults.into_iter().flatten().min_by_key(rank)
 }
 
 fn log_flood_fault(engine: &ChildProcessStatus) -> Option<Fault> {

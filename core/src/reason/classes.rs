@@ -61,6 +61,8 @@ impl Reason {
                 | Self::PeersIgnored
                 | Self::NimsforestNoKey
                 | Self::NimsforestUntestedVersion
+                // The loss is in the past, and neither waiting nor a rollback would undo it.
+                | Self::NimsforestWriteLost
         )
     }
 

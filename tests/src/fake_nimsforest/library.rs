@@ -107,7 +107,7 @@ impl EmulatedGoJetStreamClient {
         deliver_subject_from_config(&info["config"])
     }
 
-    /// Publishes to a stream and waits for the acknowledgement.
+    /// Publishes to a stream and waits for the acknowledgement. A message that times out is not sent again.
     #[expect(clippy::disallowed_methods, reason = "the delay imitates the Go client's retries")]
     pub(super) async fn publish(
         &self,
@@ -127,6 +127,12 @@ impl EmulatedGoJetStreamClient {
             {
                 Err(EmulatedGoClientError::NoResponders) if attempts_left > 0 => {
                     tokio::time::sleep(NO_RESPONDERS_RETRY.0).await;
+                }
+                Err(EmulatedGoClientError::NoResponders) => {
+                    return Err(EmulatedGoClientError::Other("no response from stream".to_owned()));
+                }
+                Err(EmulatedGoClientError::TimedOut) => {
+                    return Err(EmulatedGoClientError::Other("timeout".to_owned()));
                 }
                 response => return response.map(drop),
             }

@@ -66,6 +66,35 @@ fn problems_of_a_running_nimsforest_are_warnings() {
     start_configured_node(&mut forest);
     missing_and_broken_tree_scripts_are_warnings_that_survive_a_reload_after_much_logging(&forest);
     polling_logs_nothing_and_an_undecodable_message_is_a_warning_until_it_is_deleted(&forest);
+    write_that_times_out_is_dropped_and_reported(&forest);
+}
+
+fn write_that_times_out_is_dropped_and_reported(forest: &NimsforestFixture) {
+    let client = forest.client(1);
+    let pay = || NimsforestLoadPublisher::publish_backlog(&forest.network, 1, 1, true).acknowledged;
+
+    for (stream, logged) in [("HUMUS", "Error handling"), ("KV_SOIL", "Error processing compost")] {
+        // A subscriber that never responds takes the place of the stream, like a leader that has just died.
+        let update = format!("STREAM.UPDATE.{stream}");
+        let config = client.request(&format!("STREAM.INFO.{stream}"), &Value::Null)["config"].take();
+        let subjects = config["subjects"][0].as_str().unwrap().to_owned();
+        let mut deaf_config = config.clone();
+        deaf_config["subjects"] = json!([subjects.replace('>', "unused")]);
+        let subscriber = client.run(async |js| js.client().subscribe(subjects).await.unwrap());
+        client.request(&update, &deaf_config);
+
+        let dropped = pay();
+        wait_for_warning(&forest.nodes[0], "nimsforest_write_lost", logged);
+
+        client.run(async |_| drop(subscriber));
+        client.request(&update, &config);
+        forest.wait_for_tasks(1, &pay());
+        assert!(!nimsforest::payments_in_soil(&client).unwrap().contains(&dropped[0]));
+    }
+
+    // The warning ends after a minute, but the event stays.
+    let read_events = || forest.get_json(1, 8223, "/events").to_string();
+    wait_for_value("the loss is an event", read_events, |events| events.contains("nimsforest_write_lost"));
 }
 
 fn missing_and_broken_tree_scripts_are_warnings_that_survive_a_reload_after_much_logging(

@@ -25,6 +25,11 @@ pub const WEBHOOK_ERROR_PREFIX: &str = "[WebhookServer] Server error:";
 const SKIPPED_COMPONENT_PREFIX: &str = "[Forest] Warning: ";
 /// Start of the message with which NimsForest rejects a message. The server then redelivers it immediately.
 const UNDECODABLE_PREFIXES: [&str; 2] = ["[River] Failed to unmarshal", "[Humus] Failed to unmarshal"];
+/// Start of the text with which a built-in nim, the decomposer and a nim of forest.yaml give up on an event.
+const FAILED_EVENT_PREFIXES: [&str; 3] =
+    ["Error handling ", "Error processing compost", "Warning: failed to record to humus"];
+/// The errors of the Go NATS client for a write that a stream has not acknowledged.
+const UNACKNOWLEDGED_WRITE_ERRORS: [&str; 2] = ["nats: timeout", "nats: no response from stream"];
 
 /// Returns `line` without the timestamp of Go's `log` package, or `None` if it has none.
 fn strip_timestamp(line: &str) -> Option<&str> {
@@ -43,6 +48,14 @@ fn message_of(line: &str) -> &str {
 fn is_script_error(message: &str) -> bool {
     message.starts_with("[Tree")
         && message.split_once("] ").is_some_and(|(_, text)| text.starts_with("Error in process()"))
+}
+
+/// Returns whether `message` reports a write to `HUMUS` or `KV_SOIL` that got no response. NimsForest never repeats it.
+fn is_lost_write(message: &str) -> bool {
+    let Some((component, text)) = message.split_once("] ") else { return false };
+    component.starts_with('[')
+        && FAILED_EVENT_PREFIXES.iter().any(|prefix| text.starts_with(prefix))
+        && UNACKNOWLEDGED_WRITE_ERRORS.iter().any(|error| text.ends_with(error))
 }
 
 /// Returns whether `message` reports that none of the components in forest.yaml runs.
@@ -70,7 +83,7 @@ fn is_undecodable(message: &str) -> bool {
 pub fn classify_line(line: &str) -> ChildLogLineRetentionClass {
     let message = message_of(line);
     let prefixes = [WARNING_PREFIX, API_ERROR_PREFIX, WEBHOOK_ADDRESS_PREFIX, WEBHOOK_ERROR_PREFIX];
-    if is_undecodable(message) || is_script_error(message) {
+    if is_undecodable(message) || is_script_error(message) || is_lost_write(message) {
         ChildLogLineRetentionClass::Recurring
     } else if message.starts_with(SKIPPED_COMPONENT_PREFIX) {
         ChildLogLineRetentionClass::Warning
@@ -157,6 +170,11 @@ pub(super) fn find_warning(retained_lines: &[RetainedLogLine]) -> Option<Fault> 
         find(Reason::NimsforestPortTaken, "NimsForest's management API cannot listen", &|message| {
             message.starts_with(API_ERROR_PREFIX)
         }),
+        find(
+            Reason::NimsforestWriteLost,
+            "a write of NimsForest got no response, so its result may be lost",
+            &is_lost_write,
+        ),
         find(Reason::NimsforestNoKey, "NimsForest has no API key for an AI service", &|message| {
             is_marked(message, "no AI API key found")
         }),
@@ -227,6 +245,27 @@ mod tests {
         {
             let line = format!("2026/12/17 20:00:00 [GeneralNim] Processing data from: {text}");
             assert_eq!(classify_line(&line), ChildLogLineRetentionClass::Ordinary, "{line}");
+        }
+    }
+
+    #[test]
+    fn only_a_write_without_a_response_is_reported_as_lost() {
+        let nim = "[AfterSalesNim] Error handling payment.completed: failed to compost task";
+        let decomposer = "[Decomposer] Error processing compost slot 7: failed to create entity task-a";
+        for (context, error, is_lost) in [
+            (nim, "nats: timeout", true),
+            (nim, "nats: no response from stream", true),
+            (decomposer, "nats: timeout", true),
+            ("[Nim:triage] Warning: failed to record to humus", "nats: timeout", true),
+            // A redelivered message finds its result already stored.
+            (decomposer, "nats: wrong last sequence: 7: key exists", false),
+            ("[GeneralNim] Processing data from: [Nim] Error handling x", "nats: timeout", false),
+        ] {
+            let line = format!("2026/12/17 20:00:00 {context}: {error}");
+            let reason = find_warning(&[line.as_str().into()]).map(|fault| fault.reason);
+
+            assert_eq!(reason == Some(Reason::NimsforestWriteLost), is_lost, "{line}");
+            assert_eq!(classify_line(&line) == ChildLogLineRetentionClass::Recurring, is_lost, "{line}");
         }
     }
 

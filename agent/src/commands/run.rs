@@ -38,6 +38,7 @@ use crate::membership::planned_restart::PlannedRestartCoordinator;
 use crate::membership::{client_gate, store_identity};
 use crate::nimsforest::controller;
 use crate::nimsforest::holding::relay;
+use crate::nimsforest::output_leaders;
 use crate::nimsforest::proxy::{NimsforestClientTcpProxy, ProxyPortReleaseHandle};
 use crate::nimsforest::shutdown::ShutdownHandover;
 use crate::nimsforest::store_sync::{run_store_sync, sync_after_shutdown};
@@ -267,7 +268,7 @@ async fn serve(
     }));
     let reload_check = reload_check(common.config.clone(), environment.executable.clone());
     let shutdown_requests = ShutdownRequests::new(signal_requests, reload_check)
-        .with_stop_preparation(prepare_stop(handover, observed_tx.subscribe()));
+        .with_stop_preparation(prepare_stop(Arc::clone(&settings), handover, observed_tx.subscribe()));
     let inbox = ReconcilerInbox {
         probe_results,
         registry_changes,
@@ -356,8 +357,14 @@ fn open_supervisor_factory(
     Ok(factory.with_log_filter(build_log_filter(settings)))
 }
 
-/// Hands NimsForest over to another node, or else lets it finish its work, before the agent stops.
-async fn prepare_stop(handover: ShutdownHandover, observed: watch::Receiver<ObservedNodeState>) {
+/// Hands NimsForest over to another node, or else lets it finish its work, before the agent stops. A standby node hands
+/// over the leaders of the streams that NimsForest writes to.
+async fn prepare_stop(
+    settings: Arc<AgentSettings>,
+    handover: ShutdownHandover,
+    observed: watch::Receiver<ObservedNodeState>,
+) {
+    output_leaders::hand_over_before_stop(&settings, &observed).await;
     handover.run().await;
     let nimsforest = observed.borrow().nimsforest.clone();
     if let Some(pid) = nimsforest.runs.pid() {

@@ -14,7 +14,7 @@
 //! replaces that server once [`plan`] allows it. By then the consumers of previous runs are deleted, nothing is
 //! bound to `decomposer`, and the standby server has transferred its leaderships ([`streams`]). Whenever NimsForest
 //! exits, the standby server returns and the cycle repeats. Messages wait in the [`holding`] stream until NimsForest
-//! can process them.
+//! can process them. Once it runs, the leaders of the streams that it writes to return to its node (`output_leaders`).
 
 pub mod controller;
 mod down_nodes;
@@ -23,6 +23,7 @@ mod fence;
 pub mod holding;
 mod leader_announcement;
 pub mod lease;
+pub(crate) mod output_leaders;
 mod pending_leaders;
 pub mod plan;
 mod port_discovery;

@@ -143,16 +143,20 @@ pub(super) async fn fetch_observers(nats: &NatsClient) -> NatsResult<Vec<Consume
 pub(super) async fn fetch_decomposer(
     nats: &NatsClient,
 ) -> NatsResult<Option<NimsforestDecomposerConsumerState>> {
+    let Some(consumer) = fetch_decomposer_info(nats).await? else { return Ok(None) };
+    let leader = consumer.cluster.map(|group| group.leader).filter(|leader| !leader.is_empty());
+    Ok(Some(NimsforestDecomposerConsumerState { leader, bound: consumer.push_bound }))
+}
+
+/// Returns the server's report on `decomposer`, or `None` if it does not exist.
+pub(super) async fn fetch_decomposer_info(nats: &NatsClient) -> NatsResult<Option<ConsumerInfo>> {
     let subject = format!("CONSUMER.INFO.{HUMUS}.{DECOMPOSER}");
     let not_found = NatsApiErrorKind::ConsumerNotFound;
     // An error is expected if the stream does not exist, and means that there is no consumer.
-    let consumer = match request_optional::<ConsumerInfo>(nats, &subject, &Value::Null, not_found).await {
-        Ok(Some(consumer)) => consumer,
-        Err(err) if fetch_stream(nats, HUMUS).await?.is_some() => return Err(err),
-        Ok(None) | Err(_) => return Ok(None),
-    };
-    let leader = consumer.cluster.map(|group| group.leader).filter(|leader| !leader.is_empty());
-    Ok(Some(NimsforestDecomposerConsumerState { leader, bound: consumer.push_bound }))
+    match request_optional(nats, &subject, &Value::Null, not_found).await {
+        Err(_) if fetch_stream(nats, HUMUS).await?.is_none() => Ok(None),
+        result => result,
+    }
 }
 
 /// Deletes NimsForest's consumers on `RIVER` until none is listed, and returns their names. Unacknowledged messages

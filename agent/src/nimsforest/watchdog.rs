@@ -1,6 +1,8 @@
-//! Accompanies each NimsForest process, in a forest of any size. It helps the process through its start, and later
-//! drains and stops it if an operation suspends it or its observers are gone. The usual start follows.
+//! Accompanies each NimsForest process, in a forest of any size. It helps the process through its start, and has
+//! the leaders of its output streams kept on its node. It drains and stops the process if an operation suspends it or its
+//! observers are gone. The usual start follows.
 
+use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -10,8 +12,10 @@ use forest_jetstream::client::CachedNatsClient;
 use tokio::sync::{mpsc, watch};
 
 use super::fence::{STORE_CLOSE_TIMEOUT, nimsforest_pid, stop_nimsforest_when_idle};
+use super::output_leaders::OutputLeaderKeeper;
 use super::{startup_requests, streams};
 use crate::config::AgentSettings;
+use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::membership::planned_restart::PlannedRestartCoordinator;
 use crate::node::{DesiredRunSender, ObservedNodeState};
 
@@ -36,6 +40,7 @@ pub(super) async fn run_watchdog(
             if let Some(pid) = pid {
                 observers.begin_run();
                 let cause = tokio::select! {
+                    never = keep_leaders(pid, &restarts.streams, &events) => match never {},
                     () = follow_run(settings, pid, latest.clone(), &mut observers) => "its observers on RIVER are missing",
                     () = wait_for(&mut latest, |observed| observed.share.suspends_nimsforest()) => {
                         "an operation changes its streams"
@@ -97,6 +102,24 @@ async fn follow_run(
             }
         }
         poller.pause().await;
+    }
+}
+
+/// Places the leaders from the end of the start of the process `pid` until the drain for its stop, whose pause must last.
+async fn keep_leaders(
+    pid: u32,
+    gatherer: &StreamInventoryGatherer,
+    events: &mpsc::UnboundedSender<String>,
+) -> Infallible {
+    let mut observed = gatherer.observed.clone();
+    let address = wait_for_client_address(&observed, pid).await;
+    wait_for(&mut observed, |observed| observed.nimsforest.runs.serving_pid() == Some(pid)).await;
+
+    let relay = observed.borrow().nimsforest.relay.clone();
+    tokio::select! {
+        biased;
+        () = relay.wait_for_drain_request(pid) => std::future::pending().await,
+        never = Box::pin(OutputLeaderKeeper::new(address, gatherer, events).run()) => never,
     }
 }
 

@@ -16,6 +16,7 @@ use crate::control::protocol::ControlRequest;
 use crate::fault::Fault;
 use crate::membership::leader_transfer;
 use crate::membership::removal_marker::{RemovalMarker, removed_fault};
+use crate::nimsforest::output_leaders;
 use crate::servers::engine::EngineProperties;
 use crate::servers::engine::restart_request::{EngineRestartRequest, RestartRequestFile};
 use crate::servers::engine::store::downgrade_guard::StoreDowngradeGuard;
@@ -87,6 +88,7 @@ impl ControlOperation {
             }
             result => result?,
         }
+        output_leaders::hand_over_before_stop(&self.daemon.settings, &self.daemon.observed).await;
         restarts.gate.open(&DataSafetyPlan::default(), is_rollback).await?;
         Ok(())
     }

@@ -22,8 +22,9 @@ use tokio::time::timeout;
 use super::transfer::MessageTransfer;
 use super::{REQUEST_TIMEOUT, RETRY_INTERVAL, ensure_stream, request};
 use crate::config::AgentSettings;
-use crate::nimsforest::drain::{self, NimsforestIdleDetector};
+use crate::nimsforest::drain::{self, NimsforestDrainError, NimsforestInput};
 use crate::nimsforest::streams::{STORED_NOTICE_SUBJECTS, holding_stream_config};
+use crate::nimsforest::watchdog::wait_for;
 use crate::node::nimsforest::relay::{HeldMessageRelayHandle, NIMSFOREST_DRAIN_TIMEOUT};
 use crate::node::{ClientProxyTarget, NodeStatusSnapshot, ObservedNodeState};
 use crate::servers::engine::EngineProperties;
@@ -37,10 +38,6 @@ const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Number of messages that are released at a time. A `kill -9` of NimsForest lost up to 8 messages with batches of 10,
 /// and up to 46 with batches of 50.
 const RELEASE_BATCH_SIZE: usize = 10;
-/// Delay between attempts to resume the consumers. An attempt that times out holds up the release of messages.
-const RESUME_RETRY_DELAY: Duration = Duration::from_secs(5);
-/// Time without a response after which a drain gives up. An election takes up to nine seconds.
-const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The part of a response to `$JS.API.STREAM.INFO` that describes the held messages.
 #[derive(Deserialize)]
@@ -48,15 +45,6 @@ struct HeldStreamInfo {
     state: StreamState,
     /// The time of the response on the stream leader's clock, which also dated the messages.
     ts: Timestamp,
-}
-
-/// The reason why NimsForest is stopped although it is not known to be idle.
-#[derive(Debug, thiserror::Error)]
-enum NimsforestDrainError {
-    #[error("it was still working at the limit of {} s", NIMSFOREST_DRAIN_TIMEOUT.as_secs())]
-    StillWorking,
-    #[error("its streams could not be queried for {} s: {}", UNRESPONSIVE_TIMEOUT.as_secs(), .0)]
-    Unresponsive(NatsServerRequestError),
 }
 
 /// The held messages whose original subjects match one filter.
@@ -92,8 +80,6 @@ struct HeldMessageRelay {
     snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
     handle: HeldMessageRelayHandle,
     cached_client: CachedNatsClient,
-    /// Pid of the last NimsForest process whose consumers are known not to be paused by a previous agent.
-    resumed_pid: Option<u32>,
 }
 
 /// Runs the relay for the lifetime of the agent. Returns immediately unless the engine has a standby server. `events`
@@ -114,7 +100,6 @@ pub async fn run_relay(
         snapshots,
         handle,
         cached_client: CachedNatsClient::default(),
-        resumed_pid: None,
     };
     let retry = Poller::without_timeout(RETRY_INTERVAL);
     let mut last_error = None;
@@ -208,12 +193,7 @@ impl HeldMessageRelay {
             .map_err(|err| nats.request_error(STORED_NOTICE_SUBJECTS, NatsRequestErrorCause::other(err)))?;
         let mut built_in_queues = BUILT_IN_SUBJECTS.map(HeldMessageQueue::new);
         let mut whole_queue = HeldMessageQueue::new(RIVER_SUBJECTS);
-        let mut next_resume_at = Instant::now();
         while self.release_target() == Some(target) && self.handle.pending_drain().is_none() {
-            if self.resumed_pid != Some(target.pid) && Instant::now() >= next_resume_at {
-                self.resumed_pid = drain::resume_observers(&nats).await.is_ok().then_some(target.pid);
-                next_resume_at = Instant::now() + RESUME_RETRY_DELAY;
-            }
             while notices.next().now_or_never().flatten().is_some() {}
             let held_count = self.observe_held(&nats).await?;
             let limit = held_count.min(RELEASE_BATCH_SIZE);
@@ -240,28 +220,24 @@ impl HeldMessageRelay {
     }
 
     /// Waits until the NimsForest process `pid` is idle or has exited. One that never served has no work to finish.
-    async fn drain(&mut self, pid: u32) -> Result<(), NimsforestDrainError> {
-        let poller = Poller::new(NIMSFOREST_DRAIN_TIMEOUT, drain::SAMPLE_INTERVAL);
-        let mut detector = NimsforestIdleDetector::default();
-        let mut last_response = Instant::now();
-        while self.is_serving(pid) {
-            let sample = match self.connect_to(pid).await {
-                Ok(nats) => drain::pause_and_sample(&nats).await,
-                Err(err) => Err(err),
-            };
-            if detector.record(sample.as_ref().ok().copied(), Instant::now()) {
-                break;
-            }
-            match sample {
-                Ok(_) => last_response = Instant::now(),
-                Err(err) if last_response.elapsed() >= UNRESPONSIVE_TIMEOUT => {
-                    return Err(NimsforestDrainError::Unresponsive(err));
-                }
-                Err(_) => {}
-            }
-            poller.pause_or(NimsforestDrainError::StillWorking).await?;
+    async fn drain(&self, pid: u32) -> Result<(), NimsforestDrainError> {
+        let mut observed = self.observed.clone();
+        let is_serving = |observed: &ObservedNodeState| {
+            observed.nimsforest.runs.serving_pid() == Some(pid) && observed.engine.pid() == Some(pid)
+        };
+
+        let until_idle = async {
+            let poller = Poller::new(drain::UNRESPONSIVE_TIMEOUT, RETRY_INTERVAL);
+            let address = poller.until(|| async { self.client_address(pid) }).await;
+            let mut input = NimsforestInput::new(address.map_err(NimsforestDrainError::Unresponsive)?);
+            input.pause_until_idle(NIMSFOREST_DRAIN_TIMEOUT).await
+        };
+
+        tokio::select! {
+            biased;
+            () = wait_for(&mut observed, |observed| !is_serving(observed)) => Ok(()),
+            result = until_idle => result,
         }
-        Ok(())
     }
 
     /// Returns the placement tags that select NimsForest's own server, which has no tag itself.
@@ -278,15 +254,10 @@ impl HeldMessageRelay {
             && runs.startup().is_some_and(|startup| startup.runtime_failure.is_none())
     }
 
-    fn is_serving(&self, pid: u32) -> bool {
-        let observed = self.observed.borrow();
-        observed.nimsforest.runs.serving_pid() == Some(pid) && observed.engine.pid() == Some(pid)
-    }
-
-    async fn connect_to(&mut self, pid: u32) -> NatsResult<NatsClient> {
+    fn client_address(&self, pid: u32) -> NatsResult<SocketAddr> {
         let target = self.snapshots.borrow().proxy_target.filter(|target| target.pid == pid);
         let no_port =
             || NatsServerRequestError::new("failed to connect to NimsForest", "its port is unknown");
-        self.cached_client.get_or_connect(target.ok_or_else(no_port)?.address, None, REQUEST_TIMEOUT).await
+        Ok(target.ok_or_else(no_port)?.address)
     }
 }

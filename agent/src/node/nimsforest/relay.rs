@@ -58,6 +58,11 @@ impl HeldMessageRelayHandle {
         self.wait_until(|state| state.pending_drain().is_some()).await;
     }
 
+    /// Waits until [`Self::is_drain_requested`] holds for the process `pid`.
+    pub async fn wait_for_drain_request(&self, pid: u32) {
+        self.wait_until(|state| state.drain_requested == Some(pid)).await;
+    }
+
     /// Records that the drain of the process `pid` has ended.
     pub fn complete_drain(&self, pid: u32) {
         self.0.send_modify(|state| state.drained = Some(pid));

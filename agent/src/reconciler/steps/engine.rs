@@ -13,6 +13,7 @@ use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::membership::join_marker::JoinMarkerFile;
 use crate::membership::planned_restart::PlannedRestartCoordinator;
+use crate::nimsforest::output_leaders;
 use crate::node::{
     ChildProcessName, DesiredRunSender, ObservedClusterMember, ObservedNodeState, ObservedStateUpdate,
 };
@@ -81,6 +82,7 @@ impl EngineReconcileStep {
     async fn prepare_restart(&self) {
         if let Some(restarts) = &self.restarts {
             restarts.prepare_unattended().await;
+            output_leaders::hand_over_before_stop(&self.settings, &restarts.streams.observed).await;
         }
     }
 

@@ -4,6 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use forest_agent::testing::nimsforest::{HELD, HUMUS, LEASE_STREAM, RIVER, SOIL};
+use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::nimsforest::{NimsforestFixture, NimsforestLoadPublisher, PaymentPublisherOptions};
 use forest_tests::process;
 use forest_tests::wait::{wait_for_value, wait_until};
@@ -67,11 +68,16 @@ pub(super) fn kill_host(forest: &mut NimsforestFixture, n: usize) {
 /// were scaled up. Killing it earlier may lose messages (`docs/guides/nimsforest.md`).
 #[track_caller]
 pub(super) fn wait_for_meta_leadership_after_scale_up(forest: &NimsforestFixture, n: usize) {
+    // NimsForest was stopped for the scale-up.
+    wait_for_active_host(forest, &[n]);
+
     let log = forest.nodes[n - 1].path("state/log/engine.log");
     wait_until("the engine has become meta leader after the scale-up", || {
         let text = fs::read_to_string(&log).unwrap();
+        // HUMUS gets another leader after the start.
+        let started_at = text.rfind("Starting NimsForest")?;
         // The other streams are scaled up once HUMUS has a leader. Their own elections can happen much later.
-        let scaled_up_at = text.rfind("new stream leader for '$G > HUMUS'")?;
+        let scaled_up_at = text[..started_at].rfind("new stream leader for '$G > HUMUS'")?;
         text[scaled_up_at..].contains("Self is new JetStream cluster metadata leader").then_some(())
     });
 }
@@ -86,14 +92,51 @@ pub(super) fn three_node_forest_with(
     start_node: impl Fn(&mut NimsforestFixture),
 ) -> (NimsforestFixture, usize) {
     let mut forest = NimsforestFixture::new(HOSTS.len());
-    start_node(&mut forest);
-    let first = wait_for_active_host(&forest, &[1]);
-    HOSTS[1..].iter().for_each(|_| start_node(&mut forest));
-    wait_until_replicated(&forest, first);
-    wait_for_meta_leadership_after_scale_up(&forest, first);
-    // NimsForest was stopped for the scale-up.
-    wait_for_active_host(&forest, &[first]);
+    let first = start_three_nodes(&mut forest, start_node);
     (forest, first)
+}
+
+/// Starts the first three nodes of `forest` with `start_node`, and returns the host that runs NimsForest.
+pub(super) fn start_three_nodes(
+    forest: &mut NimsforestFixture,
+    start_node: impl Fn(&mut NimsforestFixture),
+) -> usize {
+    start_node(forest);
+    let first = wait_for_active_host(forest, &[1]);
+    HOSTS[1..].iter().for_each(|_| start_node(forest));
+    wait_until_replicated(forest, first);
+    wait_for_meta_leadership_after_scale_up(forest, first);
+    wait_until_leading(forest, first);
+    first
+}
+
+/// Waits until `stream` has a leader, and returns its host.
+#[track_caller]
+pub(super) fn leader_host(
+    forest: &NimsforestFixture,
+    client: &BlockingJetStreamTestClient,
+    stream: &str,
+) -> usize {
+    wait_until("the stream has a leader", || {
+        let info = client.request(&format!("STREAM.INFO.{stream}"), &Value::Null);
+        let index = forest.nodes.iter().position(|node| info["cluster"]["leader"] == node.id)?;
+        Some(index + 1)
+    })
+}
+
+/// Returns whether any of NimsForest's consumers on RIVER is paused.
+pub(super) fn is_input_paused(client: &BlockingJetStreamTestClient) -> bool {
+    let list = client.request("CONSUMER.LIST.RIVER", &Value::Null);
+    list["consumers"].as_array().unwrap().iter().any(|consumer| consumer["paused"] == true)
+}
+
+/// Waits until host `n` leads the streams that NimsForest writes to, and has resumed its input.
+#[track_caller]
+pub(super) fn wait_until_leading(forest: &NimsforestFixture, n: usize) {
+    let client = forest.client(n);
+    let find_leaders = || [HUMUS, SOIL].map(|stream| leader_host(forest, &client, stream));
+    wait_for_value("the active node leads HUMUS and KV_SOIL", find_leaders, |hosts| *hosts == [n, n]);
+    wait_until("the input is resumed", || (!is_input_paused(&client)).then_some(()));
 }
 
 /// Returns the hosts other than `n`.

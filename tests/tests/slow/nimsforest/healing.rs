@@ -34,8 +34,6 @@ fn nimsforest_killed_soon_after_a_stream_replica_scale_up_loses_no_messages(fore
         NimsforestLoadPublisher::start(&forest.network, HOSTS.into_iter().find(|n| *n != first).unwrap());
     wait_for_meta_leadership_after_scale_up(forest, first);
     wait_for_more_acks(&publisher);
-    // NimsForest was stopped for the scale-up.
-    wait_for_active_host(forest, &[first]);
     kill_and_wait_for_restart(forest, first);
     wait_for_more_acks(&publisher);
     forest.assert_only_payments_in_flight_lost(first, &publisher.stop());

@@ -8,6 +8,7 @@ mod healing;
 mod health;
 mod kills;
 mod leader_failure;
+mod output_leaders;
 mod payments;
 mod ports;
 mod routes;

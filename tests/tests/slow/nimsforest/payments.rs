@@ -13,7 +13,8 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::failover::{
-    HOSTS, kill_and_wait_for_restart, run_ok, three_node_forest, wait_for_active_host, wait_until_replicated,
+    HOSTS, is_input_paused, kill_and_wait_for_restart, run_ok, three_node_forest, wait_for_active_host,
+    wait_until_leading, wait_until_replicated,
 };
 use super::health::reload;
 
@@ -73,11 +74,16 @@ fn assert_restarts_lose_no_payment(forest: &NimsforestFixture, hosts: &[usize], 
         let active = wait_for_active_host(forest, hosts);
         if hosts.len() > 1 {
             wait_until_replicated(forest, active);
+            wait_until_leading(forest, active);
         }
-        set_paused(forest, active, true);
         let has_ids = matches!(round % 4, 0 | 3);
-        let backlog =
-            NimsforestLoadPublisher::publish_backlog(&forest.network, active, BACKLOG_SIZE, has_ids);
+        // The agent undoes a pause that comes while it still checks the end of its own.
+        let backlog = wait_until("a backlog waits behind paused consumers", || {
+            set_paused(forest, active, true);
+            let backlog =
+                NimsforestLoadPublisher::publish_backlog(&forest.network, active, BACKLOG_SIZE, has_ids);
+            is_input_paused(&forest.client(active)).then_some(backlog)
+        });
         if round % 2 == 0 {
             restart(forest, active);
         } else {

@@ -1,0 +1,354 @@
+//! Keeps the leaders of NimsForest's output streams, `HUMUS` and `KV_SOIL`, on the active node.
+//!
+//! NimsForest never repeats a write, so a change of either leader drops the one in flight. At 30 webhooks a second, 3 of
+//! 3 rolling restarts and 4 of 7 deaths of a standby lost a task while a standby was the leader. With the leaders on the
+//! active node, 0 of 11 stops of a standby did. They are elsewhere after each start (see [`super::plan`]), and can be
+//! after an election.
+//!
+//! ```text
+//!   watch ──► pause the input ──► wait until NimsForest is idle ──► transfer ──► resume the input ──► watch
+//!                    └──────────────────── failure or timeout ──────────────────────────┘
+//! ```
+//!
+//! A standby node that still leads one of the streams asks for a transfer before a planned stop. If the active node has
+//! no replica, which takes more than three nodes, another standby becomes the leader.
+
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, ensure};
+use async_nats::client::RequestErrorKind;
+use forest_core::streams::{MIN_NODES_FOR_FAILOVER, StreamInventory};
+use forest_core::wait::Poller;
+use forest_jetstream::client::NatsClient;
+use forest_jetstream::error::NatsResult;
+use forest_jetstream::hedge::hedge_request;
+use futures::{FutureExt as _, StreamExt as _};
+use tokio::sync::{mpsc, watch};
+use tokio::time::timeout;
+
+use super::drain::NimsforestInput;
+use super::stream_status::StreamStatus;
+use super::streams::{self, HUMUS, SOIL, has_current_replica_on};
+use crate::config::AgentSettings;
+use crate::data::stream_inventory::StreamInventoryGatherer;
+use crate::node::ObservedNodeState;
+
+/// The subject on which a standby node announces its stop. The payload is its name. A notice gets no reply, and is a
+/// request only so that the server reports when NimsForest does not run.
+const STOP_NOTICE_SUBJECT: &str = "_FOREST_AGENT.stopping";
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum wait for NimsForest to become idle. One that gets its work from core NATS may never be.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum wait for a new leader. A transfer takes milliseconds, but the election after a failed one takes up to 9 s.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
+const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum time by which the transfer delays the stop of a standby server.
+const STOP_DELAY_LIMIT: Duration = IDLE_TIMEOUT.saturating_add(ELECTION_TIMEOUT);
+/// Number of failed queries that a stopping node repeats. Without a quorum, none would succeed.
+const MAX_QUERY_RETRIES: u32 = 2;
+/// Delay after the first failed attempt. It grows quickly, because every attempt holds up NimsForest's input.
+const INITIAL_RETRY_DELAY: Duration = Duration::from_secs(5);
+const RETRY_DELAY_FACTOR: u32 = 4;
+const MAX_RETRY_DELAY: Duration = Duration::from_mins(30);
+
+/// Places the leaders during one run of NimsForest.
+pub(super) struct OutputLeaderKeeper<'a> {
+    input: NimsforestInput,
+    gatherer: &'a StreamInventoryGatherer,
+    events: &'a mpsc::UnboundedSender<String>,
+    next_attempt_at: Instant,
+    retry_delay: Duration,
+}
+
+impl<'a> OutputLeaderKeeper<'a> {
+    /// `address` is the client port of NimsForest's server. `events` receives the cause of each failed attempt.
+    pub(super) fn new(
+        address: SocketAddr,
+        gatherer: &'a StreamInventoryGatherer,
+        events: &'a mpsc::UnboundedSender<String>,
+    ) -> Self {
+        let input = NimsforestInput::new(address);
+        Self { input, gatherer, events, next_attempt_at: Instant::now(), retry_delay: INITIAL_RETRY_DELAY }
+    }
+
+    /// Serves a NimsForest that is operational. Dropping the future can leave its input paused.
+    pub(super) async fn run(mut self) -> Infallible {
+        let poller = Poller::without_timeout(CHECK_INTERVAL);
+        loop {
+            let Err(err) = self.watch_leaders().await;
+            tracing::debug!("failed to watch the leaders of {HUMUS} and {SOIL}; retrying: {err:#}");
+            poller.pause().await;
+        }
+    }
+
+    async fn watch_leaders(&mut self) -> anyhow::Result<Infallible> {
+        // The subscription outlasts failed queries, because a standby node stops at once if there is none.
+        let nats = self.input.connect().await?;
+        let mut notices = nats.client().subscribe(STOP_NOTICE_SUBJECT).await?;
+
+        // A previous agent may have exited while the input was paused.
+        self.input.resume().await;
+
+        loop {
+            let is_replicated = has_replicated_streams(&self.gatherer.observed.borrow());
+            if is_replicated
+                && Instant::now() >= self.next_attempt_at
+                && let Ok(outputs) = self.fetch_outputs().await
+            {
+                self.place_leaders(&outputs, None).await;
+            }
+
+            let Ok(notice) = timeout(CHECK_INTERVAL, notices.next()).await else { continue };
+            let notice = notice.context("the connection was closed")?;
+            if let Ok(outputs) = self.fetch_outputs().await {
+                let stopping_node = String::from_utf8_lossy(&notice.payload);
+                self.place_leaders(&outputs, Some(&stopping_node)).await;
+            }
+
+            // Each waiting notice could cause another pause. A node that still leads sends a new one.
+            while notices.next().now_or_never().flatten().is_some() {}
+        }
+    }
+
+    async fn fetch_outputs(&mut self) -> NatsResult<Vec<StreamStatus>> {
+        fetch_output_streams(&self.input.connect().await?).await
+    }
+
+    /// Makes one attempt to move those leaders of the `outputs` that are misplaced. The input flows again afterwards.
+    async fn place_leaders(&mut self, outputs: &[StreamStatus], stopping_node: Option<&str>) {
+        let active_node = self.gatherer.settings.node.as_str();
+        let mut transfers = Vec::new();
+        for stream in outputs {
+            if let Some(successor) = choose_successor(stream, active_node, stopping_node) {
+                transfers.push((stream, successor));
+            }
+        }
+        if transfers.is_empty() {
+            return;
+        }
+
+        let result = self.transfer_when_idle(&transfers).await;
+        self.input.resume().await;
+
+        let Err(err) = result else {
+            self.retry_delay = INITIAL_RETRY_DELAY;
+            return;
+        };
+        let message = format!(
+            "failed to move the leaders of {HUMUS} and {SOIL}, so NimsForest can lose a write if a standby node \
+             stops; retrying in {} s: {err:#}",
+            self.retry_delay.as_secs()
+        );
+        tracing::warn!("{message}");
+        // Sending fails only while the agent shuts down.
+        let _ = self.events.send(message);
+
+        self.next_attempt_at = Instant::now() + self.retry_delay;
+        self.retry_delay = (self.retry_delay * RETRY_DELAY_FACTOR).min(MAX_RETRY_DELAY);
+    }
+
+    /// Pauses NimsForest's input, and gives each stream in `transfers` the leader that it is paired with.
+    async fn transfer_when_idle(&mut self, transfers: &[(&StreamStatus, &str)]) -> anyhow::Result<()> {
+        // The pause does not wait for the inventory, so that NimsForest queues little of the backlog after a start.
+        let (drained, inventory) =
+            tokio::join!(self.input.pause_until_idle(IDLE_TIMEOUT), self.gatherer.gather_current());
+        drained.context("NimsForest did not become idle")?;
+
+        let nats = &self.input.connect().await?;
+        let mut result = Ok(());
+        for (stream, successor) in transfers {
+            result = result.and(transfer_leader(nats, &inventory, stream, successor).await);
+        }
+        result
+    }
+}
+
+/// Returns the node that should take over as the leader of `stream`, or `None` if the leader should stay for now.
+fn choose_successor<'a>(
+    stream: &'a StreamStatus,
+    active_node: &'a str,
+    stopping_node: Option<&str>,
+) -> Option<&'a str> {
+    let leader = stream.leader.as_deref()?;
+    if leader == active_node || stream.is_reconfiguring {
+        return None;
+    }
+    if has_current_replica_on(stream, active_node) {
+        return Some(active_node);
+    }
+    if stopping_node != Some(leader) {
+        return None;
+    }
+
+    let (follower, _) = stream.followers.iter().find(|(_, is_current)| *is_current)?;
+    Some(follower)
+}
+
+/// Makes `successor` the leader of `stream`, and waits until it responds as such.
+async fn transfer_leader(
+    nats: &NatsClient,
+    inventory: &StreamInventory,
+    stream: &StreamStatus,
+    successor: &str,
+) -> anyhow::Result<()> {
+    let name = &stream.name;
+    ensure!(
+        has_intact_replica(inventory, stream, successor),
+        "the replica of {name} on {successor} may be incomplete"
+    );
+
+    // The request can be dropped, and another replica can win the election.
+    let attempt = || async {
+        let current = hedge_request(|| streams::fetch_stream(nats, name)).await?;
+        let leader = current.and_then(|current| current.leader);
+        let leader = leader.with_context(|| format!("{name} has no leader"))?;
+        if leader != successor {
+            nats.transfer_leadership(name, None, successor).await?;
+            anyhow::bail!("{leader} still leads {name}");
+        }
+        Ok(())
+    };
+    Poller::new(ELECTION_TIMEOUT, ELECTION_POLL_INTERVAL).until(attempt).await?;
+
+    tracing::info!("moved the leader of {name} to {successor}");
+    Ok(())
+}
+
+/// Returns whether the replica of `stream` on `node` is fit to lead. Readers and new replicas get the leader's data.
+fn has_intact_replica(inventory: &StreamInventory, stream: &StreamStatus, node: &str) -> bool {
+    let Some(listed) = inventory.stream(&stream.name) else { return false };
+    let Some(replica) = listed.replication.replica_on(node) else { return false };
+    let Some(contents) = replica.contents else { return false };
+
+    // The server can call a new replica current while it is still empty.
+    let is_unfilled = contents.last_seq == 0 && stream.last_seq > 0;
+    replica.suspicion.is_none() && !is_unfilled
+}
+
+/// Has the active node take the leaders of `HUMUS` and `KV_SOIL` off this node's standby server, which is about to stop.
+///
+/// It does nothing on any other node, and takes at most 30 seconds. A failure is logged, and does not prevent the stop.
+pub(crate) async fn hand_over_before_stop(
+    settings: &AgentSettings,
+    observed: &watch::Receiver<ObservedNodeState>,
+) {
+    let may_lead = {
+        let observed = observed.borrow();
+        observed.engine.pid().is_some()
+            && observed.nimsforest.is_standby_node(settings, &observed.share)
+            && has_replicated_streams(&observed)
+    };
+    if !may_lead {
+        return;
+    }
+
+    match timeout(STOP_DELAY_LIMIT, announce_stop(settings)).await {
+        Ok(Ok(())) => {}
+        Ok(Err(err)) => tracing::info!("failed to hand over the leaders of {HUMUS} and {SOIL}: {err:#}"),
+        Err(_) => tracing::warn!("timed out handing over the leaders of {HUMUS} and {SOIL}"),
+    }
+}
+
+/// Repeats the notice until this node leads neither stream, or NimsForest does not run. One notice is not enough, because
+/// under traffic there are moments at which no follower is current.
+async fn announce_stop(settings: &AgentSettings) -> anyhow::Result<()> {
+    let node = settings.node.as_str();
+    let nats = NatsClient::connect(settings.listen.client, CONNECT_TIMEOUT).await?;
+
+    let can_hand_over = |stream: &StreamStatus| stream.leader.as_deref() == Some(node) && stream.replicas > 1;
+    let mut failed_queries = 0;
+    loop {
+        match fetch_output_streams(&nats).await {
+            Ok(outputs) if outputs.iter().any(can_hand_over) => {}
+            Ok(_) => return Ok(()),
+            Err(err) if failed_queries == MAX_QUERY_RETRIES => return Err(err.into()),
+            Err(_) => failed_queries += 1,
+        }
+
+        let notice = async_nats::Request::new().payload(node.to_owned().into()).timeout(Some(CHECK_INTERVAL));
+        let Err(err) = nats.client().send_request(STOP_NOTICE_SUBJECT, notice).await else { return Ok(()) };
+        match err.kind() {
+            RequestErrorKind::TimedOut => {}
+            RequestErrorKind::NoResponders => return Ok(()),
+            _ => return Err(err.into()),
+        }
+    }
+}
+
+/// Returns whether the forest is large enough for NimsForest's streams to have replicas on standby nodes.
+fn has_replicated_streams(observed: &ObservedNodeState) -> bool {
+    observed.share.peers().node_ids().len() >= MIN_NODES_FOR_FAILOVER
+}
+
+async fn fetch_output_streams(nats: &NatsClient) -> NatsResult<Vec<StreamStatus>> {
+    let mut outputs = Vec::new();
+    for name in [HUMUS, SOIL] {
+        outputs.extend(hedge_request(|| streams::fetch_stream(nats, name)).await?);
+    }
+    Ok(outputs)
+}
+
+#[cfg(test)]
+mod tests {
+    use forest_core::streams::{AssignedStreams, ReplicaSuspicion, StreamServerResponses};
+    use serde_json::json;
+
+    use super::*;
+
+    /// Returns a stream that `n1` leads. The replica on `n2` is behind, and that on `n3` is current.
+    fn humus() -> StreamStatus {
+        StreamStatus {
+            name: HUMUS.to_owned(),
+            leader: Some("n1".to_owned()),
+            followers: vec![("n2".to_owned(), false), ("n3".to_owned(), true)],
+            last_seq: 9,
+            ..StreamStatus::default()
+        }
+    }
+
+    #[test]
+    fn active_node_takes_over_once_its_replica_is_current() {
+        assert_eq!(choose_successor(&humus(), "n3", None), Some("n3"));
+        assert_eq!(choose_successor(&humus(), "n2", None), None);
+        assert_eq!(choose_successor(&humus(), "n1", None), None);
+    }
+
+    #[test]
+    fn stream_is_left_alone_during_an_election_and_a_change_of_replicas() {
+        assert_eq!(choose_successor(&StreamStatus { leader: None, ..humus() }, "n3", None), None);
+        assert_eq!(choose_successor(&StreamStatus { is_reconfiguring: true, ..humus() }, "n3", None), None);
+    }
+
+    #[test]
+    fn standby_takes_over_only_from_a_standby_that_stops() {
+        assert_eq!(choose_successor(&humus(), "n4", Some("n1")), Some("n3"));
+        assert_eq!(choose_successor(&humus(), "n4", Some("n2")), None);
+        assert_eq!(choose_successor(&humus(), "n4", None), None);
+        assert_eq!(choose_successor(&humus(), "n1", Some("n1")), None);
+    }
+
+    #[test]
+    fn empty_unread_and_suspect_replicas_may_not_lead() {
+        let peers = json!([{"name": "n2", "current": true}, {"name": "n3", "current": true}]);
+        let mut responses = StreamServerResponses::default();
+        for (node, last_seq) in [("n1", 9), ("n2", 0)] {
+            let stream = json!({
+                "name": HUMUS, "config": {"num_replicas": 3}, "cluster": {"leader": "n1", "replicas": peers},
+                "state": {"last_seq": last_seq, "messages": last_seq},
+            });
+            let jsz = json!({"account_details": [{"name": "$G", "stream_detail": [stream]}]});
+            responses.servers.insert(node.to_owned(), serde_json::from_value(jsz).unwrap());
+        }
+        let mut inventory = StreamInventory::build(&responses, &AssignedStreams::Listed([].into()));
+
+        let are_intact = ["n1", "n2", "n3"].map(|node| has_intact_replica(&inventory, &humus(), node));
+        assert_eq!(are_intact, [true, false, false]);
+
+        inventory.streams[0].replication.replicas[0].suspicion = Some(ReplicaSuspicion::MessageCount);
+        assert!(!has_intact_replica(&inventory, &humus(), "n1"));
+    }
+}

@@ -27,7 +27,7 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay before a payment that was not acknowledged is resent.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 /// The first message number of the next test publisher. Each publisher gets its own range.
-static NEXT_RANGE_START: AtomicU64 = AtomicU64::new(1_000_000);
+pub(super) static NEXT_RANGE_START: AtomicU64 = AtomicU64::new(1_000_000);
 
 /// The statistics of a test publisher's run.
 #[derive(Debug, Clone, Default)]

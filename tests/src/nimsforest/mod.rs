@@ -9,6 +9,7 @@ mod failover;
 mod feed;
 mod record;
 mod tasks;
+mod webhooks;
 
 use std::collections::HashSet;
 use std::fmt::Write as _;
@@ -26,6 +27,7 @@ pub use feed::{
 };
 pub use record::{NimsforestEventLog, RecordedNimsforestProcessLifetime};
 pub use tasks::{HumusTaskCounter, payments_in_flight, payments_in_soil};
+pub use webhooks::{WebhookLoadSender, WebhookLoadStats};
 
 use crate::client::BlockingJetStreamTestClient;
 use crate::fake_nimsforest::real_program::EXEC_REAL_ARG;

@@ -25,6 +25,7 @@ mod rescue;
 mod runner;
 mod scale;
 mod setups;
+mod standbys;
 mod sweep;
 mod team;
 mod traffic;
@@ -158,6 +159,11 @@ journeys! {
 
     Slow cloud_nimsforest_recovery on cloud_nimsforest {
         deploy::teardown_keeps_nimsforest_for_a_restore(1),
+    }
+
+    Slow nimsforest_standbys on cloud_nimsforest {
+        standbys::rolling_restarts_lose_no_webhook(3),
+        standbys::deaths_of_a_standby_lose_no_webhook(3),
     }
 
     Slow local_nimsforest_commands on local_nimsforest {

@@ -47,7 +47,7 @@ demo: require-linux prerequisites ## plant, break and repair a three-node forest
 check: lint build-tests ## check formatting, and run clippy and the fast tests, which need no server (FILTER="WORD...")
 	target/debug/xtask test check $(TEST_OPTIONS)
 
-test: build-tests ## run the fast tests and those with real nats-servers (FILTER="WORD...", REPEAT=N, BUSY_THREADS=N)
+test: build-tests ## run the fast tests and those with real nats-servers (FILTER="WORD...", SEED=N, REPEAT=N, BUSY_THREADS=N)
 	target/debug/xtask test default $(TEST_OPTIONS)
 
 test-system: require-root build-dev ## run the tests that need root and Debian packages, and boot one virtual machine
@@ -56,7 +56,7 @@ test-system: require-root build-dev ## run the tests that need root and Debian p
 test-slow: require-root build-dev ## run the slow scenarios (needs root; SHARD=K/N runs a part, RESUME=1 continues a run)
 	target/debug/xtask test slow $(TEST_OPTIONS)
 
-test-full: require-root build-dev ## run all three tiers and the regular virtual machine scenarios (needs root)
+test-full: require-root build-dev ## run test, test-system, test-slow and the regular virtual machine scenarios (needs root)
 	target/debug/xtask test full $(TEST_OPTIONS)
 
 test-live: require-linux prerequisites ## check everything against the real Hetzner Cloud (needs HCLOUD_TOKEN; shows the cost and asks first)

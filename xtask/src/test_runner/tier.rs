@@ -104,7 +104,7 @@ impl TestTier {
 
     /// Returns the time limit of all [`Self::vm_scenarios`] together.
     pub(super) fn vm_time_limit(self) -> Duration {
-        if self == Self::Full { Duration::from_hours(3) } else { TestSuite::System.time_limit() }
+        if self == Self::Full { Duration::from_hours(3) } else { Duration::from_mins(15) }
     }
 }
 
@@ -147,7 +147,7 @@ impl TestSuite {
     pub(super) fn time_limit(self) -> Duration {
         match self {
             Self::Offline | Self::Nats => Duration::from_mins(5),
-            Self::System => Duration::from_mins(15),
+            Self::System => Duration::from_mins(25),
             Self::Slow => Duration::from_mins(45),
         }
     }

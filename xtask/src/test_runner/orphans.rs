@@ -7,6 +7,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
+use procfs::process::Process;
 use rustix::process::{
     Pid, Signal, WaitOptions, WaitStatus, getpid, kill_process, set_child_subreaper, wait, waitpid,
 };
@@ -45,14 +46,22 @@ pub(super) fn kill_all() -> anyhow::Result<()> {
     }
 }
 
-/// Kills `root` and its descendants. Those that this process has already adopted are left to [`kill_all`].
-pub(super) fn kill_tree(root: Pid) {
+/// Kills `root` and its descendants, and returns their command lines. Those that this process has already adopted are
+/// left to [`kill_all`].
+pub(super) fn kill_tree(root: Pid) -> Vec<String> {
     // A stopped process neither starts nor reaps children, so their pids stay valid.
     let _ = kill_process(root, Signal::STOP);
-    for child in children_of(root) {
-        kill_tree(child);
+
+    let mut command_lines = Vec::new();
+    if let Ok(arguments) = Process::new(root.as_raw_pid()).and_then(|process| process.cmdline()) {
+        command_lines.push(arguments.join(" "));
     }
+    for child in children_of(root) {
+        command_lines.extend(kill_tree(child));
+    }
+
     let _ = kill_process(root, Signal::KILL);
+    command_lines
 }
 
 fn children_of(parent: Pid) -> Vec<Pid> {

@@ -143,12 +143,14 @@ impl<'a> TestProcess<'a> {
     /// Kills the test and its descendants, and returns its failure. It does not wait for the exit, which a dead file
     /// system can block.
     fn stop(mut self) -> anyhow::Result<TestResult<'a>> {
-        orphans::kill_tree(self.pid);
+        // A killed test cannot print the logs of its agents. Their command lines show where those are.
+        let processes = orphans::kill_tree(self.pid).join("\n  ");
 
         let seconds = self.time_limit.as_secs();
         writeln!(
             self.log,
-            "\nThe test was stopped at its time limit of {seconds} s. TIME_LIMIT=SECONDS sets another."
+            "\nThe test was stopped at its time limit of {seconds} s. TIME_LIMIT=SECONDS sets another.\n\
+             Its temporary directories were kept, and these processes were killed:\n  {processes}"
         )
         .with_context(|| format!("failed to write {}", log_path(&self.log_dir, self.test).display()))?;
         self.finish(None)
@@ -236,6 +238,7 @@ mod tests {
 
         assert!(!result.has_passed);
         assert!(result.output.starts_with("waiting\n\nThe test was stopped"), "{}", result.output);
+        assert!(result.output.contains(test.executable.to_str().unwrap()), "{}", result.output);
         assert_eq!(fs::read_to_string(failure_log_path(directory.path(), &test)).unwrap(), result.output);
         wait_for("the server to exit", || if server.is_alive() { None } else { Some(()) });
     }

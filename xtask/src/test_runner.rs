@@ -14,11 +14,12 @@ pub(crate) mod sweep;
 mod tier;
 
 use std::collections::BTreeSet;
+use std::fs;
 use std::num::{NonZeroU32, NonZeroUsize};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{bail, ensure};
+use anyhow::{Context as _, bail, ensure};
 
 use self::discovery::TestCase;
 use self::journal::TestJournal;
@@ -28,6 +29,9 @@ use self::shard::Shard;
 use self::tier::{TestSuite, TestTier};
 use crate::nats_server::{self, PinnedNatsServerVersion};
 use crate::{interrupt, system_packages, vm_runner, workspace};
+
+/// The file among a run's results that holds the seed of its samples.
+const SEED_FILE: &str = "seed.txt";
 
 /// Arguments of `xtask test`.
 #[derive(Debug, clap::Args)]
@@ -93,11 +97,7 @@ pub(crate) fn run(args: &XtaskTestCommandArgs) -> anyhow::Result<()> {
         });
     }
 
-    let mut sample_seed = None;
-    if args.tier.takes_samples() {
-        sample_seed = Some(args.seed.unwrap_or_else(|| rand::random::<u32>().into()));
-    }
-
+    let sample_seed = choose_sample_seed(args);
     run_tests(args, &tests, sample_seed, &mut report)?;
     let vm_time_limit = args.time_limit.map_or(args.tier.vm_time_limit(), Duration::from_secs);
     let vms = vm_scenarios.map_or(Ok(()), |scenarios| vm_runner::run(&scenarios, Some(vm_time_limit)));
@@ -113,6 +113,20 @@ pub(crate) fn run(args: &XtaskTestCommandArgs) -> anyhow::Result<()> {
         );
     }
     vms
+}
+
+/// Returns the seed of the run's samples, or `None` if the tier runs every case.
+fn choose_sample_seed(args: &XtaskTestCommandArgs) -> Option<u64> {
+    if !args.tier.takes_samples() {
+        return None;
+    }
+
+    // With a new seed, a resumed run could pass by skipping the case that had failed.
+    let mut seed = args.seed;
+    if args.resume && seed.is_none() {
+        seed = fs::read_to_string(results_dir(args).join(SEED_FILE)).ok().and_then(|text| text.parse().ok());
+    }
+    Some(seed.unwrap_or_else(|| rand::random::<u32>().into()))
 }
 
 fn prepare(tier: TestTier, with_vms: bool) -> anyhow::Result<()> {
@@ -199,8 +213,16 @@ fn run_tests<'a>(
     // These variables select steps and numbers of rounds, so a pass with other values proves something else.
     let variables =
         std::env::vars_os().map(|(name, value)| format!("{}={}", name.display(), value.display()));
-    let settings = variables.filter(|variable| variable.starts_with("FOREST_")).collect();
+    let mut settings: BTreeSet<_> = variables.filter(|variable| variable.starts_with("FOREST_")).collect();
+    settings.extend(sample_seed.map(|seed| format!("SEED={seed}")));
+
     let mut journal = TestJournal::open(&directory, &binaries_of(tests), &settings, args.resume)?;
+    if let Some(seed) = sample_seed {
+        let path = directory.join(SEED_FILE);
+        fs::write(&path, seed.to_string()).with_context(|| format!("failed to write {}", path.display()))?;
+        println!("Exhaustive tests take a sample with SEED={seed}.");
+    }
+
     let pending: Vec<_> = tests.iter().filter(|test| !journal.has_passed_earlier(&test.id)).collect();
     if args.resume {
         println!("{} of {} tests have passed already.", tests.len() - pending.len(), tests.len());

@@ -7,6 +7,8 @@ use forest_core::yaml::raw::{self, YamlKey, YamlNode, YamlValue};
 /// Top-level configuration sections that only the legacy version of morpheus uses.
 const LEGACY_SECTIONS: [&str; 6] =
     ["infrastructure", "integration", "provisioning", "guard", "dns", "storage"];
+/// The legacy tool's settings for another cloud. Its template has them even if the provider is Hetzner.
+const AZURE_SECTION: &str = "machine.azure";
 
 /// Pairs of a legacy configuration key and its current key, in order of precedence.
 const LEGACY_KEY_MAPPING: [(&str, &str); 14] = [
@@ -80,7 +82,11 @@ fn migrate(mut root: YamlNode) -> (YamlNode, Vec<String>) {
     fill_in_registry_url(&mut root);
     migrate_nimsforest(&mut legacy, &mut root);
 
-    (root, list_ignored(&original, &legacy))
+    let mut ignored = list_ignored(&original, &legacy);
+    if remove_path(&mut root, AZURE_SECTION).is_some_and(|section| has_value(&section)) {
+        ignored.push(AZURE_SECTION.to_owned());
+    }
+    (root, ignored)
 }
 
 /// Makes NimsForest the engine if the `legacy` sections ask for it. Keys that have no effect stay in `legacy`.
@@ -262,6 +268,13 @@ mod tests {
             let text = format!("integration: {{ {keys} }}");
             assert_eq!(values_of(&text, &["engine.kind", "engine.binary"]), expected, "{keys}");
         }
+    }
+
+    #[test]
+    fn settings_for_azure_are_ignored() {
+        let text = "machine: { provider: hetzner, azure: { location: northeurope } }";
+        assert_eq!(ignored_sections(text), ["machine.azure"]);
+        assert!(parse_config(text).unwrap().find("machine.azure").is_none());
     }
 
     #[test]

@@ -474,8 +474,8 @@ reasons! {
          SEQUENCE`; the warning ends a minute later";
     /// This version of NimsForest does not log the end of its start, so the agent assumes that it works.
     NimsforestUntestedVersion = "nimsforest_untested_version",
-        "test restarts and failover with this version before you rely on them, or install a build of the tested \
-         commit with `morpheus upgrade FOREST --engine-binary FILE`";
+        "test restarts and failover with this version before you rely on them, or install another release \
+         with `morpheus upgrade FOREST --engine-binary FILE`";
     /// NimsForest has no API key for an AI service, and falls back to simple rules.
     NimsforestNoKey = "nimsforest_no_key",
         "set ANTHROPIC_API_KEY or OPENAI_API_KEY (in engine.env_file, or with `morpheus env FOREST \
@@ -710,6 +710,10 @@ reasons! {
     ClientUrlFailed = "client_url_failed",
         "check the firewalls, the DNS records of clients.hostnames, clients.certificate and the servers' connection \
          limits; `morpheus logs FOREST` shows why a server refuses clients";
+    /// `morpheus doctor` reached a `tls_port`, but nothing listens on the `port` behind it.
+    ApplicationNotListening = "application_not_listening",
+        "make the application listen on 127.0.0.1, or correct `ports` in the spec; NimsForest listens only if forest.yaml \
+         has a webhook source";
     /// The registry lists the forest, but none of its nodes.
     ForestEmpty = "forest_empty",
         "if its machines still exist, run `sudo forest-agent check` on them to see why they do not register; \

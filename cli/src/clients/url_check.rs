@@ -1,4 +1,4 @@
-//! Completes a handshake at each client URL that morpheus prints, for `morpheus doctor`.
+//! Completes a handshake at each client URL that morpheus prints, and at each TLS port, for `morpheus doctor`.
 //!
 //! All URLs are tried concurrently. Those of a node that is down are skipped, because that node has a finding of its own.
 //! A failure is only a note if the URL is not meant to be reachable from this machine.
@@ -16,13 +16,13 @@ use forest_core::health::HealthStatus;
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::signed_document::ForestDocument;
-use forest_core::spec::ClientProtocol;
+use forest_core::spec::{ANY_NETWORK, ClientProtocol};
 use futures::future::{join_all, select_ok};
 use ipnet::IpNet;
 use tokio::net::{TcpStream, lookup_host};
 use tokio_rustls::TlsConnector;
 
-use self::handshake::ClientHandshake;
+use self::handshake::{ClientHandshake, ClientHandshakeOutcome};
 use crate::clients::client_endpoints::{format_url, url_scheme};
 use crate::clients::ingress::client_endpoints;
 use crate::clients::supplied_certificate::client_tls_config;
@@ -43,8 +43,8 @@ pub(crate) struct ClientUrlReport {
     pub(crate) notes: Vec<String>,
 }
 
-/// Checks the `nats://` URLs in `probes` and, if a node runs an ingress server, those for external clients. These come
-/// from the signed document, and a failure to read it is a finding too.
+/// Checks the `nats://` URLs in `probes` and, if a node serves external clients or a TLS port, those URLs too. They
+/// come from the signed document, and a failure to read it is a finding too.
 pub(crate) async fn check_client_urls(
     http: &NodeProbeHttpClient,
     registry_client: &RegistryClient,
@@ -54,19 +54,24 @@ pub(crate) async fn check_client_urls(
     let mut report = ClientUrlReport::default();
     let mut urls: Vec<_> =
         probes.iter().filter_map(NodeProbeResult::client_address).map(ClientUrl::plain).collect();
-    let has_ingress =
-        probes.iter().flat_map(|probe| &probe.health).any(|health| health.report.ingress.is_some());
-    match has_ingress.then(|| registry_client.read_signed(forest)) {
-        Some(Ok(document)) => urls.extend(ingress_urls(&document, probes)),
-        Some(Err(err)) => {
-            let message = format!("the URLs for external clients were not checked: {}", err.message);
-            report.add_finding(HealthStatus::Warn, err.reason, &message, forest);
+
+    let mut reports = probes.iter().filter_map(NodeProbeResult::report);
+    if reports.any(|report| report.ingress.is_some() || report.tls_ports_digest.is_some()) {
+        match registry_client.read_signed(forest) {
+            Ok(document) => {
+                urls.extend(ingress_urls(&document, probes));
+                urls.extend(tls_port_urls(&document, probes));
+            }
+            Err(err) => {
+                let message = format!("the URLs for external clients were not checked: {}", err.message);
+                report.add_finding(HealthStatus::Warn, err.reason, &message, forest);
+            }
         }
-        None => {}
     }
     if urls.is_empty() || !probes.iter().any(claims_to_serve) {
         return report;
     }
+
     let position = NetworkPosition::observe(http, probes).await;
     let results = join_all(urls.iter().map(|url| url.check(&position))).await;
     let mut groups: Vec<(UrlFailure, Vec<&str>)> = Vec::new();
@@ -77,12 +82,22 @@ pub(crate) async fn check_client_urls(
             None => groups.push((failure, vec![&url.text])),
         }
     }
+
     for (failure, group) in groups {
         let urls = group.join(", ");
         match failure {
             UrlFailure::Broken(cause) => {
                 let message = format!("clients cannot connect to {urls}: {cause}");
                 report.add_finding(HealthStatus::Fail, Reason::ClientUrlFailed, &message, forest);
+            }
+            UrlFailure::NoApplication { port } => {
+                let message = format!("no application is listening on 127.0.0.1:{port} behind {urls}");
+                report.add_finding(HealthStatus::Fail, Reason::ApplicationNotListening, &message, forest);
+            }
+            UrlFailure::Filtered { key } => {
+                report
+                    .notes
+                    .push(format!("could not check {urls}, because {key} does not admit this machine"));
             }
             UrlFailure::Hidden(cause) => {
                 report.notes.push(format!("could not check {urls}, because {cause}"));
@@ -107,8 +122,7 @@ impl ClientUrlReport {
 fn ingress_urls(document: &ForestDocument, probes: &[NodeProbeResult]) -> Vec<ClientUrl> {
     let clients = document.clients();
     let tls = TlsConnector::from(Arc::new(client_tls_config(document)));
-    let allowed_sources: Option<Vec<IpNet>> =
-        clients.from.as_ref().map(|networks| networks.iter().filter_map(|text| text.parse().ok()).collect());
+    let allowed_sources = clients.from.as_ref().and_then(|from| AllowedSources::parse("clients.from", from));
     let nodes = probes.iter().map(|probe| (probe.target.ip, probe.report()));
     // The ingress servers stop shortly after the last user has been removed.
     let endpoints = client_endpoints(&clients.hostnames, nodes).filter(|_| !clients.users.is_empty());
@@ -129,6 +143,49 @@ fn ingress_urls(document: &ForestDocument, probes: &[NodeProbeResult]) -> Vec<Cl
         }));
     }
     urls
+}
+
+/// Returns the URL of each `tls_port` at each of the clients' host names, or at each node if there are none.
+fn tls_port_urls(document: &ForestDocument, probes: &[NodeProbeResult]) -> Vec<ClientUrl> {
+    let tls = TlsConnector::from(Arc::new(client_tls_config(document)));
+    let mut hosts = document.spec.clients.hostnames.clone();
+    if hosts.is_empty() {
+        hosts.extend(probes.iter().map(|probe| probe.target.ip.to_string()));
+    }
+
+    let mut urls = Vec::new();
+    for (name, entry) in &document.spec.ports {
+        let Some(port) = entry.tls_port else { continue };
+        for host in &hosts {
+            urls.push(ClientUrl {
+                text: format_url("tls", host, port),
+                host: host.clone(),
+                port,
+                handshake: ClientHandshake::TlsPort { tls: tls.clone(), application_port: entry.port },
+                allowed_sources: AllowedSources::parse(&format!("ports.{name}.from"), &entry.from),
+            });
+        }
+    }
+    urls
+}
+
+/// The networks from which the firewalls accept connections to a port.
+#[derive(Clone)]
+struct AllowedSources {
+    /// The key of the spec that lists them.
+    key: String,
+    networks: Vec<IpNet>,
+}
+
+impl AllowedSources {
+    /// Returns `None` if any source may connect.
+    fn parse(key: &str, networks: &[String]) -> Option<Self> {
+        if networks == [ANY_NETWORK] {
+            return None;
+        }
+        let networks = networks.iter().filter_map(|text| text.parse().ok()).collect();
+        Some(Self { key: key.to_owned(), networks })
+    }
 }
 
 /// The addresses that this machine can expect to reach.
@@ -180,7 +237,9 @@ fn claims_to_serve(probe: &NodeProbeResult) -> bool {
     probe.health.as_ref().is_ok_and(|health| {
         let mut checks = health.report.checks.iter().into_iter();
         health.report.status != HealthStatus::Fail
-            && !checks.any(|(_, check)| check.has_reason(Reason::IngressUnavailable))
+            && !checks.any(|(_, check)| {
+                check.has_reason(Reason::IngressUnavailable) || check.has_reason(Reason::TlsPortUnavailable)
+            })
     })
 }
 
@@ -188,6 +247,14 @@ fn claims_to_serve(probe: &NodeProbeResult) -> bool {
 #[derive(Debug, PartialEq, Eq)]
 enum UrlFailure {
     Broken(String),
+    /// The agent completed the handshake, but nothing listens on this local port.
+    NoApplication {
+        port: u16,
+    },
+    /// This machine is not among the sources under this key of the spec.
+    Filtered {
+        key: String,
+    },
     Hidden(&'static str),
 }
 
@@ -197,8 +264,8 @@ struct ClientUrl {
     host: String,
     port: u16,
     handshake: ClientHandshake,
-    /// The networks of `clients.from`, or `None` if any source may connect.
-    allowed_sources: Option<Vec<IpNet>>,
+    /// `None` if any source may connect.
+    allowed_sources: Option<AllowedSources>,
 }
 
 impl ClientUrl {
@@ -229,23 +296,30 @@ impl ClientUrl {
         if addresses.is_empty() {
             return Ok(());
         }
+
         let is_private = addresses.iter().all(|address| position.is_outside_of(address.ip()));
-        let is_filtered = self.allowed_sources.as_ref().is_some_and(|networks| {
-            !addresses.iter().any(|address| position.is_admitted(address.ip(), networks))
+        let excluding_filter = self.allowed_sources.as_ref().filter(|allowed| {
+            !addresses.iter().any(|address| position.is_admitted(address.ip(), &allowed.networks))
         });
-        let timeout = if is_private || is_filtered { HIDDEN_CONNECT_TIMEOUT } else { STEP_TIMEOUT };
+        let timeout =
+            if is_private || excluding_filter.is_some() { HIDDEN_CONNECT_TIMEOUT } else { STEP_TIMEOUT };
+
         let attempts = addresses.iter().map(|address| Box::pin(TcpStream::connect(*address)));
         let failure = match within(timeout, select_ok(attempts)).await.map(|(stream, _)| stream) {
             Ok(stream) => match within(STEP_TIMEOUT, self.handshake.run(stream, &self.host)).await {
-                Ok(()) => return Ok(()),
+                Ok(ClientHandshakeOutcome::Completed) => return Ok(()),
+                Ok(ClientHandshakeOutcome::NoApplication { port }) => UrlFailure::NoApplication { port },
                 Err(err) => UrlFailure::Broken(format!("the handshake failed: {err}")),
             },
-            Err(_) if is_filtered => UrlFailure::Hidden("clients.from does not admit this machine"),
+            Err(_) if let Some(allowed) = excluding_filter => {
+                UrlFailure::Filtered { key: allowed.key.clone() }
+            }
             Err(err) if err.kind() == io::ErrorKind::NetworkUnreachable => {
                 UrlFailure::Hidden("this machine has no route to that network")
             }
             Err(err) => UrlFailure::Broken(err.to_string()),
         };
+
         // Even a failed handshake proves nothing here, because another host may have the same private address.
         Err(if is_private {
             UrlFailure::Hidden("this machine is outside that private network")

@@ -1,7 +1,7 @@
 //! The operator's host: runs the morpheus binary in a network namespace, with its own home directory, configuration and
 //! ssh key.
 
-use std::net::Ipv6Addr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
@@ -37,6 +37,8 @@ pub struct OperatorMachineFixture {
     namespace: String,
     endpoint: String,
     certificate: PathBuf,
+    /// The file that replaces `/etc/hosts` once it exists. All operators of a cloud share it.
+    hosts_file: PathBuf,
 }
 
 /// The exit code and output of a command.
@@ -101,6 +103,7 @@ impl OperatorMachineFixture {
             namespace: namespace.to_owned(),
             endpoint: cloud.api.endpoint(),
             certificate: cloud.storage.certificate_path(),
+            hosts_file: cloud.storage.certificate_path().with_file_name("hosts"),
         };
         let key = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIEo0k1sLdPq4kzMXv3lVyZ2g7QfWbq0m4m8t3n1o2p3q me@workstation\n";
         std::fs::create_dir(cli.path(".ssh")).expect("failed to create a directory");
@@ -142,6 +145,16 @@ impl OperatorMachineFixture {
         self.write_config(&text.replace(from, to));
     }
 
+    /// Makes `hostname` resolve to `addresses` for all operators, instead of any earlier records.
+    ///
+    /// # Panics
+    /// Panics if the records cannot be written.
+    pub fn set_dns_records(&self, hostname: &str, addresses: &[IpAddr]) {
+        let mut lines = vec!["127.0.0.1 localhost\n".to_owned()];
+        lines.extend(addresses.iter().map(|address| format!("{address} {hostname}\n")));
+        std::fs::write(&self.hosts_file, lines.concat()).expect("failed to write the hosts file");
+    }
+
     /// Returns a morpheus command that inherits none of the test's environment.
     #[must_use]
     pub fn command(&self, args: &[&str]) -> Command {
@@ -152,7 +165,13 @@ impl OperatorMachineFixture {
     #[must_use]
     pub fn command_with_binary(&self, binary: &Path, args: &[&str]) -> Command {
         let mut command = Command::new("ip");
-        command.args(["netns", "exec", &self.namespace]).arg(binary).args(args);
+        command.args(["netns", "exec", &self.namespace]);
+        if self.hosts_file.exists() {
+            // `ip netns exec` has created a mount namespace, so no other process sees this mount.
+            command.args(["sh", "-c", r#"mount --bind "$0" /etc/hosts && exec "$@""#]).arg(&self.hosts_file);
+        }
+        command.arg(binary).args(args);
+
         command.env_clear().current_dir(self.home.path()).stdin(Stdio::null());
         let bin_dir = self.path("bin");
         command.env("HOME", self.home.path()).env("MORPHEUS_CONFIG", "config.yaml");

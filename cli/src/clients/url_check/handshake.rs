@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::time::{Duration, Instant};
 
 use forest_core::spec::ClientProtocol;
 use rustls::pki_types::ServerName;
@@ -20,6 +21,8 @@ const NATS_CONNECT: &[u8] = b"CONNECT {\"verbose\":false,\"name\":\"morpheus doc
 const MQTT_CONNECT: &[u8] = b"\x10\x1b\x00\x04MQTT\x04\x02\x00\x00\x00\x0fmorpheus-doctor";
 /// The fixed header of an MQTT CONNACK packet.
 const MQTT_CONNACK: u16 = 0x2002;
+/// Time, beyond a round trip, within which an agent closes a connection that it cannot pass to its application.
+const CLOSE_DELAY: Duration = Duration::from_millis(500);
 
 /// The exchange that a client URL must complete.
 #[derive(Clone)]
@@ -30,42 +33,85 @@ pub(super) enum ClientHandshake {
     PlainWebSocket,
     /// A listener of the ingress server, up to the login. The protocol is `None` for NATS over TLS.
     Ingress(Option<ClientProtocol>, TlsConnector),
+    /// A `tls_port` of the spec. No data is sent, because the application's protocol is unknown.
+    TlsPort { tls: TlsConnector, application_port: u16 },
+}
+
+/// The result of an exchange in which the server responded as expected.
+pub(super) enum ClientHandshakeOutcome {
+    Completed,
+    /// The agent closed the connection, as it does if nothing listens on this local port.
+    NoApplication {
+        port: u16,
+    },
 }
 
 impl ClientHandshake {
     /// Runs the exchange on a new connection to `host`, for which the certificate must be valid. It has no timeout.
-    pub(super) async fn run(&self, stream: TcpStream, host: &str) -> io::Result<()> {
+    pub(super) async fn run(&self, stream: TcpStream, host: &str) -> io::Result<ClientHandshakeOutcome> {
         let address = stream.peer_addr()?;
+        let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
         let mut stream = BufReader::new(stream);
-        let (protocol, tls) = match self {
+
+        match self {
             Self::Plain => {
                 expect_line(&mut stream, "INFO ").await?;
                 stream.write_all(NATS_CONNECT).await?;
-                return expect_line(&mut stream, "PONG").await;
+                expect_line(&mut stream, "PONG").await?;
             }
-            Self::PlainWebSocket => return upgrade_to_websocket(stream, address).await,
-            Self::Ingress(protocol, tls) => (protocol, tls),
-        };
-        let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-        match protocol {
-            None | Some(ClientProtocol::LeafNodes) => {
-                expect_line(&mut stream, "INFO ").await?;
-                tls.connect(name, stream).await.map(drop)
-            }
-            Some(ClientProtocol::WebSocket) => {
-                upgrade_to_websocket(BufReader::new(tls.connect(name, stream).await?), address).await
-            }
-            Some(ClientProtocol::Mqtt) => {
-                let mut stream = tls.connect(name, stream).await?;
-                stream.write_all(MQTT_CONNECT).await?;
-                stream.flush().await?;
-                match stream.read_u16().await? {
-                    MQTT_CONNACK => Ok(()),
-                    _ => Err(io::Error::other("the response is not an MQTT CONNACK")),
+            Self::PlainWebSocket => upgrade_to_websocket(stream, address).await?,
+            Self::Ingress(protocol, tls) => greet_ingress_server(stream, *protocol, tls, name).await?,
+            Self::TlsPort { tls, application_port } => {
+                if !reaches_application(stream, tls, name).await? {
+                    return Ok(ClientHandshakeOutcome::NoApplication { port: *application_port });
                 }
             }
         }
+        Ok(ClientHandshakeOutcome::Completed)
     }
+}
+
+async fn greet_ingress_server(
+    mut stream: BufReader<TcpStream>,
+    protocol: Option<ClientProtocol>,
+    tls: &TlsConnector,
+    name: ServerName<'static>,
+) -> io::Result<()> {
+    let address = stream.get_ref().peer_addr()?;
+    match protocol {
+        None | Some(ClientProtocol::LeafNodes) => {
+            expect_line(&mut stream, "INFO ").await?;
+            tls.connect(name, stream).await.map(drop)
+        }
+        Some(ClientProtocol::WebSocket) => {
+            upgrade_to_websocket(BufReader::new(tls.connect(name, stream).await?), address).await
+        }
+        Some(ClientProtocol::Mqtt) => {
+            let mut stream = tls.connect(name, stream).await?;
+            stream.write_all(MQTT_CONNECT).await?;
+            stream.flush().await?;
+            match stream.read_u16().await? {
+                MQTT_CONNACK => Ok(()),
+                _ => Err(io::Error::other("the response is not an MQTT CONNACK")),
+            }
+        }
+    }
+}
+
+/// Completes the handshake at a TLS port, and returns whether the agent passed the connection on.
+async fn reaches_application(
+    stream: BufReader<TcpStream>,
+    tls: &TlsConnector,
+    name: ServerName<'static>,
+) -> io::Result<bool> {
+    let started_at = Instant::now();
+    let mut stream = tls.connect(name, stream).await?;
+    let round_trip = started_at.elapsed();
+
+    // An application waits for a request, sends a greeting, or closes. The agent passes a close on as a TLS alert, which
+    // is no error for the reader, whereas it drops the connection if it cannot reach the application.
+    let first_read = tokio::time::timeout(round_trip + CLOSE_DELAY, stream.read(&mut [0])).await;
+    Ok(!matches!(first_read, Ok(Err(_))))
 }
 
 async fn upgrade_to_websocket(

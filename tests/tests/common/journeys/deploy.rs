@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use forest_tests::application_probe::SINGLE_STREAM;
 use forest_tests::certificate::{CERTIFICATE_KEYS, ExternalCa};
 use forest_tests::cloud::CapturedCommandOutput;
 use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary};
@@ -87,6 +88,11 @@ pub(super) fn webhooks_become_tasks_before_and_after_a_failover(journey: &mut Jo
     }
     pay_by_webhook_at_each_node(forest, &ca, 900_000_000);
     assert_plain_webhook_port_is_closed(forest);
+
+    // Senders need a DNS record too. The node of the single replica survives the failover.
+    let doctor = forest.run("doctor grove").assert_exit_code(4).json();
+    assert_eq!(doctor["findings"][0]["reason"], "client_url_failed", "{doctor:#}");
+    forest.set_dns_records(WEBHOOK_HOSTNAME, &[forest.leader_of(SINGLE_STREAM).ip]);
 
     fail_over_and_replace_the_active_node(journey);
     pay_by_webhook_at_each_node(&journey.forest, &ca, 900_000_100);

@@ -211,6 +211,12 @@ impl JourneyForest {
         }
     }
 
+    /// Makes `hostname` resolve to `addresses` for morpheus.
+    pub(super) fn set_dns_records(&self, hostname: &str, addresses: &[IpAddr]) {
+        let JourneyHosts::Cloud { cli, .. } = &self.hosts else { panic!("this step needs the cloud") };
+        cli.set_dns_records(hostname, addresses);
+    }
+
     /// Returns the directory of the registry and the signed document.
     pub(super) fn share_dir(&self) -> PathBuf {
         match &self.hosts {

@@ -25,9 +25,7 @@ struct TlsPortFixture {
 
 impl TlsPortFixture {
     fn new() -> Self {
-        // The spec refuses the range from which the kernel would pick a port.
-        let listener =
-            (10_000..11_000).find_map(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok()).unwrap();
+        let listener = listen_on_a_free_port();
         let application_port = listener.local_addr().unwrap().port();
         Self {
             cli: LocalForestCliFixture::new(),
@@ -72,6 +70,11 @@ ports: {{ shop: {{ port: {}, tls_port: {tls_port}, from: [any] }} }}",
     }
 }
 
+/// The spec refuses the range from which the kernel would pick a port.
+fn listen_on_a_free_port() -> TcpListener {
+    (10_000..11_000).find_map(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok()).unwrap()
+}
+
 #[test]
 #[ignore = "slow: make test-slow"]
 fn tls_port_follows_the_spec_and_reports_its_problems_without_a_nats_user() {
@@ -82,6 +85,7 @@ fn tls_port_follows_the_spec_and_reports_its_problems_without_a_nats_user() {
     expiring_certificate_is_notified(&fixture);
     let ca = new_certificate_is_served_when_apply_returns(&fixture);
     taken_port_is_reported_until_it_is_free(&fixture, &ca);
+    doctor_reports_a_port_that_clients_cannot_use(&fixture);
 
     fixture.cli.assert_engines_not_restarted(&pids);
 }
@@ -142,4 +146,22 @@ fn taken_port_is_reported_until_it_is_free(fixture: &TlsPortFixture, ca: &Extern
 
     wait_until("the previous port is closed", || TcpStream::connect(fixture.address(TLS_PORT)).err());
     fixture.assert_serves(new_port, &ca.ca_file());
+}
+
+fn doctor_reports_a_port_that_clients_cannot_use(fixture: &TlsPortFixture) {
+    let cli = &fixture.cli;
+    let application = listen_on_a_free_port();
+    let address = application.local_addr().unwrap();
+    let port = address.port();
+    let spec =
+        format!("name: grove\nports: {{ shop: {{ port: {port}, tls_port: {TLS_PORT}, from: [any] }} }}");
+    cli.apply_expecting("applied", &spec, &["--prune"]);
+
+    drop(application);
+    let (code, doctor) = cli.run(&["doctor", "grove"]);
+    assert_eq!(code, Some(4), "{doctor:#}");
+    assert_eq!(doctor["findings"][0]["reason"], "application_not_listening", "{doctor:#}");
+
+    let _application = TcpListener::bind(address).unwrap();
+    cli.run_ok(&["doctor", "grove"]);
 }

@@ -16,7 +16,7 @@ machine:
   #   image: debian-13                # or ubuntu-24.04
   #   location: fsn1                  # fsn1, nbg1, hel1, ash, …; nearby locations are used as a fallback
 
-  # The SSH key for root on new servers. Default: the first of ~/.ssh/id_ed25519.pub, id_ecdsa.pub, id_rsa.pub.
+  # This computer's SSH key. Default: the first of ~/.ssh/id_ed25519.pub, id_ecdsa.pub, id_rsa.pub.
   # To create one, run: ssh-keygen -t ed25519
   # ssh: { key_name: workstation, key_path: /home/me/.ssh/id_ed25519.pub }
 

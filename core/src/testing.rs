@@ -1,5 +1,5 @@
 //! Test helpers for all crates: a virtual clock, a backend that behaves as on CIFS, unique node registrations,
-//! executable files, the samples of formats and the sampling of exhaustive tests.
+//! executable files, ssh keys, the samples of formats and the sampling of exhaustive tests.
 
 pub mod sampling;
 
@@ -10,14 +10,17 @@ use std::process::Command;
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
+use base64::Engine as _;
 use jiff::Timestamp;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use sha2::Digest as _;
 
 use crate::address::NodeAddress;
 use crate::id::ForestId;
 use crate::registry::{Clock, FsRegistryBackend, NodeLivenessResults, NodePorts, NodeRegistration};
+use crate::spec::AuthorizedKey;
 
 /// Returns a registration for the node `name`, with a unique address and instance derived from the name.
 ///
@@ -167,4 +170,16 @@ pub fn assert_json_includes(actual: &Value, sample: &Value) {
         }
         _ => assert_eq!(actual, sample),
     }
+}
+
+/// Returns a public ssh key that follows from `owner`, which is also its comment. Nobody has the private key.
+///
+/// # Panics
+/// Panics if `owner` has a control character.
+#[must_use]
+pub fn ssh_key_of(owner: &str) -> AuthorizedKey {
+    let mut blob = b"\0\0\0\x0bssh-ed25519\0\0\0\x20".to_vec();
+    blob.extend(sha2::Sha256::digest(owner));
+    let base64 = base64::engine::general_purpose::STANDARD.encode(blob);
+    format!("ssh-ed25519 {base64} {owner}").parse().expect("the owner is not a valid comment")
 }

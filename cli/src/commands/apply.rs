@@ -49,7 +49,7 @@ pub struct ApplySpecArgs {
     /// Like --dry-run, but fail if the forest differs from the spec
     #[arg(long, conflicts_with = "dry_run")]
     pub check: bool,
-    /// Allow the removal of nodes, users, accounts and declared streams that the spec no longer has
+    /// Allow the removal of nodes, users, accounts, ssh keys and declared streams that the spec no longer has
     #[arg(long)]
     pub prune: bool,
     /// Keep the streams, buckets and consumers that the spec no longer declares, and stop managing them
@@ -216,6 +216,7 @@ impl ApplyOperation<'_> {
             true => self.edit_new_forest(change).await?,
             false => self.edit_existing_forest(change).await?,
         }
+        change.set_ssh_keys(&self.spec.hetzner.ssh_keys).await?;
         change.target.apply_declarations(&change.observed, self.args.keep_undeclared)?;
         let generated = users_without_key(&change.target.document);
         if !generated.is_empty() {

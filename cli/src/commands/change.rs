@@ -3,6 +3,7 @@
 //! A command opens a [`Change`], edits its target, and runs it. The edits that need this machine's files are in `inputs`.
 
 mod inputs;
+mod ssh_keys;
 #[cfg(test)]
 mod tests;
 

@@ -19,9 +19,11 @@ use tokio::time::timeout;
 use super::repair::find_drift;
 use crate::args::NodeBinaryAndMachineArgs;
 use crate::error::CliError;
+use crate::execute::logins::LoginAttempts;
 use crate::machines::MachineDrift;
 use crate::machines::context::OpenedForest;
 use crate::machines::discovery::{LocatedForest, NodeWithoutAddress, OrphanedResource};
+use crate::machines::ssh::is_refused_login;
 use crate::observe::share::{AuditedForest, ShareAudit, is_command_running};
 use crate::observe::state::{ObservedForest, is_listed_by_peers, is_working_member, reports_meta_leader};
 use crate::observe::streams::{fresh_stream_health, reported_stream_health};
@@ -38,6 +40,8 @@ const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(2);
 const INSPECTION_TIMEOUT: Duration = Duration::from_secs(45);
 /// That limit if the peers report the machines as silent. It lets a provider's API answer, but no login time out.
 const SILENT_INSPECTION_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time limit for the logins to the cloud servers, for which a network that blocks ssh must not delay a report.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Everything that morpheus has observed of a forest.
 pub(super) struct Examination<'a> {
@@ -185,6 +189,35 @@ impl<'a> Examination<'a> {
         (!changes.is_empty() && !self.is_command_running && self.halt().is_none()).then(|| {
             format!("the cloud firewall differs from the spec; `morpheus node repair {name}` {changes}")
         })
+    }
+
+    /// Adds a problem if only some cloud servers accept this machine's ssh key. Returns a note if none does, which may be
+    /// intended.
+    pub(super) async fn review_logins(&mut self) -> Option<String> {
+        if self.forest.provider.kind() != Some(MachineProviderKind::Hetzner) || self.is_command_running {
+            return None;
+        }
+
+        let mut attempts =
+            timeout(LOGIN_TIMEOUT, LoginAttempts::make(&self.forest, &self.probes)).await.ok()?;
+        attempts.failed.retain(|(_, error)| is_refused_login(error));
+        let failure = attempts.failure()?;
+        if attempts.accepted.is_empty() {
+            return Some(failure.message);
+        }
+
+        let advice = "on a computer that can log in there, list this machine's key under hetzner.ssh_keys, and run \
+                      `morpheus apply -f FILE`";
+        let problem = Problem::new(
+            ProblemSubject::Forest,
+            Reason::SshFailed,
+            "this machine's ssh key is refused, although other nodes accept it",
+            "this machine cannot restart or upgrade the forest, or change its operators",
+            Remedy::manual(self.forest.record.id.as_str(), advice),
+        );
+        let nodes = attempts.failed.iter().map(|(node, _)| node.to_string()).collect();
+        self.other_problems.push(Problem { nodes, ..problem });
+        None
     }
 
     fn faulty_nodes(&self) -> Vec<NodeState<'_>> {

@@ -20,6 +20,7 @@ use crate::commands::change::ChangeReport;
 use crate::commands::revoke::exposure::{self, ExposedSecret, FormerInsider};
 use crate::config::{load_spec, operator_key};
 use crate::error::CliError;
+use crate::execute::logins::{require_all_logins, require_logins};
 use crate::execute::signing::DocumentDestination;
 use crate::execute::{ExecutionOptions, Executor};
 use crate::machines::context::{CliCommandContext, ForestAccess, OpenedForest};
@@ -282,10 +283,11 @@ impl ForestOperatorCommand {
                 forest.read_document(SilentAgents::AskMachines).await?.require_majority(&[])?;
             }
         }
-        let summary = match &recovery {
+        let mut summary = match &recovery {
             Some(recovery) => recovery.describe(record),
             None => self.describe(share.read_signed(id).ok().as_ref(), cx)?,
         };
+        Box::pin(self.check_logins(&forest, &mut summary)).await?;
         let report = ChangeReport::propose(id, summary, dry_run, cx.ui);
         if !report.is_approved() {
             return Ok(report.into_result());
@@ -321,6 +323,23 @@ impl ForestOperatorCommand {
             refresh_client_contexts(provider, id, cx.env, cx.ui).await;
         }
         Ok(report.with_output(self.summarize(&document, result.is_ok(), cx).with_error(result.err())))
+    }
+
+    /// Checks the logins that pinning the keys needs, because that cannot be cancelled.
+    async fn check_logins(
+        &self,
+        forest: &LocatedForest<'_>,
+        summary: &mut PlanSummary,
+    ) -> Result<(), CliError> {
+        match self {
+            // Unlike the removal of a key, this can wait until every node is back.
+            Self::Add { .. } => require_all_logins(forest).await,
+            Self::Remove { .. } | Self::Recover { .. } => {
+                require_logins(forest, &Task::PinOperators.needed_logins(&forest.record.members), summary)
+                    .await
+            }
+            Self::List { .. } | Self::Trust { .. } | Self::Sign { .. } => Ok(()),
+        }
     }
 
     /// Signs and commits the document of `add`, `remove` or `sign`.

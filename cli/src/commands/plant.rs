@@ -160,6 +160,7 @@ pub(super) async fn run(args: &PlantForestArgs, cx: &CliCommandContext<'_>) -> C
     binaries.hetzner = HetznerSpec {
         server_type: args.server_type.clone(),
         locations: Vec::from_iter(args.location.clone()),
+        ..HetznerSpec::default()
     };
     let jetstream = JetStreamSection { sync: args.sync.or(config.jetstream.sync), ..config.jetstream };
     let mut forest = args.choose_name(target, cx)?;

@@ -20,6 +20,7 @@ use crate::commands::change::{ChangeReport, spec_file_advice};
 use crate::commands::grow::advise_growth;
 use crate::commands::rotate::RotateSecretsArgs;
 use crate::error::CliError;
+use crate::execute::logins::require_logins;
 use crate::execute::{ExecutionOptions, Executor};
 use crate::machines::context::{CliCommandContext, ForestAccess, OpenedForest};
 use crate::machines::discovery::LocatedForest;
@@ -29,7 +30,7 @@ use crate::observe::state::node_names;
 use crate::plan::client_addresses::has_published_addresses;
 use crate::plan::client_effects::ClientEffects;
 use crate::plan::summary::PlanSummary;
-use crate::plan::task::describe_lockout;
+use crate::plan::task::{Task, describe_lockout};
 use crate::ui::CommandResult;
 
 /// Arguments of `morpheus auth revoke`.
@@ -82,6 +83,8 @@ pub(super) async fn run(args: &RevokeNodeArgs, cx: &CliCommandContext<'_>) -> Co
     let mut executor = Executor::new(cx, locate_others(&opened, node).await, document, options);
 
     let mut summary = PlanSummary { changes: vec![describe_lockout(node)], ..PlanSummary::default() };
+    let logins = Task::LockOut(node.clone()).needed_logins(&record.members);
+    require_logins(&executor.forest, &logins, &mut summary).await?;
     if has_published_addresses(&executor.document) && record.members.contains(node) {
         summary.clients =
             Some(ClientEffects::of_removal([node], |node| executor.forest.nodes.client_addresses(node)));

@@ -39,7 +39,7 @@ forest_core::config_sections! {
         provider: Option<MachineProviderKind>,
         /// Settings of new Hetzner Cloud servers.
         hetzner: Option<HetznerSection>,
-        /// The SSH key for root on new cloud servers.
+        /// This computer's SSH key for cloud servers.
         ssh: Option<SshKeySection>,
         /// IPv4 connectivity of new cloud servers.
         ipv4: Option<Ipv4Section>,
@@ -64,7 +64,7 @@ forest_core::config_sections! {
     SshKeySection {
         /// Name of the SSH key in the Hetzner project. Default: automatic.
         key_name: Option<String>,
-        /// Public key for root on new cloud servers.
+        /// This computer's public key, which a new cloud forest gets in `hetzner.ssh_keys`.
         /// Default: the first of `id_ed25519.pub`, `id_ecdsa.pub` and `id_rsa.pub` in `~/.ssh`.
         key_path: Option<PathBuf> as "path",
     }

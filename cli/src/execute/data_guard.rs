@@ -36,11 +36,8 @@ impl Executor<'_> {
         };
         let Some(on_servers) = on_servers else { return Ok(None) };
         let guard = DataGuard::check(&on_servers, async || self.read_streams().await).await;
-        // Without a login, a replacement would fail only after it has created the new machine.
-        let needs_login =
-            !self.options.safety.accept_data_loss || matches!(on_servers, ServerOperation::Replace { .. });
         if guard.plan().unreadable.is_some()
-            && needs_login
+            && !self.options.safety.accept_data_loss
             && let Err(error) = self.read_streams().await
             && error.reason == Reason::SshFailed
         {

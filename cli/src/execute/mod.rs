@@ -19,6 +19,7 @@ mod client_addresses;
 mod commit;
 mod data_guard;
 mod delivery;
+pub(crate) mod logins;
 mod monitoring_access;
 mod nimsforest;
 mod operators;
@@ -35,6 +36,7 @@ pub(crate) mod server_options;
 mod settings;
 mod share;
 pub(crate) mod signing;
+mod ssh_keys;
 mod start_nodes;
 pub(crate) mod task;
 pub mod teardown;
@@ -46,6 +48,7 @@ use forest_core::data_guard::DataGuard;
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::signed_document::{ForestDocument, OperationOutcome, TrustedDocument};
+use forest_core::spec::AuthorizedKey;
 use forest_core::streams::{DataSafetyPlan, DataSafetyReport};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -102,6 +105,8 @@ pub(crate) struct LocalInputs<'a> {
     pub(crate) new_binaries: Option<NodeBinarySet>,
     /// The backup that the command line names. Its key may have come from a pipe, which can be read only once.
     pub(crate) backup: Option<Rc<OpenedBackup>>,
+    /// The ssh keys in the file that `apply` has read. They must never come from a signed document or a backup.
+    pub(crate) ssh_keys_of_file: Vec<AuthorizedKey>,
     /// The streams that the plan shows as replaced from a backup.
     replaced_streams: Vec<String>,
     /// Whether the plan's restore takes over an unfinished one, which may have deleted streams.
@@ -216,7 +221,13 @@ impl<'a> Executor<'a> {
 
     async fn run_step(&mut self, step: ExecutionStep<'_>, plan: &Plan) -> Result<(), OperationError> {
         let CliCommandContext { env, ui, .. } = *self.cx;
-        if !matches!(step, ExecutionStep::StageBinaries | ExecutionStep::SignTarget | ExecutionStep::Run(_)) {
+        if !matches!(
+            step,
+            ExecutionStep::StageBinaries
+                | ExecutionStep::UploadSshKeys(_)
+                | ExecutionStep::SignTarget
+                | ExecutionStep::Run(_)
+        ) {
             ui.progress().set_resume_hint(InterruptedCommandHint {
                 notice: "all changes have been made, but the final checks have not".to_owned(),
                 resume_command: format!("morpheus doctor {}", self.document.forest),
@@ -225,6 +236,7 @@ impl<'a> Executor<'a> {
         }
         match step {
             ExecutionStep::StageBinaries => self.stage_binaries(plan).await?,
+            ExecutionStep::UploadSshKeys(keys) => ssh_keys::upload(&self.forest, keys).await?,
             ExecutionStep::SignTarget => self.sign_target(plan).await?,
             ExecutionStep::Run(operation) => self.run(operation).await?,
             ExecutionStep::PublishAddresses => _ = self.publish_addresses(&[]).await?,

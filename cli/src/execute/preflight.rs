@@ -5,16 +5,18 @@ use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::rpc;
-use forest_core::signed_document::ForestDocument;
+use forest_core::signed_document::{ForestDocument, MemberState};
 use forest_core::streams::StreamInventory;
 use futures::future::try_join_all;
 
 use crate::error::CliError;
-use crate::execute::Executor;
 use crate::execute::binaries::discard_refused;
+use crate::execute::logins::{require_logins, require_logins_for_removal};
 use crate::execute::server_options::OPTIONS_WITH_SECRETS;
+use crate::execute::{Executor, ssh_keys};
 use crate::machines::MachineQuote;
 use crate::machines::plant_preview::{PlannedMachineInstall, PlannedStoreUse, render_machine_installs};
+use crate::plan::logins::NeededLogins;
 use crate::plan::summary::{ChangeAction, PlanSummary, PlannedServerOrder};
 use crate::plan::{NodeChange, NodeStart, Operation, Plan, RollingChange, SettingsChange, limits};
 use crate::record::deployment::{self, SignedBinaries};
@@ -47,7 +49,12 @@ impl Executor<'_> {
         if !started.is_empty() {
             describe_machines(self.order_machines(document, &started, registry).await?, summary);
         }
+
+        // A node that the plan removes must not block its own removal.
+        let mut staying = self.forest.record.members.clone();
+        staying.retain(|node| document.membership.state_of(node) != Some(MemberState::Leaving));
         for (position, operation) in operations.iter().enumerate() {
+            require_logins(&self.forest, &operation.needed_logins(&staying), summary).await?;
             match operation {
                 Operation::StartNodes(start) => {
                     require_planned_stores(start, self.order_machines(document, &started, registry).await?)?;
@@ -60,8 +67,14 @@ impl Executor<'_> {
                     summary.warnings.extend(self.check_gates(roll, position == 0).await?);
                     self.check_roll(roll, document, streams, summary).await?;
                 }
-                Operation::RemoveNodes(removal) => self.check_removal(removal, registry).await?,
-                Operation::Rescue(lost) => _ = self.find_rescuer(lost).await?,
+                Operation::RemoveNodes(removal) => {
+                    require_logins_for_removal(&self.forest, removal, registry, summary).await?;
+                    self.check_removal(removal, registry).await?;
+                }
+                Operation::Rescue(lost) => {
+                    let rescuer = self.find_rescuer(lost).await?;
+                    require_logins(&self.forest, &NeededLogins::Each(vec![rescuer]), summary).await?;
+                }
                 Operation::Task(task) => self.check_task(task, document, summary).await?,
                 Operation::ApplySettings(settings) if settings.changes_accounts => {
                     self.check_accounts(document).await?;
@@ -89,7 +102,8 @@ impl Executor<'_> {
         if !self.is_new && operations.iter().any(updates_firewall) {
             self.describe_firewall(document, summary).await;
         }
-        if !summary.changes.is_empty() {
+        ssh_keys::select(self, plan).await?;
+        if !plan.summary.changes.is_empty() {
             self.assess_clients(plan).await?;
         }
         Ok(())

@@ -17,7 +17,7 @@ use futures::future::try_join_all;
 
 use crate::error::CliError;
 use crate::execute::rotation::ClientCaBundleReport;
-use crate::execute::{ExecutionResults, Executor};
+use crate::execute::{ExecutionResults, Executor, ssh_keys};
 use crate::machines::{NodeOutcome, unmanaged_share_accounts_error};
 use crate::observe::node_result::{NodeResultStatus, PerNodeCommandResult};
 use crate::plan::declarations::comparison_request;
@@ -106,6 +106,9 @@ impl Executor<'_> {
             }
             Task::AdvanceStream(gap) => self.advance_stream(gap, progress).await?,
             Task::PinOperators => forest.pin_operators(&self.document, progress).await?,
+            Task::UpdateSshKeys(update) => {
+                self.results.tasks.lines.extend(ssh_keys::update_servers(forest, update, progress).await?);
+            }
             Task::SwitchRoot => self.await_new_root(progress).await?,
             Task::RotateShareAccounts => {
                 let mut outcomes = Vec::new();

@@ -16,6 +16,7 @@ pub mod name_generator;
 pub mod plant_preview;
 pub mod shutdown;
 pub mod ssh;
+pub(crate) mod ssh_keys;
 pub(crate) mod unmanaged;
 
 use std::collections::BTreeMap;
@@ -31,11 +32,12 @@ use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::secret::Secret;
 use forest_core::signed_document::ForestDocument;
-use forest_core::spec::MachineProviderKind;
+use forest_core::spec::{AuthorizedKey, MachineProviderKind};
 
 use self::cost::MonthlyCost;
 use self::plant_preview::{CloudPlantPreview, PlannedMachineInstall};
 use self::shutdown::ForestShutdown;
+use self::ssh_keys::SshKeyStore;
 use crate::args::{NodeBinaryAndMachineArgs, engine_option};
 use crate::binaries::cache::ArtifactCache;
 use crate::binaries::server_download::NatsServerDownloader;
@@ -189,8 +191,8 @@ impl Provider {
 
 /// The machines on which a forest's nodes run.
 ///
-/// Only optional features have defaults: a cloud firewall, DNS records, binaries and accounts on the share, costs, and
-/// the control of local processes.
+/// Only optional features have defaults: a cloud firewall, DNS records, ssh keys, binaries and accounts on the share,
+/// costs, and the control of local processes.
 #[async_trait(?Send)]
 pub(crate) trait Machines {
     /// Returns a forest without members that has a new provisioning ID and, if it is local, a network. Nothing is written.
@@ -319,6 +321,11 @@ pub(crate) trait Machines {
         Err(unmanaged_share_accounts_error(&forest.record.id))
     }
 
+    /// Returns the store of the machines' ssh keys, if the spec decides who may log in.
+    fn ssh_key_store(&self) -> Option<&dyn SshKeyStore> {
+        None
+    }
+
     /// Returns the current cost of the provider's resources, or `None` if there is no cost or it is unknown.
     async fn cost(&self) -> Option<MonthlyCost> {
         None
@@ -335,6 +342,14 @@ pub(crate) trait MachineOrder {
     fn write_target(&self, document: &mut ForestDocument) -> Result<(), CliError> {
         self.quote().write_binaries(document)
     }
+
+    /// Returns whether the order installs an operating system, so that [`Self::set_ssh_keys`] must be called.
+    fn needs_ssh_keys(&self) -> bool {
+        false
+    }
+
+    /// Sets the keys that may log in to those machines. An order never takes them from the signed document.
+    fn set_ssh_keys(&mut self, _: Vec<AuthorizedKey>) {}
 
     /// Creates whatever is missing of the machines of some or all of the order's nodes, and starts their agents.
     /// Their keys are [admitted](RegistryClient::admit) first. `record` is the signed target.

@@ -61,7 +61,7 @@ pub struct CloudPlantPreview {
     pub currency: String,
     /// The type, location and price of each server.
     pub offer: CloudServerOffer,
-    /// The image, the alternative offers, the binaries and the SSH key, for people.
+    /// The image, the alternative offers and the binaries, for people.
     pub details: String,
     /// The user data of the first server below a heading, with secrets masked.
     pub user_data: String,

@@ -20,7 +20,8 @@ use crate::plan::{Operation, Planner, SettingsChange, Target, limits};
 use crate::ui::format_node_list;
 
 /// The keys of a spec that a plan shows as changes to the forest or its nodes.
-const NODE_KEYS: [&str; 5] = ["nodes", "machines", "provider", "engine.kind", "engine.version"];
+const NODE_KEYS: [&str; 6] =
+    ["nodes", "machines", "provider", "engine.kind", "engine.version", "hetzner.ssh_keys"];
 
 impl Target {
     /// Takes the users and settings from `spec`. `certificate` holds the files that `clients.certificate` names.

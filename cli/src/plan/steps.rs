@@ -1,6 +1,7 @@
 //! Turns a plan into the flat list that the executor runs: its operations, and what precedes and follows them.
 
 use forest_core::signed_document::{ClosedPorts, ForestDocument};
+use forest_core::spec::AuthorizedKey;
 
 use crate::plan::summary::ChangeAction;
 use crate::plan::task::Task;
@@ -11,6 +12,8 @@ use crate::plan::{Operation, Plan, ShareMove};
 pub(crate) enum ExecutionStep<'a> {
     /// Copies new binaries to the nodes, and has their agents check them.
     StageBinaries,
+    /// Adds these keys to the provider's project, without which a command that resumes the plan would not trust them.
+    UploadSshKeys(&'a [AuthorizedKey]),
     /// Signs the plan's document with the operation record.
     SignTarget,
     Run(&'a Operation),
@@ -72,6 +75,11 @@ impl Plan {
         );
         let mut steps: Vec<_> = self.operations.iter().map(ExecutionStep::Run).collect();
         steps.insert(usize::from(moves_share_first), ExecutionStep::SignTarget);
+        for operation in &self.operations {
+            if let Operation::Task(Task::UpdateSshKeys(update)) = operation {
+                steps.insert(0, ExecutionStep::UploadSshKeys(&update.added));
+            }
+        }
         steps.insert(0, ExecutionStep::StageBinaries);
         steps.extend(final_steps.into_iter().filter_map(|(is_needed, step)| is_needed.then_some(step)));
         steps

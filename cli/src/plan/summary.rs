@@ -56,8 +56,8 @@ pub(crate) enum ChangeAction {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub(crate) struct PlannedChange {
     pub(crate) action: ChangeAction,
-    /// The ID of the forest or a node, a dotted key of the spec, a variable as `${NAME}`, the path of a file, or the
-    /// servers that reload or restart.
+    /// The ID of the forest or a node, a dotted key of the spec, a variable as `${NAME}`, the path of a file,
+    /// `ssh key`, or the servers that reload or restart.
     pub(crate) subject: String,
     /// An explanation for people, which may change in any release.
     pub(crate) detail: String,

@@ -220,6 +220,18 @@ impl Target {
                 let note = "consumers that the correction has paused stay so until you run `morpheus node repair FOREST`";
                 self.summary.warnings.push(note.replace("FOREST", self.document.forest.as_str()));
             }
+            Operation::Task(Task::UpdateSshKeys(update)) => {
+                // While they are listed, the next `apply` knows that it has to remove them.
+                for key in &update.removed {
+                    key.add_to(&mut self.document.spec.hetzner.ssh_keys);
+                    self.summary.warnings.push(format!(
+                        "the ssh key {} stays in the spec, and may still log in",
+                        key.fingerprint()
+                    ));
+                }
+                let note = "the servers may have different ssh keys until you run `morpheus apply -f FILE`";
+                self.summary.notes.push(note.to_owned());
+            }
             Operation::Task(task) => {
                 task.obstacle_to_cancelling().map(refusal).map_or(Ok(()), Err)?;
             }

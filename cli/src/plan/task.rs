@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::CliError;
 use crate::observe::state::node_names;
+use crate::plan::ssh_keys::SshKeyUpdate;
 use crate::plan::summary::{ChangeAction, PlannedChange};
 use crate::sanitize;
 
@@ -36,6 +37,8 @@ pub(crate) enum Task {
     PassVariables(Vec<String>),
     /// Pins the signed operator keys on every node.
     PinOperators,
+    /// Edits `authorized_keys` on every cloud server.
+    UpdateSshKeys(SshKeyUpdate),
     /// Waits until the servers present certificates under the root CA that the target has switched to.
     SwitchRoot,
     /// Gives each node a new account for the share.
@@ -105,6 +108,7 @@ impl Task {
             Self::PassVariables(_) => "passing variables to the nodes".to_owned(),
             Self::AdvanceStream(gap) => format!("advancing {} to its consumers", sanitize::line(&gap.stream)),
             Self::PinOperators => "updating the operator keys".to_owned(),
+            Self::UpdateSshKeys(_) => "updating the ssh keys".to_owned(),
             Self::SwitchRoot => "switching to the new root CA".to_owned(),
             Self::RotateShareAccounts => "rotating the share accounts".to_owned(),
             Self::CheckBucket => "testing the bucket of the backups".to_owned(),
@@ -151,7 +155,7 @@ impl Task {
             }
             // Only the record still knows what was to be deleted. Anything else is found by the next `apply`.
             Self::ApplyDeclarations(removed) => removed.iter().any(|removal| removal.key().is_some()),
-            Self::PassVariables(_) | Self::SwitchRoot | Self::CheckBucket => true,
+            Self::PassVariables(_) | Self::SwitchRoot | Self::CheckBucket | Self::UpdateSshKeys(_) => true,
             Self::RotateShareAccounts | Self::AdvanceStream(_) => error.reason != Reason::NotSupported,
             _ => false,
         }

@@ -64,7 +64,11 @@ impl Planner<'_> {
                 Task::Stop(nodes) if !nodes.is_empty() => {
                     self.describe(ChangeAction::Stop, "nodes", node_names(&*nodes).join(", "));
                 }
-                Task::Stop(_) | Task::Rebalance | Task::RepairReplicas(_) | Task::PassVariables(_) => {}
+                Task::Stop(_)
+                | Task::Rebalance
+                | Task::RepairReplicas(_)
+                | Task::PassVariables(_)
+                | Task::UpdateSshKeys(_) => {}
             }
             if task.changes_nimsforest_streams()
                 && self.observed.reports().any(|report| report.role != NimsforestRole::None)

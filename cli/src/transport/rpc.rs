@@ -68,7 +68,7 @@ pub(crate) fn parse_result<R: AgentRequest>(label: &str, line: &[u8]) -> Result<
 }
 
 /// Returns the line with the result once the agent has exited. It is not generic, so that it is compiled only once.
-pub(super) async fn run_agent(
+pub(crate) async fn run_agent(
     mut command: Command,
     label: &str,
     request: AnyAgentRequest,

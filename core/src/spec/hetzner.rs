@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::is_default;
+use super::{AuthorizedKey, is_default};
 
 /// The servers of a forest on Hetzner Cloud.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -18,4 +18,10 @@ pub struct HetznerSpec {
     /// Default: the forest's current location, and for a new forest that of config.yaml.
     #[serde(default, skip_serializing_if = "is_default")]
     pub locations: Vec<String>,
+    /// The public keys that may log in to every server as root, each as the line of its `.pub` file. A new forest also gets
+    /// the key of the computer that plants it. A removal needs `--prune`. Default: the current keys.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(with = "Vec<String>", extend("x-type" = "list of public keys"))]
+    #[schemars(extend("x-remedy" = "copy the whole line from a file such as ~/.ssh/id_ed25519.pub"))]
+    pub ssh_keys: Vec<AuthorizedKey>,
 }

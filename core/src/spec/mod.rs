@@ -27,6 +27,7 @@ mod networks;
 mod pitfalls;
 mod ports;
 mod server;
+mod ssh_key;
 mod streams;
 /// Error returned for a name or a keyword that a spec does not allow. It says what is expected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -67,6 +68,7 @@ pub use monitoring::{MetricsSpec, NotifySpec, NotifyUrls, VerifySpec};
 pub use networks::ANY_NETWORK;
 pub use ports::{EPHEMERAL_PORTS, NimsforestHttpPorts, NimsforestPortConflict, PortSpec};
 pub use server::{OPTION_BLOCKS, REFUSED_SERVER_OPTIONS, RefusedServerOptions, ServerOptions};
+pub use ssh_key::AuthorizedKey;
 pub use streams::{
     BucketName, CONSUMER_FIELDS, IMPLIED_FLAGS, SUBJECTS_FIELD, StreamKind, StreamName, StreamSpec,
     StreamSpecs,
@@ -320,6 +322,9 @@ impl ForestSpec {
         self.hetzner.server_type = self.hetzner.server_type.take().or(current.hetzner.server_type);
         if self.hetzner.locations.is_empty() {
             self.hetzner.locations = current.hetzner.locations;
+        }
+        if self.hetzner.ssh_keys.is_empty() {
+            self.hetzner.ssh_keys = current.hetzner.ssh_keys;
         }
     }
 }

@@ -5,10 +5,11 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
+use forest_core::spec::AuthorizedKey;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use super::SimulatedCloud;
+use super::{SimulatedCloud, SimulatedMachine};
 use crate::apache::{PASSWORD, USER};
 use crate::command::RunningCommand;
 use crate::executables::write_script;
@@ -19,15 +20,20 @@ use crate::node::{agent_binary, built_binary};
 const STORAGE_HOST: &str = "box.test";
 
 /// A fake ssh that supports what morpheus needs. It runs the remote command in a shell in the machine's namespaces. For
-/// a tunnel, it writes the request to a file and sleeps.
+/// a tunnel, it writes the request to a file and sleeps. The machine's `authorized_keys` must have the public key.
 const FAKE_SSH_SCRIPT: &str = r#"#!/bin/sh
-while [ "$1" != -- ]; do [ "$1" = -L ] && forward=$2; shift; done
+identity=$HOME/.ssh/id_ed25519
+while [ "$1" != -- ]; do case $1 in -L) forward=$2 ;; -i) identity=$2 ;; esac; shift; done
 ip=$2
 shift 2
-pid=$(sed -n "s/^$ip //p" "$HOME/machines")
+machine=$(sed -n "s/^$ip //p" "$HOME/machines")
+pid=${machine%% *}
+root=${machine#* }
 [ -n "$pid" ] && [ -e "/proc/$pid/ns/net" ] || { echo "ssh: connect to host $ip port 22: Connection timed out" >&2; exit 255; }
+key=$(cut -d ' ' -f 1,2 "$identity.pub") && grep -q "^$key" "$root/.ssh/authorized_keys" ||
+    { echo "root@$ip: Permission denied (publickey)." >&2; exit 255; }
 [ -n "$forward" ] && { echo "$$ $pid $forward" > "$HOME/tunnel.new"; mv "$HOME/tunnel.new" "$HOME/tunnel"; exec sleep 600; }
-PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin exec nsenter --target "$pid" --net --mount sh -c "$*"
+HOME=$root PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin exec nsenter --target "$pid" --net --mount sh -c "$*"
 "#;
 
 /// A simulated host on which the operator runs the CLI.
@@ -112,6 +118,25 @@ impl OperatorMachineFixture {
         cli
     }
 
+    /// Returns this host's public ssh key.
+    ///
+    /// # Panics
+    /// Panics if it is missing or invalid.
+    #[must_use]
+    pub fn ssh_key(&self) -> AuthorizedKey {
+        let text = std::fs::read_to_string(self.path(".ssh/id_ed25519.pub"));
+        text.expect("failed to read the ssh public key").parse().expect("invalid ssh public key")
+    }
+
+    /// Replaces this host's ssh key, which is otherwise the same on all hosts.
+    ///
+    /// # Panics
+    /// Panics if it cannot be written.
+    pub fn set_ssh_key(&self, key: &AuthorizedKey) {
+        std::fs::write(self.path(".ssh/id_ed25519.pub"), format!("{key}\n"))
+            .expect("failed to write the ssh public key");
+    }
+
     /// Returns the path of `name` in the home directory.
     #[must_use]
     pub fn path(&self, name: &str) -> PathBuf {
@@ -186,9 +211,14 @@ impl OperatorMachineFixture {
         command
     }
 
-    /// Installs a fake ssh in `bin` that can log in to `machines`, given as (address, pid of the first process).
-    pub(super) fn install_fake_ssh(&self, machines: impl Iterator<Item = (Ipv6Addr, u32)>) {
-        let machine_list: String = machines.map(|(ip, pid)| format!("{ip} {pid}\n")).collect();
+    /// Installs a fake ssh in `bin` that can log in to `machines` at their addresses.
+    pub(super) fn install_fake_ssh<'a>(
+        &self,
+        machines: impl Iterator<Item = (Ipv6Addr, &'a SimulatedMachine)>,
+    ) {
+        let machine_list: String = machines
+            .map(|(ip, machine)| format!("{ip} {} {}\n", machine.pid(), machine.path("root").display()))
+            .collect();
         std::fs::write(self.path("machines"), machine_list).expect("failed to write the machine list");
         std::fs::create_dir_all(self.path("bin")).expect("failed to create a directory");
         write_script(&self.path("bin/ssh"), FAKE_SSH_SCRIPT);

@@ -117,6 +117,19 @@ impl SimulatedMachine {
         self.dir.path()
     }
 
+    /// Returns the host path of root's `authorized_keys` on a cloud server.
+    #[must_use]
+    pub fn authorized_keys_path(&self) -> PathBuf {
+        self.path("root/.ssh/authorized_keys")
+    }
+
+    /// Lets `keys` log in as root, as cloud-init does at the first boot.
+    pub(super) fn authorize<'a>(&self, keys: impl Iterator<Item = &'a str>) {
+        let text: String = keys.flat_map(|key| [key, "\n"]).collect();
+        fs::create_dir_all(self.path("root/.ssh")).expect("failed to create a directory");
+        fs::write(self.authorized_keys_path(), text).expect("failed to write authorized_keys");
+    }
+
     /// Kills the simulated machine's init process.
     pub(crate) fn kill(&mut self) {
         let _ = self.init_process.kill();

@@ -313,19 +313,17 @@ impl SimulatedCloud {
         self.servers.delete(id.expect("no server has that name"));
     }
 
-    /// Gives `cli` ssh access to the simulated machines that are currently running.
+    /// Lets the ssh of `cli` reach the simulated machines that are currently running. Each accepts only its authorized keys.
     ///
     /// # Panics
     /// Panics if the fake ssh cannot be written.
     pub fn grant_ssh_access(&self, cli: &OperatorMachineFixture) {
         let running = self.servers.running();
-        let pids = running.iter().filter_map(|(id, (_, running))| match running {
-            RunningServerSimulation::Machine(machine) => {
-                Some((host_address(subnet_number(*id), 1), machine.pid()))
-            }
+        let machines = running.iter().filter_map(|(id, (_, running))| match running {
+            RunningServerSimulation::Machine(machine) => Some((host_address(subnet_number(*id), 1), machine)),
             RunningServerSimulation::FakeAgent { .. } | RunningServerSimulation::NeverBoots => None,
         });
-        cli.install_fake_ssh(pids);
+        cli.install_fake_ssh(machines);
     }
 
     /// Deletes a cloud server and stops its simulation, as an operator would in the cloud console.
@@ -391,13 +389,19 @@ impl SimulatedCloudMachinePool {
                 );
                 RunningServerSimulation::FakeAgent { _agent: agent }
             }
-            CloudServerSimulationMode::Machine => RunningServerSimulation::Machine(SimulatedMachine::boot(
-                &self.network.namespace(host),
-                &name,
-                &user_data,
-                &self.share,
-                &self.certificate,
-            )),
+            CloudServerSimulationMode::Machine => {
+                let machine = SimulatedMachine::boot(
+                    &self.network.namespace(host),
+                    &name,
+                    &user_data,
+                    &self.share,
+                    &self.certificate,
+                );
+                machine.authorize(
+                    request["ssh_keys"].as_array().into_iter().flatten().filter_map(Value::as_str),
+                );
+                RunningServerSimulation::Machine(machine)
+            }
         };
         self.running().insert(id, (host, running));
     }

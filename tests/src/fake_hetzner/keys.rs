@@ -1,9 +1,12 @@
 //! The fake API's endpoints for ssh keys, firewalls and placement groups.
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use md5::{Digest as _, Md5};
 use serde_json::{Value, json};
 
 use super::http::HandlerResult;
-use super::world::FakeHetznerProject;
+use super::world::{ApiErrorResponse, FakeHetznerProject};
 
 fn name(body: &Value) -> &str {
     body["name"].as_str().unwrap_or_default()
@@ -13,23 +16,58 @@ fn labels(body: &Value) -> Value {
     if body["labels"].is_object() { body["labels"].clone() } else { json!({}) }
 }
 
+/// Returns the MD5 fingerprint by which the API identifies a public key, or `None` if `text` is no such key.
+fn fingerprint(text: &str) -> Option<String> {
+    let mut words = text.split_whitespace();
+    let algorithm = words.next()?;
+    let blob = STANDARD.decode(words.next()?).ok()?;
+    if !blob.get(4..)?.starts_with(algorithm.as_bytes()) {
+        return None;
+    }
+
+    let bytes: Vec<String> = Md5::digest(blob).iter().map(|byte| format!("{byte:02x}")).collect();
+    Some(bytes.join(":"))
+}
+
 pub(super) fn create_key(project: &mut FakeHetznerProject, body: &Value) -> HandlerResult {
     let key = body["public_key"].as_str().unwrap_or_default();
-    let fields: Vec<&str> = key.split_whitespace().collect();
-    if fields.len() < 2 {
+    let Some(fingerprint) = fingerprint(key) else {
         return Err((422, "invalid_input", "invalid input in field 'public_key'".to_owned()));
+    };
+    if name(body).is_empty() {
+        return Err((422, "invalid_input", "invalid input in field 'name'".to_owned()));
     }
     project.check_unique_name("ssh_keys", name(body))?;
-    let is_same_key =
-        |other: &Value| other["public_key"].as_str().is_some_and(|text| text.contains(fields[1]));
-    if project.resources("ssh_keys").iter().any(is_same_key) {
+    if project.resources("ssh_keys").iter().any(|other| other["fingerprint"] == fingerprint) {
         return Err((409, "uniqueness_error", "SSH key with the same fingerprint already exists".to_owned()));
     }
+
     let id = project.allocate_id();
-    let key = json!({"id": id, "name": name(body), "fingerprint": "b7:2f:30:a0:2f:6c:58:6c:21:04:58:61:ba:06:3b:2f",
+    let key = json!({"id": id, "name": name(body), "fingerprint": fingerprint,
         "public_key": key, "labels": labels(body), "created": "2026-11-22T20:16:55+00:00"});
     project.table("ssh_keys").insert(id, key.clone());
     Ok((201, json!({"ssh_key": key})))
+}
+
+/// Returns the public keys that the order of a server names by their IDs or names. The project must have all of them.
+pub(super) fn ordered_keys(
+    project: &FakeHetznerProject,
+    order: &Value,
+) -> Result<Vec<String>, ApiErrorResponse> {
+    let stored = project.resources("ssh_keys");
+    let mut keys = Vec::new();
+    for reference in order["ssh_keys"].as_array().into_iter().flatten() {
+        let Some(key) = stored.iter().find(|key| key["id"] == *reference || key["name"] == *reference) else {
+            return Err((422, "invalid_input", "invalid input in field 'ssh_keys'".to_owned()));
+        };
+        keys.extend(key["public_key"].as_str().map(str::to_owned));
+    }
+    Ok(keys)
+}
+
+/// Returns the `root_password` of a server with these `keys`.
+pub(super) fn root_password(keys: &[String]) -> Value {
+    if keys.is_empty() { json!("password-of-a-server-without-keys") } else { Value::Null }
 }
 
 pub(super) fn create_firewall(project: &mut FakeHetznerProject, body: &Value) -> HandlerResult {

@@ -47,6 +47,7 @@ pub struct FakeHetznerCallbacks {
     pub server_network: Arc<dyn Fn(u64) -> String + Send + Sync>,
     /// Called with the server's id and the request body when a cloud server is created. No asynchronous Hetzner action
     /// on the server finishes before the callback returns. With `None`, the machine is available immediately.
+    /// In the body, `ssh_keys` has the public keys instead of their IDs.
     pub on_server_created: Option<ServerCreatedCallback>,
     /// Called with the password when a Storage Box is ordered.
     pub on_storage_box_ordered: Arc<dyn Fn(&str) + Send + Sync>,

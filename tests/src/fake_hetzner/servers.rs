@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use super::FakeHetznerHandlerState;
 use super::http::HandlerResult;
+use super::keys::{ordered_keys, root_password};
 use super::world::{ApiErrorResponse, FakeHetznerProject, resource_id};
 
 /// Maximum length of a server's cloud-init user data, in characters.
@@ -14,6 +15,7 @@ const MAX_USER_DATA_CHARS: usize = 32_768;
 const MAX_PLACEMENT_GROUP_SERVERS: usize = 10;
 
 pub(super) fn create(shared: &Arc<FakeHetznerHandlerState>, body: &Value) -> HandlerResult {
+    let keys = ordered_keys(&shared.project(), body)?;
     let (server_id, response) = {
         let mut project = shared.project();
         let server = validate_create_request(&project, body)?;
@@ -21,6 +23,7 @@ pub(super) fn create(shared: &Arc<FakeHetznerHandlerState>, body: &Value) -> Han
         let server_id = project.allocate_id();
         let server = server_json(server_id, &server, body, &(shared.hooks.server_network)(server_id));
         project.table("servers").insert(server_id, server.clone());
+        project.injected_keys.insert(server_id, keys.clone());
         join_placement_group(&mut project, body, server_id);
         let action = project.start_action("create_server", "server", server_id);
         let next = project.start_action("start_server", "server", server_id);
@@ -29,12 +32,13 @@ pub(super) fn create(shared: &Arc<FakeHetznerHandlerState>, body: &Value) -> Han
         }
         (
             server_id,
-            json!({"server": server, "action": action, "next_actions": [next], "root_password": null}),
+            json!({"server": server, "action": action, "next_actions": [next], "root_password": root_password(&keys)}),
         )
     };
     if let Some(on_created) = shared.hooks.on_server_created.clone() {
         let guard = ServerBeingCreatedGuard(Arc::clone(shared), server_id);
-        let body = body.clone();
+        let mut body = body.clone();
+        body["ssh_keys"] = json!(keys);
         tokio::task::spawn_blocking(move || {
             on_created(server_id, body);
             drop(guard);
@@ -43,7 +47,8 @@ pub(super) fn create(shared: &Arc<FakeHetznerHandlerState>, body: &Value) -> Han
     Ok((201, response))
 }
 
-/// Replaces a server's simulated machine with one that runs the request's user data.
+/// Replaces a server's simulated machine with one that runs the request's user data, and has the ssh keys of the
+/// original order.
 pub(super) fn rebuild(shared: &Arc<FakeHetznerHandlerState>, server_id: u64, body: &Value) -> HandlerResult {
     let mut project = shared.project();
     let name = project.get("servers", server_id)?["name"].clone();
@@ -51,19 +56,20 @@ pub(super) fn rebuild(shared: &Arc<FakeHetznerHandlerState>, server_id: u64, bod
     if project.is_locked(server_id) {
         return Err((423, "locked", "server is locked".to_owned()));
     }
+    let keys = project.injected_keys.get(&server_id).cloned().unwrap_or_default();
     let action = project.start_action("rebuild_server", "server", server_id);
     if let Some(on_created) = shared.hooks.on_server_created.clone() {
         project.servers_being_created.insert(server_id);
         let guard = ServerBeingCreatedGuard(Arc::clone(shared), server_id);
         let on_deleted = Arc::clone(&shared.hooks.on_server_deleted);
-        let request = json!({"name": name, "user_data": body["user_data"]});
+        let request = json!({"name": name, "user_data": body["user_data"], "ssh_keys": keys});
         tokio::task::spawn_blocking(move || {
             on_deleted(server_id);
             on_created(server_id, request);
             drop(guard);
         });
     }
-    Ok((201, json!({"action": action, "root_password": null})))
+    Ok((201, json!({"action": action, "root_password": root_password(&keys)})))
 }
 
 /// A guard that marks a cloud server's simulated machine as being created, until it is dropped.

@@ -41,6 +41,8 @@ pub struct FakeHetznerProject {
     /// Cloud servers whose simulated machines are still being created. Their asynchronous Hetzner actions cannot finish
     /// yet.
     pub(super) servers_being_created: BTreeSet<u64>,
+    /// The public keys with which each server was ordered, by its id. No request shows or changes them.
+    pub(super) injected_keys: BTreeMap<u64, Vec<String>>,
     next_id: u64,
     /// The number of requests that the fake Hetzner API has received.
     pub request_count: u64,
@@ -84,6 +86,7 @@ impl FakeHetznerProject {
             tables,
             action_deadlines: BTreeMap::new(),
             servers_being_created: BTreeSet::new(),
+            injected_keys: BTreeMap::new(),
             next_id: 1,
             request_count: 0,
             request_log: Vec::new(),

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use forest_core::reason::Reason;
+use forest_core::testing::ssh_key_of;
 use forest_tests::fake_hetzner::{ApiFaultInjectionRule, FakeHetzner, InjectedApiFault, TOKEN};
 use morpheus::testing::CliError;
 use morpheus::testing::hetzner::{
@@ -122,11 +123,14 @@ async fn hetzner_client_parses_server_types_locations_images_and_currency() {
 async fn ssh_keys_firewalls_and_placement_groups_are_created_and_deleted() {
     let fake = FakeHetzner::start();
     let client = client(&fake);
-    let key = client.create_ssh_key("workstation", "ssh-ed25519 AAAA me", &labels()).await.unwrap();
+    let text = ssh_key_of("me").to_string();
+    let key = client.create_ssh_key("workstation", &text, &labels()).await.unwrap();
     assert_eq!(client.ssh_keys().await.unwrap().len(), 1);
-    let duplicate = client.create_ssh_key("other", "ssh-ed25519 AAAA me", &labels()).await;
+    let duplicate = client.create_ssh_key("other", &format!("{text} again"), &labels()).await;
     assert!(duplicate.unwrap_err().has_code(&HetznerErrorCode::Uniqueness));
     client.delete_ssh_key(key.id).await.unwrap();
+    let with_deleted_key = CreateServerRequest { ssh_keys: vec![key.id], ..server("grove-node-1") };
+    assert!(client.create_server(&with_deleted_key).await.is_err());
     let ssh = FirewallRule {
         direction: "in".to_owned(),
         protocol: "tcp".to_owned(),

@@ -8,6 +8,7 @@ use forest_core::node_key::NodePublicKey;
 use forest_core::reason::Reason;
 use forest_core::rpc::{ExportSecrets, ShowKey};
 use forest_core::signed_document::{ForestDocument, OperatorKey, TrustedDocument};
+use forest_core::spec::AuthorizedKey;
 use futures::future::join_all;
 
 use crate::error::CliError;
@@ -24,6 +25,8 @@ pub(super) struct Recovery {
     /// The members' keys, if the recovery is from scratch. The machines report them.
     machine_keys: Option<BTreeMap<NodeId, NodePublicKey>>,
     first_instance: Option<String>,
+    /// This machine's ssh key, which is the only one that a cloud forest lists after a recovery from scratch.
+    ssh_key: Option<AuthorizedKey>,
 }
 
 impl Recovery {
@@ -44,7 +47,12 @@ impl Recovery {
                 );
                 return Err(CliError::new(Reason::OperatorKey, message));
             }
-            return Ok(Self { previous: Some(previous), machine_keys: None, first_instance: None });
+            return Ok(Self {
+                previous: Some(previous),
+                machine_keys: None,
+                first_instance: None,
+                ssh_key: None,
+            });
         }
         let show_key = async |node: &NodeId| Some((node.clone(), forest.query(node, ShowKey).await.ok()?));
         let keys: BTreeMap<_, _> =
@@ -58,7 +66,12 @@ impl Recovery {
                 .map(|document| document.content().first_instance.clone())
                 .or_else(|| forest.provider.registry_client().claimed_first_instance(id));
         }
-        Ok(Self { previous, machine_keys: Some(keys), first_instance })
+
+        let ssh_key = match forest.provider.machines.ssh_key_store() {
+            Some(store) => store.own_key()?,
+            None => None,
+        };
+        Ok(Self { previous, machine_keys: Some(keys), first_instance, ssh_key })
     }
 
     /// Returns the plan. One from scratch shows all that is signed again although a thief may have changed it.
@@ -99,6 +112,14 @@ impl Recovery {
             };
             summary.add(ChangeAction::Remove, node.as_str(), detail);
         }
+        for key in self.previous.iter().flat_map(|previous| &previous.spec.hetzner.ssh_keys) {
+            if !key.is_in(self.ssh_key.as_slice()) {
+                summary.warnings.push(format!(
+                    "the spec loses the ssh key {}, but the servers keep it; list it again, or delete it from their authorized_keys",
+                    key.fingerprint()
+                ));
+            }
+        }
         summary.notes.push(describe_discarded(self.previous.as_ref()));
         summary
     }
@@ -123,6 +144,7 @@ impl Recovery {
         }
         let keys = self.machine_keys.iter().flatten();
         let mut next = fresh_instance(&record.id, self.first_instance, previous.as_ref(), keys, key)?;
+        next.spec.hetzner.ssh_keys.extend(self.ssh_key);
         // The list of machines was lost with the previous document.
         if !deployment::is_planted(&next) {
             record.write_identity(&mut next);

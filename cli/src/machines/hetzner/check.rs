@@ -126,7 +126,8 @@ async fn check_ssh(checks: &mut SetupCheckCollector<'_>) {
     let keys = with_check_timeout(async { Ok(api.ssh_keys().await?) }).await;
     let key_status = keys.map(|keys| match key.find_in(&keys) {
         Some(uploaded_key) => format!("the SSH key is in the Hetzner project as {}", uploaded_key.name),
-        None => "the SSH key is not in the Hetzner project yet; `morpheus plant` uploads it".to_owned(),
+        None => "the SSH key is not in the Hetzner project yet; morpheus uploads it when a forest needs it"
+            .to_owned(),
     });
     checks.record("ssh", "project", key_status);
 }

@@ -57,7 +57,7 @@ pub type ServerPriceConfirmation<'a> = dyn Fn(&HetznerServerOffer) -> Result<(),
 /// An operation that creates the servers for a set of nodes.
 pub struct CloudServerCreation<'a> {
     pub api: &'a HetznerClient,
-    /// The desired Hetzner resources: servers, firewall rules and SSH key.
+    /// The desired Hetzner resources: servers, firewall rules and SSH keys.
     pub desired: &'a DesiredCloudResources,
     /// Candidate server types and locations, best first.
     pub offers: &'a [HetznerServerOffer],
@@ -251,8 +251,7 @@ impl CloudServerCreation<'_> {
         let forest_labels = &self.desired.forest_labels;
         let mut server = None;
         let actions = match step {
-            ServerCreationStep::UploadSshKey => {
-                let key = &self.desired.key;
+            ServerCreationStep::UploadSshKey(key) => {
                 self.api.create_ssh_key(&key.name, &key.text, &to_labels(&[MANAGED_BY_LABEL])).await?;
                 Vec::new()
             }
@@ -267,16 +266,17 @@ impl CloudServerCreation<'_> {
                 self.api.create_placement_group(name, &forest_labels.labels()).await?;
                 Vec::new()
             }
-            ServerCreationStep::CreateServer { node, offer, firewall, group, key } => {
+            ServerCreationStep::CreateServer { node, offer, firewall, group, ssh_keys } => {
                 let mut labels = forest_labels.node_labels(node);
                 labels.extend(user_data[node].labels.clone());
+                labels.insert(plan::SSH_KEYS_LABEL.to_owned(), plan::digest_of_keys(&self.desired.ssh_keys));
                 let HetznerServerOffer { server_type, location, image_id, .. } = &self.offers[*offer];
                 let request = CreateServerRequest {
                     name: node.to_string(),
                     server_type: server_type.clone(),
                     location: location.clone(),
                     image: *image_id,
-                    ssh_keys: vec![*key],
+                    ssh_keys: ssh_keys.clone(),
                     user_data: user_data[node].text.clone(),
                     labels,
                     firewalls: vec![CloudFirewallRef { firewall: *firewall }],

@@ -44,6 +44,7 @@ pub mod repair;
 mod revocation;
 pub mod ssh;
 pub mod ssh_key;
+mod ssh_key_store;
 pub mod storage_box;
 pub mod user_data;
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
+use forest_core::spec::AuthorizedKey;
 
 use super::context::HetznerProvider;
 use super::create::CloudServerCreation;
@@ -32,12 +33,22 @@ pub(super) struct HetznerOrder<'a> {
     pub(super) provider: &'a HetznerProvider,
     pub(super) preflight: HetznerPreflightResult,
     pub(super) quote: MachineQuote,
+    /// The keys that may log in to new and rebuilt servers.
+    pub(super) ssh_keys: Vec<AuthorizedKey>,
 }
 
 #[async_trait(?Send)]
 impl MachineOrder for HetznerOrder<'_> {
     fn quote(&self) -> &MachineQuote {
         &self.quote
+    }
+
+    fn needs_ssh_keys(&self) -> bool {
+        self.quote.cloud.is_some() || !self.provider.drift.borrow().without_store.is_empty()
+    }
+
+    fn set_ssh_keys(&mut self, keys: Vec<AuthorizedKey>) {
+        self.ssh_keys = keys;
     }
 
     async fn create(
@@ -77,13 +88,16 @@ impl MachineOrder for HetznerOrder<'_> {
         let forest_labels = record.forest_labels();
         let user_data =
             CloudInitDataBuilder { provider, inputs, keys: &keys, accounts, forest_labels: &forest_labels };
-        provider.rebuild_servers(record, nodes, preflight.offers[0].image_id, &user_data, progress).await?;
+        let ssh_keys = provider.name_keys(&self.ssh_keys).await?;
+        provider
+            .rebuild_servers(record, nodes, preflight.offers[0].image_id, &ssh_keys, &user_data, progress)
+            .await?;
         let creation = CloudServerCreation {
             api: provider.api()?,
             desired: &DesiredCloudResources {
                 forest_labels: forest_labels.clone(),
                 nodes: nodes.to_vec(),
-                key: preflight.key.clone(),
+                ssh_keys,
                 firewall: CloudFirewallPolicy::of(&document),
             },
             offers: &preflight.offers,

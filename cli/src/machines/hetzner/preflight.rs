@@ -1,4 +1,4 @@
-//! Checks that new nodes can be created before any cost is incurred: token, server types, SSH key, binaries,
+//! Checks that new nodes can be created before any cost is incurred: token, server types, binaries,
 //! connectivity and names. The checks change nothing.
 
 use std::path::PathBuf;
@@ -12,10 +12,8 @@ use jiff::Timestamp;
 use super::accounts::StorageBoxSubaccountManager;
 use super::api::types::CloudServer;
 use super::context::{HetznerProvider, MAX_SHARE_CONNECTIONS};
-use super::create::plan::SshPublicKey;
 use super::labels::ForestCloudLabels;
 use super::offers::{HetznerServerCatalogue, HetznerServerOffer, rank_offers_for_spec};
-use super::ssh_key;
 use super::storage_box::{require_access, require_unlocked};
 use crate::args;
 use crate::binaries::elf::CpuArchitecture;
@@ -36,8 +34,6 @@ pub struct HetznerPreflightResult {
     pub offers: Vec<HetznerServerOffer>,
     /// Currency of the prices of the candidate server types.
     pub currency: String,
-    /// SSH key that may log in to the new servers.
-    pub key: SshPublicKey,
     /// The binaries for the new nodes.
     pub(super) files: NodeBinarySet,
     /// The engine's binary, if it is a file on this machine.
@@ -93,11 +89,6 @@ impl HetznerProvider {
             let message = "this machine has no IPv6 connectivity, and the nodes are IPv6-only";
             return Err(CliError::with_remedy(Reason::NoIpv6, message));
         }
-        let Some(key) = ssh_key::find_public_key(&self.machine, &self.env)? else {
-            let message = "no SSH public key found for the new servers";
-            return Err(CliError::with_remedy(Reason::SshNoKey, message));
-        };
-        let key = self.avoid_key_name_collision(key).await?;
         if let Some(binaries) = &record.binaries {
             offers.retain(|offer| has_architecture(offer, &binaries.architecture));
             if offers.is_empty() {
@@ -147,7 +138,6 @@ impl HetznerProvider {
         Ok(HetznerPreflightResult {
             offers,
             currency,
-            key,
             files,
             local_engine,
             accounts,
@@ -183,16 +173,6 @@ impl HetznerProvider {
             }
         }
         rank_offers_for_spec(machine, &spec, catalogue, now)
-    }
-
-    /// Renames the SSH key if the project has another key under the configured name. A derived name is unique already.
-    async fn avoid_key_name_collision(&self, key: SshPublicKey) -> Result<SshPublicKey, CliError> {
-        if self.machine.key_name.is_none() {
-            return Ok(key);
-        }
-        let keys = self.api()?.ssh_keys().await?;
-        let is_taken = key.find_in(&keys).is_none() && keys.iter().any(|other| other.name == key.name);
-        Ok(if is_taken { key.with_unique_name() } else { key })
     }
 
     /// Returns the warning that all nodes will share the configured Storage Box account.

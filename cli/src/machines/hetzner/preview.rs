@@ -66,7 +66,6 @@ fn render_details(provider: &HetznerProvider, preflight: &HetznerPreflightResult
             binary.describe_source()
         ));
     }
-    text.push_str(&format!("\nSSH key: {}", preflight.key.name));
 
     text
 }

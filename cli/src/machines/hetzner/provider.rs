@@ -6,6 +6,7 @@ use async_trait::async_trait;
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
+use forest_core::rpc::AnyAgentRequest;
 use forest_core::signed_document::ForestDocument;
 use forest_core::spec::MachineProviderKind;
 use tokio::process::Command;
@@ -24,6 +25,7 @@ use crate::binaries::server_download::NatsServerDownloader;
 use crate::error::CliError;
 use crate::machines::cost::MonthlyCost;
 use crate::machines::discovery::{LocatedForest, NodeDiscoveryResult, NodeWithoutAddress, OrphanedResource};
+use crate::machines::ssh_keys::SshKeyStore;
 use crate::machines::{
     FirewallReview, MachineDrift, MachineOrder, MachineQuote, MachineTeardownOptions, Machines,
     ManagedHostnames, NodeMachine, NodeOutcome, Provider,
@@ -34,10 +36,10 @@ use crate::transport::hosts::ProviderReportedAddress;
 use crate::transport::log_source::LogSource;
 use crate::transport::logs::LogQuery;
 use crate::transport::probe::{NodeProbeAddress, has_ipv6};
+use crate::transport::rpc::{RpcFileAccess, run_agent};
 use crate::transport::ssh::{RPC_COMMAND_LINE, forwarding_options};
 use crate::transport::{NodeSession, StagingArea, Transport, TunnelUse};
 use crate::ui::progress::ProgressReporter;
-use crate::webdav::WebDavArtifactStore;
 
 /// Timeout for fetching the project's monthly cost from the Hetzner API.
 const COST_QUERY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -179,7 +181,7 @@ impl Machines for HetznerProvider {
             cloud: preview::render(self, record, &new_nodes, &preflight)?,
             notes: preflight.notes.clone(),
         };
-        Ok(Box::new(HetznerOrder { provider: self, preflight, quote }))
+        Ok(Box::new(HetznerOrder { provider: self, preflight, quote, ssh_keys: Vec::new() }))
     }
 
     async fn access<'a>(
@@ -187,13 +189,9 @@ impl Machines for HetznerProvider {
         record: &ForestRecord,
         node: &NodeId,
     ) -> Result<Box<dyn Transport + 'a>, CliError> {
-        let server = self.located_server(record, node).ok_or_else(|| {
-            let message =
-                format!("{node} has no server; run `morpheus node repair {}` to restore it", record.id);
-            CliError::new(Reason::AgentUnreachable, message)
-        })?;
+        let server = self.require_server(record, node)?;
         let ssh = CloudSshClient::new(&self.machine, &record.forest_labels(), &server, &self.env)?;
-        Ok(Box::new(CloudTransport { ssh, share: &self.artifact_store }))
+        Ok(Box::new(CloudTransport { ssh, provider: self, forest: record.id.clone() }))
     }
 
     async fn destroy(&self, record: &ForestRecord, node: &NodeId) -> Result<(), CliError> {
@@ -279,6 +277,10 @@ impl Machines for HetznerProvider {
         self.rotate_node_account(forest, node, progress).await
     }
 
+    fn ssh_key_store(&self) -> Option<&dyn SshKeyStore> {
+        Some(self)
+    }
+
     async fn cost(&self) -> Option<MonthlyCost> {
         // The cost is optional, so do not wait long for an unresponsive API.
         let cost = tokio::time::timeout(COST_QUERY_TIMEOUT, self.fetch_cost()).await.ok()?;
@@ -305,12 +307,25 @@ impl Machines for HetznerProvider {
 /// Runs programs on a cloud server over SSH. Its files come from the share.
 struct CloudTransport<'a> {
     ssh: CloudSshClient,
-    share: &'a WebDavArtifactStore,
+    provider: &'a HetznerProvider,
+    forest: ForestId,
 }
 
+#[async_trait(?Send)]
 impl Transport for CloudTransport<'_> {
     fn rpc_command(&self) -> Command {
         self.ssh.command(&[], &RPC_COMMAND_LINE)
+    }
+
+    async fn send(
+        &self,
+        label: &str,
+        request: AnyAgentRequest,
+        files: RpcFileAccess<'_>,
+        progress: &mut ProgressReporter,
+    ) -> Result<Vec<u8>, CliError> {
+        let result = run_agent(self.rpc_command(), label, request, files, progress).await;
+        result.map_err(|error| self.provider.advise_on_login(&self.forest, error))
     }
 
     fn session_command(&self, session: NodeSession<'_>) -> Command {
@@ -326,7 +341,7 @@ impl Transport for CloudTransport<'_> {
     }
 
     fn staging_area(&self) -> &dyn StagingArea {
-        self.share
+        &self.provider.artifact_store
     }
 }
 
@@ -339,6 +354,19 @@ impl HetznerProvider {
         owned
             .find(|server| server.name == node.as_str() && server.status != CloudServerStatus::Deleting)
             .cloned()
+    }
+
+    /// Like [`Self::located_server`], but fails with `agent_unreachable` if there is none.
+    pub(super) fn require_server(
+        &self,
+        record: &ForestRecord,
+        node: &NodeId,
+    ) -> Result<CloudServer, CliError> {
+        self.located_server(record, node).ok_or_else(|| {
+            let message =
+                format!("{node} has no server; run `morpheus node repair {}` to restore it", record.id);
+            CliError::new(Reason::AgentUnreachable, message)
+        })
     }
 
     /// Lists the servers of this instance of the forest.

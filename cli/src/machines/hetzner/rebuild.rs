@@ -14,6 +14,8 @@ use forest_core::registry::Registry;
 use super::api::types::{CloudServer, CloudServerStatus};
 use super::context::HetznerProvider;
 use super::create::CloudInitUserDataGenerator;
+use super::create::plan::{SSH_KEYS_LABEL, SshPublicKey, digest_of_keys};
+use super::destroy::{SERVER_DELETE_TIMEOUT, delete_servers};
 use super::host_key::is_host_key_label;
 use super::hosts::probe_target;
 use super::node_keys::NODE_KEY_LABEL;
@@ -91,11 +93,15 @@ impl HetznerProvider {
 
     /// Rebuilds the servers of those `nodes` on which the last inspection found no store, from the OS image `image` and
     /// with new user data. A machine that has created a store since then is left alone.
+    ///
+    /// A rebuild takes no ssh keys, and installs those of the original order. A server that was not ordered with `ssh_keys`
+    /// is therefore deleted, and the caller creates another.
     pub(super) async fn rebuild_servers(
         &self,
         record: &ForestRecord,
         nodes: &[NodeId],
         image: u64,
+        ssh_keys: &[SshPublicKey],
         user_data_source: &dyn CloudInitUserDataGenerator,
         progress: &mut ProgressReporter,
     ) -> Result<(), CliError> {
@@ -107,6 +113,18 @@ impl HetznerProvider {
             let Some(server) = server.filter(|server| forest_labels.matches(&server.labels)) else {
                 continue;
             };
+
+            if server.labels.get(SSH_KEYS_LABEL) != Some(&digest_of_keys(ssh_keys)) {
+                if !self.has_store(record, &server).await? {
+                    progress.set_status(
+                        node.as_str(),
+                        "deleting the server, which holds no store and has outdated ssh keys",
+                    );
+                    delete_servers(api, &[server.id], SERVER_DELETE_TIMEOUT).await?;
+                }
+                continue;
+            }
+
             // Creating the account takes time, so the last check for a store comes after it.
             let inputs = user_data_source.user_data_for(&node).await?;
             if self.has_store(record, &server).await? {
@@ -136,7 +154,7 @@ impl HetznerProvider {
     }
 
     /// Runs a shell script on a server and returns its standard output.
-    async fn run_script(
+    pub(super) async fn run_script(
         &self,
         record: &ForestRecord,
         server: &CloudServer,
@@ -145,7 +163,7 @@ impl HetznerProvider {
         let failure = |cause: &str| {
             let message =
                 format!("a command over ssh failed on {}: {}", server.name, sanitize::line(cause.trim()));
-            CliError::new(Reason::SshFailed, message)
+            self.advise_on_login(&record.id, CliError::new(Reason::SshFailed, message))
         };
         let ssh = CloudSshClient::new(&self.machine, &record.forest_labels(), server, &self.env)?;
         let mut command = ssh.command(&[], &["sh", "-c", script]);

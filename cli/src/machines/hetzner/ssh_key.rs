@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use forest_core::reason::Reason;
+use forest_core::spec::AuthorizedKey;
 use forest_core::suggested_command::quote_if_needed;
 use tokio::process::Command;
 
@@ -23,15 +24,22 @@ const MAX_KEY_FILE_BYTES: u64 = 16_384;
 ///
 /// # Errors
 /// Returns a [`CliError`] if the file cannot be read or does not contain a public key.
-pub fn find_public_key(
+pub(super) fn find_own_key(
+    machine: &CloudMachineConfig,
+    env: &EnvironmentVariables,
+) -> Result<Option<AuthorizedKey>, CliError> {
+    public_key_path(machine, env).map(|path| read_public_key(&path)).transpose()
+}
+
+/// Like [`find_own_key`], with the key's name for the Hetzner project.
+pub(super) fn find_public_key(
     machine: &CloudMachineConfig,
     env: &EnvironmentVariables,
 ) -> Result<Option<SshPublicKey>, CliError> {
-    let Some(path) = public_key_path(machine, env) else { return Ok(None) };
-    let text = read_public_key(&path)?;
+    let Some(key) = find_own_key(machine, env)? else { return Ok(None) };
     Ok(Some(match machine.key_name.clone() {
-        Some(name) => SshPublicKey { name, text },
-        None => SshPublicKey { name: derive_key_name(&text, env), text }.with_unique_name(),
+        Some(name) => SshPublicKey { name, text: key.to_string() },
+        None => with_derived_name(&key),
     }))
 }
 
@@ -78,7 +86,7 @@ pub(super) async fn find_private_key_problem(
     Some(CliError::new(Reason::SshFailed, message))
 }
 
-fn read_public_key(path: &Path) -> Result<String, CliError> {
+fn read_public_key(path: &Path) -> Result<AuthorizedKey, CliError> {
     let invalid = |problem: &str| {
         let message = format!("machine.ssh.key_path: {}: {problem}", path.display());
         CliError::new(Reason::ConfigInvalid, message)
@@ -91,24 +99,17 @@ fn read_public_key(path: &Path) -> Result<String, CliError> {
     if text.starts_with("-----BEGIN") {
         return Err(invalid("the file is a private key; use the matching .pub file"));
     }
-    let line = text.trim();
-    let mut fields = line.split_whitespace();
-    let key_type = fields.next().unwrap_or_default();
-    let is_known_type = ["ssh-", "ecdsa-", "sk-"].iter().any(|prefix| key_type.starts_with(prefix));
-    match fields.next() {
-        Some(_) if is_known_type && !line.contains('\n') => Ok(line.to_owned()),
-        _ => Err(invalid(
-            "the file is not a public key: expected one line that starts with ssh-ed25519, ssh-rsa or ecdsa-…",
-        )),
-    }
+    text.parse().map_err(|_| {
+        invalid("the file is not a public key: expected one line that starts with ssh-ed25519, ssh-rsa or ecdsa-…")
+    })
 }
 
-/// Derives an SSH key's name in the Hetzner project from its comment, or else from the user name.
-fn derive_key_name(key: &str, env: &EnvironmentVariables) -> String {
-    let comment = key.split_whitespace().nth(2).or(env.get("USER")).unwrap_or("cli");
+/// Derives an SSH key's name in the Hetzner project from its comment and its data.
+pub(super) fn with_derived_name(key: &AuthorizedKey) -> SshPublicKey {
+    let comment = key.comment().split_whitespace().next().unwrap_or("key");
     let sanitized: String =
         comment.chars().filter(|c| c.is_ascii_alphanumeric() || "-_.@".contains(*c)).collect();
-    format!("morpheus-{sanitized}")
+    SshPublicKey { name: format!("morpheus-{sanitized}"), text: key.to_string() }.with_unique_name()
 }
 
 #[cfg(test)]
@@ -130,14 +131,11 @@ mod tests {
 
     #[test]
     fn default_ssh_public_key_is_found_in_the_home_directory_and_named_after_its_comment() {
-        let key =
-            find_in_temp_home(".ssh/id_rsa.pub", "ssh-rsa AAAA me@here\n", &CloudMachineConfig::default())
-                .unwrap()
-                .unwrap();
-        assert_eq!(
-            (key.name.as_str(), key.text.as_str()),
-            ("morpheus-me@here-63c1dd95", "ssh-rsa AAAA me@here")
-        );
+        let text = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIEo0k1sLdPq4kzMXv3lVyZ2g7QfWbq0m4m8t3n1o2p3q me@here";
+        let key = find_in_temp_home(".ssh/id_rsa.pub", &format!("{text}\n"), &CloudMachineConfig::default())
+            .unwrap()
+            .unwrap();
+        assert_eq!((key.name.as_str(), key.text.as_str()), ("morpheus-me@here-d8f24c64", text));
         assert_eq!(find_in_temp_home(".ssh/other", "x", &CloudMachineConfig::default()), Ok(None));
     }
 

@@ -286,7 +286,7 @@ impl SshConnection {
 
 /// Returns whether `error` is that of a running machine that refuses the account, or does not let it become root. ssh has
 /// one exit status for all failures, so only the text that the error quotes shows this.
-pub(super) fn is_refused_login(error: &CliError) -> bool {
+pub(crate) fn is_refused_login(error: &CliError) -> bool {
     let refusals = ["Permission denied (", "Too many authentication failures", "sudo: ", "sudoers"];
     error.reason == Reason::SshFailed && refusals.iter().any(|refusal| error.message.contains(refusal))
 }

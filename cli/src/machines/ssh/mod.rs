@@ -26,6 +26,8 @@ pub(super) mod share;
 mod survey;
 mod transport;
 
+pub(crate) use self::connection::is_refused_login;
+
 use std::path::{Path, PathBuf};
 
 use self::client::SshClient;

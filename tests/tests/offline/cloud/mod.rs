@@ -11,6 +11,7 @@ use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::secret::Secret;
 use forest_core::testing::sampling;
+use forest_core::testing::ssh_key_of;
 use forest_core::wait::Poller;
 use forest_tests::fake_hetzner::{ApiFaultInjectionRule, FakeHetzner, InjectedApiFault, TOKEN};
 use futures::future::LocalBoxFuture;
@@ -44,7 +45,7 @@ fn desired_servers(nodes: usize) -> DesiredCloudResources {
     DesiredCloudResources {
         forest_labels: forest_labels("ours"),
         nodes: (1..=nodes).map(|n| format!("grove-node-{n}").parse().unwrap()).collect(),
-        key: SshPublicKey { name: "workstation".to_owned(), text: "ssh-ed25519 AAAA me@here".to_owned() },
+        ssh_keys: vec![SshPublicKey { name: "workstation".to_owned(), text: ssh_key_of("me").to_string() }],
         firewall: CloudFirewallPolicy::default(),
     }
 }

@@ -4,6 +4,7 @@ use std::fs;
 use std::process::Command;
 use std::time::Duration;
 
+use forest_core::testing::ssh_key_of;
 use forest_tests::cloud::cli_host::{run_command, wait_for_output};
 use forest_tests::cloud::{CloudServerSimulationMode, OperatorMachineFixture, SimulatedCloud};
 use forest_tests::command::RunningCommand;
@@ -63,6 +64,37 @@ fn first_boot_waits_for_the_name_and_then_the_login_of_its_subaccount() {
     wait_for_console(&cloud, "error: 401\nsleep 60\n");
     cloud.dns.set_delays(SubaccountDelays { name: Duration::ZERO, login: Duration::ZERO, ..NEVER_ACTIVE });
     wait_for_output(planting).assert_exit_code(0);
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn repair_replaces_a_server_whose_rebuild_would_bring_back_earlier_ssh_keys() {
+    let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
+    run_command(&mut plant(&cli, &[])).assert_exit_code(0);
+    cloud.dns.set_delays(NEVER_ACTIVE);
+    cli.run(&["grow", "grove", "--nodes", "1", "--timeout", "1"]).assert_exit_code(4);
+    cloud.for_each_machine(|machine| {
+        fs::write(machine.disk_dir().join("etc/morpheus/agent.curl"), "url = https://nowhere.test/\n")
+            .unwrap();
+    });
+    wait_for_console(&cloud, "nowhere.test");
+    cloud.dns.set_delays(SubaccountDelays::default());
+    cloud.grant_ssh_access(&cli);
+    let failed_server = values(&cloud, "servers", "/id").remove(1);
+    let phone = ssh_key_of("phone").to_string();
+    fs::write(cli.path("spec.yaml"), format!("name: grove\nhetzner: {{ ssh_keys: [{phone}] }}")).unwrap();
+    // This signs the key, and then waits for the new node in vain.
+    cli.run(&["apply", "-f", "spec.yaml", "--yes", "--timeout", "1"]).assert_exit_code(4);
+
+    // The simulated ssh does not know the new server until the first run has ended.
+    let _ = cli.run(&["node", "repair", "grove", "--yes"]);
+    cloud.grant_ssh_access(&cli);
+    cli.run(&["node", "repair", "grove", "--yes"]).assert_exit_code(0);
+
+    assert!(!values(&cloud, "servers", "/id").contains(&failed_server));
+    cloud.for_each_machine(|machine| {
+        assert!(fs::read_to_string(machine.authorized_keys_path()).unwrap().contains(&phone));
+    });
 }
 
 #[test]

@@ -5,3 +5,4 @@ mod compromised;
 mod download;
 mod faults;
 mod forest;
+mod ssh_keys;

@@ -116,6 +116,10 @@ pub(super) async fn recreate_if_lost(
     if change.executor.is_new && !recreate.new_ca {
         keep_roots(&mut change.target.document, &document, backup)?;
     }
+    // An interrupted recreation has already added its machine's ssh key.
+    for key in &change.observed.document.spec.hetzner.ssh_keys {
+        key.add_to(&mut spec.hetzner.ssh_keys);
+    }
     change.plant(spec, &inputs).await?;
     if recreate.new_user_keys {
         change.target.document.user_credentials.retain(|_, credentials| credentials.generated_key.is_none());

@@ -256,6 +256,16 @@ fn nimsforest() -> SimulatedForest {
 }
 
 #[test]
+fn update_of_the_ssh_keys() {
+    let before = Device::new().apply_ssh_keys(&SimulatedForest::of(3), &["laptop", "old"]).unwrap();
+    let mut run = Device::new().apply_ssh_keys(&before, &["laptop", "new"]);
+    // The upload precedes the signature, and leaves nothing to resume.
+    run.stages.retain(|stage| stage.document().spec != before.document().spec);
+
+    KilledCommand::of(&before, run).assert_resumes_to(&[1, 2, 3]).assert_cancels_cleanly();
+}
+
+#[test]
 fn plant() {
     KilledCommand::new(&SimulatedForest::default(), apply("nodes: 3\nusers: { shop: {} }"))
         .assert_resumes_to(&[1, 2, 3])

@@ -2,6 +2,8 @@
 
 mod deaths;
 mod interruptions;
+mod logins;
 mod majority;
 mod refused_orders;
 mod simulation;
+mod ssh_keys;

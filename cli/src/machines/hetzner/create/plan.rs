@@ -18,21 +18,25 @@ use crate::machines::hetzner::labels::ForestCloudLabels;
 /// Maximum number of servers in a placement group.
 const MAX_PLACEMENT_GROUP_SIZE: usize = 10;
 
-/// The desired Hetzner resources of a forest: servers, firewall rules and SSH key.
+/// The server label that holds the [digest](digest_of_keys) of the SSH keys with which the server was ordered. The API does
+/// not list them.
+pub const SSH_KEYS_LABEL: &str = "login-keys";
+
+/// The desired Hetzner resources of a forest: servers, firewall rules and SSH keys.
 #[derive(Debug, Clone, PartialEq)]
 pub struct DesiredCloudResources {
     /// The forest instance that owns the Hetzner resources.
     pub forest_labels: ForestCloudLabels,
     /// The nodes that need a Hetzner server.
     pub nodes: Vec<NodeId>,
-    /// SSH key that may log in to the new servers.
-    pub key: SshPublicKey,
+    /// The SSH keys that may log in to the new servers.
+    pub ssh_keys: Vec<SshPublicKey>,
     /// Policy of the forest's Hetzner firewall. Its rules also depend on the servers that exist.
     pub firewall: CloudFirewallPolicy,
 }
 
-/// The operator's SSH public key.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// An operator's SSH public key.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SshPublicKey {
     /// Name under which the SSH key is uploaded to Hetzner, unless the project already has it under another name.
     pub name: String,
@@ -57,10 +61,16 @@ impl SshPublicKey {
     }
 }
 
+/// Returns 32 hexadecimal digits that depend on neither the order of `keys` nor their names and comments.
+pub fn digest_of_keys(keys: &[SshPublicKey]) -> String {
+    let data: BTreeSet<&str> = keys.iter().filter_map(|key| key.text.split_whitespace().nth(1)).collect();
+    Sha256::digest(Vec::from_iter(data).join(" ")).hex_prefix(16)
+}
+
 /// One step of the plan that creates a forest's Hetzner servers and their supporting resources.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ServerCreationStep {
-    UploadSshKey,
+    UploadSshKey(SshPublicKey),
     CreateFirewall,
     /// Set the rules of the firewall with this ID.
     SetFirewallRules(u64),
@@ -73,8 +83,8 @@ pub enum ServerCreationStep {
         /// ID of the Hetzner firewall to apply to the new server.
         firewall: u64,
         group: u64,
-        /// ID of the SSH key that may log in to the new server.
-        key: u64,
+        /// IDs of the SSH keys that may log in to the new server.
+        ssh_keys: Vec<u64>,
     },
     /// Power on the server with this ID.
     PowerOn(u64),
@@ -111,6 +121,9 @@ pub enum ServerCreationBlocker {
     /// All candidate server types are sold out in all candidate locations.
     #[error("all requested server types are sold out")]
     SoldOut,
+    /// A server is missing, although the confirmed plan created none and therefore has no SSH keys.
+    #[error("the server of {0} has disappeared since the plan was made")]
+    ServerVanished(NodeId),
 }
 
 impl From<ServerCreationBlocker> for CliError {
@@ -120,6 +133,7 @@ impl From<ServerCreationBlocker> for CliError {
                 Reason::HetznerNameTaken
             }
             ServerCreationBlocker::SoldOut => Reason::HetznerUnavailable,
+            ServerCreationBlocker::ServerVanished(_) => Reason::AgentUnreachable,
         };
         Self::with_remedy(reason, format!("Hetzner Cloud: {blocked}"))
     }
@@ -159,7 +173,7 @@ impl ServerCreationStep {
     /// Returns the name of the Hetzner resource that a plan step creates.
     fn created_resource_name(&self, desired: &DesiredCloudResources) -> Option<String> {
         match self {
-            Self::UploadSshKey => Some(desired.key.name.clone()),
+            Self::UploadSshKey(key) => Some(key.name.clone()),
             Self::CreateFirewall => Some(desired.forest_labels.firewall_name()),
             Self::CreatePlacementGroup(name) => Some(name.clone()),
             Self::CreateServer { node, .. } => Some(node.to_string()),
@@ -187,9 +201,8 @@ pub fn next_steps(
     let mut steps = prerequisite_steps(desired, inventory);
     if steps.is_empty()
         && let Some(firewall) = inventory.firewalls.first()
-        && let Some(key) = desired.key.find_in(&inventory.ssh_keys)
     {
-        steps = server_steps(desired, offer_count, inventory, failed_attempts, firewall.id, key.id)?;
+        steps = server_steps(desired, offer_count, inventory, failed_attempts, firewall.id)?;
     }
     let new_names = steps.iter().filter_map(|step| step.created_resource_name(desired));
     match new_names.into_iter().find(|name| failed_attempts.taken_names.contains(name)) {
@@ -198,14 +211,16 @@ pub fn next_steps(
     }
 }
 
-/// Returns the steps that complete the resources which servers need: the SSH key, placement groups and the firewall.
+/// Returns the steps that complete the resources which servers need: the SSH keys, placement groups and the firewall.
 fn prerequisite_steps(
     desired: &DesiredCloudResources,
     inventory: &CloudInventory,
 ) -> Vec<ServerCreationStep> {
     let mut steps = Vec::new();
-    if desired.key.find_in(&inventory.ssh_keys).is_none() {
-        steps.push(ServerCreationStep::UploadSshKey);
+    for key in &desired.ssh_keys {
+        if key.find_in(&inventory.ssh_keys).is_none() {
+            steps.push(ServerCreationStep::UploadSshKey(key.clone()));
+        }
     }
     let mut groups: BTreeSet<String> = assign_placement_groups(desired, inventory).into_values().collect();
     groups.retain(|name| inventory.placement_groups.iter().all(|group| group.name != *name));
@@ -250,7 +265,6 @@ fn server_steps(
     inventory: &CloudInventory,
     failed_attempts: &SoldOutOffersAndTakenNames,
     firewall: u64,
-    key: u64,
 ) -> Result<Vec<ServerCreationStep>, ServerCreationBlocker> {
     let groups = assign_placement_groups(desired, inventory);
     let mut steps = Vec::new();
@@ -259,6 +273,14 @@ fn server_steps(
             steps.extend(step_for_existing_server(server, failed_attempts));
             continue;
         }
+
+        let uploaded = desired.ssh_keys.iter().filter_map(|key| key.find_in(&inventory.ssh_keys));
+        let ssh_keys: Vec<u64> = uploaded.map(|key| key.id).collect();
+        // Hetzner would give such a server a root password.
+        if ssh_keys.is_empty() {
+            return Err(ServerCreationBlocker::ServerVanished(node.clone()));
+        }
+
         let offer = (0..offer_count)
             .find(|offer| !failed_attempts.sold_out_offers.contains(offer))
             .ok_or(ServerCreationBlocker::SoldOut)?;
@@ -268,7 +290,7 @@ fn server_steps(
             .iter()
             .find(|candidate| Some(&candidate.name) == groups.get(node))
             .map_or(0, |candidate| candidate.id);
-        steps.push(ServerCreationStep::CreateServer { node: node.clone(), offer, firewall, group, key });
+        steps.push(ServerCreationStep::CreateServer { node: node.clone(), offer, firewall, group, ssh_keys });
     }
     Ok(steps)
 }

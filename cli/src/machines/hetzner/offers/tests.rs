@@ -191,6 +191,7 @@ fn spec_orders_the_locations_and_allows_only_its_own_server_type() {
         let spec = HetznerSpec {
             server_type: Some("cx33".to_owned()),
             locations: locations.map(str::to_owned).to_vec(),
+            ..HetznerSpec::default()
         };
         rank_offers_for_spec(machine(Some("cx23"), &["cpx22"]), &spec, &catalogue, now())
     };

@@ -10,6 +10,8 @@ use clap::{Args as _, FromArgMatches as _};
 use forest_core::health::HealthReport;
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
+use forest_core::spec::AuthorizedKey;
+use forest_core::testing::ssh_key_of;
 use forest_core::wait::Poller;
 use tempfile::TempDir;
 use tokio::time::Instant;
@@ -46,6 +48,7 @@ pub(crate) struct Device {
     /// The nodes from which a partition separates this device.
     pub(crate) unreachable: Vec<NodeId>,
     pub(crate) has_ssh: bool,
+    pub(crate) ssh_key: AuthorizedKey,
     /// The options of [`Self::change`].
     pub(crate) options: ExecutionOptions,
 }
@@ -79,6 +82,7 @@ impl Device {
             deaths: Vec::new(),
             unreachable: Vec::new(),
             has_ssh: true,
+            ssh_key: ssh_key_of("laptop"),
             options: ExecutionOptions::default(),
         }
     }
@@ -88,6 +92,16 @@ impl Device {
         self.run(forest, async |provider, cx| {
             let mut change = Change::open_or_create(&provider, &FOREST, cx, self.options.clone()).await?;
             edit(&mut change.target, &change.observed)?;
+            Ok(change.run().await?.into_result())
+        })
+    }
+
+    /// Applies a file that lists the ssh keys of `owners`.
+    pub(crate) fn apply_ssh_keys(&self, forest: &SimulatedForest, owners: &[&str]) -> CommandRun {
+        let keys: Vec<_> = owners.iter().copied().map(ssh_key_of).collect();
+        self.run(forest, async |provider, cx| {
+            let mut change = Change::open_or_create(&provider, &FOREST, cx, self.options.clone()).await?;
+            change.set_ssh_keys(&keys).await?;
             Ok(change.run().await?.into_result())
         })
     }
@@ -130,6 +144,7 @@ impl Device {
             deaths: self.deaths.clone(),
             unreachable: self.unreachable.clone(),
             has_ssh: self.has_ssh,
+            ssh_key: self.ssh_key.clone(),
         };
         connection.forest().share.expire_lease();
         let share = RegistryClient::simulated(connection.clone(), false).with_operator(None, &env);
@@ -180,6 +195,7 @@ pub(super) struct Connection {
     deaths: Vec<(usize, NodeId)>,
     unreachable: Vec<NodeId>,
     pub(super) has_ssh: bool,
+    pub(super) ssh_key: AuthorizedKey,
 }
 
 impl Connection {

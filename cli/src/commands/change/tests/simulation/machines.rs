@@ -10,7 +10,7 @@ use forest_core::registry::Registry;
 use forest_core::rpc::{AnyAgentRequest, RpcMessage};
 use forest_core::secret::Secret;
 use forest_core::server_config::ServerConfig;
-use forest_core::spec::MachineProviderKind;
+use forest_core::spec::{AuthorizedKey, MachineProviderKind};
 use tokio::process::Command;
 
 use super::agent::key_of;
@@ -20,6 +20,7 @@ use crate::args::NodeBinaryAndMachineArgs;
 use crate::binaries::server_download::NatsServerDownloader;
 use crate::error::CliError;
 use crate::machines::discovery::{LocatedForest, NodeDiscoveryResult, NodeWithoutAddress, OrphanedResource};
+use crate::machines::ssh_keys::{AuthorizedKeysFile, SshKeyStore};
 use crate::machines::{
     MachineDrift, MachineOrder, MachineQuote, MachineTeardownOptions, Machines, NodeAwaitingReadiness,
     NodeMachine, NodeOutcome,
@@ -95,7 +96,7 @@ impl Machines for SimulatedMachines {
         &'a self,
         _: &Registry,
         record: &ForestRecord,
-        _: &[NodeId],
+        nodes: &[NodeId],
         _: &NodeBinaryAndMachineArgs,
         _: NatsServerDownloader<'_>,
     ) -> Result<Box<dyn MachineOrder + 'a>, CliError> {
@@ -107,7 +108,8 @@ impl Machines for SimulatedMachines {
             cloud: None,
             notes: Vec::new(),
         };
-        Ok(Box::new(SimulatedOrder { machines: self, quote }))
+        let creates_servers = nodes.iter().any(|id| !self.connection.forest().nodes.contains_key(id));
+        Ok(Box::new(SimulatedOrder { machines: self, quote, creates_servers, ssh_keys: Vec::new() }))
     }
 
     async fn access<'a>(
@@ -153,6 +155,10 @@ impl Machines for SimulatedMachines {
         Ok(true)
     }
 
+    fn ssh_key_store(&self) -> Option<&dyn SshKeyStore> {
+        Some(&self.connection)
+    }
+
     async fn stop_all(&self, record: &ForestRecord) -> Vec<NodeOutcome> {
         for id in &record.members {
             self.connection.apply(|forest| forest.node_mut(id).power = Power::Stopped);
@@ -184,12 +190,22 @@ impl Machines for SimulatedMachines {
 struct SimulatedOrder<'a> {
     machines: &'a SimulatedMachines,
     quote: MachineQuote,
+    creates_servers: bool,
+    ssh_keys: Vec<AuthorizedKey>,
 }
 
 #[async_trait(?Send)]
 impl MachineOrder for SimulatedOrder<'_> {
     fn quote(&self) -> &MachineQuote {
         &self.quote
+    }
+
+    fn needs_ssh_keys(&self) -> bool {
+        self.creates_servers
+    }
+
+    fn set_ssh_keys(&mut self, keys: Vec<AuthorizedKey>) {
+        self.ssh_keys = keys;
     }
 
     async fn create(
@@ -199,6 +215,7 @@ impl MachineOrder for SimulatedOrder<'_> {
         _: &mut ProgressReporter,
     ) -> Result<Vec<NodeAwaitingReadiness>, CliError> {
         let SimulatedMachines { connection, share } = self.machines;
+        connection.upload_keys(&self.ssh_keys).await?;
         let keys: Vec<_> = nodes.iter().map(|id| (id.clone(), key_of(id).public_key().clone())).collect();
         let document = share.admit(&record.id, &keys)?;
         let binaries = record.binaries.as_ref().unwrap();
@@ -206,6 +223,7 @@ impl MachineOrder for SimulatedOrder<'_> {
             server_type: document.spec.hetzner.server_type.unwrap_or_else(|| "old".to_owned()),
             power: Power::Stopped,
             gate: None,
+            authorized_keys: AuthorizedKeysFile::default().edited(&self.ssh_keys, &[]),
             is_registered: false,
             agent_digest: binaries.agent.sha256.clone(),
             engine_digest: binaries.engine.sha256.clone(),
@@ -242,15 +260,13 @@ struct SimulatedTransport {
 impl Transport for SimulatedTransport {
     async fn send(
         &self,
-        label: &str,
+        _: &str,
         request: AnyAgentRequest,
         _: RpcFileAccess<'_>,
         _: &mut ProgressReporter,
     ) -> Result<Vec<u8>, CliError> {
         let Self { connection, id } = self;
-        if !connection.has_ssh || !connection.reach(id).await {
-            return Err(CliError::new(Reason::SshFailed, format!("{label}: connection timed out")));
-        }
+        connection.log_in(id).await?;
         let answer = connection.forest().answer(id, &request);
         let result = answer.map_or_else(|| connection.apply(|forest| forest.perform(id, &request)), Ok)?;
         Ok(serde_json::to_vec(&RpcMessage::Result(result)).unwrap())

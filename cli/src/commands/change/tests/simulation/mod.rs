@@ -13,6 +13,7 @@ mod agent;
 mod device;
 mod machines;
 mod share;
+mod ssh_keys;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock};
@@ -23,11 +24,13 @@ use forest_core::health::GateState;
 use forest_core::id::{ForestId, NodeId};
 use forest_core::server_config::ServerConfig;
 use forest_core::signed_document::{ForestDocument, MemberState, OperatorKey, TrustedDocument};
+use forest_core::spec::AuthorizedKey;
 use forest_core::testing::read_sample;
 
 pub(super) use self::agent::{HARMFUL_ENGINE, HARMFUL_FILE};
 pub(super) use self::device::{CommandRun, Device};
 use self::share::ShareDirectory;
+use crate::machines::ssh_keys::AuthorizedKeysFile;
 use crate::plan::tests::model::{Power, TargetEdit, apply, node};
 use crate::record::artifacts::{NodeBinaries, ShareArtifactRef};
 use crate::record::deployment::{self, SignedBinaries};
@@ -57,6 +60,7 @@ pub(crate) struct SimulatedNode {
     pub(super) server_type: String,
     pub(super) power: Power,
     pub(super) gate: Option<GateState>,
+    pub(super) authorized_keys: AuthorizedKeysFile,
     is_registered: bool,
     agent_digest: String,
     engine_digest: String,
@@ -77,6 +81,8 @@ pub(crate) struct SimulatedForest {
     pub(super) refuses_restores: bool,
     /// The number of machines at which the provider refuses further ones.
     pub(super) server_limit: Option<usize>,
+    /// The ssh keys of the provider's project.
+    pub(super) project_keys: Vec<AuthorizedKey>,
     /// The nodes that have a tombstone.
     departed: BTreeSet<NodeId>,
     /// The document that each node has stored.

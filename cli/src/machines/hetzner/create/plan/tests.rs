@@ -20,10 +20,10 @@ fn desired_servers(nodes: usize) -> DesiredCloudResources {
     DesiredCloudResources {
         forest_labels: labels_for("this-instance"),
         nodes: (1..=nodes).map(|n| format!("grove-node-{n}").parse().unwrap()).collect(),
-        key: SshPublicKey {
+        ssh_keys: vec![SshPublicKey {
             name: "workstation".to_owned(),
             text: "ssh-ed25519 AAAA me@workstation".to_owned(),
-        },
+        }],
         firewall: CloudFirewallPolicy::default(),
     }
 }
@@ -94,8 +94,8 @@ impl InMemoryHetznerProject {
         let id = self.next_id;
         let labels = desired.forest_labels.labels();
         match step {
-            ServerCreationStep::UploadSshKey => {
-                let key = desired.key.clone();
+            ServerCreationStep::UploadSshKey(key) => {
+                let key = key.clone();
                 self.inventory.ssh_keys.push(HetznerSshPublicKey {
                     id,
                     name: key.name,

@@ -335,7 +335,7 @@ fn assert_rolled_back(output: CapturedCommandOutput, cause: &str) {
     assert!(report["nodes"].as_array().unwrap().iter().all(|node| node["status"] == "pass"), "{report:#}");
 }
 
-fn engine_pids(forest: &JourneyForest) -> Vec<u64> {
+pub(super) fn engine_pids(forest: &JourneyForest) -> Vec<u64> {
     let status = forest.run("status grove").json();
     status["nodes"]
         .as_array()

@@ -54,12 +54,28 @@ pub(super) struct JourneyForest {
     pub(super) bucket: Option<BackupBucket>,
     /// The number of ssh machines that have been given to a node.
     pub(super) used_machines: Cell<usize>,
+    /// The operator's second device for a cloud forest. The two take turns with the steps.
+    pub(super) idle_device: Option<OperatorMachineFixture>,
 }
 
 impl JourneyForest {
     /// Returns a forest of nats-servers without named accounts, which is yet to be planted.
     pub(super) fn on(hosts: JourneyHosts) -> Self {
-        Self { hosts, runs_nimsforest: false, has_accounts: false, bucket: None, used_machines: Cell::new(0) }
+        Self {
+            hosts,
+            runs_nimsforest: false,
+            has_accounts: false,
+            bucket: None,
+            used_machines: Cell::new(0),
+            idle_device: None,
+        }
+    }
+
+    /// Runs all further commands on the other device, if there are two.
+    pub(super) fn switch_device(&mut self) {
+        if let (JourneyHosts::Cloud { cli, .. }, Some(idle)) = (&mut self.hosts, &mut self.idle_device) {
+            std::mem::swap(cli, idle);
+        }
     }
 
     pub(super) fn plant(&mut self, nodes: usize) {

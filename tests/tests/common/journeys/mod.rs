@@ -11,6 +11,7 @@ mod churn;
 mod commands;
 mod deaths;
 mod deploy;
+mod devices;
 mod external;
 mod faults;
 mod forest;
@@ -69,12 +70,13 @@ journeys! {
         team::restore_after_the_loss_of_all_machines(3),
     }
 
-    System nimsforest_in_the_cloud on cloud_nimsforest {
-        commands::grow_to_three_nodes(1),
+    System nimsforest_in_the_cloud on cloud_nimsforest_with_two_devices {
+        devices::phone_grows_the_forest_and_gets_a_login(1),
         deploy::deployments_lose_no_payment(3),
         releases::upgrade_to_the_second_release(3),
         commands::promote_a_standby_node(3),
         deploy::webhooks_become_tasks_before_and_after_a_failover(3),
+        devices::both_devices_restart_every_node(3),
         commands::tear_down(3),
     }
 

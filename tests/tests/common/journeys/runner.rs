@@ -36,6 +36,7 @@ pub(super) fn run(forest: JourneyForest, tier: TestTier, steps: &[JourneyStep]) 
         (step.run)(&mut journey);
         journey.assert_agreement();
         println!("step {} passed in {} s", step.name, started_at.elapsed().as_secs());
+        journey.forest.switch_device();
     }
     // This wait takes up to half a minute, which is too long for `make test`.
     if tier != TestTier::Default {

@@ -6,6 +6,7 @@ use forest_tests::netns::{SimulatedHostsBridgeNetwork, run_in_namespace};
 use forest_tests::s3_server::{S3Implementation, S3Server};
 use forest_tests::ssh::SimulatedSshMachines;
 
+use super::devices;
 use super::forest::{JourneyForest, JourneyHosts, OPERATOR_HOST};
 use super::hand_made::HandMadeHosts;
 use super::team::BackupBucket;
@@ -76,6 +77,13 @@ pub(super) fn cloud_nimsforest(travel: Travel<'_>) {
     let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
     let hosts = JourneyHosts::Cloud { cloud: Box::new(cloud), cli };
     travel(JourneyForest { runs_nimsforest: true, ..JourneyForest::on(hosts) });
+}
+
+/// Like [`cloud_nimsforest`], but a laptop plants it and then takes turns with a phone.
+pub(super) fn cloud_nimsforest_with_two_devices(travel: Travel<'_>) {
+    cloud_nimsforest(&|forest| {
+        travel(JourneyForest { idle_device: Some(devices::new_phone(&forest)), ..forest });
+    });
 }
 
 /// A forest of nats-servers whose agents are started from agent.yaml and a share. morpheus only observes it.

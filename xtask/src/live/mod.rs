@@ -7,6 +7,7 @@ mod cost;
 mod project;
 mod scenario;
 mod session;
+mod ssh_keys;
 
 use std::io::Write as _;
 use std::path::PathBuf;
@@ -97,7 +98,7 @@ async fn run_and_clean_up(
 ) -> anyhow::Result<()> {
     let mut created = CreatedResourceFilter {
         forest: session.forest.clone(),
-        public_key: session.public_key.clone(),
+        public_keys: session.ssh_keys.iter().map(|key| key.public_key.base64()).collect(),
         storage_box: None,
     };
     let interrupted = Poller::new(TIME_LIMIT, INTERRUPT_POLL_INTERVAL)

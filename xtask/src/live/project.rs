@@ -45,8 +45,8 @@ pub(super) fn describe(resources: &[ManagedResource]) -> String {
 pub(super) struct CreatedResourceFilter {
     /// The run's random forest name, which is in the labels of its servers, firewall and placement group.
     pub(super) forest: String,
-    /// The Base64 part of the ssh key that was generated for the run.
-    pub(super) public_key: String,
+    /// The Base64 parts of the ssh keys that were generated for the run.
+    pub(super) public_keys: Vec<String>,
     /// The id of the Storage Box, once `morpheus config init` has finished. Until then, any managed box is the run's,
     /// because the project had none before.
     pub(super) storage_box: Option<u64>,
@@ -56,7 +56,9 @@ impl CreatedResourceFilter {
     fn matches(&self, ManagedResource { kind, body }: &ManagedResource) -> bool {
         match *kind {
             "storage_boxes" => self.storage_box.is_none_or(|id| body["id"] == id),
-            "ssh_keys" => body["public_key"].as_str().is_some_and(|key| key.contains(&self.public_key)),
+            "ssh_keys" => body["public_key"]
+                .as_str()
+                .is_some_and(|key| self.public_keys.iter().any(|own| key.contains(own))),
             _ => body["labels"]["forest"] == self.forest,
         }
     }

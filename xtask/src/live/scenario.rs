@@ -10,6 +10,7 @@ use async_nats::{ConnectOptions, jetstream};
 
 use super::project::{CreatedResourceFilter, HetznerProject, describe};
 use super::session::LiveCheckSession;
+use super::ssh_keys;
 use crate::retry::retry;
 use crate::sample_stream::{count_messages, create_stream, publish};
 
@@ -64,12 +65,20 @@ pub(super) async fn run(
         session.run(&change).await?;
         if published == 0 {
             publish_name(session, &server_addresses(project, created).await?).await?;
+            ssh_keys::switch_to_second_key(session).await?;
         }
         check_records_and_placement(project, created, zone).await?;
         session.run(&["status", &forest, "--wait", "3m"]).await?;
         verify_and_publish(session, published).await?;
         published += BATCH_SIZE;
     }
+
+    let mut servers = project.created_resources(created).await?;
+    servers.retain(|resource| resource.kind == "servers");
+    let nodes: Vec<String> =
+        servers.iter().filter_map(|server| server.body["name"].as_str().map(str::to_owned)).collect();
+    ssh_keys::remove_first_key(session, &nodes).await?;
+    verify_and_publish(session, published).await?;
 
     session.run(&["teardown", &forest, "--yes"]).await?;
     let mut leftovers = project.created_resources(created).await?;

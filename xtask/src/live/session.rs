@@ -10,6 +10,7 @@ use std::time::Instant;
 use anyhow::{Context as _, ensure};
 use forest_core::redact::Redactor;
 use forest_core::secret::Secret;
+use forest_core::spec::AuthorizedKey;
 use forest_core::yaml::raw;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tempfile::TempDir;
@@ -32,8 +33,8 @@ const OUTPUT_FILE: &str = "output.log";
 pub(super) struct LiveCheckSession {
     /// The random name of the forest.
     pub(super) forest: String,
-    /// The Base64 part of the generated ssh key.
-    pub(super) public_key: String,
+    /// The two ssh keys. The configuration begins with the first.
+    pub(super) ssh_keys: Vec<GeneratedSshKey>,
     /// The absolute path of the agent for the servers.
     pub(super) agent: String,
     /// The absolute path of nats-server for the servers.
@@ -45,6 +46,14 @@ pub(super) struct LiveCheckSession {
     current_command: Option<(String, Instant)>,
     report: String,
     report_path: PathBuf,
+}
+
+/// An ssh key that exists only for one run.
+#[derive(Clone)]
+pub(super) struct GeneratedSshKey {
+    /// The `.pub` file, which is next to the private key.
+    pub(super) public_path: PathBuf,
+    pub(super) public_key: AuthorizedKey,
 }
 
 /// A running morpheus. Dropping it kills its whole process group, including any ssh.
@@ -66,7 +75,7 @@ impl Drop for RunningMorpheus {
 }
 
 impl LiveCheckSession {
-    /// Prepares the home directory with an ssh key and a configuration that allows only the servers of `plan`.
+    /// Prepares the home directory with ssh keys and a configuration that allows only the servers of `plan`.
     ///
     /// # Errors
     /// Fails if a binary is missing or the report cannot be written, so that neither is found out after a purchase.
@@ -83,7 +92,8 @@ impl LiveCheckSession {
         let forest = format!("live-{:08x}", rand::random::<u32>());
         let home = TempDir::with_prefix("forest-live-").context("cannot create a temporary directory")?;
         let key_path = home.path().join("id_ed25519");
-        let public_key = generate_key(&key_path, &forest)?;
+        let ssh_keys =
+            vec![generate_key(&key_path, &forest)?, generate_key(&home.path().join("second_key"), &forest)?];
         let has_ipv6 =
             UdpSocket::bind("[::]:0").is_ok_and(|socket| socket.connect(IPV6_ROUTE_CHECK_ADDRESS).is_ok());
         let config = format!(
@@ -102,7 +112,7 @@ impl LiveCheckSession {
         let session = Self {
             report: format!("# Live check of morpheus {version}\n\nForest: {forest}\n\n{plan}\n"),
             forest,
-            public_key,
+            ssh_keys,
             agent: existing(agent.unwrap_or(&xtask.with_file_name("forest-agent")))?.display().to_string(),
             engine: existing(engine)?.display().to_string(),
             morpheus: existing(&xtask.with_file_name("morpheus"))?,
@@ -204,14 +214,17 @@ impl LiveCheckSession {
     }
 }
 
-/// Generates an ssh key at `path`, and returns the Base64 part of its public key.
-fn generate_key(path: &Path, comment: &str) -> anyhow::Result<String> {
+/// Generates an ssh key at `path`.
+fn generate_key(path: &Path, comment: &str) -> anyhow::Result<GeneratedSshKey> {
     let mut command = std::process::Command::new("ssh-keygen");
     command.args(["-q", "-t", "ed25519", "-N", "", "-C", comment, "-f"]).arg(path).stdin(Stdio::null());
     let status = command.status().context("cannot run ssh-keygen; install the OpenSSH client")?;
     ensure!(status.success(), "ssh-keygen failed ({status})");
-    let public_key = fs::read_to_string(path.with_extension("pub"))?;
-    Ok(public_key.split(' ').nth(1).context("ssh-keygen wrote an invalid public key")?.to_owned())
+
+    let public_path = path.with_extension("pub");
+    let public_key =
+        fs::read_to_string(&public_path)?.parse().context("ssh-keygen wrote an invalid public key")?;
+    Ok(GeneratedSshKey { public_path, public_key })
 }
 
 #[cfg(test)]
@@ -225,7 +238,7 @@ mod tests {
         let report_path = home.path().join("report.md");
         let mut session = LiveCheckSession {
             forest: "live-1".to_owned(),
-            public_key: String::new(),
+            ssh_keys: Vec::new(),
             agent: String::new(),
             engine: String::new(),
             morpheus: "/bin/sh".into(),

@@ -110,6 +110,7 @@ fn live_check_runs_every_step_and_leaves_the_project_as_it_was() {
         "morpheus grow",
         "morpheus node replace",
         "--ca",
+        "keys.yaml --prune",
         "morpheus teardown",
     ];
     fixture.assert_report_contains(&["Result: passed", "found 300 messages", "Cleanup: nothing is left"]);

@@ -238,7 +238,8 @@ reasons! {
     EngineConfigRefused = "engine_config_refused", "check the output of `nats-server -t`";
     /// The options under `server` are invalid, or a secret that they refer to is not set.
     ServerOptions = "server_options", "correct `server` in the spec or in agent.yaml, or set the secret";
-    /// The store is encrypted, and could not be read with the configured key and cipher.
+    /// The store is encrypted, and could not be read with the configured key and cipher. Or agent.yaml adds a key to
+    /// a store that already has streams.
     StoreEncryption = "store_encryption", "restore the previous server.jetstream.key and server.jetstream.cipher";
     /// The engine did not exit when asked to stop, and is being killed.
     EngineIgnoresTerm = "engine_ignores_term", "wait for the agent to kill it after the grace period";

@@ -163,6 +163,7 @@ impl<'a> Change<'a> {
         let document = &self.target.document;
         let rollout = document.server_rollout.target.as_ref().filter(|_| self.target.rolls_server_config);
         if rollout.is_some_and(|desired| limits::may_lower(&document.committed_server_config(), desired))
+            || self.target.adds_store_key(&self.observed.document)
             || !self.target.is_planting()
                 && limits::lowers_account_limit(&self.observed.document.spec, &document.spec)
         {

@@ -14,6 +14,7 @@ mod binaries;
 pub(crate) mod client_addresses;
 pub mod client_effects;
 pub(crate) mod declarations;
+mod encryption;
 pub(crate) mod engine_files;
 pub(crate) mod journal;
 pub(crate) mod limits;

@@ -13,7 +13,7 @@ use crate::error::CliError;
 use crate::observe::state::is_engine_running;
 use crate::plan::settings::describe_difference;
 use crate::plan::summary::{ChangeAction, PlanSummary, PlannedChange};
-use crate::plan::{NodeChange, Operation, Planner, RollingChange, Target, journal, limits};
+use crate::plan::{NodeChange, Operation, Planner, RollingChange, Target, encryption, journal, limits};
 
 /// The default of `ingress.max_pending` in agent.yaml, in bytes.
 const DEFAULT_INGRESS_PENDING: u64 = 16 << 20;
@@ -50,6 +50,9 @@ impl Planner<'_> {
         let desired = document.server_rollout.target.as_ref().unwrap_or(&committed);
         if let Some(streams) = &observed.streams {
             limits::check(&committed, desired, streams)?;
+            if target.adds_store_key(&observed.document) {
+                encryption::require_no_streams(document.forest.as_str(), streams)?;
+            }
         }
         let is_rollback = document.server_rollout.target.is_none();
         let needs_turn = |node: &NodeId| {

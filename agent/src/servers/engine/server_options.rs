@@ -50,7 +50,7 @@ impl NodeServerOptions {
     ///
     /// # Errors
     /// Fails with `server_options` if a secret is missing or options contradict each other, and with `store_encryption` if
-    /// the engine could not read its store.
+    /// the engine could not read its store or would encrypt only a part of it.
     pub fn resolve(
         settings: &AgentSettings,
         signed: &ServerConfig,
@@ -78,6 +78,10 @@ impl NodeServerOptions {
         let is_overridden =
             |name: &&str| shared.get(name).is_some_and(|value| Some(value) != local.get(name));
         overridden.extend(local.names().filter(is_overridden).map(|name| format!("server.{name}")));
+        // morpheus checks a signed key against the streams of the whole forest, and a node that has got one must keep it.
+        if local.encryption_digest().is_some() && shared.encryption_digest().is_none() {
+            encryption::require_no_plain_streams(settings)?;
+        }
         let options = shared.overridden_by(local);
         options.check_consistency().map_err(to_fault)?;
         encryption::require_readable(settings, options.encryption_digest().as_deref())?;

@@ -169,21 +169,33 @@ fn interrupted_rollout_keeps_bad_options_from_a_crashing_node_and_can_be_undone_
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn existing_store_is_encrypted_and_keeps_its_key_through_a_rollback_and_a_grow() {
+fn store_key_is_added_only_without_streams_and_is_kept_through_a_rollback_and_a_grow() {
     let cli = LocalForestCliFixture::new();
     apply_ok(&cli, "");
     let client = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));
-    client.run(async |jetstream| {
-        create_stream_with_retry(&jetstream, replicated_stream_config("orders", 1)).await;
-        publish_with_retry(&jetstream, "orders.new", "confidential-order").await;
-    });
+    let store_order = || {
+        client.run(async |jetstream| {
+            create_stream_with_retry(&jetstream, replicated_stream_config("orders", 1)).await;
+            publish_with_retry(&jetstream, "orders.new", "confidential-order").await;
+        });
+    };
+    store_order();
     let plain_files = || files_containing(cli.state.path(), &["confidential-order"]);
     assert!(!plain_files().is_empty());
 
     let encrypted = "server:\n  jetstream: { key: '${STORE_KEY}', cipher: aes }\n";
+    let engines = cli.engine_pids();
+    assert_apply_fails(&cli, encrypted, "plant a new forest");
+    cli.assert_engines_not_restarted(&engines);
+    assert!(apply_ok(&cli, "").is_empty());
+
+    client.request("STREAM.DELETE.orders", &serde_json::Value::Null);
     let _listeners = occupy_profiling_ports(&cli);
     assert_apply_fails(&cli, &format!("{encrypted}  prof_port: {PROFILING_PORT}"), "server.jetstream.key");
     assert_eq!(cli.apply_error("name: grove", &[])["reason"], "store_encryption");
+
+    // The node has the key now, so a new stream must not keep the rollout from being finished.
+    store_order();
     apply_ok(&cli, &format!("nodes: 2\n{encrypted}"));
 
     assert_eq!(plain_files(), [""; 0]);

@@ -1,12 +1,12 @@
 //! Keeps the engine from getting a configuration with which it could not read its encrypted store.
 //!
-//! A clustered server encrypts an existing store when it first gets a key, but it exits if that key is later removed or
+//! A clustered server that first gets a key leaves most of its messages unencrypted. It exits if that key is later removed or
 //! replaced, even with `prev_key` (see `findings/nats-server-cannot-rotate-the-key-of-a-cluster.sh`).
 
 use forest_core::reason::Reason;
 use serde::{Deserialize, Serialize};
 
-use super::{META_GROUP_SUBDIR, open_subdir};
+use super::{META_GROUP_SUBDIR, STORE_SUBDIR, open_subdir, streams_by_account};
 use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::host::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
@@ -43,6 +43,32 @@ pub fn require_readable(settings: &AgentSettings, digest: Option<&str>) -> Resul
         _ => return Ok(()),
     };
     Err(Fault::new(Reason::StoreEncryption, message))
+}
+
+/// Checks that a key would encrypt all messages in the store.
+///
+/// # Errors
+/// Fails with `store_encryption` if a stream was written without a key, and with `data_dir` if the store cannot be read.
+pub fn require_no_plain_streams(settings: &AgentSettings) -> Result<(), Fault> {
+    if is_encrypted(settings) != Some(false) {
+        return Ok(());
+    }
+
+    // Each stream is checked, because an encrypted store can have lost the directory of its meta group.
+    let store = &settings.engine.data_dir;
+    for (account, streams) in streams_by_account(store)? {
+        for stream in streams {
+            let dir = open_subdir(store, &format!("{STORE_SUBDIR}/{account}/streams/{stream}"))?;
+            if dir.is_some_and(|dir| !dir.contains("meta.key")) {
+                let message =
+                    "the store key cannot be added, because the existing messages would stay unencrypted";
+                let remedy =
+                    "remove the key from agent.yaml, and restore a backup into a new forest that has it";
+                return Err(Fault::new(Reason::StoreEncryption, message).with_remedy(remedy));
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Records `proven_digest`, with which the running server has opened the store. Deletes the record of a store that has
@@ -87,6 +113,21 @@ mod tests {
         update_record(&settings, None).unwrap();
         fs::write(meta_group.join("meta.key"), "").unwrap();
         assert_eq!(accepted(), [false, true, true]);
+    }
+
+    #[test]
+    fn key_cannot_be_added_to_a_store_with_an_unencrypted_stream() {
+        let dir = tempfile::tempdir().unwrap();
+        let settings = settings(dir.path());
+        fs::create_dir_all(settings.engine.data_dir.join(META_GROUP_SUBDIR)).unwrap();
+        assert!(require_no_plain_streams(&settings).is_ok());
+
+        let stream = settings.engine.data_dir.join("jetstream/$G/streams/ORDERS");
+        fs::create_dir_all(&stream).unwrap();
+        assert_eq!(require_no_plain_streams(&settings).unwrap_err().reason, Reason::StoreEncryption);
+
+        fs::write(stream.join("meta.key"), "").unwrap();
+        assert!(require_no_plain_streams(&settings).is_ok());
     }
 
     #[test]

@@ -1,0 +1,65 @@
+//! Refuses to encrypt the stores of a forest that already has streams. Pure.
+//!
+//! nats-server converts a block of messages only when it next loads it, and then writes it back uncompressed. In a test, 24
+//! of 30 blocks stayed readable, and their later conversion grew a compressed stream from 8 to 100 MiB.
+
+use forest_core::reason::Reason;
+use forest_core::signed_document::ForestDocument;
+use forest_core::streams::{InventoryCompleteness, StreamInventory, format_name_list};
+
+use crate::error::CliError;
+use crate::plan::Target;
+use crate::sanitize;
+
+impl Target {
+    /// Returns whether this change gives a planted forest its first store key, so that it needs a stream inventory. Once a
+    /// node of the `current` document has the key, the rollout can only be finished.
+    pub(crate) fn adds_store_key(&self, current: &ForestDocument) -> bool {
+        if self.is_planting() || !self.rolls_server_config || !current.store_encryption_digests().is_empty() {
+            return false;
+        }
+
+        let Some(desired) = &self.document.server_rollout.target else { return false };
+        desired.resolve().is_ok_and(|options| options.encryption_digest().is_some())
+    }
+}
+
+/// Checks that `forest` has no messages that would stay unencrypted.
+///
+/// # Errors
+/// Fails with `not_supported` if it has streams, and with `not_healthy` if they could not be listed.
+pub(super) fn require_no_streams(forest: &str, inventory: &StreamInventory) -> Result<(), CliError> {
+    let names: Vec<_> = inventory.streams.iter().map(|stream| stream.name.as_str()).collect();
+    if !names.is_empty() {
+        let message = format!(
+            "server.jetstream.key cannot be added, because forest {forest} has streams whose messages would stay \
+             unencrypted ({}); nothing was changed; run `morpheus backup create {forest}`, plant a new forest with the \
+             key, and restore that backup into it",
+            sanitize::line(&format_name_list(&names))
+        );
+        return Err(CliError::new(Reason::NotSupported, message));
+    }
+
+    if inventory.completeness == InventoryCompleteness::Unknown {
+        let message = format!(
+            "server.jetstream.key can be added only to a forest without streams, and the meta leader did not list \
+             them; nothing was changed; run `morpheus doctor {forest}`"
+        );
+        return Err(CliError::new(Reason::NotHealthy, message));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn store_key_is_refused_unless_the_forest_is_known_to_have_no_streams() {
+        let mut inventory = StreamInventory::default();
+        assert_eq!(require_no_streams("grove", &inventory).unwrap_err().reason, Reason::NotHealthy);
+
+        inventory.completeness = InventoryCompleteness::Complete;
+        assert!(require_no_streams("grove", &inventory).is_ok());
+    }
+}

@@ -1,11 +1,15 @@
 //! Reloads a running nats-server and confirms the result. A server with a monitoring port is asked when it last loaded
 //! its configuration. Its log then only supplies the cause of a failure, which it reports nowhere else.
+//!
+//! A reload checks the password of every connected client again, which took over 20 seconds for 150 clients whose bcrypt
+//! hash has cost 11. The new configuration is in effect meanwhile, so only a refusal puts the previous one back.
 
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forest_core::platform::proc;
 use forest_core::reason::Reason;
 use forest_core::server_config::ConfiguredServer;
 use forest_core::wait::Poller;
@@ -25,11 +29,23 @@ use crate::servers::log_line::{has_message, strip_message};
 const RELOAD_SUCCEEDED_LOG: &str = "[INF] Reloaded server configuration";
 const RELOAD_FAILED_LOG: &str = "[ERR] Failed to reload server configuration";
 
-/// Timeout for nats-server to complete a configuration reload. It normally takes milliseconds.
+/// Timeout for an idle server to confirm a reload. That normally takes milliseconds.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(5);
+/// The same timeout for a server that stays busy. Two reloads fit into the timeout of a reconcile step.
+const BUSY_RELOAD_TIMEOUT: Duration = Duration::from_mins(4);
+/// CPU time that a busy server uses within [`RELOAD_TIMEOUT`], in ticks of 10 ms. It is low for the sake of a loaded machine.
+const BUSY_CPU_TICKS: u64 = 20;
+/// Pause between two checks of a reload that has already taken a second.
+const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum wait for a server that is starting. It is short, because the next change of the pins may be waiting.
 const START_TIMEOUT: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The last configuration that a process has confirmed. It is kept while the file holds a newer, unconfirmed one.
+struct ConfirmedConfig {
+    pid: u32,
+    text: Option<String>,
+}
 
 /// Reloads one server process. Reloads of a server take turns, because a confirmation does not say which signal it answers.
 ///
@@ -46,7 +62,8 @@ impl ServerReloader {
         Self { settings: Arc::clone(settings), server, pid }
     }
 
-    /// Reloads the configuration in `spec`, which must have been staged. If that fails, the previous file is put back.
+    /// Reloads the configuration in `spec`, which must have been staged. If the server refuses it, the previous file is
+    /// put back. After any failure it stays staged, so that the step tries again.
     ///
     /// # Errors
     /// Fails like [`Self::reload`].
@@ -54,10 +71,15 @@ impl ServerReloader {
         if !self.wait_until_started().await {
             return Ok(());
         }
-        let _turn = self.take_turn().await;
+
+        let mut turn = self.take_turn().await;
         let path = spec.config_path.clone();
         let user = spec.command.user.clone();
-        let previous = tokio::fs::read_to_string(&path).await.ok();
+        let previous = match turn.take() {
+            Some(confirmed) if confirmed.pid == self.pid => confirmed.text,
+            _ => tokio::fs::read_to_string(&path).await.ok(),
+        };
+
         let changes_accounts = spec.config.changes_accounts_of(previous.as_deref().unwrap_or_default());
         self.run_blocking(move |_| spec.write()).await?;
         let mut result = self.signal_and_record().await;
@@ -65,6 +87,12 @@ impl ServerReloader {
         if changes_accounts && result.is_ok() {
             result = self.signal_and_record().await;
         }
+
+        if result.as_ref().is_err_and(|fault| fault.reason != Reason::EngineReloadRefused) {
+            *turn = Some(ConfirmedConfig { pid: self.pid, text: previous });
+            return result;
+        }
+
         self.run_blocking(move |this| {
             if result.is_ok() {
                 return staged_config::commit(&this.settings, &path);
@@ -104,8 +132,8 @@ impl ServerReloader {
         self.signal_and_record().await
     }
 
-    async fn take_turn(&self) -> MutexGuard<'static, ()> {
-        static TURNS: [Mutex<()>; 3] = [const { Mutex::const_new(()) }; 3];
+    async fn take_turn(&self) -> MutexGuard<'static, Option<ConfirmedConfig>> {
+        static TURNS: [Mutex<Option<ConfirmedConfig>>; 3] = [const { Mutex::const_new(None) }; 3];
         TURNS[self.server as usize].lock().await
     }
 
@@ -164,27 +192,50 @@ impl ServerReloader {
 ///
 /// # Errors
 /// Fails with `engine_reload_refused` and the server's message if it rejects the configuration. Fails with
-/// `engine_reload_unconfirmed` if it cannot be signalled or logs no result in time.
+/// `engine_reload_unconfirmed` if it cannot be signalled or logs no result in time. The wait is prolonged only while the
+/// server is busy, because the calling step is also the one that restarts a hung server.
 async fn reload_server(pid: u32, log: &Path, monitor: Option<SocketAddr>) -> Result<(), Fault> {
     let client = MonitoringClient::new(RELOAD_TIMEOUT).ok();
     let load_time = || async { Some(client.as_ref()?.varz(monitor?).await.ok()?.config_load_time) };
     let previous_load_time = load_time().await;
-    let log_cursor = LogCursor::at_end(pid, log).await;
+    let mut log_cursor = LogCursor::at_end(pid, log).await;
     let unconfirmed = |message: String| Fault::new(Reason::EngineReloadUnconfirmed, message);
     lame_duck::send_signal(pid, Signal::HUP)
         .map_err(|err| unconfirmed(format!("failed to send SIGHUP to pid {pid}: {err}")))?;
-    let has_reloaded = || async {
-        match &previous_load_time {
+
+    let cpu_ticks = || proc::stat(pid).map_or(0, |stat| stat.cpu_ticks);
+    let mut counted_ticks = cpu_ticks();
+    let mut poller = Poller::new(RELOAD_TIMEOUT, POLL_INTERVAL);
+    let mut rejection = None;
+    loop {
+        let lines = log_cursor.take_lines().await;
+        let has_reloaded = match &previous_load_time {
             Some(previous) => load_time().await.is_some_and(|current| current != *previous),
-            None => has_message(&log_cursor.read_lines().await, RELOAD_SUCCEEDED_LOG),
+            None => has_message(&lines, RELOAD_SUCCEEDED_LOG),
+        };
+        if has_reloaded {
+            return Ok(());
         }
-    };
-    if Poller::new(RELOAD_TIMEOUT, POLL_INTERVAL).until_true(has_reloaded).await {
-        return Ok(());
+        if let Some(cause) = last_rejection_cause(&lines) {
+            rejection = Some(cause.to_owned());
+        }
+
+        let ticks = cpu_ticks();
+        if rejection.is_none()
+            && ticks >= counted_ticks + BUSY_CPU_TICKS
+            && poller.elapsed() < BUSY_RELOAD_TIMEOUT
+        {
+            counted_ticks = ticks;
+            poller.record_progress();
+        }
+        let interval = (poller.elapsed() / 5).clamp(POLL_INTERVAL, SLOW_POLL_INTERVAL);
+        if !poller.with_interval(interval).pause().await {
+            break;
+        }
     }
-    let log_output = log_cursor.read_lines().await;
-    let Some(cause) = last_rejection_cause(&log_output) else {
-        let seconds = RELOAD_TIMEOUT.as_secs();
+
+    let Some(cause) = rejection else {
+        let seconds = poller.elapsed().as_secs();
         return Err(unconfirmed(format!(
             "nats-server (pid {pid}) did not confirm the reload within {seconds} s"
         )));

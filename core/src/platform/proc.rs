@@ -28,6 +28,8 @@ pub struct ProcessStat {
     pub group: i32,
     /// Start time in clock ticks since boot. It distinguishes the process from a later one that reuses the pid.
     pub start_time: u64,
+    /// CPU time of all threads in user and kernel mode, in clock ticks of 10 ms.
+    pub cpu_ticks: u64,
 }
 
 /// Reads the status of process `pid`.
@@ -49,6 +51,7 @@ fn parse_stat(text: &str) -> Option<ProcessStat> {
         parent: fields.get(1)?.parse().ok()?,
         group: fields.get(2)?.parse().ok()?,
         start_time: fields.get(19)?.parse().ok()?,
+        cpu_ticks: fields.get(11)?.parse::<u64>().ok()?.saturating_add(fields.get(12)?.parse().ok()?),
     })
 }
 
@@ -69,7 +72,7 @@ mod tests {
     fn proc_pid_stat_parser_handles_a_command_name_with_parentheses() {
         let fields: Vec<String> = (3..=22).map(|n| n.to_string()).collect();
         let text = format!("7 (a) R 1 (b)) S {}", fields[1..].join(" "));
-        let expected = ProcessStat { state: 'S', parent: 4, group: 5, start_time: 22 };
+        let expected = ProcessStat { state: 'S', parent: 4, group: 5, start_time: 22, cpu_ticks: 14 + 15 };
         assert_eq!(parse_stat(&text), Some(expected));
         assert_eq!(parse_stat("7 (a"), None);
         assert!(stat(std::process::id()).unwrap().start_time > 0);

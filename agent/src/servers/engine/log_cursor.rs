@@ -31,6 +31,18 @@ impl LogCursor {
     /// Returns the complete lines written after the cursor. If the log has become shorter through rotation, it is read
     /// from the start. Returns an empty string if the log cannot be read.
     pub async fn read_lines(&self) -> String {
+        self.read().await.0
+    }
+
+    /// Like [`Self::read_lines`], but moves the cursor past the lines, so that a long wait can follow a busy log.
+    pub async fn take_lines(&mut self) -> String {
+        let (lines, end) = self.read().await;
+        self.offset = end;
+        lines
+    }
+
+    /// Returns the lines after the cursor, and the offset at which they end.
+    async fn read(&self) -> (String, u64) {
         let read = async {
             // The server chooses what its stdout refers to, and opening a pipe would block.
             let mut file = File::from_std(safe_open::open_configured(&self.log)?);
@@ -39,9 +51,10 @@ impl LogCursor {
             let mut bytes = Vec::new();
             file.take(MAX_READ_BYTES).read_to_end(&mut bytes).await?;
             let complete_len = bytes.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
-            Ok::<_, io::Error>(String::from_utf8_lossy(&bytes[..complete_len]).into_owned())
+            let lines = String::from_utf8_lossy(&bytes[..complete_len]).into_owned();
+            Ok::<_, io::Error>((lines, from + complete_len as u64))
         };
-        read.await.unwrap_or_default()
+        read.await.unwrap_or((String::new(), self.offset))
     }
 }
 
@@ -57,8 +70,9 @@ mod tests {
         assert_eq!(at_start.read_lines().await, "");
         std::fs::write(&log, "0123\n5678\n9").unwrap();
         assert_eq!(at_start.read_lines().await, "0123\n5678\n");
-        let later = LogCursor { log: log.clone(), offset: 5 };
-        assert_eq!(later.read_lines().await, "5678\n");
+        let mut later = LogCursor { log: log.clone(), offset: 5 };
+        assert_eq!(later.take_lines().await, "5678\n");
+        assert_eq!(later.take_lines().await, "");
         let after_rotation = LogCursor { log, offset: 40 };
         assert_eq!(after_rotation.read_lines().await, "0123\n5678\n");
     }

@@ -315,7 +315,7 @@ pub struct RebalanceArgs {
     /// Move the leaders off this node, and give it no further replica; can be repeated
     #[arg(long, value_name = "NODE")]
     pub slow_node: Vec<String>,
-    /// Maximum time for all moves
+    /// Maximum time in which no messages are copied
     #[arg(long, value_name = "DURATION", value_parser = time::parse_duration, default_value = "1h")]
     pub wait: Duration,
 }

@@ -487,6 +487,8 @@ reasons! {
     NatsUnreachable = "nats_unreachable", "check the engine's log";
     /// The NATS server reports that it is unhealthy.
     NatsUnhealthy = "nats_unhealthy", "fix the error that the server reports";
+    /// The NATS server has started, and is still reading its streams from disk.
+    StoreLoading = "store_loading", "wait for the server to finish, because a restart would make it start over";
     /// A different NATS server responds on the monitoring port.
     NatsWrongServer = "nats_wrong_server",
         "stop the other nats-server, or set a different port in `listen.monitor`";

@@ -72,8 +72,13 @@ impl Poller {
             self.fewest_remaining = count;
         } else if count < self.fewest_remaining {
             self.fewest_remaining = count;
-            self.progressed_at = Instant::now();
+            self.record_progress();
         }
+    }
+
+    /// Starts the timeout again. The caller must ensure that its kind of progress cannot go on forever.
+    pub fn record_progress(&mut self) {
+        self.progressed_at = Instant::now();
     }
 
     /// Returns the time since the wait started.

@@ -17,7 +17,9 @@ use forest_core::output::{ForgetOutcome, ForgetOutput};
 use forest_core::reason::Reason;
 use forest_core::registry::{Registry, RegistryNodeEntry};
 use forest_core::rpc::Forget;
-use forest_core::streams::{DataAvailability, InventoryStream, ServerOperation, StreamInventory};
+use forest_core::streams::{
+    CopyProgress, DataAvailability, InventoryStream, ServerOperation, StreamInventory, format_name_list,
+};
 use forest_core::wait::Poller;
 use forest_jetstream::monitor::MonitoringClient;
 use forest_jetstream::mover::{
@@ -27,7 +29,7 @@ use forest_jetstream::mover::{
 use jiff::Timestamp;
 
 use super::data_guard::NodeDataGuard;
-use super::output::print_output;
+use super::output::{print_diagnostic, print_output};
 use super::{AgentCliCommandError, CommandResult, ProcessEnv, block_on, daemon_report, register};
 use crate::agent_client::{self, AgentClusterObserver};
 use crate::cli::{CommonArgs, ForgetArgs};
@@ -493,7 +495,8 @@ impl ForgetDeadNodeCommand<'_> {
                 .with_remedy("the agents keep trying; run `forest-agent streams` to check")
         };
         let self_managed_streams = EngineProperties::of(self.settings).self_managed_streams;
-        let poller = Poller::new(REMOVAL_TIMEOUT, POLL_INTERVAL);
+        let mut poller = Poller::new(REMOVAL_TIMEOUT, POLL_INTERVAL);
+        let mut copies = CopyProgress::default();
         let mut goals = ReplicaGoals::new();
         let mut scaled_down = BTreeSet::new();
         loop {
@@ -519,6 +522,19 @@ impl ForgetDeadNodeCommand<'_> {
             }
             let awaits_streams = !is_settled && poller.elapsed() < STREAM_SCALE_DOWN_TIMEOUT;
             let (unfinished, is_moving) = unfinished_moves(mover.advance(&inventory, &goals).await);
+
+            let shown_percent = copies.percent_done();
+            if copies.observe(inventory.streams.iter().filter(|stream| goals.contains_key(&stream.name))) {
+                poller.record_progress();
+            }
+            if is_moving && copies.percent_done() != shown_percent {
+                let names: Vec<_> = unfinished.keys().map(String::as_str).collect();
+                print_diagnostic(&format!(
+                    "rebuilding replicas: {}",
+                    copies.describe(&format_name_list(&names))
+                ));
+            }
+
             let is_pending = is_moving || awaits_streams;
             if !is_pending || !poller.pause().await {
                 return if unfinished.is_empty() {

@@ -10,12 +10,12 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use forest_core::health::GateState;
+use forest_core::health::{GateState, HealthCheckName};
 use forest_core::reason::Reason;
 use forest_core::signed_document::AcknowledgedLoss;
 use forest_core::streams::{
-    DataSafetyPlan, GateBaseline, GateCheck, GateVerdict, ReplicaState, ReplicationState, StreamInventory,
-    format_name_list,
+    CopyProgress, DataSafetyPlan, GateBaseline, GateCheck, GateVerdict, ReplicaState, ReplicationState,
+    StreamInventory, format_name_list,
 };
 use forest_core::suggested_command::fill_placeholder;
 use forest_core::wait::Poller;
@@ -39,6 +39,8 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_millis(400);
 const RECHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// Time after which the agent checks an open gate itself, because the command that opened it must have been killed.
 const ABANDONED_AFTER: SignedDuration = SignedDuration::from_mins(15);
+/// Number of restarts of the engine during a check after which loading the store no longer counts as progress.
+const MAX_RESTARTS_WHILE_LOADING: u64 = 2;
 
 /// Opens and checks this node's gate. Clones share its record.
 #[derive(Clone)]
@@ -97,17 +99,32 @@ impl NodeGate {
         let node = self.settings.node.as_str();
         let mut check = GateCheck::new(node, &record.baseline, Instant::now());
         let mut poller = Poller::new(timeout, MAX_POLL_INTERVAL);
+        let mut copies = CopyProgress::default();
+        let initial_restarts = self.streams.snapshots.borrow().engine.restarts;
+
         let fault = loop {
             self.streams.wait_for_local_replicas(record.baseline.streams.len()).await;
-            let lagging = match check.observe(&*self.streams.gather_current().await, Instant::now()) {
+            let inventory = self.streams.gather_current().await;
+            let lagging = match check.observe(&inventory, Instant::now()) {
                 GateVerdict::Passed => return self.update(|_| None).await,
                 GateVerdict::Failed(damage) => break self.damage_fault(&damage),
                 GateVerdict::Waiting(lagging) => lagging,
             };
+
             poller.record_remaining(lagging.len());
-            if poller.elapsed() >= MAX_POLL_INTERVAL {
-                note(format!("waiting for replicas to catch up: {}", format_name_list(&lagging)));
+            if copies.observe_nodes(&inventory.streams, |other| other == node) {
+                poller.record_progress();
             }
+            if let Some(activity) = self.describe_store_load(initial_restarts) {
+                poller.record_progress();
+                note(activity);
+            } else if poller.elapsed() >= MAX_POLL_INTERVAL {
+                note(format!(
+                    "waiting for replicas to catch up: {}",
+                    copies.describe(&format_name_list(&lagging))
+                ));
+            }
+
             let interval = (poller.elapsed() / 2).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
             if !poller.with_interval(interval).pause().await {
                 let outcome = format!("the engine of {node} is running, but do not restart another node yet");
@@ -116,6 +133,17 @@ impl NodeGate {
         };
         self.update(|record| Some(self.unpassed(record, &fault))).await?;
         Err(fault)
+    }
+
+    /// Says how far the engine has got if it is still loading its store, as it may be after a reboot.
+    fn describe_store_load(&self, initial_restarts: u64) -> Option<String> {
+        let snapshot = self.streams.snapshots.borrow();
+        let server = &snapshot.checks[HealthCheckName::NatsServer];
+        let restarts = snapshot.engine.restarts.saturating_sub(initial_restarts);
+        if server.reason != Some(Reason::StoreLoading) || restarts > MAX_RESTARTS_WHILE_LOADING {
+            return None;
+        }
+        Some(format!("waiting for replicas to catch up: {}", server.cause()))
     }
 
     /// Returns the nodes whose agents respond and report a failed gate, including this one.
@@ -274,7 +302,7 @@ impl NodeGate {
 
 pub(super) fn behind_fault(outcome: &str, timeout: Duration, lagging: &[String]) -> Fault {
     let message = format!(
-        "these replicas did not catch up within {} s: {}; {outcome}",
+        "these replicas are behind, and have made no progress for {} s: {}; {outcome}",
         timeout.as_secs(),
         format_name_list(lagging)
     );

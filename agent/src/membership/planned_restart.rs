@@ -15,8 +15,8 @@ use std::time::Duration;
 use forest_core::cluster_record::NodeLeaveStage;
 use forest_core::reason::Reason;
 use forest_core::streams::{
-    AssignedStreams, CatchUpScope, InventoryCompleteness, InventoryStream, ReplicaCatchUpTracker,
-    StreamInventory, StreamServerResponses, StreamSettings, format_name_list,
+    AssignedStreams, CatchUpScope, CopyProgress, InventoryCompleteness, InventoryStream,
+    ReplicaCatchUpTracker, StreamInventory, StreamServerResponses, StreamSettings, format_name_list,
 };
 use forest_core::wait::Poller;
 use forest_jetstream::error::{NatsResult, NatsServerRequestError};
@@ -52,6 +52,7 @@ pub struct PlannedRestartCoordinator {
 impl PlannedRestartCoordinator {
     /// Makes it safe to restart the server of `node`: moves the streams and consumers that are only in its memory to
     /// other nodes, and waits until the replicas that will carry on have caught up. `note` receives the progress.
+    /// The `timeout` starts again whenever a replica gets more of its messages.
     ///
     /// # Errors
     /// Fails with `memory_state_not_moved` or `replicas_behind`, or with `data_at_risk` if a work queue could be
@@ -75,7 +76,8 @@ impl PlannedRestartCoordinator {
         timeout: Duration,
         mut note: impl FnMut(String),
     ) -> Result<(), Fault> {
-        let poller = Poller::new(timeout, POLL_INTERVAL);
+        let mut poller = Poller::new(timeout, POLL_INTERVAL);
+        let may_prolong = !options.is_urgent;
         let unpinned = self.pin_source_positions(&inventory, node).await;
         let mut unmoved = BTreeMap::new();
         // A single node has nowhere to move anything. The safety check announces that loss.
@@ -85,22 +87,31 @@ impl PlannedRestartCoordinator {
             // A move would be what refills a stream whose sources are not pinned.
             let is_movable =
                 |stream: &InventoryStream| is_protected(stream) && !unpinned.contains_key(&stream.name);
-            let moved = self.move_memory_state(node, is_movable, options, poller, &mut note).await;
+            let moved = self.move_memory_state(node, is_movable, options, &mut poller, &mut note).await;
             unmoved = moved.map_err(|err| Fault::new(Reason::MemoryStateNotMoved, err.to_string()))?;
             inventory = self.streams.gather_current().await;
         }
         // This also follows a failure, because the caller may accept that and restart the server.
         let mut tracker = ReplicaCatchUpTracker::new(CatchUpScope::PeersOf(node.to_owned()));
+        let mut copies = CopyProgress::default();
         let lagging = loop {
             Arc::make_mut(&mut inventory).streams.retain(is_protected);
             let mut lagging = tracker.observe(&inventory);
             if lagging.is_empty() && !has_report_of(&inventory, node) {
                 lagging.push(format!("all on {node} (its server does not respond)"));
             }
+
+            let shared =
+                inventory.streams.iter().filter(|stream| stream.replication.replica_on(node).is_some());
+            if copies.observe_nodes(shared, |other| other != node) && may_prolong {
+                poller.record_progress();
+            }
             if lagging.is_empty() || !poller.pause().await {
                 break lagging;
             }
-            note(format!("waiting for replicas before the restart: {}", format_name_list(&lagging)));
+
+            let detail = copies.describe(&format_name_list(&lagging));
+            note(format!("waiting for replicas before the restart: {detail}"));
             self.streams.wait_for_local_replicas(inventory.streams.len()).await;
             inventory = self.streams.gather_current().await;
         };
@@ -121,9 +132,11 @@ impl PlannedRestartCoordinator {
         node: &str,
         is_movable: impl Fn(&InventoryStream) -> bool,
         options: ReplicaMoverOptions,
-        poller: Poller,
+        poller: &mut Poller,
         note: &mut impl FnMut(String),
     ) -> NatsResult<BTreeMap<String, String>> {
+        let may_prolong = !options.is_urgent;
+        let mut copies = CopyProgress::default();
         let mut mover = None;
         let mover = self.streams.ensure_mover(&mut mover, options).await?;
         let mut goals = ReplicaGoals::new();
@@ -133,6 +146,13 @@ impl PlannedRestartCoordinator {
             for stream in inventory.streams.iter().filter(|stream| is_movable(stream)) {
                 update_memory_goal(&mut goals, stream, node, &witnesses);
             }
+
+            if copies.observe(inventory.streams.iter().filter(|stream| goals.contains_key(&stream.name)))
+                && may_prolong
+            {
+                poller.record_progress();
+            }
+
             let (unmoved, is_moving) = unfinished_moves(mover.advance(&inventory, &goals).await);
             let is_pending = is_moving || !has_report_of(&inventory, node);
             if !is_pending || !poller.pause().await {
@@ -142,7 +162,8 @@ impl PlannedRestartCoordinator {
                 return Ok(unmoved);
             }
             let streams: Vec<_> = unmoved.into_keys().collect();
-            note(format!("moving memory streams and consumers off {node}: {}", format_name_list(&streams)));
+            let detail = copies.describe(&format_name_list(&streams));
+            note(format!("moving memory streams and consumers off {node}: {detail}"));
         }
     }
 

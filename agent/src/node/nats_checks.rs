@@ -4,6 +4,7 @@ use forest_core::health::JetStreamUsageReport;
 use forest_core::id::NodeId;
 use forest_core::nats_monitor::{Healthz, Jsz, Routez, Varz};
 use forest_core::reason::Reason;
+use forest_core::size::format_bytes;
 use forest_core::streams::{StreamHealthReport, format_count};
 use forest_jetstream::client::PubSubRoundTripResult;
 use forest_jetstream::error::{NatsResult, NatsServerRequestError};
@@ -18,6 +19,8 @@ pub type NatsHealthCheckResult = Result<(HealthCheckMeasurement, String), Fault>
 /// Computes `nats:server`: whether the expected server responds on its monitoring and client ports. The value is the
 /// round-trip time in milliseconds.
 pub fn check_server(probe: &EngineProbeResult) -> NatsHealthCheckResult {
+    require_loaded_store(probe)?;
+
     let (health, varz) = match (&probe.healthz, &probe.varz) {
         (Ok(health), _) if health.is_starting() => return unhealthy(health),
         (Err(err), _) | (_, Err(err)) => return Err(Fault::new(Reason::NatsUnreachable, err.to_string())),
@@ -48,6 +51,12 @@ pub fn check_server(probe: &EngineProbeResult) -> NatsHealthCheckResult {
     }
 }
 
+fn require_loaded_store(probe: &EngineProbeResult) -> Result<(), Fault> {
+    let Some(bytes) = probe.loaded_bytes else { return Ok(()) };
+    let message = format!("the server is loading its store: {} read", format_bytes(bytes));
+    Err(Fault::new(Reason::StoreLoading, message).mark_public())
+}
+
 fn unhealthy(health: &Healthz) -> NatsHealthCheckResult {
     let text = format!("/healthz reports {}: {}", health.status, health.error);
     Err(Fault::new(Reason::NatsUnhealthy, text))
@@ -56,6 +65,8 @@ fn unhealthy(health: &Healthz) -> NatsHealthCheckResult {
 /// Computes `nats:jetstream`: whether streams can be used. The value is the size of the meta group, or absent on a
 /// standalone server.
 pub fn check_jetstream(probe: &EngineProbeResult) -> NatsHealthCheckResult {
+    require_loaded_store(probe)?;
+
     let api_fault =
         |err: &NatsServerRequestError| Fault::new(Reason::JetstreamApiUnreachable, err.to_string());
     let jsz = probe.jsz.as_ref().map_err(api_fault)?;
@@ -105,6 +116,8 @@ pub struct EngineProbeResult {
     pub routez: NatsResult<Routez>,
     /// See [`JetStreamUsageReport::started_alone`].
     pub started_alone: bool,
+    /// The bytes that the server has read, while it is loading its store. It may read a message up to three times.
+    pub loaded_bytes: Option<u64>,
     pub round_trip: NatsResult<PubSubRoundTripResult>,
     /// Result of a JetStream API request over the probe's client connection.
     pub api: NatsResult<()>,
@@ -167,6 +180,7 @@ pub(crate) mod tests {
     pub(crate) fn healthy_probe() -> EngineProbeResult {
         EngineProbeResult {
             started_alone: false,
+            loaded_bytes: None,
             node: "grove-node-1".parse().unwrap(),
             varz: Ok(serde_json::from_str(
                 r#"{"server_name":"grove-node-1","version":"2.15.1","port":4222}"#,
@@ -217,7 +231,8 @@ pub(crate) mod tests {
 
     #[test]
     fn nats_server_health_check_maps_each_probe_failure_to_its_reason_code() {
-        let cases: [(Reason, EngineProbeResult); 6] = [
+        let cases: [(Reason, EngineProbeResult); 7] = [
+            (Reason::StoreLoading, probe_with(|probe| probe.loaded_bytes = Some(1 << 30))),
             (Reason::NatsUnreachable, probe_with(|probe| probe.varz = Err(request_error()))),
             (Reason::NatsUnreachable, probe_with(|probe| probe.healthz = Err(request_error()))),
             (

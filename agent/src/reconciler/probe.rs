@@ -14,6 +14,7 @@ mod peers;
 mod schedule;
 mod source_mismatch;
 mod stalls;
+mod store_load;
 mod unreachable_peers;
 
 use std::sync::Arc;

@@ -18,14 +18,14 @@ use crate::ui::CommandResult;
 #[command(after_help = "Examples:
   morpheus stream rebalance grove --dry-run
   morpheus stream rebalance grove")]
-#[command(mut_arg("limit", |arg| arg.help("Maximum time for all moves (default: 1h)")))]
+#[command(mut_arg("limit", |arg| arg.help("Maximum time in which no messages are copied (default: 1h)")))]
 pub struct RebalanceForestArgs {
     /// Name of the forest; optional if `MORPHEUS_FOREST` is set
     pub forest: String,
     /// Show what would move, without changing anything
     #[arg(long)]
     pub dry_run: bool,
-    /// How long all moves may take
+    /// How long the moves may go without progress
     #[command(flatten)]
     pub timeout: TimeoutArg,
 }

@@ -10,6 +10,7 @@ use forest_core::signed_document::MemberState;
 use crate::error::CliError;
 use crate::execute::Executor;
 use crate::observe::members::{Absence, MemberGap, MemberWait};
+use crate::observe::node_progress::NodeProgressWatch;
 use crate::observe::state::is_working_member;
 use crate::transport::probe::NodeProbeResult;
 use crate::transport::probe::describe_unhealthy_node;
@@ -31,17 +32,21 @@ impl Executor<'_> {
         if let Some((_, error)) = self.inputs.unrepairable.iter().find(|(node, _)| nodes.contains(node)) {
             return Err(error.clone());
         }
-        let check =
-            async |node: &NodeId| match forest.provider.http().health(&forest.target_or_machine(node)?).await
-            {
-                Ok(health) if is_working_member(&health.report) => Ok(()),
-                Ok(health) => Err(MemberGap::pending(describe_cause(&health.report))),
-                // An agent whose new key was just admitted has no certificate yet.
-                Err(cause) if cause.is_unauthenticated_response() => {
-                    Err(MemberGap::pending(cause.to_string()))
-                }
-                Err(cause) => Err(CliError::new(Reason::AgentUnreachable, cause.to_string()).into()),
-            };
+        let watch = NodeProgressWatch::default();
+        let check = async |node: &NodeId| match forest
+            .provider
+            .http()
+            .health(&forest.target_or_machine(node)?)
+            .await
+        {
+            Ok(health) if is_working_member(&health.report) => Ok(()),
+            Ok(health) => {
+                Err(MemberGap::pending(describe_cause(&health.report)).unless_slow(&watch, &health.report))
+            }
+            // An agent whose new key was just admitted has no certificate yet.
+            Err(cause) if cause.is_unauthenticated_response() => Err(MemberGap::pending(cause.to_string())),
+            Err(cause) => Err(CliError::new(Reason::AgentUnreachable, cause.to_string()).into()),
+        };
         // An operator who sets a timeout may know that a machine is booting.
         let absence =
             if self.options.timeout.limit.is_some() { Absence::Expected } else { Absence::Unexpected };

@@ -10,6 +10,7 @@ use crate::clients::keyring::ClientCredentialStore;
 use crate::error::CliError;
 use crate::execute::Executor;
 use crate::observe::members::{APPLY_TIMEOUT, Absence, MemberWait, require_applied};
+use crate::observe::node_progress::NodeProgressWatch;
 use crate::observe::node_result::NodeResultStatus;
 use crate::ui::progress::ProgressReporter;
 
@@ -29,9 +30,11 @@ impl Executor<'_> {
         let version = self.document.version();
         let members = self.forest.present_members(&self.document)?;
         let timeout = self.options.timeout.unwrap_or(APPLY_TIMEOUT);
+        let watch = NodeProgressWatch::default();
         let check = async |node: &NodeId| {
             let report = self.forest.report_following(node, &self.document).await?;
             require_applied(report.applied_document.as_ref(), &version)
+                .map_err(|gap| gap.unless_slow(&watch, &report))
         };
         let wait = MemberWait { members: &members, timeout };
         let gaps = wait.until_each(Absence::Unexpected, "switching to the new CA", progress, check).await;

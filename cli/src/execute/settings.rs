@@ -9,6 +9,7 @@ use forest_core::server_config::{ServerConfigProgress, ServerConfigState};
 use crate::error::CliError;
 use crate::execute::Executor;
 use crate::observe::members::{Absence, MemberGap, MemberWait, describe_gaps, unapplied_gap};
+use crate::observe::node_progress::NodeProgressWatch;
 use crate::observe::state::node_names;
 use crate::plan::SettingsChange;
 use crate::plan::settings::{enforces_local_users, has_loaded_clients};
@@ -39,13 +40,14 @@ impl Executor<'_> {
         let has_reloaded = |loaded: ServerConfigProgress| {
             loaded.counter >= document.counter && loaded.state == ServerConfigState::Applied
         };
+        let watch = NodeProgressWatch::default();
         let check = async |node: &NodeId| {
             let report = forest.report_following(node, document).await?;
             let is_applied = has_loaded_clients(&report, document)
                 && (!changes_ports || report.tls_ports_digest == document.tls_ports_digest())
                 && (!changes_local_users || enforces_local_users(&report, &document.spec))
                 && (!changes_accounts || report.server_config.is_some_and(has_reloaded));
-            if is_applied { Ok(()) } else { Err(unapplied_gap(&report)) }
+            if is_applied { Ok(()) } else { Err(unapplied_gap(&report).unless_slow(&watch, &report)) }
         };
         let members = &forest.probed_members();
         let restarts: Duration = members.iter().map(|_| RESTART_TIMEOUT_PER_NODE).sum();

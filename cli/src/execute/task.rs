@@ -27,7 +27,7 @@ use crate::sanitize;
 use crate::transport::probe::NodeProbeAddress;
 use crate::ui::progress::ProgressReporter;
 
-/// Default time for all moves of a rebalance.
+/// Default time for which a rebalance may copy no messages.
 pub(crate) const REBALANCE_TIMEOUT: Duration = Duration::from_hours(1);
 
 /// The results of tasks, from which their commands build the details of the report.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::rpc::ListStreams;
-use forest_core::streams::{CatchUpScope, ReplicaCatchUpTracker, format_name_list};
+use forest_core::streams::{CatchUpScope, CopyProgress, ReplicaCatchUpTracker, format_name_list};
 use forest_core::wait::Poller;
 
 use crate::error::CliError;
@@ -20,7 +20,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 impl LocatedForest<'_> {
     /// Waits until every replica that is assigned to `nodes` is running and has caught up. Replicas on other nodes, and
-    /// those that cannot have a quorum, are ignored. The `timeout` starts again whenever fewer replicas are behind.
+    /// those that cannot have a quorum, are ignored. The `timeout` starts again whenever a replica gets more of its
+    /// messages, or fewer replicas are behind.
     ///
     /// # Errors
     /// Fails with `replicas_behind`, naming the streams and consumers or a node that has died, or with the reason why
@@ -34,7 +35,10 @@ impl LocatedForest<'_> {
         let Some(reporter) = nodes.first() else { return Ok(()) };
         let scope = CatchUpScope::OnNodes(nodes.iter().map(ToString::to_string).collect());
         let tracker = RefCell::new(ReplicaCatchUpTracker::new(scope));
+        let copies = RefCell::new(CopyProgress::default());
+        let poller = RefCell::new(Poller::new(timeout, POLL_INTERVAL));
         let id = self.record.id.as_str();
+
         // One node lists the replicas of all. The others only have to stay alive.
         let ask = async |node: &NodeId| {
             self.member_health(node).await.map_err(|cause| {
@@ -47,14 +51,21 @@ impl LocatedForest<'_> {
                 return Ok(None);
             }
             let inventory = self.query(node, ListStreams).await;
+            let is_awaited = |name: &str| nodes.iter().any(|node| node.as_str() == name);
+            if let Ok(inventory) = &inventory
+                && copies.borrow_mut().observe_nodes(&inventory.streams, is_awaited)
+            {
+                poller.borrow_mut().record_progress();
+            }
+
             let lagging = inventory.map(|inventory| tracker.borrow_mut().observe(&inventory));
             if !lagging.as_ref().is_ok_and(Vec::is_empty) {
                 Poller::without_timeout(POLL_INTERVAL).pause().await;
             }
             lagging.map(Some)
         };
+
         let behind = |message: String| Err(CliError::new(Reason::ReplicasBehind, message));
-        let mut poller = Poller::new(timeout, POLL_INTERVAL);
         let judge = |responses: &MemberResponses<Option<Vec<String>>, CliError>| {
             let mut result =
                 behind(format!("{reporter} did not list the replicas\nnext: morpheus doctor {id}"));
@@ -62,13 +73,19 @@ impl LocatedForest<'_> {
                 match &response.result {
                     Ok(Some(lagging)) if lagging.is_empty() => return Break(Ok(())),
                     Ok(Some(lagging)) => {
-                        poller.record_remaining(lagging.len());
+                        poller.borrow_mut().record_remaining(lagging.len());
                         let names = format_name_list(lagging);
                         let phase = "waiting for replicas to catch up";
                         progress.set_status(id, phase);
-                        progress.set_wait(id, WaitKind::Normal, &format!("{phase}: {names}"));
+                        let copies = copies.borrow();
+                        let kind = if copies.percent_done().is_some() {
+                            WaitKind::Progress
+                        } else {
+                            WaitKind::Normal
+                        };
+                        progress.set_wait(id, kind, &format!("{phase}: {}", copies.describe(&names)));
                         result = behind(format!(
-                            "these replicas did not catch up within {} s: {names}\nnext: morpheus stream list {id}",
+                            "these replicas are behind, and have made no progress for {} s: {names}\nnext: morpheus stream list {id}",
                             timeout.as_secs()
                         ));
                     }
@@ -79,7 +96,7 @@ impl LocatedForest<'_> {
                     Ok(None) | Err(_) => {}
                 }
             }
-            responses.end_if(poller.has_timed_out(), result)
+            responses.end_if(poller.borrow().has_timed_out(), result)
         };
         MemberWait { members: nodes, timeout: Duration::MAX }.until(ask, judge).await
     }

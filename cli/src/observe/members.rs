@@ -3,6 +3,7 @@
 //! Each member is polled on its own, so one that does not answer delays no other. A member is **silent** once its requests
 //! have failed for ten seconds, and a wait that needs it then ends.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::ops::ControlFlow::{self, Break, Continue};
@@ -19,6 +20,7 @@ use futures::stream::FuturesUnordered;
 
 use crate::error::CliError;
 use crate::machines::discovery::LocatedForest;
+use crate::observe::node_progress::NodeProgressWatch;
 use crate::observe::signed_document::confirms;
 use crate::transport::probe::{NodeProbeAddress, NodeProbeResult};
 use crate::ui::progress::{ProgressReporter, WaitKind};
@@ -31,7 +33,7 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_millis(700);
 /// Each report lists every peer, and local nodes share this machine's CPU, so a large forest is polled less often.
 const POLL_INTERVAL_PER_MEMBER: Duration = Duration::from_millis(12);
 
-/// The members to poll, and the time after which the wait ends whatever they answer.
+/// The members to poll, and the time without [progress](MemberResponses::record_progress) after which the wait ends.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct MemberWait<'a> {
     pub(crate) members: &'a [NodeId],
@@ -43,6 +45,8 @@ pub(crate) struct MemberResponses<T, E> {
     pub(crate) latest: BTreeMap<NodeId, MemberResponse<T, E>>,
     /// Whether that includes all members.
     pub(crate) is_complete: bool,
+    /// Whether the judge has found progress in these responses.
+    pub(super) has_progress: Cell<bool>,
 }
 
 pub(crate) struct MemberResponse<T, E> {
@@ -63,6 +67,11 @@ impl<T, E> MemberResponses<T, E> {
     /// Returns the members whose latest request has succeeded, with their answers.
     pub(crate) fn answers(&self) -> impl Iterator<Item = (&NodeId, &T)> + Clone {
         self.latest.iter().filter_map(|(node, response)| Some((node, response.result.as_ref().ok()?)))
+    }
+
+    /// Starts the timeout of the wait again.
+    pub(crate) fn record_progress(&self) {
+        self.has_progress.set(true);
     }
 
     /// Ends the wait with `result` if `is_final`, provided that every member has had the chance to answer.
@@ -98,6 +107,14 @@ impl MemberGap {
         Self::Pending(WaitKind::Normal, cause.into())
     }
 
+    /// Returns this gap, or one that prolongs the wait if the member's `report` shows that it is only slow.
+    pub(crate) fn unless_slow(self, watch: &NodeProgressWatch, report: &HealthReport) -> Self {
+        match watch.observe(report) {
+            Some(activity) => Self::Pending(WaitKind::Progress, activity),
+            None => self,
+        }
+    }
+
     pub(crate) fn is_pending(&self) -> bool {
         matches!(self, Self::Pending(..))
     }
@@ -116,7 +133,8 @@ impl MemberWait<'_> {
         ask: impl AsyncFn(&NodeId) -> Result<T, E>,
         mut judge: impl FnMut(&MemberResponses<T, E>) -> ControlFlow<R, R>,
     ) -> R {
-        let clock = Poller::new(self.timeout, Duration::ZERO);
+        let clock = Poller::without_timeout(Duration::ZERO);
+        let mut deadline = Poller::new(self.timeout, Duration::ZERO);
         let request = async |node: NodeId, is_repeated: bool| {
             if is_repeated {
                 Poller::without_timeout(self.poll_interval(clock.elapsed())).pause().await;
@@ -126,10 +144,19 @@ impl MemberWait<'_> {
         };
         let mut requests: FuturesUnordered<_> =
             self.members.iter().map(|node| request(node.clone(), false)).collect();
-        let mut responses = MemberResponses { latest: BTreeMap::new(), is_complete: self.members.is_empty() };
+        let mut responses = MemberResponses {
+            latest: BTreeMap::new(),
+            is_complete: self.members.is_empty(),
+            has_progress: Cell::new(false),
+        };
         loop {
-            let provisional = match judge(&responses) {
-                Continue(result) if !responses.is_complete || !clock.has_timed_out() => result,
+            let verdict = judge(&responses);
+            if responses.has_progress.take() {
+                deadline.record_progress();
+            }
+
+            let provisional = match verdict {
+                Continue(result) if !responses.is_complete || !deadline.has_timed_out() => result,
                 Break(result) | Continue(result) => return result,
             };
             let Some((node, result)) = requests.next().await else { return provisional };
@@ -182,6 +209,9 @@ fn judge_each(
             (_, Absence::Tolerated) if responses.answers().next().is_some() => None,
             _ => (!response.is_silent()).then_some(WaitKind::Normal),
         });
+        if wait_kind == Some(WaitKind::Progress) {
+            responses.record_progress();
+        }
         if let Some((kind, gap)) = wait_kind.zip(gap.as_ref()) {
             is_final = false;
             progress.set_status(node.as_str(), phase);
@@ -254,11 +284,15 @@ impl LocatedForest<'_> {
     ) -> R {
         let ask = async |node: &NodeId| self.member_health(node).await;
         let wait = MemberWait { members: &self.probed_members(), timeout };
+        let watch = NodeProgressWatch::default();
         let verdict = wait.until(ask, |responses| {
             if !responses.is_complete {
                 return Continue(None);
             }
             let reports: Vec<_> = responses.answers().map(|(_, report)| report).collect();
+            if watch.observe_all(&reports) {
+                responses.record_progress();
+            }
             match judge(&reports) {
                 Break(result) => Break(Some(result)),
                 Continue(result) => {

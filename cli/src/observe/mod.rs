@@ -5,6 +5,7 @@ mod catch_up;
 pub(crate) mod logs;
 pub(crate) mod majority;
 pub(crate) mod members;
+pub(crate) mod node_progress;
 pub(crate) mod node_result;
 pub(crate) mod quorum;
 pub mod readiness;

@@ -15,6 +15,7 @@ use crate::error::CliError;
 use crate::machines::NodeAwaitingReadiness;
 use crate::machines::discovery::LocatedForest;
 use crate::observe::members::{MemberResponse, MemberResponses, MemberWait};
+use crate::observe::node_progress::NodeProgressWatch;
 use crate::observe::node_result::NodeResultStatus;
 use crate::observe::readiness::NodeReadinessCriteria;
 use crate::observe::startup_phase::{NodeStartupPhase, find_fault};
@@ -59,7 +60,8 @@ impl LocatedForest<'_> {
     /// Waits until all `nodes` meet the `criteria` at the same time, except those whose agent has exited. Shows and returns
     /// the result for each node. The other members are watched too, because a new node cannot become healthy without them.
     ///
-    /// Without a `timeout`, the wait ends once no node has made progress for the provider's default time.
+    /// Without a `timeout`, the wait ends once no node has made progress for the provider's default time. In either
+    /// case, it goes on while a node is loading its store or receiving replicas.
     ///
     /// # Errors
     /// Fails with `quorum_lost`, and names the other members that have gone down, if the nodes cannot join without those.
@@ -83,6 +85,7 @@ impl LocatedForest<'_> {
             criteria,
             stages: BTreeMap::new(),
             unreachable_hint,
+            slow_work: NodeProgressWatch::default(),
             progressed_at: Instant::now(),
             stall_timeout: timeout.unwrap_or(self.provider.provision_timeout()),
         };
@@ -103,6 +106,7 @@ struct StartupTracker {
     stages: BTreeMap<NodeId, ObservedNodeStartupStage>,
     /// Returns troubleshooting advice for a machine that does not respond.
     unreachable_hint: fn(&NodeId) -> String,
+    slow_work: NodeProgressWatch,
     /// The time at which a node last came further than it had been.
     progressed_at: Instant,
     /// Maximum wait for the next such progress.
@@ -119,6 +123,12 @@ impl StartupTracker {
         if let Err(error) = self.watch_other_members(responses, &reports, progress) {
             return Break(Err(error));
         }
+
+        if self.slow_work.observe_all(&reports) {
+            self.progressed_at = Instant::now();
+            responses.record_progress();
+        }
+
         let awaits_nimsforest =
             self.criteria.nimsforest.is_some_and(|goal| goal.obstacle(&reports, self.nodes.len()).is_some());
         let mut outcomes = BTreeMap::new();
@@ -295,6 +305,7 @@ mod tests {
             criteria: NodeReadinessCriteria::default(),
             stages: BTreeMap::new(),
             unreachable_hint: |_| String::new(),
+            slow_work: NodeProgressWatch::default(),
             progressed_at: Instant::now(),
             stall_timeout: Duration::from_secs(60),
         };
@@ -305,7 +316,11 @@ mod tests {
             report.checks[HealthCheckName::NatsServer].status = server;
             report.step = AgentStep::Reconciling(ReconcileStepName::Engine);
             let response = MemberResponse { result: Ok(report), answered_at: None, silence: Duration::ZERO };
-            let responses = MemberResponses { latest: [(node(1), response)].into(), is_complete: true };
+            let responses = MemberResponses {
+                latest: [(node(1), response)].into(),
+                is_complete: true,
+                has_progress: false.into(),
+            };
             has_ended.push(tracker.judge(&responses, &mut ProgressReporter::silent()).is_break());
         }
         assert_eq!(has_ended, [false, false, false, true]);

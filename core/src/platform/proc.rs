@@ -55,6 +55,16 @@ fn parse_stat(text: &str) -> Option<ProcessStat> {
     })
 }
 
+/// Returns the number of bytes that process `pid` has read from files and sockets, including the page cache.
+///
+/// # Errors
+/// Fails if the process does not exist or may not be inspected, or if the kernel has no I/O accounting.
+pub fn bytes_read(pid: u32) -> io::Result<u64> {
+    let text = fs::read_to_string(path(&format!("{pid}/io"))?)?;
+    let bytes = text.lines().find_map(|line| line.strip_prefix("rchar: ")?.parse().ok());
+    bytes.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "unexpected format of /proc/PID/io"))
+}
+
 /// Returns the kernel's id of the current boot.
 ///
 /// # Errors

@@ -23,6 +23,7 @@ impl Reason {
                 | Self::EngineReloadUnconfirmed
                 | Self::NatsUnreachable
                 | Self::NatsUnhealthy
+                | Self::StoreLoading
                 | Self::NatsNoRoundTrip
                 | Self::JetstreamNoLeader
                 | Self::JetstreamApiUnreachable

@@ -188,7 +188,7 @@ pub struct Rebalance {
     pub leaders_only: bool,
     /// The nodes that give up their leaders and get no further replica.
     pub slow_nodes: Vec<String>,
-    /// Maximum time for all moves.
+    /// Maximum time in which no messages are copied.
     pub timeout: Duration,
 }
 

@@ -6,6 +6,7 @@
 
 mod build;
 mod compare;
+mod copy_progress;
 pub mod declared;
 mod divergence;
 mod gate;
@@ -34,6 +35,7 @@ use serde::{Deserialize, Serialize};
 
 pub use build::{AssignedStreams, StreamServerResponses};
 pub use compare::{DataRegression, DataRegressionKind, DataSafetyReport};
+pub use copy_progress::CopyProgress;
 pub use gate::{GateBaseline, GateCheck, GateVerdict};
 pub use history::{StreamHistory, StreamHistoryEvidence, StreamRollback};
 pub use name_list::{format_name_list, format_short_name_list, max_list_len, show_full_lists};

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use forest_core::streams::{InventoryStream, StreamInventory};
+use forest_core::streams::{CopyProgress, InventoryStream, StreamInventory};
 use tokio::time::Instant;
 
 use super::plan::{MoveInputs, MoveStep, next_step};
@@ -43,10 +43,9 @@ pub(super) struct StreamMoveTracker {
     /// The last request, and the earliest time at which it is repeated.
     last_request: Option<(MoveRequest, Instant)>,
     refused_since: Option<Instant>,
-    /// The descriptions of the accepted requests. Like `copied`, they are bounded, so a loop cannot hide a stall.
+    /// The descriptions of the accepted requests. Like the progress of `copies`, they are bounded, so a loop cannot hide a stall.
     accepted: BTreeSet<String>,
-    /// The highest sequence number that each node has reported, counted up to that of the first reading.
-    copied: BTreeMap<String, u64>,
+    copies: CopyProgress,
     progressed_at: Instant,
 }
 
@@ -66,7 +65,7 @@ impl StreamMoveTracker {
             last_request: None,
             refused_since: None,
             accepted: BTreeSet::new(),
-            copied: BTreeMap::new(),
+            copies: CopyProgress::default(),
             progressed_at: Instant::now(),
         }
     }
@@ -144,13 +143,8 @@ impl StreamMoveTracker {
                 previous.replication.leader.clone().or_else(|| first.replication.leader.clone());
         }
         self.leader_at_growth.take_if(|old| group.leader.as_ref().is_some_and(|leader| leader != old));
-        let start_seq = first.contents.unwrap_or_default().last_seq;
-        for replica in &stream.replication.replicas {
-            let seq = replica.contents.unwrap_or_default().last_seq.min(start_seq);
-            if self.copied.get(&replica.node_id) < Some(&seq) {
-                self.copied.insert(replica.node_id.clone(), seq);
-                self.progressed_at = Instant::now();
-            }
+        if self.copies.observe([stream]) {
+            self.progressed_at = Instant::now();
         }
     }
 
@@ -189,7 +183,7 @@ impl StreamMoveTracker {
                 self.refused_since = None;
                 if self.accepted.insert(request.to_string()) {
                     // A node that had a replica earlier may now get an empty one.
-                    self.copied.clear();
+                    self.copies = CopyProgress::default();
                     self.progressed_at = Instant::now();
                 }
                 request.repeat_delay()

@@ -6,13 +6,14 @@ use std::time::Duration;
 
 use forest_core::reason::Reason;
 use forest_core::rpc::Rebalance;
-use forest_core::streams::{BalanceOptions, BalancePlan, LeaderTransfer, ReplicaMove};
+use forest_core::streams::{BalanceOptions, BalancePlan, CopyProgress, LeaderTransfer, ReplicaMove};
 use forest_core::wait::Poller;
 use forest_jetstream::error::NatsServerRequestError;
 use forest_jetstream::mover::{MoveStatus, ReplicaGoal, ReplicaGoals, ReplicaMover, ReplicaMoverOptions};
 use forest_jetstream::observer::wait_for_outage;
 
 use super::ControlOperation;
+use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::fault::Fault;
 use crate::servers::engine::EngineProperties;
 use crate::servers::engine::nimsforest::stream_names::HOLDER_MANAGED_STREAMS;
@@ -31,10 +32,8 @@ impl ControlOperation {
     pub(super) async fn rebalance(&mut self, request: &Rebalance) -> Result<BalancePlan, Fault> {
         let streams = self.daemon.streams.clone();
         let cause = tokio::select! {
-            result = tokio::time::timeout(request.timeout, self.plan_and_balance(request)) => match result {
-                Ok(result) => return result,
-                Err(_) => format!("timed out after {} s", request.timeout.as_secs()),
-            },
+            result = self.plan_and_balance(request) => return result,
+            () = wait_for_timeout(&streams, request) => format!("timed out after {} s", request.timeout.as_secs()),
             outage = wait_for_outage(&streams, &[]) => outage,
         };
         Err(incomplete(format!("{cause} while {}", self.last_note)))
@@ -131,13 +130,26 @@ impl ControlOperation {
         goals: &ReplicaGoals,
         activity: &str,
     ) -> Result<(), Fault> {
-        let result = mover.reach(goals, |_, statuses| {
+        let mut copies = CopyProgress::default();
+        let result = mover.reach(goals, |inventory, statuses| {
+            copies.observe(inventory.streams.iter().filter(|stream| goals.contains_key(&stream.name)));
             let mut pending = statuses.iter().filter(|(_, status)| matches!(status, MoveStatus::Pending(_)));
             if let Some((stream, _)) = pending.next() {
-                self.note(format!("{activity}: {}", stream.escape_debug()));
+                self.note(format!("{activity}: {}", copies.describe(&stream.escape_debug().to_string())));
             }
         });
         result.await.map_err(|err| incomplete(format!("failed while {activity}: {err}")))
+    }
+}
+
+/// Returns once the timeout of `request` has passed. It starts again whenever a replica gets more of its messages.
+async fn wait_for_timeout(streams: &StreamInventoryGatherer, request: &Rebalance) {
+    let mut poller = Poller::new(request.timeout, POLL_INTERVAL);
+    let mut copies = CopyProgress::default();
+    while poller.pause().await {
+        if !request.leaders_only && copies.observe(&streams.gather().await.streams) {
+            poller.record_progress();
+        }
     }
 }
 

@@ -133,13 +133,15 @@ impl ControlOperation {
     }
 
     /// Waits until no restart is pending and the engine is healthy. With `must_be_active`, the healthy standby server
-    /// that runs while NimsForest's next start is prepared does not count.
+    /// that runs while NimsForest's next start is prepared does not count. Nor does the time until the engine has loaded
+    /// its store, so `deadline` is postponed while it does.
     pub(super) async fn wait_for_healthy_engine(
         &mut self,
-        deadline: Instant,
+        mut deadline: Instant,
         must_be_active: bool,
     ) -> Result<HealthReport, Fault> {
         let start = Instant::now();
+        let timeout = deadline.saturating_duration_since(start);
         let stabilization_delay = EngineProperties::of(&self.daemon.settings).stabilization_delay;
         let initial_restarts = self.report().engine.restarts;
         let mut pids = BTreeSet::new();
@@ -168,6 +170,13 @@ impl ControlOperation {
             let starts = report.engine.restarts.saturating_sub(initial_restarts).max(pids.len() as u64 / 2);
             let keeps_failing =
                 starts >= MAX_ENGINE_STARTS && !report.checks[HealthCheckName::EngineProcess].is_settled();
+
+            let server = &report.checks[HealthCheckName::NatsServer];
+            if server.has_reason(Reason::StoreLoading) && starts < MAX_ENGINE_STARTS {
+                deadline = Instant::now() + timeout;
+                self.note(server.cause(report.forest_id.as_str()));
+            }
+
             // A script that did not load stays so until the next start.
             let has_failed_start =
                 is_restarted && report.nimsforest_start.is_some_and(|start| start.error.is_some());

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use forest_core::reason::Reason;
 use forest_core::streams::{
-    InventoryCompleteness, InventoryStream, NODE_TAG_PREFIX, StreamInventory, format_name_list,
+    CopyProgress, InventoryCompleteness, InventoryStream, NODE_TAG_PREFIX, StreamInventory, format_name_list,
 };
 use forest_core::wait::Poller;
 use forest_jetstream::client::{CachedNatsClient, NatsClient};
@@ -73,6 +73,7 @@ struct PendingStream {
     original_count: usize,
     /// Whether the mover has been given the stream.
     is_started: bool,
+    /// The time at which the stream became pending, or at which a copy last advanced.
     since: Instant,
 }
 
@@ -123,6 +124,7 @@ struct EvacuationAttempt {
     checking_since: Option<Instant>,
     has_passed_check: bool,
     pending: BTreeMap<String, PendingStream>,
+    copies: CopyProgress,
     /// The streams that cannot be moved, with the reasons.
     unmovable: BTreeMap<String, String>,
     mover: Option<ReplicaMover>,
@@ -333,7 +335,7 @@ impl EvacuationAttempt {
         let was_idle = std::mem::replace(&mut self.was_idle, self.pending.is_empty());
         let awaited = if !self.pending.is_empty() {
             let names: Vec<_> = self.pending.keys().cloned().collect();
-            format!("streams still to be moved: {}", format_name_list(&names))
+            format!("streams still to be moved: {}", self.copies.describe(&format_name_list(&names)))
         } else if !was_idle {
             "confirming that no stream is left".to_owned()
         } else if self.awaits_release(context.settings).await {
@@ -458,6 +460,9 @@ impl EvacuationAttempt {
                 },
                 None => continue,
             };
+            if self.copies.observe([stream]) {
+                pending.since = Instant::now();
+            }
             if !is_self_managed && (1..pending.original_count).contains(&configured.count) {
                 insert_sorted(&mut request.scaled_down, &stream.name);
             }

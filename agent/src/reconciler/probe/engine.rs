@@ -2,15 +2,17 @@
 //! the results.
 
 use std::net::SocketAddr;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use forest_core::id::NodeId;
-use forest_core::nats_monitor::Varz;
+use forest_core::nats_monitor::{Healthz, Varz};
+use forest_core::platform::proc;
 use forest_jetstream::client::{CachedNatsClient, NatsClient, PubSubRoundTripResult};
 use forest_jetstream::error::{NatsResult, NatsServerRequestError};
 use forest_jetstream::liveness::{self, PortProbeResult};
 use forest_jetstream::monitor::{MonitoringClient, dial_address};
 
+use super::store_load::StoreLoadMonitor;
 use crate::node::EngineProbeResult;
 use crate::servers::engine::nimsforest::client_port;
 
@@ -34,6 +36,8 @@ pub struct EngineHealthProber {
     pub pid: Option<u32>,
     /// Cached pid and client port of a process whose `/varz` reports port 0.
     discovered_port: Option<(u32, u16)>,
+    /// The pid and the reads of a process that has not finished starting.
+    store_load: Option<(u32, StoreLoadMonitor)>,
 }
 
 impl EngineHealthProber {
@@ -42,7 +46,14 @@ impl EngineHealthProber {
     pub fn new(request_timeout: Duration) -> Result<Self, reqwest::Error> {
         let monitor = MonitoringClient::new(request_timeout)?;
         let nats_client = CachedNatsClient::default();
-        Ok(Self { monitor, nats_client, client_address: None, pid: None, discovered_port: None })
+        Ok(Self {
+            monitor,
+            nats_client,
+            client_address: None,
+            pid: None,
+            discovered_port: None,
+            store_load: None,
+        })
     }
 
     pub(super) fn connected_client(&self) -> Option<&NatsClient> {
@@ -124,6 +135,7 @@ impl EngineHealthProber {
         EngineProbeResult {
             node: target.node.clone(),
             started_alone,
+            loaded_bytes: self.measure_store_load(&healthz),
             varz,
             healthz,
             jsz,
@@ -132,6 +144,22 @@ impl EngineHealthProber {
             api,
             port_status,
         }
+    }
+
+    /// Returns the bytes that the engine has read, if it is still loading its store.
+    fn measure_store_load(&mut self, healthz: &NatsResult<Healthz>) -> Option<u64> {
+        let pid = self.pid?;
+        let has_started = healthz.as_ref().is_ok_and(|health| !health.is_starting());
+        self.store_load.take_if(|(loading_pid, _)| has_started || *loading_pid != pid);
+
+        // A busy server can miss a probe, which leaves it in the state that it last reported.
+        if healthz.as_ref().is_ok_and(Healthz::is_starting) && self.store_load.is_none() {
+            self.store_load = Some((pid, StoreLoadMonitor::default()));
+        }
+
+        let (_, monitor) = self.store_load.as_mut()?;
+        let bytes = proc::bytes_read(pid).ok()?;
+        monitor.record(bytes, Instant::now()).then_some(bytes)
     }
 
     /// Finds out whether the engine's ports respond at all, after a request has failed.

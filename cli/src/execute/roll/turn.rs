@@ -16,6 +16,7 @@ use tokio::time::Instant;
 use crate::error::CliError;
 use crate::execute::{Executor, OperationError};
 use crate::observe::members::MemberWait;
+use crate::observe::node_progress::NodeProgressWatch;
 use crate::observe::state::is_engine_running;
 use crate::plan::{NodeChange, RollingChange};
 use crate::sanitize;
@@ -182,12 +183,16 @@ impl<'a> NodeTurn<'a> {
         members.retain(|member| {
             member == node || self.before.as_ref().is_some_and(|before| has_route(before, member))
         });
+        let watch = NodeProgressWatch::default();
         let result = MemberWait { members: &members, timeout }.until(ask, |responses| {
             let mut silent =
                 responses.latest.iter().filter(|(_, response)| response.is_silent()).map(|(id, _)| id);
             let Some((_, report)) = responses.answers().find(|(id, _)| *id == node) else {
                 return responses.end_if(silent.any(|id| id == node), Err(silence_error(node)));
             };
+            if watch.observe(report).is_some() {
+                responses.record_progress();
+            }
             match (judge(report), silent.find(|peer| !has_route(report, peer))) {
                 (Break(result), _) => Break(Ok(result)),
                 (Continue(_), Some(dead)) => Break(Err(silence_error(dead))),

@@ -18,6 +18,8 @@ pub enum WaitKind {
     Boot,
     /// The state also occurs when all goes well.
     Normal,
+    /// Slow work is making progress, so the wait does not time out.
+    Progress,
     /// Something has gone wrong.
     Fault,
 }
@@ -28,6 +30,7 @@ impl WaitKind {
         Duration::from_secs(match self {
             Self::Boot => 90,
             Self::Normal => 30,
+            Self::Progress => 5,
             // A single probe can catch a node between two states.
             Self::Fault => 2,
         })

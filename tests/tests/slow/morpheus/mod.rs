@@ -22,6 +22,7 @@ mod route_pooling;
 mod route_tls;
 mod scenarios;
 mod server_options;
+mod slow_servers;
 mod stalled_sources;
 mod stop;
 mod streams;

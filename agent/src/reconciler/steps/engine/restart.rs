@@ -18,6 +18,7 @@ use crate::fault::Fault;
 use crate::host::engine_dir::EngineOwnedDir;
 use crate::host::service_user::ServiceUser;
 use crate::host::state_file::StateFileKind;
+use crate::membership::gate::NodeGate;
 use crate::membership::inputs::MembershipPlanWithInputs;
 use crate::membership::restart_order::{RollingRestartAction, RollingRestartInputs, next_restart_action};
 use crate::node::{DetectedServerHang, NatsServerHangKind, ObservedClusterMember};
@@ -32,8 +33,10 @@ use crate::servers::witness;
 /// Maximum wait for the restarted engine to become ready, before other nodes may restart theirs. It is longer than an
 /// election.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(45);
-/// Maximum wait for one more of the restarted engine's replicas. Other nodes wait only until its join slot expires.
+/// Maximum wait for the restarted engine's replicas to make progress.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(120);
+/// Maximum wait for them in all. Other nodes ignore an older join slot, and the step must release it before its own timeout.
+const SLOT_HOLD_TIMEOUT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -199,7 +202,7 @@ impl EngineReconcileStep {
         if holds_slot {
             // The next node restarts as soon as the slot is free.
             if let Some(restarts) = &self.restarts
-                && let Err(fault) = restarts.gate.check(CATCH_UP_TIMEOUT, drop).await
+                && let Err(fault) = check_gate_while_holding_slot(&restarts.gate).await
             {
                 tracing::warn!(
                     cause = fault.message,
@@ -233,6 +236,13 @@ impl EngineReconcileStep {
             !lame_duck::is_alive(pid) && monitor.jsz(self.settings.listen.monitor).await.is_ok_and(is_serving)
         };
         Poller::new(RESTART_TIMEOUT, POLL_INTERVAL).until_true(has_restarted).await;
+    }
+}
+
+async fn check_gate_while_holding_slot(gate: &NodeGate) -> Result<(), Fault> {
+    match tokio::time::timeout(SLOT_HOLD_TIMEOUT, gate.check(CATCH_UP_TIMEOUT, drop)).await {
+        Ok(result) => result,
+        Err(_) => Err(Fault::new(Reason::ReplicasBehind, "the replicas are still catching up")),
     }
 }
 

@@ -13,8 +13,8 @@ pub struct ReplicaGoal {
     /// The servers that must end up without a replica. If there are any, the stream does not grow, and it is left with
     /// one replica if no request can keep a new one off them. Its journal then has the original count.
     pub avoid: BTreeSet<String>,
-    /// The node that gets the replica of an avoided server. This needs the system account. By default, the meta leader
-    /// chooses.
+    /// The node that gets the replica of an avoided server. This needs the system account, and 2.15 for an interest
+    /// stream. By default, the meta leader chooses.
     pub destination: Option<String>,
     /// The node that leads the stream. It must have a replica already, unless the stream ends with only one.
     pub leader: Option<String>,

@@ -299,10 +299,18 @@ impl MoveInputs<'_> {
         let unwanted: Vec<_> =
             self.goal.avoid.iter().map(String::as_str).chain(unread).filter(is_free).collect();
         let has_free_node = self.inventory.node_ids().filter(is_free).any(|node| !unwanted.contains(&node));
+        // Before 2.15, `STREAM.MOVE` takes the consumers off the old server before the messages are copied, and an interest
+        // stream then drops the rest. Scaling and a peer-remove lose nothing (measured with 2.12.8).
+        let move_loses_messages =
+            self.stream.has_interest_retention() && protocol != ReplicaProtocol::Migrating;
         // `STREAM.MOVE` never finishes between 2.12.8 and 2.15.1.
-        let can_move = self.has_system_account && protocol != ReplicaProtocol::Mixed;
+        let can_move = self.has_system_account && protocol != ReplicaProtocol::Mixed && !move_loses_messages;
         if let Some(destination) = &self.goal.destination {
             self.ensure_one_protocol()?;
+            if move_loses_messages {
+                let cause = "moving an interest stream to a given node needs nats-server 2.15 or newer";
+                return Err(MoveStep::Blocked(cause.to_owned()));
+            }
             // NimsForest's server has no tag, so it can be selected only by excluding the others.
             let tags = match self.inventory.nimsforest_node.as_ref() == Some(destination) {
                 true => excluding(self.inventory.node_ids().filter(|node| node != destination)),
@@ -340,7 +348,7 @@ impl MoveInputs<'_> {
             self.ensure_leader_stays()?;
             self.ensure_fit_to_copy()?;
             self.ensure_consumers_survive_peer_remove()?;
-            return send(MoveRequest::PeerRemove(from));
+            return self.add_replica(MoveRequest::PeerRemove(from));
         }
         // Only the leader's replica is certain to stay in a scale-down.
         self.shrink_to(1)

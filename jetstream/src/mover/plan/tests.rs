@@ -241,6 +241,20 @@ fn interest_stream_gets_new_replicas_with_limits_retention_and_then_its_own_back
 }
 
 #[test]
+fn interest_stream_is_not_moved_by_the_servers_before_2_15() {
+    let interest = |servers| on_2_12(servers).with("retention", "interest").durable(servers, 0).tagged();
+    let off_a = &ReplicaGoal::default().avoiding(["a"]);
+    interest("a").expect(off_a, "to 2 replicas");
+    interest("abc").expect(off_a, "making b its leader");
+    interest("bac").expect(off_a, "PeerRemove");
+    interest("bac").named("bac", 0).expect(off_a, "to 1 replica");
+    Situation { dead: "d", ..interest("a") }.expect(off_a, "d does not respond");
+
+    let to_d = &ReplicaGoal { destination: Some("d".to_owned()), ..off_a.clone() };
+    interest("abc").expect(to_d, "Blocked");
+}
+
+#[test]
 fn journal_is_undone_unless_the_application_has_chosen_another_count() {
     let undo = &ReplicaGoal::default();
     on_2_12("ab").with("metadata", journal(1, 2)).expect(undo, "count: 1, journal: None");

@@ -71,6 +71,10 @@ const ROWS: [MoveRow; 7] = [
         name: "to a given node",
         has_system_account: true,
         goal: |stream| {
+            // Only a rebalance names a destination, and it leaves these streams alone.
+            if stream.has_interest_retention() {
+                return ReplicaGoal::default();
+            }
             let free = NODES.into_iter().find(|node| stream.replication.replica_on(node).is_none());
             ReplicaGoal { destination: free.map(str::to_owned), ..ReplicaGoal::default() }
                 .avoiding(&stream.replication.leader)

@@ -507,10 +507,13 @@ impl StreamConfig {
     /// Returns whether retention, limits or rollups remove the stream's messages.
     #[must_use]
     pub fn removes_messages(&self) -> bool {
-        !self.has_limits_retention()
-            || self.removes_oldest_messages()
-            || self.max_msgs_per_subject > 0
-            || self.allow_rollup_hdrs
+        !self.has_limits_retention() || self.expires_messages() || self.displaces_messages()
+    }
+
+    /// Returns whether a new message can remove older ones, through a limit on their number or size, or as a rollup.
+    #[must_use]
+    pub fn displaces_messages(&self) -> bool {
+        self.max_msgs > 0 || self.max_bytes > 0 || self.max_msgs_per_subject > 0 || self.allow_rollup_hdrs
     }
 
     /// Returns whether messages are removed when they reach an age.

@@ -290,6 +290,7 @@ impl StreamServerResponses {
             replication,
             settings: best
                 .map(|best| ConsumerSettings::from_info(best, stream.map(|stream| stream.name.as_str()))),
+            filters: best.iter().flat_map(|best| best.config.filters()).map(str::to_owned).collect(),
             progress: best.map(|best| ConsumerProgress {
                 delivered_seq: best.delivered.stream_seq,
                 ack_floor_seq: best.ack_floor.stream_seq,
@@ -425,6 +426,7 @@ pub(super) fn stream_settings(name: &str, stream: &StreamDetail) -> StreamSettin
         subjects: config.subjects.clone(),
         removes_messages: config.removes_messages(),
         expires_messages: config.expires_messages(),
+        displaces_messages: config.displaces_messages(),
         allows_schedules: config.allows_schedules(),
         start_drops_permanent_messages: config.applies_max_age_at_start()
             && (config.allow_msg_ttl || config.mirror.is_some() || !config.sources.is_empty()),

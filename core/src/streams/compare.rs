@@ -12,6 +12,7 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::interest::count_lost_messages;
 use super::name_list::join_bounded;
 use super::plan::format_subject;
 use super::{
@@ -233,7 +234,11 @@ fn lost_messages(stream: &InventoryStream, current: &InventoryStream) -> Option<
     current.replication.leader.as_ref()?;
     let before = stream.contents?;
     let after = current.contents?;
-    let missing = min_message_count(stream, current, before, after).saturating_sub(after.messages);
+    let missing = if current.is_interest_stream() {
+        count_lost_messages(stream, current)
+    } else {
+        min_message_count(stream, current, before, after).saturating_sub(after.messages)
+    };
     let lacking = || (missing > 0).then(|| format!("lacks {}", format_count(missing, "message")));
     Some((DataRegressionKind::Lost, describe_rewind(stream, current).or_else(lacking)?))
 }

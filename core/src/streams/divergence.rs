@@ -1,13 +1,15 @@
 //! Identifies the replicas of a stream that have diverged from the others, by their message counts.
 //!
 //! Servers are never read at exactly the same moment, so the counts of a busy stream differ all the time. A replica is
-//! suspected only if two readings, a short time apart, rule that explanation out.
+//! suspected only if two readings, a short time apart, rule that explanation out. The replicas of an interest stream may
+//! also [differ](super::interest) in messages that no consumer needs.
 
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeSet;
 
+use super::interest::count_needed_messages;
 use super::{ReplicaSuspicion, StreamInventory, StreamServerResponses};
 use crate::nats_monitor::{StreamConfig, StreamDetail, StreamState};
 
@@ -40,11 +42,16 @@ impl StreamInventory {
             };
             let newest_seq = earlier.values().map(|report| report.state.last_seq).max().unwrap_or_default();
             let read_twice = |node: &str| ReplicaReadings::new(earlier.get(node)?, later.get(node)?);
+            let is_interest_stream = stream.is_interest_stream();
+            // The consumers are read at other moments than a replica, so only what both readings show counts.
+            let needed = || count_needed_messages(earlier).min(count_needed_messages(later));
+
             let replicas = &mut stream.replication.replicas;
             let all: Vec<_> = replicas.iter().filter_map(|replica| read_twice(&replica.node_id)).collect();
             for replica in replicas {
                 if let Some(own) = read_twice(&replica.node_id)
                     && all.iter().any(|other| own.lacks_messages_of(other, newest_seq))
+                    && (!is_interest_stream || own.most_messages(newest_seq) < needed())
                 {
                     replica.suspicion.get_or_insert(ReplicaSuspicion::MessageCount);
                 }
@@ -65,6 +72,11 @@ impl<'a> ReplicaReadings<'a> {
     fn new(earlier: &'a StreamDetail, later: &StreamDetail) -> Option<Self> {
         let readings = Self { config: &earlier.config, earlier: earlier.state, later: later.state };
         (earlier.created == later.created).then_some(readings)
+    }
+
+    /// Returns the most messages that this replica can have held between the readings, had it been at `newest_seq` or later.
+    fn most_messages(&self, newest_seq: u64) -> u64 {
+        self.later.last_seq.max(newest_seq).saturating_sub(removed(self.earlier))
     }
 
     /// Returns whether this replica lacks messages that `other` has. `newest_seq` is the highest last sequence number

@@ -11,6 +11,7 @@ pub mod declared;
 mod divergence;
 mod gate;
 mod history;
+mod interest;
 mod name_list;
 mod placement_tags;
 mod plan;
@@ -229,6 +230,9 @@ pub struct StreamSettings {
     pub removes_messages: bool,
     /// Whether messages are removed when they reach an age.
     pub expires_messages: bool,
+    /// Whether a new message can remove older ones, through a limit on their number or size, or as a rollup.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub displaces_messages: bool,
     /// Whether messages may be scheduled.
     #[serde(default)]
     pub allows_schedules: bool,
@@ -298,6 +302,9 @@ pub struct InventoryConsumer {
     pub replication: ReplicationState,
     /// The consumer's configuration, or `null` if the consumer is offline and not known to be transient.
     pub settings: Option<ConsumerSettings>,
+    /// The consumer's subject filters. It is empty if the consumer receives every message, or is offline.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub filters: Vec<String>,
     /// The consumer's position, or `null` if the consumer is offline.
     pub progress: Option<ConsumerProgress>,
 }
@@ -526,6 +533,12 @@ impl InventoryStream {
     #[must_use]
     pub fn has_interest_retention(&self) -> bool {
         self.settings.as_ref().is_some_and(|settings| settings.retention == "interest")
+    }
+
+    /// Returns whether the stream has interest retention, or gets it back after a move.
+    fn is_interest_stream(&self) -> bool {
+        self.has_interest_retention()
+            || self.settings.as_ref().is_some_and(|settings| settings.interest_suspended)
     }
 
     /// Returns whether the stream sources messages from other streams.

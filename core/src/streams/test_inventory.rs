@@ -131,6 +131,7 @@ pub(crate) fn consumer(name: &str, replicas: &str, acknowledged: u64) -> Invento
         name: name.to_owned(),
         replication,
         settings: is_online.then_some(settings),
+        filters: Vec::new(),
         progress: is_online.then_some(progress),
     }
 }

@@ -141,3 +141,49 @@ fn loss_that_the_plan_announced_is_no_regression() {
     let plan = DataSafetyPlan::new(&before, &ServerOperation::Restart { nodes: vec!["n1".to_owned()] });
     assert_eq!(before.regressions_in(&forest("+", Vec::new()), &plan, ELAPSED), []);
 }
+
+/// Returns an interest stream with the messages `first_seq` to `last_seq`. Its consumer has finished those up to `finished`.
+fn interest_stream(first_seq: u64, last_seq: u64, finished: u64) -> InventoryStream {
+    let mut stream = configured_stream("S", "+", json!({"retention": "interest"}));
+    set_messages(&mut stream, first_seq, last_seq, 0);
+
+    let mut reader = consumer("reader", "+", finished);
+    reader.progress.as_mut().unwrap().undelivered = last_seq - finished.max(first_seq - 1);
+    stream.consumers.push(reader);
+    stream
+}
+
+#[test]
+fn interest_stream_may_drop_the_messages_that_no_consumer_needs() {
+    let exhausted = interest_stream(10, 100, 10);
+    assert_eq!(regressions(vec![exhausted.clone()], vec![interest_stream(11, 100, 10)]), [""; 0]);
+    assert_eq!(regressions(vec![exhausted], vec![interest_stream(151, 300, 150)]), [""; 0]);
+
+    let mut filtered = interest_stream(1, 5, 0);
+    filtered.consumers[0].filters.push("S.a".to_owned());
+    let with_contents = |messages, last_seq| {
+        let contents = Some(StreamContents { messages, bytes: 0, first_seq: 1, last_seq });
+        vec![InventoryStream { contents, ..filtered.clone() }]
+    };
+    assert_eq!(regressions(with_contents(6, 6), with_contents(5, 6)), [""; 0]);
+    assert_eq!(regressions(with_contents(5, 5), with_contents(5, 90)), [""; 0]);
+    assert_eq!(regressions(vec![interest_stream(1, 90, 0)], with_contents(5, 90)), [""; 0]);
+}
+
+#[test]
+fn interest_stream_must_keep_unread_messages_unless_a_limit_removes_them() {
+    let before = interest_stream(1, 100, 0);
+    for (last_seq, finished, lost) in [(100, 0, 90), (216, 0, 90), (100, 20, 70)] {
+        let after = interest_stream(91, last_seq, finished);
+        assert_eq!(regressions(vec![before.clone()], vec![after]), [format!("S lacks {lost} messages")]);
+    }
+
+    for (limit, last_seq, is_lost) in
+        [("max_age", 100, false), ("max_msgs", 190, false), ("max_msgs", 100, true)]
+    {
+        let settings = configured_stream("S", "+", json!({"retention": "interest", limit: 100})).settings;
+        let limited = |stream| vec![InventoryStream { settings: settings.clone(), ..stream }];
+        let found = regressions(limited(before.clone()), limited(interest_stream(91, last_seq, 0)));
+        assert_eq!(found.len(), usize::from(is_lost), "{limit} {last_seq}");
+    }
+}

@@ -142,3 +142,31 @@ fn diverged_stream_is_reported_with_its_node_once_the_suspicion_has_lasted() {
     assert_eq!(problems[0].describe_with_nodes(), "n3: 1 stream has replicas that differ: ORDERS");
     assert!(problems[0].remedy("grove", false).next.contains("morpheus stream verify grove --repair"));
 }
+
+/// Returns the suspects of an idle interest stream, whose consumers `n1` leads. Each has a filter and a backlog.
+fn interest_suspects(messages: [u64; 3], consumers: &[(Option<&str>, u64)]) -> String {
+    let mut responses = reading(&json!({"retention": "interest"}), messages.map(|count| (1, 10, count)));
+    let leader = &mut responses.servers.get_mut("n1").unwrap().account_details[0].stream_detail[0];
+    for (number, (filter, backlog)) in consumers.iter().enumerate() {
+        let consumer = json!({
+            "name": number.to_string(), "config": {"filter_subject": filter}, "num_pending": backlog,
+            "cluster": {"leader": "n1"},
+        });
+        leader.consumer_detail.push(serde_json::from_value(consumer).unwrap());
+    }
+
+    let mut inventory = StreamInventory::build(&responses, &AssignedStreams::Listed([].into()));
+    inventory.mark_unequal_counts(&responses, &responses);
+    inventory.streams[0].suspect_replicas().join(",")
+}
+
+#[test]
+fn replica_of_an_interest_stream_is_suspect_only_if_it_lacks_what_consumers_need() {
+    assert_eq!(interest_suspects([0, 0, 1], &[]), "");
+    assert_eq!(interest_suspects([5, 5, 6], &[(Some("I.a"), 5)]), "");
+    assert_eq!(interest_suspects([5, 5, 6], &[(Some("I.a"), 3), (Some("I.*"), 5)]), "");
+
+    assert_eq!(interest_suspects([5, 4, 6], &[(Some("I.a"), 5)]), "n2");
+    assert_eq!(interest_suspects([8, 7, 9], &[(Some("I.a"), 5), (Some("I.b"), 3)]), "n2");
+    assert_eq!(interest_suspects([4, 10, 10], &[(None, 4)]), "n1");
+}

@@ -141,10 +141,17 @@ fn find_shortfall(record: &StreamBackupRecord, stream: &InventoryStream) -> Opti
         return Some("it does not have its replicas".to_owned());
     }
     let leader = stream.contents.unwrap_or_default();
+    let backlog = stream.largest_consumer_lag().map_or(0, |(_, lag)| lag);
     for replica in &stream.replication.replicas {
         let is_complete = replica.contents.is_some_and(|contents| {
+            // Each replica of an interest stream removes the messages that no consumer needs at its own time.
+            let has_needed_messages = stream.has_interest_retention()
+                && replica.suspicion.is_none()
+                && contents.messages >= backlog;
             contents.last_seq >= record.contents.last_seq
-                && (contents.last_seq != leader.last_seq || contents.messages == leader.messages)
+                && (contents.last_seq != leader.last_seq
+                    || contents.messages == leader.messages
+                    || has_needed_messages)
         });
         if !is_complete {
             let messages = replica.contents.unwrap_or_default().messages;

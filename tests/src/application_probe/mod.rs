@@ -6,6 +6,7 @@
 
 mod bucket;
 mod ingress;
+mod interest;
 mod login;
 mod mqtt;
 mod payments;
@@ -15,6 +16,7 @@ mod websocket;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
+use async_nats::jetstream::stream::RetentionPolicy::Limits;
 use tokio::time::timeout;
 
 pub use self::login::ExternalLogin;
@@ -25,6 +27,10 @@ use crate::wait::sleep_poll_intervals;
 pub const REPLICATED_STREAM: &str = "PROBE_REPLICATED";
 /// The probe's stream with one replica.
 pub const SINGLE_STREAM: &str = "PROBE_SINGLE";
+/// The probe's interest stream that has as many replicas as [`REPLICATED_STREAM`].
+pub const INTEREST_STREAM: &str = "PROBE_INTEREST";
+/// The interest stream with one replica that [`ApplicationProbe::add_single_interest_stream`] creates.
+pub const SINGLE_INTEREST_STREAM: &str = "PROBE_R1_INTEREST";
 /// The stream of the probe's KV bucket.
 pub const BUCKET_STREAM: &str = "KV_probe";
 /// The stream in which nats-server keeps retained MQTT messages.
@@ -58,6 +64,8 @@ impl ProbeFailure {
 pub struct ApplicationProbe {
     replicated: stream::StreamRecord,
     single: stream::StreamRecord,
+    interest: interest::InterestRecord,
+    single_interest: Option<interest::InterestRecord>,
     bucket: bucket::BucketRecord,
     retained: mqtt::RetainedMessageRecord,
     payments: Option<payments::PaymentRecord>,
@@ -72,8 +80,10 @@ impl ApplicationProbe {
     #[must_use]
     pub fn install(client: &BlockingJetStreamTestClient, replicas: usize, runs_nimsforest: bool) -> Self {
         client.run(async |js| Self {
-            replicated: stream::StreamRecord::create(&js, REPLICATED_STREAM, replicas).await,
-            single: stream::StreamRecord::create(&js, SINGLE_STREAM, 1).await,
+            replicated: stream::StreamRecord::create(&js, REPLICATED_STREAM, replicas, Limits).await,
+            single: stream::StreamRecord::create(&js, SINGLE_STREAM, 1, Limits).await,
+            interest: interest::InterestRecord::create(&js, INTEREST_STREAM, replicas).await,
+            single_interest: None,
             bucket: bucket::BucketRecord::create(&js, replicas).await,
             retained: mqtt::RetainedMessageRecord::default(),
             payments: runs_nimsforest.then(payments::PaymentRecord::default),
@@ -104,7 +114,7 @@ impl ApplicationProbe {
         failures
     }
 
-    /// Like [`Self::run`], for only the two streams and their consumers.
+    /// Like [`Self::run`], for only the streams and their consumers.
     pub fn run_streams(&mut self, clients: &[BlockingJetStreamTestClient]) -> Vec<ProbeFailure> {
         let check = |record: &mut stream::StreamRecord| {
             // The stream's leader answers these reads, whichever node the client is connected to.
@@ -113,30 +123,63 @@ impl ApplicationProbe {
             });
             ProbeFailure::from_result(record.name, result)
         };
-        [&mut self.replicated, &mut self.single].into_iter().filter_map(check).collect()
+        let mut failures: Vec<_> =
+            [&mut self.replicated, &mut self.single].into_iter().filter_map(check).collect();
+
+        for record in std::iter::once(&mut self.interest).chain(&mut self.single_interest) {
+            let result = clients[0].run(async |js| record.check(&js).await);
+            failures.extend(ProbeFailure::from_result(record.work.name, result));
+        }
+        failures
     }
 
-    /// Runs `work` while both streams are written and read through `client`. Requests may fail meanwhile, but the next
+    /// Runs `work` while the streams are written and read through `client`. Requests may fail meanwhile, but the next
     /// run checks all that were acknowledged.
     pub fn with_traffic<T>(&mut self, client: &BlockingJetStreamTestClient, work: impl FnOnce() -> T) -> T {
+        let mut records = vec![&mut self.replicated, &mut self.single, &mut self.interest.work];
+        if let Some(record) = &mut self.single_interest {
+            records.push(&mut record.work);
+        }
+
         std::thread::scope(|scope| {
             // The senders are also dropped by a panic, which must end the threads.
-            let _senders = [&mut self.replicated, &mut self.single].map(|record| {
+            let mut senders = Vec::new();
+            for record in records {
                 let (sender, receiver) = mpsc::channel::<()>();
                 scope.spawn(move || {
                     while receiver.recv_timeout(TRAFFIC_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                         let _ = client.run(async |js| timeout(TRAFFIC_TIMEOUT, record.exchange(&js)).await);
                     }
                 });
-                sender
-            });
+                senders.push(sender);
+            }
             work()
         })
     }
 
+    /// Waits until the consumers of [`INTEREST_STREAM`] have followed it to `replicas` replicas, as a publisher must after
+    /// the stream was scaled without the agents.
+    pub fn wait_for_interest_consumers(&self, client: &BlockingJetStreamTestClient, replicas: usize) {
+        client.run(async |js| self.interest.wait_for_consumers(&js, replicas).await);
+    }
+
+    /// Creates [`SINGLE_INTEREST_STREAM`] unless it exists, and starts an empty record of it. It is optional, because it
+    /// makes a second node indispensable.
+    pub fn add_single_interest_stream(&mut self, client: &BlockingJetStreamTestClient) {
+        let record =
+            client.run(async |js| interest::InterestRecord::create(&js, SINGLE_INTEREST_STREAM, 1).await);
+        self.single_interest = Some(record);
+    }
+
+    /// Stops using [`SINGLE_INTEREST_STREAM`].
+    pub fn forget_single_interest_stream(&mut self) {
+        self.single_interest = None;
+    }
+
     /// Like [`Self::accept_loss_in_single_stream`], and creates the stream and its consumer if they are gone.
     pub fn recreate_single_stream(&mut self, client: &BlockingJetStreamTestClient) {
-        self.single = client.run(async |js| stream::StreamRecord::create(&js, SINGLE_STREAM, 1).await);
+        self.single =
+            client.run(async |js| stream::StreamRecord::create(&js, SINGLE_STREAM, 1, Limits).await);
     }
 
     /// Forgets the contents of [`SINGLE_STREAM`], as an application does whose operator has accepted their loss.

@@ -11,7 +11,7 @@ use futures::future::try_join_all;
 use super::{STEP_TIMEOUT, unique_token};
 use crate::client::{create_stream_with_retry, retry};
 
-const CONSUMER: &str = "worker";
+pub(super) const CONSUMER: &str = "worker";
 const CONCURRENT_READS: usize = 25;
 
 /// The work that a stream and its consumer have confirmed.
@@ -32,9 +32,15 @@ impl StreamRecord {
     }
 
     /// Creates the stream for the subjects `NAME.>`. The probe uses only `NAME.work`, so tests may use the others.
-    pub(super) async fn create(js: &Context, name: &'static str, num_replicas: usize) -> Self {
+    pub(super) async fn create(
+        js: &Context,
+        name: &'static str,
+        num_replicas: usize,
+        retention: stream::RetentionPolicy,
+    ) -> Self {
         let subjects = vec![format!("{name}.>")];
-        let config = stream::Config { name: name.to_owned(), subjects, num_replicas, ..<_>::default() };
+        let config =
+            stream::Config { name: name.to_owned(), subjects, num_replicas, retention, ..<_>::default() };
         let stream = create_stream_with_retry(js, config).await;
         let consumer = pull::Config {
             durable_name: Some(CONSUMER.to_owned()),
@@ -44,6 +50,10 @@ impl StreamRecord {
         };
         retry("create the probe's consumer", || stream.create_consumer(consumer.clone())).await;
         Self::empty(name)
+    }
+
+    pub(super) fn acknowledged_count(&self) -> usize {
+        self.acknowledged.len()
     }
 
     /// Checks that every acknowledged message is still stored.

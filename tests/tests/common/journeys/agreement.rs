@@ -3,7 +3,8 @@
 use std::time::Instant;
 
 use forest_tests::application_probe::{
-    ApplicationProbe, BUCKET_STREAM, ExternalLogin, ProbeFailure, REPLICATED_STREAM, SINGLE_STREAM,
+    ApplicationProbe, BUCKET_STREAM, ExternalLogin, INTEREST_STREAM, ProbeFailure, REPLICATED_STREAM,
+    SINGLE_INTEREST_STREAM, SINGLE_STREAM,
 };
 use forest_tests::client::{BlockingJetStreamTestClient, retry};
 use forest_tests::jetstream_fixture::api;
@@ -57,12 +58,42 @@ impl Journey {
     /// Gives the probe's replicated streams three replicas, as their owner would after the forest has grown.
     pub(super) fn replicate_probe(&self) {
         let client = self.forest.connect();
-        for stream in [REPLICATED_STREAM, BUCKET_STREAM] {
+        for stream in [INTEREST_STREAM, REPLICATED_STREAM, BUCKET_STREAM] {
             let mut config = self.forest.stream_info(stream)["config"].take();
             config["num_replicas"] = 3.into();
             let subject = format!("STREAM.UPDATE.{stream}");
             client.run(async |js| retry("add replicas", || api(&js, &subject, &config)).await);
         }
+        self.probe.wait_for_interest_consumers(&client, 3);
+    }
+
+    /// Runs `work` while the probe also has an interest stream whose only replica starts on `node`. Beside NimsForest, whose
+    /// server has no tags, it starts on any node.
+    pub(super) fn with_single_interest_stream(
+        &mut self,
+        node: &JourneyNode,
+        work: impl FnOnce(&JourneyForest),
+    ) {
+        let client = self.forest.connect();
+        if !self.forest.runs_nimsforest {
+            let mut config = json!(replicated_stream_config(SINGLE_INTEREST_STREAM, 1));
+            config["retention"] = "interest".into();
+            create_stream_on(&client, &node.id, &config);
+        }
+        self.probe.add_single_interest_stream(&client);
+        self.wait_until_streams_work();
+
+        work(&self.forest);
+
+        self.wait_until_streams_work();
+        self.probe.forget_single_interest_stream();
+        self.forest.delete_streams(&[SINGLE_INTEREST_STREAM]);
+    }
+
+    #[track_caller]
+    fn wait_until_streams_work(&mut self) {
+        let clients = [self.forest.connect()];
+        wait_for_value("the probe's streams work", || self.probe.run_streams(&clients), Vec::is_empty);
     }
 
     /// Waits until the probe passes through `nodes`, whatever the state of the other nodes.
@@ -190,13 +221,18 @@ fn install_probe(forest: &JourneyForest, nodes: usize) -> ApplicationProbe {
     // The single replica is kept off the share's host, so that the steps which lose a node lose that one. The server
     // that NimsForest embeds has no tags.
     if forest.has_built_in_share() && nodes > 1 && !forest.runs_nimsforest {
-        let config = json!(replicated_stream_config(SINGLE_STREAM, 1));
-        let mut placed = config.clone();
-        placed["placement"] = json!({"tags": ["node:grove-node-2"]});
-        client.request(&format!("STREAM.CREATE.{SINGLE_STREAM}"), &placed);
-        client.request(&format!("STREAM.UPDATE.{SINGLE_STREAM}"), &config);
+        create_stream_on(&client, "grove-node-2", &json!(replicated_stream_config(SINGLE_STREAM, 1)));
     }
     ApplicationProbe::install(&client, nodes.min(3), forest.runs_nimsforest)
+}
+
+/// Creates a stream with one replica on `node`, from which it is free to move.
+fn create_stream_on(client: &BlockingJetStreamTestClient, node: &str, config: &Value) {
+    let name = config["name"].as_str().unwrap();
+    let mut placed = config.clone();
+    placed["placement"] = json!({"tags": [format!("node:{node}")]});
+    client.request(&format!("STREAM.CREATE.{name}"), &placed);
+    client.request(&format!("STREAM.UPDATE.{name}"), config);
 }
 
 /// Runs `doctor`, asserts that it fails exactly if it has findings, and returns them.

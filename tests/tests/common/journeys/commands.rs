@@ -76,14 +76,16 @@ pub(super) fn repair_after_all_nodes_are_killed(journey: &mut Journey) {
 }
 
 pub(super) fn shrink_by_the_busiest_node(journey: &mut Journey) {
-    let forest = &journey.forest;
-    let node = busiest_node(forest);
-    forest.run_ok(&format!("shrink grove {}", node.id));
-    assert!(!forest.nodes().contains(&node));
+    let node = busiest_node(&journey.forest);
+    journey.with_single_interest_stream(&node, |forest| {
+        forest.run_ok(&format!("shrink grove {}", node.id));
+        assert!(!forest.nodes().contains(&node));
+    });
 }
 
 pub(super) fn replace_a_running_node(journey: &mut Journey) {
-    replace(&journey.forest, &busiest_node(&journey.forest));
+    let node = busiest_node(&journey.forest);
+    journey.with_single_interest_stream(&node, |forest| replace(forest, &node));
 }
 
 pub(super) fn replace_a_dead_node(journey: &mut Journey) {

@@ -98,7 +98,7 @@ impl JourneyForest {
                 nats::oldest_supported().display()
             ));
         } else {
-            let planted = self.run_ok(&format!("{plant} --engine-binary {}", nats::server().display()));
+            let planted = self.run_ok(&format!("{plant} --engine-binary {}", self.local().engine.display()));
             self.assert_first_stream_is_placed(&planted);
             self.apply("").assert_exit_code(0);
         }

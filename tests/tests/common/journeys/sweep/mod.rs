@@ -15,6 +15,7 @@ use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::cloud::CapturedCommandOutput;
 use forest_tests::cloud::cli_host::wait_for_output;
 use forest_tests::command::RunningCommand;
+use forest_tests::nats;
 use forest_tests::wait::{sleep_poll_interval, wait_until};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
@@ -24,15 +25,22 @@ use serde_json::{Value, json};
 use self::fault::{FaultKind, InjectedFault};
 use self::steps::{STEPS, SweepStep};
 use super::agreement::Journey;
-use super::forest::JourneyForest;
+use super::forest::{JourneyForest, JourneyHosts};
 use super::setups;
+use crate::common::cli_host::LocalForestCliFixture;
 
 // xtask leaves this test out of the slow tier, and runs it for `make sweep`.
 journey_test!(Slow, random_rounds, {
     let number = |name: &str| std::env::var(name).map_or(0, |value| value.parse::<u64>().expect(name));
     let first =
         Round { plants_loss: number("FOREST_SWEEP_LOSS") == 1, ..Round::draw(number("FOREST_SWEEP_SEED")) };
-    setups::local(&|forest| sweep(forest, first, Duration::from_mins(number("FOREST_SWEEP_MINUTES"))));
+
+    let mut cli = LocalForestCliFixture::new();
+    if number("FOREST_SWEEP_OLDEST") == 1 {
+        cli.engine = nats::oldest_supported();
+    }
+    let forest = JourneyForest::on(JourneyHosts::Local(cli));
+    sweep(forest, first, Duration::from_mins(number("FOREST_SWEEP_MINUTES")));
 });
 
 journey_test!(Slow, planted_loss_fails_the_sweep, {
@@ -138,8 +146,11 @@ struct RepeatHint(u64);
 impl Drop for RepeatHint {
     fn drop(&mut self) {
         if std::thread::panicking() {
+            let server = std::env::var("FOREST_SWEEP_OLDEST")
+                .map(|value| format!(" FOREST_SWEEP_OLDEST={value}"))
+                .unwrap_or_default();
             println!(
-                "To repeat the failed round on a new forest, run `make sweep SEED={} MINUTES=0`.",
+                "To repeat the failed round on a new forest, run `make sweep SEED={} MINUTES=0{server}`.",
                 self.0
             );
         }
@@ -151,6 +162,7 @@ fn sweep(forest: JourneyForest, mut round: Round, duration: Duration) {
     // The hint is dropped last, so that it follows the agents' logs.
     let mut hint = RepeatHint(round.seed);
     let mut journey = Journey::plant(forest, 3);
+    journey.probe.add_single_interest_stream(&journey.forest.connect());
     journey.assert_agreement();
     let started_at = Instant::now();
     for number in 1.. {

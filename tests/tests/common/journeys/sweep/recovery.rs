@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use forest_tests::application_probe::{ProbeFailure, SINGLE_STREAM};
+use forest_tests::application_probe::{ProbeFailure, SINGLE_INTEREST_STREAM, SINGLE_STREAM};
 use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::wait::wait_for_value;
 use serde_json::Value;
@@ -26,10 +26,18 @@ pub(super) fn recover(journey: &mut Journey, client: &BlockingJetStreamTestClien
     let losses = probe.with_traffic(client, || follow_remedies(forest, fault));
 
     // One fault cannot cost a replicated stream anything, whatever a plan says.
-    if losses.iter().any(|loss| loss["stream"] == SINGLE_STREAM && loss["consumer"].is_null()) {
+    let is_lost =
+        |stream: &str| losses.iter().any(|loss| loss["stream"] == stream && loss["consumer"].is_null());
+    if is_lost(SINGLE_STREAM) || is_lost(SINGLE_INTEREST_STREAM) {
         assert!(may_lose_data, "a remedy has given up data although no store was lost: {losses:#?}");
+    }
+    if is_lost(SINGLE_STREAM) {
         probe.recreate_single_stream(client);
     }
+    if is_lost(SINGLE_INTEREST_STREAM) {
+        probe.add_single_interest_stream(client);
+    }
+
     let clients = journey.connect_probe();
     let mut failures = Vec::new();
     for _ in 0..PROBE_ATTEMPTS {

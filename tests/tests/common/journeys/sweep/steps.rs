@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use forest_core::signed_document::OperatorKey;
 use forest_tests::application_probe::BUCKET_STREAM;
-use forest_tests::{executables, nats};
+use forest_tests::executables;
 
 use crate::journeys::forest::JourneyForest;
 
@@ -55,7 +55,7 @@ pub(super) static STEPS: [SweepStep; 15] = [
 
 fn upgrade_the_engine(forest: &JourneyForest, seed: u64) -> String {
     let path = forest.home().join("new-engine");
-    executables::copy_executable(&nats::server(), &path);
+    executables::copy_executable(&forest.local().engine, &path);
     // These bytes change the digest, and the loader ignores them.
     fs::OpenOptions::new().append(true).open(path).unwrap().write_all(&seed.to_be_bytes()).unwrap();
     "upgrade grove --engine-binary new-engine".to_owned()

@@ -22,7 +22,7 @@ use crate::error::CliError;
 use crate::execute::Executor;
 use crate::machines::discovery::LocatedForest;
 use crate::machines::ssh::revocation::revoke_machine;
-use crate::observe::majority::{DocumentReading, Voters};
+use crate::observe::majority::DocumentReading;
 use crate::observe::members::{MemberResponse, MemberResponses, MemberWait, unapplied_gap};
 use crate::observe::signed_document::SilentAgents;
 use crate::plan::summary::{ChangeAction, PlanSummary};
@@ -30,6 +30,7 @@ use crate::plan::task::Task;
 use crate::plan::{Operation, journal, members};
 use crate::sanitize;
 use crate::share::registry_client::takeover::mark_roots_exposed;
+use crate::share::voters::Voters;
 
 /// Maximum wait for members that respond and do not store the document.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);

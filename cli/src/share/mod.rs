@@ -7,3 +7,4 @@
 pub mod bucket;
 pub mod operation_lock;
 pub mod registry_client;
+pub(crate) mod voters;

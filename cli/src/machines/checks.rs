@@ -8,6 +8,8 @@ use forest_core::reason::{Reason, ReceivedReasonCode};
 use schemars::JsonSchema;
 use serde::Serialize;
 
+use crate::binaries::binary_search::search_binary;
+use crate::binaries::elf::CpuArchitecture;
 use crate::config::locate_config;
 use crate::error::CliError;
 use crate::host::environment::EnvironmentVariables;
@@ -101,6 +103,26 @@ impl<'a> SetupCheckCollector<'a> {
                     "{path} is accessible to other users; if it contains a secret, run: chmod 600 {path}"
                 ),
             );
+        }
+    }
+
+    /// Warns if this machine has no forest-agent for Linux. That is no failure, because an existing forest supplies its own.
+    pub(super) fn check_agent_binaries(&mut self) {
+        let mut found = Vec::new();
+        for architecture in [CpuArchitecture::X86, CpuArchitecture::Arm] {
+            match search_binary("forest-agent", architecture.name(), self.env) {
+                Ok(path) => found.push(format!("{} for {architecture} nodes", path.display())),
+                Err(error) => tracing::info!(%error, "found no agent"),
+            }
+        }
+
+        if found.is_empty() {
+            let detail = "this machine has no forest-agent for Linux, so it can operate forests but not plant one; \
+                          install a release of morpheus, which includes the agent, or put forest-agent-x86_64 or \
+                          forest-agent-aarch64 next to morpheus (see docs/guides/install.md)";
+            self.warn("config", "forest-agent", detail.to_owned());
+        } else {
+            self.record("config", "forest-agent", Ok(found.join(", ")));
         }
     }
 

@@ -126,6 +126,9 @@ pub(crate) async fn check_setup(
         let supported = crate::binaries::upgrade_check::require_supported_file(binary);
         checks.record("config", "engine.binary", supported.map(|()| binary.display().to_string()));
     }
+    if is_selected(SetupCheckArea::Config) {
+        checks.check_agent_binaries();
+    }
     let has_api_token = || {
         env.get("HCLOUD_TOKEN").or(env.get("HETZNER_API_TOKEN")).is_some()
             || config.is_some()

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use crate::kit::{CapturedCommandOutput, TempHome, run_command};
+use crate::kit::{CapturedCommandOutput, TempHome, fake_agent_path, run_command};
 
 fn run_on(system: &str, home: &TempHome, arguments: &[&str]) -> CapturedCommandOutput {
     run_command(home.command(arguments).env("MORPHEUS_SIMULATE_OS", system))
@@ -39,6 +39,40 @@ fn first_commands_do_not_suggest_a_local_forest_where_it_is_unsupported() {
 fn backup_verification_names_its_alternative_where_the_agent_cannot_run() {
     let output = run_on("android", &TempHome::new(), &["backup", "verify", "grove"]).assert_exit_code(1);
     assert!(output.stderr.contains("--checksums-only"), "{output:?}");
+}
+
+#[test]
+fn config_check_warns_that_a_machine_without_a_linux_agent_cannot_plant() {
+    // morpheus would find the agent that was built beside it.
+    let installation = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let morpheus = installation.path().join("morpheus");
+    std::fs::hard_link(env!("CARGO_BIN_EXE_morpheus"), &morpheus).unwrap();
+    let home = TempHome::new();
+    let check_agent = || {
+        let mut command = Command::new(&morpheus);
+        command.args(["config", "check", "--json"]).current_dir(home.path());
+        command.env_clear().env("HOME", home.path()).env("PATH", home.path());
+        let output = run_command(command.env("MORPHEUS_SIMULATE_OS", "macos")).assert_exit_code(0).json();
+        output["checks"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .find(|check| check["name"] == "forest-agent")
+            .unwrap()
+            .clone()
+    };
+
+    let missing = check_agent();
+    assert_eq!(missing["status"], "warn");
+    for expected in ["can operate forests but not plant one", "install a release"] {
+        assert!(missing["detail"].as_str().unwrap().contains(expected), "{missing}");
+    }
+
+    forest_core::testing::write_script(&home.path().join("forest-agent"), "#!/bin/sh\n");
+    assert_eq!(check_agent(), missing, "only a Linux executable counts");
+
+    std::os::unix::fs::symlink(fake_agent_path(), installation.path().join("forest-agent")).unwrap();
+    assert_eq!(check_agent()["status"], "pass");
 }
 
 #[test]

@@ -59,7 +59,7 @@ fn check_command_reports_setup_problems_with_their_fixes() {
     let home = TempHome::new();
     let output = home.run(&["config", "check", "--json"]).assert_exit_code(0).json();
     assert_matches_schema("setup-check", &output);
-    assert_eq!(output["checks"].as_array().unwrap().len(), 1, "no provider is in use: {output}");
+    assert_eq!(output["checks"].as_array().unwrap().len(), 2, "no provider is in use: {output}");
     home.run(&["config", "init"]).assert_exit_code(0);
     home.run(&["config", "set", "machine.provider", "hetzner"]).assert_exit_code(0);
     let config = home.run(&["config", "check", "config", "--json"]).assert_exit_code(1).json();

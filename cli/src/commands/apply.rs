@@ -102,9 +102,7 @@ pub(super) async fn run(args: &ApplySpecArgs, cx: &CliCommandContext<'_>) -> Com
         return Err(CliError::new(Reason::NameTaken, message));
     }
     if existing.is_some() {
-        if !operation.spec.operators.is_empty() {
-            dispatch::accept_signers(name, &operation.spec.operator_keys(), cx)?;
-        }
+        dispatch::accept_signers(&operation.spec, cx)?;
         return cx.with_forest(name.as_str(), ForestAccess::Manage, |forest| operation.run(forest, cx)).await;
     }
     let config = super::plant::load_config(cx)?;

@@ -12,6 +12,8 @@ use forest_core::backup::BackupSummary;
 
 use crate::error::CliError;
 use crate::machines::context::{CliCommandContext, ForestAccess};
+use crate::machines::dispatch::share_of;
+use crate::machines::new_operators::follow_new_operators;
 use crate::sanitize;
 use crate::ui::CommandResult;
 use crate::ui::table::shorten;
@@ -37,6 +39,20 @@ pub enum BackupCommand {
 }
 
 pub(super) async fn run(command: &BackupCommand, cx: &CliCommandContext<'_>) -> CommandResult {
+    // These commands judge backups by the members and operators in this machine's document, before they open any forest.
+    let owner = match command {
+        BackupCommand::List(args) => Some(&args.forest.id),
+        BackupCommand::Verify(args) => Some(&args.forest.id),
+        BackupCommand::Restore(args) => Some(&args.forest.id),
+        BackupCommand::Delete(args) => Some(&args.forest),
+        BackupCommand::Create(_) | BackupCommand::Key(_) => None,
+    };
+    if let Some(forest) = owner
+        && let Ok(Some(share)) = share_of(forest, cx)
+    {
+        follow_new_operators(&share, forest, cx).await?;
+    }
+
     let (forest, result) = match command {
         BackupCommand::Create(args) => (
             &args.forest,

@@ -320,7 +320,7 @@ impl<'a> Examination<'a> {
         let running = running
             .flat_map(ForestDocument::unfinished_operations)
             .map(|record| describe_operation(record, true));
-        let sealed = "unfinished operations are not shown, because only an operator's key unseals them";
+        let sealed = "this machine has no operator key of the forest, so unfinished operations stay sealed and are not shown";
         let sealed = self.document().is_some_and(ForestDocument::is_sealed).then(|| sealed.to_owned());
         let outages =
             self.diagnose().expected.into_iter().filter(|problem| problem.status == HealthStatus::Fail);

@@ -128,7 +128,9 @@ impl GrowForestArgs {
     }
 
     async fn probe_load(&self, provider: &Provider, id: &ForestId) -> Result<GrowCommandReport, CliError> {
-        let nodes = LocatedForest::locate_live(provider, id).await?.nodes;
+        let forest = LocatedForest::locate_live(provider, id).await?;
+        forest.require_known_signer()?;
+        let nodes = forest.nodes;
         let probes = provider.http().probe_all(&nodes.targets).await;
         let diagnosis =
             diagnose(&ForestState::new(id.as_str(), provider.kind(), node_states(&probes, &nodes.absent)));

@@ -9,7 +9,8 @@ use forest_core::health::HealthStatus;
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
-use forest_core::rpc::AgentRequest;
+use forest_core::rpc::{AgentRequest, ExportDocument};
+use forest_core::signed_document::SignedForestDocument;
 use forest_core::suggested_command::for_node;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -26,6 +27,8 @@ use crate::ui::progress::ProgressReporter;
 
 /// Maximum time for a request that only reads, including the ssh connection.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum wait for a node's copy of the document.
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A leftover server or directory that belongs to no node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
@@ -109,6 +112,19 @@ impl<'a> LocatedForest<'a> {
         let registry = provider.registry_client().read(forest)?;
         let record = ForestRecord::require_live(provider.registry_client(), &registry, forest)?;
         Ok(Self::locate(provider, &registry, record).await)
+    }
+
+    /// Checks that this machine has the means to authenticate the nodes. Otherwise their silence says nothing about them.
+    ///
+    /// # Errors
+    /// Fails if this machine has no copy of the signed document, and does not trust the signer of the share's.
+    pub(crate) fn require_known_signer(&self) -> Result<(), CliError> {
+        let share = self.provider.registry_client();
+        let id = &self.record.id;
+        if share.read_sealed_copy(id).is_none() && share.offered_by_unknown_signer(id).is_some() {
+            return share.check_offered_document(id);
+        }
+        Ok(())
     }
 
     /// Returns the address and ports at which one node is probed.
@@ -223,6 +239,11 @@ impl<'a> LocatedForest<'a> {
             parse_result::<R>(node.as_str(), &line)
         };
         self.with_query_timeout(node, send).await
+    }
+
+    /// Returns the unverified copy of `node`, or `None` if it has none or does not respond.
+    pub(crate) async fn export_document(&self, node: &NodeId) -> Option<SignedForestDocument> {
+        tokio::time::timeout(EXPORT_TIMEOUT, self.query_machine(node, ExportDocument)).await.ok()?.ok()?
     }
 
     async fn with_query_timeout<T>(

@@ -6,7 +6,7 @@ use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use forest_core::registry::{Registry, SharedDocument as _};
 use forest_core::secret::Secret;
-use forest_core::signed_document::{ForestDocument, OperatorPublicKey};
+use forest_core::signed_document::ForestDocument;
 use forest_core::spec::{ForestSpec, MachineProviderKind};
 use futures::FutureExt as _;
 use schemars::JsonSchema;
@@ -22,6 +22,7 @@ use super::hetzner::api::{HetznerApiCredentials, HetznerClient, credentials};
 use super::hetzner::context::HetznerProvider;
 use super::hetzner::storage_box::{self, DesiredStorageBox};
 use super::local::LocalForestProvider;
+use super::new_operators::follow_new_operators;
 use super::shutdown::ForestShutdown;
 use super::ssh::{self, SshProvider};
 use super::{Machines as _, Provider, unmanaged};
@@ -190,7 +191,14 @@ pub(crate) async fn open_forest(
     }
     known_names.extend(built_in_forests(cx.env).iter().map(ToString::to_string));
     if let Some(mut registry_client) = open_share_of(id.as_ref(), cx).await? {
-        let registry = cx.read_and_lock(&mut registry_client, id.as_ref()).await?;
+        let mut registry = cx.read_and_lock(&mut registry_client, id.as_ref()).await?;
+        // This follows the first read, so that a command waits only once for an external share that is down.
+        if let Some(id) = &id
+            && !registry_client.is_built_in()
+            && follow_new_operators(&registry_client, id, cx).await?
+        {
+            registry = registry_client.read(id)?;
+        }
         if let Some(id) = &id
             && let Some(record) = ForestRecord::read(&registry_client, &registry, id)?
         {
@@ -284,6 +292,7 @@ pub(crate) async fn try_open_from_machines(
         }
     }
     let Some(registry_client) = share_of(&id, cx)? else { return Ok(None) };
+    follow_new_operators(&registry_client, &id, cx).await?;
     cx.lock_at_start(&registry_client, &id).await?;
     let registry = read(&registry_client);
     if let Ok(document) = registry_client.read_signed(&id)
@@ -424,21 +433,26 @@ pub(crate) fn find_forest(
     Ok(registry.as_ref().and_then(find))
 }
 
-/// Makes this machine accept the document of the forest `id` if one of `keys` has signed it.
+/// Makes this machine accept the document of the existing forest of `spec` if one of the spec's operators has signed it.
 ///
 /// # Errors
 /// Fails like [`RegistryClient::accept_signers`], or if the configuration is invalid.
-pub(crate) fn accept_signers(
-    id: &ForestId,
-    keys: &[OperatorPublicKey],
-    cx: &CliCommandContext<'_>,
-) -> Result<(), CliError> {
-    match open_local_provider(cx.config_path, cx.env)? {
-        Some(local) if !local.nodes_with_directory(id).is_empty() => {
-            local.registry_client.accept_signers(id, keys)
-        }
-        _ => share_of(id, cx)?.map_or(Ok(()), |client| client.accept_signers(id, keys)),
+pub(crate) fn accept_signers(spec: &ForestSpec, cx: &CliCommandContext<'_>) -> Result<(), CliError> {
+    let id = &spec.name;
+    if spec.operators.is_empty() {
+        return Ok(());
     }
+
+    let share = match open_local_provider(cx.config_path, cx.env)? {
+        Some(local) if !local.nodes_with_directory(id).is_empty() => Some(local.registry_client),
+        _ => share_of(id, cx)?,
+    };
+    if let Some(share) = share
+        && let Some(file) = share.offered_by_unknown_signer(id)
+    {
+        share.accept_signers(id, &file, &spec.operator_keys())?;
+    }
+    Ok(())
 }
 
 fn summarize_forests(registry: &Registry) -> Vec<ForestListing> {
@@ -521,7 +535,10 @@ async fn open_share_of(
     let Some(id) = id else { return open_configured_registry(cx) };
     let share = share_of(id, cx)?;
     if let Some(share) = share.clone().filter(RegistryClient::is_built_in) {
-        SshProvider::open(share, cx)?.connect_early(id, ssh::share::own_copies(id, cx)).boxed_local().await;
+        let provider = SshProvider::open(share.clone(), cx)?;
+        provider.connect_early(id, ssh::share::own_copies(id, cx)).boxed_local().await;
+        // A new operator may have moved the share, so this precedes the lock.
+        follow_new_operators(&share, id, cx).await?;
     }
     Ok(share)
 }
@@ -538,6 +555,9 @@ async fn resolve_spec_file(name: &str, cx: &CliCommandContext<'_>) -> Result<Str
     }
     let (spec, _) = config::load_spec(Path::new(name))?;
     find_on_machines(&spec, cx).boxed_local().await?;
+    if matches!(find_forest(&spec.name, cx), Ok(Some(_))) {
+        accept_signers(&spec, cx)?;
+    }
     Ok(spec.name.to_string())
 }
 
@@ -584,7 +604,11 @@ pub(crate) async fn find_on_machines(spec: &ForestSpec, cx: &CliCommandContext<'
             );
             return if has_majority { Err(CliError::new(Reason::DocumentForeign, message)) } else { Ok(()) };
         }
-        Some(_) => _ = share.import_signed(id, document.file())?,
+        Some(_) => {
+            if share.import_signed(id, document.file())?.is_err() {
+                share.accept_signers(id, document.file(), &spec.operator_keys())?;
+            }
+        }
         None => share.save_own_copy(&document)?,
     }
     share.import_copies(id, copies);

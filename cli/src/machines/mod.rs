@@ -13,6 +13,7 @@ pub(crate) mod dispatch;
 pub mod hetzner;
 pub mod local;
 pub mod name_generator;
+pub(crate) mod new_operators;
 pub mod plant_preview;
 pub mod shutdown;
 pub mod ssh;

@@ -50,9 +50,14 @@ impl DocumentReading {
         let rank = |candidate: &&TrustedDocument| {
             let summary = candidate.summary();
             // If most members have a revocation that it lacks, it was never committed, whatever its counter.
-            let is_rejected = voters_of(candidate).most(|node| {
+            let has_further_revocation = |node: &NodeId| {
                 stored.get(node).is_some_and(|held| !held.revoked_keys.is_subset(&summary.revoked_keys))
-            });
+            };
+            let mut is_rejected = voters_of(candidate).most(has_further_revocation);
+            // Otherwise a revoked node could win with a document from the time when it was the only member.
+            if summary.counter < own.content().counter {
+                is_rejected |= voters_of(own).most(has_further_revocation);
+            }
             (!is_rejected, summary.counter, stored.values().filter(|held| **held == summary).count())
         };
         let current = candidates().max_by_key(rank).unwrap_or(own);
@@ -87,6 +92,24 @@ impl DocumentReading {
         !self.unverified.is_empty() && self.unverified.len() >= self.confirmed.len()
     }
 
+    /// Returns whether a node reports a later version of the current instance, which cannot be verified.
+    pub(crate) fn may_be_behind(&self) -> bool {
+        let current = self.current.content();
+        self.unverified
+            .values()
+            .any(|held| held.instance == current.instance && held.counter > current.counter)
+    }
+
+    /// Returns the command with which an operator trusts another signer by hand, as part of a sentence.
+    pub(crate) fn trust_advice(&self) -> String {
+        let current = self.current.content();
+        // A built-in share may have moved to a machine that only the spec names.
+        if current.share.is_some() {
+            return "`morpheus auth operator trust FILE KEY` with the current spec file".to_owned();
+        }
+        format!("`morpheus auth operator trust {} KEY`", current.forest)
+    }
+
     /// Returns the instance of the current document if most members follow it, whoever has signed their version.
     pub(crate) fn confirmed_instance(&self) -> Option<String> {
         let instance = &self.current.content().instance;
@@ -114,10 +137,11 @@ impl DocumentReading {
         if self.is_contradicted() {
             let message = format!(
                 "this machine cannot fetch or verify the signed document of {}; nothing was changed; run `sudo forest-agent \
-                 pin` on a node to see its keys, then `morpheus auth operator trust {id} KEY`; if this error remains, delete \
+                 pin` on a node to see its keys, then {}; if this error remains, delete \
                  secrets/.{id}.signed.last-good.json and secrets/{id}.signed.json from the share, so that the nodes restore \
                  theirs, and trust the key again",
-                format_node_list(&Vec::from_iter(self.unverified.keys()))
+                format_node_list(&Vec::from_iter(self.unverified.keys())),
+                self.trust_advice()
             );
             return Err(CliError::new(Reason::OperatorKey, message));
         }

@@ -53,7 +53,7 @@ impl<'a> AuditedForest<'a> {
     /// Probes the nodes and audits the share, to which it writes nothing.
     ///
     /// # Errors
-    /// Fails if the share is not accessible.
+    /// Fails if the share is not accessible, or like [`LocatedForest::require_known_signer`] if no node reports.
     pub(crate) async fn read(opened: &'a OpenedForest) -> Result<Self, CliError> {
         let provider = &opened.provider;
         let share = provider.registry_client();
@@ -71,6 +71,9 @@ impl<'a> AuditedForest<'a> {
             forest = LocatedForest::locate(provider, &registry, record).await;
             probes = provider.http().probe_for_display(&forest.nodes.targets).await;
             reading = read_document(&forest, &probes).await;
+        }
+        if reports(&probes).next().is_none() {
+            forest.require_known_signer()?;
         }
         let audit = ShareAudit::read(&forest, &registry, &probes, reading.as_ref())?;
         Ok(Self { forest, registry, probes, reading, audit })
@@ -102,7 +105,17 @@ impl ShareAudit {
         audit.notes.extend(
             reading.staleness_note().filter(|_| !reading.has_majority() && forest.nodes.shutdown.is_none()),
         );
-        if reading.is_contradicted() || may_be_replayed(reading, forest, probes) {
+        let is_unconfirmed = reading.is_contradicted() || may_be_replayed(reading, forest, probes);
+        if is_unconfirmed && (reading.may_be_behind() || share.offered_by_unknown_signer(id).is_some()) {
+            let message =
+                "the nodes seem to follow a newer signed document, which this machine cannot fetch or verify";
+            let next = format!(
+                "ask the operator who last changed the forest for their public key, and run {}",
+                reading.trust_advice()
+            );
+            audit.add(id, Reason::OperatorKey, message, &next);
+            audit.is_view_doubtful = true;
+        } else if is_unconfirmed {
             let message =
                 "the nodes do not confirm this machine's signed document, which may be a replayed one";
             let next =

@@ -5,11 +5,10 @@
 //! cannot make a command fail.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
-use forest_core::rpc::{self, ExportDocument};
+use forest_core::rpc;
 use forest_core::signed_document::{
     ForestDocument, SignedDocumentVersion, SignedForestDocument, TrustedDocument,
 };
@@ -17,13 +16,12 @@ use futures::future::join_all;
 
 use crate::error::CliError;
 use crate::machines::discovery::LocatedForest;
+use crate::machines::new_operators::report_new_operators;
 use crate::observe::majority::DocumentReading;
-use crate::record::node_number;
+use crate::record::{deployment, node_number};
+use crate::share::new_signer::endorsed_by_members;
 use crate::transport::probe::{NodeProbeResult, reports};
 use crate::ui::Ui;
-
-/// Maximum wait for a node's copy of the document.
-const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The treatment of agents that report no document, if the others are no majority.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -86,6 +84,10 @@ impl LocatedForest<'_> {
         // The share is read after the nodes, so that a concurrent change does not make them seem to be ahead of it.
         let own = self.read_any_document().await?;
         let mut fetched = Vec::new();
+        let mut unverified_files = Vec::new();
+        if stored.values().any(|held| held.counter > own.content().counter) {
+            unverified_files.extend(share.offered_by_unknown_signer(&self.record.id));
+        }
         let mut asked: BTreeSet<NodeId> =
             probes.iter().filter(|probe| probe.is_silent()).map(|probe| probe.target.node.clone()).collect();
         if let SilentAgents::AskMachinesExcept(compromised) = silent {
@@ -94,6 +96,17 @@ impl LocatedForest<'_> {
         // A fetched document may list further members. No node is asked twice.
         loop {
             let reading = DocumentReading::new(&own, &fetched, &stored);
+            let known = reading.current.content();
+            // A forged record in the registry can lead to the machines of another forest, which endorse nobody.
+            if deployment::require_same_forest(known, &self.record).is_ok() {
+                let endorsed = endorsed_by_members(known, &reading.voters, &stored, &unverified_files);
+                if let Some(document) = endorsed.into_iter().find(|document| !fetched.contains(document)) {
+                    report_new_operators(known, document.content());
+                    fetched.push(document);
+                    continue;
+                }
+            }
+
             let mut wanted: BTreeSet<&NodeId> = reading.unverified.keys().collect();
             if silent != SilentAgents::Skip && !reading.has_majority() {
                 let nodes = reading.voters.0.iter().chain(self.unknown_machines());
@@ -108,7 +121,8 @@ impl LocatedForest<'_> {
             for (node, file) in wanted.into_iter().zip(files) {
                 let Some(Ok(claimed)) = file.map(TrustedDocument::from_own_copy) else { continue };
                 stored.insert(node.clone(), claimed.summary());
-                fetched.extend(share.verify_rival(reading.current.content(), claimed.file()));
+                fetched.extend(share.verify_rival(known, claimed.file()));
+                unverified_files.push(claimed.file().clone());
             }
         }
     }
@@ -196,11 +210,6 @@ impl LocatedForest<'_> {
             return health.report.signed_document;
         }
         Some(exported_content(self.export_document(node).await?)?.version())
-    }
-
-    /// Returns the unverified copy of `node`, or `None` if it has none or does not respond.
-    pub(crate) async fn export_document(&self, node: &NodeId) -> Option<SignedForestDocument> {
-        tokio::time::timeout(EXPORT_TIMEOUT, self.query_machine(node, ExportDocument)).await.ok()?.ok()?
     }
 }
 

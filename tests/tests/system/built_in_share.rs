@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use forest_core::signed_document::OperatorKey;
 use forest_core::yaml::raw;
 use forest_tests::cloud::cli_host::run_command;
 use forest_tests::ssh::{BUILT_IN_SHARE_DIR, SimulatedSshMachines};
@@ -30,8 +31,18 @@ fn forest_is_planted_from_an_empty_home_and_outlives_the_host_of_its_share() {
     let mut apply = second_device_command(&machines, "apply -f grove.yaml --json");
     assert_eq!(run_command(apply.env(KEY_VARIABLE, &key)).assert_exit_code(0).json()["result"], "unchanged");
 
+    let colleague = OperatorKey::generate().unwrap();
+    let add = format!("auth operator add grove {} --yes", colleague.public_key());
+    run_command(second_device_command(&machines, &add).env(KEY_VARIABLE, &key)).assert_exit_code(0);
+
+    // A copy of the document is enough to see that the nodes are healthy.
+    let mut status = second_device_command(&machines, "status grove --wait 1m");
+    let without_key = run_command(status.env_remove(KEY_VARIABLE)).assert_exit_code(0);
+    assert!(without_key.stdout.contains("no operator key"), "{without_key:?}");
+
     machines.kill(1);
-    let run = |line: &str| run_command(second_device_command(&machines, line).env(KEY_VARIABLE, &key));
+    let seed = colleague.seed().expose();
+    let run = |line: &str| run_command(second_device_command(&machines, line).env(KEY_VARIABLE, seed));
     let status = run("status grove --json").assert_exit_code(4).json();
     assert!(!status["share"]["findings"][0].is_null(), "{status:#}");
     let check = run("config check storage").assert_exit_code(1).stdout;
@@ -42,9 +53,10 @@ fn forest_is_planted_from_an_empty_home_and_outlives_the_host_of_its_share() {
     client.publish_numbered("orders.new", 1);
     assert_eq!(stored_message_count(&client, "orders"), 2);
 
-    // The first device does not know of the move yet.
-    run_command(morpheus_command(&machines, "teardown grove --force --yes").env_remove(KEY_VARIABLE))
-        .assert_exit_code(0);
+    // The first device knows neither of the move nor of the operator who has signed it.
+    let mut teardown = morpheus_command(&machines, "teardown grove --force --yes");
+    let removed = run_command(teardown.env_remove(KEY_VARIABLE)).assert_exit_code(0);
+    assert!(removed.stderr.contains(&colleague.public_key().to_string()), "{removed:?}");
     (2..=3).for_each(|n| assert_uninstalled(&machines, n));
     assert_eq!(dir_entry_names(&machines.disk_path(2, BUILT_IN_SHARE_DIR)), [""; 0]);
 }

@@ -18,9 +18,11 @@ pub(crate) struct SshConnections {
     client: OnceLock<Result<SshClient, CliError>>,
     http: OnceLock<Result<NodeProbeHttpClient, CliError>>,
     pub(super) shares: Mutex<BTreeMap<ForestId, RegistryClient>>,
-    pub(super) avoided: OnceLock<NodeId>,
+    pub(in crate::machines) avoided: OnceLock<NodeId>,
     /// Whether no member answered the last search for a built-in share.
     pub(crate) found_no_member: Arc<AtomicBool>,
+    /// Whether a member has answered such a search with the document of a signer that this machine does not know.
+    pub(in crate::machines) found_unknown_signer: Arc<AtomicBool>,
 }
 
 impl SshConnections {

@@ -59,6 +59,7 @@ pub(crate) fn open(forest: &ForestId, cx: &CliCommandContext<'_>) -> Result<Regi
         local_dir: local_dir(forest, cx.env)?,
         avoided: cx.ssh.avoided.get().cloned(),
         found_no_member: Arc::clone(&cx.ssh.found_no_member),
+        found_unknown_signer: Arc::clone(&cx.ssh.found_unknown_signer),
         runtime: tokio::runtime::Handle::current(),
         state: tokio::sync::Mutex::default(),
     };

@@ -3,7 +3,7 @@
 //! The share is only one source of a document. This machine also keeps a copy of the newest one that it has verified,
 //! and trusts its own key and the operators that this copy lists. Every change starts from the newest verified
 //! document, so nothing that another client of the share wrote is ever signed, and no content of the file can keep an
-//! operator from replacing it.
+//! operator from replacing it. [`new_signer`] has the rule for an operator that the copy does not list yet.
 //!
 //! Any client of the share can sign the document of an open forest. morpheus therefore only reads such a document, and
 //! keeps no copy of it. A forest of which this machine has a copy is closed, whatever the share holds.
@@ -35,7 +35,8 @@ use super::{RegistryClient, run_update};
 use crate::config::operator_key;
 use crate::error::CliError;
 use crate::host::atomic_file;
-use crate::host::environment::EnvironmentVariables;
+use crate::host::environment::{EnvironmentVariables, OPERATOR_KEY_VARIABLE};
+use crate::share::new_signer;
 use crate::ui::warnings;
 
 /// Directory of this machine's copies of signed documents, relative to the state directory.
@@ -271,21 +272,42 @@ impl RegistryClient {
         Ok(self.unseal(verified).content().clone())
     }
 
-    /// Makes the share's document this machine's copy if one of the `keys` from a spec file has signed it, and it is not
-    /// older. A key that the copy knows to have been removed does not count.
+    /// Returns the share's file, unverified, if it names a signer that this machine does not trust.
+    pub(crate) fn offered_by_unknown_signer(&self, forest: &ForestId) -> Option<SignedForestDocument> {
+        let copy = self.read_sealed_copy(forest);
+        let file = self.read_offered(forest).ok()?.ok()?;
+        match self.verify(forest, Ok(file.clone()), copy.as_ref(), None) {
+            Ok(Err(DocumentRejection::UnknownSigner(_))) => Some(file),
+            _ => None,
+        }
+    }
+
+    /// Makes `file` this machine's copy if one of the `keys` from a spec file has signed it, and [`new_signer`] allows it.
     ///
     /// # Errors
     /// Returns a [`CliError`] if the copy cannot be written. Any other problem is left to the next read.
     pub(crate) fn accept_signers(
         &self,
         forest: &ForestId,
+        file: &SignedForestDocument,
         keys: &[OperatorPublicKey],
     ) -> Result<(), CliError> {
-        let copy = self.read_sealed_copy(forest);
-        let mut pins = OperatorPins { keys: keys.to_vec(), ..OperatorPins::default() };
-        pins.keys.retain(|key| copy.iter().all(|copy| !copy.content().former_operators.contains(key)));
-        let Ok(Ok(file)) = self.read_offered(forest) else { return Ok(()) };
-        file.verify(forest, &pins, copy.as_ref()).map_or(Ok(()), |verified| self.save_own_copy(&verified))
+        let verified = if let Some(copy) = self.read_sealed_copy(forest) {
+            new_signer::verify_endorsed(copy.content(), file, keys)
+        } else {
+            file.verify(forest, &OperatorPins { keys: keys.to_vec(), ..OperatorPins::default() }, None).ok()
+        };
+        verified.map_or(Ok(()), |document| self.save_successor(&document))
+    }
+
+    /// Makes `document` this machine's copy, unless that is a later one or has a revocation that `document` lacks.
+    pub(crate) fn save_successor(&self, document: &TrustedDocument) -> Result<(), CliError> {
+        if let Some(copy) = self.read_sealed_copy(&document.content().forest)
+            && !copy.summary().leads_to(&document.summary())
+        {
+            return Ok(());
+        }
+        self.save_own_copy(document)
     }
 
     /// Makes `file`, which came from a node, this machine's copy if it is verified and not older.
@@ -540,14 +562,26 @@ impl RegistryClient {
     }
 
     fn untrusted_error(&self, forest: &ForestId, rejection: &DocumentRejection) -> CliError {
+        let is_unknown_signer = matches!(rejection, DocumentRejection::UnknownSigner(_));
+        if is_unknown_signer && self.read_sealed_copy(forest).is_none() && matches!(self.own_key(), Ok(None))
+        {
+            let message = format!(
+                "this machine has no operator key, so it can verify neither the signed document of {forest} nor its nodes; \
+                 copy {} from the config.yaml of your other machine, or set {OPERATOR_KEY_VARIABLE}, or run `morpheus auth \
+                 operator trust {forest} KEY` with the signer's public key to observe or recover the forest",
+                operator_key::CONFIG_KEY
+            );
+            return CliError::new(Reason::OperatorKey, message);
+        }
+
         let file = self.backend.display_path(&signed_document::document_paths(forest).file);
         let advice = match rejection {
             DocumentRejection::UnknownFormat => {
                 "use the release of morpheus that last changed the forest".to_owned()
             }
             DocumentRejection::UnknownSigner(_) => format!(
-                "if `sudo forest-agent pin` on a node lists that key, run `morpheus auth operator trust {forest} KEY`, or for \
-                 `apply` list it under `operators` in the spec"
+                "if `sudo forest-agent pin` on a node lists that key, run `morpheus auth operator trust {forest} KEY`, or \
+                 pass a spec file that lists it under `operators`"
             ),
             DocumentRejection::DropsRevocation(_) => {
                 format!("run `morpheus node repair {forest}` to replace it")

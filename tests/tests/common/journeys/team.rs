@@ -89,12 +89,22 @@ pub(super) fn stolen_machine_stays_out(journey: &mut Journey) {
     forest.kill(stolen);
 }
 
-/// The second operator has only a key of their own, ssh access and the exported spec.
+/// The second operator has only a key of their own, ssh access and the exported spec. The laptop of the first one
+/// misses both the new key and the change.
 pub(super) fn second_operator_applies_from_an_empty_home(journey: &mut Journey) {
     let forest = &journey.forest;
     let key = OperatorKey::generate().unwrap();
-    forest.run_ok(&format!("auth operator add grove {}", key.public_key()));
-    let mut spec = forest.run_ok("export grove");
+    let desktop = forest.home().join("desktop");
+    fs::create_dir(&desktop).unwrap();
+    fs::write(desktop.join("grove.yaml"), forest.run_ok("export grove").to_string()).unwrap();
+    let on_desktop = |line: &str| {
+        run_command(forest.command(line).current_dir(&desktop).env("HOME", &desktop))
+            .assert_exit_code(0)
+            .json()
+    };
+    on_desktop(&format!("auth operator add grove.yaml {}", key.public_key()));
+
+    let mut spec = on_desktop("export grove");
     spec["accounts"]["production"]["streams"]["RETURNS"] = json!({"subjects": ["returns.>"]});
     spec["accounts"]["production"]["users"]["storefront"]["publish"] =
         json!(["orders.>", "prices.>", "returns.>"]);
@@ -110,6 +120,10 @@ pub(super) fn second_operator_applies_from_an_empty_home(journey: &mut Journey) 
     assert_eq!(apply(""), "applied");
 
     assert_eq!(apply("--check"), "unchanged");
+
+    // The laptop has no spec that lists the key, so it must ask the members before it can sign.
+    let signed = forest.run("auth operator sign grove").assert_exit_code(0);
+    assert_eq!(signed.json()["details"]["keys"][1], key.public_key().to_string());
     connect_as(forest, "storefront").publish_numbered("returns.new", 1);
 }
 

@@ -5,4 +5,5 @@ mod compromised;
 mod download;
 mod faults;
 mod forest;
+mod operators;
 mod ssh_keys;

@@ -16,7 +16,7 @@ fn nodes(numbers: &[usize]) -> Vec<NodeId> {
     numbers.iter().copied().map(node).collect()
 }
 
-fn set_variable(device: &Device, forest: &SimulatedForest, name: &str) -> CommandRun {
+pub(super) fn set_variable(device: &Device, forest: &SimulatedForest, name: &str) -> CommandRun {
     device.change(forest, &|target: &mut Target, _: &ObservedForest| {
         target.document.env.insert(name.to_owned(), "canary".into());
         target.summary.changes.push(PlannedChange::upload(name));
@@ -39,7 +39,7 @@ fn cut_off(forest: &SimulatedForest, numbers: &[usize]) -> SimulatedForest {
 
 /// Asserts that `run` has failed with `reason`, and returns the forest.
 #[track_caller]
-fn assert_fails(run: CommandRun, reason: Reason) -> SimulatedForest {
+pub(super) fn assert_fails(run: CommandRun, reason: Reason) -> SimulatedForest {
     assert_eq!(run.result.as_ref().map_err(|error| error.reason), Err(reason), "{:?}", run.result);
     run.forest
 }

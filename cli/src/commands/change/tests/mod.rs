@@ -4,6 +4,7 @@ mod deaths;
 mod interruptions;
 mod logins;
 mod majority;
+mod new_operator;
 mod refused_orders;
 mod simulation;
 mod ssh_keys;

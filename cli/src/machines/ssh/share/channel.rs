@@ -13,7 +13,7 @@ use forest_core::id::{ForestId, NodeId};
 use forest_core::registry::remote::{FileOperation, FileReply, ShareChannel, ShareFailure};
 use forest_core::registry::{FsRegistryBackend, RegistryBackendErrorKind};
 use forest_core::rpc::{ShareOverview, ShareRequest, overview_operations};
-use forest_core::signed_document::{ForestDocument, ShareLocation, SignedDocumentVersion};
+use forest_core::signed_document::{DocumentRejection, ForestDocument, ShareLocation, SignedDocumentVersion};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use tokio::runtime::Handle;
@@ -47,6 +47,8 @@ pub(super) struct SshShareChannel {
     pub(super) avoided: Option<NodeId>,
     /// Tells the command whether no member answered the last search for the host.
     pub(super) found_no_member: Arc<AtomicBool>,
+    /// Tells the command that a member has the document of an unknown signer, who may have moved the share.
+    pub(super) found_unknown_signer: Arc<AtomicBool>,
     pub(super) runtime: Handle,
     pub(super) state: Mutex<ChannelState>,
 }
@@ -198,7 +200,10 @@ impl SshShareChannel {
                 }
                 Ok((_, ShareOverview::Cached { cause: refusal, document: file, copies })) => {
                     // A document that this machine does not accept changes nothing.
-                    let _ = self.copies.import_signed(&self.forest, &file);
+                    let imported = self.copies.import_signed(&self.forest, &file);
+                    if let Ok(Err(DocumentRejection::UnknownSigner(_))) = imported {
+                        self.found_unknown_signer.store(true, Ordering::Relaxed);
+                    }
                     if self.hosted_document().is_none_or(|newest| newest.share != document.share) {
                         return;
                     }

@@ -1,5 +1,6 @@
 use std::fs;
 
+use forest_core::node_key::NodeKey;
 use forest_core::server_config::ServerConfig;
 use forest_core::spec::ForestSpec;
 use forest_core::testing::read_sample;
@@ -125,6 +126,46 @@ fn machine_without_a_copy_neither_uses_nor_replaces_a_document_of_an_unknown_sig
     assert_eq!(colleague.read_unsealed(&grove()).unwrap_err().reason, Reason::OperatorKey);
     assert_eq!(set_variable(&colleague, "A").unwrap_err().reason, Reason::OperatorKey);
     assert_eq!(share.machine("phone").read_signed(&grove()).unwrap(), share.first);
+}
+
+#[test]
+fn signer_that_a_spec_lists_is_accepted_only_with_all_that_the_machine_knows() {
+    let share = SignedShare::new();
+    let laptop = share.machine("laptop");
+    let [new, former, unlisted] = [(); 3].map(|()| OperatorKey::generate().unwrap());
+    let stolen: NodeId = "grove-node-1".parse().unwrap();
+    let lock_out = |document: &mut ForestDocument| {
+        document.former_operators.push(former.public_key().clone());
+        document.admit(&stolen, NodeKey::generate().unwrap().public_key()).unwrap();
+        document.revoke(&stolen);
+        Ok(())
+    };
+    let known = laptop.update_signed(&grove(), lock_out).unwrap();
+    let is_accepted = |key: &OperatorKey, edit: &dyn Fn(&mut ForestDocument)| {
+        let mut next = known.clone();
+        next.counter += 1;
+        edit(&mut next);
+        let file = next.sign(key).unwrap().file().clone();
+        laptop
+            .accept_signers(&grove(), &file, &[new.public_key().clone(), former.public_key().clone()])
+            .unwrap();
+        *laptop.read_sealed_copy(&grove()).unwrap().file() == file
+    };
+    let drop_revocation = |next: &mut ForestDocument| {
+        next.clone_from(&share.first);
+        next.counter = known.counter + 1;
+        next.former_operators.clone_from(&known.former_operators);
+    };
+
+    assert!(!is_accepted(&unlisted, &|_| ()));
+    assert!(!is_accepted(&former, &|_| ()));
+    assert!(!is_accepted(&new, &|next| next.former_operators.clear()));
+    assert!(!is_accepted(&new, &|next| next.operators.push(former.public_key().clone())));
+    assert!(!is_accepted(&new, &drop_revocation));
+    assert!(!is_accepted(&new, &|next| next.counter -= 1));
+    assert!(!is_accepted(&new, &|next| next.counter -= 2));
+    assert!(!is_accepted(&new, &|next| next.instance = "other".to_owned()));
+    assert!(is_accepted(&new, &|_| ()));
 }
 
 #[test]

@@ -121,7 +121,11 @@ impl SimulatedForest {
                 engine: Some(state.engine_digest.clone()),
             },
             signed_document: Some(document.version()),
-            stored_document: Some(self.documents[id].summary()),
+            stored_document: self
+                .claimed_documents
+                .get(id)
+                .cloned()
+                .or_else(|| Some(self.documents[id].summary())),
             applied_document: Some(document.version()),
             server_config: Some(ServerConfigProgress {
                 counter: document.counter,

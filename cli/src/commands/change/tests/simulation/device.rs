@@ -10,6 +10,7 @@ use clap::{Args as _, FromArgMatches as _};
 use forest_core::health::HealthReport;
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
+use forest_core::signed_document::SignedForestDocument;
 use forest_core::spec::AuthorizedKey;
 use forest_core::testing::ssh_key_of;
 use forest_core::wait::Poller;
@@ -85,6 +86,12 @@ impl Device {
             ssh_key: ssh_key_of("laptop"),
             options: ExecutionOptions::default(),
         }
+    }
+
+    /// Returns this device's copy of the signed document.
+    pub(crate) fn own_copy(&self) -> SignedForestDocument {
+        let mut copies = self.home.path().join(".local/state/morpheus/documents").read_dir().unwrap();
+        serde_json::from_slice(&std::fs::read(copies.next().unwrap().unwrap().path()).unwrap()).unwrap()
     }
 
     /// Runs a command that makes `edit` to the target, and that plants the forest if there is none.

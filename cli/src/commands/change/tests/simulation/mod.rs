@@ -23,7 +23,9 @@ use forest_core::engine_files::EngineFiles;
 use forest_core::health::GateState;
 use forest_core::id::{ForestId, NodeId};
 use forest_core::server_config::ServerConfig;
-use forest_core::signed_document::{ForestDocument, MemberState, OperatorKey, TrustedDocument};
+use forest_core::signed_document::{
+    DocumentSummary, ForestDocument, MemberState, OperatorKey, TrustedDocument,
+};
 use forest_core::spec::AuthorizedKey;
 use forest_core::testing::read_sample;
 
@@ -87,6 +89,8 @@ pub(crate) struct SimulatedForest {
     departed: BTreeSet<NodeId>,
     /// The document that each node has stored.
     pub(super) documents: BTreeMap<NodeId, Arc<TrustedDocument>>,
+    /// The documents that dishonest nodes report in `/health` in place of those.
+    pub(super) claimed_documents: BTreeMap<NodeId, DocumentSummary>,
     /// The files with which NimsForest runs.
     loaded_files: EngineFiles,
     share: ShareDirectory,
@@ -117,6 +121,16 @@ impl SimulatedForest {
     /// Returns the forest with `document` on its share, signed without asking any member.
     pub(super) fn with_signed(mut self, document: &ForestDocument) -> Self {
         self.share.put_document(Arc::new(document.sign(&OPERATOR).unwrap()));
+        self
+    }
+
+    /// Returns the forest with `document` on its share and on the nodes `holders`, whether or not they would accept it.
+    pub(super) fn with_stored(mut self, document: TrustedDocument, holders: &[usize]) -> Self {
+        let document = Arc::new(document);
+        for number in holders {
+            self.documents.insert(node(*number), Arc::clone(&document));
+        }
+        self.share.put_document(document);
         self
     }
 

@@ -10,6 +10,7 @@ machine:
   # hetzner: nodes are Hetzner Cloud servers. Uncomment the settings below.
   provider: local
 
+  # Defaults for new forests. An existing forest follows the `hetzner` section of its spec.
   # hetzner:
   #   server_type: cx23               # default: the cheapest type with 2 cores and 4 GB
   #   server_type_fallback: [cpx22]   # tried, cheapest first, if the preferred type is sold out

@@ -156,7 +156,8 @@ pub struct NodeBinaryAndMachineArgs {
     /// The release of nats-server that a spec asks for, instead of a path.
     #[arg(skip)]
     pub engine_version: Option<NatsVersion>,
-    /// The cloud servers that a spec asks for. They take precedence over the stored spec and the configuration.
+    /// What this command itself asks of the cloud servers, as opposed to what the forest has stored. A type that it names
+    /// is never exchanged for an unlisted one.
     #[arg(skip)]
     pub hetzner: HetznerSpec,
 }

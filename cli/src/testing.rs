@@ -29,7 +29,9 @@ pub mod hetzner {
     pub use crate::machines::hetzner::destroy::{delete_unused_ssh_keys, destroy_forest, destroy_resources};
     pub use crate::machines::hetzner::firewall::CloudFirewallPolicy;
     pub use crate::machines::hetzner::labels::ForestCloudLabels;
-    pub use crate::machines::hetzner::offers::{HetznerServerCatalogue, HetznerServerOffer, rank_offers};
+    pub use crate::machines::hetzner::offers::{
+        HetznerServerCatalogue, HetznerServerOffer, OfferRequest, rank_offers,
+    };
     pub use crate::machines::hetzner::record::NewNodesConcurrentRemovalStatus;
 }
 

@@ -808,8 +808,8 @@ reasons! {
         "build it for the machines' architecture, or choose machines that match the binary";
     /// A binary needs a newer glibc than the machine image has.
     BinaryGlibc = "binary_glibc",
-        "set machine.hetzner.image to a newer image, or build the binary on the nodes' distribution, for example \
-         in a container";
+        "build the binary on the nodes' distribution, for example in a container, or set hetzner.image in the spec \
+         to a newer image and replace any existing nodes";
     /// A binary could not be uploaded to the share.
     UploadFailed = "upload_failed",
         "check the share's free space and permissions and this machine's network, then run the command \
@@ -820,7 +820,8 @@ reasons! {
     SshFailed = "ssh_failed", "fix the error that ssh reports; run `morpheus config check ssh` to see what is required";
     /// This machine has no IPv6 connectivity, and the nodes have only IPv6 addresses.
     NoIpv6 = "no_ipv6",
-        "use a network with IPv6, or set machine.ipv4.enabled to true (for a small extra charge)";
+        "use a network with IPv6, or give the servers IPv4 addresses for a small extra charge: set \
+         machine.ipv4.enabled in config.yaml before you plant, or hetzner.ipv4 in the spec";
 
     section "Commands on a node";
     /// No agent is running on this machine.
@@ -874,7 +875,7 @@ reasons! {
     /// None of the requested server types is available in any requested location.
     HetznerUnavailable = "hetzner_unavailable",
         "try again later, name another server type or location in the spec or with --server-type and --location, or \
-         name no type there and add types to machine.hetzner.server_type_fallback";
+         add types to hetzner.server_type_fallback in the spec";
     /// A resource that morpheus does not manage already has the requested name.
     HetznerNameTaken = "hetzner_name_taken", "rename it in the Hetzner console, or choose another name";
     /// The Hetzner Cloud resource is locked by another action.

@@ -126,6 +126,30 @@ impl SimulatedHostsBridgeNetwork {
         Ok(())
     }
 
+    /// Gives simulated host `n` a second interface with the IPv4 `address`, on a /24 that all such hosts share. A host that
+    /// has the interface is left alone.
+    ///
+    /// # Errors
+    /// Fails if an `ip` command fails.
+    pub fn add_private_ipv4_interface(&self, n: usize, address: &str) -> anyhow::Result<()> {
+        let switch = self.switch_namespace();
+        let host = self.namespace(n);
+        if run_ip(&["-n", &host, "link", "show", "enp7s0"]).is_ok() {
+            return Ok(());
+        }
+        if run_ip(&["-n", &switch, "link", "show", "br2"]).is_err() {
+            run_ip(&["-n", &switch, "link", "add", "br2", "up", "type", "bridge"])?;
+        }
+
+        let port = format!("r{n}");
+        run_ip(&[
+            "-n", &switch, "link", "add", &port, "type", "veth", "peer", "name", "enp7s0", "netns", &host,
+        ])?;
+        run_ip(&["-n", &switch, "link", "set", &port, "master", "br2", "up"])?;
+        run_ip(&["-n", &host, "link", "set", "enp7s0", "up"])?;
+        run_ip(&["-n", &host, "addr", "add", &format!("{address}/24"), "dev", "enp7s0"]).map(drop)
+    }
+
     /// Returns the address of simulated host `n` in the network of [`Self::add_private_network`].
     #[must_use]
     pub fn private_address(&self, n: usize) -> Ipv6Addr {

@@ -179,7 +179,8 @@ pub(super) async fn run(args: &PlantForestArgs, cx: &CliCommandContext<'_>) -> C
         true => change.observed.document.spec.clone(),
         false => ForestSpec { jetstream, ..ForestSpec::new(forest.clone()) },
     };
-    let spec = args.to_spec(ForestSpec { nodes: Some(node_count), hetzner: binaries.hetzner, ..base })?;
+    let hetzner = HetznerSpec { network: base.hetzner.network.clone(), ..binaries.hetzner };
+    let spec = args.to_spec(ForestSpec { nodes: Some(node_count), hetzner, ..base })?;
     let launch_options = args.launch_options.clone();
     change
         .plant(spec, &NewForestInputs { launch_options, accept_exposure: args.accept_exposure, lost: None })

@@ -275,7 +275,7 @@ impl UserAddArgs {
             result => result?,
         };
         let context = contexts.into_iter().find(|context| *context == keyring.context_name(name));
-        let connection = ConnectionDetails::new(id, &clients, &user, &endpoints, keyring)?;
+        let connection = ConnectionDetails::new(forest, &clients, &user, &endpoints, keyring)?;
         let login = self.test_login(&user, keyring, env)?;
         let test = match &login {
             Some(login) => connection.test(login, &client_tls_config(document)).await,
@@ -441,8 +441,8 @@ async fn show_user(
     let user = require_user(&clients, name)?;
     let keyring = &ClientCredentialStore::for_forest(id, cx.env)?;
     let written = forest.write_client_contexts(keyring).await;
-    let connection =
-        written.and_then(|(endpoints, _)| ConnectionDetails::new(id, &clients, &user, &endpoints, keyring));
+    let connection = written
+        .and_then(|(endpoints, _)| ConnectionDetails::new(&forest, &clients, &user, &endpoints, keyring));
     let mut details = UserDetails::new(id.as_str(), &user, connection.as_ref().ok());
     details
         .warnings

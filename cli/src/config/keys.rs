@@ -37,25 +37,25 @@ forest_core::config_sections! {
     MachineSection {
         /// Target of `plant` if the command names none.
         provider: Option<MachineProviderKind>,
-        /// Settings of new Hetzner Cloud servers.
+        /// Defaults for the servers of new Hetzner Cloud forests.
         hetzner: Option<HetznerSection>,
         /// This computer's SSH key for cloud servers.
         ssh: Option<SshKeySection>,
-        /// IPv4 connectivity of new cloud servers.
+        /// IPv4 connectivity of new cloud forests.
         ipv4: Option<Ipv4Section>,
     }
 
     /// The `machine.hetzner` section of config.yaml.
     #[derive(Deserialize)]
     HetznerSection {
-        /// Server type, such as `cx23`. Default: the cheapest with 2 cores and 4 GB of memory.
+        /// Server type of a new forest, such as `cx23`. Default: the cheapest with 2 cores and 4 GB of memory.
         server_type: Option<String>,
         /// Types to try, cheapest first, if the preferred type is sold out. If neither key is set, other adequate
         /// types are tried.
         server_type_fallback: Option<Vec<String>> = [],
-        /// Operating system image.
+        /// Operating system image of a new forest.
         image: Option<String> = DEFAULT_IMAGE,
-        /// Preferred location. Nearby ones are the fallback.
+        /// Preferred location of a new forest. Nearby ones are the fallback.
         location: Option<String> = DEFAULT_LOCATION,
     }
 
@@ -71,7 +71,7 @@ forest_core::config_sections! {
 
     /// The `machine.ipv4` section of config.yaml.
     Ipv4Section {
-        /// Adds an IPv4 address to each server, at extra cost.
+        /// Adds an IPv4 address to each server of a new forest, at extra cost.
         enabled: Option<bool> = false,
     }
 

@@ -4,6 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use forest_core::secret::Secret;
+use forest_core::spec::HetznerSpec;
 use forest_core::yaml::{ConfigError, ConfigField, ConfigProblem};
 
 use super::expand::decode;
@@ -11,7 +12,7 @@ use super::keys::{DEFAULT_IMAGE, DEFAULT_LOCATION, HetznerSection, SshKeySection
 use super::{load_with, with_root};
 use crate::host::environment::EnvironmentVariables;
 
-/// Settings for new cloud servers and for SSH access to them.
+/// The defaults for the servers of new cloud forests, and the settings for SSH access.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CloudMachineConfig {
     /// Hetzner server type. `None` selects the cheapest adequate type.
@@ -39,6 +40,26 @@ impl Default for CloudMachineConfig {
             key_name: None,
             key_path: None,
         }
+    }
+}
+
+impl CloudMachineConfig {
+    /// Returns the values that a new forest gets for the keys that its spec omits.
+    #[must_use]
+    pub fn spec_defaults(&self) -> HetznerSpec {
+        let mut spec = HetznerSpec {
+            server_type: self.server_type.clone(),
+            server_type_fallback: self.fallback_types.clone(),
+            image: Some(self.image.clone()),
+            ipv4: Some(self.ipv4),
+            ..HetznerSpec::default()
+        };
+
+        // Without a preference, later servers join the first ones, even if those had to go to another location.
+        if self.location != DEFAULT_LOCATION {
+            spec.locations.push(self.location.clone());
+        }
+        spec
     }
 }
 

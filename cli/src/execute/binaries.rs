@@ -46,7 +46,7 @@ pub(crate) async fn inspect_new_binaries(
         let architecture = architecture.ok_or_else(|| CliError::new(Reason::BinaryArchitecture, message))?;
         Ok::<_, CliError>(TargetPlatform {
             architecture,
-            image: provider.image.clone(),
+            image: record.hetzner.image.clone().unwrap_or_default(),
             is_local: provider.is_local(),
             may_run_servers,
         })

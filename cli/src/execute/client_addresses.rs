@@ -71,7 +71,11 @@ impl Executor<'_> {
             false => ManagedHostnames::default(),
         };
         plan.summary.notes.extend(managed.notes);
-        plan.assess_clients(&self.document, &managed.names, |node| self.forest.nodes.client_addresses(node))
+
+        let nodes = &self.forest.nodes;
+        plan.assess_clients(&self.document, &managed.names, |node| {
+            [nodes.client_addresses(node), nodes.private_client_addresses(node)].concat()
+        })
     }
 
     /// Publishes the active members and withdraws the `withdrawn` ones. Returns the time for which clients may still use

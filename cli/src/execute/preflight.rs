@@ -291,6 +291,7 @@ fn describe_machines(quote: &MachineQuote, summary: &mut PlanSummary) {
             count: cloud.nodes.len(),
             currency: cloud.currency.clone(),
             each: cloud.offer.clone(),
+            max_monthly: cloud.max_monthly.clone(),
         });
         summary.user_data = Some(cloud.user_data.clone());
         summary.machine_details = Some(cloud.details.clone());

@@ -61,6 +61,8 @@ pub(crate) struct NodeDiscoveryResult {
     pub(crate) machines: BTreeMap<NodeId, NodeMachine>,
     /// The public addresses of the cloud servers, one of each family.
     pub(crate) public_addresses: BTreeMap<NodeId, Vec<IpAddr>>,
+    /// The addresses of the cloud servers in private networks.
+    pub(crate) private_addresses: BTreeMap<NodeId, Vec<IpAddr>>,
     /// The nodes whose machines the provider would refuse to delete.
     pub(crate) protected: Vec<NodeId>,
     /// How the processes of a local forest ended, if none is running.
@@ -76,6 +78,7 @@ impl Default for NodeDiscoveryResult {
             hosts: Ok(ProviderReportedAddresses::default()),
             machines: BTreeMap::new(),
             public_addresses: BTreeMap::new(),
+            private_addresses: BTreeMap::new(),
             protected: Vec::new(),
             shutdown: None,
         }
@@ -89,6 +92,11 @@ impl NodeDiscoveryResult {
         let others =
             self.public_addresses.get(node).into_iter().flatten().copied().filter(|ip| Some(*ip) != probed);
         probed.into_iter().chain(others).collect()
+    }
+
+    /// Returns the addresses at which only the clients in a private cloud network reach `node`.
+    pub(crate) fn private_client_addresses(&self, node: &NodeId) -> Vec<IpAddr> {
+        self.private_addresses.get(node).cloned().unwrap_or_default()
     }
 }
 

@@ -33,7 +33,7 @@ use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::secret::Secret;
 use forest_core::signed_document::ForestDocument;
-use forest_core::spec::{AuthorizedKey, MachineProviderKind};
+use forest_core::spec::{AuthorizedKey, HetznerSpec, MachineProviderKind};
 
 use self::cost::MonthlyCost;
 use self::plant_preview::{CloudPlantPreview, PlannedMachineInstall};
@@ -60,8 +60,6 @@ pub type NodeOutcome = (NodeId, String, Result<(), CliError>);
 /// The share of a forest, the client that probes its nodes, and its machines.
 pub(crate) struct Provider {
     pub(crate) machines: Box<dyn Machines>,
-    /// The name of the nodes' operating system image, or an empty string if it is unknown.
-    pub(crate) image: String,
     pub(crate) env: EnvironmentVariables,
     kind: Option<MachineProviderKind>,
     registry_client: RegistryClient,
@@ -186,7 +184,7 @@ impl Provider {
         env: EnvironmentVariables,
     ) -> Self {
         let kind = Some(MachineProviderKind::Hetzner);
-        Self { machines, image: String::new(), env, kind, registry_client, http }
+        Self { machines, env, kind, registry_client, http }
     }
 }
 
@@ -198,6 +196,11 @@ impl Provider {
 pub(crate) trait Machines {
     /// Returns a forest without members that has a new provisioning ID and, if it is local, a network. Nothing is written.
     fn new_record(&self, registry: &Registry, forest: &ForestId) -> Result<ForestRecord, CliError>;
+
+    /// Returns this device's defaults for the cloud servers of a new forest. No later command reads them.
+    fn server_defaults(&self) -> HetznerSpec {
+        HetznerSpec::default()
+    }
 
     /// Finds the machines and addresses of a forest, without logging in.
     async fn list(&self, registry: &Registry, record: &ForestRecord) -> NodeDiscoveryResult;
@@ -492,8 +495,16 @@ pub(crate) enum NodeMachine {
     Local,
     /// An existing machine, as an item of the spec's `machines`.
     Ssh(String),
-    /// A cloud server of this type.
-    Cloud(String),
+    /// A cloud server of this type, with or without a public IPv4 address.
+    Cloud { server_type: String, has_ipv4: bool },
+}
+
+#[cfg(test)]
+impl NodeMachine {
+    /// Returns a cloud server that has only IPv6.
+    pub(crate) fn cloud(server_type: String) -> Self {
+        Self::Cloud { server_type, has_ipv4: false }
+    }
 }
 
 /// Returns the error for an operation on a forest that morpheus did not plant.

@@ -61,6 +61,8 @@ pub struct CloudPlantPreview {
     pub currency: String,
     /// The type, location and price of each server.
     pub offer: CloudServerOffer,
+    /// The highest monthly price of a server, if it has to be one of the alternatives.
+    pub max_monthly: NetAndGrossPrice,
     /// The image, the alternative offers and the binaries, for people.
     pub details: String,
     /// The user data of the first server below a heading, with secrets masked.

@@ -44,7 +44,6 @@ pub(super) fn open(
     }
     let provider = Provider {
         machines: Box::new(UnmanagedMachines),
-        image: String::new(),
         env: env.clone(),
         kind: None,
         registry_client,

@@ -335,7 +335,7 @@ pub(crate) fn write_spec(document: &mut ForestDocument, machines: &BTreeMap<Node
     let staying = membership.members.iter().filter(|member| member.state != MemberState::Leaving);
     let items = staying.clone().map(|member| match machines.get(&member.id)? {
         NodeMachine::Ssh(item) => Some(item.clone()),
-        NodeMachine::Local | NodeMachine::Cloud(_) => None,
+        NodeMachine::Local | NodeMachine::Cloud { .. } => None,
     });
     let spec = &mut document.spec;
     spec.machines = items.collect::<Option<_>>().unwrap_or_default();
@@ -347,7 +347,7 @@ pub(super) fn describe_removal(machine: Option<&NodeMachine>) -> String {
     match machine {
         Some(NodeMachine::Local) => "its directory is deleted".to_owned(),
         Some(NodeMachine::Ssh(item)) => format!("it is uninstalled from {item}"),
-        Some(NodeMachine::Cloud(server_type)) => format!("its {server_type} server is deleted"),
+        Some(NodeMachine::Cloud { server_type, .. }) => format!("its {server_type} server is deleted"),
         None => "it has no machine".to_owned(),
     }
 }
@@ -356,9 +356,7 @@ pub(super) fn describe_removal(machine: Option<&NodeMachine>) -> String {
 fn allows(spec: &ForestSpec, machine: &NodeMachine) -> bool {
     match machine {
         NodeMachine::Local => true,
-        NodeMachine::Cloud(server_type) => {
-            spec.hetzner.server_type.as_ref().is_none_or(|wanted| wanted == server_type)
-        }
+        NodeMachine::Cloud { server_type, has_ipv4 } => spec.hetzner.allows_server(server_type, *has_ipv4),
         NodeMachine::Ssh(item) => spec.machines.is_empty() || find_item(spec, item).is_some(),
     }
 }

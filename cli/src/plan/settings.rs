@@ -23,6 +23,10 @@ use crate::ui::format_node_list;
 const NODE_KEYS: [&str; 6] =
     ["nodes", "machines", "provider", "engine.kind", "engine.version", "hetzner.ssh_keys"];
 
+/// The keys that the plan of a new forest shows as part of its servers.
+const SERVER_KEYS: [&str; 4] =
+    ["hetzner.server_type", "hetzner.server_type_fallback", "hetzner.locations", "hetzner.image"];
+
 impl Target {
     /// Takes the users and settings from `spec`. `certificate` holds the files that `clients.certificate` names.
     ///
@@ -63,6 +67,19 @@ impl Planner<'_> {
         differences.retain(|SpecDifference { key, .. }| {
             !NODE_KEYS.contains(&key.as_str()) && !key.starts_with("operators")
         });
+        if self.observed.members().is_empty() {
+            differences.retain(|difference| !SERVER_KEYS.contains(&difference.key.as_str()));
+            // IPv4 addresses cost extra, whereas their absence is not worth a line.
+            if after.hetzner.ipv4 == Some(false) {
+                differences.retain(|difference| difference.key != "hetzner.ipv4");
+            }
+        } else if before.hetzner.network != after.hetzner.network {
+            self.note(
+                "hetzner.network applies only to new servers; attach or detach the existing ones in the Hetzner Console, \
+                 or replace their nodes",
+            );
+        }
+
         for difference in &differences {
             let mut change = describe_difference(difference);
             let effect = difference.account_effect(before).filter(|_| !self.target.is_planting());

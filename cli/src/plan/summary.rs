@@ -7,7 +7,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::client_effects::ClientEffects;
-use crate::machines::plant_preview::{CloudServerOffer, PlannedMachineInstall};
+use crate::machines::plant_preview::{CloudServerOffer, NetAndGrossPrice, PlannedMachineInstall};
 use crate::ui::table::render_table;
 use crate::ui::{pluralize, warnings};
 
@@ -99,20 +99,33 @@ pub(crate) struct PlannedServerOrder {
     pub(crate) currency: String,
     /// The type, location and price of each server.
     pub(crate) each: CloudServerOffer,
+    /// The highest monthly price that each server can have if that offer is sold out.
+    pub(crate) max_monthly: NetAndGrossPrice,
 }
 
 impl PlannedServerOrder {
     fn render(&self) -> String {
-        let Self { count, currency, each } = self;
+        let Self { count, currency, each, max_monthly } = self;
         let servers = pluralize(*count, "new server");
         let Ok(price) = each.prices.monthly.net.parse::<f64>() else {
             return format!("price:    unknown for {servers}");
         };
-        let total: f64 = std::iter::repeat_n(price, *count).sum();
-        format!(
-            "price:    {total:.2} {currency} per month for {servers} ({price:.2} each), excluding tax, traffic and \
-             IPv4 addresses"
-        )
+
+        let total = |price: f64| -> f64 { std::iter::repeat_n(price, *count).sum() };
+        let planned = format!(
+            "price:    {:.2} {currency} per month for {servers} ({price:.2} each), excluding tax, traffic and \
+             IPv4 addresses",
+            total(price)
+        );
+
+        match max_monthly.net.parse::<f64>() {
+            Ok(max) if max <= price => planned,
+            Ok(max) => format!(
+                "{planned}\n          up to {:.2} {currency} ({max:.2} each) if that offer is sold out",
+                total(max)
+            ),
+            Err(_) => format!("{planned}\n          unknown if that offer is sold out"),
+        }
     }
 }
 

@@ -22,7 +22,7 @@ use forest_core::registry::{Registry, SharedDocument as _};
 pub use forest_core::signed_document::ForestLifecycleStatus;
 use forest_core::signed_document::Member;
 use forest_core::signed_document::{ForestDocument, MemberState};
-use forest_core::spec::MachineProviderKind;
+use forest_core::spec::{HetznerSpec, MachineProviderKind};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
@@ -70,6 +70,9 @@ pub struct ForestRecord {
     /// The existing machines that have left the forest.
     #[serde(skip)]
     pub former_machines: FormerMachines,
+    /// The settings of new cloud servers.
+    #[serde(skip)]
+    pub hetzner: HetznerSpec,
     /// The time at which nodes were last added, according to the registry.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub grown_at: Option<Timestamp>,
@@ -91,6 +94,7 @@ impl ForestRecord {
             binaries: None,
             launch_options: StoredEngineLaunchOptions::default(),
             former_machines: FormerMachines::new(),
+            hetzner: HetznerSpec::default(),
             grown_at: None,
         }
     }
@@ -206,6 +210,7 @@ impl ForestRecord {
             binaries: deployment::section::<SignedBinaries>(document)?,
             launch_options: deployment::section(document)?,
             former_machines: deployment::section(document)?,
+            hetzner: document.spec.hetzner.clone(),
             ..self.clone()
         };
         // Another operator may have signed these names, and must not choose a path on this machine.

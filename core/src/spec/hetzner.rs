@@ -9,10 +9,25 @@ use super::{AuthorizedKey, is_default};
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(deny_unknown_fields)]
 pub struct HetznerSpec {
-    /// Type of the servers, such as `cx23`. Nodes of another type are replaced, one at a time. Default: existing nodes
-    /// keep their type, and a new forest follows config.yaml.
+    /// Type of the servers, such as `cx23`. Nodes that have neither this type nor a fallback are replaced, one at a
+    /// time. Default: existing nodes keep their type, and a new forest follows config.yaml.
     #[serde(default, skip_serializing_if = "is_default")]
     pub server_type: Option<String>,
+    /// Types to try, cheapest first, if that type is sold out or retired.
+    /// Default: none if the file has `server_type`, and otherwise the current ones.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub server_type_fallback: Vec<String>,
+    /// Operating system image of new servers, such as `debian-13`. Existing servers keep theirs.
+    /// Default: the current image, and for a new forest that of config.yaml.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub image: Option<String>,
+    /// Whether each server has a public IPv4 address, at extra cost. Nodes that differ are replaced, one at a time.
+    /// Default: the current setting, and for a new forest that of config.yaml.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub ipv4: Option<bool>,
+    /// Name of an existing private network, over which applications can connect. Only new servers are attached to it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub network: Option<String>,
     /// Locations for new servers, in order of preference, such as `[fsn1, nbg1]`. If all are sold out, the others in the
     /// first one's network zone are tried. Existing servers are not moved.
     /// Default: the forest's current location, and for a new forest that of config.yaml.
@@ -24,4 +39,39 @@ pub struct HetznerSpec {
     #[schemars(with = "Vec<String>", extend("x-type" = "list of public keys"))]
     #[schemars(extend("x-remedy" = "copy the whole line from a file such as ~/.ssh/id_ed25519.pub"))]
     pub ssh_keys: Vec<AuthorizedKey>,
+}
+
+impl HetznerSpec {
+    /// Takes the omitted types, locations, image and IPv4 setting from `other`, which is the forest's current section or
+    /// the defaults for a new forest.
+    pub fn fill_server_settings(&mut self, other: &Self) {
+        // Fallbacks are chosen for one type, and may be too small for another.
+        if self.server_type.is_none() {
+            self.server_type.clone_from(&other.server_type);
+            if self.server_type_fallback.is_empty() {
+                self.server_type_fallback.clone_from(&other.server_type_fallback);
+            }
+        }
+
+        if self.locations.is_empty() {
+            self.locations.clone_from(&other.locations);
+        }
+        if self.image.is_none() {
+            self.image.clone_from(&other.image);
+        }
+        self.ipv4 = self.ipv4.or(other.ipv4);
+    }
+
+    /// Returns the preferred type, followed by its fallbacks.
+    pub fn server_types(&self) -> impl Iterator<Item = &String> {
+        self.server_type.iter().chain(&self.server_type_fallback)
+    }
+
+    /// Returns whether a node may keep such a server. An omitted key allows every server.
+    #[must_use]
+    pub fn allows_server(&self, server_type: &str, has_ipv4: bool) -> bool {
+        let is_allowed_type =
+            self.server_type.is_none() || self.server_types().any(|name| name == server_type);
+        is_allowed_type && self.ipv4.is_none_or(|wanted| wanted == has_ipv4)
+    }
 }

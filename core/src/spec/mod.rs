@@ -319,10 +319,7 @@ impl ForestSpec {
         self.engine.kind = self.engine.kind.or(current.engine.kind);
         self.clients.from = self.clients.from.take().or(current.clients.from);
         self.monitoring_from = self.monitoring_from.take().or(current.monitoring_from);
-        self.hetzner.server_type = self.hetzner.server_type.take().or(current.hetzner.server_type);
-        if self.hetzner.locations.is_empty() {
-            self.hetzner.locations = current.hetzner.locations;
-        }
+        self.hetzner.fill_server_settings(&current.hetzner);
         if self.hetzner.ssh_keys.is_empty() {
             self.hetzner.ssh_keys = current.hetzner.ssh_keys;
         }

@@ -294,6 +294,23 @@ impl SimulatedCloud {
         running.iter().map(|(id, (host, _))| (*host, host_address(subnet_number(*id), 1))).collect()
     }
 
+    /// Gives each running server in a private network its interface. No machine has one before this call, because users
+    /// report that it can be missing at the first boot.
+    ///
+    /// # Panics
+    /// Panics if an interface cannot be created.
+    pub fn connect_private_interfaces(&self) {
+        let servers = self.api.project().table("servers").clone();
+        for (id, (host, _)) in self.servers.running().iter() {
+            if let Some(address) = servers.get(id).and_then(|server| server["private_net"][0]["ip"].as_str())
+            {
+                self.network()
+                    .add_private_ipv4_interface(*host, address)
+                    .expect("failed to add an interface");
+            }
+        }
+    }
+
     /// Removes the default IPv6 route of the operator's host.
     ///
     /// # Errors

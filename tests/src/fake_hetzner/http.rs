@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use super::faults::InjectedApiFault;
 use super::world::{ApiErrorResponse, FakeHetznerProject, RecordedApiRequest};
-use super::{FakeHetznerHandlerState, TOKEN, boxes, catalogue, keys, servers, zones};
+use super::{FakeHetznerHandlerState, TOKEN, boxes, catalogue, keys, networks, servers, zones};
 
 /// Interval at which a request held back by fault injection checks whether it has been released.
 const HOLD_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -147,6 +147,8 @@ fn dispatch(
         ("POST", ["zones", id, "rrsets", name, kind, "actions", action]) => {
             zones::change_records(&mut shared.project(), number(id), [name, kind, action], body)
         }
+        ("POST", ["networks"]) => networks::create(&mut shared.project(), body),
+        ("DELETE", ["networks", id]) => networks::delete(&mut shared.project(), number(id)),
         ("POST", ["zones"]) => zones::create(&mut shared.project(), body),
         ("DELETE", ["zones", id]) => zones::delete(&mut shared.project(), number(id)),
         ("POST", ["ssh_keys"]) => keys::create_key(&mut shared.project(), body),

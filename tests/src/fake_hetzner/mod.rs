@@ -13,6 +13,7 @@ mod dns;
 pub mod faults;
 mod http;
 mod keys;
+mod networks;
 mod servers;
 pub mod world;
 mod zones;

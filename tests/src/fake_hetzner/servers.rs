@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use super::FakeHetznerHandlerState;
 use super::http::HandlerResult;
 use super::keys::{ordered_keys, root_password};
+use super::networks;
 use super::world::{ApiErrorResponse, FakeHetznerProject, resource_id};
 
 /// Maximum length of a server's cloud-init user data, in characters.
@@ -19,12 +20,15 @@ pub(super) fn create(shared: &Arc<FakeHetznerHandlerState>, body: &Value) -> Han
     let (server_id, response) = {
         let mut project = shared.project();
         let server = validate_create_request(&project, body)?;
+        let [_, location, _] = &server;
+        let private_addresses = networks::choose_addresses(&project, body, location)?;
         reserve_capacity(&mut project, body)?;
         let server_id = project.allocate_id();
         let server = server_json(server_id, &server, body, &(shared.hooks.server_network)(server_id));
         project.table("servers").insert(server_id, server.clone());
         project.injected_keys.insert(server_id, keys.clone());
         join_placement_group(&mut project, body, server_id);
+        networks::attach(&mut project, server_id, &private_addresses);
         let action = project.start_action("create_server", "server", server_id);
         let next = project.start_action("start_server", "server", server_id);
         if shared.hooks.on_server_created.is_some() {

@@ -142,12 +142,14 @@ impl FakeHetznerProject {
         self.tables.entry(kind).or_default()
     }
 
-    /// Removes a server from the fake Hetzner project and from its placement group.
+    /// Removes a server from the fake Hetzner project, its placement group and its networks.
     pub(super) fn remove_server(&mut self, id: u64) {
         self.table("servers").remove(&id);
-        for group in self.table("placement_groups").values_mut() {
-            if let Value::Array(servers) = &mut group["servers"] {
-                servers.retain(|server| *server != id);
+        for kind in ["placement_groups", "networks"] {
+            for group in self.table(kind).values_mut() {
+                if let Value::Array(servers) = &mut group["servers"] {
+                    servers.retain(|server| *server != id);
+                }
             }
         }
     }

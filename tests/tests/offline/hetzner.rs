@@ -50,6 +50,7 @@ fn server(name: &str) -> CreateServerRequest {
         firewalls: vec![CloudFirewallRef { firewall: 1 }],
         placement_group: None,
         public_net: NewServerIpFamilies { enable_ipv4: false, enable_ipv6: true },
+        networks: Vec::new(),
         start_after_create: true,
     }
 }

@@ -12,7 +12,7 @@ use forest_core::jetstream_config::EMBEDDED_SERVER_RESTRICTION;
 use forest_core::nats_names::NatsUserName;
 use forest_core::reason::Reason;
 use forest_core::signed_document::{ForestDocument, ShareLocation};
-use forest_core::spec::{BackupSpec, EngineSpec, ForestSpec, MachineProviderKind, NotifySpec};
+use forest_core::spec::{BackupSpec, EngineSpec, ForestSpec, HetznerSpec, MachineProviderKind, NotifySpec};
 use forest_core::streams::InventoryCompleteness;
 use forest_core::version::NatsVersion;
 use serde_json::Value;
@@ -138,7 +138,18 @@ impl<'a> Change<'a> {
             check_engine(engine, &spec, &self.target.document.engine_files, inputs.accept_exposure).err()
         });
 
+        // A resumed or recreated forest has its settings already, whichever device planted it.
+        if self.executor.is_new && inputs.lost.is_none() {
+            let defaults = self.executor.forest.provider.machines.server_defaults();
+            spec.hetzner.fill_server_settings(&defaults);
+            self.executor.options.binaries.hetzner.fill_server_settings(&defaults);
+        }
+        spec.hetzner.fill_server_settings(&self.observed.document.spec.hetzner);
+
         let document = &mut self.target.document;
+        // The order needs the servers' settings now. The keys follow with the rest of the spec.
+        let ssh_keys = document.spec.hetzner.ssh_keys.clone();
+        document.spec.hetzner = HetznerSpec { ssh_keys, ..spec.hetzner.clone() };
         let nodes = document.membership.ids();
         // A mistake in the command is reported before any problem of a machine, such as a port that is in use. A binary of
         // the wrong kind comes first, because it may be the cause of that mistake.

@@ -129,7 +129,7 @@ proptest! {
         has_offline_stream: bool,
         warning in select(vec![(EngineProcess, Reason::EngineRestartNeeded), (NatsJetstream, Reason::GateFailed), (ShareMounted, Reason::ShareHostUnreachable)]),
     ) {
-        let kind = if is_ssh { NodeMachine::Ssh } else { NodeMachine::Cloud };
+        let kind = if is_ssh { NodeMachine::Ssh } else { NodeMachine::cloud };
         let mut forest = ModelForest::on(kind, &["a", "b", "c", "d", "e"][..machines.len()]);
         if let Some(command) = interrupted {
             forest = interrupted_command(forest, command);

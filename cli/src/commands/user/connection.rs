@@ -18,9 +18,10 @@ use serde::Serialize;
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
 
-use crate::clients::client_endpoints::ClientEndpoints;
+use crate::clients::client_endpoints::{ClientEndpoints, format_url};
 use crate::clients::keyring::ClientCredentialStore;
 use crate::error::CliError;
+use crate::machines::discovery::LocatedForest;
 
 /// Timeout for a TCP connection to an ingress server.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -33,6 +34,8 @@ pub struct ConnectionDetails {
     /// Comma-separated URLs for NATS over TLS: those of `clients.hostnames`, or else those of all nodes.
     #[schemars(pattern("^tls://"))]
     pub(super) servers: String,
+    /// Comma-separated URLs for NATS over TLS in private cloud networks, or `null` if no node is attached to one.
+    private_servers: Option<String>,
     /// Path of the file that contains the user's nkey seed, or `null` if this machine has none.
     pub(super) key_file: Option<PathBuf>,
     /// Path of the CA certificate with which clients verify the servers, or `null` if operating systems trust them.
@@ -51,7 +54,7 @@ pub struct ConnectionDetails {
 
 impl ConnectionDetails {
     pub(super) fn new(
-        forest: &ForestId,
+        forest: &LocatedForest<'_>,
         clients: &ExternalClientSettings,
         user: &ExternalNatsUser,
         endpoints: &ClientEndpoints,
@@ -65,9 +68,10 @@ impl ConnectionDetails {
         let has_mqtt_password = has_seed && user.spec.has_generated_key() && admits(ClientProtocol::Mqtt);
         Ok(Self {
             servers: endpoints.nats_urls().join(","),
+            private_servers: private_urls(forest, endpoints),
             key_file: has_seed.then(|| keyring.seed_path(name)),
             ca_file: keyring.trusted_ca_path(clients),
-            tls_name: supplied_name.cloned().unwrap_or_else(|| common_server_name(forest)),
+            tls_name: supplied_name.cloned().unwrap_or_else(|| common_server_name(&forest.record.id)),
             websocket_servers: urls(ClientProtocol::WebSocket),
             mqtt_servers: urls(ClientProtocol::Mqtt),
             mqtt_password_file: has_mqtt_password.then(|| keyring.mqtt_password_path(name)),
@@ -79,6 +83,7 @@ impl ConnectionDetails {
     /// Renders the details of the user `name`, one on each line.
     pub(super) fn render(&self, name: &str) -> String {
         let mut lines = vec![format!("servers:  {}", self.servers)];
+        lines.extend(self.private_servers.as_ref().map(|urls| format!("private:  {urls}")));
         lines.extend(
             self.key_file
                 .as_ref()
@@ -103,6 +108,20 @@ impl ConnectionDetails {
             self.servers.split(',').map(|url| async move { (url.to_owned(), login.log_in(url, tls).await) });
         ConnectionTestResults(join_all(attempts).await)
     }
+}
+
+/// Returns the comma-separated URLs of the nodes' private addresses, or `None` if they have none.
+fn private_urls(forest: &LocatedForest<'_>, public: &ClientEndpoints) -> Option<String> {
+    // All cloud servers use the same port, on all of their addresses.
+    let (_, port) = public.0.first()?;
+
+    let mut urls = Vec::new();
+    for target in &forest.nodes.targets {
+        for address in forest.nodes.private_client_addresses(&target.node) {
+            urls.push(format_url("tls", &address.to_string(), *port));
+        }
+    }
+    if urls.is_empty() { None } else { Some(urls.join(",")) }
 }
 
 /// The secret with which a user's connection is tested.

@@ -5,13 +5,14 @@
 use std::time::Duration;
 
 use forest_core::reason::Reason;
+use forest_core::spec::HetznerSpec;
 
 use super::api::HetznerClient;
 use super::api::endpoints::label_selector;
 use super::api::storage::StorageBoxClient;
 use super::context::{self, HetznerProvider};
 use super::labels::MANAGED_BY_LABEL;
-use super::offers::{HetznerServerCatalogue, rank_offers};
+use super::offers::{HetznerServerCatalogue, OfferRequest, rank_offers};
 use super::storage_box::{check_access_settings, require_access};
 use super::{ssh, ssh_key};
 use crate::config::{
@@ -196,7 +197,13 @@ async fn with_check_timeout<T>(future: impl Future<Output = Result<T, CliError>>
 async fn check_api(api: &HetznerClient, machine: &CloudMachineConfig) -> Result<String, CliError> {
     let managed_servers = api.servers(&label_selector(&[MANAGED_BY_LABEL])).await?.len();
     let catalogue = HetznerServerCatalogue::fetch(api, &machine.image).await?;
-    let offers = rank_offers(machine, &catalogue, jiff::Timestamp::now())?;
+
+    let defaults = machine.spec_defaults();
+    catalogue.check_new_values(&defaults, &HetznerSpec::default()).map_err(|error| {
+        CliError::new(error.reason, format!("the machine section of config.yaml: {error}"))
+    })?;
+
+    let offers = rank_offers(&OfferRequest::for_new_forest(&defaults), &catalogue, jiff::Timestamp::now())?;
     let best = &offers[0];
     let currency = &catalogue.currency;
     let warning = catalogue.image_warning(best).map(|warning| format!("; {warning}")).unwrap_or_default();

@@ -67,6 +67,8 @@ pub struct CloudServerCreation<'a> {
     pub user_data_source: &'a dyn CloudInitUserDataGenerator,
     /// Whether servers get an IPv4 address in addition to IPv6.
     pub ipv4: bool,
+    /// ID of the private network to which servers are attached.
+    pub network: Option<u64>,
     /// Reads from the registry whether the nodes being created are still members of the forest.
     pub check_membership: &'a dyn Fn() -> Result<NewNodesConcurrentRemovalStatus, CliError>,
 }
@@ -282,6 +284,7 @@ impl CloudServerCreation<'_> {
                     firewalls: vec![CloudFirewallRef { firewall: *firewall }],
                     placement_group: Some(*group),
                     public_net: NewServerIpFamilies { enable_ipv4: self.ipv4, enable_ipv6: true },
+                    networks: Vec::from_iter(self.network),
                     start_after_create: true,
                 };
                 let created = self.api.create_server(&request).await?;

@@ -4,7 +4,7 @@
 //! completed by running it again:
 //!
 //! ```text
-//!   desired (record, configuration) ──┐
+//!   desired (record and its spec) ────┐
 //!                                     ├─► create::plan / destroy::plan, pure ──► create / destroy, concurrently
 //!   observed (what the API lists) ────┘                 ▲                                  │
 //!                                                       └────────── observed again ◄───────┘
@@ -42,6 +42,7 @@ mod rebuild;
 pub mod record;
 pub mod repair;
 mod revocation;
+mod server_settings;
 pub mod ssh;
 pub mod ssh_key;
 mod ssh_key_store;

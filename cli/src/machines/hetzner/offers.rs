@@ -1,9 +1,9 @@
-//! Lists the server types and locations that a forest can use, best first and with prices, from the configuration and
+//! Lists the server types and locations that a forest can use, best first and with prices, from its spec and
 //! the API's current catalogue. Apart from fetching the catalogue, the module is pure.
 //!
 //! The availability that the API reports has been observed to be wrong in both directions, so it is only displayed. The
 //! preferred type comes first, in the preferred location and then in the nearby ones. All other offers follow in order
-//! of price, because a whole family of types is often sold out in every location.
+//! of price, because a whole family of types is often sold out in every location. A retired type counts as sold out.
 
 use forest_core::reason::Reason;
 use forest_core::spec::HetznerSpec;
@@ -15,8 +15,10 @@ use super::api::types::{
     CloudServer, DatacenterLocation, DeprecationNotice, HetznerServerType, OsImage, PriceAmount,
 };
 use super::api::{HetznerApiError, HetznerClient};
-use crate::config::{CloudMachineConfig, DEFAULT_IMAGE, DEFAULT_LOCATION};
+use crate::binaries::elf::CpuArchitecture;
+use crate::config::{DEFAULT_IMAGE, DEFAULT_LOCATION};
 use crate::error::CliError;
+use crate::sanitize;
 
 /// Minimum cores and GB of memory if no Hetzner server type is configured. The cheapest type that meets them is
 /// preferred.
@@ -79,175 +81,207 @@ impl HetznerServerCatalogue {
         (image.deprecated.is_some() || image.deprecation.is_some()).then(|| {
             format!(
                 "Hetzner has deprecated the image {}, and no node can be created from it once it is removed; \
-                 set machine.hetzner.image to a newer one",
+                 name a newer one with hetzner.image in the spec, and for new forests in config.yaml",
                 image.name.as_deref().unwrap_or_default()
             )
         })
     }
 
-    /// Returns the settings for more nodes in a forest that already has `server`, which may have been planted with
-    /// options that `config` does not have. The nodes prefer the server's location, unless `config` has another one in
-    /// the same network zone that is not the default. Unless `config` names a type, they get the server's type, or else
-    /// one that is at least as large.
-    pub fn config_for_forest(
+    /// Returns the network zone of a location, or an empty string if it is unknown.
+    pub(super) fn network_zone(&self, location: &str) -> &str {
+        let found = self.locations.iter().find(|other| other.name == location);
+        found.map_or("", |location| &location.network_zone)
+    }
+
+    /// Checks the types, locations and image of `requested`, except for those that the forest has `stored` already. The
+    /// catalogue must have been fetched for that image.
+    ///
+    /// # Errors
+    /// Fails with `config_invalid`, naming the value that matches nothing and the alternatives.
+    pub(super) fn check_new_values(
         &self,
-        config: &CloudMachineConfig,
-        server: &CloudServer,
-        now: Timestamp,
-    ) -> CloudMachineConfig {
-        let mut config = config.clone();
-        let nearby = candidate_locations(&config, self);
-        let is_other_zone = nearby.is_ok_and(|nearby| !nearby.contains(&server.location.name.as_str()));
-        let is_known = self.locations.iter().any(|location| location.name == server.location.name);
-        if is_known && (is_other_zone || config.location == DEFAULT_LOCATION) {
-            config.location.clone_from(&server.location.name);
-        }
-        let current = self.types.iter().find(|server_type| server_type.name == server.server_type.name);
-        if let (None, Some(current)) = (&config.server_type, current) {
-            if config.fallback_types.is_empty() {
-                let size = (current.cores, current.memory);
-                let larger = cheapest_types(self, &config.location, &current.architecture, size, now);
-                config.fallback_types = larger.into_iter().map(|larger| larger.name.clone()).collect();
+        requested: &HetznerSpec,
+        stored: &HetznerSpec,
+    ) -> Result<(), CliError> {
+        for name in requested.server_types() {
+            if self.find_type(name).is_none() && stored.server_types().all(|known| known != name) {
+                let is_preferred = requested.server_type.as_ref() == Some(name);
+                let key = if is_preferred { "hetzner.server_type" } else { "hetzner.server_type_fallback" };
+                return Err(unknown_value_error(
+                    key,
+                    name,
+                    self.types.iter().map(|known| known.name.as_str()),
+                ));
             }
-            config.server_type = Some(current.name.clone());
         }
-        config
+
+        if let Some((first, others)) = requested.locations.split_first()
+            && requested.locations != stored.locations
+        {
+            let nearby = self.locations_near(first)?;
+            if let Some(other) = others.iter().find(|other| !nearby.contains(&other.as_str())) {
+                let key = format!("hetzner.locations in the network zone of {first}");
+                return Err(unknown_value_error(&key, other, nearby.into_iter()));
+            }
+        }
+
+        if let Some(name) = &requested.image
+            && requested.image != stored.image
+            && self.images.is_empty()
+        {
+            let name = sanitize::line(name);
+            return Err(invalid_config_error(format!(
+                "hetzner.image: no image {name} exists; use {DEFAULT_IMAGE}"
+            )));
+        }
+        Ok(())
+    }
+
+    fn find_type(&self, name: &str) -> Option<&HetznerServerType> {
+        self.types.iter().find(|server_type| server_type.name == name)
+    }
+
+    /// Returns the `preferred` location, followed by the others in its network zone.
+    fn locations_near<'a>(&'a self, preferred: &'a str) -> Result<Vec<&'a str>, CliError> {
+        let names = || self.locations.iter().map(|location| location.name.as_str());
+        if names().all(|name| name != preferred) {
+            return Err(unknown_value_error("hetzner.locations", preferred, names()));
+        }
+
+        let zone = self.network_zone(preferred);
+        let mut nearby = vec![preferred];
+        if !zone.is_empty() {
+            nearby.extend(names().filter(|name| *name != preferred && self.network_zone(name) == zone));
+        }
+        Ok(nearby)
     }
 }
 
-/// Returns the pairs of Hetzner server type and location that suit `config`, best first. The list is never empty.
+/// The facts about a forest that decide which servers it can get.
+#[derive(Debug, Clone, Copy)]
+pub struct OfferRequest<'a> {
+    pub spec: &'a HetznerSpec,
+    /// The forest's servers. They supply the type and the location if the spec leaves those open.
+    pub servers: &'a [CloudServer],
+    /// The architecture of the forest's binaries, such as `aarch64`, if it has any yet.
+    pub architecture: Option<&'a str>,
+    /// Whether types that are at least as large are tried if the spec lists no fallback that is on offer.
+    pub allows_unlisted_types: bool,
+}
+
+impl<'a> OfferRequest<'a> {
+    /// Returns the request for the first servers of a forest.
+    #[must_use]
+    pub fn for_new_forest(spec: &'a HetznerSpec) -> Self {
+        Self { spec, servers: &[], architecture: None, allows_unlisted_types: spec.server_type.is_none() }
+    }
+
+    /// Returns a note if the `best` offer is not of the forest's own type.
+    pub(super) fn retirement_note(&self, best: &HetznerServerOffer) -> Option<String> {
+        let preferred = self.preferred_type()?;
+        if preferred == best.server_type {
+            return None;
+        }
+        Some(format!(
+            "Hetzner no longer offers {} in or near {}, so new servers get another type; to choose one, set \
+             hetzner.server_type_fallback in the spec",
+            sanitize::line(preferred),
+            self.preferred_location()
+        ))
+    }
+
+    /// Returns the server that new ones should resemble.
+    fn model_server(&self) -> Option<&'a CloudServer> {
+        let wanted = self.spec.server_type.as_ref();
+        self.servers.iter().find(|server| Some(&server.server_type.name) == wanted).or(self.servers.first())
+    }
+
+    fn preferred_type(&self) -> Option<&'a str> {
+        match &self.spec.server_type {
+            Some(name) => Some(name),
+            None => Some(&self.model_server()?.server_type.name),
+        }
+    }
+
+    fn preferred_location(&self) -> &'a str {
+        match (self.spec.locations.first(), self.model_server()) {
+            (Some(location), _) => location,
+            (None, Some(server)) => &server.location.name,
+            (None, None) => DEFAULT_LOCATION,
+        }
+    }
+
+    /// Returns the API's name of the architecture, and the cores and GB of memory, that stand in for the preferred type.
+    fn required_hardware(&self, catalogue: &'a HetznerServerCatalogue) -> (&'a str, (u32, f64)) {
+        // A server still describes its type after the catalogue has dropped it.
+        let listed = self.preferred_type().and_then(|name| catalogue.find_type(name));
+        if let Some(model) = listed.or(self.model_server().map(|server| &server.server_type)) {
+            return (&model.architecture, (model.cores, model.memory));
+        }
+
+        let is_arm = self.architecture == Some(CpuArchitecture::Arm.name());
+        (if is_arm { "arm" } else { "x86" }, MIN_CORES_AND_MEMORY_GB)
+    }
+}
+
+/// Returns the pairs of Hetzner server type and location that suit `request`, best first. The list is never empty.
 ///
 /// # Errors
-/// Returns a [`CliError`] that names the configuration value that matches nothing, and suggests alternatives.
+/// Fails with `hetzner_unavailable` if no allowed type is on offer, and with `config_invalid` if the location or the
+/// image does not exist.
 pub fn rank_offers(
-    config: &CloudMachineConfig,
+    request: &OfferRequest<'_>,
     catalogue: &HetznerServerCatalogue,
     now: Timestamp,
 ) -> Result<Vec<HetznerServerOffer>, CliError> {
-    let locations = candidate_locations(config, catalogue)?;
-    let types = candidate_types(config, catalogue, now)?;
-    let architecture = &types[0].architecture;
-    let image = find_image_id(config, catalogue, architecture)?;
-    let mut offers = Vec::new();
-    for location_name in locations {
-        for server_type in types.iter().filter(|server_type| server_type.architecture == *architecture) {
-            offers.extend(offer_in_location(server_type, location_name, image, now));
+    let spec = request.spec;
+    let location = request.preferred_location();
+    let locations = catalogue.locations_near(location)?;
+    let (architecture, size) = request.required_hardware(catalogue);
+    let image = find_image_id(spec, catalogue, architecture)?;
+
+    let offers_of = |names: &[&str]| {
+        let mut offers = Vec::new();
+        for location in &locations {
+            for server_type in &catalogue.types {
+                if names.contains(&server_type.name.as_str()) && server_type.architecture == architecture {
+                    offers.extend(offer_in_location(server_type, location, image, now));
+                }
+            }
         }
+        offers
+    };
+
+    let adequate = cheapest_types(catalogue, location, architecture, size, now);
+    let adequate: Vec<&str> = adequate.iter().map(|server_type| server_type.name.as_str()).collect();
+    let preferred = request.preferred_type().or(adequate.first().copied());
+    let mut names: Vec<&str> = spec.server_type_fallback.iter().map(String::as_str).collect();
+    if request.allows_unlisted_types && offers_of(&names).is_empty() {
+        names = adequate;
     }
+    names.extend(preferred);
+
+    let mut offers = offers_of(&names);
     if offers.is_empty() {
-        let names: Vec<&str> = types.iter().map(|server_type| server_type.name.as_str()).collect();
-        return Err(invalid_config_error(format!(
-            "machine.hetzner.server_type: {} is not available in {} or nearby locations; choose another \
-             type or location",
-            names.join(" or "),
-            config.location
-        )));
+        let wanted = sanitize::line(preferred.unwrap_or("an adequate server type"));
+        let message = format!("Hetzner Cloud: {wanted} is retired or not offered in or near {location}");
+        return Err(CliError::with_remedy(Reason::HetznerUnavailable, message));
     }
-    // The sort is stable, so the preferred location stays first among equal prices.
-    let tier = |offer: &HetznerServerOffer| match offer.server_type == types[0].name {
-        true => u8::from(offer.location != config.location),
+
+    // The sorts are stable, so the preferred location stays first among equal prices.
+    let tier = |offer: &HetznerServerOffer| match Some(offer.server_type.as_str()) == preferred {
+        true => u8::from(offer.location != location),
         false => 2,
     };
     offers.sort_by(|one, other| {
         tier(one).cmp(&tier(other)).then(one.monthly_price().total_cmp(&other.monthly_price()))
     });
-    Ok(offers)
-}
-
-/// Like [`rank_offers`], but `spec` takes precedence over `config`. Its server type has no fallback, because the next
-/// `apply` would replace a server of another type.
-///
-/// # Errors
-/// Fails like [`rank_offers`], and if a location of the spec is not in the network zone of its first one.
-pub(super) fn rank_offers_for_spec(
-    mut config: CloudMachineConfig,
-    spec: &HetznerSpec,
-    catalogue: &HetznerServerCatalogue,
-    now: Timestamp,
-) -> Result<Vec<HetznerServerOffer>, CliError> {
-    let require_known = |key: &str, name: &str, known: Vec<&str>| match known.contains(&name) {
-        true => Ok(()),
-        false => Err(unknown_value_error(key, name, known.into_iter())),
-    };
-    if let Some(name) = &spec.server_type {
-        let known = catalogue.types.iter().map(|server_type| server_type.name.as_str());
-        require_known("hetzner.server_type", name, known.collect())?;
-        config.server_type = Some(name.clone());
-        config.fallback_types.clear();
-    }
-    if let Some((first, others)) = spec.locations.split_first() {
-        let known = catalogue.locations.iter().map(|location| location.name.as_str());
-        require_known("hetzner.locations", first, known.collect())?;
-        config.location.clone_from(first);
-        for other in others {
-            let key = format!("hetzner.locations in the network zone of {first}");
-            require_known(&key, other, candidate_locations(&config, catalogue)?)?;
-        }
-    }
-    let mut offers = rank_offers(&config, catalogue, now)?;
     for same_type in offers.chunk_by_mut(|one, other| one.server_type == other.server_type) {
         same_type.sort_by_key(|offer| {
             spec.locations.iter().position(|location| *location == offer.location).unwrap_or(usize::MAX)
         });
     }
     Ok(offers)
-}
-
-/// Returns the preferred Hetzner location, followed by the others in its network zone.
-fn candidate_locations<'a>(
-    config: &CloudMachineConfig,
-    catalogue: &'a HetznerServerCatalogue,
-) -> Result<Vec<&'a str>, CliError> {
-    let location_names = || catalogue.locations.iter().map(|location| location.name.as_str());
-    let Some(preferred) = catalogue.locations.iter().find(|location| location.name == config.location) else {
-        return Err(unknown_value_error("machine.hetzner.location", &config.location, location_names()));
-    };
-    let is_nearby = |location: &&DatacenterLocation| {
-        location.name != preferred.name
-            && location.network_zone == preferred.network_zone
-            && !preferred.network_zone.is_empty()
-    };
-    let others = catalogue.locations.iter().filter(is_nearby).map(|location| location.name.as_str());
-    Ok(std::iter::once(preferred.name.as_str()).chain(others).collect())
-}
-
-/// Returns the preferred Hetzner server type followed by the fallback types, omitting retired ones. Without
-/// configured types, both default to the cheapest adequate ones. The list is never empty.
-fn candidate_types<'a>(
-    config: &CloudMachineConfig,
-    catalogue: &'a HetznerServerCatalogue,
-    now: Timestamp,
-) -> Result<Vec<&'a HetznerServerType>, CliError> {
-    let mut candidates = Vec::new();
-    if config.server_type.is_none() {
-        candidates = cheapest_types(catalogue, &config.location, "x86", MIN_CORES_AND_MEMORY_GB, now);
-        if !config.fallback_types.is_empty() {
-            candidates.truncate(1);
-        }
-    }
-    let preferred = config.server_type.iter().map(|name| ("server_type", name));
-    for (key, name) in
-        preferred.chain(config.fallback_types.iter().map(|name| ("server_type_fallback", name)))
-    {
-        let Some(server_type) = catalogue.types.iter().find(|server_type| server_type.name == *name) else {
-            let type_names = catalogue.types.iter().map(|server_type| server_type.name.as_str());
-            return Err(unknown_value_error(&format!("machine.hetzner.{key}"), name, type_names));
-        };
-        if !is_retired(server_type.deprecation.as_ref(), now) && !candidates.contains(&server_type) {
-            candidates.push(server_type);
-        }
-    }
-    if !candidates.is_empty() {
-        return Ok(candidates);
-    }
-    Err(invalid_config_error(match &config.server_type {
-        Some(name) => format!("machine.hetzner.server_type: {name} has been retired; choose another type"),
-        None => format!(
-            "no server type with at least {} cores and {} GB is available in {}; set \
-             machine.hetzner.server_type",
-            MIN_CORES_AND_MEMORY_GB.0, MIN_CORES_AND_MEMORY_GB.1, config.location
-        ),
-    }))
 }
 
 /// Returns the cheapest server types in `location` that have this architecture and at least these cores and GB of
@@ -260,10 +294,7 @@ fn cheapest_types<'a>(
     now: Timestamp,
 ) -> Vec<&'a HetznerServerType> {
     let is_adequate = |server_type: &&HetznerServerType| {
-        server_type.architecture == architecture
-            && server_type.cores >= cores
-            && server_type.memory >= memory
-            && !is_retired(server_type.deprecation.as_ref(), now)
+        server_type.architecture == architecture && server_type.cores >= cores && server_type.memory >= memory
     };
     let with_price = |server_type: &'a HetznerServerType| {
         Some((offer_in_location(server_type, location, 0, now)?.monthly_price(), server_type))
@@ -280,6 +311,10 @@ fn offer_in_location(
     image_id: u64,
     now: Timestamp,
 ) -> Option<HetznerServerOffer> {
+    if is_retired(server_type.deprecation.as_ref(), now) {
+        return None;
+    }
+
     let price = server_type.prices.iter().find(|price| price.location == location_name)?;
     // If the API lists no locations for the type, its prices imply them.
     let availability = server_type.locations.iter().find(|location| location.name == location_name);
@@ -299,15 +334,15 @@ fn offer_in_location(
 }
 
 fn find_image_id(
-    config: &CloudMachineConfig,
+    spec: &HetznerSpec,
     catalogue: &HetznerServerCatalogue,
     architecture: &str,
 ) -> Result<u64, CliError> {
     let matching_image = catalogue.images.iter().find(|image| image.architecture == architecture);
     matching_image.map(|image| image.id).ok_or_else(|| {
-        let name = &config.image;
+        let name = sanitize::line(spec.image.as_deref().unwrap_or(DEFAULT_IMAGE));
         invalid_config_error(format!(
-            "machine.hetzner.image: no image {name} exists for {architecture}; use {DEFAULT_IMAGE}"
+            "hetzner.image: no image {name} exists for {architecture}; use {DEFAULT_IMAGE}"
         ))
     })
 }

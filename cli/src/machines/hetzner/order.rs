@@ -90,7 +90,14 @@ impl MachineOrder for HetznerOrder<'_> {
             CloudInitDataBuilder { provider, inputs, keys: &keys, accounts, forest_labels: &forest_labels };
         let ssh_keys = provider.name_keys(&self.ssh_keys).await?;
         provider
-            .rebuild_servers(record, nodes, preflight.offers[0].image_id, &ssh_keys, &user_data, progress)
+            .rebuild_servers(
+                record,
+                nodes,
+                preflight.servers.offers[0].image_id,
+                &ssh_keys,
+                &user_data,
+                progress,
+            )
             .await?;
         let creation = CloudServerCreation {
             api: provider.api()?,
@@ -100,10 +107,11 @@ impl MachineOrder for HetznerOrder<'_> {
                 ssh_keys,
                 firewall: CloudFirewallPolicy::of(&document),
             },
-            offers: &preflight.offers,
+            offers: &preflight.servers.offers,
             confirm_price: &|offer| preflight.confirm_price(offer),
             user_data_source: &user_data,
-            ipv4: provider.machine.ipv4,
+            ipv4: preflight.servers.ipv4,
+            network: preflight.servers.network,
             check_membership: &|| NewNodesConcurrentRemovalStatus::read(share, record, nodes),
         };
         let result = creation.run(SERVER_CREATE_TIMEOUT, progress).await;

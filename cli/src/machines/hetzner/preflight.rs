@@ -6,14 +6,13 @@ use std::path::PathBuf;
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
-use forest_core::spec::HetznerSpec;
-use jiff::Timestamp;
 
 use super::accounts::StorageBoxSubaccountManager;
 use super::api::types::CloudServer;
 use super::context::{HetznerProvider, MAX_SHARE_CONNECTIONS};
 use super::labels::ForestCloudLabels;
-use super::offers::{HetznerServerCatalogue, HetznerServerOffer, rank_offers_for_spec};
+use super::offers::HetznerServerOffer;
+use super::server_settings::NewServerSettings;
 use super::storage_box::{require_access, require_unlocked};
 use crate::args;
 use crate::binaries::elf::CpuArchitecture;
@@ -30,10 +29,8 @@ use crate::ui::{Ui, pluralize};
 
 /// Results of the checks that run before Hetzner servers are created.
 pub struct HetznerPreflightResult {
-    /// Candidate server types and locations, best first.
-    pub offers: Vec<HetznerServerOffer>,
-    /// Currency of the prices of the candidate server types.
-    pub currency: String,
+    /// The types, locations, image and networks of the new servers.
+    pub(super) servers: NewServerSettings,
     /// The binaries for the new nodes.
     pub(super) files: NodeBinarySet,
     /// The engine's binary, if it is a file on this machine.
@@ -54,11 +51,14 @@ impl HetznerPreflightResult {
     pub(super) fn confirm_price(&self, offer: &HetznerServerOffer) -> Result<(), CliError> {
         let describe = |offer: &HetznerServerOffer| {
             let price = offer.monthly_price();
-            format!("{} in {} ({price:.2} {} per month)", offer.server_type, offer.location, self.currency)
+            format!(
+                "{} in {} ({price:.2} {} per month)",
+                offer.server_type, offer.location, self.servers.currency
+            )
         };
         let situation = format!(
             "{} and all similarly priced offers are sold out; the next offer for each server is {}",
-            describe(&self.offers[0]),
+            describe(&self.servers.offers[0]),
             describe(offer)
         );
         if self.ui.ask_unless_assume_yes(&format!("{situation}\norder it?")) {
@@ -79,28 +79,27 @@ impl HetznerProvider {
         &self,
         registry: &Registry,
         record: &ForestRecord,
+        nodes: &[NodeId],
         args: &args::NodeBinaryAndMachineArgs,
         downloader: NatsServerDownloader<'_>,
     ) -> Result<HetznerPreflightResult, CliError> {
-        let catalogue = HetznerServerCatalogue::fetch(self.api()?, &self.machine.image).await?;
-        let existing = registry.forest(&record.id).map(|_| record);
-        let mut offers = self.find_offers(&catalogue, existing, &args.hetzner).await?;
-        if !has_ipv6() && !self.machine.ipv4 {
+        let servers = self.resolve_server_settings(registry, record, nodes, &args.hetzner).await?;
+        if !has_ipv6() && !servers.ipv4 {
             let message = "this machine has no IPv6 connectivity, and the nodes are IPv6-only";
             return Err(CliError::with_remedy(Reason::NoIpv6, message));
         }
-        if let Some(binaries) = &record.binaries {
-            offers.retain(|offer| has_architecture(offer, &binaries.architecture));
-            if offers.is_empty() {
-                let message = format!(
-                    "the nodes of this forest are {} machines, and a forest cannot mix architectures; choose such a \
-                     type with hetzner.server_type in the spec or machine.hetzner.server_type in the configuration",
-                    sanitize::line(&binaries.architecture)
-                );
-                return Err(CliError::new(Reason::ConfigInvalid, message));
-            }
+
+        let offer = &servers.offers[0];
+        if let Some(binaries) = &record.binaries
+            && !has_architecture(offer, &binaries.architecture)
+        {
+            let message = format!(
+                "the nodes of this forest are {} machines, and a forest cannot mix architectures; choose such a \
+                 type with hetzner.server_type in the spec",
+                sanitize::line(&binaries.architecture)
+            );
+            return Err(CliError::new(Reason::ConfigInvalid, message));
         }
-        let offer = &offers[0];
         let architecture = CpuArchitecture::from_api_name(&offer.architecture).ok_or_else(|| {
             let message = format!(
                 "server type {} has an unsupported architecture: {}",
@@ -113,7 +112,7 @@ impl HetznerProvider {
             record,
             args,
             config: &self.engine,
-            platform: TargetPlatform::remote(architecture, self.machine.image.clone()),
+            platform: TargetPlatform::remote(architecture, servers.image.clone()),
             prefers_named: false,
             downloader,
         };
@@ -133,46 +132,15 @@ impl HetznerProvider {
         let notes = connection_limit_warning(registry, total_nodes.saturating_sub(listed_nodes))
             .into_iter()
             .chain(nimsforest_note(files.binaries.engine_kind, total_nodes));
-        let notes = notes.chain(account_warning).chain(catalogue.image_warning(&offers[0])).collect();
-        let currency = catalogue.currency;
+        let notes = notes.chain(account_warning).chain(servers.notes.clone()).collect();
         Ok(HetznerPreflightResult {
-            offers,
-            currency,
+            servers,
             files,
             local_engine,
             accounts,
             notes,
             ui: downloader.ui.clone(),
         })
-    }
-
-    /// Returns the offers for new nodes, best first. `existing` is set if the forest may already have servers.
-    async fn find_offers(
-        &self,
-        catalogue: &HetznerServerCatalogue,
-        existing: Option<&ForestRecord>,
-        requested: &HetznerSpec,
-    ) -> Result<Vec<HetznerServerOffer>, CliError> {
-        let now = Timestamp::now();
-        let mut machine = self.machine.clone();
-        let mut spec = requested.clone();
-        if let Some(record) = existing {
-            let servers = self.list_servers(record).await?;
-            // A plant may have been interrupted before it signed the document.
-            let document = self.registry_client.read_signed(&record.id);
-            let stored = document.map(|document| document.spec.hetzner).unwrap_or_default();
-            let has_stored_type =
-                |server: &&CloudServer| Some(&server.server_type.name) == stored.server_type.as_ref();
-            if let Some(server) = servers.iter().find(has_stored_type).or(servers.first()) {
-                machine = catalogue.config_for_forest(&machine, server, now);
-            }
-            // The stored type keeps its fallbacks, so that a sold-out type cannot prevent a repair.
-            machine.server_type = stored.server_type.or(machine.server_type);
-            if spec.locations.is_empty() {
-                spec.locations = stored.locations;
-            }
-        }
-        rank_offers_for_spec(machine, &spec, catalogue, now)
     }
 
     /// Returns the warning that all nodes will share the configured Storage Box account.

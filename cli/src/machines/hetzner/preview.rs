@@ -38,19 +38,20 @@ pub(super) fn render(
     let user_data = inputs.render(first, &share, &location, MASK.into(), MASK.into())?;
     Ok(Some(CloudPlantPreview {
         nodes: nodes.to_vec(),
-        currency: preflight.currency.clone(),
-        offer: describe_offer(&preflight.offers[0]),
-        details: render_details(provider, preflight),
+        currency: preflight.servers.currency.clone(),
+        offer: describe_offer(&preflight.servers.offers[0]),
+        max_monthly: describe_offer(preflight.servers.most_expensive_offer()).prices.monthly,
+        details: render_details(preflight),
         user_data: format!("user data of {first} (secrets masked):\n{}", user_data.expose().trim_end()),
     }))
 }
 
-fn render_details(provider: &HetznerProvider, preflight: &HetznerPreflightResult) -> String {
-    let mut text = format!("image: {}", provider.machine.image);
-    if provider.machine.ipv4 {
+fn render_details(preflight: &HetznerPreflightResult) -> String {
+    let mut text = format!("image: {}", preflight.servers.image);
+    if preflight.servers.ipv4 {
         text.push_str("\neach server gets an IPv4 address, which costs extra");
     }
-    let alternatives: Vec<String> = preflight.offers[1..]
+    let alternatives: Vec<String> = preflight.servers.offers[1..]
         .iter()
         .map(|offer| {
             format!("{} in {} ({})", offer.server_type, offer.location, round_price(&offer.monthly.net))

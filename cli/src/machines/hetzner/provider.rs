@@ -8,7 +8,7 @@ use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::rpc::AnyAgentRequest;
 use forest_core::signed_document::ForestDocument;
-use forest_core::spec::MachineProviderKind;
+use forest_core::spec::{HetznerSpec, MachineProviderKind};
 use tokio::process::Command;
 
 use super::api::types::{CloudServer, CloudServerStatus};
@@ -56,7 +56,6 @@ impl From<HetznerProvider> for Provider {
     fn from(machines: HetznerProvider) -> Self {
         Self {
             kind: Some(MachineProviderKind::Hetzner),
-            image: machines.machine.image.clone(),
             env: machines.env.clone(),
             registry_client: machines.registry_client.clone(),
             http: machines.http.clone(),
@@ -69,6 +68,10 @@ impl From<HetznerProvider> for Provider {
 impl Machines for HetznerProvider {
     fn new_record(&self, _: &Registry, forest: &ForestId) -> Result<ForestRecord, CliError> {
         Ok(ForestRecord::new(forest, Some(MachineProviderKind::Hetzner)))
+    }
+
+    fn server_defaults(&self) -> HetznerSpec {
+        self.machine.spec_defaults()
     }
 
     /// Locates nodes from the registry and, if it is available, the Hetzner API's server list. Addresses from the API
@@ -107,12 +110,15 @@ impl Machines for HetznerProvider {
             // A server that was renamed in the console keeps its label, and a teardown would still delete it.
             let node = server.name.parse::<NodeId>().ok();
             result.public_addresses.extend(node.clone().map(|node| (node, server.addresses())));
+            result.private_addresses.extend(node.clone().map(|node| (node, server.private_addresses())));
             if server.protection.delete {
                 result.protected.extend(node.clone().or_else(|| server.labels.get("node")?.parse().ok()));
             }
-            result
-                .machines
-                .extend(node.map(|node| (node, NodeMachine::Cloud(server.server_type.name.clone()))));
+            let machine = NodeMachine::Cloud {
+                server_type: server.server_type.name.clone(),
+                has_ipv4: server.address_v4().is_some(),
+            };
+            result.machines.extend(node.map(|node| (node, machine)));
         }
         result
     }
@@ -168,14 +174,14 @@ impl Machines for HetznerProvider {
         args: &NodeBinaryAndMachineArgs,
         downloader: NatsServerDownloader<'_>,
     ) -> Result<Box<dyn MachineOrder + 'a>, CliError> {
-        let preflight = self.run_preflight(registry, record, args, downloader).await?;
+        let preflight = self.run_preflight(registry, record, nodes, args, downloader).await?;
         self.check_names_available(&record.forest_labels(), nodes).await?;
         // A server that exists already costs nothing more.
         let new_nodes: Vec<NodeId> =
             nodes.iter().filter(|node| self.located_server(record, node).is_none()).cloned().collect();
         let quote = MachineQuote {
             binaries: preflight.files.binaries.clone(),
-            location: preflight.offers[0].location.clone(),
+            location: preflight.servers.offers[0].location.clone(),
             local_engine: preflight.local_engine.clone(),
             installs: Vec::new(),
             cloud: preview::render(self, record, &new_nodes, &preflight)?,

@@ -52,7 +52,6 @@ impl From<LocalForestProvider> for Provider {
     fn from(machines: LocalForestProvider) -> Self {
         Self {
             kind: Some(MachineProviderKind::Local),
-            image: String::new(),
             env: machines.env.clone(),
             registry_client: machines.registry_client.clone(),
             http: machines.http.clone(),

@@ -46,7 +46,6 @@ impl From<SshProvider> for Provider {
     fn from(machines: SshProvider) -> Self {
         Self {
             kind: Some(MachineProviderKind::Ssh),
-            image: String::new(),
             env: machines.env.clone(),
             registry_client: machines.registry_client.clone(),
             http: machines.http.clone(),

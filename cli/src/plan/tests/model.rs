@@ -93,7 +93,7 @@ impl ModelForest {
 
     /// Returns a healthy forest of `size` cloud servers of the type `old`.
     pub(crate) fn of(size: usize) -> Self {
-        Self::on(NodeMachine::Cloud, &vec!["old"; size])
+        Self::on(NodeMachine::cloud, &vec!["old"; size])
     }
 
     pub(crate) fn with_power(mut self, number: usize, power: Power) -> Self {

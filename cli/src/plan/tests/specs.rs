@@ -26,8 +26,34 @@ fn changes(before: &str, after: &str) -> Result<Vec<PlannedChange>, Reason> {
 
 #[test]
 fn spec_without_nodes_or_a_server_type_changes_no_node() {
-    assert_eq!(stages(&ModelForest::on(NodeMachine::Cloud, &["a", "b"]), ""), "");
+    assert_eq!(stages(&ModelForest::on(NodeMachine::cloud, &["a", "b"]), ""), "");
     assert_eq!(stages(&ModelForest::on(NodeMachine::Ssh, &["a", "b"]), ""), "");
+}
+
+#[test]
+fn change_of_ipv4_replaces_the_servers_as_a_new_type_does() {
+    let forest = ModelForest::of(2);
+    let replacement = stages(&forest, "hetzner: { server_type: new }");
+
+    assert_eq!(stages(&forest, "hetzner: { ipv4: true }"), replacement);
+    for keys in
+        ["ipv4: false", "image: other", "network: apps", "server_type: new, server_type_fallback: [old]"]
+    {
+        let plan = plan(&forest, &format!("hetzner: {{ {keys} }}")).unwrap();
+        assert!(plan.started_nodes().is_empty(), "{keys}");
+    }
+}
+
+#[test]
+fn omitted_server_settings_are_kept_but_a_named_type_has_only_the_fallbacks_of_its_file() {
+    let stored =
+        "hetzner: { server_type: old, server_type_fallback: [a], image: b, ipv4: false, locations: [c] }";
+    let subjects = |keys| -> Vec<String> {
+        changes(stored, keys).unwrap().into_iter().map(|change| change.subject).collect()
+    };
+
+    assert_eq!(subjects(""), [""; 0]);
+    assert_eq!(subjects("hetzner: { server_type: old }"), ["hetzner.server_type_fallback"]);
 }
 
 #[test]

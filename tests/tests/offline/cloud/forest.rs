@@ -155,6 +155,7 @@ async fn create_servers(
         confirm_price: &|_| Ok(()),
         user_data_source: &KeylessUserData,
         ipv4: false,
+        network: None,
         check_membership: &|| NewNodesConcurrentRemovalStatus::read(share, plan, &desired.nodes),
     };
     creation.run(WAIT_TIMEOUT, &mut ProgressReporter::silent()).await.map(drop)

@@ -18,8 +18,8 @@ use futures::future::LocalBoxFuture;
 use morpheus::testing::hetzner::{
     CloudFirewallPolicy, CloudInitUserDataGenerator, CloudServerCreation, DesiredCloudResources,
     ForestCloudLabels, HetznerApiCredentials, HetznerApiTiming, HetznerClient, HetznerServerCatalogue,
-    HetznerServerOffer, NewNodesConcurrentRemovalStatus, NodeUserData, ResourceLabels, SshPublicKey,
-    delete_unused_ssh_keys, destroy_resources, rank_offers,
+    HetznerServerOffer, NewNodesConcurrentRemovalStatus, NodeUserData, OfferRequest, ResourceLabels,
+    SshPublicKey, delete_unused_ssh_keys, destroy_resources, rank_offers,
 };
 use morpheus::testing::{CliError, CloudMachineConfig, ProgressReporter};
 
@@ -62,7 +62,12 @@ async fn offers_for(server_type: Option<&str>) -> Vec<HetznerServerOffer> {
     let catalogue = HetznerServerCatalogue::fetch(&api, "debian-12").await.unwrap();
     let machine =
         CloudMachineConfig { server_type: server_type.map(str::to_owned), ..CloudMachineConfig::default() };
-    rank_offers(&machine, &catalogue, "2026-11-22T20:16:55Z".parse().unwrap()).unwrap()
+    rank_offers(
+        &OfferRequest::for_new_forest(&machine.spec_defaults()),
+        &catalogue,
+        "2026-11-22T20:16:55Z".parse().unwrap(),
+    )
+    .unwrap()
 }
 
 /// User data that has neither keys nor a subaccount.
@@ -93,6 +98,7 @@ async fn create_servers(
         confirm_price: &|_| Ok(()),
         user_data_source: &KeylessUserData,
         ipv4: false,
+        network: None,
         check_membership,
     };
     let servers = creation.run(WAIT_TIMEOUT, &mut ProgressReporter::silent()).await?;

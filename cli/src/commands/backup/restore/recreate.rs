@@ -95,7 +95,6 @@ pub(super) async fn recreate_if_lost(
     }
     spec.engine.version = spec.engine.version.filter(|_| binaries.named_engine().is_none());
     binaries.engine_version = spec.engine.version;
-    binaries.hetzner = spec.hetzner.clone();
     let options =
         ExecutionOptions { binaries, timeout: recreate.timeout, ..ExecutionOptions::with_dry_run(*dry_run) };
     let inputs = NewForestInputs {

@@ -12,7 +12,7 @@ use super::timing::HetznerApiTiming;
 use super::transport::{HetznerApiRequest, HetznerHttpTransport};
 use super::types::{
     CloudFirewall, CloudServer, CreateServerRequest, DatacenterLocation, FirewallRule, HetznerAction,
-    HetznerPlacementGroup, HetznerServerType, HetznerSshPublicKey, OsImage, ResourceLabels,
+    HetznerPlacementGroup, HetznerServerType, HetznerSshPublicKey, OsImage, PrivateNetwork, ResourceLabels,
 };
 use crate::error::CliError;
 
@@ -125,6 +125,11 @@ impl HetznerClient {
     /// Lists all Hetzner data center locations.
     pub async fn locations(&self) -> Result<Vec<DatacenterLocation>, HetznerApiError> {
         self.list_all_pages("locations", &[]).await
+    }
+
+    /// Lists the project's private networks.
+    pub async fn networks(&self) -> Result<Vec<PrivateNetwork>, HetznerApiError> {
+        self.list_all_pages("networks", &[]).await
     }
 
     /// Lists Hetzner's OS images with this name, one per architecture.

@@ -29,7 +29,10 @@ pub struct CloudServer {
     #[serde(default, deserialize_with = "or_default")]
     pub public_net: ServerPublicAddresses,
     #[serde(default, deserialize_with = "or_default")]
-    pub server_type: NamedHetznerResource,
+    pub private_net: Vec<ServerPrivateAddress>,
+    /// The server's type, which the catalogue may no longer list.
+    #[serde(default, deserialize_with = "or_default")]
+    pub server_type: HetznerServerType,
     #[serde(default, deserialize_with = "or_default")]
     pub location: NamedHetznerResource,
     #[serde(default, deserialize_with = "or_default")]
@@ -81,7 +84,20 @@ pub struct HetznerServerPublicIp {
     pub ip: String,
 }
 
+/// A server's attachment to a private network.
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+pub struct ServerPrivateAddress {
+    /// The server's IPv4 address in that network, unparsed.
+    #[serde(default, deserialize_with = "or_default")]
+    pub ip: String,
+}
+
 impl CloudServer {
+    /// Returns the server's address in each private network to which it is attached.
+    pub fn private_addresses(&self) -> Vec<IpAddr> {
+        self.private_net.iter().filter_map(|attachment| attachment.ip.parse().ok()).collect()
+    }
+
     /// Returns the server's public address of each family.
     pub fn addresses(&self) -> Vec<IpAddr> {
         self.address_v6().into_iter().chain(self.address_v4()).collect()
@@ -142,7 +158,7 @@ pub enum HetznerActionStatus {
 }
 
 /// A Hetzner server type: a virtual machine size with its prices.
-#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 pub struct HetznerServerType {
     pub name: String,
     /// Number of virtual cores of the server type.
@@ -211,6 +227,25 @@ pub struct DeprecationNotice {
 pub struct DatacenterLocation {
     pub name: String,
     /// Hetzner network zone, which nearby locations share.
+    #[serde(default, deserialize_with = "or_default")]
+    pub network_zone: String,
+}
+
+/// A private network in the Hetzner project.
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+pub struct PrivateNetwork {
+    pub id: u64,
+    pub name: String,
+    #[serde(default, deserialize_with = "or_default")]
+    pub subnets: Vec<PrivateSubnet>,
+}
+
+/// A part of a private network, from which the servers of one network zone get their addresses.
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+pub struct PrivateSubnet {
+    /// `cloud`, its former name `server`, or `vswitch` for dedicated servers.
+    #[serde(default, rename = "type", deserialize_with = "or_default")]
+    pub kind: String,
     #[serde(default, deserialize_with = "or_default")]
     pub network_zone: String,
 }
@@ -312,6 +347,9 @@ pub struct CreateServerRequest {
     pub placement_group: Option<u64>,
     /// Public IP address families to enable on the new server.
     pub public_net: NewServerIpFamilies,
+    /// IDs of the private networks to attach the new server to.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub networks: Vec<u64>,
     /// Whether to power the server on as soon as it is created.
     pub start_after_create: bool,
 }

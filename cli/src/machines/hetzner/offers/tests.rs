@@ -46,16 +46,42 @@ fn catalogue() -> HetznerServerCatalogue {
     }
 }
 
-fn machine(server_type: Option<&str>, fallback: &[&str]) -> CloudMachineConfig {
-    CloudMachineConfig {
+fn machine(server_type: Option<&str>, fallback: &[&str]) -> HetznerSpec {
+    HetznerSpec {
         server_type: server_type.map(str::to_owned),
-        fallback_types: fallback.iter().map(|name| (*name).to_owned()).collect(),
-        ..CloudMachineConfig::default()
+        server_type_fallback: fallback.iter().map(|name| (*name).to_owned()).collect(),
+        ..HetznerSpec::default()
     }
 }
 
-fn offer_summaries(config: &CloudMachineConfig, catalogue: &HetznerServerCatalogue) -> Vec<String> {
-    let offers = rank_offers(config, catalogue, now()).unwrap();
+/// Returns the offers for a new forest.
+fn first_offers(
+    spec: &HetznerSpec,
+    catalogue: &HetznerServerCatalogue,
+) -> Result<Vec<HetznerServerOffer>, CliError> {
+    catalogue.check_new_values(spec, &HetznerSpec::default())?;
+    rank_offers(&OfferRequest::for_new_forest(spec), catalogue, now())
+}
+
+/// Returns the offers with which `grow` extends a forest that has one x86 server.
+fn growth_summaries(
+    spec: &HetznerSpec,
+    (name, cores, location): (&str, u32, &str),
+    catalogue: &HetznerServerCatalogue,
+) -> Vec<String> {
+    let server_type = json!({"name": name, "cores": cores, "memory": 4, "architecture": "x86"});
+    let server = json!({"id": 1, "name": "n", "server_type": server_type, "location": {"name": location}});
+    let servers = [serde_json::from_value(server).unwrap()];
+    let request =
+        OfferRequest { spec, servers: &servers, architecture: Some("x86_64"), allows_unlisted_types: true };
+    summarize(&rank_offers(&request, catalogue, now()).unwrap())
+}
+
+fn offer_summaries(spec: &HetznerSpec, catalogue: &HetznerServerCatalogue) -> Vec<String> {
+    summarize(&first_offers(spec, catalogue).unwrap())
+}
+
+fn summarize(offers: &[HetznerServerOffer]) -> Vec<String> {
     offers
         .iter()
         .map(|offer| format!("{}@{} {}", offer.server_type, offer.location, offer.image_id))
@@ -90,14 +116,14 @@ fn retired_hetzner_server_types_are_skipped_when_choosing_what_to_order() {
     assert_eq!(offer_summaries(&config, &catalogue), ["cx23@nbg1 1", "cpx22@fsn1 1", "cpx22@hel1 1"]);
     catalogue.types[1].deprecation = Some(notice);
     assert_eq!(offer_summaries(&config, &catalogue), ["cpx22@fsn1 1", "cpx22@hel1 1"]);
-    let err = rank_offers(&machine(Some("cx23"), &[]), &catalogue, now()).unwrap_err();
-    assert!(err.message.contains("cx23 has been retired"), "{err}");
+    let err = first_offers(&machine(Some("cx23"), &[]), &catalogue).unwrap_err();
+    assert_eq!(err.reason, Reason::HetznerUnavailable);
 }
 
 #[test]
 fn unknown_hetzner_server_type_or_location_in_the_config_is_named_in_the_error() {
-    let error_message = |config: &CloudMachineConfig| {
-        let err = rank_offers(config, &catalogue(), now()).unwrap_err();
+    let error_message = |config: &HetznerSpec| {
+        let err = first_offers(config, &catalogue()).unwrap_err();
         assert_eq!(err.reason, Reason::ConfigInvalid);
         err.message
     };
@@ -106,14 +132,13 @@ fn unknown_hetzner_server_type_or_location_in_the_config_is_named_in_the_error()
         message.contains("unknown value `cx24` (did you mean cx23?); valid values: cpx22, cx23, cax11"),
         "{message}"
     );
-    let message = error_message(&CloudMachineConfig { location: "fsn2".to_owned(), ..machine(None, &[]) });
-    assert!(message.contains("location: unknown value `fsn2` (did you mean fsn1?)"), "{message}");
-    let message =
-        error_message(&CloudMachineConfig { location: "ash".to_owned(), ..machine(Some("cx23"), &[]) });
-    assert!(message.contains("cx23 is not available in ash"), "{message}");
+    let message = error_message(&HetznerSpec { locations: vec!["fsn2".to_owned()], ..machine(None, &[]) });
+    assert!(message.contains("locations: unknown value `fsn2` (did you mean fsn1?)"), "{message}");
+    let message = error_message(&machine(Some("cx23"), &["cx24"]));
+    assert!(message.contains("server_type_fallback: unknown value `cx24`"), "{message}");
     let without_images = HetznerServerCatalogue { images: Vec::new(), ..catalogue() };
     assert!(
-        rank_offers(&machine(None, &[]), &without_images, now())
+        first_offers(&machine(None, &[]), &without_images)
             .unwrap_err()
             .message
             .contains("no image debian-13 exists for x86")
@@ -129,7 +154,7 @@ fn catalogue_with_real_prices() -> HetznerServerCatalogue {
 
 #[test]
 fn default_offers_span_families_in_order_of_price_and_the_expensive_ones_need_consent() {
-    let offers = rank_offers(&machine(None, &[]), &catalogue_with_real_prices(), now()).unwrap();
+    let offers = first_offers(&machine(None, &[]), &catalogue_with_real_prices()).unwrap();
     let summaries: Vec<_> = offers
         .iter()
         .map(|offer| (offer.server_type.as_str(), offer.costs_much_more_than(&offers[0])))
@@ -151,24 +176,41 @@ fn new_nodes_stay_in_the_zone_of_their_forest_and_are_no_smaller_than_its_server
     let mut catalogue = catalogue_with_real_prices();
     catalogue.types[0].cores = 8;
     catalogue.types[1].cores = 8;
-    let server = json!({"id": 1, "name": "n", "server_type": {"name": "cpx22"}, "location": {"name": "ash"}});
-    let server = serde_json::from_value(server).unwrap();
-    let offers = |config| offer_summaries(&catalogue.config_for_forest(&config, &server, now()), &catalogue);
-    assert_eq!(offers(machine(None, &[])), ["cpx22@ash 1", "cx43@ash 1"]);
-    assert_eq!(offers(machine(Some("cx23"), &[])), ["cx23@ash 1"]);
+    assert_eq!(
+        growth_summaries(&machine(None, &[]), ("cpx22", 8, "ash"), &catalogue),
+        ["cpx22@ash 1", "cx43@ash 1"]
+    );
 }
 
 #[test]
 fn new_nodes_prefer_the_location_of_their_forest_to_the_default_one() {
-    let server = json!({"id": 1, "name": "n", "server_type": {"name": "cx23"}, "location": {"name": "hel1"}});
-    let server = serde_json::from_value(server).unwrap();
-    assert_eq!(catalogue().config_for_forest(&machine(None, &[]), &server, now()).location, "hel1");
+    assert_eq!(growth_summaries(&machine(None, &[]), ("cx23", 2, "nbg1"), &catalogue())[0], "cx23@nbg1 1");
+}
+
+#[test]
+fn type_that_has_left_the_catalogue_gives_way_to_a_fallback_or_else_to_one_that_is_as_large() {
+    let mut catalogue = catalogue_with_real_prices();
+    catalogue.types[1].cores = 8;
+    let offers = |spec| growth_summaries(&spec, ("cx41", 8, "fsn1"), &catalogue);
+
+    assert_eq!(offers(machine(Some("cx41"), &["cx51", "cpx22"])), ["cpx22@fsn1 1"]);
+    assert_eq!(offers(machine(Some("cx41"), &["cx51"])), ["cx43@fsn1 1"]);
+    assert_eq!(offers(machine(None, &[])), ["cx43@fsn1 1"]);
+}
+
+#[test]
+fn forest_without_servers_keeps_its_architecture_after_its_type_has_left_the_catalogue() {
+    let spec = &machine(Some("cax10"), &["cx23"]);
+    let request =
+        OfferRequest { spec, servers: &[], architecture: Some("aarch64"), allows_unlisted_types: true };
+
+    assert_eq!(summarize(&rank_offers(&request, &catalogue(), now()).unwrap()), ["cax11@fsn1 2"]);
 }
 
 #[test]
 fn deprecated_image_is_reported_in_both_formats_of_the_api() {
     let mut catalogue = catalogue();
-    let offer = rank_offers(&machine(None, &[]), &catalogue, now()).unwrap().remove(0);
+    let offer = first_offers(&machine(None, &[]), &catalogue).unwrap().remove(0);
     assert_eq!(catalogue.image_warning(&offer), None);
     for (key, value) in [("deprecated", json!("2026-09-01T00:00:00Z")), ("deprecation", json!({}))] {
         catalogue.images[0] =
@@ -188,12 +230,9 @@ fn spec_orders_the_locations_and_allows_only_its_own_server_type() {
     let mut catalogue = catalogue();
     catalogue.types.push(sample_server_type("cx33", "x86", "5.49", &["fsn1", "nbg1", "hel1"]));
     let rank = |locations: [&str; 2]| {
-        let spec = HetznerSpec {
-            server_type: Some("cx33".to_owned()),
-            locations: locations.map(str::to_owned).to_vec(),
-            ..HetznerSpec::default()
-        };
-        rank_offers_for_spec(machine(Some("cx23"), &["cpx22"]), &spec, &catalogue, now())
+        let spec =
+            HetznerSpec { locations: locations.map(str::to_owned).to_vec(), ..machine(Some("cx33"), &[]) };
+        first_offers(&spec, &catalogue)
     };
     let offers = rank(["hel1", "fsn1"]).unwrap();
     let offers: Vec<String> =

@@ -67,7 +67,7 @@ impl Machines for SimulatedMachines {
             hosts: Ok(nodes.keys().map(|id| (id.clone(), address)).collect()),
             machines: nodes
                 .iter()
-                .map(|(id, node)| (id.clone(), NodeMachine::Cloud(node.server_type.clone())))
+                .map(|(id, node)| (id.clone(), NodeMachine::cloud(node.server_type.clone())))
                 .collect(),
             ..NodeDiscoveryResult::default()
         }

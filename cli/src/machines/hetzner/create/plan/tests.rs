@@ -7,8 +7,8 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::machines::hetzner::api::types::{
-    CloudFirewall, HetznerPlacementGroup, NamedHetznerResource, ResourceLabels, ResourceProtection,
-    ServerPublicAddresses,
+    CloudFirewall, HetznerPlacementGroup, HetznerServerType, NamedHetznerResource, ResourceLabels,
+    ResourceProtection, ServerPublicAddresses,
 };
 use crate::machines::hetzner::destroy::plan::{self, CloudTeardownStep};
 
@@ -50,7 +50,8 @@ fn server(id: u64, name: &str, labels: ResourceLabels) -> CloudServer {
         name: name.to_owned(),
         status: CloudServerStatus::Running,
         public_net: ServerPublicAddresses::default(),
-        server_type: NamedHetznerResource::default(),
+        private_net: Vec::new(),
+        server_type: HetznerServerType::default(),
         location: NamedHetznerResource::default(),
         labels,
     }

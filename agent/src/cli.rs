@@ -41,7 +41,11 @@ pub enum AgentCliSubcommand {
     #[command(after_help = "Examples:\n  \
         forest-agent install\n  \
         forest-agent install --config /srv/agent.yaml")]
-    Install,
+    Install {
+        /// Also install and enable unattended-upgrades in the background, on Debian and Ubuntu
+        #[arg(long)]
+        security_updates: bool,
+    },
     /// Remove the units, firewall rules, mount and downloaded binaries; keep the node's data
     #[command(after_help = "Examples:\n  forest-agent uninstall\n  forest-agent uninstall --data")]
     Uninstall {

@@ -45,7 +45,7 @@ done
 echo '{sha256}  {DOWNLOAD_PATH}' | sha256sum --check
 install -m 0755 {DOWNLOAD_PATH} {AGENT_PATH}
 sync {AGENT_PATH}
-{AGENT_PATH} install
+{AGENT_PATH} install --security-updates
 rm "$0" {CURL_CONFIG_PATH} {DOWNLOAD_PATH}
 {AGENT_PATH} status --wait 60s || true
 "#

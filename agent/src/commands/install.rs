@@ -4,6 +4,7 @@
 
 mod nftables;
 mod prerequisites;
+pub(super) mod security_updates;
 pub(super) mod unit;
 
 use std::path::Path;
@@ -48,8 +49,21 @@ pub(super) fn perform(
         .map_err(|err| AgentCliCommandError::new(Reason::InstallFailed, err))
 }
 
-pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, environment: &ProcessEnv) -> CommandResult {
+pub(super) fn run(
+    settings: &AgentSettings,
+    common: &CommonArgs,
+    environment: &ProcessEnv,
+    enables_security_updates: bool,
+) -> CommandResult {
     let outcome = perform(settings, &common.config, environment)?;
+
+    // The node works without them, so this must not fail its first boot.
+    if enables_security_updates && let Err(err) = security_updates::enable() {
+        print_warning(&format!(
+            "failed to enable security updates: {err:#}; set them up with the tools of your distribution"
+        ));
+    }
+
     let summary = match outcome {
         SystemdInstallOutcome::Unchanged => "the systemd units are up to date, enabled and started",
         SystemdInstallOutcome::Started => "the systemd units were written, enabled and started",

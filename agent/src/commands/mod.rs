@@ -205,7 +205,9 @@ fn dispatch(cli: &AgentCli, environment: &ProcessEnv) -> CommandResult {
 fn run_one_shot(cli: &AgentCli, settings: &Arc<AgentSettings>, environment: &ProcessEnv) -> CommandResult {
     let common = &cli.common;
     match &cli.command {
-        AgentCliSubcommand::Install => install::run(settings, common, environment),
+        AgentCliSubcommand::Install { security_updates } => {
+            install::run(settings, common, environment, *security_updates)
+        }
         AgentCliSubcommand::Uninstall { data } => uninstall::run(settings, common, environment, *data),
         AgentCliSubcommand::Rejoin { keep_store } => rejoin::run(settings, common, *keep_store),
         // The caller handles these commands.

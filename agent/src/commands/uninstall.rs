@@ -13,7 +13,8 @@ use forest_core::reason::Reason;
 use forest_core::registry::SingleInstanceLock;
 
 use super::install::{
-    HOME_PARENT_DIR, SYSTEMD_RUNTIME_DIR, SYSUSERS_CONFIG_PATH, UNIT_DIR, is_system_config, systemctl, unit,
+    HOME_PARENT_DIR, SYSTEMD_RUNTIME_DIR, SYSUSERS_CONFIG_PATH, UNIT_DIR, is_system_config, security_updates,
+    systemctl, unit,
 };
 use super::output::{print, print_diagnostic, print_json};
 use super::{AgentCliCommandError, CommandResult, ProcessEnv, block_on};
@@ -149,10 +150,10 @@ pub(super) fn perform(
 
 /// Stops the agent, and with it the engine, and removes the systemd units.
 fn remove_units(report: &mut UninstallReport) -> anyhow::Result<()> {
-    let mut units = unit::UNIT_NAMES.map(|name| (name, Path::new(UNIT_DIR).join(name)));
     // Stop the agent first, because it uses the other units.
-    units.reverse();
-    let units: Vec<_> = units.into_iter().filter(|(_, path)| path.exists()).collect();
+    let names = unit::UNIT_NAMES.into_iter().rev().chain([security_updates::UNIT_NAME]);
+    let units = names.map(|name| (name, Path::new(UNIT_DIR).join(name)));
+    let units: Vec<_> = units.filter(|(_, path)| path.exists()).collect();
     let has_systemd = Path::new(SYSTEMD_RUNTIME_DIR).is_dir();
     for (name, path) in &units {
         if has_systemd {
@@ -161,6 +162,9 @@ fn remove_units(report: &mut UninstallReport) -> anyhow::Result<()> {
         report.delete(path);
     }
     report.delete(Path::new(SYSUSERS_CONFIG_PATH));
+    for (path, _) in security_updates::CONFIG_FILES {
+        report.delete(Path::new(path));
+    }
     if has_systemd && !units.is_empty() {
         systemctl(&["daemon-reload"])?;
     }

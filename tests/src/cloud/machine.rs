@@ -219,7 +219,7 @@ fn adapt_install_script(script: &str) -> String {
     let shortcuts = "\nsleep() { echo \"sleep $1\"; command sleep 0.1; }\nsync() { :; }\n";
     script
         .replacen('\n', shortcuts, 1)
-        .replace("/usr/local/bin/forest-agent install\n", "")
+        .replace("/usr/local/bin/forest-agent install --security-updates\n", "")
         // Run the agent as the systemd unit would. The `exec` does not return.
         .replace("/usr/local/bin/forest-agent status --wait 60s", "exec /usr/local/bin/forest-agent run")
 }

@@ -115,3 +115,38 @@ fn install_adds_nftables_on_a_machine_without_nft() {
         |tables| tables.stdout.contains("forest_agent"),
     );
 }
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn install_enables_security_updates_without_reboots_and_leaves_the_package_to_a_unit() {
+    let machines = SimulatedSshMachines::new(1);
+    let run = |script: &str| machines.run(1, script).assert_exit_code(0);
+    copy_executable(&stripped_agent_binary(), &machines.disk_path(1, "usr-local-bin/forest-agent"));
+    write_script(&machines.disk_path(1, "usr-local-bin/apt-get"), "#!/bin/sh\ntouch /run/waited-for-apt\n");
+    fs::write(machines.disk_path(1, "etc/morpheus/agent.yaml"), "{forest_id: grove, node_id: n1}").unwrap();
+
+    let without_apt = run("forest-agent install --security-updates");
+    assert!(without_apt.stderr.contains("does not use apt"), "{without_apt:?}");
+
+    let apt_dir = machines.disk_path(1, "etc/apt/apt.conf.d");
+    let image_settings =
+        "APT::Periodic::Unattended-Upgrade \"0\";\nUnattended-Upgrade::Automatic-Reboot \"true\";\n";
+    fs::create_dir_all(&apt_dir).unwrap();
+    fs::write(apt_dir.join("50unattended-upgrades"), image_settings).unwrap();
+    run("forest-agent install --security-updates");
+
+    let settings = run(
+        "apt-config shell days APT::Periodic::Unattended-Upgrade reboot Unattended-Upgrade::Automatic-Reboot",
+    );
+    assert_eq!(settings.stdout, "days='1'\nreboot='false'\n");
+    run(
+        r#"perl -e 'do "/etc/needrestart/conf.d/forest-agent.conf"; ($name, $restarts) = %{$nrconf{override_rc}};
+        exit !($name && "forest-agent.service" =~ $name && !$restarts)'"#,
+    );
+    let unit = machines.disk_path(1, "etc/systemd/system/forest-security-updates.service");
+    assert!(unit.exists() && !machines.disk_path(1, "run/waited-for-apt").exists());
+
+    run("forest-agent uninstall");
+    assert_eq!(file_names(&apt_dir), ["50unattended-upgrades"]);
+    assert!(!unit.exists());
+}

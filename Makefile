@@ -62,7 +62,7 @@ test-full: require-root build-dev ## run test, test-system, test-slow and the re
 test-live: require-linux prerequisites ## check everything against the real Hetzner Cloud (needs HCLOUD_TOKEN; shows the cost and asks first)
 	$(if $(HCLOUD_TOKEN),,$(error `make test-live` needs the API token of an empty Hetzner Cloud project in HCLOUD_TOKEN))
 	cargo build --locked --release -p forest-agent -p morpheus -p xtask
-	target/release/xtask live
+	target/release/xtask live $(if $(FOREST_TEST_NIMSFOREST),--forest-binary "$(FOREST_TEST_NIMSFOREST)")
 
 MINUTES = 20
 sweep: build-dev ## run random commands and faults on a local forest, and follow doctor's remedies (SEED=N, MINUTES=M)

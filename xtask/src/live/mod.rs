@@ -25,6 +25,8 @@ use crate::{interrupt, workspace};
 
 /// The Hetzner location of the Storage Box, and the preferred one for the servers.
 const LOCATION: &str = "fsn1";
+/// The network zone of that location.
+const NETWORK_ZONE: &str = "eu-central";
 /// Time after which the check gives up. With the cleanup, it stays within the hours that the cost estimate covers.
 const TIME_LIMIT: Duration = Duration::from_mins(100);
 const INTERRUPT_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -41,9 +43,12 @@ pub(crate) struct LiveCheckArgs {
     /// The forest-agent for the servers. The default is the one next to this executable.
     #[arg(long, value_name = "FILE")]
     agent_binary: Option<PathBuf>,
-    /// The nats-server for the servers. The default is the newest pinned one.
+    /// The nats-server for the servers. The default is the newest pinned one, or the one that can stand by for NimsForest.
     #[arg(long, value_name = "FILE")]
     engine_binary: Option<PathBuf>,
+    /// Plant this NimsForest, with nats-server as its standby.
+    #[arg(long, value_name = "FILE")]
+    forest_binary: Option<PathBuf>,
     /// Do not rotate the accounts of the share, for servers that do not mount it with CIFS.
     #[arg(long)]
     skip_share_rotation: bool,
@@ -68,11 +73,20 @@ pub(crate) fn run(args: &LiveCheckArgs) -> anyhow::Result<()> {
     })?;
     let engine = match &args.engine_binary {
         Some(path) => path.clone(),
+        None if args.forest_binary.is_some() => {
+            nats_server::install(PinnedNatsServerVersion::OldestSupported)?
+        }
         None => nats_server::install(PinnedNatsServerVersion::Newest)?,
     };
     let report_path = args.report.clone().unwrap_or_else(|| workspace::root().join("target/live-report.md"));
-    let mut session =
-        LiveCheckSession::new(token, &plan, args.agent_binary.as_deref(), &engine, report_path)?;
+    let mut session = LiveCheckSession::new(
+        token,
+        &plan,
+        args.agent_binary.as_deref(),
+        &engine,
+        args.forest_binary.as_deref(),
+        report_path,
+    )?;
 
     println!("{plan}");
     if !args.yes {

@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 
 /// The kinds of resources that the check creates, in an order in which they can be deleted. A Storage Box's subaccounts
 /// and a server's addresses are deleted with it.
-const RESOURCE_KINDS: [&str; 6] =
-    ["servers", "zones", "firewalls", "placement_groups", "ssh_keys", "storage_boxes"];
+const RESOURCE_KINDS: [&str; 7] =
+    ["servers", "networks", "zones", "firewalls", "placement_groups", "ssh_keys", "storage_boxes"];
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const CLEANUP_TIMEOUT: Duration = Duration::from_mins(15);
 /// Pause between two rounds of the cleanup, which saves requests. Hetzner allows 3,600 per hour.
@@ -105,6 +105,14 @@ impl HetznerProject {
         self.request(Method::POST, "zones", Some(body)).await?["zone"]["id"]
             .as_u64()
             .context("the new zone has no id")
+    }
+
+    /// Creates a private network, which is free, with the name `forest` and the labels by which the cleanup finds it.
+    pub(super) async fn create_network(&self, forest: &str) -> anyhow::Result<()> {
+        let subnet = json!({"type": "cloud", "network_zone": super::NETWORK_ZONE, "ip_range": "10.0.1.0/24"});
+        let labels = json!({"managed-by": "morpheus", "forest": forest});
+        let body = json!({"name": forest, "ip_range": "10.0.0.0/16", "subnets": [subnet], "labels": labels});
+        self.request(Method::POST, "networks", Some(body)).await.map(drop)
     }
 
     /// Returns all items of the collection at `path`.

@@ -37,21 +37,19 @@ pub(super) async fn run(
     let forest = session.forest.clone();
     // The zone is never delegated, so its domain need not be registered.
     let zone = project.create_zone(&format!("morpheus-{forest}.com"), &forest).await?;
+    project.create_network(&forest).await?;
     let first_node = format!("{forest}-node-1");
     let agent = session.agent.clone();
     let engine = session.engine.clone();
+    let nimsforest = session.nimsforest.clone();
+
+    let mut plant = vec!["plant", "cloud", "medium", "--name", &forest, "--agent-binary", &agent];
+    match &nimsforest {
+        Some(binary) => plant.extend(["--forest-binary", binary, "--standby-binary", &engine]),
+        None => plant.extend(["--engine-binary", &engine]),
+    }
     let mut changes = vec![
-        vec![
-            "plant",
-            "cloud",
-            "medium",
-            "--name",
-            &forest,
-            "--agent-binary",
-            &agent,
-            "--engine-binary",
-            &engine,
-        ],
+        plant,
         vec!["grow", &forest, "--nodes", "1"],
         vec!["node", "replace", &forest, &first_node],
         vec!["auth", "rotate", &forest, "--ca"],
@@ -73,6 +71,8 @@ pub(super) async fn run(
         published += BATCH_SIZE;
     }
 
+    check_private_network(session, project, created).await?;
+
     let mut servers = project.created_resources(created).await?;
     servers.retain(|resource| resource.kind == "servers");
     let nodes: Vec<String> =
@@ -82,12 +82,13 @@ pub(super) async fn run(
 
     session.run(&["teardown", &forest, "--yes"]).await?;
     let mut leftovers = project.created_resources(created).await?;
-    leftovers.retain(|resource| !["storage_boxes", "zones"].contains(&resource.kind));
+    leftovers.retain(|resource| !["storage_boxes", "zones", "networks"].contains(&resource.kind));
     ensure!(leftovers.is_empty(), "`morpheus teardown` left {}", describe(&leftovers));
     check_records_and_placement(project, created, zone).await
 }
 
-/// Checks that a user gets a URL for each of the `addresses`, and then gives the forest a name in the check's zone.
+/// Checks that a user gets a URL for each of the `addresses`, and then gives the forest a name in the check's zone, and
+/// the check's network for its later servers.
 async fn publish_name(session: &mut LiveCheckSession, addresses: &BTreeSet<IpAddr>) -> anyhow::Result<()> {
     let forest = session.forest.clone();
     session.run(&["user", "add", &forest, "live", "--json"]).await?;
@@ -99,8 +100,40 @@ async fn publish_name(session: &mut LiveCheckSession, addresses: &BTreeSet<IpAdd
         );
     }
     let clients = format!("clients: {{ hostnames: [nats.morpheus-{forest}.com] }}");
-    session.write_file("spec.yaml", &format!("name: {forest}\nusers: {{ live: {{}} }}\n{clients}\n"))?;
+    let hetzner = format!("hetzner: {{ network: {forest} }}");
+    session.write_file(
+        "spec.yaml",
+        &format!("name: {forest}\nusers: {{ live: {{}} }}\n{clients}\n{hetzner}\n"),
+    )?;
     session.run(&["apply", "-f", "spec.yaml", "--yes"]).await
+}
+
+/// Checks that the two servers that were added after the plant have private URLs, at which they reach each other. Only
+/// the real service can show that its image configures the interface.
+async fn check_private_network(
+    session: &mut LiveCheckSession,
+    project: &HetznerProject,
+    created: &CreatedResourceFilter,
+) -> anyhow::Result<()> {
+    let resources = project.created_resources(created).await?;
+    let attached: Vec<(&str, &str)> = resources
+        .iter()
+        .filter_map(|server| server.body["name"].as_str().zip(server.body["private_net"][0]["ip"].as_str()))
+        .collect();
+    let [(first_node, first_ip), (second_node, second_ip)] = attached[..] else {
+        anyhow::bail!("two servers should be in the private network, but it has {attached:?}");
+    };
+
+    let forest = session.forest.clone();
+    session.run(&["user", "show", &forest, "live", "--json"]).await?;
+    let output = session.last_output()?;
+
+    for (node, ip) in [(first_node, second_ip), (second_node, first_ip)] {
+        ensure!(output.contains(&format!("tls://{ip}:4224")), "no client URL has the private address {ip}");
+        let script = format!("until exec 3<>/dev/tcp/{ip}/4224; do sleep 1; done");
+        session.run(&["ssh", &forest, node, "--", "timeout", "60", "bash", "-c", &script]).await?;
+    }
+    Ok(())
 }
 
 async fn server_addresses(
@@ -128,8 +161,8 @@ async fn check_records_and_placement(
     ensure!(published == expected, "the DNS zone has {published:?}, but the servers have {expected:?}");
     let resources = project.created_resources(created).await?;
     let servers = resources.iter().filter(|resource| resource.kind == "servers").count();
-    let largest_group =
-        resources.iter().filter_map(|resource| resource.body["servers"].as_array().map(Vec::len)).max();
+    let groups = resources.iter().filter(|resource| resource.kind == "placement_groups");
+    let largest_group = groups.filter_map(|resource| resource.body["servers"].as_array().map(Vec::len)).max();
     ensure!(largest_group.unwrap_or(0) == servers, "the {servers} servers are not in one placement group");
     Ok(())
 }

@@ -39,6 +39,8 @@ pub(super) struct LiveCheckSession {
     pub(super) agent: String,
     /// The absolute path of nats-server for the servers.
     pub(super) engine: String,
+    /// The absolute path of NimsForest, if the forest runs it.
+    pub(super) nimsforest: Option<String>,
     morpheus: PathBuf,
     token: Secret,
     home: TempDir,
@@ -84,6 +86,7 @@ impl LiveCheckSession {
         plan: &LivePurchasePlan,
         agent: Option<&Path>,
         engine: &Path,
+        nimsforest: Option<&Path>,
         report_path: PathBuf,
     ) -> anyhow::Result<Self> {
         let xtask = std::env::current_exe().context("cannot find the path of xtask")?;
@@ -100,7 +103,8 @@ impl LiveCheckSession {
             "machine:\n  hetzner:\n    location: {LOCATION}\n    server_type: {}\n    server_type_fallback: [{}]\n  \
              ssh:\n    key_path: {}.pub\n  ipv4:\n    enabled: {}\n",
             plan.server_types[0],
-            plan.server_types[1..].join(", "),
+            // With an empty list, `grow` could order types that the maximum cost does not cover.
+            plan.server_types.join(", "),
             key_path.display(),
             !has_ipv6
         );
@@ -115,6 +119,7 @@ impl LiveCheckSession {
             ssh_keys,
             agent: existing(agent.unwrap_or(&xtask.with_file_name("forest-agent")))?.display().to_string(),
             engine: existing(engine)?.display().to_string(),
+            nimsforest: nimsforest.map(existing).transpose()?.map(|path| path.display().to_string()),
             morpheus: existing(&xtask.with_file_name("morpheus"))?,
             token,
             home,
@@ -241,6 +246,7 @@ mod tests {
             ssh_keys: Vec::new(),
             agent: String::new(),
             engine: String::new(),
+            nimsforest: None,
             morpheus: "/bin/sh".into(),
             token: "api-token".into(),
             home,

@@ -11,14 +11,22 @@ use forest_tests::command::RunningCommand;
 use forest_tests::executables::{built_binary, write_script};
 use forest_tests::fake_hetzner::{ApiFaultInjectionRule, InjectedApiFault, TOKEN};
 use forest_tests::wait::{sleep_poll_interval, wait_until};
-use forest_tests::{nats, process};
+use forest_tests::{nats, nimsforest, process};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::common::cloud::cloud_with_backing;
 
-const RESOURCE_KINDS: [&str; 7] =
-    ["servers", "firewalls", "placement_groups", "ssh_keys", "storage_boxes", "subaccounts", "zones"];
+const RESOURCE_KINDS: [&str; 8] = [
+    "servers",
+    "firewalls",
+    "placement_groups",
+    "ssh_keys",
+    "storage_boxes",
+    "subaccounts",
+    "zones",
+    "networks",
+];
 
 /// A project that contains a Storage Box and an ssh key of its owner, which the check must not touch.
 struct LiveCheckFixture {
@@ -51,7 +59,7 @@ impl LiveCheckFixture {
         self.cloud.api.project().table("ssh_keys").insert(id, key);
     }
 
-    fn resources(&self) -> [Vec<Value>; 7] {
+    fn resources(&self) -> [Vec<Value>; 8] {
         let project = self.cloud.api.project();
         RESOURCE_KINDS.map(|kind| project.resources(kind))
     }
@@ -61,21 +69,25 @@ impl LiveCheckFixture {
         let options = ["live", "--report", "report.md", "--skip-share-rotation"];
         let mut command =
             self.cli.command_with_binary(&built_binary("xtask"), &[&options[..], args].concat());
-        command.arg("--agent-binary").arg(stripped_agent_binary()).arg("--engine-binary").arg(nats::server());
+        command.arg("--agent-binary").arg(stripped_agent_binary());
+        let server =
+            if args.contains(&"--forest-binary") { nats::nimsforest_embedded() } else { nats::server() };
+        command.arg("--engine-binary").arg(server);
         command.env_remove("HETZNER_API_TOKEN").env_remove("STORAGEBOX_PASSWORD").env("HCLOUD_TOKEN", TOKEN);
         command.env("PATH", format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", self.cli.path("wrapper").display()));
         command
     }
 
     /// Runs the check to its end, while giving it ssh access to each new machine. The check has its own time limit.
-    fn run_with_ssh(&self) -> CapturedCommandOutput {
-        let mut check = RunningCommand::new(&mut self.command(&["--yes"]));
+    fn run_with_ssh(&self, args: &[&str]) -> CapturedCommandOutput {
+        let mut check = RunningCommand::new(&mut self.command(args));
         let mut known_machines = Vec::new();
         while check.try_wait().is_none() {
             let mut machines = Vec::new();
             self.cloud.for_each_machine(|machine| machines.push(machine.pid()));
             if machines != known_machines {
                 self.cloud.grant_ssh_access(&self.cli);
+                self.cloud.connect_private_interfaces();
                 known_machines = machines;
             }
             if self.cli.path("tunnel").exists() {
@@ -99,10 +111,21 @@ impl LiveCheckFixture {
 #[test]
 #[ignore = "slow: make test-slow"]
 fn live_check_runs_every_step_and_leaves_the_project_as_it_was() {
+    assert_check_passes(&["--yes"], "runs nats-server");
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn live_check_plants_nimsforest_if_it_is_given_one() {
+    let nimsforest = nimsforest::binary();
+    assert_check_passes(&["--yes", "--forest-binary", nimsforest.to_str().unwrap()], "runs NimsForest");
+}
+
+fn assert_check_passes(args: &[&str], planned_engine: &str) {
     let fixture = LiveCheckFixture::new(CloudServerSimulationMode::Machine);
     let before = fixture.resources();
 
-    let output = fixture.run_with_ssh();
+    let output = fixture.run_with_ssh(args);
 
     let steps = [
         "morpheus config init",
@@ -111,6 +134,8 @@ fn live_check_runs_every_step_and_leaves_the_project_as_it_was() {
         "morpheus node replace",
         "--ca",
         "keys.yaml --prune",
+        planned_engine,
+        "tls://10.0.1.",
         "morpheus teardown",
     ];
     fixture.assert_report_contains(&["Result: passed", "found 300 messages", "Cleanup: nothing is left"]);

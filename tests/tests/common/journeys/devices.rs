@@ -14,10 +14,15 @@ use super::deploy::engine_pids;
 use super::forest::{JourneyForest, JourneyHosts};
 
 /// The laptop's settings, each with the phone's.
-const PHONE_DEFAULTS: [(&str, &str); 2] =
-    [("server_type: cx23", "server_type: cax11"), ("location: fsn1", "location: ash")];
+const PHONE_DEFAULTS: [(&str, &str); 4] = [
+    ("server_type: cx23", "server_type: cax11"),
+    ("location: fsn1", "location: ash"),
+    ("image: debian-12", "image: debian-13"),
+    ("provider: hetzner", "provider: hetzner\n  ipv4: { enabled: true }"),
+];
 /// The properties of a server that those settings must not affect.
-const SERVER_PROPERTIES: [&str; 2] = ["/server_type/name", "/location/name"];
+const SERVER_PROPERTIES: [&str; 4] =
+    ["/server_type/name", "/location/name", "/image/name", "/public_net/ipv4"];
 
 pub(super) fn new_phone(forest: &JourneyForest) -> OperatorMachineFixture {
     let phone = cloud(forest).cli_host();

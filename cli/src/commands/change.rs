@@ -7,6 +7,7 @@ mod ssh_keys;
 #[cfg(test)]
 mod tests;
 
+use forest_core::binary_location::BinaryLocation;
 use forest_core::error::ReportedError;
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
@@ -461,13 +462,32 @@ pub(super) async fn move_unavailable_share(
 pub(super) fn spec_file_advice(previous: &ForestDocument, document: &ForestDocument) -> Option<String> {
     let file = sanitize::line(&deployment::section::<SpecFileName>(document).ok()?.0?);
     let forest = &document.forest;
+
     let is_outdated = document.spec != previous.spec
-        || deployment::pinned_engine_url(document) != deployment::pinned_engine_url(previous)
         || document.operators != previous.operators
         || !document.env.keys().eq(previous.env.keys());
-    is_outdated.then(|| {
-        format!("Update {file} from `morpheus export {forest}`, or the next apply may undo this change.")
-    })
+    if is_outdated {
+        let mut advice =
+            format!("Update {file} from `morpheus export {forest}`, or the next apply may undo this change.");
+        // With a path that names no file, `apply` would no longer deliver a renewed certificate.
+        if document.spec.clients.certificate.is_some() {
+            advice
+                .push_str(" Keep the file's own paths under clients.certificate, which the export shortens.");
+        }
+        return Some(advice);
+    }
+
+    let pinned = deployment::pinned_engine_url(document);
+    if pinned == deployment::pinned_engine_url(previous) {
+        return None;
+    }
+    let value = match pinned {
+        Some(BinaryLocation::Url(url)) => sanitize::line(&url.to_string()),
+        _ => "the path of the new binary".to_owned(),
+    };
+    Some(format!(
+        "If {file} has engine.binary, remove that key or set it to {value}, or the next apply may undo this change."
+    ))
 }
 
 #[expect(clippy::ref_option, reason = "serde passes a reference to the field")]

@@ -25,6 +25,11 @@ impl ConnLimits {
         let affordable = usize::try_from(affordable).unwrap_or(usize::MAX);
         Self { max_total: affordable.clamp(1, 256), max_per_address: 32, proxy: None }
     }
+
+    /// Returns these limits with another maximum for one address.
+    pub fn with_max_per_address(self, max_per_address: usize) -> Self {
+        Self { max_per_address, ..self }
+    }
 }
 
 /// The open connections to a port, oldest first. `K` identifies a connection.

@@ -34,6 +34,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum time in which a connection passes no byte in either direction.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// A further connection cuts off an older one. Telegram opens up to 40 by default (`max_connections` of `setWebhook`).
+const MAX_CONNECTIONS_PER_ADDRESS: usize = 64;
 /// Size of the buffer for each direction, which is the most that a TLS record holds.
 const BUFFER_BYTES: usize = 16 << 10;
 
@@ -104,7 +106,8 @@ async fn serve_port(listener: std::net::TcpListener, handler: watch::Receiver<Ar
     };
 
     // A connection needs two descriptors, so a port takes at most an eighth of them.
-    let limits = ConnLimits::for_public_port(descriptor_limit() / 16);
+    let limits = ConnLimits::for_public_port(descriptor_limit() / 16)
+        .with_max_per_address(MAX_CONNECTIONS_PER_ADDRESS);
     match accept_within_limits(listener, limits, serve).await {}
 }
 

@@ -87,7 +87,7 @@ async fn new_certificate_is_served_without_closing_a_connection() {
 async fn address_at_its_limit_on_a_tls_port_loses_its_oldest_connection() {
     let fixture = ProxyFixture::start();
 
-    let mut connections: Vec<_> = (0..33).map(|_| fixture.connect(&fixture.proxy.config())).collect();
+    let mut connections: Vec<_> = (0..=64).map(|_| fixture.connect(&fixture.proxy.config())).collect();
 
     connections[0].exchange().unwrap_err();
     connections[1].exchange().unwrap();

@@ -59,6 +59,7 @@ pub(crate) fn current_key(name: &str) -> &str {
         "ipv4_enabled" => "machine.ipv4.enabled",
         "server_type" => "machine.hetzner.server_type",
         "location" => "machine.hetzner.location",
+        NIMSFOREST_URL_KEY => "engine.binary",
         "image" => "machine.hetzner.image",
         _ => name,
     }

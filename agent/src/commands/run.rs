@@ -1,5 +1,7 @@
 //! `forest-agent run`: the daemon. It takes the instance lock and runs until it is stopped or execs a newer agent.
 
+mod services;
+
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -14,48 +16,35 @@ use forest_core::server_config::ConfiguredServer;
 use forest_core::wait::Poller;
 use futures::FutureExt;
 use tokio::sync::{Notify, mpsc, watch};
-use tokio::task::{JoinHandle, JoinSet};
-use tokio_util::sync::CancellationToken;
 
+use self::services::{ServiceStatusSenders, Services};
 use super::{AgentCliCommandError, CommandResult, ProcessEnv};
 use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
 use crate::control::{self, DaemonHandles};
-use crate::data::replica_restore::ReplicaCountRestorer;
-use crate::data::schedule::Scheduler;
-use crate::data::stream_inventory::{StreamHealthReceiver, StreamInventoryGatherer, run_stream_monitor};
 use crate::fault::{format_chain, state_dir_fault};
-use crate::health::fanout::NatsHealthReportExchange;
-use crate::health::notifier::Notifier;
-use crate::health::{self, TlsAcceptorCache};
 use crate::host::atomic_file::{allow_traversal, create_trusted_dir};
 use crate::host::signals::{BlockedSignals, SignalListener, StopOrReloadSignal, exec_replace};
 use crate::host::state_file::{StateFileKind, format};
 use crate::logging;
-use crate::membership::first_joins::expedite_first_joins;
-use crate::membership::gate::NodeGate;
-use crate::membership::planned_restart::PlannedRestartCoordinator;
-use crate::membership::{client_gate, store_identity};
-use crate::nimsforest::controller;
-use crate::nimsforest::holding::relay;
+use crate::membership::store_identity;
 use crate::nimsforest::output_leaders;
 use crate::nimsforest::proxy::{NimsforestClientTcpProxy, ProxyPortReleaseHandle};
 use crate::nimsforest::shutdown::ShutdownHandover;
-use crate::nimsforest::store_sync::{run_store_sync, sync_after_shutdown};
+use crate::nimsforest::store_sync::sync_after_shutdown;
 use crate::nimsforest::webhooks::NimsforestWebhookRelay;
-use crate::node::nimsforest::role::{FailoverStatusReceiver, NimsforestFailoverStatus};
+use crate::node::nimsforest::role::FailoverStatusReceiver;
 use crate::node::{
-    AgentInstanceInfo, BackgroundStatus, BinaryDigests, CheckResults, ClusterStatusSnapshot,
-    EngineStatusSnapshot, HealthCheckResult, NodeStatusSnapshot, ObservedNetwork, ObservedNodeState,
-    ObservedShare, PendingGate, ReconcileStatsByStep, RegistrySnapshot,
+    AgentInstanceInfo, CheckResults, ClusterStatusSnapshot, EngineStatusSnapshot, HealthCheckResult,
+    NodeStatusSnapshot, ObservedNetwork, ObservedNodeState, ObservedShare, ReconcileStatsByStep,
+    RegistrySnapshot,
 };
 use crate::poll_schedule::idle_poll_interval;
-use crate::reconciler::probe::binaries::publish_digests;
 use crate::reconciler::registry_watcher::{RegistryChangeReceiver, RegistryWatcher};
 use crate::reconciler::steps::{self, BuiltInShare, RegistryCache};
 use crate::reconciler::{
     ChildSupervisors, Reconciler, ReconcilerInbox, ReconcilerOutputs, ReloadCheck, ShutdownRequests,
-    event_log, probe, systemd,
+    event_log, systemd,
 };
 use crate::servers::engine::nats_server::supported_version_hook;
 use crate::servers::engine::nimsforest::log_patterns;
@@ -170,6 +159,7 @@ fn reexec(lock: &SingleInstanceLock, environment: &ProcessEnv) -> String {
     format!("failed to execute {}: {err}", executable.display())
 }
 
+/// Starts the daemon's services, and runs the reconciler until the agent must stop or reload.
 async fn serve(
     settings: Arc<AgentSettings>,
     common: &CommonArgs,
@@ -178,97 +168,63 @@ async fn serve(
 ) -> Result<StopOrReloadSignal, AgentCliCommandError> {
     let (signal_tx, signal_requests) = mpsc::unbounded_channel();
     let weak_signal_tx = signal_tx.downgrade();
-    let listener = forward_signals(signals, signal_tx)?;
-    let mut tasks = JoinSet::new();
-    let stop = CancellationToken::new();
+    let signal_listener = forward_signals(signals, signal_tx)?;
     let factory = open_supervisor_factory(&settings, environment)?;
-    let (gate_tx, gate_rx) = watch::channel(None);
-    let (digests_tx, digests_rx) = watch::channel(BinaryDigests::default());
-    let (background_tx, background_rx) = watch::channel(BackgroundStatus::default());
-    let (snapshots, snapshot_rx) =
-        watch::channel(Arc::new(initial_snapshot(&settings, background_rx, gate_rx, digests_rx)));
-    let proxy = start_client_proxy(&settings, &snapshot_rx, &stop)?;
-    let versions = BinaryVersionCache::default();
-    let (webhooks, webhook_port) = NimsforestWebhookRelay::new();
-    let children = start_supervisors(&settings, &factory, &versions, proxy.as_ref(), webhook_port);
-    let cache = RegistryCache::new(&settings);
-    let (failover_tx, failover_rx) = watch::channel(NimsforestFailoverStatus::default());
-    let observed = initial_observed_state(&settings, &cache, failover_rx, &webhooks);
-    let (observed_tx, observed_rx) = watch::channel(observed);
-    tokio::spawn(publish_digests(Arc::clone(&settings), observed_rx.clone(), digests_tx));
-    tokio::spawn(webhooks.run(Arc::clone(&settings), observed_rx.clone(), snapshot_rx.clone()));
-    let event_writer =
-        event_log::run_event_writer(settings.state_dir.clone(), snapshot_rx.clone(), stop.clone());
-    let event_log_task = tokio::spawn(event_writer);
-    let (events, background_events) = mpsc::unbounded_channel();
-    let streams =
-        StreamInventoryGatherer::new(Arc::clone(&settings), observed_rx.clone(), snapshot_rx.clone());
-    let stream_health = watch_streams(&streams, events.clone(), &mut tasks);
-    let (forest_health, restarts) = coordinate_restarts(&streams, gate_tx, &mut tasks);
-    let scheduler = Scheduler {
-        settings: Arc::clone(&settings),
-        config: common.config.clone(),
-        observed: observed_rx.clone(),
-        snapshots: snapshot_rx.clone(),
-        forest_health: forest_health.clone(),
-        status: background_tx,
-        events: events.clone(),
-        stop: stop.clone(),
-    };
-    let scheduler_task = start_shared_work(scheduler, &mut tasks);
-    let router = health::router(snapshot_rx.clone(), forest_health.clone(), streams.clone());
-    let tls = health_port_tls(&settings, observed_rx.clone());
-    tasks.spawn(health::serve(settings.listen.health, router, tls));
-    let (engine_pid_tx, engine_pid_rx) = watch::channel(None);
-    let (probe_tx, probe_results) = mpsc::channel(4);
 
-    tasks.spawn(probe::run(
-        Arc::clone(&settings),
-        engine_pid_rx,
-        children.engine.status(),
-        observed_rx.clone(),
-        probe_tx,
-        proxy.as_ref().map(NimsforestClientTcpProxy::listen_error),
-        (streams.clone(), stream_health),
-    ));
+    // The node's state. The reconciler publishes it, and every service reads it.
+    let cache = RegistryCache::new(&settings);
+    let (webhooks, webhook_port) = NimsforestWebhookRelay::new();
+    let status = ServiceStatusSenders::default();
+    let outputs = ReconcilerOutputs {
+        snapshots: watch::Sender::new(Arc::new(initial_snapshot(&settings, &status))),
+        observed: watch::Sender::new(initial_observed_state(&settings, &cache, &status, &webhooks)),
+        engine_pid: watch::Sender::new(None),
+    };
+    let (mut services, background_events) = Services::new(&settings, &outputs);
+    services.start_event_log();
+
+    // The servers, and the proxies that hold their ports.
+    let versions = BinaryVersionCache::default();
+    let proxy = services.start_proxies(webhooks)?;
+    let children = start_supervisors(&settings, &factory, &versions, proxy.as_ref(), webhook_port);
+
+    // The monitoring of this node and its forest.
+    let probe_results = services.start_probes(&outputs, &children, proxy.as_ref(), status.digests);
+    let forest_health = services.start_health_endpoints();
+    services.start_scheduler_and_notifier(&common.config, &forest_health, status.background);
+
+    // The node's membership in the cluster.
+    let reconcile_requests = Arc::new(Notify::new());
+    let restarts = services.start_membership(&forest_health, &reconcile_requests, status.gate);
+
+    // NimsForest's failover, which sends its requests to the supervisors like the reconciler's steps.
     let (desired_tx, desired_runs) = mpsc::unbounded_channel();
+    let handover = ShutdownHandover::new(&settings);
+    services.start_nimsforest(&desired_tx, &handover, &restarts, status.failover);
+
+    // The steps, and the watcher that tells the reconciler when to check them.
     let step_deps = environment.step_deps(cache, &versions);
     let (steps, registrar) = steps::build_steps(&settings, step_deps, &desired_tx, Some(restarts.clone()));
     let (_registry_watcher, registry_changes) = watch_registry(&settings, registrar.built_in_share.clone())?;
-    tasks.spawn(client_gate::run_client_gate(Arc::clone(&settings), observed_rx.clone()));
-    tasks.spawn(expedite_first_joins(Arc::clone(&settings), observed_rx.clone()));
-    let handover = ShutdownHandover::new(&settings);
-    tasks.spawn(controller::run_failover_controller(
-        Arc::clone(&settings),
-        observed_rx.clone(),
-        desired_tx,
-        failover_tx,
-        handover.clone(),
-        restarts.clone(),
-        events,
-    ));
-    let reconcile_requests = Arc::new(Notify::new());
-    tasks.spawn(steps::fetch_documents_from_peers(
-        Arc::clone(&settings),
-        observed_rx.clone(),
-        snapshot_rx.clone(),
-        Arc::clone(&reconcile_requests),
-    ));
-    let control_task = tokio::spawn(control::serve(DaemonHandles {
+
+    // The control socket, through which commands reach the daemon.
+    services.spawn(control::serve(DaemonHandles {
         settings: Arc::clone(&settings),
         process_id: crate::host::instance_id::process_instance_id(),
-        snapshots: snapshot_rx,
-        observed: observed_rx,
+        snapshots: outputs.snapshots.subscribe(),
+        observed: outputs.observed.subscribe(),
         reconcile_requests: Arc::clone(&reconcile_requests),
         signal_requests: weak_signal_tx,
         registrar: registrar.clone(),
         forest_health,
-        streams,
+        streams: restarts.streams.clone(),
         restarts,
     }));
+
+    // The reconciler.
     let reload_check = reload_check(common.config.clone(), environment.executable.clone());
     let shutdown_requests = ShutdownRequests::new(signal_requests, reload_check)
-        .with_stop_preparation(prepare_stop(Arc::clone(&settings), handover, observed_tx.subscribe()));
+        .with_stop_preparation(prepare_stop(Arc::clone(&settings), handover, outputs.observed.subscribe()));
     let inbox = ReconcilerInbox {
         probe_results,
         registry_changes,
@@ -277,35 +233,19 @@ async fn serve(
         background_events,
         shutdown_requests,
     };
-    let outputs = ReconcilerOutputs { observed: observed_tx, snapshots, engine_pid: engine_pid_tx };
     let reconciler =
         Reconciler::new(settings, steps, children, outputs, systemd::SystemdNotifier::from_env());
     let shutdown_mode = reconciler.run(inbox).await;
-    control_task.abort();
-    tasks.abort_all();
-    stop.cancel();
-    // These tasks exit by themselves after the cancellation.
-    let _ = tokio::join!(event_log_task, scheduler_task);
+
+    services.stop().await;
     if let Some(proxy) = proxy {
         proxy.join().await;
     }
     if !registrar.wait_until_idle(REGISTRY_UPDATE_TIMEOUT).await {
         tracing::warn!("stopping with a registry update unfinished; the next writer will break its lease");
     }
-    listener.close().await;
+    signal_listener.close().await;
     Ok(shutdown_mode)
-}
-
-/// Starts the notifier and `scheduler`, and returns the task of the latter.
-fn start_shared_work(scheduler: Scheduler, tasks: &mut JoinSet<()>) -> JoinHandle<()> {
-    let notifier = Notifier {
-        settings: Arc::clone(&scheduler.settings),
-        observed: scheduler.observed.clone(),
-        snapshots: scheduler.snapshots.clone(),
-        status: scheduler.status.clone(),
-    };
-    tasks.spawn(notifier.run());
-    tokio::spawn(scheduler.run())
 }
 
 fn watch_registry(
@@ -317,21 +257,6 @@ fn watch_registry(
         false => RegistryWatcher::start(settings),
     };
     started.map_err(|err| AgentCliCommandError::new(Reason::NoThread, err))
-}
-
-/// Starts the gate, and the exchange of health reports from which it learns about the other nodes' gates.
-fn coordinate_restarts(
-    streams: &StreamInventoryGatherer,
-    gate_tx: watch::Sender<PendingGate>,
-    tasks: &mut JoinSet<()>,
-) -> (Arc<NatsHealthReportExchange>, PlannedRestartCoordinator) {
-    let StreamInventoryGatherer { settings, observed, snapshots, .. } = streams.clone();
-    let health = NatsHealthReportExchange::new(settings, observed, snapshots);
-    tasks.spawn(health.clone().serve_requests());
-    let health = Arc::new(health);
-    let gate = NodeGate::load(streams.clone(), health.clone(), gate_tx);
-    tasks.spawn(gate.clone().run());
-    (health, PlannedRestartCoordinator { streams: streams.clone(), gate })
 }
 
 /// Sends stop and reload signals to `requests`, starting with a stop that is already pending.
@@ -370,23 +295,6 @@ async fn prepare_stop(
     if let Some(pid) = nimsforest.runs.pid() {
         nimsforest.relay.drain(pid).await;
     }
-}
-
-/// Starts the task that monitors the forest's streams, restores their replica counts, relays held messages and syncs
-/// NimsForest's store. Returns the results of the monitor.
-fn watch_streams(
-    gatherer: &StreamInventoryGatherer,
-    events: mpsc::UnboundedSender<String>,
-    tasks: &mut JoinSet<()>,
-) -> StreamHealthReceiver {
-    let StreamInventoryGatherer { settings, observed, snapshots, .. } = gatherer.clone();
-    let (health_tx, health_rx) = watch::channel(None);
-    let monitor = run_stream_monitor(gatherer.clone(), health_tx, events.clone());
-    let relay = relay::run_relay(Arc::clone(&settings), observed.clone(), snapshots, events.clone());
-    let restorer = ReplicaCountRestorer { gatherer: gatherer.clone(), events };
-    let store_sync = run_store_sync(settings, observed);
-    tasks.spawn(futures::future::join4(monitor, restorer.run(), relay, store_sync).map(drop));
-    health_rx
 }
 
 /// Starts the supervisors of the child processes, each with its checks before a start.
@@ -428,28 +336,15 @@ fn start_supervisors(
 fn initial_observed_state(
     settings: &AgentSettings,
     cache: &RegistryCache,
-    failover_status: watch::Receiver<NimsforestFailoverStatus>,
+    status: &ServiceStatusSenders,
     webhooks: &NimsforestWebhookRelay,
 ) -> ObservedNodeState {
     let mut observed =
         ObservedNodeState { share: restore_cached_share(settings, cache), ..ObservedNodeState::default() };
     observed.network.firewall_start_blocker = steps::initial_firewall_start_blocker(settings);
-    observed.nimsforest.failover_status = FailoverStatusReceiver(failover_status);
+    observed.nimsforest.failover_status = FailoverStatusReceiver(status.failover.subscribe());
     observed.nimsforest.webhook_fault = Some(webhooks.fault());
     observed
-}
-
-/// Starts the client proxy if the engine does not listen on `listen.client` itself.
-fn start_client_proxy(
-    settings: &AgentSettings,
-    snapshot_rx: &watch::Receiver<Arc<NodeStatusSnapshot>>,
-    stop: &CancellationToken,
-) -> Result<Option<NimsforestClientTcpProxy>, AgentCliCommandError> {
-    if EngineProperties::of(settings).has_fixed_client_port {
-        return Ok(None);
-    }
-    let result = NimsforestClientTcpProxy::start(settings.listen.client, snapshot_rx.clone(), stop.clone());
-    result.map(Some).map_err(|err| AgentCliCommandError::new(Reason::NoThread, err))
 }
 
 /// Builds the log filter. The redactions are set up before any line is read, so that secrets passed to an adopted
@@ -480,12 +375,7 @@ fn restore_cached_share(settings: &AgentSettings, cache: &RegistryCache) -> Obse
     share
 }
 
-fn initial_snapshot(
-    settings: &AgentSettings,
-    background: watch::Receiver<BackgroundStatus>,
-    gate: watch::Receiver<PendingGate>,
-    binaries: watch::Receiver<BinaryDigests>,
-) -> NodeStatusSnapshot {
+fn initial_snapshot(settings: &AgentSettings, status: &ServiceStatusSenders) -> NodeStatusSnapshot {
     let now = Instant::now();
     let mut events = event_log::load_events(&settings.state_dir);
     events.push(
@@ -516,9 +406,9 @@ fn initial_snapshot(
         checks: CheckResults::new(|_| HealthCheckResult::starting()),
         cluster: ClusterStatusSnapshot::default(),
         boot: None,
-        background,
-        binaries,
-        gate,
+        background: status.background.subscribe(),
+        binaries: status.digests.subscribe(),
+        gate: status.gate.subscribe(),
         events,
         step_stats: ReconcileStatsByStep::default(),
     }
@@ -567,15 +457,4 @@ async fn run_version_command(executable: &Path) -> std::io::Result<std::process:
             result => return result,
         }
     }
-}
-
-/// Returns the TLS settings of the health port, which follow the node's key in the observed state.
-fn health_port_tls(
-    settings: &Arc<AgentSettings>,
-    observed: watch::Receiver<ObservedNodeState>,
-) -> TlsAcceptorCache {
-    TlsAcceptorCache::new(settings.node.clone(), move || {
-        Some(observed.borrow().share.document.as_ref()?.key.clone())
-    })
-    .with_member_handler(BuiltInShare::new(Arc::clone(settings)).connection_handler())
 }

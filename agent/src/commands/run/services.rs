@@ -1,0 +1,250 @@
+//! The daemon's services: the tasks that run beside the reconciler. A task that the node does not need simply returns.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use forest_core::reason::Reason;
+use futures::FutureExt;
+use tokio::sync::{Notify, mpsc, watch};
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+use crate::commands::AgentCliCommandError;
+use crate::config::AgentSettings;
+use crate::data::replica_restore::ReplicaCountRestorer;
+use crate::data::schedule::Scheduler;
+use crate::data::stream_inventory::{StreamInventoryGatherer, run_stream_monitor};
+use crate::health::fanout::NatsHealthReportExchange;
+use crate::health::notifier::Notifier;
+use crate::health::{self, TlsAcceptorCache};
+use crate::membership::client_gate::run_client_gate;
+use crate::membership::first_joins::expedite_first_joins;
+use crate::membership::gate::NodeGate;
+use crate::membership::planned_restart::PlannedRestartCoordinator;
+use crate::nimsforest::controller;
+use crate::nimsforest::holding::relay;
+use crate::nimsforest::proxy::NimsforestClientTcpProxy;
+use crate::nimsforest::shutdown::ShutdownHandover;
+use crate::nimsforest::store_sync::run_store_sync;
+use crate::nimsforest::webhooks::NimsforestWebhookRelay;
+use crate::node::nimsforest::role::NimsforestFailoverStatus;
+use crate::node::{
+    BackgroundStatus, BinaryDigests, DesiredRunSender, NodeStatusSnapshot, ObservedNodeState, PendingGate,
+    ProberReport,
+};
+use crate::reconciler::probe::binaries::publish_digests;
+use crate::reconciler::steps::{BuiltInShare, fetch_documents_from_peers};
+use crate::reconciler::{ChildSupervisors, ReconcilerOutputs, event_log, probe};
+use crate::servers::engine::EngineProperties;
+
+/// The parts of the node's state that services publish themselves.
+#[derive(Default)]
+pub(super) struct ServiceStatusSenders {
+    pub(super) background: watch::Sender<BackgroundStatus>,
+    pub(super) digests: watch::Sender<BinaryDigests>,
+    pub(super) failover: watch::Sender<NimsforestFailoverStatus>,
+    pub(super) gate: watch::Sender<PendingGate>,
+}
+
+/// The running services, and the inputs that they share.
+pub(super) struct Services {
+    settings: Arc<AgentSettings>,
+    observed: watch::Receiver<ObservedNodeState>,
+    snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
+    streams: StreamInventoryGatherer,
+    events: mpsc::UnboundedSender<String>,
+    /// The tasks that can be aborted at any point.
+    tasks: JoinSet<()>,
+    /// The tasks that finish their work and return once `stop` is cancelled.
+    graceful_tasks: JoinSet<()>,
+    stop: CancellationToken,
+}
+
+impl Services {
+    /// Prepares services that read the reconciler's `outputs`. Also returns their messages for the event log.
+    pub(super) fn new(
+        settings: &Arc<AgentSettings>,
+        outputs: &ReconcilerOutputs,
+    ) -> (Self, mpsc::UnboundedReceiver<String>) {
+        let observed = outputs.observed.subscribe();
+        let snapshots = outputs.snapshots.subscribe();
+        let (events, event_rx) = mpsc::unbounded_channel();
+        let services = Self {
+            settings: Arc::clone(settings),
+            streams: StreamInventoryGatherer::new(Arc::clone(settings), observed.clone(), snapshots.clone()),
+            observed,
+            snapshots,
+            events,
+            tasks: JoinSet::new(),
+            graceful_tasks: JoinSet::new(),
+            stop: CancellationToken::new(),
+        };
+        (services, event_rx)
+    }
+
+    /// Runs `task` until it returns or the services stop.
+    pub(super) fn spawn<T: 'static>(&mut self, task: impl Future<Output = T> + Send + 'static) {
+        self.tasks.spawn(task.map(drop));
+    }
+
+    /// Starts to persist the node's events.
+    pub(super) fn start_event_log(&mut self) {
+        let state_dir = self.settings.state_dir.clone();
+        let writer = event_log::run_event_writer(state_dir, self.snapshots.clone(), self.stop.clone());
+        self.graceful_tasks.spawn(writer);
+    }
+
+    /// Starts the relay of `webhooks`, and the client proxy unless the engine listens on `listen.client` itself.
+    pub(super) fn start_proxies(
+        &mut self,
+        webhooks: NimsforestWebhookRelay,
+    ) -> Result<Option<NimsforestClientTcpProxy>, AgentCliCommandError> {
+        self.spawn(webhooks.run(Arc::clone(&self.settings), self.observed.clone(), self.snapshots.clone()));
+
+        if EngineProperties::of(&self.settings).has_fixed_client_port {
+            return Ok(None);
+        }
+        let address = self.settings.listen.client;
+        let result = NimsforestClientTcpProxy::start(address, self.snapshots.clone(), self.stop.clone());
+        result.map(Some).map_err(|err| AgentCliCommandError::new(Reason::NoThread, err))
+    }
+
+    /// Starts to probe the binaries, the streams, the servers and the peers. Returns the reports for the reconciler.
+    pub(super) fn start_probes(
+        &mut self,
+        outputs: &ReconcilerOutputs,
+        children: &ChildSupervisors,
+        proxy: Option<&NimsforestClientTcpProxy>,
+        digests: watch::Sender<BinaryDigests>,
+    ) -> mpsc::Receiver<ProberReport> {
+        self.spawn(publish_digests(Arc::clone(&self.settings), self.observed.clone(), digests));
+
+        let (stream_health_tx, stream_health) = watch::channel(None);
+        self.spawn(run_stream_monitor(self.streams.clone(), stream_health_tx, self.events.clone()));
+
+        let (report_tx, reports) = mpsc::channel(4);
+        self.spawn(probe::run(
+            Arc::clone(&self.settings),
+            outputs.engine_pid.subscribe(),
+            children.engine.status(),
+            self.observed.clone(),
+            report_tx,
+            proxy.map(NimsforestClientTcpProxy::listen_error),
+            (self.streams.clone(), stream_health),
+        ));
+        reports
+    }
+
+    /// Serves this node's health over NATS and HTTP. Returns the source of the other nodes' reports.
+    pub(super) fn start_health_endpoints(&mut self) -> Arc<NatsHealthReportExchange> {
+        let exchange = NatsHealthReportExchange::new(
+            Arc::clone(&self.settings),
+            self.observed.clone(),
+            self.snapshots.clone(),
+        );
+        self.spawn(exchange.clone().serve_requests());
+        let exchange = Arc::new(exchange);
+
+        let router = health::router(self.snapshots.clone(), exchange.clone(), self.streams.clone());
+        let tls = health_port_tls(&self.settings, self.observed.clone());
+        self.spawn(health::serve(self.settings.listen.health, router, tls));
+        exchange
+    }
+
+    /// Starts the scheduled backups and verifications, and the notifications. `config` is the path of agent.yaml.
+    pub(super) fn start_scheduler_and_notifier(
+        &mut self,
+        config: &Path,
+        forest_health: &Arc<NatsHealthReportExchange>,
+        status: watch::Sender<BackgroundStatus>,
+    ) {
+        let scheduler = Scheduler {
+            settings: Arc::clone(&self.settings),
+            config: config.to_owned(),
+            observed: self.observed.clone(),
+            snapshots: self.snapshots.clone(),
+            forest_health: forest_health.clone(),
+            status: status.clone(),
+            events: self.events.clone(),
+            stop: self.stop.clone(),
+        };
+        self.graceful_tasks.spawn(scheduler.run());
+
+        let notifier = Notifier {
+            settings: Arc::clone(&self.settings),
+            observed: self.observed.clone(),
+            snapshots: self.snapshots.clone(),
+            status,
+        };
+        self.spawn(notifier.run());
+    }
+
+    /// Starts the tasks that help servers to join and to restart, and that restore replica counts afterwards.
+    pub(super) fn start_membership(
+        &mut self,
+        forest_health: &Arc<NatsHealthReportExchange>,
+        reconcile_requests: &Arc<Notify>,
+        pending_gate: watch::Sender<PendingGate>,
+    ) -> PlannedRestartCoordinator {
+        self.spawn(run_client_gate(Arc::clone(&self.settings), self.observed.clone()));
+        self.spawn(expedite_first_joins(Arc::clone(&self.settings), self.observed.clone()));
+        self.spawn(fetch_documents_from_peers(
+            Arc::clone(&self.settings),
+            self.observed.clone(),
+            self.snapshots.clone(),
+            Arc::clone(reconcile_requests),
+        ));
+
+        let restorer = ReplicaCountRestorer { gatherer: self.streams.clone(), events: self.events.clone() };
+        self.spawn(restorer.run());
+
+        let gate = NodeGate::load(self.streams.clone(), forest_health.clone(), pending_gate);
+        self.spawn(gate.clone().run());
+        PlannedRestartCoordinator { streams: self.streams.clone(), gate }
+    }
+
+    /// Starts the relay of NimsForest's held messages, the sync of its store, and its failover.
+    pub(super) fn start_nimsforest(
+        &mut self,
+        supervisor_tx: &DesiredRunSender,
+        handover: &ShutdownHandover,
+        restarts: &PlannedRestartCoordinator,
+        status: watch::Sender<NimsforestFailoverStatus>,
+    ) {
+        self.spawn(relay::run_relay(
+            Arc::clone(&self.settings),
+            self.observed.clone(),
+            self.snapshots.clone(),
+            self.events.clone(),
+        ));
+        self.spawn(run_store_sync(Arc::clone(&self.settings), self.observed.clone()));
+
+        self.spawn(controller::run_failover_controller(
+            Arc::clone(&self.settings),
+            self.observed.clone(),
+            supervisor_tx.clone(),
+            status,
+            handover.clone(),
+            restarts.clone(),
+            self.events.clone(),
+        ));
+    }
+
+    /// Stops the services, and waits for those that have work to finish.
+    pub(super) async fn stop(mut self) {
+        self.tasks.abort_all();
+        self.stop.cancel();
+        while self.graceful_tasks.join_next().await.is_some() {}
+    }
+}
+
+/// Returns the TLS settings of the health port, which follow the node's key in the observed state.
+fn health_port_tls(
+    settings: &Arc<AgentSettings>,
+    observed: watch::Receiver<ObservedNodeState>,
+) -> TlsAcceptorCache {
+    TlsAcceptorCache::new(settings.node.clone(), move || {
+        Some(observed.borrow().share.document.as_ref()?.key.clone())
+    })
+    .with_member_handler(BuiltInShare::new(Arc::clone(settings)).connection_handler())
+}

@@ -190,6 +190,9 @@ reasons! {
          the directory's contents aside and run `forest-agent restart --accept-empty-store`";
     /// state_dir or runtime_dir cannot be written, or this user may not use the control socket.
     StateDir = "state_dir", "check the permissions and free space of state_dir and runtime_dir";
+    /// A task of the agent has panicked, which is a bug. The agent re-executes itself, and its servers keep running.
+    AgentPanicked = "agent_panicked",
+        "wait for the agent to reload, and report the panic that `morpheus logs FOREST` shows";
     /// The agent refused to reload, because agent.yaml or the installed binary failed its check. It keeps running.
     ReloadRefused = "reload_refused",
         "fix the reported error, then reload the agent again (under systemd, `sudo systemctl reload forest-agent`)";

@@ -24,6 +24,7 @@ use crate::config::AgentSettings;
 use crate::control::{self, DaemonHandles};
 use crate::fault::{format_chain, state_dir_fault};
 use crate::host::atomic_file::{allow_traversal, create_trusted_dir};
+use crate::host::panics::{reload_after_panic, watch_panics};
 use crate::host::signals::{BlockedSignals, SignalListener, StopOrReloadSignal, exec_replace};
 use crate::host::state_file::{StateFileKind, format};
 use crate::logging;
@@ -166,6 +167,7 @@ async fn serve(
     environment: &ProcessEnv,
     signals: &BlockedSignals,
 ) -> Result<StopOrReloadSignal, AgentCliCommandError> {
+    let panics = watch_panics();
     let (signal_tx, signal_requests) = mpsc::unbounded_channel();
     let weak_signal_tx = signal_tx.downgrade();
     let signal_listener = forward_signals(signals, signal_tx)?;
@@ -182,6 +184,9 @@ async fn serve(
     };
     let (mut services, background_events) = Services::new(&settings, &outputs);
     services.start_event_log();
+
+    // The recovery from a panic in any task or thread.
+    services.spawn(reload_after_panic(Arc::clone(&settings), panics.clone(), weak_signal_tx.clone()));
 
     // The servers, and the proxies that hold their ports.
     let versions = BinaryVersionCache::default();
@@ -200,7 +205,7 @@ async fn serve(
     // NimsForest's failover, which sends its requests to the supervisors like the reconciler's steps.
     let (desired_tx, desired_runs) = mpsc::unbounded_channel();
     let handover = ShutdownHandover::new(&settings);
-    services.start_nimsforest(&desired_tx, &handover, &restarts, status.failover);
+    let fence = services.start_nimsforest(&desired_tx, &handover, &restarts, status.failover);
 
     // The steps, and the watcher that tells the reconciler when to check them.
     let step_deps = environment.step_deps(cache, &versions);
@@ -231,6 +236,7 @@ async fn serve(
         desired_runs,
         reconcile_requests,
         background_events,
+        panics,
         shutdown_requests,
     };
     let reconciler =
@@ -243,6 +249,11 @@ async fn serve(
     }
     if !registrar.wait_until_idle(REGISTRY_UPDATE_TIMEOUT).await {
         tracing::warn!("stopping with a registry update unfinished; the next writer will break its lease");
+    }
+    if let Some(fence) = fence
+        && shutdown_mode == StopOrReloadSignal::Reload
+    {
+        fence.prepare_reload().await;
     }
     signal_listener.close().await;
     Ok(shutdown_mode)

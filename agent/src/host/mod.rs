@@ -13,6 +13,7 @@ pub mod load_average;
 pub mod network;
 pub mod node_key;
 pub mod own_thread;
+pub mod panics;
 pub mod service_user;
 pub mod share;
 pub mod signals;

@@ -2,7 +2,8 @@
 //! performs the actions that [`plan`](super::plan) chooses until NimsForest can replace the standby server. The
 //! engine step makes that swap, based on the [`DesiredNimsforestRole`].
 //!
-//! Lease renewal, the fence and port discovery run beside the controller's loop, so a slow action delays none of them.
+//! Lease renewal and port discovery run beside the controller's loop, so a slow action delays neither. They share its
+//! task, so that a node whose controller has panicked lets its lease run out. The [`fence`] then stops NimsForest.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -42,7 +43,6 @@ use crate::membership::planned_restart::PlannedRestartCoordinator;
 use crate::nimsforest::stream_status::StreamStatus;
 use crate::node::nimsforest::role::{DesiredNimsforestRole, NimsforestFailoverStatus};
 use crate::node::{DesiredRunSender, ObservedNodeState, ProbedClusterState};
-use crate::servers::engine::EngineProperties;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Poll interval while another node holds the lease. The lease runs out that much later if a renewal is seen late.
@@ -131,11 +131,10 @@ impl ForestMembers {
     }
 }
 
-/// Runs the failover controller, lease renewal, the fence and port discovery for the lifetime of the agent. Returns
-/// immediately unless the engine has a standby server.
+/// Runs the failover controller, lease renewal and port discovery for the lifetime of the agent.
 #[expect(clippy::disallowed_methods, reason = "the controller is a periodic task")]
 pub async fn run_failover_controller(
-    settings: Arc<AgentSettings>,
+    keeper: Arc<LeaderLeaseKeeper>,
     observed: watch::Receiver<ObservedNodeState>,
     supervisor_tx: DesiredRunSender,
     role_tx: watch::Sender<NimsforestFailoverStatus>,
@@ -143,12 +142,8 @@ pub async fn run_failover_controller(
     restarts: PlannedRestartCoordinator,
     events: mpsc::UnboundedSender<String>,
 ) {
-    if !EngineProperties::of(&settings).has_standby_server {
-        return;
-    }
-    let keeper = Arc::new(LeaderLeaseKeeper::load(&settings));
+    let settings = Arc::clone(&restarts.streams.settings);
     let renewal = keeper.run_renewal(&settings, observed.clone());
-    let fence = fence::run_fence(keeper.subscribe(), observed.clone(), supervisor_tx.clone());
     let port_discovery = run_port_discovery(&settings, observed.clone(), role_tx.clone());
     let announcement = run_leader_announcement(&settings, keeper.subscribe());
     let watchdog = run_watchdog(&settings, observed.clone(), supervisor_tx.clone(), restarts.clone(), events);
@@ -176,6 +171,7 @@ pub async fn run_failover_controller(
     };
     let control_loop = async {
         loop {
+            tracing::trace!("checking the leader lease");
             let current = observed.borrow().clone();
             let pid = current.engine.pid();
             let mut updates = observed.clone();
@@ -204,7 +200,7 @@ pub async fn run_failover_controller(
             }
         }
     };
-    tokio::join!(renewal, fence, port_discovery, announcement, watchdog, handover, control_loop);
+    tokio::join!(renewal, port_discovery, announcement, watchdog, handover, control_loop);
 }
 
 fn running_process(settings: &AgentSettings, observed: &ObservedNodeState) -> RunningEngineKind {
@@ -216,6 +212,21 @@ fn running_process(settings: &AgentSettings, observed: &ObservedNodeState) -> Ru
             RunningEngineKind::Standby
         }
         None => RunningEngineKind::Nothing,
+    }
+}
+
+/// After a panic, the agent runs without its controller until it reloads.
+impl Drop for NimsforestFailoverController {
+    fn drop(&mut self) {
+        // A stop of the agent would wait for the handover forever.
+        self.shutdown.finish();
+
+        // A start that is still being prepared could take place after the lease has run out.
+        let role = self.role_tx.borrow().role;
+        let is_running = nimsforest_pid(&self.gatherer.observed.borrow()).is_some();
+        if role != DesiredNimsforestRole::Founder && !is_running {
+            self.publish_role(DesiredNimsforestRole::Standby);
+        }
     }
 }
 

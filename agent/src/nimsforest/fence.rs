@@ -1,6 +1,7 @@
 //! The fence: stops NimsForest if its lease was not renewed in time, even while the [`super::controller`] is waiting on
-//! a request.
+//! a request or has panicked.
 
+use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 use forest_core::registry::{Clock, SystemClock};
@@ -21,19 +22,55 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub(super) const KILL_DELAY: Duration = Duration::from_secs(2);
 /// Time that NimsForest gets to close its store if it will restart on this node.
 pub(super) const STORE_CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time that a re-executed agent is given to adopt NimsForest and to start its own fence.
+const RELOAD_ALLOWANCE: Duration = Duration::from_secs(5);
 
-/// Stops NimsForest whenever its leader lease expires. Runs indefinitely.
-///
-/// The fence has its own thread, because whatever stalls the main thread also stops the renewal of the lease.
-pub(super) async fn run_fence(
+/// Stops NimsForest whenever its leader lease expires.
+pub struct LeaseFence {
     tracker: watch::Receiver<LeaderLeaseTracker>,
     observed: watch::Receiver<ObservedNodeState>,
-    supervisor_tx: DesiredRunSender,
-) {
-    run_on_own_thread("fence", || {
-        enforce_lease_expiry(tracker.clone(), observed.clone(), supervisor_tx.clone())
-    })
-    .await;
+}
+
+impl LeaseFence {
+    /// Starts the fence, which runs until the runtime shuts down.
+    ///
+    /// It has its own thread, because whatever stalls the main thread also stops the renewal of the lease.
+    pub fn start(
+        tracker: watch::Receiver<LeaderLeaseTracker>,
+        observed: watch::Receiver<ObservedNodeState>,
+        supervisor_tx: DesiredRunSender,
+    ) -> Self {
+        let fence = Self { tracker: tracker.clone(), observed: observed.clone() };
+        tokio::spawn(run_on_own_thread("fence", move || {
+            enforce_lease_expiry(tracker.clone(), observed.clone(), supervisor_tx.clone())
+        }));
+        fence
+    }
+
+    /// Stops NimsForest if its lease could expire during the exec, when no agent has a fence. That happens only if the
+    /// renewals have ceased, as they do when one agent after another panics.
+    #[expect(clippy::disallowed_methods, reason = "the delay is a grace period")]
+    pub async fn prepare_reload(self) {
+        let Some(deadline) = self.tracker.borrow().fence_deadline() else { return };
+        if SystemClock.boottime() + RELOAD_ALLOWANCE < deadline {
+            return;
+        }
+
+        // This includes a process that is being stopped, whose pending SIGKILL the exec would cancel.
+        let Some(pid) = self.observed.borrow().nimsforest.runs.pid() else { return };
+        let Some(process) = open_process(pid) else { return };
+        tracing::warn!(pid, "leader lease could expire during the reload; stopping NimsForest");
+
+        // The supervisor has detached by now. An error means that the process has already exited.
+        let _ = pidfd_send_signal(&process, Signal::TERM);
+        sleep(KILL_DELAY).await;
+        let _ = pidfd_send_signal(&process, Signal::KILL);
+    }
+}
+
+fn open_process(pid: u32) -> Option<OwnedFd> {
+    let pid = Pid::from_raw(i32::try_from(pid).ok()?)?;
+    pidfd_open(pid, PidfdFlags::empty()).ok()
 }
 
 #[expect(clippy::disallowed_methods, reason = "the fence is a periodic task")]
@@ -66,8 +103,7 @@ pub(super) fn nimsforest_pid(observed: &ObservedNodeState) -> Option<u32> {
 #[expect(clippy::disallowed_methods, reason = "the delay is a grace period")]
 pub(super) fn stop_nimsforest(supervisor_tx: &DesiredRunSender, pid: u32, kill_delay: Duration) {
     // Open a pidfd before the process exits, because its pid may be reused by the time of the SIGKILL.
-    let process = i32::try_from(pid).ok().and_then(Pid::from_raw);
-    let process = process.and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
+    let process = open_process(pid);
     // Sending fails only while the agent shuts down.
     let _ = supervisor_tx.send((ChildProcessName::Engine, ChildProcessControlRequest::Replace { pid }));
     tokio::spawn(async move {

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-pub(super) mod keeper;
+pub(crate) mod keeper;
 pub mod stream;
 
 /// Duration of NimsForest's leader lease: the time without a renewal after which another node may acquire the lease.

@@ -19,7 +19,7 @@
 pub mod controller;
 mod down_nodes;
 mod drain;
-mod fence;
+pub(crate) mod fence;
 pub mod holding;
 mod leader_announcement;
 pub mod lease;

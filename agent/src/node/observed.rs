@@ -44,6 +44,8 @@ pub struct ObservedNodeState {
     pub written_config_counter: Option<u64>,
     /// The progress of the ingress server in applying it. It is also set if the node needs no such server.
     pub ingress_config: Option<ServerConfigProgress>,
+    /// The first panic of a task in this run of the agent.
+    pub panic: Option<Fault>,
     /// Whether the node is idle and is therefore polled less often.
     pub is_idle: bool,
 }

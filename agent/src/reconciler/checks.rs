@@ -131,6 +131,7 @@ fn engine_process_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
         let warning = || {
             let nimsforest = &inputs.observed.nimsforest;
             first_by_severity([
+                inputs.observed.panic.clone(),
                 log_flood_fault(status),
                 nimsforest.runs.unrecognized_version_fault(),
                 log_warning,

@@ -11,6 +11,8 @@ use futures::FutureExt;
 use tokio::sync::{Notify, mpsc};
 
 use crate::config::AgentSettings;
+use crate::fault::Fault;
+use crate::host::panics::PanicReceiver;
 use crate::host::signals::StopOrReloadSignal;
 use crate::nimsforest::run_tracking::track_runs;
 use crate::node::{ChildProcessName, NodeHealthProbeResult, ObservedNodeState, ProberReport};
@@ -47,6 +49,8 @@ pub struct ReconcilerInbox {
     pub reconcile_requests: Arc<Notify>,
     /// Messages for the event log, from the tasks that change streams.
     pub background_events: mpsc::UnboundedReceiver<String>,
+    /// The panics of the other tasks and threads.
+    pub panics: PanicReceiver,
     /// Stop and reload requests from signals.
     pub shutdown_requests: ShutdownRequests,
 }
@@ -183,6 +187,10 @@ impl Reconciler {
                 Some(message) = inbox.background_events.recv() => {
                     self.publisher.record_event(EventSubject::Streams, None, &message);
                 }
+                Ok(()) = inbox.panics.changed(), if self.observed.panic.is_none() => {
+                    let panic = inbox.panics.borrow().clone();
+                    self.record_panic(panic);
+                }
                 request = inbox.shutdown_requests.next() => match request {
                     Ok(mode) => return self.shut_down(mode).await,
                     Err(cause) => {
@@ -197,6 +205,14 @@ impl Reconciler {
                 self.publish();
             }
         }
+    }
+
+    /// Reports a panic in `/health` until the agent reloads, and in an event that outlasts the reload.
+    fn record_panic(&mut self, panic: Option<Fault>) {
+        if let Some(fault) = &panic {
+            self.publisher.record_event(EventSubject::Agent, Some(fault.reason), &fault.message);
+        }
+        self.observed.panic = panic;
     }
 
     /// Starts the checks that a change of this host calls for. The node stays idle unless they find drift.

@@ -62,6 +62,8 @@ impl Reason {
                 | Self::PeersIgnored
                 | Self::NimsforestNoKey
                 | Self::NimsforestUntestedVersion
+                // The agent recovers by itself, and only an upgrade ends a panic that recurs.
+                | Self::AgentPanicked
                 // The loss is in the past, and neither waiting nor a rollback would undo it.
                 | Self::NimsforestWriteLost
         )

@@ -19,6 +19,7 @@ mod meta_snapshot;
 mod morpheus;
 mod outputs;
 mod ownership;
+mod panics;
 mod peer_remove;
 mod register;
 mod rogue;

@@ -22,7 +22,9 @@ use crate::membership::first_joins::expedite_first_joins;
 use crate::membership::gate::NodeGate;
 use crate::membership::planned_restart::PlannedRestartCoordinator;
 use crate::nimsforest::controller;
+use crate::nimsforest::fence::LeaseFence;
 use crate::nimsforest::holding::relay;
+use crate::nimsforest::lease::keeper::LeaderLeaseKeeper;
 use crate::nimsforest::proxy::NimsforestClientTcpProxy;
 use crate::nimsforest::shutdown::ShutdownHandover;
 use crate::nimsforest::store_sync::run_store_sync;
@@ -203,14 +205,15 @@ impl Services {
         PlannedRestartCoordinator { streams: self.streams.clone(), gate }
     }
 
-    /// Starts the relay of NimsForest's held messages, the sync of its store, and its failover.
+    /// Starts the relay of NimsForest's held messages, the sync of its store, and its failover. Returns the fence,
+    /// which outlasts [`Self::stop`], or `None` if the engine has no failover.
     pub(super) fn start_nimsforest(
         &mut self,
         supervisor_tx: &DesiredRunSender,
         handover: &ShutdownHandover,
         restarts: &PlannedRestartCoordinator,
         status: watch::Sender<NimsforestFailoverStatus>,
-    ) {
+    ) -> Option<LeaseFence> {
         self.spawn(relay::run_relay(
             Arc::clone(&self.settings),
             self.observed.clone(),
@@ -219,8 +222,13 @@ impl Services {
         ));
         self.spawn(run_store_sync(Arc::clone(&self.settings), self.observed.clone()));
 
+        if !EngineProperties::of(&self.settings).has_standby_server {
+            return None;
+        }
+        let keeper = Arc::new(LeaderLeaseKeeper::load(&self.settings));
+        let fence = LeaseFence::start(keeper.subscribe(), self.observed.clone(), supervisor_tx.clone());
         self.spawn(controller::run_failover_controller(
-            Arc::clone(&self.settings),
+            keeper,
             self.observed.clone(),
             supervisor_tx.clone(),
             status,
@@ -228,6 +236,7 @@ impl Services {
             restarts.clone(),
             self.events.clone(),
         ));
+        Some(fence)
     }
 
     /// Stops the services, and waits for those that have work to finish.

@@ -85,6 +85,8 @@ state_files! {
     LoadedServerOptions = (Runtime, "nats-server.options.json"),
     /// Digest of the TLS files that a server has loaded, kept until reboot. If the file is lost, the server is reloaded.
     LoadedTlsFiles = (Runtime, "nats-server.tls.json"),
+    /// The agent's recent panics, kept until reboot. If it is lost, the next one counts as the first.
+    PanicHistory = (Runtime, "panics.json"),
     /// Lock that the running agent holds.
     InstanceLock = (State, "agent.lock"),
     /// Lock that `upgrade` and `remount` hold.

@@ -34,7 +34,7 @@ struct LeaseRenewalFields {
 
 /// Owns this node's [`LeaderLeaseTracker`], and keeps it in step with the lease stream and with the persisted copy.
 #[derive(Debug)]
-pub(in crate::nimsforest) struct LeaderLeaseKeeper {
+pub struct LeaderLeaseKeeper {
     tracker: watch::Sender<LeaderLeaseTracker>,
     renewal_fields: watch::Sender<LeaseRenewalFields>,
     /// Held from preparing a request until its result is recorded. Otherwise the late acknowledgement of a renewal could

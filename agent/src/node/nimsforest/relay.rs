@@ -8,6 +8,8 @@ use tokio::sync::watch;
 /// Maximum time that a planned stop waits for NimsForest to become idle. Together with the supervisor's grace period,
 /// it stays below `TimeoutStopSec` of the agent's unit.
 pub const NIMSFOREST_DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
+/// Further time in which the task that drains NimsForest reports that it has reached that limit.
+const DRAIN_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 struct HeldMessageRelayState {
@@ -40,7 +42,12 @@ impl HeldMessageRelayHandle {
     /// [`NIMSFOREST_DRAIN_TIMEOUT`].
     pub async fn drain(&self, pid: u32) {
         self.request_drain(pid);
-        self.wait_until(|state| state.pending_drain() != Some(pid)).await;
+
+        // If the relay has panicked, a stop of the agent must still stop NimsForest before systemd gives up.
+        let drained = self.wait_until(|state| state.pending_drain() != Some(pid));
+        if tokio::time::timeout(NIMSFOREST_DRAIN_TIMEOUT + DRAIN_REPORT_TIMEOUT, drained).await.is_err() {
+            self.complete_drain(pid);
+        }
     }
 
     /// Returns whether a drain of the process `pid` has been requested, even if it has ended.
@@ -91,5 +98,19 @@ impl HeldMessageRelayHandle {
     async fn wait_until(&self, condition: impl FnMut(&HeldMessageRelayState) -> bool) {
         // The wait cannot fail, because this handle keeps the channel open.
         let _ = self.0.subscribe().wait_for(condition).await.map(drop);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn drain_ends_even_if_no_task_performs_it() {
+        let relay = HeldMessageRelayHandle::default();
+
+        tokio::time::timeout(2 * NIMSFOREST_DRAIN_TIMEOUT, relay.drain(7)).await.unwrap();
+
+        assert_eq!(relay.pending_drain(), None);
     }
 }

@@ -9,6 +9,7 @@ mod health;
 mod kills;
 mod leader_failure;
 mod output_leaders;
+mod panics;
 mod payments;
 mod ports;
 mod routes;

@@ -115,6 +115,9 @@ pub enum AgentCliSubcommand {
         /// Accept that this node's store is lost and start with an empty one; streams with no other replica are listed
         #[arg(long, conflicts_with = "downgrade")]
         accept_empty_store: bool,
+        /// Start a server that is stopped because its disk is almost full, so that its streams can be trimmed
+        #[arg(long, conflicts_with_all = ["downgrade", "accept_empty_store", "dry_run"])]
+        ignore_full_disk: bool,
         /// Options of the safety check.
         #[command(flatten)]
         safety: DataSafetyArgs,

@@ -274,6 +274,10 @@ reasons! {
         "fix the reported problem, then repeat the restore; the streams that were completed are kept";
     /// The engine's store is full or unreadable, or belongs to another server.
     EngineStore = "engine_store", "check the free space and permissions of engine.data_dir";
+    /// The agent has stopped the engine, including core NATS, because the file system of its store is almost full.
+    DiskFull = "disk_full",
+        "delete files outside the store or enlarge the disk, and the server starts by itself; to trim its streams \
+         instead, pause their publishers and run `forest-agent restart --ignore-full-disk`";
     /// The engine has logged a store error that no probe confirms, so the agent does not restart it.
     StoreErrorLogged = "store_error_logged",
         "check the engine's log and its disk; if a stream accepts no messages, run `forest-agent restart`";

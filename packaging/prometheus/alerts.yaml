@@ -122,7 +122,7 @@ groups:
           summary: "a JetStream store on {{ $labels.node_id }} has reached its limit and refuses messages"
           next: "morpheus doctor {{ $labels.forest_id }}"
       - alert: ForestStoreFailing
-        expr: (forest_agent_check_reason{reason="engine_store"} == 1) * on (instance, job) group_left (forest_id, node_id) forest_agent_node_info
+        expr: (forest_agent_check_reason{reason=~"engine_store|disk_full"} == 1) * on (instance, job) group_left (forest_id, node_id) forest_agent_node_info
         for: 1m
         labels: { severity: critical }
         annotations:

@@ -82,6 +82,21 @@ impl SizeLimitedTmpfs {
         }
     }
 
+    /// Grows the filler file until only `free_mib` are left on the test disk.
+    ///
+    /// # Panics
+    /// Panics if less than that is free, or if the filler file cannot be written.
+    pub fn fill_leaving(&self, free_mib: u64) {
+        let filler = File::options().append(true).create(true).open(&self.filler);
+        let filler = filler.expect("failed to open the filler file");
+        let length = filler.metadata().expect("failed to inspect the filler file").len();
+
+        let disk = rustix::fs::fstatvfs(&filler).expect("failed to measure the test disk");
+        let bytes = disk.f_bavail * disk.f_frsize - (free_mib << 20);
+        rustix::fs::fallocate(&filler, rustix::fs::FallocateFlags::empty(), length, bytes)
+            .expect("failed to grow the filler file");
+    }
+
     /// Refills the test disk repeatedly until `node` reports that its engine's store is full.
     #[track_caller]
     pub fn fill_until_reported(&self, node: &Node) {

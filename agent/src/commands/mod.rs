@@ -222,6 +222,9 @@ fn run_one_shot(cli: &AgentCli, settings: &Arc<AgentSettings>, environment: &Pro
         AgentCliSubcommand::Restart { wait, accept_empty_store: true, safety, .. } => {
             restart::accept_empty_store(settings, common, *wait, *safety)
         }
+        AgentCliSubcommand::Restart { wait, ignore_full_disk: true, .. } => {
+            restart::ignore_full_disk(settings, common, *wait)
+        }
         AgentCliSubcommand::Restart { wait, downgrade, safety, .. } => {
             restart::run(settings, common, safety.restart_options(*wait, *downgrade), safety.dry_run)
         }

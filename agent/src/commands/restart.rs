@@ -1,5 +1,5 @@
 //! `forest-agent restart`: asks the daemon to restart the engine with the current configuration, or to start it with an
-//! empty store, and waits until it is healthy.
+//! empty store or on a full disk, and waits for the result.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -60,6 +60,17 @@ pub(super) fn accept_empty_store(
         print_diagnostic(&format!("failed to record that the lost streams were reported: {fault}"));
     }
     print_result(common, &report, Some(lost_streams));
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Starts the engine although its disk is full. It stops nothing, so there is no effect on data to check.
+pub(super) fn ignore_full_disk(
+    settings: &AgentSettings,
+    common: &CommonArgs,
+    timeout: Duration,
+) -> CommandResult {
+    let report: HealthReport = block_on(call_daemon(settings, ControlRequest::IgnoreFullDisk { timeout }))??;
+    print_result(common, &report, None);
     Ok(ExitCode::SUCCESS)
 }
 

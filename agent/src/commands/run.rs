@@ -213,12 +213,14 @@ async fn serve(
     let (_registry_watcher, registry_changes) = watch_registry(&settings, registrar.built_in_share.clone())?;
 
     // The control socket, through which commands reach the daemon.
+    let full_disk_overrides = Arc::new(Notify::new());
     services.spawn(control::serve(DaemonHandles {
         settings: Arc::clone(&settings),
         process_id: crate::host::instance_id::process_instance_id(),
         snapshots: outputs.snapshots.subscribe(),
         observed: outputs.observed.subscribe(),
         reconcile_requests: Arc::clone(&reconcile_requests),
+        full_disk_overrides: Arc::clone(&full_disk_overrides),
         signal_requests: weak_signal_tx,
         registrar: registrar.clone(),
         forest_health,
@@ -235,6 +237,7 @@ async fn serve(
         registry_changes,
         desired_runs,
         reconcile_requests,
+        full_disk_overrides,
         background_events,
         panics,
         shutdown_requests,

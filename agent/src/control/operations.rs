@@ -3,6 +3,7 @@
 //! An operation records what the operator wants in a state file, wakes the reconciler, and follows the node snapshot
 //! until the reconciler has done it. It can be cancelled at any `await`, and the same request then resumes it.
 
+mod full_disk;
 mod leave;
 mod promote;
 mod rebalance;
@@ -50,6 +51,8 @@ pub struct DaemonHandles {
     pub observed: watch::Receiver<ObservedNodeState>,
     /// Makes the reconciler start a pass.
     pub reconcile_requests: Arc<Notify>,
+    /// Makes the reconciler run the engine although its disk is full.
+    pub full_disk_overrides: Arc<Notify>,
     /// Reaches the reconciler like a signal. It is weak, because the reconciler stops once signals cannot reach it.
     pub signal_requests: mpsc::WeakUnboundedSender<StopOrReloadSignal>,
     /// The reconciler's registry client, so that the daemon's registry updates share one queue.
@@ -97,6 +100,7 @@ impl ControlOperation {
                 encode(self.finish_restart(timeout, must_be_active).await)
             }
             ControlRequest::AcceptEmptyStore { timeout } => encode(self.accept_empty_store(timeout).await),
+            ControlRequest::IgnoreFullDisk { timeout } => encode(self.start_on_full_disk(timeout).await),
             ControlRequest::MarkStoreLossReported => encode(self.mark_store_loss_reported().await),
             ControlRequest::AcceptDowngrade { binary } => encode(self.accept_downgrade(binary).await),
             ControlRequest::FinishUpgrade { engine: Some(sha256), restart } => {

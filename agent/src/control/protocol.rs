@@ -65,6 +65,8 @@ pub enum ControlRequest {
     AcceptEmptyStore { timeout: Duration },
     /// Records that the operator has seen the lost streams. Until then, `AcceptEmptyStore` lists them again.
     MarkStoreLossReported,
+    /// Starts the engine although its disk is full. Returns the health report once the server responds.
+    IgnoreFullDisk { timeout: Duration },
     /// Allows the older server `binary` to run on this node's store, if it can read every stream.
     AcceptDowngrade { binary: PathBuf },
     /// Puts the engine binary with the digest `engine` into service, if there is one, and returns the health report.
@@ -79,6 +81,7 @@ impl ControlRequest {
             Self::Status { wait: timeout }
             | Self::AwaitHealthyEngine { timeout, .. }
             | Self::AcceptEmptyStore { timeout }
+            | Self::IgnoreFullDisk { timeout }
             | Self::PrepareRestart { timeout, .. } => *timeout,
             Self::FinishUpgrade { restart, .. } => restart.wait,
             Self::Rpc(request) => match **request {

@@ -70,6 +70,7 @@ impl TestDaemon {
             snapshots: snapshot_rx,
             observed,
             reconcile_requests: Arc::default(),
+            full_disk_overrides: Arc::default(),
             signal_requests: signals.0.downgrade(),
             registrar: NodeRegistrar::new(Arc::clone(settings), RegistryTimeouts::default()),
             forest_health: Arc::new(EmptyForest),

@@ -320,6 +320,13 @@ impl EngineOwnedDir {
         file.sync_all()
     }
 
+    /// Allocates `bytes` in the top directory `dir` to a file without a name. Closing the file frees them.
+    pub fn reserve_space(dir: &Path, bytes: u64) -> io::Result<File> {
+        let file = tempfile::tempfile_in(dir)?;
+        rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, bytes)?;
+        Ok(file)
+    }
+
     fn stat(&self, name: impl AsRef<OsStr>) -> io::Result<Stat> {
         Ok(rustix::fs::statat(&self.fd, name.as_ref(), AtFlags::SYMLINK_NOFOLLOW)?)
     }

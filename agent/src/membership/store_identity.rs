@@ -160,7 +160,7 @@ impl NodeStoreIdentityChecker {
     }
 
     /// Counts an engine start in the store's identity marker file and in `store.json`. Both are durable when this
-    /// returns.
+    /// returns, except that the count in `store.json` may stay behind.
     ///
     /// # Errors
     /// Fails with `data_dir` or `state_dir` if a file cannot be written.
@@ -190,16 +190,28 @@ impl NodeStoreIdentityChecker {
             node_id: self.node.to_string(),
             starts,
         };
-        let record = ExpectedStoreIdentity {
+        let updated = ExpectedStoreIdentity {
             id,
             starts,
             data_dir: self.data_dir.clone(),
             volume: separate_volume(&self.data_dir),
-            loss_accepted_at: record.and_then(|record| record.loss_accepted_at),
+            loss_accepted_at: record.as_ref().and_then(|record| record.loss_accepted_at),
         };
+
         // Write the marker first, because `store.json` without it would indicate a missing store.
         write_marker_file(&self.data_dir, &marker)?;
-        self.record_file.write(&record)
+
+        // A record whose count is behind still identifies the store, so a full `state_dir` need not prevent a start.
+        let is_identified = record.is_some_and(|record| {
+            record.starts > 0 && record.id == updated.id && record.volume == updated.volume
+        });
+        match self.record_file.write(&updated) {
+            Err(fault) if is_identified => {
+                tracing::warn!("failed to count the start of the engine: {fault}");
+                Ok(())
+            }
+            result => result,
+        }
     }
 
     /// Records that the operator has accepted the permanent loss of the store. The node then joins like a new one.

@@ -30,6 +30,8 @@ pub struct ObservedNodeState {
     pub share: ObservedShare,
     /// The engine process.
     pub engine: ObservedEngine,
+    /// The fault for which the engine is kept stopped, while the disk of its store is almost full.
+    pub full_disk: Option<Fault>,
     /// The witness process.
     pub witness: ObservedChildProcess,
     /// The ingress server process.
@@ -56,6 +58,7 @@ pub struct ObservedNodeState {
 pub struct ObservedClusterMember {
     pub addresses: Option<NodeAddresses>,
     pub firewall_start_blocker: Option<Fault>,
+    pub full_disk: Option<Fault>,
     pub share: ObservedShare,
     pub engine: ObservedEngine,
     pub witness: ObservedChildProcess,
@@ -147,6 +150,7 @@ impl ObservedNodeState {
         ObservedClusterMember {
             addresses: self.network.addresses.clone(),
             firewall_start_blocker: self.network.firewall_start_blocker.clone(),
+            full_disk: self.full_disk.clone(),
             share: self.share.clone(),
             engine: self.engine,
             witness: self.witness,

@@ -150,6 +150,9 @@ fn engine_process_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
     if let Some(removed_at) = &inputs.observed.share.removed_at {
         return Some(removal_marker::removed_fault(inputs.settings, removed_at));
     }
+    if let Some(fault) = &inputs.observed.full_disk {
+        return Some(fault.clone());
+    }
     if let ChildProcessPhase::Stopping { reason } = &status.phase {
         return Some(match reason {
             Some(reason) => {

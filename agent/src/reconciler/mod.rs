@@ -25,6 +25,7 @@ mod checks;
 mod children;
 mod crash_cause;
 mod diagnosis;
+mod disk_guard;
 pub mod event_log;
 mod events;
 mod host_changes;

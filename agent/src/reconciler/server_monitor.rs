@@ -26,6 +26,8 @@ use crate::servers::engine::nats_server::NatsServerEngine;
 
 /// Free bytes below which JetStream's next writes are likely to fail.
 const DISK_FULL_THRESHOLD: u64 = 32 << 20;
+/// Free bytes from which a server is started again after its disk was full.
+pub(super) const SUFFICIENT_SPACE_THRESHOLD: u64 = 2 * DISK_FULL_THRESHOLD;
 /// Percentage of its file system above which a store is reported as low on space. That stops no server.
 const LOW_DISK_PERCENT: u128 = 90;
 /// Free bytes that are enough on a file system of any size, such as that of a laptop.
@@ -87,6 +89,11 @@ impl RunningServerMonitor {
         !self.last_disk_check.has_ample_space
             || self.engine_hints.has_recent_write_error(now)
             || self.witness_hints.has_recent_write_error(now)
+    }
+
+    /// Returns the free space on the file system of the engine's store.
+    pub(super) fn store_space(&self) -> FreeDiskSpaceLevel {
+        self.last_disk_check.engine
     }
 
     /// Returns the file system of the engine's store if it is low on space.
@@ -250,7 +257,7 @@ fn free_bytes(dir: &Path) -> Option<u64> {
 fn disk_space(free_bytes: Option<u64>) -> FreeDiskSpaceLevel {
     match free_bytes {
         Some(free) if free < DISK_FULL_THRESHOLD => FreeDiskSpaceLevel::Full,
-        Some(free) if free < 2 * DISK_FULL_THRESHOLD => FreeDiskSpaceLevel::Low,
+        Some(free) if free < SUFFICIENT_SPACE_THRESHOLD => FreeDiskSpaceLevel::Low,
         _ => FreeDiskSpaceLevel::Sufficient,
     }
 }

@@ -19,6 +19,7 @@ use crate::node::{ChildProcessName, NodeHealthProbeResult, ObservedNodeState, Pr
 use crate::reconciler::checks::HealthCheckInputs;
 use crate::reconciler::children::{ChildStatusReceivers, ChildSupervisors};
 use crate::reconciler::diagnosis::EngineExitDiagnoser;
+use crate::reconciler::disk_guard::{DiskGuardInputs, FullDiskGuard};
 use crate::reconciler::host_changes::HostChangeDetector;
 use crate::reconciler::kernel_events::HostChange;
 use crate::reconciler::peer_changes::PendingPeerChanges;
@@ -47,6 +48,8 @@ pub struct ReconcilerInbox {
     pub desired_runs: mpsc::UnboundedReceiver<(ChildProcessName, ChildProcessControlRequest)>,
     /// Requests for a reconcile pass, from the control socket.
     pub reconcile_requests: Arc<Notify>,
+    /// Requests to run the engine although its disk is full, from the control socket.
+    pub full_disk_overrides: Arc<Notify>,
     /// Messages for the event log, from the tasks that change streams.
     pub background_events: mpsc::UnboundedReceiver<String>,
     /// The panics of the other tasks and threads.
@@ -69,6 +72,7 @@ pub struct Reconciler {
     children: ChildSupervisors,
     status: ChildStatusReceivers,
     monitor: RunningServerMonitor,
+    disk_guard: FullDiskGuard,
     diagnoser: EngineExitDiagnoser,
     publisher: NodeStatusPublisher,
     systemd: SystemdNotifier,
@@ -95,6 +99,7 @@ impl Reconciler {
             status: children.subscribe(),
             children,
             monitor: RunningServerMonitor::new(Arc::clone(&settings)),
+            disk_guard: FullDiskGuard::default(),
             diagnoser: EngineExitDiagnoser::default(),
             publisher: NodeStatusPublisher::new(outputs, systemd),
             systemd,
@@ -128,6 +133,7 @@ impl Reconciler {
                     skip_publish = self.monitor.start_disk_check();
                 }
                 Some(has_store_changed) = self.monitor.finish_disk_check() => {
+                    self.update_disk_guard();
                     self.update_hangs();
                     if has_store_changed {
                         self.reconcile_now();
@@ -175,6 +181,7 @@ impl Reconciler {
                     self.steps.request_check(ReconcileStepName::Document, &self.observed);
                     self.reconcile_now();
                 }
+                () = inbox.full_disk_overrides.notified() => self.override_disk_guard(),
                 Some(report) = inbox.probe_results.recv() => match report {
                     ProberReport::Finished(probe) => self.handle_probe(*probe),
                     ProberReport::LostPeers(peers) => {
@@ -360,14 +367,56 @@ impl Reconciler {
         }
     }
 
+    fn update_disk_guard(&mut self) {
+        self.disk_guard.update(DiskGuardInputs {
+            store_dir: &self.settings.engine.data_dir,
+            space: self.monitor.store_space(),
+            has_peers: self.observed.share.peer_ids().next().is_some(),
+            is_engine_running: self.observed.engine.pid().is_some(),
+        });
+        self.enforce_disk_guard();
+    }
+
+    fn override_disk_guard(&mut self) {
+        let message = "an operator has allowed the engine to run on a full disk";
+        self.publisher.record_event(EventSubject::Step(ReconcileStepName::Engine), None, message);
+        self.disk_guard.allow_start();
+        self.enforce_disk_guard();
+    }
+
+    /// Stops the engine if its disk has become full, or lets the engine step start it again.
+    fn enforce_disk_guard(&mut self) {
+        let fault = self.disk_guard.fault();
+        if fault == self.observed.full_disk {
+            return;
+        }
+
+        if let Some(fault) = &fault {
+            // The next write may fail, so there is no time for the gate, a drain or a pass that may hang on the share.
+            self.children
+                .engine
+                .set_desired(ChildProcessControlRequest::Stop { reason: fault.message.clone() });
+        } else {
+            // Any step may have failed for lack of space.
+            for &step in ReconcileStepName::ALL {
+                self.steps.reset_backoff(step);
+            }
+        }
+
+        self.observed.full_disk = fault;
+        self.publisher.publish_observed(&self.observed);
+        self.reconcile_now();
+    }
+
     fn set_desired_run(&self, child: ChildProcessName, desired: ChildProcessControlRequest) {
         if let ChildProcessControlRequest::RunOnce { reason, .. } = &desired {
             self.publisher.record_event(EventSubject::Step(ReconcileStepName::Engine), None, reason);
         }
         let is_engine_start =
             child == ChildProcessName::Engine && !matches!(desired, ChildProcessControlRequest::Stop { .. });
-        // Ignore a request that was made before the node was removed.
-        if !is_engine_start || self.observed.share.removed_at.is_none() {
+        // Ignore a request that was made before the node was removed or its disk became full.
+        let may_engine_run = self.observed.share.removed_at.is_none() && self.observed.full_disk.is_none();
+        if !is_engine_start || may_engine_run {
             self.children.get(child).set_desired(desired);
         }
     }

@@ -35,6 +35,9 @@ impl ControlOperation {
         if let Some(removed_at) = removed_at {
             return Err(removed_fault(&self.daemon.settings, &removed_at));
         }
+        if let Some(fault) = self.daemon.observed.borrow().full_disk.clone() {
+            return Err(fault);
+        }
         // A newly started agent has not adopted its engine yet.
         let previous = self.wait_for_report(deadline, |report| report.engine.pid.is_some()).await;
         let mut must_be_active = previous.role == NimsforestRole::Active;

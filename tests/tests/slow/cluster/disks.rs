@@ -1,71 +1,135 @@
-//! The disks of all nodes fill up, and space is then freed on all of them at once.
+//! Another program fills the disks of all nodes.
 
-use async_nats::jetstream::stream;
-use forest_tests::client::{BackgroundPublisher, BlockingJetStreamTestClient, create_stream_with_retry};
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt as _;
+
+use forest_tests::client::{
+    BackgroundPublisher, BlockingJetStreamTestClient, create_stream_with_retry, publish_with_retry,
+};
 use forest_tests::disk::SizeLimitedTmpfs;
 use forest_tests::node::{Node, node_builder};
 use forest_tests::stream_contents::stored_numbers;
-use forest_tests::wait::wait_until;
-use forest_tests::{http, nats};
+use forest_tests::wait::{wait_for_value, wait_until};
+use forest_tests::{nats, process};
+use serde_json::Value;
 
+use crate::common::cli_host::LocalForestCliFixture;
 use crate::common::cluster::TestForest;
+use crate::common::streams::replicated_stream_config;
+
+/// Free space in MiB at which a server must stop, although its writes still succeed.
+const ALMOST_FULL_MIB: u64 = 24;
+
+fn create_stream(client: &BlockingJetStreamTestClient, name: &str) {
+    client.run(async |js| create_stream_with_retry(&js, replicated_stream_config(name, 3)).await);
+}
+
+#[track_caller]
+fn wait_for_more_acks(publisher: &BackgroundPublisher) {
+    let target = publisher.acknowledged_count() + 50;
+    wait_until("more messages are acknowledged", || (publisher.acknowledged_count() >= target).then_some(()));
+}
+
+/// Fills the disk of a store to the last byte, and checks that its server has stopped before that.
+fn fill_store_disk(node: &Node, disk: &SizeLimitedTmpfs) {
+    let engine = node.engine_pid();
+    disk.fill_leaving(ALMOST_FULL_MIB);
+    node.wait_for_reason("engine:process", "disk_full");
+    wait_until("the server has exited", || (!process::is_running(engine)).then_some(()));
+    disk.fill();
+}
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn engines_restart_one_at_a_time_once_full_disks_have_space() {
+fn disks_that_fill_in_turn_lose_no_acknowledged_message() {
     let server = nats::server();
     let mut forest = TestForest::new(&server);
-    let mut disks = Vec::new();
+    let mut store_disks = Vec::new();
+    let mut state_disks = Vec::new();
     for number in 1..=3 {
         let id = format!("grove-node-{number}");
         let mut node = node_builder(&id, &server).registry(forest.registry()).prepare();
-        disks.push(SizeLimitedTmpfs::for_node_dirs(&node, &["jetstream"]));
+        store_disks.push(SizeLimitedTmpfs::for_node_dirs(&node, &["jetstream"]));
+        state_disks.push(SizeLimitedTmpfs::at(&node.path("state")));
+        fs::set_permissions(node.path("state"), Permissions::from_mode(0o700)).unwrap();
         node.start();
         forest.nodes.push(node);
     }
     forest.wait_until_healthy();
-    BlockingJetStreamTestClient::connect(&forest.client_addresses()).run(|js| async move {
-        let name = "orders".to_owned();
-        let subjects = vec!["orders".to_owned()];
-        let config = stream::Config { name, subjects, num_replicas: 3, ..stream::Config::default() };
-        create_stream_with_retry(&js, config).await;
-    });
-    let publisher = BackgroundPublisher::start(forest.client_addresses(), "orders");
-    wait_until("messages are acknowledged", || (publisher.acknowledged_count() >= 50).then_some(()));
-    for disk in &disks {
-        disk.fill();
-    }
-    for (disk, node) in disks.iter().zip(&forest.nodes) {
-        disk.fill_until_reported(node);
-    }
-    let engines = forest.engine_pids();
-    for disk in &disks {
-        disk.free();
-    }
-    let before = publisher.acknowledged_count();
-    // The engines restart one at a time, so each gets its own timeout.
-    for healthy_count in 1..=3 {
-        wait_until(&format!("messages are acknowledged again and {healthy_count} nodes are healthy"), || {
-            let responds = |index: &usize| http::get((forest.nodes[*index].ip, 8222).into(), "/varz").is_ok();
-            let unreachable: Vec<_> = (0..3).filter(|index| !responds(index)).collect();
-            // Probe again, because the first server may have come back before the second was probed.
-            assert!(
-                unreachable.len() < 2 || unreachable.iter().any(responds),
-                "several servers were down at once: {unreachable:?}"
-            );
-            let passes = |node: &&Node| node.health()["status"] == "pass";
-            let are_healthy = forest.nodes.iter().filter(passes).count() >= healthy_count;
-            (are_healthy && (healthy_count < 3 || publisher.acknowledged_count() >= before + 50))
-                .then_some(())
-        });
-    }
+    create_stream(&BlockingJetStreamTestClient::connect(&forest.client_addresses()), "orders");
+    let publisher = BackgroundPublisher::start(forest.client_addresses(), "orders.new");
+    wait_for_more_acks(&publisher);
+
+    // The first node falls behind before the other disks fill.
+    fill_store_disk(&forest.nodes[0], &store_disks[0]);
+    wait_for_more_acks(&publisher);
+    fill_store_disk(&forest.nodes[1], &store_disks[1]);
+    fill_store_disk(&forest.nodes[2], &store_disks[2]);
+    state_disks.iter().for_each(SizeLimitedTmpfs::fill);
+
+    // If the second node had lost its Raft log, these two could elect the first.
+    store_disks[0].free();
+    store_disks[1].free();
+    wait_for_more_acks(&publisher);
+
+    let output = forest.nodes[2].run(&["restart", "--ignore-full-disk"]);
+    assert!(output.status.success(), "{output:?}");
+    store_disks[2].free();
+    state_disks.iter().for_each(SizeLimitedTmpfs::free);
     forest.wait_until_healthy();
-    assert_ne!(forest.engine_pids(), engines);
+    wait_for_more_acks(&publisher);
+
     let published = publisher.stop();
     let stored = BlockingJetStreamTestClient::connect(&forest.client_addresses())
         .run(|js| async move { stored_numbers(&js, "orders").await });
     let lost: Vec<_> = published.acknowledged.iter().filter(|number| !stored.contains(number)).collect();
-    // If a log says "Resetting stream cluster state", see the paragraph on full disks in docs/design/data-safety.md.
     assert!(lost.is_empty(), "acknowledged messages are missing: {lost:?}");
     forest.stop();
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn advised_command_starts_the_servers_on_a_full_disk_so_that_a_stream_can_be_purged() {
+    // This disk holds the stores, the state and runtime directories, the share and the state of morpheus.
+    let cli = LocalForestCliFixture::new();
+    let disk = SizeLimitedTmpfs::at(cli.state.path());
+    disk.resize(1024);
+    cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
+    let addresses = cli.addresses("grove", 4222);
+    let client = BlockingJetStreamTestClient::connect(&addresses);
+    create_stream(&client, "bulk");
+    client.run(async |js| {
+        let payload = "x".repeat(500_000);
+        for _ in 0..120 {
+            publish_with_retry(&js, "bulk.new", &payload).await;
+        }
+    });
+
+    disk.fill_leaving(ALMOST_FULL_MIB);
+    wait_for_value(
+        "all servers have exited",
+        || cli.processes(),
+        |processes| !processes.iter().any(|(_, line)| line.contains("nats-server.conf")),
+    );
+    disk.fill();
+
+    let (code, doctor) = cli.run(&["doctor", "grove"]);
+    let findings = doctor["findings"].as_array().unwrap();
+    let reasons: Vec<_> = findings.iter().map(|finding| finding["reason"].as_str().unwrap()).collect();
+    assert_eq!((code, reasons), (Some(4), vec!["disk_full"; 3]), "{doctor:#}");
+    for finding in findings {
+        let command = finding["next"].as_str().unwrap().split('`').nth(1).unwrap();
+        let arguments: Vec<_> = command.split(' ').skip(1).collect();
+        let output = cli.raw_command(&arguments).output().unwrap();
+        assert!(output.status.success(), "{command}: {output:?}");
+    }
+
+    let client = BlockingJetStreamTestClient::connect(&addresses);
+    client.request("STREAM.PURGE.bulk", &Value::Null);
+    wait_until("the purge has freed the space of all replicas", || {
+        let stat = rustix::fs::statvfs(cli.state.path()).unwrap();
+        (stat.f_bavail * stat.f_frsize > 150 << 20).then_some(())
+    });
+    cli.wait_until_healthy("grove", 3);
+    client.publish_numbered("bulk.new", 10);
 }

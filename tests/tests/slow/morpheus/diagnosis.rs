@@ -180,7 +180,7 @@ fn break_and_cure_declarations(forest: &mut WatchedForest) {
     });
     let filler = cli.state.path().join("filler");
     let disk = statvfs(cli.state.path()).unwrap();
-    let bytes = (disk.f_bavail - disk.f_blocks / 100) * disk.f_frsize;
+    let bytes = (disk.f_bavail - disk.f_blocks / 20) * disk.f_frsize;
     fallocate(File::create(&filler).unwrap(), FallocateFlags::empty(), 0, bytes).unwrap();
     let engines = cli.engine_pids();
 

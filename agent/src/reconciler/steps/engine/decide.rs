@@ -187,7 +187,7 @@ fn decide_run(
         // Report this for a running engine too, so that it is not stopped in favour of one that cannot start.
         return ReconcileDecision::Waiting(fault.clone());
     } else if !is_requested || !actual.is_config_written || inputs.child.stopped {
-        // `stopped` means that the reconciler stopped the engine while the node was marked as removed.
+        // `stopped` means that the reconciler stopped the engine while the node was marked as removed or its disk was full.
         "the engine is not running with the current configuration yet"
     } else if matches!(
         run.join_marker,

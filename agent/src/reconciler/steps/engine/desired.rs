@@ -99,6 +99,10 @@ pub(super) fn desired_engine(
     if let Some(since) = leaving_since(settings, &observed.share) {
         return Ok(DesiredEngine::LameDuckStop(format!("the node is leaving the forest (since {since})")));
     }
+    if let Some(fault) = &observed.full_disk {
+        // The reconciler has stopped the engine already.
+        return Ok(DesiredEngine::DoNotStart(fault.clone()));
+    }
     if observed.share.registry.is_none() {
         let message = "the registry has not been read yet and is not cached; starting the engine now could create \
              an isolated node";

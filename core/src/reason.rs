@@ -561,7 +561,7 @@ reasons! {
          for a declared stream, run `morpheus apply -f FILE`";
     /// A replica of a stream lacks messages that another one has, or has other contents.
     StreamDiverged = "stream_diverged",
-        "run `morpheus stream verify FOREST --repair` before you add, remove or replace a node";
+        "run `morpheus stream verify FOREST`, which shows whether a repair is safe, before you add, remove or replace a node";
     /// A stream has stopped reading a source or the stream that it mirrors, although that stream works.
     StreamSourceStalled = "stream_source_stalled",
         "if the stream has several replicas, run `nats stream cluster step-down STREAM`, after which a work queue \

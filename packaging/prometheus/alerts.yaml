@@ -85,7 +85,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "streams whose replicas differ in {{ $labels.forest_id }}: {{ $value }}"
-          next: "morpheus stream verify {{ $labels.forest_id }} --repair"
+          next: "morpheus stream verify {{ $labels.forest_id }}"
       - alert: ForestStreamSourceStalled
         expr: max by (forest_id) (forest_agent_stream_problems{reason="stream_source_stalled"} * on (instance, job) group_left (forest_id) forest_agent_node_info) > 0
         for: 3m

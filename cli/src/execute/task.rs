@@ -12,7 +12,7 @@ use forest_core::spec::MachineProviderKind;
 use forest_core::streams::BalancePlan;
 use forest_core::streams::declared::{DeclarationRefusal, RemovedDeclaration};
 use forest_core::streams::restore::RestoreReport;
-use forest_core::streams::verification::{StreamVerification, VerificationReport};
+use forest_core::streams::verification::{StreamVerification, VerificationOutcome, VerificationReport};
 use futures::future::try_join_all;
 
 use crate::error::CliError;
@@ -248,9 +248,21 @@ pub(crate) fn verification_error(
     is_repair: bool,
 ) -> Option<CliError> {
     let (reason, message) = report.problem()?;
+    let would_repair_lose_messages = report
+        .streams
+        .iter()
+        .any(|stream| stream.outcome == VerificationOutcome::Diverged && !stream.has_intact_majority());
+
     let next = match reason {
+        Reason::StreamDiverged if would_repair_lose_messages => {
+            "keep every node, because one replica may have the only copy of some messages, and see \"When a repair is \
+             refused\" in docs/guides/streams.md".to_owned()
+        }
         Reason::StreamDiverged if is_repair => {
             "see \"When a repair is refused\" in docs/guides/streams.md".to_owned()
+        }
+        Reason::StreamDiverged => {
+            format!("run `morpheus stream verify {forest} --repair` before you add, remove or replace a node")
         }
         _ => reason.remedy().replace("FOREST", forest.as_str()),
     };

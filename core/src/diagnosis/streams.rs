@@ -218,6 +218,9 @@ Reason::OriginMissing if facts.spec_key.is_some() => apply_after("declare the or
             Reason::StreamSourceStalled => {
                 run(RemedyAction::Restart(self.nodes.first().filter(|_| self.nodes.len() == 1).cloned()))
             }
+            // A repair copies the majority, which is not intact.
+            Reason::StreamDiverged if facts.fixed => run(RemedyAction::Verify { repair: false })
+                .followed_by(", and keep every node, because one replica may have the only copy of some messages"),
             Reason::StreamDiverged => run(RemedyAction::Verify { repair: true }),
             Reason::StreamClosed | Reason::ConsumerAhead => {
                 run(RemedyAction::Repair { accept_data_loss: false })

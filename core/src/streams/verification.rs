@@ -179,6 +179,9 @@ impl DivergenceTally {
                 match versions[index] {
                     None => replica.missing += count,
                     Some(_) if is_contradicted && sharing * 2 <= assigned => replica.differing += count,
+                    // The server drops a record with a bad checksum, so the other version is a message too. A stale leader
+                    // gives the sequence numbers of acknowledged messages to new ones.
+                    Some(_) if is_contradicted => replica.missing += count,
                     Some(_) => continue,
                 }
                 replica.first_bad_seq = replica.first_bad_seq.into_iter().chain(*first_seq).min();
@@ -258,7 +261,7 @@ pub enum ReplicaRepairRefusal {
     ReplicaDown,
     /// The majority lacks this many messages that another replica has.
     #[error(
-        "the majority lacks {} that a repair would discard; pass --accept-data-loss to proceed",
+        "the majority lacks {} that a repair would destroy",
         format_count(*.0, "message")
     )]
     WouldLoseMessages(u64),
@@ -293,6 +296,12 @@ impl<'a> ReplicaRepairPlan<'a> {
 impl StreamVerification {
     /// The headers of [`Self::table_row`].
     pub const TABLE_HEADERS: [&str; 4] = ["stream", "result", "messages", "details"];
+
+    /// Returns whether a majority of the replicas has every message, so that rebuilding the others loses nothing.
+    #[must_use]
+    pub fn has_intact_majority(&self) -> bool {
+        self.replicas.iter().any(|replica| replica.in_majority && !replica.is_damaged())
+    }
 
     /// Returns the stream's row in a table. The cells are not sanitized.
     #[must_use]

@@ -286,7 +286,7 @@ impl StreamVerifier {
         Ok(self.stream(name)?.judge_by_counts())
     }
 
-    /// Compares the running replicas up to the leader's last message in `info`.
+    /// Compares the running replicas up to the last message that any of them is known to have.
     async fn compare(
         &mut self,
         stream: &InventoryStream,
@@ -298,9 +298,13 @@ impl StreamVerifier {
         let mut tally = DivergenceTally::default();
         let mut scanned_seq = 0;
         self.progress.announce("comparing the replicas");
-        while scanned_seq < info.state.last_seq {
+
+        // After the election of a stale leader, the lost messages are beyond its last one.
+        let contents = stream.replication.replicas.iter().filter_map(|replica| replica.contents);
+        let last_seq = contents.map(|contents| contents.last_seq).fold(info.state.last_seq, u64::max);
+        while scanned_seq < last_seq {
             let mut comparison = ReplicaComparison::default();
-            let remaining = scanned_seq + 1..=info.state.last_seq;
+            let remaining = scanned_seq + 1..=last_seq;
             scanned_seq = self.scan(name, &mut replicas, remaining, &mut comparison).await?;
             for delay in CONFIRMATION_DELAYS {
                 let Some(disputed) = comparison.disputed_sequences() else { break };

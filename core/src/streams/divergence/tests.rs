@@ -170,3 +170,18 @@ fn replica_of_an_interest_stream_is_suspect_only_if_it_lacks_what_consumers_need
     assert_eq!(interest_suspects([8, 7, 9], &[(Some("I.a"), 5), (Some("I.b"), 3)]), "n2");
     assert_eq!(interest_suspects([4, 10, 10], &[(None, 4)]), "n1");
 }
+
+#[test]
+fn repair_is_not_advised_if_only_one_replica_has_all_messages() {
+    let counts = [TRUNCATED, TRUNCATED, INTACT];
+    let inventory = inventory(&json!({}), counts, counts);
+    let inputs = StreamHealthInputs::default();
+    let mut tracker = StreamProblemTracker::default();
+    let start = Instant::now();
+    assert_eq!(tracker.observe(&inventory, &inputs, start).problems, []);
+
+    let problems = tracker.observe(&inventory, &inputs, start + Duration::from_secs(10)).problems;
+
+    let command = problems[0].remedy("grove", false).command.unwrap();
+    assert_eq!(command.arguments, ["stream", "verify", "grove"]);
+}

@@ -177,7 +177,10 @@ fn inventory_problems(inventory: &StreamInventory) -> Vec<ProblemSighting> {
         }
         let suspects: Vec<_> = stream.suspect_replicas().into_iter().map(str::to_owned).collect();
         if !suspects.is_empty() {
-            found.push(sighting(Reason::StreamDiverged, suspects));
+            let lacks_intact_majority = suspects.len() * 2 >= replication.replicas.len();
+            let mut diverged = sighting(Reason::StreamDiverged, suspects);
+            diverged.facts.fixed = lacks_intact_majority;
+            found.push(diverged);
         }
         if inventory.has_stalled_origin(stream) {
             let leader = Vec::from_iter(replication.leader.clone());

@@ -28,13 +28,25 @@ fn plan(contents: &[&str], accept_data_loss: bool) -> Result<String, ReplicaRepa
 }
 
 #[test]
-fn missing_and_altered_messages_are_attributed_to_the_replica_outside_the_majority() {
-    let contents = ["abcdef", "a  dXf", "abcdef"];
+fn missing_messages_are_attributed_to_the_replica_outside_the_majority() {
+    let contents = ["abcdef", "a  def", "abcdef"];
+    assert_eq!(damage(&judge(&contents, &contents)), ["n2 lacks 2 messages from sequence 2"]);
+    assert_eq!(plan(&contents, false), Ok("n2".to_owned()));
+}
+
+#[test]
+fn only_replica_with_messages_whose_sequence_numbers_were_reused_is_not_overwritten() {
+    let contents = ["abXYZ", "abXYZ", "abcdZ"];
     assert_eq!(
         damage(&judge(&contents, &contents)),
-        ["n2 lacks 2 messages and differs in 1 message from sequence 2"]
+        [
+            "n1 lacks 2 messages from sequence 3",
+            "n2 lacks 2 messages from sequence 3",
+            "n3 differs in 2 messages from sequence 3"
+        ]
     );
-    assert_eq!(plan(&contents, false), Ok("n2".to_owned()));
+    assert_eq!(plan(&contents, false), Err(ReplicaRepairRefusal::WouldLoseMessages(2)));
+    assert_eq!(plan(&contents, true), Ok("n3".to_owned()));
 }
 
 #[test]

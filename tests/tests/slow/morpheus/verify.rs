@@ -31,9 +31,11 @@ struct VerifiedForest {
 }
 
 #[derive(Clone, Copy)]
-enum BlockDamage {
+enum BlockDamage<'a> {
     FlippedBit,
     Truncation,
+    /// The block is replaced by this one, whose checksums are valid.
+    OtherMessages(&'a [u8]),
 }
 
 impl VerifiedForest {
@@ -47,10 +49,15 @@ impl VerifiedForest {
 
     /// Creates a stream with [`MESSAGES`] messages, and waits until every replica has them.
     fn fill(&self, config: stream::Config) {
+        self.fill_with(config, "x");
+    }
+
+    /// Like [`Self::fill`], with payloads that repeat `letter`.
+    fn fill_with(&self, config: stream::Config, letter: &str) {
         let name = config.name.clone();
         self.client.run(async |js| {
             create_stream_with_retry(&js, config).await;
-            let payload = "x".repeat(50_000);
+            let payload = letter.repeat(50_000);
             for _ in 0..MESSAGES {
                 publish_with_retry(&js, &format!("{name}.new"), &payload).await;
             }
@@ -93,7 +100,7 @@ impl VerifiedForest {
     }
 
     /// Stops node `number` cleanly, damages the second block file of some streams, and starts the node again.
-    fn damage(&self, number: usize, damages: &[(&str, BlockDamage)]) {
+    fn damage(&self, number: usize, damages: &[(&str, BlockDamage<'_>)]) {
         let node = format!("grove-node-{number}");
         let engine = u32::try_from(self.cli.engine_pids()[number - 1].as_u64().unwrap()).unwrap();
         kill_matching(&self.cli, &format!("{node}/agent.yaml"));
@@ -106,6 +113,7 @@ impl VerifiedForest {
             let middle = block.len() / 2;
             match damage {
                 BlockDamage::Truncation => block.truncate(middle),
+                BlockDamage::OtherMessages(other) => block = other.to_vec(),
                 BlockDamage::FlippedBit => {
                     let in_payload =
                         block[middle..].windows(64).position(|bytes| bytes == [b'x'; 64]).unwrap();
@@ -195,9 +203,32 @@ fn consumer_config(name: &str, replicas: usize, is_durable: bool) -> Value {
 #[ignore = "slow: make test-slow"]
 fn damaged_replicas_are_repaired_only_from_an_intact_majority() {
     let forest = VerifiedForest::plant();
+    only_replica_with_the_messages_that_a_stale_leader_has_replaced_is_kept(&forest);
+    forest.delete_streams(&["forked"]);
     flipped_bit_and_truncated_block_are_found_and_repaired_with_consumers_intact(&forest);
     forest.delete_streams(&["flipped", "truncated", "jobs"]);
     repair_is_refused_without_a_majority_that_has_every_message(&forest);
+}
+
+fn only_replica_with_the_messages_that_a_stale_leader_has_replaced_is_kept(forest: &VerifiedForest) {
+    // A block of an earlier stream with the same name has other messages under the same sequence numbers.
+    forest.fill_with(replicated_stream_config("forked", 3), "y");
+    let path = find_file(forest.cli.state.path(), Path::new("streams/forked/msgs/2.blk")).unwrap();
+    let block = fs::read(path).unwrap();
+    forest.delete_streams(&["forked"]);
+    forest.fill(replicated_stream_config("forked", 3));
+    forest.damage(3, &[("forked", BlockDamage::OtherMessages(&block))]);
+
+    let (code, report) = forest.cli.run(&["stream", "verify", "grove"]);
+    assert_eq!(code, Some(4), "{report:#}");
+    assert!(!report["error"].to_string().contains("--repair"), "{report:#}");
+
+    let (code, refusal) = forest.cli.run(&["stream", "verify", "grove", "--repair"]);
+    assert_eq!(code, Some(4), "{refusal:#}");
+    assert_eq!(findings(&refusal["details"], "forked"), findings(&report, "forked"));
+
+    forest.cli.run_ok(&["stream", "verify", "grove", "--repair", "--accept-data-loss"]);
+    forest.client.publish_numbered("forked.new", 1);
 }
 
 fn flipped_bit_and_truncated_block_are_found_and_repaired_with_consumers_intact(forest: &VerifiedForest) {
@@ -313,7 +344,7 @@ fn repair_is_refused_without_a_majority_that_has_every_message(forest: &Verified
     assert_eq!(code, Some(4), "{report:#}");
     let detail = |name| named(&report["streams"], name)["detail"].to_string();
     assert!(
-        detail("split").contains("no majority") && detail("copied").contains("--accept-data-loss"),
+        detail("split").contains("no majority") && detail("copied").contains("the majority lacks"),
         "{report:#}"
     );
     let (_, unchanged) = forest.cli.run(&["stream", "verify", "grove"]);

@@ -138,6 +138,7 @@ impl MoveInputs<'_> {
             self.ensure_sources_pinned()?;
             return self.ensure_consumers_survive_peer_remove();
         }
+        self.ensure_second_replica_complete()?;
         if let Some(leader) = self.goal.leader.as_deref().filter(|node| group.replica_on(node).is_some()) {
             self.ensure_led_by(leader)?;
         }
@@ -174,6 +175,56 @@ impl MoveInputs<'_> {
         }
         self.ensure_schedules_released()?;
         self.ensure_consumers_finished()
+    }
+
+    /// Drops a new second replica that lacks older messages, so that it is built again.
+    ///
+    /// When a busy stream grows from one replica, a new message can overtake the leader's snapshot. The new replica then
+    /// starts at that message, and counts as current (seen with 2.12.8).
+    fn ensure_second_replica_complete(&self) -> Condition {
+        let group = self.group();
+        let was_single =
+            self.first.replication.configured.count == 1 || group.configured.desired_for_stream() == 1;
+        if self.protocol() == ReplicaProtocol::Migrating || !was_single || group.configured.count != 2 {
+            return Ok(());
+        }
+        let (Some(leader), Some(follower)) = (&group.leader, group.followers().next()) else { return Ok(()) };
+        let Some(needed_seq) = self.oldest_needed_seq() else { return Ok(()) };
+
+        // The follower's earlier reading counts, because the leader has since applied every removal that it shows.
+        let earlier = self.previous.replication.replica_on(&follower.node_id);
+        let first_seq = earlier.and_then(|replica| replica.contents).unwrap_or_default().first_seq;
+        let last_old_seq = self.first.contents.unwrap_or_default().last_seq;
+        let lacks_old_messages = needed_seq <= last_old_seq && last_old_seq < first_seq;
+        if (lacks_old_messages || follower.suspicion.is_some()) && self.stream.suspect_leader().is_none() {
+            self.ensure_sources_idle()?;
+            self.ensure_consumers_led_by(leader)?;
+            self.ensure_consumers_ready_for(1)?;
+            return self.scale(1, Vec::new());
+        }
+
+        // A resumed move does not know which messages are old, and the inventory excuses a missing start under a limit.
+        let has_moved_on = follower.contents.is_some_and(|contents| contents.first_seq > needed_seq);
+        let is_doubtful = first_seq > needed_seq || (first_seq == 0 && has_moved_on);
+        if is_doubtful && self.is_avoided(leader) {
+            return Err(MoveStep::Wait(format!(
+                "its replica on {} lacks its oldest messages",
+                follower.node_id
+            )));
+        }
+        Ok(())
+    }
+
+    /// Returns the sequence number from which a copy needs the leader's messages, or `None` if the leader has none.
+    fn oldest_needed_seq(&self) -> Option<u64> {
+        let first_seq = self.stream.contents.filter(|contents| contents.messages > 0)?.first_seq;
+        if !self.stream.has_interest_retention() {
+            return Some(first_seq);
+        }
+
+        let positions = self.stream.consumers.iter().filter_map(|consumer| consumer.progress);
+        let finished_seq = positions.map(|progress| progress.ack_floor_seq).min().unwrap_or_default();
+        Some(first_seq.max(finished_seq.saturating_add(1)))
     }
 
     /// A leader tries a due schedule only once, and that attempt is lost while the stream grows. The next leader fires
@@ -300,7 +351,7 @@ impl MoveInputs<'_> {
             self.goal.avoid.iter().map(String::as_str).chain(unread).filter(is_free).collect();
         let has_free_node = self.inventory.node_ids().filter(is_free).any(|node| !unwanted.contains(&node));
         // Before 2.15, `STREAM.MOVE` takes the consumers off the old server before the messages are copied, and an interest
-        // stream then drops the rest. Scaling and a peer-remove lose nothing (measured with 2.12.8).
+        // stream then drops the rest. Scaling and a peer-remove do not (measured with 2.12.8).
         let move_loses_messages =
             self.stream.has_interest_retention() && protocol != ReplicaProtocol::Migrating;
         // `STREAM.MOVE` never finishes between 2.12.8 and 2.15.1.

@@ -16,6 +16,8 @@ struct Situation {
     consumer: Option<(&'static str, Value)>,
     /// The servers whose replicas are empty, although their leaders call them current.
     empty: &'static str,
+    /// The first sequence number of the replica on `b`. The others start at 1, and all end at 9.
+    first_seq_on_b: u64,
     dead: &'static str,
     suspect: &'static str,
     has_system_account: bool,
@@ -32,6 +34,7 @@ fn on_2_12(servers: &'static str) -> Situation {
         stream: (servers, json!({"num_replicas": servers.len()})),
         consumer: None,
         empty: "",
+        first_seq_on_b: 1,
         dead: "",
         suspect: "",
         has_system_account: false,
@@ -76,12 +79,14 @@ impl Situation {
 
     fn report(&self, server: &str, api_level: u32) -> Value {
         let seq = if self.empty.contains(server) { 0 } else { 9 };
+        let first_seq = if server == "b" { self.first_seq_on_b } else { 1 };
+        let state = json!({"first_seq": first_seq, "last_seq": seq, "messages": seq + 1 - first_seq});
         let detail = |name: &str, (servers, config): &(&str, Value), consumers: Option<Value>| {
             let followers: Value =
                 servers.chars().skip(1).map(|name| json!({"name": name, "current": true})).collect();
             servers.contains(server).then(|| json!({
                 "name": name, "config": config, "cluster": {"leader": servers[..1], "replicas": followers},
-                "state": {"last_seq": seq}, "delivered": {"consumer_seq": seq},
+                "state": state, "delivered": {"consumer_seq": seq},
                 "consumer_detail": Vec::from_iter(consumers),
             }))
         };
@@ -252,6 +257,19 @@ fn interest_stream_is_not_moved_by_the_servers_before_2_15() {
 
     let to_d = &ReplicaGoal { destination: Some("d".to_owned()), ..off_a.clone() };
     interest("abc").expect(to_d, "Blocked");
+}
+
+#[test]
+fn new_second_replica_that_lacks_old_messages_never_becomes_the_only_one() {
+    let raised = |retention: &str| on_2_12("ab").with("retention", retention).with("metadata", journal(1, 2));
+    let off_a = &ReplicaGoal::default().avoiding(["a"]);
+    for retention in ["interest", "limits"] {
+        raised(retention).expect(off_a, "making b its leader");
+        Situation { suspect: "b", ..raised(retention) }.expect(off_a, "to 1 replica");
+        Situation { first_seq_on_b: 10, ..raised(retention) }.expect(off_a, "to 1 replica");
+        Situation { first_seq_on_b: 10, ..raised(retention).durable("ba", 0) }.expect(off_a, "c to leader a");
+        Situation { first_seq_on_b: 5, ..raised(retention) }.expect(off_a, "lacks its oldest messages");
+    }
 }
 
 #[test]

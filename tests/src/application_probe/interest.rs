@@ -13,12 +13,10 @@ use async_nats::jetstream::consumer::{PullConsumer, pull};
 use async_nats::jetstream::stream::RetentionPolicy;
 use async_nats::jetstream::{AckKind, Context};
 use futures::StreamExt as _;
-use serde_json::json;
 
-use super::stream::{CONSUMER, StreamRecord};
+use super::stream::{StreamRecord, wait_for_replicas};
 use super::{STEP_TIMEOUT, unique_token};
 use crate::client::retry;
-use crate::jetstream_fixture::api;
 
 const ABSENT_CONSUMER: &str = "absent";
 const FRAGILE_CONSUMER: &str = "fragile";
@@ -46,24 +44,9 @@ impl InterestRecord {
             retry("create the probe's consumer", || js.create_consumer_on_stream(config.clone(), name)).await;
         }
 
-        let record = Self { work };
-        record.wait_for_consumers(js, replicas).await;
-        record
-    }
-
-    /// Waits until each consumer has `replicas` replicas. A server skips the messages for a consumer that it lacks.
-    pub(super) async fn wait_for_consumers(&self, js: &Context, replicas: usize) {
-        for consumer in [CONSUMER, ABSENT_CONSUMER, FRAGILE_CONSUMER] {
-            let subject = format!("CONSUMER.INFO.{}.{consumer}", self.work.name);
-            let check = || async {
-                let info = api(js, &subject, &json!({})).await?;
-                let followers = info["cluster"]["replicas"].as_array().into_iter().flatten();
-                let current = followers.filter(|follower| follower["current"] == true).count();
-                ensure!(current + 1 == replicas, "{consumer} has {current} current followers");
-                Ok(())
-            };
-            retry("replicate the probe's consumer", check).await;
-        }
+        // A server skips the messages for a consumer that it lacks.
+        wait_for_replicas(js, name, replicas).await;
+        Self { work }
     }
 
     /// Checks that the backlog is intact and that new work flows. It leaves a failed and an unwanted message behind.

@@ -20,6 +20,7 @@ use async_nats::jetstream::stream::RetentionPolicy::Limits;
 use tokio::time::timeout;
 
 pub use self::login::ExternalLogin;
+pub use self::stream::wait_for_replicas;
 use crate::client::BlockingJetStreamTestClient;
 use crate::wait::sleep_poll_intervals;
 
@@ -155,12 +156,6 @@ impl ApplicationProbe {
             }
             work()
         })
-    }
-
-    /// Waits until the consumers of [`INTEREST_STREAM`] have followed it to `replicas` replicas, as a publisher must after
-    /// the stream was scaled without the agents.
-    pub fn wait_for_interest_consumers(&self, client: &BlockingJetStreamTestClient, replicas: usize) {
-        client.run(async |js| self.interest.wait_for_consumers(&js, replicas).await);
     }
 
     /// Creates [`SINGLE_INTEREST_STREAM`] unless it exists, and starts an empty record of it. It is optional, because it

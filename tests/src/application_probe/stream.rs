@@ -7,11 +7,13 @@ use async_nats::jetstream::consumer::{PullConsumer, pull};
 use async_nats::jetstream::{Context, stream};
 use futures::StreamExt as _;
 use futures::future::try_join_all;
+use serde_json::json;
 
 use super::{STEP_TIMEOUT, unique_token};
 use crate::client::{create_stream_with_retry, retry};
+use crate::jetstream_fixture::api;
 
-pub(super) const CONSUMER: &str = "worker";
+const CONSUMER: &str = "worker";
 const CONCURRENT_READS: usize = 25;
 
 /// The work that a stream and its consumer have confirmed.
@@ -115,4 +117,23 @@ impl StreamRecord {
         }
         Ok(())
     }
+}
+
+/// Waits until `stream` and each of its durable consumers have `replicas` current replicas.
+pub async fn wait_for_replicas(js: &Context, stream: &str, replicas: usize) {
+    let check = || async {
+        let info = api(js, &format!("STREAM.INFO.{stream}"), &json!({})).await?;
+        let list = api(js, &format!("CONSUMER.LIST.{stream}"), &json!({})).await?;
+        ensure!(list["missing"].is_null(), "some consumers did not respond: {}", list["missing"]);
+
+        let consumers = list["consumers"].as_array().into_iter().flatten();
+        let durables = consumers.filter(|consumer| consumer["config"]["durable_name"].is_string());
+        for group in durables.chain([&info]) {
+            let followers = group["cluster"]["replicas"].as_array().into_iter().flatten();
+            let current = followers.filter(|follower| follower["current"] == true).count();
+            ensure!(current + 1 == replicas, "{} has {current} current followers", group["config"]["name"]);
+        }
+        Ok(())
+    };
+    retry("wait for the replicas", check).await;
 }

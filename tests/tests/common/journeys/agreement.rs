@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use forest_tests::application_probe::{
     ApplicationProbe, BUCKET_STREAM, ExternalLogin, INTEREST_STREAM, ProbeFailure, REPLICATED_STREAM,
-    SINGLE_INTEREST_STREAM, SINGLE_STREAM,
+    SINGLE_INTEREST_STREAM, SINGLE_STREAM, wait_for_replicas,
 };
 use forest_tests::client::{BlockingJetStreamTestClient, retry};
 use forest_tests::jetstream_fixture::api;
@@ -58,13 +58,25 @@ impl Journey {
     /// Gives the probe's replicated streams three replicas, as their owner would after the forest has grown.
     pub(super) fn replicate_probe(&self) {
         let client = self.forest.connect();
-        for stream in [INTEREST_STREAM, REPLICATED_STREAM, BUCKET_STREAM] {
-            let mut config = self.forest.stream_info(stream)["config"].take();
-            config["num_replicas"] = 3.into();
-            let subject = format!("STREAM.UPDATE.{stream}");
-            client.run(async |js| retry("add replicas", || api(&js, &subject, &config)).await);
+
+        // Two new replicas at once can reset a consumer; see `findings/nats-server-resets-a-consumer-when-its-stream-grows.sh`.
+        for replicas in [2, 3] {
+            let mut grown = Vec::new();
+            for stream in [INTEREST_STREAM, REPLICATED_STREAM, BUCKET_STREAM] {
+                let mut config = self.forest.stream_info(stream)["config"].take();
+                if config["num_replicas"].as_u64() >= Some(replicas as u64) {
+                    continue;
+                }
+                config["num_replicas"] = replicas.into();
+                let subject = format!("STREAM.UPDATE.{stream}");
+                client.run(async |js| retry("add a replica", || api(&js, &subject, &config)).await);
+                grown.push(stream);
+            }
+
+            for stream in grown {
+                client.run(async |js| wait_for_replicas(&js, stream, replicas).await);
+            }
         }
-        self.probe.wait_for_interest_consumers(&client, 3);
     }
 
     /// Runs `work` while the probe also has an interest stream whose only replica starts on `node`. Beside NimsForest, whose

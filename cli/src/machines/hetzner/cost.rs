@@ -34,7 +34,9 @@ fn total_cost(
     currency: String,
 ) -> MonthlyCost {
     let server_price = |server: &CloudServer| {
-        let kind = types.iter().find(|kind| kind.name == server.server_type.name)?;
+        // A server still describes its type after the catalogue has dropped it.
+        let kind =
+            types.iter().find(|kind| kind.name == server.server_type.name).unwrap_or(&server.server_type);
         monthly_price(&kind.prices, &server.location.name)
     };
     let boxes: Vec<&StorageBox> = boxes.iter().filter(|other| is_managed(&other.labels)).collect();
@@ -78,5 +80,8 @@ mod tests {
             (cost.servers, cost.storage_boxes, format!("{:.2}", cost.monthly)),
             (3, 1, "10.18".to_owned())
         );
+
+        let retired = CloudServer { server_type: types[0].clone(), ..servers[0].clone() };
+        assert_eq!(format!("{:.2}", total_cost(&[retired], &[], &[], &[], "EUR".into()).monthly), "3.49");
     }
 }

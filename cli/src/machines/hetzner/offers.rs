@@ -182,12 +182,36 @@ impl<'a> OfferRequest<'a> {
         if preferred == best.server_type {
             return None;
         }
-        Some(format!(
-            "Hetzner no longer offers {} in or near {}, so new servers get another type; to choose one, set \
-             hetzner.server_type_fallback in the spec",
+
+        let substitute = sanitize::line(&best.server_type);
+        let note = format!(
+            "Hetzner no longer offers {} in or near {}, so new servers get {substitute}",
             sanitize::line(preferred),
             self.preferred_location()
+        );
+        if self.spec.server_type.is_none() || self.spec.server_type_fallback.contains(&best.server_type) {
+            return Some(note);
+        }
+        Some(format!(
+            "{note}; add it to hetzner.server_type_fallback in the spec, so that `apply` keeps them"
         ))
+    }
+
+    /// Adds advice to the `message` that no listed type is on offer. An earlier order may have found a substitute already.
+    fn unavailable_error(&self, message: String) -> CliError {
+        let is_unlisted =
+            |server: &&CloudServer| self.spec.server_types().all(|name| *name != server.server_type.name);
+        match self.servers.iter().find(is_unlisted) {
+            Some(server) if !self.allows_unlisted_types => {
+                let node = sanitize::line(&server.name);
+                let kind = sanitize::line(&server.server_type.name);
+                let advice = format!(
+                    "to keep {node}, add {kind} to hetzner.server_type_fallback in the spec, and run `morpheus apply -f FILE`"
+                );
+                CliError::new(Reason::HetznerUnavailable, format!("{message}; {advice}"))
+            }
+            _ => CliError::with_remedy(Reason::HetznerUnavailable, message),
+        }
     }
 
     /// Returns the server that new ones should resemble.
@@ -265,7 +289,7 @@ pub fn rank_offers(
     if offers.is_empty() {
         let wanted = sanitize::line(preferred.unwrap_or("an adequate server type"));
         let message = format!("Hetzner Cloud: {wanted} is retired or not offered in or near {location}");
-        return Err(CliError::with_remedy(Reason::HetznerUnavailable, message));
+        return Err(request.unavailable_error(message));
     }
 
     // The sorts are stable, so the preferred location stays first among equal prices.

@@ -97,7 +97,9 @@ fn forest_gets_new_servers_after_its_type_and_its_image_are_retired() {
 
     cloud.register_members("grove");
     let review = |keys| apply(&cloud, &cli, keys, &["--dry-run"]).json();
-    assert_eq!(review("hetzner: { server_type: cx23 }")["error"]["reason"], "hetzner_unavailable");
+    let error = review("hetzner: { server_type: cx23 }")["error"].take();
+    assert_eq!(error["reason"], "hetzner_unavailable");
+    assert!(error.to_string().contains("add cx33 to hetzner.server_type_fallback"), "{error}");
     assert_eq!(review("hetzner: { image: debian-99 }")["error"]["reason"], "config_invalid");
     let remedy = review("hetzner: { server_type: cx23, server_type_fallback: [cx33] }");
     assert_eq!((&remedy["result"], &remedy["new_servers"]), (&json!("planned"), &Value::Null), "{remedy}");

@@ -115,7 +115,11 @@ impl ShareAudit {
             );
             audit.add(id, Reason::OperatorKey, message, &next);
             audit.is_view_doubtful = true;
-        } else if is_unconfirmed {
+            // The entries of the members that have joined since would seem to be forged.
+            return Ok(audit);
+        }
+
+        if is_unconfirmed {
             let message =
                 "the nodes do not confirm this machine's signed document, which may be a replayed one";
             let next =

@@ -137,8 +137,11 @@ pub(super) async fn update_servers(
         failures.extend(result.err().map(|error| error.message));
     }
     if !failures.is_empty() {
-        let message =
-            format!("some servers still have their previous ssh keys:\n  {}", failures.join("\n  "));
+        let message = format!(
+            "some servers still have their previous ssh keys; if one is lost, first run `morpheus node replace {} NODE`:\n  {}",
+            forest.record.id,
+            failures.join("\n  ")
+        );
         return Err(CliError::new(Reason::SshFailed, message));
     }
 

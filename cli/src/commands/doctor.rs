@@ -137,7 +137,9 @@ pub(super) fn render(
         .filter(|backup| !is_damaged && !backup.overdue && backup.last_error.is_none());
     let mut paragraphs = vec![format!("{}: {verdict}", state.forest)];
     paragraphs.extend(render_problems(&diagnosis.problems, state.now, with_symptoms));
-    if state.provider.is_some() && state.halt.is_none() && state.reports().next().is_none() {
+    // With a doubtful view, the nodes may be healthy, and the runbook begins by tearing them down.
+    let may_be_lost = !state.is_view_doubtful && state.halt.is_none() && state.reports().next().is_none();
+    if state.provider.is_some() && may_be_lost {
         paragraphs.push(TOTAL_LOSS_ADVICE.to_owned());
     }
     paragraphs.push(render_notes(notes, diagnosis));

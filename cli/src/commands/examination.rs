@@ -239,7 +239,7 @@ impl<'a> Examination<'a> {
     }
 
     pub(super) fn diagnose(&self) -> Diagnosis {
-        diagnose(&self.state())
+        diagnose_known_forest(&self.state())
     }
 
     /// Returns the input of the diagnosis.
@@ -327,6 +327,20 @@ impl<'a> Examination<'a> {
         let outages = outages.map(|outage| format!("{}; meanwhile, {}", outage.describe(), outage.effect));
         running.chain(outages).chain(sealed).chain(self.audit.notes.iter().cloned()).collect()
     }
+}
+
+/// Like [`diagnose`], but reports only the problems of the share if this machine seems to know an earlier forest of the
+/// same name. By that forest's document, every healthy node would have lost its key.
+fn diagnose_known_forest(state: &ForestState<'_>) -> Diagnosis {
+    let mut diagnosis = diagnose(state);
+
+    let is_foreign = diagnosis.problems.iter().any(|problem| {
+        problem.subject == ProblemSubject::Share && problem.has_reason(Reason::DocumentForeign)
+    });
+    if is_foreign && state.is_view_doubtful && state.reports().next().is_none() {
+        diagnosis.problems.retain(|problem| problem.subject == ProblemSubject::Share);
+    }
+    diagnosis
 }
 
 /// Returns the nodes that were probed and those without an address, in the order of their numbers.

@@ -149,9 +149,10 @@ pub(crate) fn require_same_forest(document: &ForestDocument, record: &ForestReco
         return Ok(());
     }
     let forest = &record.id;
+    // A report shows the last clause as the next step.
     let message = format!(
-        "this machine's signed document and the registry describe different forests named {forest}; {RECREATED_ADVICE}; \
-         otherwise run `morpheus auth operator sign {forest}`"
+        "this machine's signed document and the registry describe different forests named {forest}; run \
+         `morpheus auth operator sign {forest}` only if the share was tampered with; {RECREATED_ADVICE}"
     );
     Err(CliError::new(Reason::DocumentForeign, message))
 }

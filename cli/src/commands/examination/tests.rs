@@ -214,6 +214,32 @@ fn replacement_is_advised_neither_from_a_doubtful_view_nor_in_an_open_forest() {
 }
 
 #[test]
+fn machine_that_knows_an_earlier_forest_is_advised_neither_to_repair_nor_to_restore() {
+    let mut probes = [healthy_probe(1)];
+    kill_node(&mut probes, 0);
+    let mut view = state(&probes);
+    view.nodes[0].machine = MachineState::KeyLost;
+
+    let text = doctor::render(&view, &diagnose_known_forest(&view), &[], false);
+    assert!(text.contains("everything-is-lost"), "{text}");
+
+    view.is_view_doubtful = true;
+    view.other_problems.push(Problem::new(
+        ProblemSubject::Share,
+        Reason::DocumentForeign,
+        "the forests differ",
+        Problem::SHARE_EFFECT,
+        Remedy::manual("grove", crate::record::deployment::RECREATED_ADVICE),
+    ));
+
+    let diagnosis = diagnose_known_forest(&view);
+    let text = doctor::render(&view, &diagnosis, &[], false);
+    assert_eq!(diagnosis.problems.len(), 1, "{text}");
+    assert!(diagnosis.problems[0].remedy.next.contains("auth operator trust"), "{text}");
+    assert!(!text.contains("everything-is-lost"), "{text}");
+}
+
+#[test]
 fn dead_host_of_the_share_is_one_problem_and_the_witness_keeps_the_quorum() {
     let mut probes = [1, 2].map(healthy_probe);
     kill_node(&mut probes, 1);

@@ -263,5 +263,14 @@ fn recreation_notes(document: &ForestDocument, new: &ForestDocument, backup: &Op
                 .to_owned(),
         );
     }
+    if new.spec.provider == Some(MachineProviderKind::Hetzner) {
+        let note = "once the forest has all its operators, run `morpheus apply -f FILE` to restore any missing ssh keys";
+        notes.push(note.to_owned());
+    }
+    if new.spec.provider != Some(MachineProviderKind::Local) {
+        let note = "finally, run `morpheus auth operator trust FILE KEY` with this machine's public key on every other \
+                    computer that knew the forest, including your own";
+        notes.push(note.to_owned());
+    }
     notes
 }

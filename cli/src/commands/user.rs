@@ -472,9 +472,16 @@ async fn show_user(
         .as_ref()
         .ok()
         .filter(|_| user.spec.may_use(UserProtocol::Nats))
-        .map(|connection| ConnectionSnippets::new(connection, &user));
+        .map(|connection| ConnectionSnippets::new(connection, &clients, &user));
     match (language, &snippets) {
-        (Some(language), Some(snippets)) => lines = vec![snippets.render(language)],
+        (Some(language), Some(snippets)) => {
+            lines = vec![snippets.render(language)];
+            if let Ok(connection) = &connection
+                && let Some(note) = connection.private_servers_note(&clients)
+            {
+                cx.ui.print_info(&note);
+            }
+        }
         (Some(_), None) => {
             let message =
                 format!("there is no code for user {name}, because its `protocols` do not include nats");

@@ -12,6 +12,7 @@ use forest_core::secret::Secret;
 use forest_core::signed_document::{ExternalClientSettings, ExternalNatsUser};
 use forest_core::spec::ClientProtocol;
 use futures::future::join_all;
+use ipnet::Ipv4Net;
 use rustls::ClientConfig;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -80,6 +81,29 @@ impl ConnectionDetails {
         })
     }
 
+    /// Returns the comma-separated URLs for an application's code: the private ones if the firewall admits no client at the
+    /// public ones. A supplied certificate lacks the private addresses, so code that used them would reject it.
+    pub(super) fn servers_for_code(&self, clients: &ExternalClientSettings) -> &str {
+        match &self.private_servers {
+            Some(urls) if clients.certificate.is_none() && admits_only_private_networks(clients) => urls,
+            _ => &self.servers,
+        }
+    }
+
+    /// Returns a note about the private URLs, if there are some and the code does not use them.
+    pub(super) fn private_servers_note(&self, clients: &ExternalClientSettings) -> Option<String> {
+        let urls = self.private_servers.as_deref()?;
+        if self.servers_for_code(clients) == urls {
+            return None;
+        }
+
+        let note = format!("in the private network, connect to {urls} instead");
+        if clients.certificate.is_some() {
+            return Some(format!("{note}, and verify the TLS name {}", self.tls_name));
+        }
+        Some(note)
+    }
+
     /// Renders the details of the user `name`, one on each line.
     pub(super) fn render(&self, name: &str) -> String {
         let mut lines = vec![format!("servers:  {}", self.servers)];
@@ -122,6 +146,15 @@ fn private_urls(forest: &LocatedForest<'_>, public: &ClientEndpoints) -> Option<
         }
     }
     if urls.is_empty() { None } else { Some(urls.join(",")) }
+}
+
+/// Returns whether `clients.from` lists only networks in the ranges of RFC 1918, which private cloud networks use.
+fn admits_only_private_networks(clients: &ExternalClientSettings) -> bool {
+    let Some(networks) = &clients.from else { return false };
+    networks.iter().all(|text| {
+        text.parse::<Ipv4Net>()
+            .is_ok_and(|range| range.network().is_private() && range.broadcast().is_private())
+    })
 }
 
 /// The secret with which a user's connection is tested.
@@ -221,6 +254,35 @@ impl ConnectionTestResults {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn code_uses_the_private_urls_if_only_private_networks_are_admitted() {
+        let public = "tls://192.0.2.1:4224";
+        let private = "tls://10.0.1.2:4224";
+        let details = ConnectionDetails {
+            servers: public.to_owned(),
+            private_servers: Some(private.to_owned()),
+            key_file: None,
+            ca_file: None,
+            tls_name: String::new(),
+            websocket_servers: None,
+            mqtt_servers: None,
+            mqtt_password_file: None,
+            leaf_config_file: None,
+        };
+
+        for (networks, expected) in [
+            (Some("10.0.0.0/16,192.168.0.7/32"), private),
+            (Some("10.0.0.0/16,192.0.2.0/24"), public),
+            (Some("10.0.0.0/7"), public),
+            (None, public),
+        ] {
+            let from = networks.map(|list| list.split(',').map(str::to_owned).collect());
+            let clients = ExternalClientSettings { from, ..Default::default() };
+            assert_eq!(details.servers_for_code(&clients), expected, "{networks:?}");
+            assert_eq!(details.private_servers_note(&clients).is_some(), expected == public, "{networks:?}");
+        }
+    }
 
     #[test]
     fn connection_test_fails_without_a_login_unless_the_allowed_networks_explain_it() {

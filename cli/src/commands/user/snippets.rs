@@ -5,7 +5,7 @@
 
 use std::path::Path;
 
-use forest_core::signed_document::ExternalNatsUser;
+use forest_core::signed_document::{ExternalClientSettings, ExternalNatsUser};
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::json;
@@ -57,14 +57,18 @@ struct SnippetInputs<'a> {
 
 impl ConnectionSnippets {
     /// Returns the code that connects as `user`. Without a seed here or a password, it expects the seed in `NAME.nk`.
-    pub(super) fn new(connection: &ConnectionDetails, user: &ExternalNatsUser) -> Self {
+    pub(super) fn new(
+        connection: &ConnectionDetails,
+        clients: &ExternalClientSettings,
+        user: &ExternalNatsUser,
+    ) -> Self {
         let login = match (&connection.key_file, user.spec.password_variable()) {
             (Some(path), _) => SnippetLogin::SeedFile(path_literal(path)),
             (None, Some(variable)) => SnippetLogin::Password(literal(user.name.as_str()), variable),
             (None, None) => SnippetLogin::SeedFile(literal(&format!("{}.nk", user.name))),
         };
         let inputs = SnippetInputs {
-            servers: literal(&connection.servers),
+            servers: literal(connection.servers_for_code(clients)),
             ca_file: connection.ca_file.as_deref().map(path_literal),
             login,
             inbox: literal(user.inbox().as_str()),

@@ -7,6 +7,7 @@ use std::time::Duration;
 use forest_core::health::HealthReport;
 use forest_core::output::RestartOutput;
 use forest_core::rpc::{Restart, RestartOptions};
+use forest_core::size::format_bytes;
 use forest_core::streams::ServerOperation;
 
 use super::data_guard::NodeDataGuard;
@@ -15,6 +16,7 @@ use super::{AgentCliCommandError, CommandResult, block_on, call_daemon, daemon_r
 use crate::cli::{CommonArgs, DataSafetyArgs};
 use crate::config::AgentSettings;
 use crate::control::{ControlRequest, EmptyStoreAccepted};
+use crate::reconciler::{DISK_FULL_THRESHOLD, SUFFICIENT_SPACE_THRESHOLD};
 
 pub(super) fn run(
     settings: &AgentSettings,
@@ -71,6 +73,16 @@ pub(super) fn ignore_full_disk(
 ) -> CommandResult {
     let report: HealthReport = block_on(call_daemon(settings, ControlRequest::IgnoreFullDisk { timeout }))??;
     print_result(common, &report, None);
+
+    if !common.json {
+        let forest = &report.forest_id;
+        print(&format!(
+            "the server is not protected from failed writes until {} are free; purge or limit streams until at least \
+             {} are free, and then run `morpheus stream verify {forest}`",
+            format_bytes(DISK_FULL_THRESHOLD),
+            format_bytes(SUFFICIENT_SPACE_THRESHOLD)
+        ));
+    }
     Ok(ExitCode::SUCCESS)
 }
 

@@ -6,6 +6,9 @@
 //!      └──── Sufficient ────┴──────────────────────────────────────┘
 //! ```
 //!
+//! An override also ends once the disk has not been full for [`REARM_DELAY`]. That cannot make the server flap, because
+//! only sufficient space or another command starts it again.
+//!
 //! After a failed write, nats-server can delete a stream's Raft log. That replica then votes for one that lacks
 //! acknowledged messages. Three disks that filled in turn lost messages in 3 of 7 runs, and in none of 3 when each server
 //! was stopped first. A forest of one node has no such election, so its server keeps running. So does a witness, which
@@ -15,6 +18,7 @@
 
 use std::fs::File;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use forest_core::reason::Reason;
 use forest_core::size::format_bytes;
@@ -28,6 +32,9 @@ use crate::host::engine_dir::EngineOwnedDir;
 /// Space that is set aside for a start on a full disk. A server can neither vote nor purge a stream without writing, and
 /// this is enough to rewrite one of its message blocks of 8 MB as well.
 const RESERVE_BYTES: u64 = 16 << 20;
+/// Time for which a disk must not be full before an override ends. The released reserve alone can lift it just above that
+/// level, and the first writes of the starting server must not stop it again.
+const REARM_DELAY: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum DiskGuardState {
@@ -63,6 +70,8 @@ pub(super) struct DiskGuardInputs<'a> {
 #[derive(Debug, Default)]
 pub(super) struct FullDiskGuard {
     state: DiskGuardState,
+    /// During an override, the time since which the disk has not been full.
+    has_space_since: Option<Instant>,
     /// The job that allocates the reserve. Its result keeps the file open.
     reserve: Option<JoinHandle<Option<File>>>,
 }
@@ -70,7 +79,7 @@ pub(super) struct FullDiskGuard {
 impl FullDiskGuard {
     /// Records the result of a disk check.
     pub(super) fn update(&mut self, inputs: DiskGuardInputs<'_>) {
-        self.state = self.state.next(inputs.space, inputs.has_peers);
+        self.advance(inputs.space, inputs.has_peers, Instant::now());
         if self.state != DiskGuardState::Watching {
             return;
         }
@@ -84,8 +93,22 @@ impl FullDiskGuard {
         }
     }
 
-    /// Lets the engine run whatever the free space, until the disk has had sufficient space again.
+    fn advance(&mut self, space: FreeDiskSpaceLevel, has_peers: bool, now: Instant) {
+        self.state = self.state.next(space, has_peers);
+        if self.state != DiskGuardState::Overridden || space == FreeDiskSpaceLevel::Full {
+            self.has_space_since = None;
+            return;
+        }
+
+        let since = *self.has_space_since.get_or_insert(now);
+        if now.saturating_duration_since(since) >= REARM_DELAY {
+            self.state = DiskGuardState::Watching;
+        }
+    }
+
+    /// Lets the engine run whatever the free space, until the disk has had space again.
     pub(super) fn allow_start(&mut self) {
+        self.has_space_since = None;
         self.state = DiskGuardState::Overridden;
         self.release_reserve();
     }
@@ -126,6 +149,25 @@ fn allocate_reserve(dir: &Path) -> Option<File> {
 mod tests {
     use super::DiskGuardState::{Overridden, Stopped, Watching};
     use super::FreeDiskSpaceLevel::{Full, Low, Sufficient};
+    use super::{FullDiskGuard, Instant, REARM_DELAY};
+
+    #[test]
+    fn override_ends_once_the_disk_has_not_been_full_for_a_while() {
+        let mut guard = FullDiskGuard::default();
+        guard.allow_start();
+
+        let mut now = Instant::now();
+        let states = [Low, Full, Full, Low, Low, Full, Low, Low].map(|space| {
+            now += REARM_DELAY;
+            guard.advance(space, true, now);
+            guard.state
+        });
+
+        assert_eq!(
+            states,
+            [Overridden, Overridden, Overridden, Overridden, Watching, Stopped, Stopped, Stopped]
+        );
+    }
 
     #[test]
     fn engine_stops_on_a_full_disk_and_starts_only_with_sufficient_space() {

@@ -49,5 +49,6 @@ mod watchdog;
 
 pub use children::ChildSupervisors;
 pub use publish::ReconcilerOutputs;
+pub(crate) use server_monitor::{DISK_FULL_THRESHOLD, SUFFICIENT_SPACE_THRESHOLD};
 pub use shutdown::{ReloadCheck, ShutdownRequests};
 pub use task::{Reconciler, ReconcilerInbox};

@@ -25,9 +25,9 @@ use crate::servers::engine::Engine;
 use crate::servers::engine::nats_server::NatsServerEngine;
 
 /// Free bytes below which JetStream's next writes are likely to fail.
-const DISK_FULL_THRESHOLD: u64 = 32 << 20;
+pub(crate) const DISK_FULL_THRESHOLD: u64 = 32 << 20;
 /// Free bytes from which a server is started again after its disk was full.
-pub(super) const SUFFICIENT_SPACE_THRESHOLD: u64 = 2 * DISK_FULL_THRESHOLD;
+pub(crate) const SUFFICIENT_SPACE_THRESHOLD: u64 = 2 * DISK_FULL_THRESHOLD;
 /// Percentage of its file system above which a store is reported as low on space. That stops no server.
 const LOW_DISK_PERCENT: u128 = 90;
 /// Free bytes that are enough on a file system of any size, such as that of a laptop.

@@ -33,8 +33,9 @@ pub(super) fn require_no_streams(forest: &str, inventory: &StreamInventory) -> R
     if !names.is_empty() {
         let message = format!(
             "server.jetstream.key cannot be added, because forest {forest} has streams whose messages would stay \
-             unencrypted ({}); nothing was changed; run `morpheus backup create {forest}`, plant a new forest with the \
-             key, and restore that backup into it",
+             unencrypted ({}); nothing was changed; plant a new forest with the key, stop the publishers, run \
+             `morpheus backup create {forest}`, and then run `morpheus backup restore NEW --from {forest}/latest`, with \
+             --overwrite if the spec declares streams; clients will need the new forest's CA and user keys",
             sanitize::line(&format_name_list(&names))
         );
         return Err(CliError::new(Reason::NotSupported, message));

@@ -75,7 +75,8 @@ fn sample_argument(word: &str) -> String {
         "{newest_version}" => "2.15.1".to_owned(),
         "{count}" => "2".to_owned(),
         "{option}" => "--engine-binary".to_owned(),
-        "FOREST" | "NODE" | "NAME" => "grove".to_owned(),
+        "{forest}/latest" => "grove/latest".to_owned(),
+        "FOREST" | "NEW" | "NODE" | "NAME" => "grove".to_owned(),
         _ if word.contains('{') => "grove".to_owned(),
         _ => word.to_owned(),
     }

@@ -185,7 +185,7 @@ fn store_key_is_added_only_without_streams_and_is_kept_through_a_rollback_and_a_
 
     let encrypted = "server:\n  jetstream: { key: '${STORE_KEY}', cipher: aes }\n";
     let engines = cli.engine_pids();
-    assert_apply_fails(&cli, encrypted, "plant a new forest");
+    assert_apply_fails(&cli, encrypted, "backup restore NEW --from grove/latest");
     cli.assert_engines_not_restarted(&engines);
     assert!(apply_ok(&cli, "").is_empty());
 

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use forest_core::diagnosis::describe_cause;
+use forest_core::diagnosis::{describe_cause, describe_fault};
+use forest_core::health::HealthReport;
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::signed_document::MemberState;
@@ -14,7 +15,7 @@ use crate::observe::node_progress::NodeProgressWatch;
 use crate::observe::state::is_working_member;
 use crate::transport::probe::NodeProbeResult;
 use crate::transport::probe::describe_unhealthy_node;
-use crate::ui::progress::ProgressReporter;
+use crate::ui::progress::{ProgressReporter, WaitKind};
 
 /// Default wait for a forest to become healthy after a repair.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -33,20 +34,17 @@ impl Executor<'_> {
             return Err(error.clone());
         }
         let watch = NodeProgressWatch::default();
-        let check = async |node: &NodeId| match forest
-            .provider
-            .http()
-            .health(&forest.target_or_machine(node)?)
-            .await
-        {
-            Ok(health) if is_working_member(&health.report) => Ok(()),
-            Ok(health) => {
-                Err(MemberGap::pending(describe_cause(&health.report)).unless_slow(&watch, &health.report))
-            }
-            // An agent whose new key was just admitted has no certificate yet.
-            Err(cause) if cause.is_unauthenticated_response() => Err(MemberGap::pending(cause.to_string())),
-            Err(cause) => Err(CliError::new(Reason::AgentUnreachable, cause.to_string()).into()),
-        };
+        let check =
+            async |node: &NodeId| match forest.provider.http().health(&forest.target_or_machine(node)?).await
+            {
+                Ok(health) if is_working_member(&health.report) => Ok(()),
+                Ok(health) => Err(recovery_gap(&health.report).unless_slow(&watch, &health.report)),
+                // An agent whose new key was just admitted has no certificate yet.
+                Err(cause) if cause.is_unauthenticated_response() => {
+                    Err(MemberGap::pending(cause.to_string()))
+                }
+                Err(cause) => Err(CliError::new(Reason::AgentUnreachable, cause.to_string()).into()),
+            };
         // An operator who sets a timeout may know that a machine is booting.
         let absence =
             if self.options.timeout.limit.is_some() { Absence::Expected } else { Absence::Unexpected };
@@ -98,9 +96,32 @@ impl Executor<'_> {
     }
 }
 
+/// Returns why the node of `report` has not recovered. A fault, such as a full disk, is shown without the usual delay.
+fn recovery_gap(report: &HealthReport) -> MemberGap {
+    let kind = if describe_fault(report).is_some() { WaitKind::Fault } else { WaitKind::Normal };
+    MemberGap::Pending(kind, describe_cause(report))
+}
+
 /// Returns whether the node reports a problem that is normal for a few seconds after another has started or left.
 fn reports_transient_problem(probe: &NodeProbeResult) -> bool {
     let Ok(health) = &probe.health else { return false };
     let unsettled = health.report.checks.iter().into_iter().filter(|(_, check)| !check.is_settled());
     unsettled.filter_map(|(_, check)| check.reason.as_ref()?.known()).any(Reason::is_transient)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::transport::probe::samples::{fail_engine, healthy_probe, report_mut};
+
+    #[test]
+    fn recovery_shows_a_full_disk_as_a_fault() {
+        let mut probes = [healthy_probe(1)];
+        fail_engine(&mut probes, 0, Reason::DiskFull);
+
+        let gap = recovery_gap(report_mut(&mut probes[0]));
+
+        assert!(matches!(gap, MemberGap::Pending(WaitKind::Fault, _)), "{gap:?}");
+        assert!(gap.to_string().contains("disk_full"), "{gap}");
+    }
 }

@@ -24,6 +24,8 @@ pub(super) fn run(
     let guest = &mut guests[0];
     guest.wait_until_healthy()?;
     guest.wait_until_booted()?;
+    // Each attempt of this unit holds dpkg's lock.
+    guest.sh("systemctl disable --now forest-security-updates.service")?;
     let servers_before = server_processes(guest)?;
     // Copy the packages now, because removing the agent unmounts the share.
     guest.sh("cp /mnt/forest/bin/*.deb /root/")?;

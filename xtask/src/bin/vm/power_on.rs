@@ -118,11 +118,9 @@ fn check_node(fixture: &VmNetworkAndBinariesFixture, guest: &GuestVm) -> anyhow:
 
 fn check_no_packages_installed(guest: &GuestVm) -> anyhow::Result<()> {
     // `/etc/machine-id` is written during the first boot, so newer files were changed after it.
-    let changed_files = guest.sh(
-        "find /var/log/apt /var/log/dpkg.log /var/cache/apt /var/lib/dpkg -newer /etc/machine-id -type f \
-         2>&1 | grep -v 'No such file' || true",
-    )?;
-    ensure!(changed_files.is_empty(), "apt or dpkg changed files during boot: {changed_files}");
+    // The unit for security updates runs apt, but the image's repository lacks its package.
+    let installed = guest.sh("find /var/lib/dpkg/info -name '*.list' -newer /etc/machine-id")?;
+    ensure!(installed.is_empty(), "packages were installed during boot: {installed}");
     print_observation("installed by apt", "nothing");
     Ok(())
 }

@@ -445,6 +445,8 @@ pub(super) fn stream_settings(name: &str, stream: &StreamDetail) -> StreamSettin
         required_api_level: config.metadata.required_api_level(),
         restoring: config.metadata.get(RESTORING_KEY).is_some(),
         interest_suspended: config.is_interest_suspended(),
+        suspended_max_msgs: config.suspended_max_msgs(),
+        suspended_max_bytes: config.suspended_max_bytes(),
     }
 }
 

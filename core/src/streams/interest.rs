@@ -11,7 +11,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use super::{InventoryConsumer, InventoryStream, StreamContents};
-use crate::nats_monitor::{ConsumerInfo, StreamDetail};
+use crate::nats_monitor::StreamDetail;
 use crate::subjects::subjects_overlap;
 
 /// Returns how many messages the consumers need, according to one reading of the stream's replicas, by node.
@@ -27,7 +27,8 @@ pub(super) fn count_needed_messages(replicas: &BTreeMap<&str, &StreamDetail>) ->
     }
 
     // The leader counts in its own replica, which may be the damaged one. Without a filter, the others can be counted too.
-    let mut needed = combined_backlog(&consumers);
+    let backlogs = consumers.iter().map(|consumer| (consumer.backlog(), consumer.config.selected_subjects()));
+    let mut needed = sum_disjoint_backlogs(backlogs.collect());
     for consumer in consumers {
         if consumer.config.filters().next().is_some() {
             continue;
@@ -40,19 +41,18 @@ pub(super) fn count_needed_messages(replicas: &BTreeMap<&str, &StreamDetail>) ->
     needed
 }
 
-/// Adds up the backlogs of consumers that cannot share a message, starting with the largest.
-fn combined_backlog(consumers: &[&ConsumerInfo]) -> u64 {
-    let mut waiting: Vec<_> = consumers.iter().filter(|consumer| consumer.backlog() > 0).collect();
-    waiting.sort_by_key(|consumer| Reverse(consumer.backlog()));
+/// Adds up the backlogs of consumers that cannot share a message, starting with the largest. Each comes with its subjects.
+pub(super) fn sum_disjoint_backlogs(mut backlogs: Vec<(u64, Vec<&str>)>) -> u64 {
+    backlogs.retain(|(backlog, _)| *backlog > 0);
+    backlogs.sort_by_key(|(backlog, _)| Reverse(*backlog));
 
     let mut counted_subjects: Vec<&str> = Vec::new();
     let mut total = 0_u64;
-    for consumer in waiting {
-        let subjects = consumer.config.selected_subjects();
+    for (backlog, subjects) in backlogs {
         let is_counted =
             |subject: &&str| counted_subjects.iter().any(|other| subjects_overlap(subject, other));
         if !subjects.iter().any(is_counted) {
-            total = total.saturating_add(consumer.backlog());
+            total = total.saturating_add(backlog);
             counted_subjects.extend(subjects);
         }
     }

@@ -20,6 +20,7 @@ pub mod replica_count;
 mod restart;
 pub mod restore;
 pub mod sequence_gap;
+pub mod suspended_limits;
 pub mod suspicion;
 mod table;
 #[cfg(test)]
@@ -266,6 +267,12 @@ pub struct StreamSettings {
     /// Whether this interest stream has limits retention for a moment, because it is about to get a new replica.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub interest_suspended: bool,
+    /// The `max_msgs` that applies again once this interest stream has its new replica.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub suspended_max_msgs: Option<u64>,
+    /// The `max_bytes` that applies again once this interest stream has its new replica.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub suspended_max_bytes: Option<u64>,
 }
 
 /// The messages in one replica of a stream.

@@ -37,7 +37,9 @@ impl Defaults {
         existing: Option<&StreamConfig>,
     ) -> StreamConfig {
         let DeclaredStream { kind, name, spec, .. } = declared;
-        let mut json = existing.map_or_else(|| new_stream(kind, name), |existing| json!(existing));
+        let mut resumed = existing.cloned();
+        let suspension = resumed.as_mut().and_then(StreamConfig::resume_limits);
+        let mut json = resumed.map_or_else(|| new_stream(kind, name), |existing| json!(existing));
         spec.values.write_to(kind.fields(), &mut json);
         for (cause, flag, implied) in IMPLIED_FLAGS {
             if !json[cause].is_null() && json[cause] != false {
@@ -45,6 +47,10 @@ impl Defaults {
             }
         }
         let mut config: StreamConfig = serde_json::from_value(json).unwrap_or_default();
+        // Only the mover knows when the limits are safe again, so the declared ones go into its journal.
+        if let Some(suspension) = suspension {
+            config.suspend_limits(suspension);
+        }
         if config.mirror.is_none() {
             config.other.shift_remove("mirror_direct");
         }
@@ -155,8 +161,11 @@ impl Defaults {
     }
 }
 
-/// Returns the declarable fields of a stream's `config`, with the replica count that its user chose.
+/// Returns the declarable fields of a stream's `config`, with the replica count and the limits that its user chose.
 pub(super) fn stream_values(kind: StreamKind, config: &StreamConfig) -> FieldValues {
+    let mut config = config.clone();
+    config.resume_limits();
+
     let mut json = json!(config);
     json[REPLICAS_FIELD] = config.replica_setting().desired_for_stream().into();
     json["sources"] = config.sources.iter().map(|source| json!(without_start(source))).collect();

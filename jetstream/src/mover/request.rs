@@ -7,6 +7,7 @@ use std::time::Duration;
 use forest_core::account::GLOBAL_ACCOUNT;
 use forest_core::nats_monitor::StreamConfig;
 use forest_core::streams::replica_count::ReplicaSetting;
+use forest_core::streams::suspended_limits::LimitSuspension;
 use forest_core::streams::{InventoryStream, format_count, format_name_list};
 use forest_core::wait::Poller;
 use futures::{StreamExt as _, stream};
@@ -15,7 +16,7 @@ use tokio::sync::OnceCell;
 
 use crate::api::API_REQUEST_TIMEOUT;
 use crate::client::NatsClient;
-use crate::error::{NatsApiErrorKind, NatsResult, NatsServerRequestError};
+use crate::error::{NatsApiErrorKind, NatsRequestErrorCause, NatsResult, NatsServerRequestError};
 use crate::hedge::hedge_request;
 use crate::observer::ClusterObserver;
 use crate::source_position::SourcePinOutcome;
@@ -53,6 +54,8 @@ pub(super) enum MoveRequest {
     WithoutInterest(Box<Self>),
     /// Restores the retention after such a request was interrupted.
     ResumeInterest,
+    /// Restores the limits that such a request has [suspended](forest_core::streams::suspended_limits).
+    ResumeLimits,
 }
 
 /// A change of one consumer.
@@ -65,7 +68,7 @@ pub(super) enum ConsumerRequest {
 impl MoveRequest {
     pub(super) fn changes_replicas(&self) -> bool {
         match self {
-            Self::PinSources | Self::TransferLeader(_) | Self::ResumeInterest => false,
+            Self::PinSources | Self::TransferLeader(_) | Self::ResumeInterest | Self::ResumeLimits => false,
             Self::Consumers(requests) => {
                 requests.values().any(|request| matches!(request, ConsumerRequest::Scale(_)))
             }
@@ -80,6 +83,7 @@ impl MoveRequest {
             Self::WithoutInterest(request) => request.repeat_delay(),
             Self::PinSources
             | Self::ResumeInterest
+            | Self::ResumeLimits
             | Self::Scale { .. }
             | Self::TransferLeader(_)
             | Self::Consumers(_) => Duration::from_secs(3),
@@ -111,6 +115,7 @@ impl fmt::Display for MoveRequest {
             Self::PeerRemove(server) => write!(f, "replacing its replica on {server}"),
             Self::WithoutInterest(request) => write!(f, "{request}"),
             Self::ResumeInterest => write!(f, "restoring its interest retention"),
+            Self::ResumeLimits => write!(f, "restoring its limits"),
         }
     }
 }
@@ -172,7 +177,7 @@ impl<'a> MoveRequestSender<'a> {
             MoveRequest::EvacuateReplica(server) => self.change_peer("EVACUATE", name, server).await,
             MoveRequest::PeerRemove(server) => self.change_peer("REMOVE", name, server).await,
             MoveRequest::WithoutInterest(request) => {
-                self.nats.update_stream(name, StreamConfig::suspend_interest).await?;
+                self.suspend_interest(name).await?;
                 if matches!(**request, MoveRequest::Move { .. }) {
                     self.wait_until_reconfigured(name).await;
                 }
@@ -180,6 +185,7 @@ impl<'a> MoveRequestSender<'a> {
                 result.and(self.resume_interest(name).await)
             }
             MoveRequest::ResumeInterest => self.resume_interest(name).await,
+            MoveRequest::ResumeLimits => self.resume_limits(name).await,
             MoveRequest::EvacuateServer(server) => {
                 let body = json!({"peer": "", "peer_id": peer_id(server)});
                 let evacuate =
@@ -196,6 +202,33 @@ impl<'a> MoveRequestSender<'a> {
             && info.cluster.is_some_and(|cluster| cluster.desired.is_some())
             && poller.pause().await
         {}
+    }
+
+    async fn suspend_interest(&self, stream: &str) -> NatsResult<()> {
+        match self.suspend_interest_with(stream, LimitSuspension::Lift).await {
+            // The account may require `max_bytes`.
+            Err(err) if matches!(err.cause, NatsRequestErrorCause::Api(_)) => {
+                self.suspend_interest_with(stream, LimitSuspension::DiscardNew).await
+            }
+            result => result,
+        }
+    }
+
+    async fn suspend_interest_with(&self, stream: &str, suspension: LimitSuspension) -> NatsResult<()> {
+        let suspend = |config: &mut StreamConfig| {
+            config.suspend_interest();
+            config.suspend_limits(suspension);
+        };
+        self.nats.update_stream(stream, suspend).await
+    }
+
+    async fn resume_limits(&self, stream: &str) -> NatsResult<()> {
+        let mut info = hedge_request(|| self.nats.stream_info(stream)).await?;
+        let is_moving = info.cluster.is_some_and(|cluster| cluster.desired.is_some());
+        if !is_moving && info.config.resume_limits().is_some() {
+            self.nats.send_stream_config(stream, &info.config).await?;
+        }
+        Ok(())
     }
 
     async fn resume_interest(&self, stream: &str) -> NatsResult<()> {

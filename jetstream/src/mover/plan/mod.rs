@@ -87,6 +87,7 @@ pub fn needs_resizing(stream: &InventoryStream, count: ReplicaCountGoal) -> bool
         && (is_short
             || group.has_stale_voter
             || is_interest_suspended(stream)
+            || stream.has_suspended_limits()
             || group.configured != stream_setting(group, count, target_count(group, count))
             || stream.consumers.iter().any(|consumer| consumers::needs_resizing(stream, consumer)))
 }
@@ -174,7 +175,26 @@ impl MoveInputs<'_> {
             return self.scale(count, Vec::new());
         }
         self.ensure_schedules_released()?;
-        self.ensure_consumers_finished()
+        self.ensure_consumers_finished()?;
+        self.ensure_limits_resumed()
+    }
+
+    /// Gives an interest stream its limits back, once the servers have removed the messages that piled up in the move.
+    fn ensure_limits_resumed(&self) -> Condition {
+        if !self.stream.has_suspended_limits() {
+            return Ok(());
+        }
+        if !self.stream.would_limits_evict_backlog() {
+            return send(MoveRequest::ResumeLimits);
+        }
+        // The agents restore the limits in the background.
+        if self.force || self.is_urgent {
+            return Ok(());
+        }
+
+        let cause = "its limits stay lifted, because they would evict unread messages; let its consumers catch up, \
+                     or purge the subjects that none of them reads";
+        Err(MoveStep::Blocked(cause.to_owned()))
     }
 
     /// Drops a new second replica that lacks older messages, so that it is built again.

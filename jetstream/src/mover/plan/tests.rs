@@ -243,6 +243,10 @@ fn interest_stream_gets_new_replicas_with_limits_retention_and_then_its_own_back
     on_2_15("a")
         .with("metadata", json!({"forest.desired_retention": "interest"}))
         .expect(&ReplicaGoal::default(), "ResumeInterest");
+
+    let lifted = |servers| interest(servers).with("metadata", json!({"forest.desired_max_msgs": "50"}));
+    lifted("a").expect(off_a, "WithoutInterest(EvacuateReplica");
+    lifted("b").expect(off_a, "ResumeLimits");
 }
 
 #[test]

@@ -2,6 +2,8 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
 
 use async_nats::jetstream::AckKind;
 use forest_core::streams::StreamInventory;
@@ -16,6 +18,8 @@ const REPLACED_NODE: &str = "grove-node-2";
 /// The number and the size of the messages of a backlog that takes longer to copy than its consumer.
 const BACKLOG_MESSAGES: u64 = 150;
 const MESSAGE_BYTES: usize = 500_000;
+/// The pause between two messages of a busy consumer.
+const TRAFFIC_INTERVAL: Duration = Duration::from_millis(20);
 
 fn plant(engine: PathBuf) -> LocalForestCliFixture {
     let mut cli = LocalForestCliFixture::new();
@@ -49,9 +53,16 @@ fn create_stream(client: &BlockingJetStreamTestClient, name: &str, replicas: usi
     consumer["durable_name"] = "c".into();
     consumer["ack_policy"] = "explicit".into();
     client.request(&format!("CONSUMER.CREATE.{name}.c"), &json!({"stream_name": name, "config": consumer}));
+    wait_for_consumer(client, name, "c");
+}
+
+fn wait_for_consumer(client: &BlockingJetStreamTestClient, stream: &str, name: &str) {
     wait_for_value(
         "every replica has the consumer",
-        || client.request(&format!("CONSUMER.INFO.{name}.c"), &Value::Null)["cluster"]["replicas"].take(),
+        || {
+            client.request(&format!("CONSUMER.INFO.{stream}.{name}"), &Value::Null)["cluster"]["replicas"]
+                .take()
+        },
         |followers| followers.as_array().into_iter().flatten().all(|follower| follower["current"] == true),
     );
 }
@@ -160,5 +171,60 @@ fn exhausted_message_that_a_restart_removes_is_no_loss() {
     client.publish_numbered("I", 1);
     for sequence in [3, 4] {
         assert_eq!(finish_one(&client, "I"), sequence);
+    }
+}
+
+/// Publishes to `subject` and has the consumer `c` acknowledge each message, until the sender of `stop` is dropped.
+fn exchange_messages(address: SocketAddr, stream: &str, subject: &'static str, stop: &mpsc::Receiver<()>) {
+    let client = BlockingJetStreamTestClient::connect(&[address]);
+    while stop.recv_timeout(TRAFFIC_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+        client.publish_numbered(subject, 1);
+        finish_one(&client, stream);
+    }
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn finished_messages_do_not_evict_a_backlog_during_a_replacement() {
+    let cli = plant(nats::server());
+    let client = connect(&cli);
+    let read_config =
+        |name: &str| client.request(&format!("STREAM.INFO.{name}"), &Value::Null)["config"].take();
+    let streams = [("COUNT", 1, "max_msgs", 40), ("SIZE", 3, "max_bytes", 4000)];
+    for (name, replicas, limit, value) in streams {
+        // A delivery that an election loses is repeated after a second.
+        let busy = json!({"filter_subject": format!("{name}.busy"), "ack_wait": 1_000_000_000});
+        create_stream(&client, name, replicas, busy);
+        let absent = json!({"durable_name": "absent", "ack_policy": "explicit", "filter_subject": name});
+        client.request(
+            &format!("CONSUMER.CREATE.{name}.absent"),
+            &json!({"stream_name": name, "config": absent}),
+        );
+        wait_for_consumer(&client, name, "absent");
+
+        let mut config = read_config(name);
+        config[limit] = json!(value);
+        client.request(&format!("STREAM.UPDATE.{name}"), &config);
+        client.publish_numbered(name, 30);
+        wait_for_counts(&cli, name, |counts| counts == vec![30; replicas]);
+    }
+
+    let address = address(&cli);
+    std::thread::scope(|scope| {
+        let _senders = [("COUNT", "COUNT.busy"), ("SIZE", "SIZE.busy")].map(|(name, subject)| {
+            let (sender, stop) = mpsc::channel();
+            scope.spawn(move || exchange_messages(address, name, subject, &stop));
+            sender
+        });
+        cli.run_ok(&["node", "replace", "grove", REPLACED_NODE]);
+    });
+
+    for (name, _, limit, value) in streams {
+        assert_eq!(read_config(name)[limit], json!(value), "{name}");
+        client.publish_numbered(name, 1);
+        for sequence in 1..=30 {
+            assert_eq!(client.fetch_one(name, "absent").info().unwrap().stream_sequence, sequence, "{name}");
+        }
+        assert!(client.fetch_one(name, "absent").info().unwrap().stream_sequence > 30, "{name}");
     }
 }

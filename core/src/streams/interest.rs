@@ -41,8 +41,55 @@ pub(super) fn count_needed_messages(replicas: &BTreeMap<&str, &StreamDetail>) ->
     needed
 }
 
+impl InventoryStream {
+    /// Returns how many messages the consumers need at least, according to their leaders.
+    pub(super) fn combined_backlog(&self) -> u64 {
+        let mut backlogs = Vec::new();
+        for consumer in &self.consumers {
+            let Some(progress) = consumer.progress else { continue };
+            let mut subjects: Vec<&str> = consumer.filters.iter().map(String::as_str).collect();
+            if subjects.is_empty() {
+                subjects.push(">");
+            }
+            backlogs.push((progress.undelivered.saturating_add(progress.ack_pending), subjects));
+        }
+        sum_disjoint_backlogs(backlogs)
+    }
+
+    /// Returns whether no replica of this interest stream is suspect, although one seems to lack needed messages.
+    ///
+    /// A suspicion needs a gap that is larger than the traffic between two readings, so a small one comes and goes.
+    #[must_use]
+    pub fn may_hide_short_replica(&self) -> bool {
+        if !self.has_interest_retention() || !self.suspect_replicas().is_empty() {
+            return false;
+        }
+
+        // A replica that is only behind will still get the newest messages.
+        let replicas = self.replication.replicas.iter().filter_map(|replica| replica.contents);
+        let newest_seq = replicas.clone().map(|contents| contents.last_seq).max().unwrap_or_default();
+        let counts =
+            replicas.map(|contents| contents.messages.saturating_add(newest_seq - contents.last_seq));
+        let fewest = counts.clone().min().unwrap_or_default();
+        let most = counts.max().unwrap_or_default();
+        fewest < most.min(self.combined_backlog())
+    }
+
+    /// Returns whether a replica [seems short](Self::may_hide_short_replica), and acknowledgements do not explain that,
+    /// because one replica still has not removed as many messages as another had in the `earlier` inventory.
+    #[must_use]
+    pub fn keeps_short_replica_since(&self, earlier: &Self) -> bool {
+        self.may_hide_short_replica() && earlier.removed_counts().max() > self.removed_counts().min()
+    }
+
+    fn removed_counts(&self) -> impl Iterator<Item = u64> {
+        let replicas = self.replication.replicas.iter().filter_map(|replica| replica.contents);
+        replicas.map(|contents| contents.last_seq.saturating_sub(contents.messages))
+    }
+}
+
 /// Adds up the backlogs of consumers that cannot share a message, starting with the largest. Each comes with its subjects.
-pub(super) fn sum_disjoint_backlogs(mut backlogs: Vec<(u64, Vec<&str>)>) -> u64 {
+fn sum_disjoint_backlogs(mut backlogs: Vec<(u64, Vec<&str>)>) -> u64 {
     backlogs.retain(|(backlog, _)| *backlog > 0);
     backlogs.sort_by_key(|(backlog, _)| Reverse(*backlog));
 

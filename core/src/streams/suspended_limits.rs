@@ -7,7 +7,6 @@
 use serde_json::Value;
 
 use super::InventoryStream;
-use super::interest::sum_disjoint_backlogs;
 use crate::nats_monitor::StreamConfig;
 
 const MAX_MSGS_KEY: &str = "forest.desired_max_msgs";
@@ -97,17 +96,7 @@ impl InventoryStream {
         let Some(settings) = &self.settings else { return false };
         let max_msgs = settings.suspended_max_msgs.unwrap_or(u64::MAX);
         let max_bytes = settings.suspended_max_bytes.unwrap_or(u64::MAX);
-
-        let mut backlogs = Vec::new();
-        for consumer in &self.consumers {
-            let Some(progress) = consumer.progress else { continue };
-            let mut subjects: Vec<&str> = consumer.filters.iter().map(String::as_str).collect();
-            if subjects.is_empty() {
-                subjects.push(">");
-            }
-            backlogs.push((progress.undelivered.saturating_add(progress.ack_pending), subjects));
-        }
-        let needed = sum_disjoint_backlogs(backlogs);
+        let needed = self.combined_backlog();
 
         self.replication.replicas.iter().filter_map(|replica| replica.contents).any(|contents| {
             let needed_bytes = needed.saturating_mul(contents.bytes.div_ceil(contents.messages.max(1)));

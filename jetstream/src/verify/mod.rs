@@ -42,6 +42,8 @@ const CONFIRMATION_DELAYS: [Duration; 2] = [Duration::from_secs(1), Duration::fr
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time for which a difference in message counts must last.
 const COUNT_CONFIRMATION_DELAY: Duration = Duration::from_secs(3);
+/// Number of further inventories in which a doubtful replica of an interest stream is looked at.
+const MAX_RECOUNTS: u32 = 8;
 /// Number of consecutive attempts to read the replicas that may fail without comparing a single message.
 const MAX_FRUITLESS_ATTEMPTS: u32 = 3;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -271,6 +273,10 @@ impl StreamVerifier {
             let detail = format!("no replica is running on {}", unread.join(", "));
             return Ok(Some((VerificationOutcome::Failed, detail)));
         }
+        if !has_damage(replicas) && self.stream(name)?.keeps_short_replica_since(&stream) {
+            let detail = "a replica seems to lack unread messages; pause the publishers and try again";
+            return Ok(Some((VerificationOutcome::Failed, detail.to_owned())));
+        }
         match is_readable {
             true => Ok(None),
             false => skipped("only message counts were compared, because reading would consume its messages"),
@@ -279,8 +285,23 @@ impl StreamVerifier {
 
     /// Judges the replicas by their message counts. A difference must still be there in a later inventory.
     async fn confirm_counts(&mut self, name: &str) -> Result<Vec<ReplicaVerification>, StreamVerifyError> {
-        if has_damage(&self.stream(name)?.judge_by_counts()) {
-            Poller::without_timeout(COUNT_CONFIRMATION_DELAY).pause().await;
+        let counted = self.count_replicas(name).await?;
+        if !has_damage(&counted) {
+            return Ok(counted);
+        }
+
+        Poller::without_timeout(COUNT_CONFIRMATION_DELAY).pause().await;
+        self.inventory = self.observer.inventory().await?;
+        self.count_replicas(name).await
+    }
+
+    /// Judges the replicas by the latest inventory, or by a later one if traffic may have hidden a gap from it.
+    async fn count_replicas(&mut self, name: &str) -> Result<Vec<ReplicaVerification>, StreamVerifyError> {
+        for _ in 0..MAX_RECOUNTS {
+            if !self.stream(name)?.may_hide_short_replica() {
+                break;
+            }
+            Poller::without_timeout(POLL_INTERVAL).pause().await;
             self.inventory = self.observer.inventory().await?;
         }
         Ok(self.stream(name)?.judge_by_counts())

@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 use super::*;
 use crate::nats_monitor::JetStreamMetadata;
 use crate::streams::suspicion::set_failed_replicas;
+use crate::streams::test_inventory;
 use crate::streams::{AssignedStreams, StreamHealthInputs, StreamProblemTracker};
 
 /// The first sequence number, last sequence number and message count of the replicas on `n1`, `n2` and `n3`.
@@ -169,6 +170,23 @@ fn replica_of_an_interest_stream_is_suspect_only_if_it_lacks_what_consumers_need
     assert_eq!(interest_suspects([5, 4, 6], &[(Some("I.a"), 5)]), "n2");
     assert_eq!(interest_suspects([8, 7, 9], &[(Some("I.a"), 5), (Some("I.b"), 3)]), "n2");
     assert_eq!(interest_suspects([4, 10, 10], &[(None, 4)]), "n1");
+}
+
+#[test]
+fn short_replica_of_an_interest_stream_is_doubtful_even_without_a_suspicion() {
+    for (third, is_doubtful) in [((1, 100, 87), true), ((1, 97, 87), false), ((1, 100, 95), false)] {
+        let counts = [(1, 100, 90), (1, 100, 90), third];
+        let mut stream = inventory(&json!({"retention": "interest"}), counts, counts).streams.remove(0);
+        let mut absent = test_inventory::consumer("absent", "+++", 0);
+        absent.progress.as_mut().unwrap().undelivered = 90;
+        stream.consumers.push(absent);
+
+        assert_eq!(stream.may_hide_short_replica(), is_doubtful, "{third:?}");
+        assert_eq!(stream.keeps_short_replica_since(&stream), is_doubtful, "{third:?}");
+
+        let before_acknowledgements = inventory(&json!({}), [(1, 100, 99); 3], [(1, 100, 99); 3]);
+        assert!(!stream.keeps_short_replica_since(&before_acknowledgements.streams[0]));
+    }
 }
 
 #[test]

@@ -13,13 +13,16 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::{InventoryCompleteness, InventoryStream, StreamInventory};
 
 /// Time for which a stream must stay behind. A leader that has lost its quorum claims to lead for up to ten seconds.
 const CONFIRMATION_DELAY: Duration = Duration::from_secs(12);
+/// Time by which a message of an interest stream may be newer than its mark. A replica that skips an unwanted message notes
+/// the time of its own coarse clock, whereas a new replica may store that message with the exact time.
+const SKIPPED_MESSAGE_TOLERANCE: SignedDuration = SignedDuration::from_secs(2);
 
 /// One node's record of the streams of its forest.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -224,10 +227,16 @@ fn suspect(
 ) -> Option<SuspectedRollback> {
     let last_seq = stream.contents?.last_seq;
     let is_behind = last_seq < mark.last_seq;
+
+    let mut message_time = evidence.message_times.get(&stream.name).copied().flatten();
+    if stream.is_interest_stream() {
+        message_time = message_time.and_then(|time| time.checked_sub(SKIPPED_MESSAGE_TOLERANCE).ok());
+    }
+
     let is_reused = match is_behind {
         // A follower stamps a skipped sequence number with its own time, so only a single replica proves this.
         true => stream.replication.replicas.len() == 1 && mark.precedes(stream.message_times.last),
-        false => mark.precedes(evidence.message_times.get(&stream.name).copied().flatten()),
+        false => mark.precedes(message_time),
     };
     let rollback = StreamRollback {
         node_id: stream.replication.leader.clone()?,

@@ -63,6 +63,17 @@ fn rollback_that_new_messages_have_covered_shows_in_the_time_of_the_marked_messa
 }
 
 #[test]
+fn message_that_the_previous_leader_skipped_may_be_slightly_newer_than_its_mark() {
+    for (retention, second, rollbacks) in [("interest", 201, 0), ("interest", 210, 1), ("limits", 201, 1)] {
+        let mut moved = orders("+++", 200, 1);
+        moved.settings.as_mut().unwrap().retention = retention.into();
+
+        let reported = observe(&mut history_at_200("+++"), &message_at(Some(second)), &[&moved; 3]);
+        assert_eq!(reported.len(), rollbacks, "{retention} at {second}");
+    }
+}
+
+#[test]
 fn stream_that_is_briefly_behind_has_gone_back_only_if_it_reused_a_sequence_number() {
     for (replicas, epoch, rollbacks) in [("+++", 0, 0), ("+", 1000, 1)] {
         let grown = orders(replicas, 300, epoch);

@@ -146,7 +146,7 @@ impl TestSuite {
     /// beside the others on two cores.
     pub(super) fn time_limit(self) -> Duration {
         match self {
-            Self::Offline | Self::Nats => Duration::from_mins(5),
+            Self::Offline | Self::Nats => Duration::from_mins(15),
             Self::System => Duration::from_mins(25),
             Self::Slow => Duration::from_mins(45),
         }

@@ -47,7 +47,7 @@ pub(crate) struct XtaskTestCommandArgs {
     #[arg(long, value_name = "N", default_value_t = 0)]
     busy_threads: u8,
     /// Run at most this many tests at once. The default is 10, because most tests wait for servers. It is 6 with the
-    /// system tier and 8 for the slow one, whose tests also wait until the CPU has room for them
+    /// system tier and 8 for the slow one. The tests of both also wait until the CPU has room for them
     #[arg(long, value_name = "N", default_value = "10", hide_default_value = true)]
     #[arg(default_value_ifs = [("tier", "system", "6"), ("tier", "slow", "8"), ("tier", "full", "6")])]
     jobs: NonZeroUsize,

@@ -1,6 +1,6 @@
-//! Decides from the CPU's idle time when another slow test may start, much as `make --load-average` does.
+//! Decides from the CPU's idle time when another system or slow test may start, much as `make --load-average` does.
 //!
-//! No fixed number of jobs suits the slow tests, because some wait for minutes and others keep a core busy. On two cores,
+//! No fixed number of jobs suits these tests, because some wait for minutes and others keep a core busy. On two cores,
 //! three jobs left the CPU 40 % idle, and six made servers miss their deadlines.
 
 use std::time::{Duration, Instant};

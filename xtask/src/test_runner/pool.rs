@@ -18,12 +18,11 @@ use rustix::process::Pid;
 use super::discovery::TestCase;
 use super::load::{IdleSample, LoadLimiter};
 use super::orphans;
-use super::tier::TestSuite;
 use crate::{interrupt, workspace};
 
 /// Interval at which the pool checks for an interrupt and for exited processes.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// The interval while only slow tests run, when each poll also reads the CPU's load.
+/// The interval while only system and slow tests run, when each poll also reads the CPU's load.
 pub(super) const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The result of one run of a test.
@@ -75,7 +74,7 @@ fn run_until_done<'a>(
     loop {
         while let Some(&test) = pending.peek()
             && running.len() < options.jobs.get()
-            && (test.suite != TestSuite::Slow || limiter.admits(running.len(), IdleSample::read()?))
+            && (!test.suite.waits_for_idle_cpu() || limiter.admits(running.len(), IdleSample::read()?))
         {
             pending.next();
             let process = TestProcess::spawn(test, options, log_dir)?;
@@ -99,7 +98,7 @@ fn run_until_done<'a>(
             on_result(process.stop()?)?;
         }
 
-        let is_slow = running.values().all(|process| process.test.suite == TestSuite::Slow);
+        let is_slow = running.values().all(|process| process.test.suite.waits_for_idle_cpu());
         #[expect(clippy::disallowed_methods, reason = "polls for an exit or an interrupt")]
         std::thread::sleep(if is_slow { SLOW_POLL_INTERVAL } else { POLL_INTERVAL });
     }
@@ -202,6 +201,7 @@ mod tests {
     use procfs::process::Process;
 
     use super::*;
+    use crate::test_runner::tier::TestSuite;
 
     fn wait_for<T>(what: &str, condition: impl Fn() -> Option<T>) -> T {
         let deadline = Instant::now() + Duration::from_secs(30);

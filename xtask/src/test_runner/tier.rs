@@ -147,9 +147,13 @@ impl TestSuite {
     pub(super) fn time_limit(self) -> Duration {
         match self {
             Self::Offline | Self::Nats => Duration::from_mins(15),
-            Self::System => Duration::from_mins(25),
-            Self::Slow => Duration::from_mins(45),
+            Self::System | Self::Slow => Duration::from_mins(45),
         }
+    }
+
+    /// Returns whether a test starts only when the CPU [has room](super::load) for it.
+    pub(super) fn waits_for_idle_cpu(self) -> bool {
+        matches!(self, Self::System | Self::Slow)
     }
 
     /// Returns whether a failed test runs a second time. `make test` has no retries, because a race seldom shows twice.

@@ -42,16 +42,23 @@ impl CopyProgress {
     ) -> bool {
         let mut has_advanced = false;
         for stream in streams {
-            // Without a leader, the most advanced replica may be missing from the inventory.
-            let (Some(_), Some(source)) = (&stream.replication.leader, stream.contents) else { continue };
-
             for replica in stream.replication.replicas.iter().filter(|replica| is_awaited(&replica.node_id)) {
                 let Some(own) = replica.contents else { continue };
+                let key = (stream.name.clone(), replica.node_id.clone());
+
+                // On a slow route, the leader's report waits behind the copied messages. The number of missing ones is
+                // unknown then, but the replica's own report still shows that they arrive.
+                let (Some(_), Some(source)) = (&stream.replication.leader, stream.contents) else {
+                    if let Some(copy) = self.copies.get_mut(&key) {
+                        has_advanced |= copy.update(own.last_seq, copy.missing);
+                    }
+                    continue;
+                };
+
                 // Messages that have expired are not copied.
                 let position = own.last_seq.max(source.first_seq.saturating_sub(1));
                 let missing = source.last_seq.saturating_sub(position);
 
-                let key = (stream.name.clone(), replica.node_id.clone());
                 if let Some(copy) = self.copies.get_mut(&key) {
                     has_advanced |= copy.update(own.last_seq, missing);
                 } else if missing > 0 {
@@ -132,6 +139,18 @@ mod tests {
     fn copy_of_a_busy_stream_advances_beyond_its_first_target_only_while_it_gains() {
         assert_eq!(advances([(2000, 0), (2500, 2000), (2750, 2500)]), [false, true, true]);
         assert_eq!(advances([(2000, 0), (4000, 2000), (6000, 3000)]), [false, true, false]);
+    }
+
+    #[test]
+    fn copy_advances_while_the_report_of_the_leader_is_late() {
+        let mut progress = CopyProgress::default();
+        progress.observe([&orders((2000, 0))]);
+
+        let mut without_leader = orders((1500, 1500));
+        without_leader.replication.leader = None;
+
+        assert!(progress.observe([&without_leader]));
+        assert!(!progress.observe([&without_leader]));
     }
 
     #[test]

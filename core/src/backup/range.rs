@@ -75,6 +75,9 @@ pub struct MessageRange {
     pub last_message_at: Option<Timestamp>,
     /// Number of messages.
     pub messages: u64,
+    /// A hash of the gaps between the sequences, or `None` if none was recorded. It only serves to decide on reuse.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gaps_digest: Option<u64>,
     /// Whether a message has a `Nats-TTL` header with a duration.
     pub has_ttl_duration: bool,
     /// Whether a message has the header `Nats-TTL: never`.

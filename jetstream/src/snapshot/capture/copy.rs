@@ -12,7 +12,7 @@ use jiff::Timestamp;
 use super::consumers::ConsumerPositionTracker;
 use super::keys::{CopiedSubjects, SubjectPager, overwrites_subjects};
 use super::messages::{FetchedMessage, MessageFetcher};
-use super::ranges::{CapturedRanges, MessagePlace, RangePlanner};
+use super::ranges::{CapturedRanges, MessagePlace, RangeOptions};
 use super::{AVAILABILITY_TIMEOUT, CaptureOutcome, LiveStream, POLL_INTERVAL};
 use crate::client::NatsClient;
 use crate::snapshot::expiry::TtlHeaders;
@@ -21,7 +21,7 @@ use crate::snapshot::format::frames::{DEFAULT_FRAME_BYTES, FrameReader, FrameWri
 use crate::snapshot::format::store_files::{self, record_bytes};
 use crate::snapshot::format::{SnapshotMessage, SnapshotWriter, archive};
 use crate::snapshot::progress::TransferMeter;
-use crate::snapshot::record::SnapshotFormat;
+use crate::snapshot::record::{SnapshotFormat, SourceProgress};
 use crate::snapshot::sources::{MessageScan, find_source_header, read_source_progress};
 use crate::snapshot::transfer::SnapshotDownload;
 use crate::snapshot::{ProgressCallback, SnapshotError, SnapshotSink, StreamBackupRecord};
@@ -46,20 +46,52 @@ pub(super) enum CopyMethod {
     ChangeRequests,
 }
 
-/// Returns whether [`CopyMethod::ChangeRequests`] is the cheapest method for the stream in `state`.
-pub(super) fn has_few_changes(live: &LiveStream, planner: &RangePlanner, state: &StreamState) -> bool {
-    let skipped: u64 = skippable_ranges(live, planner, state).iter().map(|range| range.messages).sum();
-    let max_requests = NEGLIGIBLE_REQUESTS.max(state.messages / SNAPSHOT_MESSAGES_PER_REQUEST);
-    skipped > 0 && state.messages <= skipped + max_requests
+/// What is known about a stream before its messages are copied.
+#[derive(Debug, Clone)]
+pub(super) struct CopyPlan {
+    sources: BTreeMap<usize, SourceProgress>,
+    /// The reused ranges, or `None` if the archive is to be one piece.
+    ranges: Option<CapturedRanges>,
+}
+
+impl CopyPlan {
+    pub(super) async fn prepare(nats: &NatsClient, live: &LiveStream, options: RangeOptions<'_>) -> Self {
+        // The state that the ranges match must be newer than the positions of the consumers and sources.
+        let sources = read_source_progress(nats, &live.name, &live.info).await;
+        let ranges = CapturedRanges::plan(nats, live, options).await;
+        Self { sources, ranges }
+    }
+
+    /// Returns whether [`CopyMethod::ChangeRequests`] is the cheapest method.
+    pub(super) fn has_few_changes(&self, nats: &NatsClient, live: &LiveStream) -> bool {
+        let Some(ranges) = &self.ranges else { return false };
+        let Some(state) = ranges.matched_state else { return false };
+        let skipped = skippable_ranges(live, ranges);
+        if skipped.is_empty() {
+            return false;
+        }
+
+        let mut messages = state.messages;
+        let mut seqs = (state.last_seq + 1).saturating_sub(state.first_seq);
+        for range in &skipped {
+            messages = messages.saturating_sub(range.messages);
+            seqs = seqs.saturating_sub(range.last_seq + 1 - range.first_seq);
+        }
+
+        // Deleted sequences are requested too, but each batch finds at least one message.
+        let batch_size = MessageFetcher::new(nats, &live.name).batch_size as u64;
+        let requests = seqs.min(messages * batch_size);
+        requests <= NEGLIGIBLE_REQUESTS.max(state.messages / SNAPSHOT_MESSAGES_PER_REQUEST)
+    }
 }
 
 /// Returns the reused ranges whose messages are not needed to find the position of a consumer or a source.
-fn skippable_ranges(live: &LiveStream, planner: &RangePlanner, state: &StreamState) -> Vec<MessageRange> {
+fn skippable_ranges(live: &LiveStream, captured: &CapturedRanges) -> Vec<MessageRange> {
     // The newest message of a source can be in any range.
     if !live.config().sources.is_empty() {
         return Vec::new();
     }
-    let mut ranges = planner.plan(state).reused;
+    let mut ranges = captured.reused.clone();
     for consumer in &live.consumers {
         let tracker = ConsumerPositionTracker::new(consumer, live.config(), false);
         ranges.retain(|range| !tracker.must_observe(range));
@@ -67,7 +99,7 @@ fn skippable_ranges(live: &LiveStream, planner: &RangePlanner, state: &StreamSta
     ranges
 }
 
-/// Writes a snapshot of the stream `live` to `sink`, and returns its description. Without a `planner`, it is one piece.
+/// Writes a snapshot of the stream `live` to `sink`, and returns its description.
 ///
 /// # Errors
 /// Fails with [`SnapshotError::Mismatch`] if the stream has changed in a way that `method` cannot follow.
@@ -76,7 +108,7 @@ pub(super) async fn copy_stream(
     live: &LiveStream,
     qualified_name: &str,
     method: CopyMethod,
-    planner: Option<RangePlanner>,
+    plan: CopyPlan,
     sink: &mut dyn SnapshotSink,
     progress: ProgressCallback<'_>,
 ) -> Result<CaptureOutcome, SnapshotError> {
@@ -94,12 +126,11 @@ pub(super) async fn copy_stream(
             max_payload_bytes: Some(nats.client().server_info().max_payload as u64),
             config: live.config().clone(),
             unavailable_consumers: live.unavailable_consumers.clone(),
-            sources: read_source_progress(nats, &live.name, &live.info).await,
+            sources: plan.sources,
             ..Default::default()
         },
         method,
-        planner,
-        ranges: None,
+        ranges: plan.ranges,
         copied: StreamContents::default(),
         last_time_nanos: 0,
         copies_blocks,
@@ -125,7 +156,6 @@ struct StreamCopy<'a> {
     /// The description of the snapshot. Until the copy is complete, it has the stream's state at the start.
     record: StreamBackupRecord,
     method: CopyMethod,
-    planner: Option<RangePlanner>,
     /// The ranges so far, if the archive is split.
     ranges: Option<CapturedRanges>,
     /// The messages that have been read, and in the end all that the snapshot has.
@@ -140,15 +170,26 @@ struct StreamCopy<'a> {
 }
 
 impl StreamCopy<'_> {
+    /// Returns the state at which the copy must start, if it reuses ranges. In any later one, a message that has since
+    /// left a reused range would make up for a missed key in the count.
+    fn matched_state(&self) -> Option<StreamState> {
+        self.ranges.as_ref()?.matched_state
+    }
+
     async fn copy_archive(&mut self, frames: FrameWriter<ArchiveFiles<'_>>) -> Result<(), SnapshotError> {
         // With consumers, the snapshot would fail if any one of them took two seconds to respond.
         let download = SnapshotDownload::start(self.nats, &self.live.name, false).await?;
-        self.record_start(download.state);
+        let matched_state = self.matched_state();
+        self.record_start(matched_state.unwrap_or(download.state));
+
         let mut reader = FrameReader::new(download);
         let mut writer = SnapshotWriter::start(frames, &self.record).await?;
         archive::skip_preamble(&mut reader).await?;
         while let Some((message, length)) = archive::peek_message(&mut reader).await? {
             let seq = message.seq;
+            if matched_state.is_some_and(|state| seq > state.last_seq) {
+                break;
+            }
             match self.observe(&message) {
                 MessagePlace::CurrentFile => reader.keep(length, &mut writer.frames).await?,
                 MessagePlace::NewRange => {
@@ -169,15 +210,16 @@ impl StreamCopy<'_> {
 
     async fn copy_by_requests(&mut self, frames: FrameWriter<ArchiveFiles<'_>>) -> Result<(), SnapshotError> {
         // The state must be newer than the positions of the consumers and sources.
-        let info = self.nats.stream_info(&self.live.name).await?;
-        let mut skipped = Vec::new();
-        if let Some(planner) = self.planner.as_ref().filter(|_| self.method == CopyMethod::ChangeRequests) {
-            if !has_few_changes(self.live, planner, &info.state) {
-                return Err(SnapshotError::Mismatch("too many of its messages have changed".to_owned()));
-            }
-            skipped = skippable_ranges(self.live, planner, &info.state);
-        }
-        self.record_start(info.state);
+        let state = match self.matched_state() {
+            Some(state) => state,
+            None => self.nats.stream_info(&self.live.name).await?.state,
+        };
+        self.record_start(state);
+
+        let skipped = match &self.ranges {
+            Some(ranges) if self.method == CopyMethod::ChangeRequests => skippable_ranges(self.live, ranges),
+            _ => Vec::new(),
+        };
         let mut writer = SnapshotWriter::start(frames, &self.record).await?;
         for range in &skipped {
             self.copy_up_to(range.first_seq - 1, BTreeMap::new(), &mut writer).await?;
@@ -358,6 +400,7 @@ impl StreamCopy<'_> {
             last_seq: message.seq,
             last_message_at: Timestamp::from_nanosecond(message.time_nanos.into()).ok(),
             messages: 1,
+            gaps_digest: None,
             has_ttl_duration: ttl_headers.has_duration,
             has_ttl_never: ttl_headers.has_never,
             bytes: bytes as u64,
@@ -386,7 +429,6 @@ impl StreamCopy<'_> {
 
     /// Records `state` as the one at which the copy starts.
     fn record_start(&mut self, state: StreamState) {
-        self.ranges = self.planner.as_ref().map(|planner| planner.plan(&state));
         let StreamState { messages, bytes, first_seq, last_seq, first_ts, last_ts } = state;
         self.record.contents = StreamContents { messages, bytes, first_seq, last_seq };
         self.record.first_message_at = first_ts.filter(is_known_time);

@@ -9,8 +9,10 @@
 //! | It omits, rewinds or advances consumers. | [`consumers`] reads their positions first. |
 //! | It breaks off when a message block empties or the reader pauses. | The last attempt requests each message, see [`messages`]. |
 //!
-//! Messages that an earlier backup has in one of its [`ranges`] are not written again.
+//! Messages that an earlier backup has in one of its [`ranges`] are not written again, unless [`compare`] finds
+//! that the range has changed.
 
+mod compare;
 mod consumers;
 mod copy;
 pub(super) mod keys;
@@ -36,8 +38,8 @@ use super::{ProgressCallback, SnapshotError, SnapshotSink, StreamBackupRecord};
 use crate::api::BOOTSTRAP_STREAM;
 use crate::client::NatsClient;
 use crate::error::{NatsApiErrorKind, NatsServerRequestError};
-use copy::{CopyMethod, copy_stream, has_few_changes};
-use ranges::{CapturedRanges, RangeOptions, RangePlanner};
+use copy::{CopyMethod, CopyPlan, copy_stream};
+use ranges::{CapturedRanges, RangeOptions};
 
 /// Maximum wait for a stream and its consumers to respond, which allows for a leader election.
 const AVAILABILITY_TIMEOUT: Duration = Duration::from_secs(15);
@@ -152,7 +154,6 @@ async fn capture_with_retries(
 ) -> Result<CaptureOutcome, SnapshotError> {
     let (nats, name) = &nats.resolve(stream).await?;
     let mut failures = 0;
-    let mut may_skip_ranges = true;
     loop {
         let Some(live) = LiveStream::read_when_available(nats, name).await? else {
             return Ok(CaptureOutcome::Skipped { reason: "it was deleted during the backup".to_owned() });
@@ -164,24 +165,23 @@ async fn capture_with_retries(
         if let Some(reason) = live.reason_to_skip() {
             return Ok(CaptureOutcome::Skipped { reason });
         }
-        let planner = RangePlanner::prepare(nats, &live, options).await?;
-        let method = if may_skip_ranges
-            && planner.as_ref().is_some_and(|planner| has_few_changes(&live, planner, &live.info.state))
-        {
-            CopyMethod::ChangeRequests
-        } else if failures < MAX_SNAPSHOT_ATTEMPTS {
-            CopyMethod::Snapshot
-        } else {
-            CopyMethod::MessageRequests
-        };
-        may_skip_ranges = false;
-        match copy_stream(nats, &live, stream, method, planner, sink, progress).await {
+
+        let plan = CopyPlan::prepare(nats, &live, options).await;
+        if failures == 0 && plan.has_few_changes(nats, &live) {
+            let method = CopyMethod::ChangeRequests;
+            match copy_stream(nats, &live, stream, method, plan.clone(), sink, progress).await {
+                Ok(outcome) => return Ok(outcome),
+                Err(err @ SnapshotError::File(_)) => return Err(err),
+                Err(err) => tracing::debug!(stream, "reading the whole stream: {err}"),
+            }
+        }
+
+        let method =
+            if failures < MAX_SNAPSHOT_ATTEMPTS { CopyMethod::Snapshot } else { CopyMethod::MessageRequests };
+        match copy_stream(nats, &live, stream, method, plan, sink, progress).await {
             Ok(outcome) => return Ok(outcome),
             Err(err) if method == CopyMethod::MessageRequests || matches!(err, SnapshotError::File(_)) => {
                 return Err(err);
-            }
-            Err(err) if method == CopyMethod::ChangeRequests => {
-                tracing::debug!(stream, "reading the whole stream: {err}");
             }
             Err(err) => {
                 tracing::debug!(stream, "the snapshot is unusable: {err}");

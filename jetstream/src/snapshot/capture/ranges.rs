@@ -1,12 +1,9 @@
-//! Decides which ranges of an earlier backup still match a stream, and divides the other messages into new ones.
+//! Decides which ranges of an earlier backup are reused, and divides the other messages of a stream into new ones.
 //!
 //! ```text
-//!  earlier:  │ gone │ trimmed │ reused │ damaged │ reused │ small │
-//!  now:                 │ new │ reused │   new   │ reused │    new    │ new │
+//!  earlier:  │ gone │ trimmed │ reused │ damaged │ changed │ reused │ small │
+//!  now:                 │ new │ reused │   new   │   new   │ reused │    new    │ new │
 //! ```
-//!
-//! Messages never change, and none appears below a stream's last sequence. So the earlier ranges and the new sequences
-//! give the highest count that the stream can have. If it has that many messages, none was removed except at its start.
 
 use std::collections::BTreeSet;
 
@@ -15,9 +12,8 @@ use forest_core::nats_monitor::StreamState;
 use jiff::Timestamp;
 
 use super::LiveStream;
-use super::messages::MessageFetcher;
+use super::compare::{RangeComparison, append_seqs, compare_ranges};
 use crate::client::NatsClient;
-use crate::error::NatsServerRequestError;
 use crate::snapshot::record::SnapshotFormat;
 
 /// Number of ranges into which a large stream is divided. A backup trims half a range on average, and a manifest takes
@@ -43,7 +39,7 @@ pub struct RangeOptions<'a> {
 }
 
 /// The ranges of a new archive.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct CapturedRanges {
     /// The creation time of the stream.
     pub stream_created_at: Option<Timestamp>,
@@ -51,6 +47,9 @@ pub struct CapturedRanges {
     pub reused: Vec<MessageRange>,
     /// The ranges that were passed to the sink, in ascending order.
     pub written: Vec<MessageRange>,
+    /// The state of the stream that the reused ranges are known to match, or `None` if none is reused.
+    pub(super) matched_state: Option<StreamState>,
+    /// Uncompressed size at which a range is complete.
     full_range_bytes: u64,
 }
 
@@ -63,6 +62,67 @@ pub(super) enum MessagePlace {
 }
 
 impl CapturedRanges {
+    /// Starts the ranges of a copy of `live` with those that can be reused. Returns `None` if the archive is to be one
+    /// piece.
+    pub(super) async fn plan(
+        nats: &NatsClient,
+        live: &LiveStream,
+        options: RangeOptions<'_>,
+    ) -> Option<Self> {
+        let stream_bytes = live.info.state.bytes;
+        if live.format() == SnapshotFormat::StoreFiles || stream_bytes < NEGLIGIBLE_BYTES {
+            return None;
+        }
+
+        let mut ranges = Self::new(live.info.created, stream_bytes, options.backup_bytes);
+        let candidates = list_candidates(live, options);
+        if !candidates.is_empty() {
+            match compare_ranges(nats, live, &candidates).await {
+                Ok(comparison) => ranges.reuse(comparison),
+                Err(err) => tracing::debug!(stream = live.name, "reusing no range: {err}"),
+            }
+        }
+        Some(ranges)
+    }
+
+    fn new(stream_created_at: Option<Timestamp>, stream_bytes: u64, backup_bytes: u64) -> Self {
+        let share_bytes = (stream_bytes / RANGES_PER_STREAM).max(backup_bytes / RANGES_PER_BACKUP);
+        Self {
+            stream_created_at,
+            reused: Vec::new(),
+            written: Vec::new(),
+            matched_state: None,
+            full_range_bytes: share_bytes.max(MIN_FULL_RANGE_BYTES),
+        }
+    }
+
+    /// Reuses the unchanged ranges, except for small ones that are better merged.
+    fn reuse(&mut self, comparison: RangeComparison) {
+        let RangeComparison { state, unchanged: mut reused, new_messages } = comparison;
+        let is_small = |range: &MessageRange| range.bytes < self.full_range_bytes / 2;
+
+        // A range joins only a tail of at least half its size. Each message is then copied again only a few times,
+        // and only a few small ranges remain.
+        let mut tail_bytes = new_messages * (state.bytes / state.messages.max(1));
+        while tail_bytes > 0
+            && let Some(merged) =
+                reused.pop_if(|last| is_small(last) && last.bytes <= NEGLIGIBLE_BYTES.max(2 * tail_bytes))
+        {
+            tail_bytes += merged.bytes;
+        }
+
+        // Ranges that were once full become small as they lose messages, and as a stream grows.
+        let max_files = MAX_FILES_PER_FULL_RANGE * (state.bytes.div_ceil(self.full_range_bytes) + 1);
+        if reused.len() as u64 > max_files {
+            reused.retain(|range| !is_small(range));
+        }
+
+        if !reused.is_empty() {
+            self.matched_state = Some(state);
+            self.reused = reused;
+        }
+    }
+
     /// Assigns the next message to a range. `message` describes a range that holds nothing else.
     pub(super) fn place(&mut self, message: MessageRange) -> MessagePlace {
         let seq = message.first_seq;
@@ -73,7 +133,9 @@ impl CapturedRanges {
         }
         match self.written.last_mut() {
             Some(current) if current.bytes < self.full_range_bytes && current.first_seq > reused_up_to => {
-                *current = join(*current, message);
+                let mut seqs = *current;
+                append_seqs(&mut seqs, seq..=seq);
+                *current = MessageRange { gaps_digest: seqs.gaps_digest, ..join(*current, message) };
                 MessagePlace::CurrentFile
             }
             _ => {
@@ -83,17 +145,19 @@ impl CapturedRanges {
         }
     }
 
-    /// Returns one range that describes all messages.
+    /// Returns one range that describes all messages, but not their gaps.
     pub(super) fn total(&self) -> MessageRange {
         self.reused.iter().chain(&self.written).copied().reduce(join).unwrap_or_default()
     }
 }
 
+/// Adds up two ranges, which need not be neighbours. The gaps of the result are therefore unknown.
 fn join(one: MessageRange, other: MessageRange) -> MessageRange {
     let later = if one.last_seq > other.last_seq { one } else { other };
     MessageRange {
         first_seq: one.first_seq.min(other.first_seq),
         messages: one.messages + other.messages,
+        gaps_digest: None,
         has_ttl_duration: one.has_ttl_duration || other.has_ttl_duration,
         has_ttl_never: one.has_ttl_never || other.has_ttl_never,
         bytes: one.bytes + other.bytes,
@@ -102,193 +166,194 @@ fn join(one: MessageRange, other: MessageRange) -> MessageRange {
     }
 }
 
-/// Selects the ranges to reuse for any state of the stream that is read after the planner was made.
-#[derive(Debug, Default)]
-pub(super) struct RangePlanner {
-    stream_created_at: Option<Timestamp>,
-    /// Uncompressed size at which a range is complete.
-    full_range_bytes: u64,
-    /// The earlier ranges, each with whether its file is intact. It is empty unless they are of this very stream.
-    earlier: Vec<(MessageRange, bool)>,
-    earlier_last_seq: u64,
-    /// The remaining sequences of the range in which the stream starts, if that range has gaps.
-    trimmed_seqs: Vec<u64>,
-}
-
-impl RangePlanner {
-    /// Compares the earlier snapshot with the stream. Returns `None` if the archive is to be one piece.
-    pub(super) async fn prepare(
-        nats: &NatsClient,
-        live: &LiveStream,
-        options: RangeOptions<'_>,
-    ) -> Result<Option<Self>, NatsServerRequestError> {
-        let state = &live.info.state;
-        if live.format() == SnapshotFormat::StoreFiles || state.bytes < NEGLIGIBLE_BYTES {
-            return Ok(None);
-        }
-        let share_bytes = (state.bytes / RANGES_PER_STREAM).max(options.backup_bytes / RANGES_PER_BACKUP);
-        let mut planner = Self {
-            stream_created_at: live.info.created,
-            full_range_bytes: share_bytes.max(MIN_FULL_RANGE_BYTES),
-            ..Self::default()
-        };
-        let fetcher = MessageFetcher::new(nats, &live.name);
-        if let Some(stream) = options.earlier
-            && let Some(split) = &stream.split
-            && split.stream_created_at == live.info.created
-            && let Some(last) = split.ranges.last().map(|range| range.contents)
-            // A stream that has lost its newest messages, as in a power cut, gives their sequences to others.
-            && fetcher.at(last.last_seq).await?.is_some_and(|message| Some(message.time) == last.last_message_at)
-        {
-            for range in &split.ranges {
-                planner.earlier.push((range.contents, !options.damaged.contains(&range.path(&stream.name))));
-            }
-            planner.earlier_last_seq = split.last_seq;
-            planner.list_trimmed_seqs(&fetcher, state).await?;
-        }
-        Ok(Some(planner))
+/// Returns the earlier ranges that are of this very stream, whose files are intact, and whose start it has not passed.
+fn list_candidates(live: &LiveStream, options: RangeOptions<'_>) -> Vec<MessageRange> {
+    let Some(stream) = options.earlier else { return Vec::new() };
+    let Some(split) = &stream.split else { return Vec::new() };
+    if split.stream_created_at != live.info.created {
+        return Vec::new();
     }
 
-    /// A manifest does not say where the gaps of a range are, so only the server knows how much is left of it.
-    async fn list_trimmed_seqs(
-        &mut self,
-        fetcher: &MessageFetcher<'_>,
-        state: &StreamState,
-    ) -> Result<(), NatsServerRequestError> {
-        let mut ranges = self.earlier.iter().map(|(range, _)| range);
-        let Some(range) = ranges.find(|range| range.last_seq >= state.first_seq) else { return Ok(()) };
-        let gaps = (range.last_seq + 1 - range.first_seq).saturating_sub(range.messages);
-        let unexplained = self.highest_count(state).saturating_sub(state.messages);
-        let may_allow_reuse =
-            ranges.next().is_some() && (1..=gaps.min(range.messages)).contains(&unexplained);
-        if range.first_seq < state.first_seq && may_allow_reuse {
-            let mut remaining = state.first_seq..=range.last_seq;
-            while !remaining.is_empty() {
-                self.trimmed_seqs
-                    .extend(fetcher.next_batch(&mut remaining).await?.iter().map(|message| message.seq));
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns the highest number of messages that the stream can have between the sequences of `state`.
-    fn highest_count(&self, state: &StreamState) -> u64 {
-        let remaining = |(range, _): &(MessageRange, bool)| {
-            if self.trimmed_seqs.last() == Some(&range.last_seq) {
-                return self.trimmed_seqs.iter().filter(|seq| **seq >= state.first_seq).count() as u64;
-            }
-            range.messages.min((range.last_seq + 1).saturating_sub(state.first_seq))
-        };
-        self.earlier.iter().map(remaining).sum::<u64>() + state.last_seq.saturating_sub(self.earlier_last_seq)
-    }
-
-    /// Starts the ranges of a copy of the stream in `state`.
-    pub(super) fn plan(&self, state: &StreamState) -> CapturedRanges {
-        CapturedRanges {
-            stream_created_at: self.stream_created_at,
-            reused: self.select_reused(state),
-            written: Vec::new(),
-            full_range_bytes: self.full_range_bytes,
+    let mut candidates = Vec::new();
+    for range in &split.ranges {
+        let is_intact = !options.damaged.contains(&range.path(&stream.name));
+        if is_intact && range.contents.first_seq >= live.info.state.first_seq {
+            candidates.push(range.contents);
         }
     }
-
-    fn select_reused(&self, state: &StreamState) -> Vec<MessageRange> {
-        if state.last_seq < self.earlier_last_seq || state.messages != self.highest_count(state) {
-            return Vec::new();
-        }
-        let whole =
-            self.earlier.iter().filter(|(range, is_intact)| *is_intact && range.first_seq >= state.first_seq);
-        let mut reused: Vec<_> = whole.map(|(range, _)| *range).collect();
-        let is_small = |range: &MessageRange| range.bytes < self.full_range_bytes / 2;
-        // A range joins only a tail of at least half its size. Each message is then copied again only a few times,
-        // and only a few small ranges remain.
-        let mut tail_bytes = (state.last_seq - self.earlier_last_seq) * (state.bytes / state.messages.max(1));
-        while tail_bytes > 0
-            && let Some(merged) =
-                reused.pop_if(|last| is_small(last) && last.bytes <= NEGLIGIBLE_BYTES.max(2 * tail_bytes))
-        {
-            tail_bytes += merged.bytes;
-        }
-        // Ranges that were once full become small as a stream grows.
-        if reused.len() as u64 > MAX_FILES_PER_FULL_RANGE * (state.bytes.div_ceil(self.full_range_bytes) + 1)
-        {
-            reused.retain(|range| !is_small(range));
-        }
-        reused
-    }
+    candidates
 }
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use proptest::prelude::*;
+    use proptest::sample::Index;
 
     use super::*;
+    use crate::snapshot::capture::compare::compare_with_deleted;
 
     const MESSAGE_BYTES: u64 = 20_000;
 
-    /// Backs up a stream with the messages `seqs`, and makes the result the planner's earlier snapshot.
-    fn back_up(planner: &mut RangePlanner, seqs: &[u64], last_seq: u64) -> CapturedRanges {
-        let messages = seqs.len() as u64;
-        let first_seq = seqs.first().copied().unwrap_or(last_seq + 1);
-        let bytes = messages * MESSAGE_BYTES;
-        planner.full_range_bytes = MIN_FULL_RANGE_BYTES.max(bytes / RANGES_PER_STREAM);
-        let mut ranges =
-            planner.plan(&StreamState { messages, bytes, first_seq, last_seq, ..Default::default() });
-        for &seq in seqs {
-            ranges.place(MessageRange {
-                first_seq: seq,
-                last_seq: seq,
-                messages: 1,
-                bytes: MESSAGE_BYTES,
-                ..Default::default()
-            });
+    #[derive(Debug, Clone, Default)]
+    struct ModelStream {
+        /// The sequences of the messages, in ascending order.
+        seqs: Vec<u64>,
+        last_seq: u64,
+    }
+
+    impl ModelStream {
+        fn publish(&mut self, count: u64) {
+            self.seqs.extend(self.last_seq + 1..=self.last_seq + count);
+            self.last_seq += count;
         }
-        planner.earlier = ranges.reused.iter().chain(&ranges.written).map(|range| (*range, true)).collect();
-        planner.earlier.sort_by_key(|(range, _)| range.first_seq);
-        planner.earlier_last_seq = last_seq;
-        ranges
+
+        fn compare(&self, earlier: &[MessageRange]) -> RangeComparison {
+            let messages = self.seqs.len() as u64;
+            let last_seq = self.last_seq;
+            let first_seq = self.seqs.first().copied().unwrap_or(last_seq + 1);
+            let bytes = messages * MESSAGE_BYTES;
+            let state = StreamState { messages, bytes, first_seq, last_seq, ..Default::default() };
+            let deleted = (first_seq..=last_seq).filter(|seq| self.seqs.binary_search(seq).is_err());
+            compare_with_deleted(earlier, state, deleted.collect()).unwrap()
+        }
+    }
+
+    #[derive(Default)]
+    struct ModelRepository {
+        /// The ranges of the last backup.
+        ranges: Vec<MessageRange>,
+        /// The sequences in each file, by the first of them.
+        files: BTreeMap<u64, Vec<u64>>,
+    }
+
+    impl ModelRepository {
+        /// Takes a backup, and returns the number of messages that it wrote.
+        fn back_up(&mut self, stream: &ModelStream) -> u64 {
+            let comparison = stream.compare(&self.ranges);
+            let mut ranges = CapturedRanges::new(None, comparison.state.bytes, 0);
+            ranges.reuse(comparison);
+
+            let message = MessageRange { messages: 1, bytes: MESSAGE_BYTES, ..Default::default() };
+            let mut current_file = 0;
+            for &seq in &stream.seqs {
+                match ranges.place(MessageRange { first_seq: seq, last_seq: seq, ..message }) {
+                    MessagePlace::ReusedRange => {}
+                    MessagePlace::CurrentFile => self.files.get_mut(&current_file).unwrap().push(seq),
+                    MessagePlace::NewRange => {
+                        current_file = seq;
+                        self.files.insert(seq, vec![seq]);
+                    }
+                }
+            }
+            assert_eq!(ranges.total().messages, stream.seqs.len() as u64);
+
+            self.ranges = ranges.reused.iter().chain(&ranges.written).copied().collect();
+            self.ranges.sort_by_key(|range| range.first_seq);
+            ranges.written.iter().map(|range| range.messages).sum()
+        }
+
+        fn restore(&self) -> Vec<u64> {
+            self.ranges.iter().flat_map(|range| &self.files[&range.first_seq]).copied().collect()
+        }
+    }
+
+    fn backed_up_stream(messages: u64) -> (ModelStream, ModelRepository) {
+        let mut stream = ModelStream::default();
+        stream.publish(messages);
+        let mut repository = ModelRepository::default();
+        repository.back_up(&stream);
+        (stream, repository)
     }
 
     #[test]
     fn sliding_stream_writes_little_and_keeps_few_files() {
         for (length, step, rounds, max_written, max_files) in
-            [(20_000, 200, 20, 400, 140), (1_000, 1, 500, 40, 45)]
+            [(20_000, 200_usize, 20, 400, 140), (1_000, 1, 500, 40, 45)]
         {
-            let mut planner = RangePlanner::default();
+            let (mut stream, mut repository) = backed_up_stream(length);
             let mut written = 0;
-            for round in 0..=rounds {
-                let last_seq = length + round * step;
-                let ranges = back_up(&mut planner, &Vec::from_iter(1 + round * step..=last_seq), last_seq);
-                written += ranges.written.iter().map(|range| range.messages).sum::<u64>();
-                assert!(planner.earlier.len() <= max_files, "{} files", planner.earlier.len());
+            for _ in 0..rounds {
+                stream.publish(step as u64);
+                stream.seqs.drain(..step);
+                written += repository.back_up(&stream);
+                assert!(repository.ranges.len() <= max_files, "{} files", repository.ranges.len());
             }
-            assert!((written - length) / rounds <= max_written, "{written} messages were written");
+            assert!(written / rounds <= max_written, "{written} messages were written");
         }
+    }
+
+    #[test]
+    fn overwrites_cost_about_one_range_each_and_leave_few_files() {
+        const ROUNDS: usize = 2_000;
+        let (mut stream, mut repository) = backed_up_stream(400);
+        let full_range_messages = repository.ranges[0].messages;
+
+        let mut written = 0;
+        for round in 0..ROUNDS {
+            stream.seqs.remove(round * 137 % 400);
+            stream.publish(1);
+            written += repository.back_up(&stream);
+            assert!(repository.ranges.len() <= 40, "{} files", repository.ranges.len());
+        }
+        assert!(written <= ROUNDS as u64 * full_range_messages, "{written} messages were written");
+    }
+
+    #[derive(Debug, Clone)]
+    enum Change {
+        Publish(u64),
+        Purge(usize),
+        Remove(Index),
+        /// A filtered mirror passes over this many sequences.
+        Skip(u64),
+        Damage(Index),
+        /// The stream goes back to what it was before the previous round of changes.
+        PowerCut,
+    }
+
+    fn any_change() -> impl Strategy<Value = Change> {
+        prop_oneof![
+            2 => (1..100_u64).prop_map(Change::Publish),
+            1 => (1..100_usize).prop_map(Change::Purge),
+            6 => any::<Index>().prop_map(Change::Remove),
+            1 => (1..10_u64).prop_map(Change::Skip),
+            1 => any::<Index>().prop_map(Change::Damage),
+            2 => Just(Change::PowerCut),
+        ]
     }
 
     proptest! {
         #[test]
-        fn ranges_hold_exactly_the_messages_of_the_stream(
-            changes in prop::collection::vec((0..200_u64, 0..100_usize, prop::option::of(0..500_usize), 0..20_usize), 1..20),
+        fn ranges_hold_exactly_the_sequences_of_the_stream(
+            rounds in prop::collection::vec(prop::collection::vec(any_change(), 1..4), 1..20),
         ) {
-            let mut planner = RangePlanner::default();
-            let mut seqs = Vec::new();
-            let mut last_seq = 0;
-            for (published, purged, deleted, damaged) in changes {
-                seqs.extend(last_seq + 1..=last_seq + published);
-                last_seq += published;
-                seqs.drain(..purged.min(seqs.len()));
-                if let Some(index) = deleted.filter(|index| *index < seqs.len()) {
-                    seqs.remove(index);
+            let (mut stream, mut repository) = backed_up_stream(150);
+            let mut synced = stream.clone();
+            for changes in rounds {
+                let before = stream.clone();
+                for change in changes {
+                    match change {
+                        Change::Publish(count) => stream.publish(count),
+                        Change::Purge(count) => {
+                            stream.seqs.drain(..count.min(stream.seqs.len()));
+                        }
+                        Change::Remove(index) if !stream.seqs.is_empty() => {
+                            stream.seqs.remove(index.index(stream.seqs.len()));
+                        }
+                        Change::Skip(count) => stream.last_seq += count,
+                        Change::Damage(index) if !repository.ranges.is_empty() => {
+                            repository.ranges.remove(index.index(repository.ranges.len()));
+                        }
+                        Change::PowerCut => stream = synced.clone(),
+                        Change::Remove(_) | Change::Damage(_) => {}
+                    }
                 }
-                if let Some((_, is_intact)) = planner.earlier.get_mut(damaged) {
-                    *is_intact = false;
-                }
-                prop_assert_eq!(back_up(&mut planner, &seqs, last_seq).total().messages, seqs.len() as u64);
-                for (range, _) in &planner.earlier {
-                    let live = seqs.iter().filter(|seq| (range.first_seq..=range.last_seq).contains(*seq));
-                    prop_assert_eq!(live.count() as u64, range.messages);
-                }
+                synced = before;
+
+                repository.back_up(&stream);
+                prop_assert_eq!(&repository.restore(), &stream.seqs);
+                prop_assert_eq!(&stream.compare(&repository.ranges).unchanged, &repository.ranges);
             }
         }
     }

@@ -4,8 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::Write as _;
 use std::net::TcpStream;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
+use async_nats::jetstream::AckKind;
 use forest_core::backup::{BackupIdentity, SnapshotFileKind, decrypt_reader};
 use forest_core::binary::Sha256;
 use forest_tests::client::{BlockingJetStreamTestClient, publish_with_retry};
@@ -26,6 +28,9 @@ const SPEC: &str = "name: grove\njetstream: { sync: 2m }";
 const EVENTS: &str = "events";
 /// A work queue, from which each acknowledgement removes a message.
 const JOBS: &str = "jobs";
+/// A stream with one message for each subject, like a KV bucket. A key is named after its first sequence.
+const KEYS: &str = "keys";
+const STREAMS: [&str; 3] = [EVENTS, JOBS, KEYS];
 const CONSUMER: &str = "reader";
 /// With this size, a full range has 27 messages.
 const MESSAGE_BYTES: usize = 40_000;
@@ -44,7 +49,7 @@ struct BackedUpForest {
     client: BlockingJetStreamTestClient,
     cli: LocalForestCliFixture,
     /// The streams at the time of each backup that exists, by its id.
-    kept: BTreeMap<String, [StreamImage; 2]>,
+    kept: BTreeMap<String, [StreamImage; 3]>,
 }
 
 impl BackedUpForest {
@@ -55,12 +60,17 @@ impl BackedUpForest {
         let forest = Self { client, cli, kept: BTreeMap::new() };
         forest.create(EVENTS, 135);
         forest.create(JOBS, 81);
+        forest.create(KEYS, 108);
         forest
     }
 
     fn create(&self, stream: &str, messages: u64) {
-        let retention = if stream == JOBS { "workqueue" } else { "limits" };
-        create_stream(&self.client, &json!({"name": stream, "retention": retention}));
+        let config = match stream {
+            JOBS => json!({"name": JOBS, "retention": "workqueue"}),
+            KEYS => json!({"name": KEYS, "subjects": ["keys.*"], "max_msgs_per_subject": 1}),
+            _ => json!({"name": stream}),
+        };
+        create_stream(&self.client, &config);
         create_consumer(
             &self.client,
             stream,
@@ -84,12 +94,48 @@ impl BackedUpForest {
     }
 
     fn publish(&self, stream: &str, count: u64) {
-        self.client.run(async |js| {
-            for _ in 0..count {
-                let payload = format!("{:016x}", rand::random::<u64>()).repeat(MESSAGE_BYTES / 16);
-                publish_with_retry(&js, stream, &payload).await;
+        let last_seq = self.state(stream, "last_seq");
+        for seq in last_seq + 1..=last_seq + count {
+            match stream {
+                KEYS => self.put(seq),
+                _ => self.publish_to(stream),
             }
+        }
+    }
+
+    fn put(&self, key: u64) {
+        self.publish_to(&format!("{KEYS}.{key}"));
+    }
+
+    fn publish_to(&self, subject: &str) {
+        let payload = format!("{:016x}", rand::random::<u64>()).repeat(MESSAGE_BYTES / 16);
+        self.client.run(async |js| publish_with_retry(&js, subject, &payload).await);
+    }
+
+    /// Runs `work`, and then undoes what it did to the files of [`KEYS`], as a power cut before their next sync would.
+    fn lose_in_power_cut(&mut self, work: impl FnOnce(&mut Self)) {
+        let store = self.cli.share_dir().join("forests/grove/grove-node-1/data/jetstream");
+        let mut dirs =
+            fs::read_dir(store).unwrap().map(|account| account.unwrap().path().join("streams").join(KEYS));
+        let dir = dirs.find(|dir| dir.is_dir()).unwrap();
+        let synced = self.cli.state.path().join("synced");
+        self.while_stopped(|| {
+            assert!(Command::new("cp").arg("-a").arg(&dir).arg(&synced).status().unwrap().success());
         });
+
+        work(self);
+
+        self.while_stopped(|| {
+            fs::remove_dir_all(&dir).unwrap();
+            fs::rename(&synced, &dir).unwrap();
+        });
+    }
+
+    fn while_stopped(&mut self, work: impl FnOnce()) {
+        self.cli.run_ok(&["node", "stop", "grove"]);
+        work();
+        self.cli.run_ok(&["node", "start", "grove"]);
+        self.client = BlockingJetStreamTestClient::connect(&self.cli.addresses("grove", 4222));
     }
 
     /// Removes the messages with the `count` oldest sequences.
@@ -120,8 +166,25 @@ impl BackedUpForest {
         });
     }
 
-    fn images(&self) -> [StreamImage; 2] {
-        [EVENTS, JOBS].map(|stream| StreamImage {
+    /// Receives `count` jobs, and acknowledges all but the first, which is returned to the queue.
+    fn acknowledge_out_of_order(&self, count: u64) {
+        let count = count.min(self.unprocessed(JOBS));
+        let remaining = self.state(JOBS, "messages") - count.saturating_sub(1);
+        self.client.run(async |js| {
+            let jobs = receive(&js, JOBS, CONSUMER, count.try_into().unwrap()).await;
+            let Some((first, others)) = jobs.split_first() else { return };
+            first.ack_with(AckKind::Nak(None)).await.unwrap();
+            for job in others.iter().rev() {
+                job.double_ack().await.unwrap();
+            }
+        });
+        wait_until("the finished jobs are removed", || {
+            (self.state(JOBS, "messages") == remaining).then_some(())
+        });
+    }
+
+    fn images(&self) -> [StreamImage; 3] {
+        STREAMS.map(|stream| StreamImage {
             messages: read_messages(&self.client, stream)
                 .iter()
                 .map(|(seq, payload)| (*seq, Sha256::digest(payload)))
@@ -224,7 +287,7 @@ fn every_kept_backup_restores_exactly_after_a_random_history() {
                 forest.kill_command_after(&delete_old, delay / 4);
             }
             3 => forest.run_schedule(),
-            6 => println!("wrote {:?}", forest.back_up()),
+            6 => reuse_sequences(&mut forest, &mut rng),
             _ => forest.assert_restores(&old),
         }
         forest.record_backups();
@@ -234,11 +297,33 @@ fn every_kept_backup_restores_exactly_after_a_random_history() {
     }
 }
 
+/// Takes a backup before a power cut, and another once the lost sequences have been given to other messages.
+fn reuse_sequences(forest: &mut BackedUpForest, rng: &mut StdRng) {
+    let count = rng.random_range(1..=60);
+    let mut change_and_back_up = |forest: &mut BackedUpForest| {
+        overwrite_a_key(forest, rng);
+        forest.publish(KEYS, count);
+        println!("wrote {:?}", forest.back_up());
+        forest.record_backups();
+    };
+    forest.lose_in_power_cut(&mut change_and_back_up);
+    change_and_back_up(forest);
+
+    // A later round may delete this backup.
+    forest.assert_restores(forest.kept.keys().next_back().unwrap());
+}
+
+fn overwrite_a_key(forest: &BackedUpForest, rng: &mut StdRng) {
+    let last_seq = forest.state(KEYS, "last_seq");
+    let first_seq = forest.state(KEYS, "first_seq").min(last_seq);
+    forest.put(rng.random_range(first_seq..=last_seq));
+}
+
 fn change_a_stream(forest: &BackedUpForest, rng: &mut StdRng) {
-    let stream = if rng.random() { EVENTS } else { JOBS };
+    let stream = STREAMS.into_iter().choose(rng).unwrap();
     let max_count = if rng.random_ratio(1, 4) { 130 } else { 15 };
     let count = rng.random_range(1..=max_count);
-    match rng.random_range(0..16) {
+    match rng.random_range(0..23) {
         0..6 => forest.publish(stream, count),
         6..10 => forest.purge(stream, count),
         10..13 => forest.acknowledge(stream, count),
@@ -247,6 +332,8 @@ fn change_a_stream(forest: &BackedUpForest, rng: &mut StdRng) {
                 forest.delete(stream, *seq);
             }
         }
+        15..19 => overwrite_a_key(forest, rng),
+        19..22 => forest.acknowledge_out_of_order(count),
         _ => forest.recreate(stream),
     }
 }
@@ -277,6 +364,97 @@ fn backup_writes_only_changed_or_damaged_ranges() {
     latin_1_subjects_stay_distinct_in_a_short_tail(&forest);
 }
 
+#[test]
+#[ignore = "slow: make test-slow"]
+fn removed_message_costs_only_its_range() {
+    let mut forest = BackedUpForest::plant();
+    forest.back_up();
+
+    forest.put(40);
+    assert_eq!(forest.back_up(), [(28, 54), (109, 109)]);
+    forest.put(40);
+    assert_eq!(forest.back_up(), [(110, 110)]);
+    forest.acknowledge_out_of_order(30);
+    assert_eq!(forest.back_up(), [(1, 54)]);
+
+    filtered_mirror_keeps_its_ranges(&forest);
+    ranges_with_equal_counts_after_a_power_cut_are_copied_again(&mut forest);
+    bucket_with_too_many_gaps_for_a_list_keeps_its_ranges(&forest);
+
+    let before = forest.images();
+    forest.restore("latest");
+    assert_eq!(forest.images(), before);
+
+    overwrites_during_a_backup_lose_no_key(&forest);
+}
+
+fn filtered_mirror_keeps_its_ranges(forest: &BackedUpForest) {
+    create_stream(&forest.client, &json!({"name": "origin", "subjects": ["odd", "even"]}));
+    create_stream(
+        &forest.client,
+        &json!({"name": "mirror", "mirror": {"name": "origin", "filter_subject": "even"}}),
+    );
+
+    for (first_seq, last_seq) in [(2, 54), (56, 108)] {
+        for _ in 0..27 {
+            forest.publish_to("odd");
+            forest.publish_to("even");
+        }
+        wait_until("the mirror has caught up", || {
+            (forest.state("mirror", "last_seq") == last_seq).then_some(())
+        });
+        let created = forest.cli.run_ok(&["backup", "create", "grove", "--stream", "mirror"]);
+        assert_eq!(written_ranges(&created), [(first_seq, last_seq)]);
+    }
+
+    forest.client.request("STREAM.DELETE.mirror", &Value::Null);
+    forest.client.request("STREAM.DELETE.origin", &Value::Null);
+}
+
+/// Key 60 gets its old value back, and the sequences from 111 are used twice.
+fn ranges_with_equal_counts_after_a_power_cut_are_copied_again(forest: &mut BackedUpForest) {
+    let overwrite_and_back_up = |forest: &BackedUpForest, key| {
+        forest.put(key);
+        forest.publish(KEYS, 25);
+        assert_eq!(forest.back_up(), [(55, 81), (110, 136)], "after key {key} was overwritten");
+    };
+    forest.lose_in_power_cut(|forest| overwrite_and_back_up(forest, 60));
+    overwrite_and_back_up(forest, 70);
+}
+
+fn bucket_with_too_many_gaps_for_a_list_keeps_its_ranges(forest: &BackedUpForest) {
+    let mut client = TcpStream::connect(forest.cli.addresses("grove", 4222)[0]).unwrap();
+    client.write_all(b"CONNECT {\"verbose\": false}\r\n").unwrap();
+    // The server drops messages if too many wait to be stored.
+    for _ in 0..20 {
+        let last_seq = forest.state(KEYS, "last_seq") + 5_000;
+        client.write_all(&b"PUB keys.10 0\r\n\r\n".repeat(5_000)).unwrap();
+        wait_until("the values are stored", || (forest.state(KEYS, "last_seq") == last_seq).then_some(()));
+    }
+
+    assert_eq!(forest.back_up(), [(1, 27), (100_136, 100_136)]);
+}
+
+fn overwrites_during_a_backup_lose_no_key(forest: &BackedUpForest) {
+    let keys = forest.state(KEYS, "num_subjects");
+    forest.back_up();
+
+    let created = std::thread::scope(|scope| {
+        let backup = scope.spawn(|| forest.cli.run_ok(&CREATE));
+        for key in (1..=5).cycle().take_while(|_| !backup.is_finished()) {
+            forest.put(key);
+        }
+        backup.join().unwrap()
+    });
+    let (_, manifest) = read_manifest(&created);
+    let bucket = manifest.streams.iter().find(|stream| stream.name == KEYS).unwrap();
+    assert!(bucket.ranges().iter().any(|range| range.copied_by != manifest.backup.id), "{bucket:#?}");
+
+    forest.restore("latest");
+    forest.publish(KEYS, 1);
+    assert_eq!(forest.state(KEYS, "num_subjects"), keys + 1);
+}
+
 fn latin_1_subjects_stay_distinct_in_a_short_tail(forest: &BackedUpForest) {
     create_stream(&forest.client, &json!({"name": "menu", "subjects": ["menu", "menu.*"]}));
     forest.publish("menu", 30);
@@ -292,18 +470,17 @@ fn latin_1_subjects_stay_distinct_in_a_short_tail(forest: &BackedUpForest) {
 }
 
 fn changes_at_the_ends_keep_the_other_ranges(forest: &BackedUpForest) {
-    assert_eq!(forest.back_up().len(), 8);
+    assert_eq!(forest.back_up().len(), 12);
     forest.acknowledge(EVENTS, 1);
     assert_eq!(forest.back_up(), []);
     forest.acknowledge(JOBS, 30);
     assert_eq!(forest.back_up(), [(31, 54)]);
 
-    // A gap costs one full copy, and no second one when its range is trimmed.
     forest.delete(EVENTS, 20);
-    assert_eq!(forest.back_up().len(), 5);
+    assert_eq!(forest.back_up(), [(1, 27)]);
     forest.purge(EVENTS, 5);
     forest.publish(EVENTS, 2);
-    assert_eq!(forest.back_up(), [(6, 28), (136, 137)]);
+    assert_eq!(forest.back_up(), [(6, 27), (136, 137)]);
     forest.publish(EVENTS, 2);
     assert_eq!(forest.back_up(), [(136, 139)]);
 
@@ -339,12 +516,12 @@ fn missing_and_replaced_ranges_are_never_restored_and_are_copied_again(forest: &
     );
     let is_reported = || cli.run(&["doctor", "grove"]).1["findings"].to_string().contains("backup_corrupt");
     assert!(is_reported());
-    assert_eq!(forest.back_up(), [(29, 55)]);
+    assert_eq!(forest.back_up(), [(28, 54)]);
     assert!(!is_reported());
 
     flip_bit(&replaced);
     assert_refused("latest");
-    assert_eq!(written_ranges(&back_up_until_recopied(EVENTS, || cli.run_ok(&CREATE))), [(83, 109)]);
+    assert_eq!(written_ranges(&back_up_until_recopied(EVENTS, || cli.run_ok(&CREATE))), [(82, 108)]);
     cli.run_ok(&["backup", "verify", "grove"]);
     assert_eq!(forest.images(), before);
 }

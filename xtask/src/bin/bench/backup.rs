@@ -1,5 +1,6 @@
 //! Compares `morpheus backup create` and `restore` with an earlier build: for one R1 stream of 2 GB, which is also compared
-//! with the bare snapshot API, for successive backups of a changing stream, and for 1,000 small streams.
+//! with the bare snapshot API, for successive backups of a changing stream, KV bucket and object store, and for
+//! 1,000 small streams.
 
 use std::fs::File;
 use std::io::Seek as _;
@@ -8,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
-use async_nats::jetstream::{Context, consumer, stream};
+use async_nats::jetstream::{Context, consumer, kv, object_store, stream};
 use forest_tests::client::{
     BlockingJetStreamTestClient, create_stream_with_retry, publish_with_retry, retry,
 };
@@ -36,6 +37,12 @@ const ROUNDS_PER_PAIR: usize = 4;
 /// Time after a restore in which the server still proposes its consumers. They would spoil the first attempt of the next
 /// restore (`findings/nats-server-puts-restored-consumers-on-the-next-stream-of-that-name.sh`).
 const CONSUMER_PROPOSAL_PERIOD: Duration = Duration::from_secs(6);
+const BUCKET: &str = "bucket";
+const BUCKET_MEGABYTES: usize = 500;
+/// Number of backups of a bucket after its first.
+const BUCKET_ROUNDS: usize = 10;
+const OVERWRITTEN_KEYS: usize = 20;
+const OBJECTS: usize = 100;
 const SMALL_STREAMS: usize = 1000;
 const CONSUMERS_PER_STREAM: usize = 5;
 const MESSAGES_PER_SMALL_STREAM: usize = 3;
@@ -145,7 +152,84 @@ pub(crate) fn run_incremental() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The forest of one build in [`run_incremental`].
+/// Measures what a backup costs after messages were removed from the middle of a KV bucket and of an object store.
+pub(crate) fn run_buckets() -> anyhow::Result<()> {
+    let megabytes = number_from(SIZE_VARIABLE, BUCKET_MEGABYTES)?;
+    let values = megabytes * 1_000_000 / MESSAGE_BYTES;
+
+    println!("== successive backups of a KV bucket of {megabytes} MB");
+    measure_bucket("backup after the same 20 keys were overwritten", async |jetstream, round| {
+        write_keys(jetstream, values, round).await
+    })?;
+
+    println!("== successive backups of an object store of {megabytes} MB");
+    measure_bucket("backup after one of 100 objects was replaced", async |jetstream, round| {
+        write_objects(jetstream, values / OBJECTS, round).await
+    })
+}
+
+/// Calls `write` with the number of each round, and takes a backup afterwards. Round 0 must fill the bucket.
+fn measure_bucket(
+    case: &'static str,
+    write: impl AsyncFn(Context, usize) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let mut forests = Vec::new();
+    for build in builds_to_compare() {
+        let cli = build.new_cli_env()?;
+        let client = plant(&cli, 1)?;
+        forests.push(ChangingForest { build: build.name, client, cli, last_backup: None, costs: Vec::new() });
+    }
+
+    for round in 0..=BUCKET_ROUNDS {
+        for forest in &mut forests {
+            forest.client.run(|jetstream| write(jetstream, round))?;
+            forest.back_up(if round == 0 { "first backup" } else { case }, &[])?;
+        }
+    }
+
+    // A small backup is of no use unless it can be restored.
+    let server = forest_tests::nats::server().display().to_string();
+    forests[0].cli.run_morpheus(&["backup", "verify", "bench", "--engine-binary", &server])?;
+    print_mean_costs(&forests);
+    Ok(())
+}
+
+/// The overwritten keys are evenly spaced, so that each starts in a range of its own.
+async fn write_keys(jetstream: Context, keys: usize, round: usize) -> anyhow::Result<()> {
+    let numbers: Vec<usize> = if round == 0 {
+        let config = kv::Config { bucket: BUCKET.to_owned(), history: 1, ..Default::default() };
+        jetstream.create_key_value(config).await?;
+        (0..keys).collect()
+    } else {
+        (1..=OVERWRITTEN_KEYS).map(|index| index * keys / (OVERWRITTEN_KEYS + 1)).collect()
+    };
+
+    let put = async |number| {
+        publish_with_retry(&jetstream, &format!("$KV.{BUCKET}.key-{number}"), &random_payload()).await;
+    };
+    futures::stream::iter(numbers).for_each_concurrent(PUBLISH_CONCURRENCY, put).await;
+    Ok(())
+}
+
+/// Each round replaces another object, and never the oldest, whose removal would only trim the stream.
+async fn write_objects(jetstream: Context, payloads_per_object: usize, round: usize) -> anyhow::Result<()> {
+    let numbers: Vec<usize> = if round == 0 {
+        let config = object_store::Config { bucket: BUCKET.to_owned(), ..Default::default() };
+        jetstream.create_object_store(config).await?;
+        (0..OBJECTS).collect()
+    } else {
+        vec![round * OBJECTS / (BUCKET_ROUNDS + 1)]
+    };
+
+    let store = jetstream.get_object_store(BUCKET).await?;
+    for number in numbers {
+        let content: String = std::iter::repeat_with(random_payload).take(payloads_per_object).collect();
+        store.put(format!("object-{number}").as_str(), &mut content.as_bytes()).await?;
+    }
+    Ok(())
+}
+
+/// The forest of one build in [`run_incremental`] and [`run_buckets`].
 struct ChangingForest {
     build: &'static str,
     client: BlockingJetStreamTestClient,
@@ -327,11 +411,13 @@ async fn fill_stream(jetstream: Context, messages: usize) {
     publish_messages(jetstream, messages).await;
 }
 
-/// Half of each message is random, so that the stream compresses to about half its size.
+/// Half of the payload is random, so that a stream compresses to about half its size.
+fn random_payload() -> String {
+    let noise = Alphanumeric.sample_string(&mut rand::rng(), MESSAGE_BYTES / 2);
+    format!("{noise:MESSAGE_BYTES$}")
+}
+
 async fn publish_messages(jetstream: Context, messages: usize) {
-    let publish = async |_| {
-        let noise = Alphanumeric.sample_string(&mut rand::rng(), MESSAGE_BYTES / 2);
-        publish_with_retry(&jetstream, STREAM, &format!("{noise:MESSAGE_BYTES$}")).await;
-    };
+    let publish = async |_| publish_with_retry(&jetstream, STREAM, &random_payload()).await;
     futures::stream::iter(0..messages).for_each_concurrent(PUBLISH_CONCURRENCY, publish).await;
 }

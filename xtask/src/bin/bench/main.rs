@@ -46,6 +46,7 @@ fn run(names: &[String]) -> anyhow::Result<()> {
         ("lifecycle", lifecycle::run),
         ("backup", backup::run_large),
         ("backup-incremental", backup::run_incremental),
+        ("backup-buckets", backup::run_buckets),
         ("backup-many", backup::run_many),
         ("ssh-latency", ssh_latency::run),
         ("failover", failover::run),

@@ -79,8 +79,13 @@ impl<'a> EncryptedSnapshotSink<'a> {
         ranges: Option<CapturedRanges>,
         earlier: &[StoredRange],
     ) -> Result<BackedUpStream, Fault> {
-        self.close_current()?;
+        // Nothing is left to do in the meantime, so the last file needs no thread to close it.
+        if let Some((kind, pipeline)) = self.current.take() {
+            let digest = close_file(pipeline).map_err(|err| self.target.fault(kind, &err))?;
+            self.digests.insert(kind, digest);
+        }
         self.replace_closing(None)?;
+
         let SnapshotTarget { forest, backup, index, stream, recipients, .. } = self.target;
         let fault = |err: io::Error| self.target.fault(SnapshotFileKind::Record, &err);
         let record_json = serde_json::to_vec(record).map_err(|err| fault(err.into()))?;
@@ -153,12 +158,8 @@ impl<'a> EncryptedSnapshotSink<'a> {
     /// for each other, because a caller receives one file at a time.
     fn close_current(&mut self) -> Result<(), Fault> {
         let Some((kind, pipeline)) = self.current.take() else { return Ok(()) };
-        let close = move || {
-            let storage_stage = pipeline.finish()?.finish()?;
-            let (mut file, digest) = storage_stage.finish()?.finish();
-            file.flush().map(|()| digest)
-        };
-        let thread = thread::Builder::new().name("backup-close".to_owned()).spawn(close);
+        let thread =
+            thread::Builder::new().name("backup-close".to_owned()).spawn(move || close_file(pipeline));
         let thread = thread.map_err(|err| self.target.fault(kind, &err))?;
         self.replace_closing(Some((kind, thread)))
     }
@@ -208,6 +209,13 @@ impl Drop for EncryptedSnapshotSink<'_> {
     fn drop(&mut self) {
         self.discard();
     }
+}
+
+fn close_file(pipeline: FilePipeline) -> io::Result<FileDigest> {
+    let storage_stage = pipeline.finish()?.finish()?;
+    let (mut file, digest) = storage_stage.finish()?.finish();
+    file.flush()?;
+    Ok(digest)
 }
 
 pub(super) fn write_whole_file(

@@ -34,7 +34,7 @@ impl ControlOperation {
         let cause = tokio::select! {
             result = self.plan_and_balance(request) => return result,
             () = wait_for_timeout(&streams, request) => format!("timed out after {} s", request.timeout.as_secs()),
-            outage = wait_for_outage(&streams, &[]) => outage,
+            outage = wait_for_outage(&streams, &[], 0) => outage,
         };
         Err(incomplete(format!("{cause} while {}", self.last_note)))
     }

@@ -306,7 +306,7 @@ impl PreparedRestore {
                 Err(fault) if fault.reason == Reason::RestoreFailed => Err(self.name_silent_nodes(fault).await),
                 result => result,
             },
-            outage = wait_for_outage(&*self.observer, &self.down_nodes) => outage,
+            outage = wait_for_outage(&*self.observer, &self.down_nodes, self.steps.len()) => outage,
         };
         cancel.cancel();
         // The cancelled work still deletes its unfinished streams.

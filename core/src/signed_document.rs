@@ -21,6 +21,7 @@ mod dropped_secrets;
 mod key;
 mod membership;
 mod operation;
+mod retired_passwords;
 mod sealing;
 mod server_rollout;
 mod share;
@@ -55,6 +56,7 @@ pub use admission::{AdmissionError, FormerMember};
 pub use key::{InvalidOperatorKey, OperatorKey, OperatorPublicKey};
 pub use membership::{ForestLifecycleStatus, Member, MemberState, Membership};
 pub use operation::{ClosedPorts, OperationOutcome, OperationRecord, UnfinishedRestore};
+pub use retired_passwords::RetiredPassword;
 pub use server_rollout::ServerConfigRollout;
 pub use share::ShareLocation;
 pub use statement::{InvalidSignature, StatementAuthor, StatementKey, StatementKind, StatementSignature};
@@ -142,6 +144,8 @@ pub struct ForestDocument {
     pub server_rollout: ServerConfigRollout,
     /// The public credentials of exactly the users in the spec.
     pub user_credentials: BTreeMap<NatsUserName, UserCredentials>,
+    /// The last passwords that were replaced or removed, the newest first.
+    pub retired_passwords: Vec<RetiredPassword>,
     /// The contents of the files that `clients.certificate` of the spec names.
     pub supplied_certificate: Option<SuppliedCertificate>,
     /// The values of the variables that `backup.access_key_id` and `backup.secret_access_key` of the spec name.
@@ -186,6 +190,7 @@ impl ForestDocument {
             root,
             next_root: None,
             user_credentials: BTreeMap::new(),
+            retired_passwords: Vec::new(),
             supplied_certificate: None,
             bucket_credentials: None,
             notify_variables: BTreeMap::new(),
@@ -302,6 +307,7 @@ impl ForestDocument {
             ("operations", json!(self.operations)),
             ("server_rollout", json!(self.server_rollout)),
             ("user_credentials", json!(self.user_credentials)),
+            ("retired_passwords", json!(self.retired_passwords)),
             ("supplied_certificate", json!(self.supplied_certificate)),
             ("bucket_credentials", json!(self.bucket_credentials)),
             ("notify_variables", exposed(&self.notify_variables)),
@@ -349,6 +355,7 @@ impl ForestDocument {
             share: serde_json::from_value(take("share").unwrap_or_default()).ok()?,
             operations: serde_json::from_value(take("operations").unwrap_or(json!([]))).ok()?,
             user_credentials: serde_json::from_value(take("user_credentials")?).ok()?,
+            retired_passwords: serde_json::from_value(take("retired_passwords").unwrap_or(json!([]))).ok()?,
             supplied_certificate: serde_json::from_value(take("supplied_certificate").unwrap_or_default())
                 .ok()?,
             bucket_credentials: serde_json::from_value(take("bucket_credentials").unwrap_or_default())

@@ -3,6 +3,7 @@
 use forest_core::nats_names::NatsUserName;
 use forest_core::reason::Reason;
 use forest_core::secret::Secret;
+use forest_core::signed_document::ForestDocument;
 
 use crate::config::UploadGuard;
 use crate::error::CliError;
@@ -53,4 +54,42 @@ pub(crate) fn read_hash(
         Some(stored) => Ok(Some(stored.to_owned())),
         None => hash(user, &password).map(Some),
     }
+}
+
+/// Checks that `target` gives no user a password that was retired from that user, or from its variable. A password that
+/// the user has in the `current` document always passes, because it has been reinstated or was never taken from that user.
+///
+/// # Errors
+/// Fails with `usage`, and names the variable.
+pub(crate) fn require_none_retired(
+    current: &ForestDocument,
+    target: &ForestDocument,
+    guard: UploadGuard<'_>,
+) -> Result<(), CliError> {
+    for (name, (_, user)) in target.spec.users() {
+        if target.password_hash_of(name) == current.password_hash_of(name) {
+            continue;
+        }
+        let Some(variable) = user.password_variable() else { continue };
+        let Some(value) = guard.read_variable(variable)? else { continue };
+
+        for retired in &current.retired_passwords {
+            // Each comparison runs bcrypt, so the passwords of unrelated users are left out.
+            let is_related = retired.user == *name || retired.variable == variable;
+            if is_related && is_same_password(&value, &retired.hash) {
+                return Err(CliError::usage(format!(
+                    "{variable} holds a former password of user {}, which may have leaked; nothing was changed; update \
+                     {variable}, or remove {name} from the spec; to reinstate that password, run \
+                     `morpheus user add {} {name} --password-env {variable}`",
+                    retired.user, current.forest
+                )));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether `value` is `hash` itself or its password. Two hashes with different salts cannot be compared.
+fn is_same_password(value: &Secret, hash: &str) -> bool {
+    value.expose() == hash || bcrypt::verify(value.expose(), hash).unwrap_or_default()
 }

@@ -14,6 +14,7 @@ use futures::FutureExt as _;
 use crate::args::{
     ClientSafetyArgs, DataSafetyArgs, EngineEnvAndFileArgs, NodeBinaryAndMachineArgs, TimeoutArg,
 };
+use crate::clients::passwords;
 use crate::clients::supplied_certificate::has_local_files;
 use crate::commands::change::{
     Change, ChangeReport, ChangeResult, ChangeSource, NewForestInputs, UpgradeInputs,
@@ -214,6 +215,11 @@ impl ApplyOperation<'_> {
             true => self.edit_new_forest(change).await?,
             false => self.edit_existing_forest(change).await?,
         }
+        passwords::require_none_retired(
+            &change.observed.document,
+            &change.target.document,
+            cx.upload_guard(),
+        )?;
         change.set_ssh_keys(&self.spec.hetzner.ssh_keys).await?;
         change.target.apply_declarations(&change.observed, self.args.keep_undeclared)?;
         let generated = users_without_key(&change.target.document);

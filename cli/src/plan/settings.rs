@@ -138,8 +138,7 @@ impl Planner<'_> {
         let earlier_users = before.spec.users();
         for (name, (account, user)) in after.spec.users() {
             let key = account_key(account, &format!("users.{name}"));
-            let [old, new] =
-                [before, after].map(|document| document.user_credentials.get(name)?.password_hash.as_ref());
+            let [old, new] = [before, after].map(|document| document.password_hash_of(name));
             if old.is_some() && new.is_some() && old != new {
                 self.describe(
                     ChangeAction::Change,

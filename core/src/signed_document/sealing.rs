@@ -51,6 +51,7 @@ impl ForestDocument {
         let mut public = self.clone();
         public.env.clear();
         public.dropped_secrets.clear();
+        public.retired_passwords.clear();
         public.bucket_credentials = None;
         public.notify_variables.clear();
         public.spec.notify = NotifySpec::default();

@@ -218,6 +218,29 @@ fn members_unseal_the_secrets_and_only_operators_the_root_key() {
 }
 
 #[test]
+fn last_retired_passwords_of_each_user_are_kept_and_sealed() {
+    let (operator, mut document) = key_and_document();
+    let mut set_only_user = |name: &str, hash: &str| {
+        let previous = document.clone();
+        let spec = "name: grove\nusers: { USER: { password: '${PASSWORD}' } }".replace("USER", name);
+        document.set_spec(ForestSpec::parse(&spec).unwrap());
+        document.user_credentials.values_mut().next().unwrap().password_hash = Some(hash.to_owned());
+        document.record_retired_passwords(&previous);
+    };
+
+    set_only_user("removed", "canary-0");
+    for number in [1, 2, 3, 4, 5, 6, 7, 7] {
+        set_only_user("shop", &format!("canary-{number}"));
+    }
+
+    let hashes: Vec<_> = document.retired_passwords.iter().map(|retired| retired.hash.as_str()).collect();
+    assert_eq!(hashes, ["canary-6", "canary-5", "canary-4", "canary-3", "canary-2", "canary-0"]);
+    let sealed = published(&document, &operator);
+    assert!(!sealed.file().render().contains("canary-"));
+    assert_eq!(*sealed.unseal(&operator).content(), document);
+}
+
+#[test]
 fn sealed_part_cannot_be_unsealed_in_another_document() {
     let (operator, document) = key_and_document();
     let mut file = document.sign(&operator).unwrap().file().clone();

@@ -167,6 +167,7 @@ impl<'a> Change<'a> {
         let config = server_options::read(Some(source), &spec, self.executor.cx.upload_guard())?;
         let certificate = load_supplied_certificate(&spec.clients, Some(source))?;
         document.user_credentials.clone_from(&source.user_credentials);
+        document.retired_passwords.clone_from(&source.retired_passwords);
         document.bucket_credentials.clone_from(&source.bucket_credentials);
         document.notify_variables.clone_from(&source.notify_variables);
         // A backup may have streams that a cancelled removal has left in such an account.

@@ -539,6 +539,7 @@ impl RegistryClient {
             CliError::new(Reason::OperatorKey, message)
         })?;
         next.record_dropped_secrets(current);
+        next.record_retired_passwords(current);
         sign(&next, &key)
     }
 

@@ -60,6 +60,7 @@ impl LoginFixture {
 fn users_log_in_with_passwords_and_their_own_keys() {
     let forest = LoginFixture::new();
     password_is_stored_as_a_hash_that_stays_while_it_matches(&forest);
+    only_user_add_brings_back_a_replaced_or_removed_password(&forest);
     key_is_rotated_without_an_outage_and_its_user_keeps_to_its_queue_group_and_deny_list(&forest);
 }
 
@@ -89,6 +90,42 @@ fn password_is_stored_as_a_hash_that_stays_while_it_matches(forest: &LoginFixtur
     let log = forest.cli.state.path().join("morpheus/local/forests/grove/grove-node-1/state/log/ingress.log");
     let log = fs::read_to_string(log).unwrap();
     assert!(!log.contains("TLS handshake error"), "{}", logs::relevant_tail(&log));
+}
+
+fn only_user_add_brings_back_a_replaced_or_removed_password(forest: &LoginFixture) {
+    const HASH: &str = "$2a$04$abcdefghijklmnopqrstuumuMZP0/2KFOBUWck8Dj0NtSFisABKHC";
+    let spec = "name: grove\nusers: { shop: { password: '${SHOP_PASSWORD}', publish: [a] } }";
+    let add_user = |password: &str| {
+        let mut command =
+            forest.cli.command(&["user", "add", "grove", "shop", "--password-env", "SHOP_PASSWORD"]);
+        let output = run_with_timeout(command.env("SHOP_PASSWORD", password));
+        assert!(output.status.success(), "{output:?}");
+    };
+    let assert_refused = |spec: &str, password: &str| {
+        let output = forest.apply(spec, password);
+        assert_eq!(output["error"]["reason"], "usage", "{output:#}");
+        let text = output.to_string();
+        assert!(text.contains("SHOP_PASSWORD") && !text.contains(password), "{text}");
+    };
+
+    // The user `browser` had the same password, and its removal does not concern `shop`.
+    assert_eq!(forest.apply(spec, "second")["result"], "applied");
+    assert_eq!(forest.apply(spec, "second")["result"], "unchanged");
+
+    add_user("third");
+    assert_refused(spec, "second");
+    assert_refused(spec, "first-canary");
+    assert!(forest.connect_with_password("shop", "second").is_none());
+
+    forest.cli.run_ok(&["user", "remove", "grove", "shop"]);
+    assert_refused(spec, "third");
+    assert_refused(&spec.replace("shop", "renamed"), "third");
+    assert_eq!(forest.apply(spec, HASH)["result"], "applied");
+
+    add_user("third");
+    assert_refused(spec, HASH);
+    assert_eq!(forest.apply(spec, "third")["result"], "unchanged");
+    assert!(forest.connect_with_password("shop", "third").is_some());
 }
 
 fn key_is_rotated_without_an_outage_and_its_user_keeps_to_its_queue_group_and_deny_list(

@@ -93,6 +93,7 @@ pub(crate) fn fresh_instance<'a>(
     if let Some(previous) = previous {
         keep_infrastructure(previous, &mut document);
         document.record_dropped_secrets(previous);
+        document.retired_passwords.clone_from(&previous.retired_passwords);
     }
     for (node, key) in members {
         admit_node(&mut document, node, key)?;

@@ -13,7 +13,7 @@ use forest_core::reason::Reason;
 use forest_core::rpc::{self, SnapshotLocation, UnlockedSnapshot};
 use forest_core::signed_document::{ClosedPorts, ForestLifecycleStatus};
 use forest_core::size::format_bytes;
-use forest_core::streams::restore::{PlannedStreamRestore, StreamRestoreAction};
+use forest_core::streams::restore::{DisplacedMessages, PlannedStreamRestore, StreamRestoreAction};
 use forest_core::streams::{HELD, format_count, format_name_list};
 use forest_core::wait::Poller;
 
@@ -101,7 +101,8 @@ impl Executor<'_> {
                         true => "backed up, and then deleted",
                         false => "permanently deleted",
                     };
-                    let detail = format!("{contents}; its current messages and consumers will be {fate}");
+                    let displaced = describe_displaced(stream.displaced);
+                    let detail = format!("{contents}; its {displaced} and its consumers will be {fate}");
                     summary.add(ChangeAction::Replace, name, detail);
                     self.inputs.replaced_streams.push(stream.name.clone());
                 }
@@ -446,6 +447,14 @@ fn describe_contents(stream: &PlannedStreamRestore, backup: &OpenedBackup) -> St
         pluralize(stream.consumers.len(), "consumer"),
         snapshot.map(|snapshot| describe_copy_times(&snapshot.stream)).unwrap_or_default()
     )
+}
+
+fn describe_displaced(displaced: Option<DisplacedMessages>) -> String {
+    let Some(DisplacedMessages { total, newer, is_exact }) = displaced else {
+        return "current messages (which cannot be counted now)".to_owned();
+    };
+    let precision = if is_exact { "" } else { "up to " };
+    format!("{} ({precision}{newer} newer than the backup)", format_count(total, "current message"))
 }
 
 /// These ids are bound to the keys, so they reveal an old snapshot or range that was put into a newer backup.

@@ -65,6 +65,8 @@ pub struct PlannedStreamRestore {
     pub replicas: usize,
     /// The restored consumers.
     pub consumers: Vec<ConsumerRedelivery>,
+    /// The messages of the stream that is replaced, or `null` if none is replaced or it is offline.
+    pub displaced: Option<DisplacedMessages>,
     /// The differences from the stream that is replaced, each as `FIELD: LIVE → RESTORED`, or as a sentence on a consumer.
     #[serde(default)]
     pub live_differences: Vec<String>,
@@ -72,6 +74,17 @@ pub struct PlannedStreamRestore {
     pub config_changes: Vec<String>,
     /// Consequences that the operator may have to act on.
     pub warnings: Vec<String>,
+}
+
+/// The messages that a stream has when its replacement is planned.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct DisplacedMessages {
+    /// Number of all messages.
+    pub total: u64,
+    /// Number of those that were stored after the last message in the backup.
+    pub newer: u64,
+    /// Whether `newer` is exact. It is an upper limit if the stream has gaps in its sequence, or could not be searched.
+    pub is_exact: bool,
 }
 
 /// The effect of a restore on one stream of a forest.

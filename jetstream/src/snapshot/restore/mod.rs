@@ -10,6 +10,7 @@
 mod account_limits;
 pub(super) mod adjustments;
 mod confirm;
+mod displaced;
 pub(super) mod marker;
 pub(super) mod plan;
 mod replicate;
@@ -130,7 +131,10 @@ pub async fn prepare_restore(
         is_resumed,
         now: Timestamp::now(),
     };
-    let (plan, steps) = plan_backup_restore(records, &destination, overwrite);
+    let (mut plan, steps) = plan_backup_restore(records, &destination, overwrite);
+    if plan.blockers.is_empty() {
+        displaced::add_counts(&mut plan, &nats, records, &destination.inventory).await;
+    }
     Ok(PreparedRestore { nats, observer, plan, steps, overwrite, down_nodes })
 }
 

@@ -331,6 +331,7 @@ impl BackupRestorePlanner<'_> {
             bytes: record.contents.bytes,
             replicas: restored.config.num_replicas,
             consumers: consumers.collect(),
+            displaced: None,
             live_differences: self.compare_with_live_stream(record, restored),
             config_changes: adjusted.config_changes,
             warnings: adjusted.warnings,

@@ -56,10 +56,19 @@ fn backup_is_encrypted_and_restores_and_a_wrong_key_or_damaged_file_changes_no_s
     let (_, restored) =
         restore(&[first["backup"]["id"].as_str().unwrap(), "--overwrite", "--stream", "orders"]);
     assert_matches_schema("backup-restore", &restored["details"]);
+    assert!(restored["changes"].to_string().contains("4 current messages (2 newer than"), "{restored:#}");
     assert_eq!(stored_message_count(&client, "orders"), 2);
 
     add_message(&client, "orders", 1, "after the restore");
     assert_eq!(stored_message_count(&client, "orders"), 3);
+
+    // The safety backup has another message with that sequence.
+    let safety_backup = restored["details"]["safety_backup"].as_str().unwrap();
+    let (_, undo) = restore(&[safety_backup, "--overwrite", "--dry-run"]);
+    assert_eq!(
+        undo["details"]["streams"][0]["displaced"],
+        serde_json::json!({"total": 3, "newer": 1, "is_exact": true})
+    );
 
     // The damaged snapshot replaces nothing, but shares its batch with one that does.
     client.request("STREAM.DELETE.idle", &serde_json::Value::Null);

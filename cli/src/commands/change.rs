@@ -3,6 +3,7 @@
 //! A command opens a [`Change`], edits its target, and runs it. The edits that need this machine's files are in `inputs`.
 
 mod inputs;
+mod losses;
 mod ssh_keys;
 #[cfg(test)]
 mod tests;
@@ -16,6 +17,7 @@ use forest_core::sanitize;
 use forest_core::signed_document::{ForestDocument, MemberState, OperatorKey};
 use forest_core::streams::{DataSafetyReport, format_name_list};
 use futures::FutureExt as _;
+use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::{Serialize, Serializer};
 use serde_json::Value;
@@ -192,6 +194,7 @@ impl<'a> Change<'a> {
             .preflight(&mut plan, &self.registry, self.observed.streams.as_ref())
             .boxed_local()
             .await?;
+        self.note_backups_of_losses(&mut plan.summary);
         // The name alone is no reason to sign a new document.
         if self.spec_file.is_some() && !plan.summary.changes.is_empty() {
             deployment::set(&mut plan.document, &SpecFileName(self.spec_file.clone()));
@@ -248,6 +251,7 @@ impl<'a> Change<'a> {
         if self.executor.is_new {
             ensure_key(self.executor.cx).await?;
         }
+        let began_at = Timestamp::now();
         if let Err(error) = self.executor.execute(plan).boxed_local().await {
             report.fail(error);
         }
@@ -264,6 +268,7 @@ impl<'a> Change<'a> {
             self.executor.cx.ui.print_info(&format!("note:     {advice}"));
         }
         report.add_results(self.executor.results.clone());
+        self.advise_on_losses(&mut report, began_at).boxed_local().await;
         Ok(report)
     }
 

@@ -118,6 +118,7 @@ impl RepairForestArgs {
                 Ok(second) => {
                     let first = std::mem::replace(&mut report, second);
                     report.prepend_changes(first.plan.changes);
+                    report.plan.notes.splice(0..0, first.plan.notes);
                     first.plan.streams.iter().for_each(|effects| report.plan.add_stream_effects(effects));
                 }
                 Err(error) => report.fail(error),

@@ -10,6 +10,7 @@ use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use forest_core::signed_document::ForestDocument;
 use forest_core::streams::ServerOperation;
+use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -25,6 +26,7 @@ use crate::execute::{ExecutionOptions, Executor};
 use crate::machines::context::{CliCommandContext, ForestAccess, OpenedForest};
 use crate::machines::discovery::LocatedForest;
 use crate::machines::dispatch::open_from_machines;
+use crate::observe::lost_streams::LostStreamBackups;
 use crate::observe::signed_document::SilentAgents;
 use crate::observe::state::node_names;
 use crate::plan::client_addresses::has_published_addresses;
@@ -97,6 +99,7 @@ pub(super) async fn run(args: &RevokeNodeArgs, cx: &CliCommandContext<'_>) -> Co
         );
     }
     let mut report = ChangeReport::propose(id, summary, safety.dry_run, cx.ui);
+    let began_at = Timestamp::now();
     if report.is_approved() {
         match executor.lock_out(node, &reading, &report.plan).await {
             Ok(()) => report
@@ -115,7 +118,10 @@ pub(super) async fn run(args: &RevokeNodeArgs, cx: &CliCommandContext<'_>) -> Co
 
     let exposed = exposure::list(&executor.document, FormerInsider::Node(node));
     report.add_line(&exposure::render(node.as_str(), &exposed));
-    let mut next_steps = executor.results.tasks.lines;
+    let mut next_steps = executor.results.tasks.lines.clone();
+    if report.has_succeeded() && safety.accept_data_loss {
+        next_steps.extend(advise_on_losses(&executor, began_at).await);
+    }
     let has_backup_target =
         executor.document.share.is_none() || executor.document.bucket_credentials.is_some();
     let to = if has_backup_target { "" } else { " --to DIRECTORY" };
@@ -135,6 +141,17 @@ pub(super) async fn run(args: &RevokeNodeArgs, cx: &CliCommandContext<'_>) -> Co
         exposed,
         next_steps,
     }))
+}
+
+/// Says how to restore the streams that only the revoked node had. The plan has not listed them, so all are checked.
+async fn advise_on_losses(executor: &Executor<'_>, began_at: Timestamp) -> Vec<String> {
+    let Ok(inventory) = executor.read_streams().await else { return Vec::new() };
+    let streams = inventory.streams.iter().map(|stream| stream.name.clone()).collect();
+    let share = executor.forest.provider.registry_client();
+
+    let mut backups = LostStreamBackups::find(share, &executor.document, streams, began_at);
+    backups.retain_emptied(&inventory);
+    backups.advise(executor.document.forest.as_str())
 }
 
 async fn locate_others<'a>(opened: &'a OpenedForest, node: &NodeId) -> LocatedForest<'a> {

@@ -3,6 +3,7 @@
 pub(crate) mod backup;
 mod catch_up;
 pub(crate) mod logs;
+pub(crate) mod lost_streams;
 pub(crate) mod majority;
 pub(crate) mod members;
 pub(crate) mod node_progress;

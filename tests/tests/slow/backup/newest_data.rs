@@ -182,11 +182,15 @@ fn recreation_from_a_damaged_backup_leads_to_the_newest_one_without_that_range()
 fn latest_leads_to_the_messages_that_were_lost_with_their_node() {
     let (cli, client) = plant("name: grove\nnodes: 3\nstreams: { orders: { num_replicas: 1 } }");
     client.publish_numbered("orders", 5);
-    cli.run_ok(&["backup", "create", "grove"]);
     let info = client.request("STREAM.INFO.orders", &Value::Null);
     let node = info["cluster"]["leader"].as_str().unwrap();
+    let placement = json!({"tags": [format!("node:{node}")]});
+    client.request("STREAM.CREATE.undeclared", &json!({"name": "undeclared", "placement": placement}));
+    client.request("STREAM.UPDATE.undeclared", &json!({"name": "undeclared"}));
+    client.publish_numbered("undeclared", 3);
+    let backup = cli.run_ok(&["backup", "create", "grove"])["backup"].take();
     kill_matching(&cli, &format!("{node}/"));
-    wait_for_value(
+    let (_, replaced) = wait_for_value(
         "the node is replaced",
         || cli.run(&["node", "replace", "grove", node, "--accept-data-loss"]),
         |(code, _)| *code == Some(0),
@@ -201,6 +205,11 @@ fn latest_leads_to_the_messages_that_were_lost_with_their_node() {
 
     follow_advice(&cli, advice.lines().find(|line| line.contains("the loss in orders")).unwrap());
     assert_eq!(stored_message_count(&client, "orders"), 5);
+
+    let last_note = replaced["notes"].as_array().unwrap().last().and_then(Value::as_str).unwrap_or_default();
+    assert_eq!(follow_advice(&cli, last_note), [backup], "{replaced:#}");
+    client.publish_numbered("undeclared", 1);
+    assert_eq!(stored_message_count(&client, "undeclared"), 4);
     cli.run_ok(&["backup", "create", "grove"]);
     assert_eq!(restore_latest(&cli, "grove", &["--overwrite", "--dry-run"]).0, Some(0));
 }

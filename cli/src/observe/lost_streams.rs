@@ -1,0 +1,140 @@
+//! Finds the backups of the streams that a command gives up, whether or not the spec declares them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use forest_core::backup::{BackupAuthor, BackupId, VerifiedBackup};
+use forest_core::signed_document::ForestDocument;
+use forest_core::streams::{InventoryStream, StreamInventory, format_name_list};
+use forest_core::suggested_command::quote_if_needed;
+use jiff::Timestamp;
+
+use crate::error::CliError;
+use crate::observe::backup::location::BackupLocation;
+use crate::sanitize;
+use crate::share::registry_client::RegistryClient;
+
+/// Limits the delay of a repair for a stream that has never been backed up.
+const MAX_SEARCHED_BACKUPS: usize = 50;
+
+/// The last backup from before a loss, by stream.
+#[derive(Debug, Default)]
+pub(crate) struct LostStreamBackups(BTreeMap<String, StreamCopy>);
+
+/// One stream in one backup.
+#[derive(Debug)]
+struct StreamCopy {
+    backup: BackupId,
+    taken_at: Timestamp,
+    last_seq: Option<u64>,
+}
+
+impl StreamCopy {
+    /// Returns whether `live` is offline, or has begun its sequence again since this copy.
+    fn is_lost_from(&self, live: &InventoryStream) -> bool {
+        let Some(contents) = live.contents else { return true };
+        let has_later_start = live.message_times.first.is_some_and(|first| first > self.taken_at);
+        Some(contents.last_seq) < self.last_seq || (contents.first_seq == 1 && has_later_start)
+    }
+}
+
+impl LostStreamBackups {
+    /// Searches the forest's share or bucket for `streams`, for a command that began at `began_at` with `document`.
+    /// It finds nothing if the backups cannot be read, because that must not prevent a repair.
+    pub(crate) fn find(
+        share: &RegistryClient,
+        document: &ForestDocument,
+        streams: BTreeSet<String>,
+        began_at: Timestamp,
+    ) -> Self {
+        if streams.is_empty() {
+            return Self::default();
+        }
+
+        // An interrupted command may have emptied the streams already.
+        let interrupted = document.unfinished_operations().filter(|record| record.accepts_data_loss);
+        let lost_at = interrupted.map(|record| record.started_at).fold(began_at, Timestamp::min);
+        Self::search(share, document, streams, lost_at).unwrap_or_else(|error| {
+            tracing::info!(%error, "failed to search the backups for the lost streams");
+            Self::default()
+        })
+    }
+
+    fn search(
+        share: &RegistryClient,
+        document: &ForestDocument,
+        mut streams: BTreeSet<String>,
+        lost_at: Timestamp,
+    ) -> Result<Self, CliError> {
+        let repository = BackupLocation::target(share, &document.forest)?.repository;
+        let trust = share.backup_trust(document)?;
+
+        let mut found = BTreeMap::new();
+        for id in repository.ids()?.iter().take(MAX_SEARCHED_BACKUPS) {
+            if streams.is_empty() {
+                break;
+            }
+            let Ok(VerifiedBackup { manifest, author }) = repository.verified(id, &trust) else { continue };
+            let backup = &manifest.backup;
+            let belongs_to_restore = backup.during_restore || backup.before_restore_of.is_some();
+            if author == BackupAuthor::Revoked || belongs_to_restore || backup.started_at > lost_at {
+                continue;
+            }
+
+            for stream in &manifest.streams {
+                // A scheduled backup may have copied the empty stream that took the place of the lost one.
+                if !streams.contains(&stream.name) || stream.last_seq == Some(0) {
+                    continue;
+                }
+                let copy =
+                    StreamCopy { backup: id.clone(), taken_at: backup.started_at, last_seq: stream.last_seq };
+                if backup.instance == document.instance {
+                    streams.remove(&stream.name);
+                    found.insert(stream.name.clone(), copy);
+                } else {
+                    // A recreated forest may have no backup of its own yet.
+                    found.entry(stream.name.clone()).or_insert(copy);
+                }
+            }
+        }
+        Ok(Self(found))
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Forgets the streams that still have their messages. A plan also lists possible and partial losses, after which a
+    /// restore would roll a working stream back.
+    pub(crate) fn retain_emptied(&mut self, inventory: &StreamInventory) {
+        self.0.retain(|name, copy| inventory.stream(name).is_none_or(|live| copy.is_lost_from(live)));
+    }
+
+    /// Returns a sentence for each backup, for the plan that announces the loss.
+    pub(crate) fn describe(&self) -> Vec<String> {
+        self.by_backup().iter().map(|(backup, streams)| describe_copy(backup, streams)).collect()
+    }
+
+    /// Returns a sentence for each backup, with the command that restores its streams into `forest`.
+    pub(crate) fn advise(&self, forest: &str) -> Vec<String> {
+        let mut sentences = Vec::new();
+        for (backup, streams) in self.by_backup() {
+            let mut words = vec![format!("morpheus backup restore {forest} --from {backup} --overwrite")];
+            words.extend(streams.iter().map(|stream| format!("--stream {}", quote_if_needed(stream))));
+            let copy = describe_copy(backup, &streams);
+            sentences.push(format!("{copy}; to get the messages back, run `{}`", words.join(" ")));
+        }
+        sentences
+    }
+
+    fn by_backup(&self) -> BTreeMap<&BackupId, Vec<String>> {
+        let mut streams = BTreeMap::<_, Vec<_>>::new();
+        for (name, copy) in &self.0 {
+            streams.entry(&copy.backup).or_default().push(sanitize::line(name));
+        }
+        streams
+    }
+}
+
+fn describe_copy(backup: &BackupId, streams: &[String]) -> String {
+    format!("backup {backup} has the last copy of {}", format_name_list(streams))
+}

@@ -321,7 +321,7 @@ pub struct RebalanceArgs {
     pub leaders_only: bool,
     /// Move the leaders off this node, and give it no further replica; can be repeated
     #[arg(long, value_name = "NODE")]
-    pub slow_node: Vec<String>,
+    pub slow_node: Vec<NodeId>,
     /// Maximum time in which no messages are copied
     #[arg(long, value_name = "DURATION", value_parser = time::parse_duration, default_value = "1h")]
     pub wait: Duration,

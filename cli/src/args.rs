@@ -10,7 +10,7 @@ use clap::{Arg, Args, ValueEnum};
 use forest_core::binary::EngineKind;
 use forest_core::binary_location::BinaryLocation;
 use forest_core::id::{ForestId, NodeId};
-use forest_core::spec::{ANY_NETWORK, HetznerSpec, MAX_FOREST_NAME_LEN};
+use forest_core::spec::{ANY_NETWORK, HetznerSpec, MAX_FOREST_NAME_LEN, MachineProviderKind};
 use forest_core::time;
 use forest_core::version::NatsVersion;
 
@@ -163,6 +163,34 @@ pub struct NodeBinaryAndMachineArgs {
 }
 
 impl NodeBinaryAndMachineArgs {
+    /// Returns the names of the options that are set.
+    pub(crate) fn given_options(&self) -> Vec<&'static str> {
+        names_of_given(&[
+            ("--machine", !self.machines.is_empty()),
+            ("--accept-revoked-machine", self.accept_revoked_machine),
+            ("--agent-binary", self.agent_binary.is_some()),
+            ("--engine-binary", self.engine_binary.is_some()),
+            ("--forest-binary", self.forest_binary.is_some()),
+            ("--standby-binary", self.standby_binary.is_some()),
+        ])
+    }
+
+    /// Fails with `usage` if machines are named for a `provider` that creates its own.
+    pub(crate) fn require_machines_apply(
+        &self,
+        provider: Option<MachineProviderKind>,
+    ) -> Result<(), CliError> {
+        match provider {
+            Some(kind) if kind != MachineProviderKind::Ssh && !self.machines.is_empty() => {
+                Err(CliError::usage(format!(
+                    "--machine applies only to the provider ssh, and this forest's is {}; nothing was changed; omit it",
+                    kind.as_str()
+                )))
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Returns the engine binary that the command line names, and its kind according to the option.
     #[must_use]
     pub fn named_engine(&self) -> Option<(EngineKind, BinaryLocation)> {
@@ -181,6 +209,11 @@ impl NodeBinaryAndMachineArgs {
             location => self.forest_binary = Some(location),
         }
     }
+}
+
+/// Returns the names of those `options` that are marked as given.
+pub(crate) fn names_of_given(options: &[(&'static str, bool)]) -> Vec<&'static str> {
+    options.iter().filter(|(_, is_given)| *is_given).map(|(name, _)| *name).collect()
 }
 
 /// Parses a [`BinaryLocation`]. Unlike clap's own parsers, it does not repeat a refused value, which may hold a password.

@@ -2,21 +2,41 @@
 
 use std::process::ExitCode;
 
+use forest_core::id::NodeId;
+use forest_core::reason::Reason;
 use forest_core::rpc::Rebalance;
 
 use super::output::print_output;
-use super::{CommandResult, forward};
+use super::{AgentCliCommandError, CommandResult, forward};
 use crate::cli::{CommonArgs, RebalanceArgs};
 use crate::config::AgentSettings;
+use crate::reconciler::steps::RegistryCache;
 
 pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, args: &RebalanceArgs) -> CommandResult {
+    require_registered(settings, &args.slow_node)?;
+
     let request = Rebalance {
         dry_run: args.dry_run,
         leaders_only: args.leaders_only,
-        slow_nodes: args.slow_node.clone(),
+        slow_nodes: args.slow_node.iter().map(ToString::to_string).collect(),
         timeout: args.wait,
     };
     let plan = forward(settings, request)?;
     print_output(common, &plan, || plan.render(if args.dry_run { "would move" } else { "moved" }));
     Ok(ExitCode::SUCCESS)
+}
+
+/// Fails if one of `nodes` is not in this node's copy of the registry, because the plan would ignore it.
+fn require_registered(settings: &AgentSettings, nodes: &[NodeId]) -> Result<(), AgentCliCommandError> {
+    let Some(registry) = RegistryCache::new(settings).registry() else { return Ok(()) };
+    let forest = &settings.forest;
+    for node in nodes {
+        if registry.entry(forest, node).is_none() {
+            let message = format!(
+                "--slow-node: forest {forest} has no node {node}; nothing was changed; check the name"
+            );
+            return Err(AgentCliCommandError::new(Reason::Usage, message));
+        }
+    }
+    Ok(())
 }

@@ -160,6 +160,7 @@ impl ApplyOperation<'_> {
             return Err(CliError::new(Reason::OperationInterrupted, message));
         }
         change.source = ChangeSource::File { prune: self.args.prune };
+        change.named.agent_binary.clone_from(&self.args.agent_binary);
         // Standard input and pipes cannot be updated later.
         if self.args.file.is_file() {
             change.spec_file = self.args.file.file_name().map(|name| name.to_string_lossy().into_owned());

@@ -4,6 +4,7 @@
 
 mod inputs;
 mod losses;
+mod named;
 mod ssh_keys;
 #[cfg(test)]
 mod tests;
@@ -22,6 +23,7 @@ use schemars::JsonSchema;
 use serde::{Serialize, Serializer};
 use serde_json::Value;
 
+use crate::args::NodeBinaryAndMachineArgs;
 use crate::config::operator_key;
 use crate::error::CliError;
 use crate::execute::{ExecutionOptions, ExecutionResults, Executor};
@@ -50,6 +52,8 @@ pub(super) struct Change<'a> {
     pub(super) source: ChangeSource,
     /// The name of the file that `apply` has read.
     pub(super) spec_file: Option<String>,
+    /// The machines and binaries from the command line that the planned forest must have.
+    pub(super) named: NodeBinaryAndMachineArgs,
 }
 
 /// The source of a change, which decides how much the operator is assumed to know about it.
@@ -158,6 +162,7 @@ impl<'a> Change<'a> {
             observed,
             source: ChangeSource::CommandLine,
             spec_file: None,
+            named: NodeBinaryAndMachineArgs::default(),
         }
     }
 
@@ -194,6 +199,11 @@ impl<'a> Change<'a> {
             .preflight(&mut plan, &self.registry, self.observed.streams.as_ref())
             .boxed_local()
             .await?;
+        // A new forest is made of what the command line names.
+        if !self.executor.is_new {
+            named::require_machines_used(&self.named, &plan.document)?;
+            named::require_binaries_used(&self.named, &plan.document)?;
+        }
         self.note_backups_of_losses(&mut plan.summary);
         // The name alone is no reason to sign a new document.
         if self.spec_file.is_some() && !plan.summary.changes.is_empty() {

@@ -43,13 +43,15 @@ pub struct GrowForestArgs {
     #[arg(long, conflicts_with = "nodes")]
     pub auto: bool,
     /// With --auto: maximum total number of nodes
-    #[arg(long, value_name = "N", default_value_t = 10, requires = "auto")]
+    #[arg(long, value_name = "N", default_value_t = 10, requires = "auto", conflicts_with = "nodes")]
     pub max_nodes: u8,
     /// With --auto: minimum time between adding nodes
     #[arg(long, value_name = "DURATION", default_value = "300s", value_parser = parse_seconds, requires = "auto")]
+    #[arg(conflicts_with = "nodes")]
     pub cooldown: u32,
     /// Five-minute load average per core, in percent, above which the load counts as high
     #[arg(long, value_name = "PERCENT", default_value_t = DEFAULT_CPU_THRESHOLD, value_parser = parse_percent)]
+    #[arg(conflicts_with = "nodes")]
     pub threshold: f64,
     /// Show which nodes would be added, without changing anything
     #[arg(long)]
@@ -81,12 +83,15 @@ impl GrowForestArgs {
         if !is_managed && (self.nodes.is_some() || self.auto) {
             return Err(unmanaged_forest_error(id));
         }
+        self.binaries.require_machines_apply(provider.kind())?;
         if let Some(count) = self.nodes {
             return Ok(self.add_nodes(provider, id, count, cx).await?.into_result());
         }
-        if !self.binaries.machines.is_empty() && !self.auto {
-            let count = self.binaries.machines.len();
-            return Err(CliError::usage(format!("--machine alone adds no node; add --nodes {count}")));
+        if !self.auto
+            && let Some(option) = self.binaries.given_options().first()
+        {
+            let count = self.binaries.machines.len().max(1);
+            return Err(CliError::usage(format!("{option} alone adds no node; add --nodes {count}")));
         }
         let mut load = self.probe_load(provider, id).await?;
         if self.auto {
@@ -121,7 +126,10 @@ impl GrowForestArgs {
         };
         let mut change = Change::open(provider, id, cx, options).await?;
         if self.auto {
+            // Its machines are a pool, from which each run takes at most one.
             change.source = ChangeSource::Automatic;
+        } else {
+            change.named = self.binaries.clone();
         }
         change.target.add_members(count.into())?;
         change.run().await

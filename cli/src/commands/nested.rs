@@ -117,7 +117,7 @@ impl ConfigCommand {
     pub(super) async fn run(self, cx: &CliCommandContext<'_>) -> CommandResult {
         match self {
             Self::Init(args) => init::run(&args, cx).boxed_local().await,
-            Self::Check(args) => Ok(dispatch::check_setup(args.part, args.fix, cx).await),
+            Self::Check(args) => dispatch::check_setup(args.part, args.fix, cx).await,
             Self::File(command) => config::run(&command, cx.config_path, cx.env),
             Self::Schema(args) => schema::run(&args),
             Self::Completions(args) => Ok(completions::run(&args)),

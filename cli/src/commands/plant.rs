@@ -174,6 +174,7 @@ pub(super) async fn run(args: &PlantForestArgs, cx: &CliCommandContext<'_>) -> C
         ..ExecutionOptions::with_dry_run(args.dry_run)
     };
     let mut change = Change::open_or_create(&provider, &forest, cx, options).await?;
+    change.named = binaries.clone();
     let is_resumed = !change.executor.is_new && change.target.is_planting();
     let base = match is_resumed {
         true => change.observed.document.spec.clone(),

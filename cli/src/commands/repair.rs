@@ -39,7 +39,7 @@ pub struct RepairForestArgs {
     /// Name of the forest; optional if `MORPHEUS_FOREST` is set
     pub forest: String,
     /// Give up the unfinished operations instead, and take back what they have left half done
-    #[arg(long)]
+    #[arg(long, conflicts_with = "machines")]
     pub cancel: bool,
     /// Restore the quorum without this node, which must never return; repeat it for each lost node, and add
     /// --accept-data-loss
@@ -54,6 +54,7 @@ pub struct RepairForestArgs {
 impl RepairForestArgs {
     pub(super) async fn run(&self, opened: OpenedForest, cx: &CliCommandContext<'_>) -> CommandResult {
         let OpenedForest { provider, record, .. } = &opened;
+        self.options.binaries.require_machines_apply(provider.kind())?;
         let open = async || {
             let mut change = Change::open(provider, &record.id, cx, self.options.clone()).await?;
             change.target.resolves_fork = true;
@@ -76,6 +77,8 @@ impl RepairForestArgs {
         }
         let mut report = if self.cancel {
             change.target.cancel_all(&change.observed)?;
+            change.read_named_binaries().await?;
+            change.named = self.options.binaries.clone();
             change.run().await?
         } else {
             self.repair(change).await?
@@ -90,6 +93,10 @@ impl RepairForestArgs {
         let record = change.executor.forest.record.clone();
         let options = change.executor.options.clone();
         let is_complete = change.repair().await?;
+        // A second plan may still need the binaries. The inspection has already assigned each machine to a member.
+        if is_complete {
+            change.named = NodeBinaryAndMachineArgs { machines: Vec::new(), ..options.binaries.clone() };
+        }
         let was_working = change.are_all_nodes_working();
         if was_working || change.reports_consumer_ahead() {
             for gap in change.readable_gaps().await {
@@ -208,12 +215,8 @@ impl Change<'_> {
         })
     }
 
-    /// Makes this change a repair. Returns `false` if it needs a second plan, after the nodes have been started.
-    pub(super) async fn repair(&mut self) -> Result<bool, CliError> {
-        // A repair that cannot see an unfinished rescue would start the nodes that it has given up.
-        self.executor.forest.provider.registry_client().require_unsealed(&self.observed.document)?;
-        self.target.resolves_fork = true;
-        self.inspect_machines().await?;
+    /// Supplies the binaries on the command line to an upgrade that is resumed or taken back.
+    async fn read_named_binaries(&mut self) -> Result<(), CliError> {
         let Executor { forest, options, inputs, cx, .. } = &mut self.executor;
         let agent = options.binaries.agent_binary.as_deref();
         let mut engine = options.binaries.named_engine().map(|(_, location)| location);
@@ -226,6 +229,16 @@ impl Change<'_> {
                     .await?,
             );
         }
+        Ok(())
+    }
+
+    /// Makes this change a repair. Returns `false` if it needs a second plan, after the nodes have been started.
+    pub(super) async fn repair(&mut self) -> Result<bool, CliError> {
+        // A repair that cannot see an unfinished rescue would start the nodes that it has given up.
+        self.executor.forest.provider.registry_client().require_unsealed(&self.observed.document)?;
+        self.target.resolves_fork = true;
+        self.inspect_machines().await?;
+        self.read_named_binaries().await?;
         let is_complete = self.target.resume_all(&self.observed)?;
         self.target.summary.notes.extend(describe_pending_removals(&self.observed));
         if !is_complete {

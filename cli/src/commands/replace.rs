@@ -25,7 +25,9 @@ pub struct ReplaceNodeArgs {
 
 impl ReplaceNodeArgs {
     pub(super) async fn run(&self, opened: OpenedForest, cx: &CliCommandContext<'_>) -> CommandResult {
+        self.options.binaries.require_machines_apply(opened.provider.kind())?;
         let mut change = Change::open(&opened.provider, &opened.record.id, cx, self.options.clone()).await?;
+        change.named = self.options.binaries.clone();
         change.target.replace_member(&change.observed.resolve(&self.node)?, &change.observed)?;
         Ok(change.run().await?.into_result())
     }

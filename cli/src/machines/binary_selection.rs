@@ -6,6 +6,8 @@
 use std::path::PathBuf;
 
 use forest_core::binary::EngineKind;
+use forest_core::binary_location::BinaryLocation;
+use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 
@@ -90,12 +92,12 @@ impl BinarySelection<'_> {
                         || location.as_path().is_some_and(|path| artifact.matches_file(path))
                         || !self.has_copy(artifact, cache).await? =>
                 {
-                    set.insert(BinaryWithSource::from_location(role, &location, &self.platform, env, ui).await?, ui);
+                    set.insert(
+                        BinaryWithSource::from_location(role, &location, &self.platform, env, ui).await?,
+                        ui,
+                    );
                 }
-                Some(location) => ui.print_info(&format!(
-                    "note: {location} is not used, because forest {forest} runs {}; `morpheus upgrade` changes that",
-                    artifact.file
-                )),
+                Some(location) => return Err(ignored_binary_error(forest, &location, artifact)),
                 None if self.has_copy(artifact, cache).await? => {}
                 None => set.insert(self.search_by_digest(role, artifact, cache).await?, ui),
             }
@@ -132,6 +134,19 @@ impl BinarySelection<'_> {
         }
         Err(missing_binary_error(self.record, role, artifact, cache))
     }
+}
+
+/// Returns the error for a `named` binary that no node would get, because the forest keeps its `signed` one.
+pub(crate) fn ignored_binary_error(
+    forest: &ForestId,
+    named: &BinaryLocation,
+    signed: &ShareArtifactRef,
+) -> CliError {
+    CliError::usage(format!(
+        "{named} would be ignored, because forest {forest} runs {}; nothing was changed; omit it; \
+         `morpheus upgrade` changes a forest's binaries",
+        signed.file
+    ))
 }
 
 /// Returns the error for a signed binary of which no copy is left. Only the cache works for every command, because

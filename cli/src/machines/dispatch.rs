@@ -113,7 +113,7 @@ pub(crate) async fn check_setup(
     selected_area: Option<SetupCheckArea>,
     fix: bool,
     cx: &CliCommandContext<'_>,
-) -> CliCommandResult {
+) -> Result<CliCommandResult, CliError> {
     let CliCommandContext { config_path, env, .. } = *cx;
     let mut checks = SetupCheckCollector::new(config_path, env);
     let is_selected = |area| selected_area.is_none_or(|selected_area| selected_area == area);
@@ -136,7 +136,13 @@ pub(crate) async fn check_setup(
                 && path.is_some_and(|path| !matches!(config::load_api_token(&path, env), Ok(None)))
     };
     let provider = config.as_ref().and_then(|config| config.provider);
-    if provider.map_or_else(has_api_token, |provider| provider == MachineProviderKind::Hetzner) {
+    let is_cloud = provider.map_or_else(has_api_token, |provider| provider == MachineProviderKind::Hetzner);
+    if fix && !(is_cloud && is_selected(SetupCheckArea::Storage)) {
+        return Err(CliError::usage(
+            "--fix applies only to the part `storage` of a configuration for Hetzner Cloud; omit it",
+        ));
+    }
+    if is_cloud {
         hetzner::check::check_setup(&mut checks, is_selected, fix).await;
     } else {
         ssh::check::check_setup(&mut checks, is_selected, cx);
@@ -144,7 +150,7 @@ pub(crate) async fn check_setup(
     if is_selected(SetupCheckArea::Storage) {
         ssh::check::check_built_in_shares(&mut checks, cx);
     }
-    checks.into_output()
+    Ok(checks.into_output())
 }
 
 /// Waits until the configured share accepts the account that was just created for it.

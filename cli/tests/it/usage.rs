@@ -239,3 +239,38 @@ fn upgrade_refuses_contradictory_or_incomplete_choices_of_binaries() {
     // Valid options get as far as the lookup of the forest.
     home.run(&["upgrade", "grove", "--engine-version", "2.12.8", "--downgrade"]).assert_exit_code(3);
 }
+
+#[test]
+fn option_that_would_be_ignored_is_a_usage_error() {
+    let home = TempHome::new();
+    home.run_plant(&["--name", "grove"]).assert_exit_code(0);
+    std::fs::write(home.path().join("grove.yaml"), "name: grove").unwrap();
+    let other_server = home.path().join("other-server");
+    std::fs::copy(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fake-nats-server"), &other_server).unwrap();
+    std::fs::write(&other_server, std::fs::read_to_string(&other_server).unwrap() + "\n").unwrap();
+
+    for (line, ignored) in [
+        ("grow grove --nodes 1 --machine spare", "--machine"),
+        ("grow grove --auto --machine spare", "--machine"),
+        ("grow grove --nodes 1 --max-nodes 1", "--max-nodes"),
+        ("grow grove --nodes 1 --cooldown 1h", "--cooldown"),
+        ("grow grove --nodes 1 --threshold 50", "--threshold"),
+        ("grow grove --nodes 1 --engine-binary other-server", "other-server"),
+        ("grow grove --engine-binary other-server", "--engine-binary"),
+        ("node replace grove grove-node-1 --machine spare", "--machine"),
+        ("node repair grove --machine spare", "--machine"),
+        ("node repair grove --engine-binary other-server", "other-server"),
+        ("node repair grove --standby-binary other-server", "--standby-binary"),
+        ("apply -f grove.yaml --agent-binary /bin/true", "/bin/true"),
+        ("user add grove shop --no-publish --deny-publish a", "--deny-publish"),
+        ("user add grove shop --no-subscribe --deny-subscribe a", "--deny-subscribe"),
+        ("config check ssh --fix", "--fix"),
+    ] {
+        let output = home.run(&line.split(' ').collect::<Vec<_>>());
+        assert!(output.code == Some(2) && output.stderr.contains(ignored), "{line}: {output:?}");
+    }
+
+    // A script may repeat the binary with which it has planted the forest.
+    let mut apply = home.command(&["apply", "-f", "grove.yaml", "--dry-run", "--agent-binary"]);
+    run_command(apply.arg(fake_agent_path())).assert_exit_code(0);
+}

@@ -1,5 +1,6 @@
 //! `morpheus backup restore`: restores streams, into a forest that is recreated first if it was lost.
 
+mod ignored_options;
 mod recreate;
 
 use std::collections::BTreeSet;
@@ -198,8 +199,13 @@ impl RestoreOperation<'_> {
     }
 
     async fn run(&self, opened: OpenedForest, cx: &CliCommandContext<'_>) -> CommandResult {
-        let options = ExecutionOptions::with_dry_run(self.args.dry_run);
-        self.run_with(Change::open(&opened.provider, &opened.record.id, cx, options).await?).await
+        let options = ExecutionOptions {
+            timeout: self.args.recreate.timeout,
+            ..ExecutionOptions::with_dry_run(self.args.dry_run)
+        };
+        let change = Change::open(&opened.provider, &opened.record.id, cx, options).await?;
+        self.require_options_apply(&change)?;
+        self.run_with(change).await
     }
 
     /// Adds the restore to `change`, and runs it.
@@ -214,6 +220,7 @@ impl RestoreOperation<'_> {
             (false, true) => ClosedPorts::Mqtt,
             (false, false) => ClosedPorts::None,
         };
+        change.named = self.args.recreate.binaries.clone();
         change.executor.inputs.backup = Some(Rc::clone(&self.backup));
         change.target.tasks.push(Task::Restore(BackupRestore {
             backup: backup.id.clone(),

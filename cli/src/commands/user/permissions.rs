@@ -67,10 +67,10 @@ struct GrantArgs {
     #[arg(long, value_name = "STORE=ACCESS", value_parser = parse_bucket_grant)]
     objects: Vec<(String, BucketAccess)>,
     /// Clear the subjects that the user may publish to
-    #[arg(long, conflicts_with = "publish")]
+    #[arg(long, conflicts_with_all = ["publish", "deny_publish"])]
     no_publish: bool,
     /// Clear the subjects that the user may subscribe to
-    #[arg(long, conflicts_with = "subscribe")]
+    #[arg(long, conflicts_with_all = ["subscribe", "deny_subscribe"])]
     no_subscribe: bool,
     /// Clear the inbox prefixes that the user may reply to
     #[arg(long, conflicts_with = "respond")]

@@ -78,6 +78,12 @@ pub(crate) fn nodes_in_inventory(document: &ForestDocument) -> Result<Vec<NodeId
     Ok(deployment::section::<SshMachineInventory>(document)?.machines.into_keys().collect())
 }
 
+/// Returns the ssh destinations of the machines in the inventory of `document`.
+pub(crate) fn signed_destinations(document: &ForestDocument) -> Result<Vec<String>, CliError> {
+    let inventory: SshMachineInventory = deployment::section(document)?;
+    Ok(inventory.machines.into_values().map(|machine| machine.destination).collect())
+}
+
 /// Returns the addresses at which the other nodes may reach `node`, the most likely first.
 pub(crate) fn signed_addresses(document: &ForestDocument, node: &NodeId) -> Vec<IpAddr> {
     let mut inventory: SshMachineInventory = deployment::section(document).unwrap_or_default();

@@ -40,7 +40,7 @@ use crate::share::registry_client::RegistryClient;
 use crate::transport::probe::NodeProbeHttpClient;
 
 pub(super) use self::inventory::nodes_in_inventory;
-pub(crate) use self::inventory::{describe_signed_machines, signed_addresses};
+pub(crate) use self::inventory::{describe_signed_machines, signed_addresses, signed_destinations};
 pub(super) use self::provider::unreachable_hint;
 
 /// The way in which nodes access the registry.

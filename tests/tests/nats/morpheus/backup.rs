@@ -34,6 +34,12 @@ fn backup_is_encrypted_and_restores_and_a_wrong_key_or_damaged_file_changes_no_s
 
     let restore = |flags: &[&str]| cli.run(&[&["backup", "restore", "grove", "--from"], flags].concat());
     assert_failure(restore(&["latest"]), "restore_refused");
+    for option in
+        ["--machine=spare", "--engine-binary=server", "--file=forest.yaml", "--new-ca", "--new-user-keys"]
+    {
+        let message = assert_failure(restore(&["latest", option]), "usage");
+        assert!(message.contains("would be ignored") && !message.contains("--overwrite"), "{message}");
+    }
     let wrong_key = cli.state.path().join("wrong.key");
     std::fs::write(&wrong_key, BackupIdentity::generate().to_secret().expose()).unwrap();
     assert_failure(

@@ -17,14 +17,12 @@ use crate::common::backup::{
 use crate::common::cli_host::{LocalForestCliFixture, kill_matching};
 
 fn restore_latest(cli: &LocalForestCliFixture, forest: &str, flags: &[&str]) -> (Option<i32>, Value) {
-    let engine = cli.engine.to_str().unwrap();
-    cli.run(
-        &[
-            &["backup", "restore", forest, "--from", "latest", "--engine-binary", engine, "--timeout", "5m"],
-            flags,
-        ]
-        .concat(),
-    )
+    let mut args = vec!["backup", "restore", forest, "--from", "latest", "--timeout", "5m"];
+    if cli.run_ok(&["list"])["forests"] == json!([]) {
+        args.extend(["--engine-binary", cli.engine.to_str().unwrap()]);
+    }
+    args.extend(flags);
+    cli.run(&args)
 }
 
 #[track_caller]
@@ -170,6 +168,14 @@ fn recreation_from_a_damaged_backup_leads_to_the_newest_one_without_that_range()
     cli.run_ok(&["teardown", "grove"]);
 
     let advice = assert_failure(restore_latest(&cli, "grove", &[]), "backup_corrupt");
+
+    // The forest is planted by now. The same command line resumes its recreation, but a changed one does not.
+    assert_failure(
+        restore_latest(&cli, "grove", &["--engine-binary", cli.engine.to_str().unwrap()]),
+        "backup_corrupt",
+    );
+    assert_failure(restore_latest(&cli, "grove", &["--new-ca"]), "usage");
+    assert_failure(restore_latest(&cli, "grove", &["--agent-binary", "/bin/true"]), "usage");
 
     assert_eq!(follow_advice(&cli, &advice), [intact["backup"].clone()], "{advice}");
     let client = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));

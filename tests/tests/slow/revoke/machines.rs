@@ -27,6 +27,8 @@ fn revocation_covers_dropped_secrets_and_a_former_machine_even_in_a_recreated_fo
     run_plant(&machines, "plant ssh m1 --name grove --yes").assert_exit_code(0);
     add_message(&connect_to_node(&machines, 1), "kept", 1, "before");
     set_and_unset("NEVER_SEEN");
+    let surplus = run("grow grove --nodes 1 --machine m2 --machine spare").assert_exit_code(2);
+    assert!(surplus.stdout.contains("spare"), "{surplus:?}");
     run("grow grove --nodes 1 --machine m2").assert_exit_code(0);
     set_and_unset("ONCE_SEEN");
     run("backup create grove --to ./earlier").assert_exit_code(0);

@@ -67,9 +67,6 @@ pub(super) async fn recreate_if_lost(
         || dispatch::find_forest(&args.forest.id, cx)?
             .is_some_and(|forest| forest.lifecycle_status() != Some(ForestLifecycleStatus::Provisioning))
     {
-        if args.recreate.new_ca || args.recreate.new_user_keys {
-            cx.ui.print_info("--new-ca and --new-user-keys are ignored, because a restore never changes an existing forest's identity");
-        }
         return Ok(None);
     }
     let document = read_unsealed_document(backup, cx)?;
@@ -81,6 +78,7 @@ pub(super) async fn recreate_if_lost(
         );
         return Err(CliError::new(Reason::NotSupported, message));
     };
+    args.recreate.binaries.require_machines_apply(Some(kind))?;
     let provider = &dispatch::open_provider(kind, &args.forest.id, load_config(cx)?.engine, cx)?;
     let RestoreBackupArgs { forest, recreate, dry_run, .. } = args;
     let mut spec = document.spec.clone();
@@ -89,7 +87,7 @@ pub(super) async fn recreate_if_lost(
     let mut binaries = recreate.binaries.clone();
     if binaries.machines.is_empty() {
         binaries.machines.clone_from(&spec.machines);
-    } else if spec.provider == Some(MachineProviderKind::Ssh) {
+    } else {
         spec.machines.clone_from(&binaries.machines);
         spec.nodes = None;
     }
@@ -122,6 +120,9 @@ pub(super) async fn recreate_if_lost(
     change.plant(spec, &inputs).await?;
     if recreate.new_user_keys {
         change.target.document.user_credentials.retain(|_, credentials| credentials.generated_key.is_none());
+    }
+    if !change.executor.is_new {
+        restore.require_same_choices(&change, &document)?;
     }
     let notes = recreation_notes(&document, &change.target.document, backup);
     change.target.summary.notes.extend(notes);
@@ -183,7 +184,7 @@ fn keep_roots(
     Ok(())
 }
 
-fn read_unsealed_document(
+pub(super) fn read_unsealed_document(
     backup: &OpenedBackup,
     cx: &CliCommandContext<'_>,
 ) -> Result<ForestDocument, CliError> {

@@ -2,7 +2,7 @@
 // which imports version 2 or 3 of the client as `nats`. The variables are those of presets.py.
 // Usage: node --input-type=module --eval CODE TIMEOUT_SECONDS STEP...
 import assert from "node:assert";
-import { jetstream } from "@nats-io/jetstream";
+import { jetstream as openJetStream } from "@nats-io/jetstream";
 import { Kvm } from "@nats-io/kv";
 import { Objm } from "@nats-io/obj";
 import WebSocket from "ws";
@@ -27,7 +27,7 @@ function connectTo(servers) {
 
 const client = await (url ? connectTo(url) : connect());
 const isVersion2 = "jetstream" in client;
-const js = isVersion2 ? client.jetstream({ timeout, domain }) : jetstream(client, { timeout, domain });
+const js = isVersion2 ? client.jetstream({ timeout, domain }) : openJetStream(client, { timeout, domain });
 const openBucket = (name) => (isVersion2 ? js.views.kv(name, { bindOnly: true }) : new Kvm(js).open(name));
 const openStore = (name) => (isVersion2 ? js.views.os(name) : new Objm(js).open(name));
 

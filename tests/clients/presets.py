@@ -73,7 +73,7 @@ async def connect_to(url):
 
 async def main(steps):
     url = os.getenv("URL")
-    client = await (connect_to(url) if url else connect())  # noqa: F821 (the snippet defines it)
+    client = await (connect_to(url) if url else snippet["connect"]())
     for step in steps:
         try:
             await globals()[step](client.jetstream(timeout=timeout, domain=os.getenv("DOMAIN")))
@@ -86,6 +86,7 @@ async def main(steps):
     await client.close()
 
 
-exec(sys.argv[1])
+snippet = {"__name__": "app"}
+exec(sys.argv[1], snippet)
 timeout = float(sys.argv[2])
 asyncio.run(main(sys.argv[3:]))

@@ -32,7 +32,7 @@ use crate::commands::user::output::{
     UserAddOutput, UserDetails, UserFromOutput, UserListEntry, UserListOutput, UserShowOutput,
 };
 use crate::commands::user::permissions::UserSpecArgs;
-use crate::commands::user::snippets::{ConnectionSnippets, SnippetLanguage};
+use crate::commands::user::snippets::{ConnectionSnippets, SnippetConnection, SnippetLanguage};
 use crate::error::CliError;
 use crate::execute::{ExecutionOptions, Executor};
 use crate::host::environment::EnvironmentVariables;
@@ -62,7 +62,7 @@ pub enum UserCommand {
         /// Name of the user
         #[arg(value_name = "NAME")]
         user: NatsUserName,
-        /// Print only the code that connects as the user, in this language
+        /// Print only a program that connects, publishes and consumes as the user, in this language
         #[arg(long, value_name = "LANGUAGE")]
         code: Option<SnippetLanguage>,
     },
@@ -472,7 +472,12 @@ async fn show_user(
         .as_ref()
         .ok()
         .filter(|_| user.spec.may_use(UserProtocol::Nats))
-        .map(|connection| ConnectionSnippets::new(connection, &clients, &user));
+        .map(|connection| SnippetConnection {
+            servers: connection.servers_for_code(&clients),
+            ca_file: connection.ca_file.as_deref(),
+            key_file: connection.key_file.as_deref(),
+        })
+        .map(|connection| ConnectionSnippets::new(&connection, &user, &document.spec));
     match (language, &snippets) {
         (Some(language), Some(snippets)) => {
             lines = vec![snippets.render(language)];

@@ -29,7 +29,13 @@ const SYSTEM_TEST_PACKAGES: &[&str] = &[
 ];
 const WEBDAV_SERVER_PACKAGES: &[&str] =
     &["libnginx-mod-http-dav-ext", "lighttpd-mod-webdav", "nginx", "python3-pip", "rclone"];
-const REAL_CLIENT_PACKAGES: &[&str] = &["mosquitto-clients", "python3-aiohttp", "python3-nacl"];
+const REAL_CLIENT_PACKAGES: &[&str] = &[
+    "golang-github-nats-io-go-nats-dev",
+    "golang-go",
+    "mosquitto-clients",
+    "python3-aiohttp",
+    "python3-nacl",
+];
 
 /// The set of tests behind one `make` target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]

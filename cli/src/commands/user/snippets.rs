@@ -1,19 +1,23 @@
-//! The code with which an application connects as a user, in each supported language. This module does no I/O.
+//! The program with which a user connects, publishes and consumes, in each supported language. This module does no I/O.
 //!
-//! Every snippet sets what the libraries' defaults get wrong in production. A limited user receives no reply without its
-//! inbox prefix. A client that pings every two minutes stays on a dead node for that long, and most give up reconnecting.
+//! The sources are in `cli/examples/application/`, and set what the libraries' defaults get wrong in production. A limited
+//! user receives no reply without its inbox prefix. A client that pings every two minutes stays on a dead node for that
+//! long, and most give up reconnecting. A worker of nats.js 3.4 stalls for 40 s or more when its consumer's leader changes.
+
+mod template;
+#[cfg(test)]
+mod tests;
+mod workload;
 
 use std::path::Path;
 
-use forest_core::signed_document::{ExternalClientSettings, ExternalNatsUser};
+use forest_core::signed_document::ExternalNatsUser;
+use forest_core::spec::ForestSpec;
 use schemars::JsonSchema;
 use serde::Serialize;
-use serde_json::json;
 
-use super::connection::ConnectionDetails;
-
-/// Seconds between a client's pings. It gives a server up after two of them without a response.
-const PING_INTERVAL_SECONDS: u32 = 5;
+use self::template::{Condition, TemplateInputs};
+use self::workload::Workload;
 
 /// A language for which there is a snippet.
 #[derive(Debug, Clone, Copy, clap::ValueEnum)]
@@ -24,184 +28,104 @@ pub enum SnippetLanguage {
     Rust,
 }
 
-/// A function `connect` in each language, which returns a client of the user.
+/// A program in each language. It has the function `connect`, and `publish` and `work` if the user's permissions allow them.
 #[derive(Debug, Serialize, JsonSchema)]
 pub struct ConnectionSnippets {
     /// Python, with `nats-py[nkeys]`.
     python: String,
-    /// An ECMAScript module for Node.js, with `@nats-io/transport-node`.
+    /// An ECMAScript module for Node.js, with `@nats-io/transport-node` and `@nats-io/jetstream`.
     javascript: String,
     /// Go, with `github.com/nats-io/nats.go`.
     go: String,
-    /// Rust, with `async-nats` and its `nkeys` feature.
+    /// Rust, with `async-nats`, `futures`, `rand` and `tokio`.
     rust: String,
 }
 
-/// The secret with which a snippet logs in.
-enum SnippetLogin<'a> {
-    /// The path as a string literal.
-    SeedFile(String),
-    /// The user's name as a string literal, and the bare name of the environment variable with its password.
-    Password(String, &'a str),
-}
-
-/// The values that a snippet contains, as string literals.
-struct SnippetInputs<'a> {
+/// The URLs and files with which a program connects.
+pub(super) struct SnippetConnection<'a> {
     /// Comma-separated URLs.
-    servers: String,
+    pub(super) servers: &'a str,
     /// The CA certificate, or `None` if operating systems trust the servers.
-    ca_file: Option<String>,
-    login: SnippetLogin<'a>,
-    inbox: String,
+    pub(super) ca_file: Option<&'a Path>,
+    /// The user's seed, or `None` if this machine has none.
+    pub(super) key_file: Option<&'a Path>,
 }
 
 impl ConnectionSnippets {
-    /// Returns the code that connects as `user`. Without a seed here or a password, it expects the seed in `NAME.nk`.
+    /// Returns the programs of `user`. Without a seed here or a password, they expect the seed in `NAME.nk`.
     pub(super) fn new(
-        connection: &ConnectionDetails,
-        clients: &ExternalClientSettings,
+        connection: &SnippetConnection<'_>,
         user: &ExternalNatsUser,
+        spec: &ForestSpec,
     ) -> Self {
-        let login = match (&connection.key_file, user.spec.password_variable()) {
-            (Some(path), _) => SnippetLogin::SeedFile(path_literal(path)),
-            (None, Some(variable)) => SnippetLogin::Password(literal(user.name.as_str()), variable),
-            (None, None) => SnippetLogin::SeedFile(literal(&format!("{}.nk", user.name))),
-        };
-        let inputs = SnippetInputs {
-            servers: literal(connection.servers_for_code(clients)),
-            ca_file: connection.ca_file.as_deref().map(path_literal),
-            login,
-            inbox: literal(user.inbox().as_str()),
-        };
+        let mut inputs = TemplateInputs::default();
+        add_connection(&mut inputs, connection, user);
+        add_workload(&mut inputs, &Workload::of(user, spec));
+
         Self {
-            python: inputs.python(),
-            javascript: inputs.javascript(),
-            go: inputs.go(),
-            rust: inputs.rust(),
+            python: inputs.render(include_str!("../../../examples/application/app.py")),
+            javascript: inputs.render(include_str!("../../../examples/application/app.mjs")),
+            go: inputs.render(include_str!("../../../examples/application/main.go")),
+            rust: inputs.render(include_str!("../../../examples/application/main.rs")),
         }
     }
 
-    /// Renders the snippet in `language`, below a comment that names its library.
+    /// Returns the program in `language`, without its final line break.
     pub(super) fn render(&self, language: SnippetLanguage) -> String {
-        let (heading, code) = match language {
-            SnippetLanguage::Python => ("# Python, with nats-py[nkeys]", &self.python),
-            SnippetLanguage::Javascript => ("// Node.js, with @nats-io/transport-node", &self.javascript),
-            SnippetLanguage::Go => ("// Go, with nats.go", &self.go),
-            SnippetLanguage::Rust => ("// Rust, with async-nats", &self.rust),
+        let code = match language {
+            SnippetLanguage::Python => &self.python,
+            SnippetLanguage::Javascript => &self.javascript,
+            SnippetLanguage::Go => &self.go,
+            SnippetLanguage::Rust => &self.rust,
         };
-        format!("{heading}\n{}", code.trim_end())
+        // Text output turns a tab into a single space, which would hide the indentation of Go.
+        code.trim_end().replace('\t', "    ")
     }
 }
 
-/// Returns `text` as a string literal, which is the same in all four languages.
-fn literal(text: &str) -> String {
-    json!(text).to_string()
+fn add_connection(inputs: &mut TemplateInputs, connection: &SnippetConnection<'_>, user: &ExternalNatsUser) {
+    inputs.replace("tls://nats.example.org:4224", connection.servers);
+    inputs.replace("_INBOX_shop", user.inbox().as_str());
+
+    match connection.ca_file {
+        Some(path) => {
+            inputs.enable(Condition::PrivateCa);
+            inputs.replace("ca.pem", &path.to_string_lossy());
+        }
+        None => inputs.enable(Condition::PublicCa),
+    }
+
+    match (connection.key_file, user.spec.password_variable()) {
+        (Some(path), _) => {
+            inputs.enable(Condition::Key);
+            inputs.replace("shop.nk", &path.to_string_lossy());
+        }
+        (None, Some(variable)) => {
+            inputs.enable(Condition::Password);
+            inputs.replace("shop", user.name.as_str());
+            inputs.replace("SHOP_PASSWORD", variable);
+        }
+        (None, None) => {
+            inputs.enable(Condition::Key);
+            inputs.replace("shop.nk", &format!("{}.nk", user.name));
+        }
+    }
 }
 
-fn path_literal(path: &Path) -> String {
-    literal(&path.to_string_lossy())
-}
-
-impl SnippetInputs<'_> {
-    fn python(&self) -> String {
-        let Self { servers, ca_file, login, inbox } = self;
-        let ca = ca_file.as_ref().map(|path| format!("cafile={path}")).unwrap_or_default();
-        let (imports, login) = match login {
-            SnippetLogin::SeedFile(path) => ("asyncio, ssl, nats", format!("nkeys_seed={path}")),
-            SnippetLogin::Password(user, variable) => {
-                ("asyncio, os, ssl, nats", format!("user={user}, password=os.environ[{}]", literal(variable)))
-            }
-        };
-        format!(
-            r#"import {imports}
-
-# Otherwise asyncio waits 30 seconds for a dead server before the client can try another.
-asyncio.constants.SSL_SHUTDOWN_TIMEOUT = 1
-
-async def connect():
-    return await nats.connect(
-        {servers}.split(","),
-        tls=ssl.create_default_context({ca}),
-        {login},
-        inbox_prefix={inbox},
-        ping_interval={PING_INTERVAL_SECONDS}, max_outstanding_pings=2, max_reconnect_attempts=-1,
-    )
-"#
-        )
+fn add_workload(inputs: &mut TemplateInputs, workload: &Workload) {
+    if let Some(subject) = &workload.subject {
+        inputs.enable(Condition::Jetstream);
+        inputs.enable(Condition::Publisher);
+        inputs.replace("orders.example", &subject.name);
+        if !subject.has_declared_stream {
+            inputs.enable(Condition::Undeclared);
+        }
     }
 
-    fn javascript(&self) -> String {
-        let Self { servers, ca_file, login, inbox } = self;
-        let ca = ca_file.as_ref().map(|path| format!(" caFile: {path} ")).unwrap_or_default();
-        let (imports, login) = match login {
-            SnippetLogin::SeedFile(path) => (
-                "import fs from \"node:fs\";\n",
-                format!(
-                    r#"authenticator: nats.nkeyAuthenticator(Buffer.from(fs.readFileSync({path}, "utf8").trim()))"#
-                ),
-            ),
-            SnippetLogin::Password(user, variable) => {
-                ("", format!("user: {user}, pass: process.env.{variable}"))
-            }
-        };
-        format!(
-            r#"{imports}import * as nats from "@nats-io/transport-node";
-
-const connect = () => nats.connect({{
-  servers: {servers}.split(","),
-  tls: {{{ca}}},
-  {login},
-  inboxPrefix: {inbox},
-  timeout: 3000, pingInterval: {PING_INTERVAL_SECONDS}000, maxPingOut: 2, maxReconnectAttempts: -1,
-}});
-"#
-        )
-    }
-
-    fn go(&self) -> String {
-        let Self { servers, ca_file, login, inbox } = self;
-        let ca = ca_file.as_ref().map(|path| format!(" nats.RootCAs({path}),")).unwrap_or_default();
-        let login = match login {
-            SnippetLogin::SeedFile(path) => format!(
-                "login, err := nats.NkeyOptionFromSeed({path})\n    if err != nil {{\n        return nil, err\n    }}"
-            ),
-            SnippetLogin::Password(user, variable) => {
-                format!("login := nats.UserInfo({user}, os.Getenv({}))", literal(variable))
-            }
-        };
-        format!(
-            r"func connect() (*nats.Conn, error) {{
-    {login}
-    return nats.Connect({servers},
-        login,{ca}
-        nats.CustomInboxPrefix({inbox}),
-        nats.PingInterval({PING_INTERVAL_SECONDS}*time.Second), nats.MaxPingsOutstanding(2), nats.MaxReconnects(-1))
-}}
-"
-        )
-    }
-
-    fn rust(&self) -> String {
-        let Self { servers, ca_file, login, inbox } = self;
-        let ca = ca_file.as_ref().map(|path| format!("\n        .add_root_certificates({path}.into())"));
-        let ca = ca.unwrap_or_default();
-        let login = match login {
-            SnippetLogin::SeedFile(path) => {
-                format!("with_nkey(std::fs::read_to_string({path})?.trim().to_owned())")
-            }
-            SnippetLogin::Password(user, variable) => {
-                format!("with_user_and_password({user}.into(), std::env::var({})?)", literal(variable))
-            }
-        };
-        format!(
-            r"async fn connect() -> Result<async_nats::Client, async_nats::Error> {{
-    let servers = {servers}.split(',').map(str::parse);
-    let options = async_nats::ConnectOptions::{login}{ca}
-        .custom_inbox_prefix({inbox})
-        .ping_interval(std::time::Duration::from_secs({PING_INTERVAL_SECONDS}));
-    Ok(options.connect(servers.collect::<Result<Vec<async_nats::ServerAddr>, _>>()?).await?)
-}}
-"
-        )
+    if let Some(grant) = &workload.consumer {
+        inputs.enable(Condition::Jetstream);
+        inputs.enable(Condition::Worker);
+        inputs.replace("ORDERS", &grant.stream);
+        inputs.replace("billing", &grant.consumer);
     }
 }

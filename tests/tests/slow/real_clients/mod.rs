@@ -2,6 +2,7 @@
 //!
 //! `make test-full FILTER=real_clients` installs them.
 
+mod application;
 mod documentation;
 mod presets;
 mod programs;

@@ -115,6 +115,7 @@ pub(crate) fn plan(target: &Target, observed: &ObservedForest) -> Result<Plan, C
     planner.move_share()?;
     planner.check_majority()?;
     planner.note_silent_nodes();
+    planner.note_leader_changes();
     Ok(planner.plan)
 }
 
@@ -142,6 +143,24 @@ impl Planner<'_> {
                 format_node_list(&silent),
                 observed.document.forest
             ));
+        }
+    }
+
+    fn note_leader_changes(&mut self) {
+        // A new forest has no clients yet, and a single node has no other to which a leader could move.
+        if self.target.is_planting() || self.plan.document.membership.members.len() < 2 {
+            return;
+        }
+
+        let changes_leaders = |operation: &Operation| {
+            steps::moves_leaders(operation)
+                || matches!(operation, Operation::RemoveNodes(_) | Operation::Task(task::Task::Rebalance))
+        };
+        if self.plan.operations.iter().any(changes_leaders) {
+            self.note(
+                "leaders of streams and consumers will change, so publishers must retry and workers may pause; see \
+                 \"Keep working during maintenance\" in docs/guides/clients.md",
+            );
         }
     }
 

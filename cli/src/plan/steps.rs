@@ -101,7 +101,7 @@ impl Plan {
     }
 }
 
-fn moves_leaders(operation: &Operation) -> bool {
+pub(super) fn moves_leaders(operation: &Operation) -> bool {
     match operation {
         Operation::Roll(roll) => !roll.restarted.is_empty(),
         Operation::StartNodes(start) => !start.joining.is_empty(),

@@ -230,7 +230,7 @@ impl PlanSummary {
             lines.push(format!("and {rest} more streams, buckets or consumers to {action}, which -v lists"));
         }
         lines.extend(self.new_servers.as_ref().map(PlannedServerOrder::render));
-        // These actions interrupt streams by their nature, so the plan must not say that none is affected.
+        // These actions interrupt streams by their nature, so the plan must not say that none goes offline.
         let interrupts = self.has_any(&[ChangeAction::Stop, ChangeAction::Move]);
         lines.extend(
             self.streams

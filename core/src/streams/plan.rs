@@ -293,7 +293,7 @@ impl DataSafetyPlan {
     #[must_use]
     pub fn render_summary(&self, max_names: usize) -> String {
         if self.is_empty() {
-            return "no stream or consumer is affected".to_owned();
+            return "no stream or consumer loses data or goes offline".to_owned();
         }
         let mut lines: Vec<String> = self.describe_unreadable().into_iter().collect();
         for effects in self.effects.chunk_by(|first, second| first.kind == second.kind) {

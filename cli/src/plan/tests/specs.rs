@@ -88,6 +88,20 @@ fn protocols_need_a_user_but_host_names_do_not() {
 }
 
 #[test]
+fn plan_says_when_leaders_will_change() {
+    for (nodes, keys, is_expected) in [
+        (3, "jetstream: { sync: 2m }", true),
+        (2, "nodes: 1", true),
+        (1, "nodes: 3", true),
+        (1, "jetstream: { sync: 2m }", false),
+        (3, "clients: { hostnames: [example.org] }", false),
+    ] {
+        let text = plan(&ModelForest::of(nodes), keys).unwrap().summary.render("grove");
+        assert_eq!(text.contains("leaders of streams and consumers will change"), is_expected, "{text}");
+    }
+}
+
+#[test]
 fn fewer_nodes_remove_unreachable_ones_and_then_the_newest() {
     assert_eq!(stages(&ModelForest::of(10).with_power(2, Power::Dead), "nodes: 8"), "removing 2, 10");
 }

@@ -105,6 +105,7 @@ alerts: tools ## check the Prometheus alert rules against a real forest with inj
 
 bench: require-linux ## run the benchmarks in a release build (BENCH=NAME selects one; FOREST_BEFORE=DIR compares with another build)
 	@tools/install.sh bench
+	$(if $(filter lifecycle%,$(or $(BENCH),lifecycle)),@tools/install.sh clients)
 	cargo build --locked --release --workspace --all-features
 	target/release/xtask tools
 	PATH="$(CURDIR)/.tools/bench:$$PATH" target/release/bench $(BENCH)

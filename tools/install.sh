@@ -5,7 +5,7 @@
 #
 #   tools/install.sh bench       monit and the Prometheus node exporter, which `make bench` compares with
 #   tools/install.sh book        mdBook, for `make book`
-#   tools/install.sh clients     the Node.js and Python NATS clients, for `make test-full`
+#   tools/install.sh clients     the Node.js and Python NATS clients, for `make test-full` and `make bench`
 #   tools/install.sh deny        cargo-deny, for `make deny`
 #   tools/install.sh nats-py     the Python NATS client, for tools/nats-py.sh
 #   tools/install.sh packages    cargo-cyclonedx (compiled, which takes minutes), for `make dist`

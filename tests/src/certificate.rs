@@ -46,8 +46,16 @@ impl ExternalCa {
     /// # Panics
     /// Panics if the name is invalid or a file cannot be written.
     pub fn issue(&self, hostname: &str, remaining_days: u32) {
+        self.issue_for_all(vec![hostname.to_owned()], remaining_days);
+    }
+
+    /// Like [`Self::issue`], for several names or addresses.
+    ///
+    /// # Panics
+    /// Panics if a name is invalid or a file cannot be written.
+    pub fn issue_for_all(&self, names: Vec<String>, remaining_days: u32) {
         let not_after = SystemTime::now() + DAY * remaining_days;
-        let mut params = CertificateParams::new([hostname.to_owned()]).expect("the name is invalid");
+        let mut params = CertificateParams::new(names).expect("a name is invalid");
         params.not_before = (not_after - DAY * 90).into();
         params.not_after = not_after.into();
 

@@ -8,6 +8,7 @@ mod declarations;
 mod failover;
 mod headline;
 mod lifecycle;
+mod maintenance;
 mod many_streams;
 mod register;
 mod scale;
@@ -43,7 +44,10 @@ fn run(names: &[String]) -> anyhow::Result<()> {
         ("declared-streams", many_streams::run_declared),
         ("declarations", declarations::run),
         ("dry-run", declarations::run_dry),
-        ("lifecycle", lifecycle::run),
+        ("lifecycle/restart", maintenance::run_restart),
+        ("lifecycle/freeze", maintenance::run_freeze),
+        ("lifecycle/upgrade", maintenance::run_upgrade),
+        ("lifecycle/gaps", lifecycle::run),
         ("backup", backup::run_large),
         ("backup-incremental", backup::run_incremental),
         ("backup-buckets", backup::run_buckets),
@@ -52,13 +56,19 @@ fn run(names: &[String]) -> anyhow::Result<()> {
         ("failover", failover::run),
         ("register", register::run),
     ];
-    if let Some(name) = names.iter().find(|name| benchmarks.iter().all(|(known, _)| known != name)) {
+    if let Some(name) = names.iter().find(|name| benchmarks.iter().all(|(known, _)| !selects(name, known))) {
         let known: Vec<_> = benchmarks.iter().map(|(known, _)| *known).collect();
         bail!("unknown benchmark `{name}`; available benchmarks: {}", known.join(", "));
     }
-    let mut selected =
-        benchmarks.iter().filter(|(known, _)| names.is_empty() || names.iter().any(|name| name == known));
+    let mut selected = benchmarks
+        .iter()
+        .filter(|(known, _)| names.is_empty() || names.iter().any(|name| selects(name, known)));
     selected.try_for_each(|(_, bench)| bench())
+}
+
+/// Returns whether `name` is that of `benchmark`, or of its group, which is the part before a slash.
+fn selects(name: &str, benchmark: &str) -> bool {
+    name == benchmark || benchmark.split_once('/').is_some_and(|(group, _)| name == group)
 }
 
 pub(crate) fn print_latency_row(label: &str, times: &mut [Duration]) {

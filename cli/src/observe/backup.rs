@@ -9,8 +9,8 @@ use std::str::FromStr;
 
 use clap::Args;
 use forest_core::backup::{
-    BackupAuthor, BackupId, BackupIdentity, BackupManifest, BackupRepository, BackupTrust, BucketAccess,
-    DataListings, VerifiedBackup,
+    BackupAuthor, BackupCatalog, BackupId, BackupIdentity, BackupManifest, BackupRepository, BackupTrust,
+    BucketAccess, DataListings, VerifiedBackup,
 };
 use forest_core::diagnosis::{Problem, ProblemSubject, Remedy, RemedyAction};
 use forest_core::fault::Fault;
@@ -22,7 +22,7 @@ use forest_core::signed_document::{ForestDocument, OperatorPublicKey, StatementA
 use forest_core::streams::declared::{DeclarationAction, DeclarationPlan};
 use forest_core::version::{MIN_SUPPORTED_VERSION, NatsVersion};
 
-use self::latest::{SkippedBackup, find_latest};
+use self::latest::{BackupSelection, SkippedBackup, find_latest};
 use self::location::BackupLocation;
 use crate::config::{load_spec, operator_key};
 use crate::error::CliError;
@@ -96,6 +96,8 @@ pub(crate) struct OpenedBackup {
     pub(crate) manifest: BackupManifest,
     author: BackupAuthor,
     pub(crate) trust: BackupTrust,
+    /// All backups of the repository.
+    pub(crate) catalog: BackupCatalog,
     /// The newer backups that `latest` has passed over, newest first.
     pub(crate) skipped: Vec<SkippedBackup>,
     /// The earlier backup with the lost messages of each stream, if `latest` has selected one from after the loss.
@@ -118,24 +120,24 @@ impl OpenedBackup {
     ) -> Result<Self, CliError> {
         let BackupLocation { repository, bucket, id, is_explicit } =
             BackupLocation::resolve(&forest.id, from, cx)?;
-        let trust = load_trust(&repository, forest, content.signer.key.as_ref(), cx)?;
-        if trust.operators.is_empty() && !repository.ids()?.is_empty() {
+        let mut trust = load_trust(&repository, forest, cx)?;
+        let catalog = repository.read_catalog(&mut trust, content.signer.key.as_ref(), &|_| {})?;
+        if trust.operators.is_empty() && !catalog.rejected.is_empty() {
             // Without any key to trust, every backup would look forged.
             load_identities(content.identity.as_deref(), cx)?;
         }
-        let mut skipped = Vec::new();
-        let VerifiedBackup { manifest, author } = match &id {
-            Some(id) => require_backup(&repository, id).and_then(|()| repository.verified(id, &trust))?,
-            None => find_latest(&repository, &trust, &content.stream, &mut skipped)?,
+
+        let BackupSelection { id, skipped, mut lost } = match id {
+            Some(id) => {
+                require_backup(&repository, &id)?;
+                BackupSelection::of(id)
+            }
+            None => find_latest(&repository, &catalog, &trust, &content.stream)?,
         };
-        let mut lost = if id.is_none() {
-            repository.last_before_loss(&manifest.backup, &trust)?
-        } else {
-            BTreeMap::new()
-        };
+        let VerifiedBackup { manifest, author } = repository.verified(&id, &trust)?;
         let is_selected = |name: &String| content.stream.is_empty() || content.stream.contains(name);
         lost.retain(|name, _| is_selected(name) && has_stream(&manifest, name));
-        let id = &manifest.backup.id;
+
         if author == BackupAuthor::Revoked && !content.accept_revoked {
             return Err(revoked_error(&manifest));
         }
@@ -159,6 +161,7 @@ impl OpenedBackup {
             manifest,
             author,
             trust,
+            catalog,
             skipped,
             lost,
             identities,
@@ -259,12 +262,11 @@ fn revoked_error(manifest: &BackupManifest) -> CliError {
     Fault::new(Reason::BackupRevoked, message).into()
 }
 
-/// Collects what this machine knows about the forest of `repository`, which may no longer exist. Only `signer`
-/// can make it trust a former operator.
+/// Collects what this machine knows about the forest of `repository`, which may no longer exist.
+/// [`BackupRepository::read_catalog`] must add what the backups reveal.
 pub(crate) fn load_trust(
     repository: &BackupRepository,
     given: &BackupForestArg,
-    signer: Option<&OperatorPublicKey>,
     cx: &CliCommandContext<'_>,
 ) -> Result<BackupTrust, CliError> {
     let forest = repository.forest();
@@ -275,11 +277,7 @@ pub(crate) fn load_trust(
     // The operators of one forest have no say in the backups of another.
     trust.learn_operators(if given.id == *forest { &given.operators } else { &[] }, &[]);
     known_operators::add_to(&mut trust, forest, cx.env)?;
-    trust.operators.extend(signer.cloned());
     trust.revoked_keys.extend(revoked_keys::read(cx.env)?);
-    repository.learn_revocations(&mut trust)?;
-    // That has dropped the signer again if it is a former operator.
-    trust.operators.extend(signer.cloned());
     Ok(trust)
 }
 

@@ -18,6 +18,12 @@ impl Fault {
         matches!(self.reason, Reason::BackupUntrusted | Reason::BackupCorrupt)
     }
 
+    /// Returns whether the storage has failed or refused to deliver a backup's file, whose content is therefore unknown.
+    #[must_use]
+    pub fn is_backup_storage_failure(&self) -> bool {
+        matches!(self.reason, Reason::BackupStorage | Reason::BackupDenied | Reason::BackupTargetFull)
+    }
+
     /// Converts the failure of `operation`, a verb, on `path`. An error that wraps a [`Fault`] is unwrapped.
     #[must_use]
     pub fn backup_io(operation: &str, path: &str, err: &io::Error) -> Self {

@@ -12,6 +12,7 @@
 //! produces and consumes the contents of snapshots.
 
 mod bucket;
+mod catalog;
 mod directory;
 mod encryption;
 mod error;
@@ -29,6 +30,7 @@ mod tests;
 mod trust;
 
 pub use bucket::{BUCKET_SCHEME, BucketAccess, BucketCredentials, BucketUrl};
+pub use catalog::{BackupCatalog, BackupOutline, RejectedBackup, StreamOutline, UnknownBackupSigner};
 pub use directory::BackupDirectory;
 pub use encryption::{BackupIdentity, BackupRecipient, EncryptingWriter, decrypt_reader, encrypt_writer};
 pub use manifest::{

@@ -127,6 +127,16 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
         Ok(ids)
     }
 
+    /// Lists the data directories of all backups at once, before [`Self::missing_files`] is called for each of them.
+    ///
+    /// # Errors
+    /// Fails with `backup_storage` if a directory exists and cannot be listed.
+    pub fn list_all_data(&self) -> Result<DataListings, Fault> {
+        let dirs: Vec<_> = self.ids()?.iter().map(BackupId::data_dir).collect();
+        let names = map_concurrently(&dirs, |dir| self.list(dir).map(BTreeSet::from_iter))?;
+        Ok(DataListings(dirs.into_iter().zip(names).collect()))
+    }
+
     /// Returns the full paths of the files that `manifest` lists and the repository lacks. It reads no file.
     ///
     /// # Errors

@@ -1,12 +1,14 @@
 //! Decides from the most recent backups when the next one is due, and which one holds a missing stream.
 
+use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use jiff::Timestamp;
 
 use super::{
-    BackupAuthor, BackupId, BackupRepository, BackupStorage, BackupSummary, BackupTrust, VerifiedBackup,
+    BackupAuthor, BackupCatalog, BackupId, BackupOutline, BackupRepository, BackupStorage, BackupSummary,
+    BackupTrust, VerifiedBackup,
 };
 use crate::fault::Fault;
 
@@ -52,7 +54,8 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
         streams: BTreeSet<String>,
         trust: &BackupTrust,
     ) -> BTreeMap<String, BackupId> {
-        self.first_holding(self.ids().unwrap_or_default().iter().take(MAX_SEARCHED_BACKUPS), streams, trust)
+        let ids = self.ids().unwrap_or_default().into_iter().take(MAX_SEARCHED_BACKUPS);
+        first_holding(ids.filter_map(|id| self.existing_outline(&id, trust)), streams)
     }
 
     /// Returns the last earlier backup of each stream that `backup` has failed to copy, however old that is.
@@ -68,7 +71,8 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
             return Ok(BTreeMap::new());
         }
         let streams = backup.failed.iter().map(|stream| stream.name.clone()).collect();
-        Ok(self.first_holding(self.ids()?.iter().filter(|id| **id < backup.id), streams, trust))
+        let ids = self.ids()?.into_iter().filter(|id| *id < backup.id);
+        Ok(first_holding(ids.filter_map(|id| self.existing_outline(&id, trust)), streams))
     }
 
     /// Returns the last backup with the lost messages of each stream whose sequence had gone back by the time of `backup`,
@@ -81,55 +85,14 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
         backup: &BackupSummary,
         trust: &BackupTrust,
     ) -> Result<BTreeMap<String, BackupId>, Fault> {
-        let mut newest_seqs = BTreeMap::new();
-        let mut restored_from = BTreeMap::<String, BackupId>::new();
-        let mut found = BTreeMap::new();
-        for id in self.ids()?.iter().filter(|id| **id <= backup.id) {
-            let Ok(VerifiedBackup { manifest, author }) = self.existing(id, trust) else { continue };
-            let older = manifest.backup;
-            if author == BackupAuthor::Revoked || older.during_restore || older.instance != backup.instance {
-                continue;
-            }
-            for stream in manifest.streams {
-                if restored_from.get(&stream.name).is_some_and(|restored| id > restored) {
-                    continue;
-                }
-                if let Some(restored) = &older.before_restore_of {
-                    restored_from.insert(stream.name, restored.clone());
-                } else if stream.last_seq > *newest_seqs.entry(stream.name.clone()).or_insert(stream.last_seq)
-                {
-                    // A stream that was empty anyway has lost nothing.
-                    found.entry(stream.name).or_insert_with(|| (stream.messages > 0).then(|| id.clone()));
-                }
-            }
-        }
-        Ok(found.into_iter().filter_map(|(stream, id)| Some((stream, id?))).collect())
+        let ids = self.ids()?.into_iter().filter(|id| *id <= backup.id);
+        Ok(last_before_loss(ids.filter_map(|id| self.existing_outline(&id, trust)), &backup.instance))
     }
 
-    fn first_holding<'a>(
-        &self,
-        ids: impl Iterator<Item = &'a BackupId>,
-        mut streams: BTreeSet<String>,
-        trust: &BackupTrust,
-    ) -> BTreeMap<String, BackupId> {
-        let mut found = BTreeMap::new();
-        for id in ids {
-            if !streams.is_empty()
-                && let Ok(VerifiedBackup { manifest, author }) = self.existing(id, trust)
-                && author != BackupAuthor::Revoked
-                && !manifest.backup.during_restore
-                // A safety backup holds what the operator wanted to replace.
-                && manifest.backup.before_restore_of.is_none()
-            {
-                found.extend(
-                    manifest
-                        .streams
-                        .iter()
-                        .filter_map(|stream| Some((streams.take(&stream.name)?, id.clone()))),
-                );
-            }
-        }
-        found
+    /// A node reads one backup at a time instead of a catalog, so that its memory does not grow with their number.
+    fn existing_outline(&self, id: &BackupId, trust: &BackupTrust) -> Option<BackupOutline> {
+        let VerifiedBackup { manifest, author } = self.existing(id, trust).ok()?;
+        Some(BackupOutline::new(&manifest, author))
     }
 
     /// Finds the most recent backups of this `instance` of the forest. Only those of current members count.
@@ -166,4 +129,79 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
         }
         Ok(latest)
     }
+}
+
+impl BackupCatalog {
+    /// Like [`BackupRepository::last_with_failed_streams`], but reads nothing.
+    #[must_use]
+    pub fn last_with_failed_streams(&self, backup: &BackupSummary) -> BTreeMap<String, BackupId> {
+        let earlier = self.backups.iter().filter(|other| other.has_document && other.summary.id < backup.id);
+        first_holding(earlier, backup.failed.iter().map(|stream| stream.name.clone()).collect())
+    }
+
+    /// Like [`BackupRepository::last_before_loss`], but reads nothing.
+    #[must_use]
+    pub fn last_before_loss(&self, backup: &BackupSummary) -> BTreeMap<String, BackupId> {
+        let history = self.backups.iter().filter(|other| other.has_document && other.summary.id <= backup.id);
+        last_before_loss(history, &backup.instance)
+    }
+}
+
+/// Returns the first usable one of `backups` for each of `streams`. It takes no more backups than that needs.
+fn first_holding(
+    mut backups: impl Iterator<Item = impl Borrow<BackupOutline>>,
+    mut streams: BTreeSet<String>,
+) -> BTreeMap<String, BackupId> {
+    let mut found = BTreeMap::new();
+    while !streams.is_empty()
+        && let Some(backup) = backups.next()
+    {
+        let backup: &BackupOutline = backup.borrow();
+        let summary = &backup.summary;
+        // A safety backup holds what the operator wanted to replace.
+        if backup.author == BackupAuthor::Revoked
+            || summary.during_restore
+            || summary.before_restore_of.is_some()
+        {
+            continue;
+        }
+
+        for stream in &backup.streams {
+            if let Some(name) = streams.take(&stream.name) {
+                found.insert(name, summary.id.clone());
+            }
+        }
+    }
+    found
+}
+
+/// Compares the sequences in the backups of `instance`. The `history` is ordered newest first.
+fn last_before_loss(
+    history: impl Iterator<Item = impl Borrow<BackupOutline>>,
+    instance: &str,
+) -> BTreeMap<String, BackupId> {
+    let mut newest_seqs = BTreeMap::new();
+    let mut restored_from = BTreeMap::<String, BackupId>::new();
+    let mut found = BTreeMap::new();
+    for backup in history {
+        let backup: &BackupOutline = backup.borrow();
+        let older = &backup.summary;
+        if backup.author == BackupAuthor::Revoked || older.during_restore || older.instance != instance {
+            continue;
+        }
+
+        for stream in &backup.streams {
+            let name = &stream.name;
+            if restored_from.get(name).is_some_and(|restored| older.id > *restored) {
+                continue;
+            }
+            if let Some(restored) = &older.before_restore_of {
+                restored_from.insert(name.clone(), restored.clone());
+            } else if stream.last_seq > *newest_seqs.entry(name.clone()).or_insert(stream.last_seq) {
+                // A stream that was empty anyway has lost nothing.
+                found.entry(name.clone()).or_insert_with(|| (stream.messages > 0).then(|| older.id.clone()));
+            }
+        }
+    }
+    found.into_iter().filter_map(|(stream, id)| Some((stream, id?))).collect()
 }

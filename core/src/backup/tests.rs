@@ -403,6 +403,8 @@ fn forged_renamed_and_replayed_manifests_count_for_neither_the_schedule_nor_rete
         let mut forged = target.clone();
         forge(&mut forged);
         store(&forged);
+        let catalog = repository.read_catalog(&mut TRUST.clone(), None, &|_| {}).unwrap();
+        assert_eq!(catalog.rejected[0].cause.reason, Reason::BackupUntrusted);
         assert_eq!(repository.verified(&id(2), &TRUST).unwrap_err().reason, Reason::BackupUntrusted);
         let pending = PendingBackup::begin(&repository, id(3), "test").unwrap();
         assert_eq!(pending.reusable_streams(&TRUST, &node(1), "first", &[]).unwrap(), genuine.streams);
@@ -453,8 +455,33 @@ fn backup_of_a_lost_forest_needs_its_operators_key_and_any_other_backup_reveals_
     assert_eq!(author(&trust).unwrap_err().reason, Reason::BackupUntrusted);
     trust.operators.push(OPERATOR.public_key().clone());
     assert_eq!(author(&trust), Ok(BackupAuthor::FormerMember));
-    repository.learn_revocations(&mut trust).unwrap();
+    let catalog = repository.read_catalog(&mut trust, None, &|_| {}).unwrap();
     assert_eq!(author(&trust), Ok(BackupAuthor::Revoked));
+    assert_eq!(catalog.backups[0].author, BackupAuthor::Revoked);
+}
+
+#[test]
+fn catalog_trusts_no_unknown_or_removed_operator_unless_it_is_named_as_the_signer() {
+    let dir = tempfile::tempdir().unwrap();
+    let repository = repository(dir.path());
+    let key = OPERATOR.public_key();
+    let mut document = DOCUMENT.clone();
+    document.revoke(&node(1));
+    document.former_operators.push(key.clone());
+    let pending = PendingBackup::begin(&repository, id(1), "test").unwrap();
+    let manifest = write_files_as(&pending, 1, 2, &document);
+    pending.commit(&manifest, &TRUST).unwrap();
+    back_up(&repository, 2);
+
+    let mut trust = BackupTrust::default();
+    let unknown = repository.read_catalog(&mut trust, None, &|_| {}).unwrap();
+    assert!(unknown.backups.is_empty());
+    assert_eq!(unknown.rejected[0].unknown_signer.as_ref().unwrap().key, *key);
+    assert!(trust.revoked_keys.is_empty() && !trust.is_former_operator(key));
+
+    trust.operators.push(key.clone());
+    assert!(repository.read_catalog(&mut trust, None, &|_| {}).unwrap().backups.is_empty());
+    assert_eq!(repository.read_catalog(&mut trust, Some(key), &|_| {}).unwrap().backups.len(), 2);
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! Decides who has taken a backup. Every reader of a manifest gets it from [`BackupRepository::verified`].
+//! Decides who has taken a backup. Every reader of a manifest gets it from [`BackupRepository::verified`], or from
+//! [`BackupRepository::read_catalog`].
 //!
 //! ```text
 //!   operator key ──signs──► document ──lists──► node key ──signs──► manifest ──digests──► files
@@ -63,6 +64,11 @@ impl BackupTrust {
     #[must_use]
     pub fn is_former_operator(&self, key: &OperatorPublicKey) -> bool {
         self.former_operators.contains(key)
+    }
+
+    /// Returns the standing of the node that has signed `manifest`, if the current document lists its key.
+    pub(super) fn listed_author(&self, manifest: &BackupManifest) -> Option<BackupAuthor> {
+        manifest.author_in(self.current.as_ref()?)
     }
 }
 
@@ -136,28 +142,40 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
         manifest: &BackupManifest,
         trust: &BackupTrust,
     ) -> Result<BackupAuthor, Fault> {
-        let id = &manifest.backup.id;
-        let forged = || self.untrusted(id, "it has no valid signature of a node of the forest");
-        let signature = manifest.signature.as_ref().ok_or_else(forged)?;
-        let author = match trust.current.as_ref().and_then(|current| manifest.author_in(current)) {
+        let signature = manifest.signature.as_ref().ok_or_else(|| self.forged(&manifest.backup.id))?;
+        let author = match trust.listed_author(manifest) {
             Some(author) => author,
-            None => {
-                let stored = self.read_document(manifest, trust).map_err(|err| match err.reason {
-                    Reason::BackupCorrupt => {
-                        self.untrusted(id, &format!("its signature cannot be verified: {err}"))
-                    }
-                    _ => err,
-                })?;
-                let stored = stored.map_err(|rejection| {
-                    self.untrusted(id, &format!("its signed document is not accepted: {rejection}"))
-                })?;
-                if manifest.author_in(stored.content()) != Some(BackupAuthor::Member) {
-                    return Err(forged());
-                }
-                BackupAuthor::FormerMember
-            }
+            None => self.author_in_own_document(manifest, &self.read_document(manifest, trust))?,
         };
         Ok(if trust.revoked_keys.contains(signature.signer()) { BackupAuthor::Revoked } else { author })
+    }
+
+    /// Verifies `manifest` by the document that is `stored` with it, as [`Self::read_document`] returns that.
+    pub(super) fn author_in_own_document(
+        &self,
+        manifest: &BackupManifest,
+        stored: &Result<Result<TrustedDocument, DocumentRejection>, Fault>,
+    ) -> Result<BackupAuthor, Fault> {
+        let id = &manifest.backup.id;
+        match stored {
+            Ok(Ok(document)) if manifest.author_in(document.content()) == Some(BackupAuthor::Member) => {
+                Ok(BackupAuthor::FormerMember)
+            }
+            Ok(Ok(_)) => Err(self.forged(id)),
+            Ok(Err(rejection)) => Err(self.untrusted_document(id, rejection)),
+            Err(err) if err.reason == Reason::BackupCorrupt => {
+                Err(self.untrusted(id, &format!("its signature cannot be verified: {err}")))
+            }
+            Err(err) => Err(err.clone()),
+        }
+    }
+
+    fn forged(&self, id: &BackupId) -> Fault {
+        self.untrusted(id, "it has no valid signature of a node of the forest")
+    }
+
+    pub(super) fn untrusted_document(&self, id: &BackupId, rejection: &DocumentRejection) -> Fault {
+        self.untrusted(id, &format!("its signed document is not accepted: {rejection}"))
     }
 
     /// Reads a backup's copy of the signed document, which is sealed.
@@ -169,45 +187,35 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
         manifest: &BackupManifest,
         trust: &BackupTrust,
     ) -> Result<Result<TrustedDocument, DocumentRejection>, Fault> {
+        self.read_document_signed_by(manifest, &|key| trust.operators.contains(key))
+    }
+
+    pub(super) fn read_document_signed_by(
+        &self,
+        manifest: &BackupManifest,
+        is_trusted: &dyn Fn(&OperatorPublicKey) -> bool,
+    ) -> Result<Result<TrustedDocument, DocumentRejection>, Fault> {
         if manifest.document.bytes > MAX_DOCUMENT_BYTES {
             return Ok(Err(DocumentRejection::Unreadable));
         }
         let mut text = Vec::new();
         self.copy_checked(&manifest.backup.id.document_path(), manifest.document, &mut text)?;
-        let instance = Some(manifest.backup.instance.clone());
-        let pins = OperatorPins { keys: trust.operators.clone(), instance, min_counter: 0 };
-        let file = SignedForestDocument::parse(&text).map_err(|_| DocumentRejection::Unreadable);
-        Ok(file.and_then(|file| file.verify(self.forest(), &pins, None)))
+        let Ok(file) = SignedForestDocument::parse(&text) else {
+            return Ok(Err(DocumentRejection::Unreadable));
+        };
+
+        let keys = Vec::from_iter(file.signer().filter(is_trusted));
+        let pins = OperatorPins { keys, instance: Some(manifest.backup.instance.clone()), min_counter: 0 };
+        Ok(file.verify(self.forest(), &pins, None))
     }
 
     /// Returns the key that has signed the document in backup `id`, if the backup is valid for whoever trusts that key.
     #[must_use]
     pub fn document_signer(&self, id: &BackupId) -> Option<OperatorPublicKey> {
         let manifest = self.unverified_manifest(id).ok()?;
-        let mut trust = BackupTrust::default();
-        let Ok(Err(DocumentRejection::UnknownSigner(key))) = self.read_document(&manifest, &trust) else {
-            return None;
-        };
-        trust.operators.push(key.clone());
-        self.author_of(&manifest, &trust).ok().map(|_| key)
-    }
-
-    /// Adds the revoked nodes and the former operators in the documents of all backups to `trust`. They may be all that
-    /// is left of a forest.
-    ///
-    /// # Errors
-    /// Fails like [`Self::ids`].
-    pub fn learn_revocations(&self, trust: &mut BackupTrust) -> Result<(), Fault> {
-        // A removed operator must not be able to discredit the document that shows the removal before that is read.
-        let mut former = Vec::new();
-        for manifest in self.ids()?.iter().filter_map(|id| self.unverified_manifest(id).ok()) {
-            if let Ok(Ok(stored)) = self.read_document(&manifest, trust) {
-                trust.revoked_keys.extend(stored.content().revoked_identities().map(str::to_owned));
-                former.extend_from_slice(&stored.content().former_operators);
-            }
-        }
-        trust.learn_operators(&[], &former);
-        Ok(())
+        let stored = self.read_document_signed_by(&manifest, &|_| true);
+        self.author_in_own_document(&manifest, &stored).ok()?;
+        stored.ok()?.ok()?.file().signer()
     }
 
     /// Reads a backup for the schedule or for retention, for which a manifest that was put back after its backup was

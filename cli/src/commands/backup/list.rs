@@ -1,9 +1,11 @@
 //! `morpheus backup list`. It verifies the manifests, but decrypts nothing and needs no node.
 
 use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
 
 use clap::Args;
-use forest_core::backup::{BackupAuthor, BackupId, BackupSummary, DataListings};
+use forest_core::backup::{BackupAuthor, BackupId, BackupOutline, BackupSummary};
+use forest_core::fault::Fault;
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::size::format_bytes;
@@ -61,28 +63,49 @@ struct UnreadableBackup {
     problem: String,
 }
 
+impl UnreadableBackup {
+    fn new(id: &BackupId, cause: &Fault) -> Self {
+        Self { id: id.clone(), problem: sanitize::line(&cause.message) }
+    }
+}
+
 pub(super) fn run(args: &ListBackupsArgs, cx: &CliCommandContext<'_>) -> CommandResult {
     let repository = BackupLocation::resolve_own(&args.forest.id, args.from.as_deref(), cx)?.repository;
-    let trust = load_trust(&repository, &args.forest, args.signer.key.as_ref(), cx)?;
+    let mut trust = load_trust(&repository, &args.forest, cx)?;
+
+    // A directory that cannot be listed is reported below, with the backups that need it.
+    let file_checks = Mutex::new((repository.list_all_data().unwrap_or_default(), BTreeMap::new()));
+    let catalog = repository.read_catalog(&mut trust, args.signer.key.as_ref(), &|manifest| {
+        let (listings, results) = &mut *file_checks.lock().unwrap_or_else(PoisonError::into_inner);
+        results.insert(manifest.backup.id.clone(), repository.missing_files(manifest, listings));
+    })?;
+    let (_, mut file_checks) = file_checks.into_inner().unwrap_or_else(PoisonError::into_inner);
+
+    // Retention may have deleted a backup since the listing.
+    let remaining = repository.ids()?;
     let mut revoked = Vec::new();
     let mut backups = Vec::new();
     let mut unreadable = Vec::new();
     let mut missing_files = BTreeMap::new();
-    let mut listings = DataListings::default();
-    for id in repository.ids()? {
-        let found = repository.verified(&id, &trust);
-        match found.and_then(|found| Ok((repository.missing_files(&found.manifest, &mut listings)?, found))) {
-            Ok((_, found)) if found.author == BackupAuthor::Revoked => revoked.push(found.manifest.backup),
-            Ok((missing, found)) if missing.is_empty() => backups.push(found.manifest.backup),
-            // Retention may have deleted the backup since the listing.
-            _ if !repository.ids()?.contains(&id) => {}
-            Ok((missing, found)) => {
-                missing_files.insert(id.to_string(), missing);
-                backups.push(found.manifest.backup);
+    for BackupOutline { summary, author, .. } in &catalog.backups {
+        let Some(missing) = file_checks.remove(&summary.id) else { continue };
+        match missing {
+            Ok(_) if *author == BackupAuthor::Revoked => revoked.push(summary.clone()),
+            Ok(missing) if missing.is_empty() => backups.push(summary.clone()),
+            _ if !remaining.contains(&summary.id) => {}
+            Ok(missing) => {
+                missing_files.insert(summary.id.to_string(), missing);
+                backups.push(summary.clone());
             }
-            Err(err) => unreadable.push(UnreadableBackup { id, problem: sanitize::line(&err.message) }),
+            Err(err) => unreadable.push(UnreadableBackup::new(&summary.id, &err)),
         }
     }
+    for backup in &catalog.rejected {
+        if remaining.contains(&backup.id) {
+            unreadable.push(UnreadableBackup::new(&backup.id, &backup.cause));
+        }
+    }
+
     if backups.is_empty() && revoked.is_empty() && unreadable.is_empty() && args.from.is_none() {
         require_known_forest(&args.forest.id, cx)?;
     }

@@ -161,13 +161,14 @@ impl RestoreOperation<'_> {
     }
 
     /// Says what the backup lacks, and where to find it. Returns `None` if it has all that was asked for.
-    fn describe_gaps(&self) -> Result<Option<String>, CliError> {
+    fn describe_gaps(&self) -> Option<String> {
         let OpenedBackup { repository, manifest, trust, .. } = &*self.backup;
-        let Some(gaps) = manifest.backup.incompleteness().filter(|_| self.args.content.stream.is_empty())
-        else {
-            return Ok(None);
-        };
-        let earlier = repository.last_with_failed_streams(&manifest.backup, trust)?;
+        if !self.args.content.stream.is_empty() {
+            return None;
+        }
+        let gaps = manifest.backup.incompleteness()?;
+
+        let earlier = self.backup.catalog.last_with_failed_streams(&manifest.backup);
         let mut parts = vec![sanitize::line(&gaps.message)];
         for (stream, id) in &earlier {
             let stream = quote_if_needed(&sanitize::line(stream));
@@ -195,7 +196,7 @@ impl RestoreOperation<'_> {
                 "create the missing consumers again, and the streams that no earlier backup has".to_owned(),
             );
         }
-        Ok(Some(parts.join("; ")))
+        Some(parts.join("; "))
     }
 
     async fn run(&self, opened: OpenedForest, cx: &CliCommandContext<'_>) -> CommandResult {
@@ -235,7 +236,7 @@ impl RestoreOperation<'_> {
             closed_ports,
             is_resumed: false,
         }));
-        let gaps = self.describe_gaps()?;
+        let gaps = self.describe_gaps();
         change.target.summary.warnings.extend(gaps.clone());
         let mut report = change.run().await?;
         if let Some(gaps) = gaps {

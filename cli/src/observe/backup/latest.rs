@@ -1,9 +1,10 @@
-//! Decides which backup `latest` means, and names the newer ones that it passes over.
+//! Decides which backup `latest` means, and names the newer ones that it passes over. It reads only the catalog.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use forest_core::backup::{
-    BackupAuthor, BackupId, BackupManifest, BackupRepository, BackupTrust, VerifiedBackup,
+    BackupAuthor, BackupCatalog, BackupId, BackupOutline, BackupRepository, BackupSummary, BackupTrust,
+    RejectedBackup,
 };
 use forest_core::fault::Fault;
 use forest_core::reason::Reason;
@@ -11,9 +12,22 @@ use forest_core::signed_document::OperatorPublicKey;
 use forest_core::streams::format_name_list;
 use jiff::Timestamp;
 
-use super::has_stream;
 use crate::error::CliError;
 use crate::sanitize;
+
+/// The backup that `--from` selects, and the others that the operator may want instead.
+pub(super) struct BackupSelection {
+    pub(super) id: BackupId,
+    pub(super) skipped: Vec<SkippedBackup>,
+    pub(super) lost: BTreeMap<String, BackupId>,
+}
+
+impl BackupSelection {
+    /// Selects the backup that the operator has named.
+    pub(super) fn of(id: BackupId) -> Self {
+        Self { id, skipped: Vec::new(), lost: BTreeMap::new() }
+    }
+}
 
 /// A backup that may hold newer data than the one that `latest` has selected.
 pub(crate) struct SkippedBackup {
@@ -24,8 +38,10 @@ pub(crate) struct SkippedBackup {
 }
 
 impl SkippedBackup {
-    fn rejected(repository: &BackupRepository, trust: &BackupTrust, id: BackupId, mut cause: Fault) -> Self {
-        let signer = repository.document_signer(&id);
+    fn rejected(backup: &RejectedBackup, trust: &BackupTrust) -> Self {
+        let id = backup.id.clone();
+        let mut cause = backup.cause.clone();
+        let signer = backup.unknown_signer.as_ref().map(|signer| signer.key.clone());
         if let Some(key) = &signer {
             let standing = match trust.is_former_operator(key) {
                 true => "was removed from the operators, and may have forged it since",
@@ -42,118 +58,138 @@ impl SkippedBackup {
     }
 }
 
-/// Returns the backup that `latest` selects for `streams`, and adds the newer ones that it cannot select to `skipped`.
+/// Returns the backup that `latest` selects for `streams`.
 pub(super) fn find_latest(
     repository: &BackupRepository,
+    catalog: &BackupCatalog,
     trust: &BackupTrust,
     streams: &[String],
-    skipped: &mut Vec<SkippedBackup>,
-) -> Result<VerifiedBackup, CliError> {
-    let latest = find_newest_suitable(repository, trust, streams, skipped)?;
-    skipped.retain(|other| other.id > latest.manifest.backup.id);
-    require_no_hidden_predecessor(repository, trust, &latest.manifest, streams)?;
-    Ok(latest)
+) -> Result<BackupSelection, CliError> {
+    // However old it is, such a backup could show a revocation or a loss.
+    if let Some(unread) = catalog.rejected.iter().find(|other| other.cause.is_backup_storage_failure()) {
+        let error = CliError::from(unread.cause.clone());
+        let message =
+            format!("{error}; `latest` needs all backups, but you can pass the id of one with --from");
+        return Err(CliError::new(error.reason, message));
+    }
+
+    let mut skipped: Vec<_> =
+        catalog.rejected.iter().map(|other| SkippedBackup::rejected(other, trust)).collect();
+    let latest = find_newest_suitable(catalog, streams, &mut skipped)?;
+    skipped.sort_by(|a, b| b.id.cmp(&a.id));
+    let Some(BackupOutline { summary: latest, .. }) = latest else {
+        return Err(no_backup_error(repository, &skipped));
+    };
+
+    skipped.retain(|other| other.id > latest.id);
+    if let Some(newer) = skipped.iter().find(|other| other.cause.reason == Reason::ShareFormat) {
+        return Err(newer.cause.clone().into());
+    }
+
+    require_no_hidden_predecessor(catalog, latest, streams)?;
+    Ok(BackupSelection { id: latest.id.clone(), skipped, lost: catalog.last_before_loss(latest) })
+}
+
+fn no_backup_error(repository: &BackupRepository, skipped: &[SkippedBackup]) -> CliError {
+    if let Some(newest) = skipped.first() {
+        return newest.cause.clone().into();
+    }
+    let message = format!(
+        "there are no backups in {}; pass a directory or an s3:// URL with --from, or take one with \
+         `morpheus backup create {}`",
+        repository.display_path(""),
+        repository.forest()
+    );
+    CliError::new(Reason::BackupUnknown, message)
+}
+
+/// Returns whether `backup` has all `streams`, or without such a selection covers the whole forest.
+fn is_suitable(backup: &BackupOutline, streams: &[String]) -> bool {
+    match streams {
+        [] => !backup.summary.filtered && !backup.streams.is_empty(),
+        _ => streams.iter().all(|name| backup.has_stream(name)),
+    }
 }
 
 /// Returns the newest backup that has all `streams`, or without such a selection the newest that covers the whole forest.
 /// An empty backup is the last resort, because a forest that was planted again takes one before it is restored. A safety
 /// backup is never chosen, because it holds what the operator wanted to replace.
 ///
-/// Forged and damaged manifests are added to `skipped`. The key of a node that has left can sign any date, so the
-/// operator must choose between its backup and an earlier one by a member.
-fn find_newest_suitable(
-    repository: &BackupRepository,
-    trust: &BackupTrust,
+/// Backups that are partly restored or dated in the future are added to `skipped`. The key of a node that has left can sign
+/// any date, so the operator must choose between its backup and an earlier one by a member.
+fn find_newest_suitable<'a>(
+    catalog: &'a BackupCatalog,
     streams: &[String],
     skipped: &mut Vec<SkippedBackup>,
-) -> Result<VerifiedBackup, CliError> {
-    let mut by_non_member: Option<VerifiedBackup> = None;
-    let mut last_resort: Option<VerifiedBackup> = None;
-    for id in repository.ids()? {
-        let found = match repository.verified(&id, trust) {
-            Ok(found) if found.manifest.backup.before_restore_of.is_some() => continue,
-            Ok(found) => found,
-            Err(_) if by_non_member.is_some() => continue,
-            Err(err) if err.is_backup_rejection() => {
-                skipped.push(SkippedBackup::rejected(repository, trust, id, err));
-                continue;
-            }
-            Err(err) => return Err(err.into()),
-        };
-        let manifest = &found.manifest;
-        let is_suitable = match streams {
-            [] => !manifest.backup.filtered && !manifest.streams.is_empty(),
-            _ => streams.iter().all(|name| has_stream(manifest, name)),
-        };
+) -> Result<Option<&'a BackupOutline>, CliError> {
+    let mut by_non_member: Option<&BackupOutline> = None;
+    let mut last_resort: Option<&BackupOutline> = None;
+    for found in &catalog.backups {
+        if found.summary.before_restore_of.is_some() {
+            continue;
+        }
+
+        let id = &found.summary.id;
+        let is_suitable = is_suitable(found, streams);
         let mut skip = |reason, cause: &str| {
-            let cause = Fault::new(reason, format!("backup {id} {cause}"));
-            skipped.extend(is_suitable.then(|| SkippedBackup { id: id.clone(), cause, signer: None }));
+            if is_suitable {
+                let cause = Fault::new(reason, format!("backup {id} {cause}"));
+                skipped.push(SkippedBackup { id: id.clone(), cause, signer: None });
+            }
         };
-        if manifest.backup.during_restore {
+
+        if found.summary.during_restore {
             skip(Reason::BackupIncomplete, "was taken while the forest was partly restored");
-        } else if !is_suitable || manifest.backup.is_in_future(Timestamp::now()) {
+        } else if !is_suitable || found.summary.is_in_future(Timestamp::now()) {
             skip(Reason::ClockSkew, "is dated in the future, by this machine's clock");
-            if last_resort
-                .as_ref()
-                .is_none_or(|newer| newer.manifest.streams.is_empty() && !manifest.streams.is_empty())
-            {
+            if last_resort.is_none_or(|newer| newer.streams.is_empty() && !found.streams.is_empty()) {
                 last_resort = Some(found);
             }
         } else if found.author == BackupAuthor::Member {
-            let Some(newer) = by_non_member else { return Ok(found) };
+            let Some(newer) = by_non_member else { return Ok(Some(found)) };
             return Err(CliError::usage(format!(
                 "the latest backup {} is by {}, which is no longer a member, and the latest by a member is {id}; pass one \
                  of them with --from",
-                newer.manifest.backup.id, newer.manifest.backup.node_id
+                newer.summary.id, newer.summary.node_id
             )));
         } else {
             by_non_member.get_or_insert(found);
         }
     }
+
     // An empty backup must not stand in for one that only needs `--signer`.
-    by_non_member
-        .or(last_resort.filter(|found| skipped.is_empty() || !found.manifest.streams.is_empty()))
-        .ok_or_else(|| {
-            if let Some(newest) = skipped.first() {
-                return newest.cause.clone().into();
-            }
-            let message = format!(
-                "there are no backups in {}; pass a directory or an s3:// URL with --from, or take one with \
-             `morpheus backup create {}`",
-                repository.display_path(""),
-                repository.forest()
-            );
-            CliError::new(Reason::BackupUnknown, message)
-        })
+    Ok(by_non_member.or(last_resort.filter(|found| skipped.is_empty() || !found.streams.is_empty())))
 }
 
 /// Fails if `latest` is of a forest that was planted again, and has no messages or only some of the earlier one's streams.
 fn require_no_hidden_predecessor(
-    repository: &BackupRepository,
-    trust: &BackupTrust,
-    latest: &BackupManifest,
+    catalog: &BackupCatalog,
+    latest: &BackupSummary,
     selected: &[String],
 ) -> Result<(), CliError> {
     // A stream that the new forest has once had was restored, and has been deleted since.
     let mut seen = BTreeSet::new();
     let mut has_had_messages = false;
-    for id in repository.ids()?.iter().filter(|id| **id <= latest.backup.id) {
-        let Ok(VerifiedBackup { manifest, author }) = repository.verified(id, trust) else { continue };
-        let BackupManifest { backup, streams, .. } = manifest;
+    for BackupOutline { summary: backup, author, streams, .. } in &catalog.backups {
+        let id = &backup.id;
+        if *id > latest.id {
+            continue;
+        }
+
         let has_messages = backup.messages > 0 && backup.before_restore_of.is_none();
-        if backup.instance == latest.backup.instance {
+        if backup.instance == latest.instance {
             has_had_messages |= has_messages;
-            seen.extend(streams.into_iter().map(|stream| stream.name));
+            seen.extend(streams.iter().map(|stream| stream.name.clone()));
             continue;
         }
         if !has_messages || (backup.filtered && has_had_messages) {
             continue;
         }
-        let filled = streams.into_iter().filter(|stream| stream.messages > 0).map(|stream| stream.name);
+        let filled = streams.iter().filter(|stream| stream.messages > 0).map(|stream| stream.name.clone());
         let (restored, lacking): (Vec<_>, Vec<_>) = filled.partition(|name| seen.contains(name));
         // A recovery from a lost key also changes the instance, but keeps the members.
         let is_partly_restored =
-            author != BackupAuthor::Member && !restored.is_empty() && !lacking.is_empty();
+            *author != BackupAuthor::Member && !restored.is_empty() && !lacking.is_empty();
         let gap = if !has_had_messages {
             "has no messages".to_owned()
         } else if is_partly_restored && selected.is_empty() {
@@ -163,7 +199,7 @@ fn require_no_hidden_predecessor(
         };
         return Err(CliError::usage(format!(
             "the latest backup {} {gap}, unlike backup {id} of an earlier forest of this name; pass one of them with --from",
-            latest.backup.id
+            latest.id
         )));
     }
     Ok(())

@@ -1,4 +1,5 @@
-//! Runs an S3-compatible server with one bucket until the test ends, behind a proxy that can break connections.
+//! Runs an S3-compatible server with one bucket until the test ends, behind a proxy that can break connections and
+//! delay requests.
 //! `tools/install.sh s3` installs the servers.
 
 use std::fs;
@@ -7,6 +8,7 @@ use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use forest_core::backup::{BucketAccess, BucketCredentials};
 use serde_json::json;
@@ -48,17 +50,30 @@ struct PlannedBreaks {
     count: usize,
 }
 
+/// What the proxy does to the traffic, and what it has seen.
+struct ProxyState {
+    breaks: PlannedBreaks,
+    read_delay: Duration,
+    reads: usize,
+}
+
 /// A running server, which is stopped on drop.
 pub struct S3Server {
     address: SocketAddr,
     proxy: SocketAddr,
-    breaks: Arc<Mutex<PlannedBreaks>>,
+    state: Arc<Mutex<ProxyState>>,
     _process: RunningCommand,
     _port: ReservedPort,
     dir: TempDir,
 }
 
 impl S3Server {
+    /// Returns whether `tools/install.sh s3` has installed the servers.
+    #[must_use]
+    pub fn is_installed() -> bool {
+        tool_path("minio").exists()
+    }
+
     /// Starts a server.
     ///
     /// # Panics
@@ -97,11 +112,11 @@ impl S3Server {
         wait_until("the S3 server responds", || {
             http::get(address, "/backups").ok().filter(|response| response.code < 500)
         });
-        let breaks =
-            Arc::new(Mutex::new(PlannedBreaks { direction: Direction::Upload, after_bytes: 0, count: 0 }));
+        let breaks = PlannedBreaks { direction: Direction::Upload, after_bytes: 0, count: 0 };
+        let state = Arc::new(Mutex::new(ProxyState { breaks, read_delay: Duration::ZERO, reads: 0 }));
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("failed to listen");
-        let proxy = start_proxy(listener, address, Arc::clone(&breaks));
-        Self { address, proxy, breaks, _process: process, _port: port, dir }
+        let proxy = start_proxy(listener, address, Arc::clone(&state));
+        Self { address, proxy, state, _process: process, _port: port, dir }
     }
 
     /// Returns the URL of the server.
@@ -113,7 +128,7 @@ impl S3Server {
     /// Also serves on `listener`, which may be in another network namespace, and returns its URL.
     #[must_use]
     pub fn add_endpoint(&self, listener: TcpListener) -> String {
-        format!("http://{}", start_proxy(listener, self.address, Arc::clone(&self.breaks)))
+        format!("http://{}", start_proxy(listener, self.address, Arc::clone(&self.state)))
     }
 
     /// Returns the access to `url` with `key`.
@@ -170,26 +185,41 @@ impl S3Server {
 
     /// Breaks the next `count` connections that carry more than `after_bytes` in `direction` from now on.
     pub fn break_connections(&self, direction: Direction, after_bytes: usize, count: usize) {
-        *self.breaks.lock().unwrap_or_else(PoisonError::into_inner) =
+        self.state.lock().unwrap_or_else(PoisonError::into_inner).breaks =
             PlannedBreaks { direction, after_bytes, count };
     }
 
     /// Returns the number of connections that are yet to be broken.
     #[must_use]
     pub fn remaining_breaks(&self) -> usize {
-        self.breaks.lock().unwrap_or_else(PoisonError::into_inner).count
+        self.state.lock().unwrap_or_else(PoisonError::into_inner).breaks.count
+    }
+
+    /// Delays each request that reads or lists objects from now on, as the distance to a real bucket does.
+    pub fn delay_reads(&self, delay: Duration) {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner).read_delay = delay;
+    }
+
+    /// Returns the number of requests that have read or listed objects since the last call.
+    #[must_use]
+    pub fn take_read_count(&self) -> usize {
+        std::mem::take(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner).reads)
     }
 }
 
+fn tool_path(name: &str) -> PathBuf {
+    [env!("CARGO_MANIFEST_DIR"), "../.tools/s3", name].iter().collect()
+}
+
 fn tool(name: &str, home: &Path) -> Command {
-    let path: PathBuf = [env!("CARGO_MANIFEST_DIR"), "../.tools/s3", name].iter().collect();
+    let path = tool_path(name);
     assert!(path.exists(), "{name} is missing; run `tools/install.sh s3`");
     let mut command = Command::new(path);
     command.env_clear().env("HOME", home).current_dir(home);
     command
 }
 
-fn start_proxy(listener: TcpListener, server: SocketAddr, breaks: Arc<Mutex<PlannedBreaks>>) -> SocketAddr {
+fn start_proxy(listener: TcpListener, server: SocketAddr, state: Arc<Mutex<ProxyState>>) -> SocketAddr {
     let address = listener.local_addr().expect("the listener has no address");
     std::thread::spawn(move || {
         for client in listener.incoming().flatten() {
@@ -198,20 +228,23 @@ fn start_proxy(listener: TcpListener, server: SocketAddr, breaks: Arc<Mutex<Plan
             for (from, to, direction) in
                 [(&client, &upstream, Direction::Upload), (&upstream, &client, Direction::Download)]
             {
-                let (from, to, breaks) = (Arc::clone(from), Arc::clone(to), Arc::clone(&breaks));
-                std::thread::spawn(move || forward(&from, &to, direction, &breaks));
+                let [from, to] = [from, to].map(Arc::clone);
+                let state = Arc::clone(&state);
+                std::thread::spawn(move || forward(&from, &to, direction, &state));
             }
         }
     });
     address
 }
 
-fn forward(mut from: &TcpStream, mut to: &TcpStream, direction: Direction, breaks: &Mutex<PlannedBreaks>) {
+#[expect(clippy::disallowed_methods, reason = "the delay simulates a distant server")]
+fn forward(mut from: &TcpStream, mut to: &TcpStream, direction: Direction, state: &Mutex<ProxyState>) {
     let _ = to.set_nodelay(true);
     let mut buffer = vec![0; 64 << 10];
     let mut counted_bytes = 0;
     while let Ok(length @ 1..) = from.read(&mut buffer) {
-        let mut planned = breaks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = state.lock().unwrap_or_else(PoisonError::into_inner);
+        let planned = &mut state.breaks;
         if planned.count > 0 && planned.direction == direction {
             counted_bytes += length;
             if counted_bytes > planned.after_bytes {
@@ -219,7 +252,16 @@ fn forward(mut from: &TcpStream, mut to: &TcpStream, direction: Direction, break
                 break;
             }
         }
-        drop(planned);
+
+        // The clients do not pipeline, so a request always starts at the beginning of the buffer.
+        let mut delay = Duration::ZERO;
+        if direction == Direction::Upload && buffer[..length].starts_with(b"GET /") {
+            state.reads += 1;
+            delay = state.read_delay;
+        }
+        drop(state);
+
+        std::thread::sleep(delay);
         if to.write_all(&buffer[..length]).is_err() {
             break;
         }

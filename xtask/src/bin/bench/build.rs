@@ -68,7 +68,17 @@ pub(crate) struct BenchmarkCliSandbox {
 impl BenchmarkCliSandbox {
     /// Runs a morpheus command to completion and returns its JSON output. A planted forest syncs like bare servers.
     pub(crate) fn run_morpheus(&self, args: &[&str]) -> anyhow::Result<Value> {
+        self.run_morpheus_with(args, &[])
+    }
+
+    /// Like [`Self::run_morpheus`], with additional environment `variables`.
+    pub(crate) fn run_morpheus_with(
+        &self,
+        args: &[&str],
+        variables: &[(&str, String)],
+    ) -> anyhow::Result<Value> {
         let mut command = Command::new(&self.morpheus);
+        command.envs(variables.iter().cloned());
         command.args(args).args(["--yes", "--json"]).env("XDG_STATE_HOME", self.state_dir.path());
         if args.first() == Some(&"plant") {
             command.args(["--sync", "2m"]);

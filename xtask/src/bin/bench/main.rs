@@ -10,6 +10,7 @@ mod headline;
 mod lifecycle;
 mod maintenance;
 mod many_streams;
+mod recovery;
 mod register;
 mod scale;
 mod ssh_latency;
@@ -53,6 +54,7 @@ fn run(names: &[String]) -> anyhow::Result<()> {
         ("backup-buckets", backup::run_buckets),
         ("backup-many", backup::run_many),
         ("ssh-latency", ssh_latency::run),
+        ("recovery", recovery::run),
         ("failover", failover::run),
         ("register", register::run),
     ];

@@ -19,6 +19,7 @@ use forest_core::reason::Reason;
 use forest_core::rpc::UnlockedSnapshot;
 use forest_core::secret::Secret;
 use forest_core::signed_document::{ForestDocument, OperatorPublicKey, StatementAuthor, TrustedDocument};
+use forest_core::spec::ForestSpec;
 use forest_core::streams::declared::{DeclarationAction, DeclarationPlan};
 use forest_core::version::{MIN_SUPPORTED_VERSION, NatsVersion};
 
@@ -43,11 +44,13 @@ pub struct BackupForestArg {
     pub(crate) id: ForestId,
     /// The operators that the file lists.
     pub(crate) operators: Vec<OperatorPublicKey>,
+    /// The content of the file. It is not signed, so it only says where to find the backups and the machines.
+    pub(crate) spec: Option<Box<ForestSpec>>,
 }
 
 impl From<ForestId> for BackupForestArg {
     fn from(id: ForestId) -> Self {
-        Self { id, operators: Vec::new() }
+        Self { id, operators: Vec::new(), spec: None }
     }
 }
 
@@ -59,7 +62,7 @@ impl FromStr for BackupForestArg {
             return text.parse::<ForestId>().map(Self::from).map_err(|err| CliError::usage(err.to_string()));
         }
         let (spec, _) = load_spec(Path::new(text))?;
-        Ok(Self { operators: spec.operator_keys(), id: spec.name })
+        Ok(Self { operators: spec.operator_keys(), id: spec.name.clone(), spec: Some(Box::new(spec)) })
     }
 }
 
@@ -119,7 +122,7 @@ impl OpenedBackup {
         cx: &CliCommandContext<'_>,
     ) -> Result<Self, CliError> {
         let BackupLocation { repository, bucket, id, is_explicit } =
-            BackupLocation::resolve(&forest.id, from, cx)?;
+            BackupLocation::resolve(forest, from, cx)?;
         let mut trust = load_trust(&repository, forest, cx)?;
         let catalog = repository.read_catalog(&mut trust, content.signer.key.as_ref(), &|_| {})?;
         if trust.operators.is_empty() && !catalog.rejected.is_empty() {

@@ -44,7 +44,7 @@ pub(super) async fn run(args: &DeleteBackupsArgs, cx: &CliCommandContext<'_>) ->
     let forest = &args.forest;
     let from = args.from.clone().or_else(|| args.ids.first().map(ToString::to_string));
     let BackupLocation { mut repository, bucket, .. } =
-        BackupLocation::resolve_own(forest, from.as_deref(), cx)?;
+        BackupLocation::resolve_own(&forest.clone().into(), from.as_deref(), cx)?;
     let bucket = bucket
         .map(|found| bucket::open(&bucket::operator_access(found.url.clone(), Some(found), cx.env)?, forest));
     let bucket = bucket.transpose()?;

@@ -70,7 +70,8 @@ impl UnreadableBackup {
 }
 
 pub(super) fn run(args: &ListBackupsArgs, cx: &CliCommandContext<'_>) -> CommandResult {
-    let repository = BackupLocation::resolve_own(&args.forest.id, args.from.as_deref(), cx)?.repository;
+    let BackupLocation { repository, bucket, .. } =
+        BackupLocation::resolve_own(&args.forest, args.from.as_deref(), cx)?;
     let mut trust = load_trust(&repository, &args.forest, cx)?;
 
     // A directory that cannot be listed is reported below, with the backups that need it.
@@ -106,7 +107,12 @@ pub(super) fn run(args: &ListBackupsArgs, cx: &CliCommandContext<'_>) -> Command
         }
     }
 
-    if backups.is_empty() && revoked.is_empty() && unreadable.is_empty() && args.from.is_none() {
+    if backups.is_empty()
+        && revoked.is_empty()
+        && unreadable.is_empty()
+        && args.from.is_none()
+        && bucket.is_none()
+    {
         require_known_forest(&args.forest.id, cx)?;
     }
     let path = repository.display_path("");
@@ -147,7 +153,8 @@ fn require_known_forest(forest: &ForestId, cx: &CliCommandContext<'_>) -> Result
     Err(CliError::new(
         error.reason,
         format!(
-            "{error}; the share has no backups under that name either; for a bucket, pass its URL with --from"
+            "{error}; the share has no backups under that name either; for a bucket, pass the spec file in place of \
+             the name, or its URL with --from"
         ),
     ))
 }

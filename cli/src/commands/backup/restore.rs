@@ -13,6 +13,7 @@ use forest_core::signed_document::{ClosedPorts, ForestDocument, OperatorPublicKe
 use forest_core::streams::restore::{PlannedStreamRestore, RestoreReport};
 use forest_core::streams::{format_name_list, is_mqtt_stream};
 use forest_core::suggested_command::quote_if_needed;
+use futures::FutureExt as _;
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -23,6 +24,7 @@ use crate::error::CliError;
 use crate::execute::ExecutionOptions;
 use crate::machines::backups::find_backup_share;
 use crate::machines::context::{CliCommandContext, ForestAccess, OpenedForest};
+use crate::machines::dispatch::find_on_machines;
 use crate::observe::backup::{BackupContentArgs, BackupForestArg, OpenedBackup};
 use crate::plan::task::{BackupRestore, Task};
 use crate::sanitize;
@@ -71,6 +73,11 @@ pub(in crate::commands) struct BackupRestoreOutput<'a> {
 }
 
 pub(super) async fn run(args: &RestoreBackupArgs, cx: &CliCommandContext<'_>) -> CommandResult {
+    // A computer that has never seen the forest must not take it for lost, and plant a second one.
+    if let Some(spec) = &args.forest.spec {
+        find_on_machines(spec, cx).boxed_local().await?;
+    }
+
     let backup = OpenedBackup::open(&args.forest, &args.from, &args.content, cx)?;
     let operation = RestoreOperation { args, backup: Rc::new(backup) };
     operation.require_newest(cx)?;

@@ -4,13 +4,14 @@ use std::path::Path;
 use std::sync::Arc;
 
 use forest_core::backup::{
-    BUCKET_SCHEME, BackupDirectory, BackupId, BackupRepository, BackupStorage, BucketAccess, BucketUrl,
+    BUCKET_SCHEME, BackupDirectory, BackupId, BackupRepository, BackupStorage, BucketAccess,
+    BucketCredentials, BucketUrl,
 };
 use forest_core::fault::Fault;
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 
-use super::LATEST;
+use super::{BackupForestArg, LATEST};
 use crate::error::CliError;
 use crate::machines::backups::find_backup_share;
 use crate::machines::context::CliCommandContext;
@@ -32,17 +33,21 @@ pub(crate) struct BackupLocation {
 }
 
 impl BackupLocation {
-    /// Resolves `from`, which refers to the backups of `forest` unless it says otherwise.
+    /// Resolves `from`, which refers to the backups of the `given` forest unless it says otherwise.
     pub(crate) fn resolve(
-        forest: &ForestId,
+        given: &BackupForestArg,
         from: &str,
         cx: &CliCommandContext<'_>,
     ) -> Result<Self, CliError> {
+        let forest = &given.id;
         if let Some((owner, id)) = parse_reference(forest, from) {
-            return Self::of_forest(&owner, id, cx);
+            if owner == *forest {
+                return Self::of_forest(given, id, cx);
+            }
+            return Self::of_forest(&owner.into(), id, cx);
         }
         if from.starts_with(BUCKET_SCHEME) {
-            return Self::at_url(forest, from, cx);
+            return Self::at_url(given, from, cx);
         }
         let (repository, id) = match from {
             SHARE => (find_backup_share(forest, None, cx)?.backups(forest), None),
@@ -51,13 +56,14 @@ impl BackupLocation {
         Ok(Self { repository, bucket: None, id, is_explicit: from != SHARE })
     }
 
-    /// Like [`Self::resolve`], for a command that works on the backups of `forest` only.
+    /// Like [`Self::resolve`], for a command that works on the backups of the `given` forest only.
     pub(crate) fn resolve_own(
-        forest: &ForestId,
+        given: &BackupForestArg,
         from: Option<&str>,
         cx: &CliCommandContext<'_>,
     ) -> Result<Self, CliError> {
-        let location = Self::resolve(forest, from.unwrap_or(LATEST), cx)?;
+        let forest = &given.id;
+        let location = Self::resolve(given, from.unwrap_or(LATEST), cx)?;
         let repository = &location.repository;
         if repository.forest() != forest {
             let message = format!(
@@ -75,25 +81,42 @@ impl BackupLocation {
     /// # Errors
     /// Fails if that is a bucket, and this machine cannot unseal its credentials.
     pub(crate) fn target(share: &RegistryClient, forest: &ForestId) -> Result<Self, CliError> {
-        let bucket = signed_bucket(share, forest)?;
-        let repository = match &bucket {
-            Some(bucket) => bucket::open(bucket, forest)?.into(),
-            None => share.backups(forest),
-        };
-        Ok(Self { repository, bucket, id: None, is_explicit: false })
+        match signed_bucket(share, forest)? {
+            Some(bucket) => Self::in_bucket(bucket, forest),
+            None => {
+                Ok(Self { repository: share.backups(forest), bucket: None, id: None, is_explicit: false })
+            }
+        }
     }
 
-    /// Looks in the forest's target, and on the share for a backup from before the forest had a bucket.
+    fn in_bucket(bucket: BucketAccess, forest: &ForestId) -> Result<Self, CliError> {
+        let repository = bucket::open(&bucket, forest)?.into();
+        Ok(Self { repository, bucket: Some(bucket), id: None, is_explicit: false })
+    }
+
+    /// Looks in the bucket of the spec file or else in the forest's target, and on the share for a backup from before the
+    /// forest had a bucket.
     fn of_forest(
-        forest: &ForestId,
+        given: &BackupForestArg,
         id: Option<BackupId>,
         cx: &CliCommandContext<'_>,
     ) -> Result<Self, CliError> {
-        let share = find_backup_share(forest, id.as_ref(), cx)?;
+        let forest = &given.id;
+        let share = match find_backup_share(forest, id.as_ref(), cx) {
+            Ok(share) => share,
+            Err(error) => {
+                let bucket = spec_file_bucket(given, cx)?.ok_or(error)?;
+                return Ok(Self { id, ..Self::in_bucket(bucket, forest)? });
+            }
+        };
+
         let on_share = share.backups(forest);
         let shared_ids = on_share.ids().unwrap_or_default();
         if id.as_ref().is_none_or(|id| !shared_ids.contains(id)) {
-            let target = Self::target(&share, forest)?;
+            let target = match spec_file_bucket(given, cx)? {
+                Some(bucket) => Self::in_bucket(bucket, forest)?,
+                None => Self::target(&share, forest)?,
+            };
             if id.is_some() || shared_ids.is_empty() || !target.repository.ids()?.is_empty() {
                 return Ok(Self { id, ..target });
             }
@@ -101,12 +124,16 @@ impl BackupLocation {
         Ok(Self { repository: on_share, bucket: None, id, is_explicit: false })
     }
 
-    /// Opens the URL of a manifest, of a repository, or of the place that holds the repository of `forest`.
-    fn at_url(forest: &ForestId, text: &str, cx: &CliCommandContext<'_>) -> Result<Self, CliError> {
+    /// Opens the URL of a manifest, of a repository, or of the place that holds the repository of the `given` forest.
+    fn at_url(given: &BackupForestArg, text: &str, cx: &CliCommandContext<'_>) -> Result<Self, CliError> {
         let mut url = parse_url(text)?;
         let id = url.prefix.last().and_then(|name| name.strip_suffix(".json")?.parse::<BackupId>().ok());
         url.prefix.pop_if(|_| id.is_some());
-        let mut access = bucket::operator_access(url, own_bucket(forest, cx), cx.env)?;
+
+        // The operator's own credentials may stand in for the file's variables.
+        let forest = &given.id;
+        let known = spec_file_bucket(given, cx).unwrap_or_default().or_else(|| own_bucket(forest, cx));
+        let mut access = bucket::operator_access(url, known, cx.env)?;
         let mut repository = bucket::open(&access, forest)?;
         if let Some(owner) = access.url.prefix.last().and_then(|name| name.parse::<ForestId>().ok())
             && (id.is_some() || repository.ids()?.is_empty())
@@ -131,6 +158,48 @@ pub(crate) fn parse_url(text: &str) -> Result<BucketUrl, CliError> {
 /// Returns the bucket of `forest`, as far as this machine still knows it.
 pub(crate) fn own_bucket(forest: &ForestId, cx: &CliCommandContext<'_>) -> Option<BucketAccess> {
     signed_bucket(&find_backup_share(forest, None, cx).ok()?, forest).ok()?
+}
+
+/// Returns the bucket of the `given` spec file, or `None` if there is no such file or it names no bucket.
+///
+/// # Errors
+/// Fails with `usage` if its variables are not set, unless the forest's signed document has the same bucket.
+fn spec_file_bucket(
+    given: &BackupForestArg,
+    cx: &CliCommandContext<'_>,
+) -> Result<Option<BucketAccess>, CliError> {
+    let Some(backup) = given.spec.as_ref().and_then(|spec| spec.backup.as_ref()) else { return Ok(None) };
+    let (Some(to), Some([id_variable, secret_variable])) = (&backup.to, backup.credential_variables()) else {
+        return Ok(None);
+    };
+    let url = parse_url(to)?;
+
+    // The file chooses both the endpoint and the variables, so it must not name morpheus's own credentials. The secret
+    // is not sent, and may be the same as the operator's.
+    let guard = cx.upload_guard();
+    guard.check_variable(secret_variable, "")?;
+    if let (Some(access_key_id), Some(secret)) =
+        (guard.read_variable(id_variable)?, cx.env.get(secret_variable))
+    {
+        return Ok(Some(BucketAccess {
+            url,
+            endpoint: backup.endpoint.clone(),
+            region: backup.region.clone(),
+            credentials: BucketCredentials {
+                access_key_id,
+                secret_access_key: secret.into(),
+                session_token: None,
+            },
+        }));
+    }
+
+    match own_bucket(&given.id, cx) {
+        Some(own) if own.url == url && own.endpoint == backup.endpoint => Ok(Some(own)),
+        _ => Err(CliError::usage(format!(
+            "the credentials for {url} are in {id_variable} and {secret_variable}, which must both be set; run \
+             `export {id_variable}=… {secret_variable}=…` first"
+        ))),
+    }
 }
 
 fn signed_bucket(share: &RegistryClient, forest: &ForestId) -> Result<Option<BucketAccess>, Fault> {

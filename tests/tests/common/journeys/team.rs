@@ -127,20 +127,26 @@ pub(super) fn second_operator_applies_from_an_empty_home(journey: &mut Journey) 
     connect_as(forest, "storefront").publish_numbered("returns.new", 1);
 }
 
-/// This follows the runbook. The clients keep their keys, and get only new URLs.
+/// This follows the runbook on a computer that has only its keys and the spec file.
+/// The clients keep their keys, and get only new URLs.
 pub(super) fn restore_after_the_loss_of_all_machines(journey: &mut Journey) {
     let forest = &mut journey.forest;
     forest.create_backup("");
+    let mut spec = forest.run_ok("export grove");
     let lost = forest.nodes();
     lost.iter().for_each(|node| forest.destroy(node));
 
     forest.run_ok("teardown grove --force");
-    forest.run_ok(&format!(
-        "backup restore grove --from {BACKUP_URL} {} --agent-binary {} --engine-binary {} --timeout 5m",
-        forest.take_machine_flags(lost.len()),
-        stripped_agent_binary().display(),
-        nats::server().display()
-    ));
+    fs::remove_dir_all(forest.home().join(".local/state/morpheus")).unwrap();
+    spec["machines"] = json!(forest.take_machines(lost.len()));
+    fs::write(forest.home().join("grove.yaml"), spec.to_string()).unwrap();
+
+    let mut restore = forest.command("backup restore grove.yaml --from latest --timeout 5m");
+    restore.arg("--agent-binary").arg(stripped_agent_binary()).arg("--engine-binary").arg(nats::server());
+    for name in ["AWS_ENDPOINT_URL", "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"] {
+        restore.env_remove(name);
+    }
+    run_command(&mut restore).assert_exit_code(0);
 
     let restored = forest.nodes();
     assert_eq!(restored.len(), lost.len());

@@ -85,6 +85,12 @@ pub(super) async fn recreate_if_lost(
     // The backup may be older than the removal of an operator.
     spec.operators.clear();
     let mut binaries = recreate.binaries.clone();
+    if binaries.machines.is_empty()
+        && kind == MachineProviderKind::Ssh
+        && let Some(file) = &forest.spec
+    {
+        binaries.machines.clone_from(&file.machines);
+    }
     if binaries.machines.is_empty() {
         binaries.machines.clone_from(&spec.machines);
     } else {

@@ -5,13 +5,14 @@ use std::ops::ControlFlow::{Break, Continue};
 use std::rc::Rc;
 use std::time::Duration;
 
+use forest_core::account::account_of;
 use forest_core::backup::{BackedUpStream, BackupId, BackupTrust, DataListings, SnapshotFileKind};
 use forest_core::binary::EngineKind;
 use forest_core::diagnosis::describe_cause;
 use forest_core::fault::Fault;
 use forest_core::reason::Reason;
 use forest_core::rpc::{self, SnapshotLocation, UnlockedSnapshot};
-use forest_core::signed_document::{ClosedPorts, ForestLifecycleStatus};
+use forest_core::signed_document::{ClosedPorts, ForestDocument, ForestLifecycleStatus};
 use forest_core::size::format_bytes;
 use forest_core::streams::restore::{DisplacedMessages, PlannedStreamRestore, StreamRestoreAction};
 use forest_core::streams::{HELD, format_count, format_name_list};
@@ -40,6 +41,7 @@ impl Executor<'_> {
     pub(super) async fn check_restore(
         &mut self,
         restore: &BackupRestore,
+        target: &ForestDocument,
         summary: &mut PlanSummary,
     ) -> Result<(), CliError> {
         self.inputs.takes_over_restore = self.document.unfinished_restore().is_some();
@@ -57,17 +59,23 @@ impl Executor<'_> {
                 .push("the backup is of a partly restored forest, and may lack streams".to_owned());
         }
         if self.forest.record.status == ForestLifecycleStatus::Provisioning {
-            for UnlockedSnapshot { stream, .. } in &backup.snapshots {
-                summary.add(
-                    ChangeAction::Restore,
-                    sanitize::line(&stream.name),
-                    format_count(stream.messages, "message"),
-                );
+            for snapshot in &backup.snapshots {
+                describe_unchecked(&snapshot.stream, summary);
             }
             return self.check_snapshots(&backup).await;
         }
         let node = self.forest.select_working_node("restore the backup").await?;
-        let (request, files) = self.restore_request(restore, &backup).await;
+        let (mut request, files) = self.restore_request(restore, &backup).await;
+
+        // The node can check these streams only when it has their accounts, which it does before it restores any.
+        let is_in_new_account = |snapshot: &mut UnlockedSnapshot| {
+            let account = account_of(&snapshot.stream.name);
+            self.document.spec.account(account).is_none() && target.spec.account(account).is_some()
+        };
+        for snapshot in request.snapshots.extract_if(.., is_in_new_account) {
+            describe_unchecked(&snapshot.stream, summary);
+        }
+
         let plan = self.forest.call_with_files(&node, request, files, &mut self.cx.ui.progress()).await;
         let plan = plan.map_err(|error| self.advise_on_damage(error, restore, &backup))?;
         if !plan.blockers.is_empty() {
@@ -435,6 +443,15 @@ fn require_files(backup: &OpenedBackup) -> Result<(), CliError> {
         return Err(Fault::new(Reason::BackupCorrupt, format!("{path} is missing")).into());
     }
     Ok(())
+}
+
+/// Adds a stream to the plan whose restore no node can plan yet.
+fn describe_unchecked(stream: &BackedUpStream, summary: &mut PlanSummary) {
+    summary.add(
+        ChangeAction::Restore,
+        sanitize::line(&stream.name),
+        format_count(stream.messages, "message"),
+    );
 }
 
 fn describe_contents(stream: &PlannedStreamRestore, backup: &OpenedBackup) -> String {

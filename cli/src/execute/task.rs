@@ -67,7 +67,7 @@ impl Executor<'_> {
                 }
                 self.check_bucket(target, self.options.safety.dry_run).await.map(drop)
             }
-            Task::Restore(restore) => self.check_restore(restore, summary).await,
+            Task::Restore(restore) => self.check_restore(restore, target, summary).await,
             _ => Ok(()),
         }
     }

@@ -24,7 +24,7 @@ use forest_core::streams::declared::{DeclarationAction, DeclarationPlan};
 use forest_core::version::{MIN_SUPPORTED_VERSION, NatsVersion};
 
 use self::latest::{BackupSelection, SkippedBackup, find_latest};
-use self::location::BackupLocation;
+use self::location::{BackupLocation, split_spec_reference};
 use crate::config::{load_spec, operator_key};
 use crate::error::CliError;
 use crate::machines::backups::find_backup_share;
@@ -111,6 +111,8 @@ pub(crate) struct OpenedBackup {
     pub(crate) snapshots: Vec<UnlockedSnapshot>,
     /// Whether a path or a URL has selected the repository.
     pub(crate) is_explicit: bool,
+    /// The name of the backup's forest, or the absolute path of its spec file if `--from` has named that.
+    owner: String,
 }
 
 impl OpenedBackup {
@@ -121,8 +123,21 @@ impl OpenedBackup {
         content: &BackupContentArgs,
         cx: &CliCommandContext<'_>,
     ) -> Result<Self, CliError> {
+        let spec_reference = split_spec_reference(from);
+        let (forest, from) = match spec_reference {
+            Some((file, name)) => (&file.parse::<BackupForestArg>()?, name),
+            None => (forest, from),
+        };
         let BackupLocation { repository, bucket, id, is_explicit } =
             BackupLocation::resolve(forest, from, cx)?;
+        let owner = match spec_reference {
+            // An interrupted restore may be resumed in another directory.
+            Some((file, _)) => {
+                std::path::absolute(file).unwrap_or_else(|_| file.into()).display().to_string()
+            }
+            None => repository.forest().to_string(),
+        };
+
         let mut trust = load_trust(&repository, forest, cx)?;
         let catalog = repository.read_catalog(&mut trust, content.signer.key.as_ref(), &|_| {})?;
         if trust.operators.is_empty() && !catalog.rejected.is_empty() {
@@ -170,13 +185,14 @@ impl OpenedBackup {
             identities,
             snapshots,
             is_explicit,
+            owner,
         })
     }
 
     /// Returns the value of `--from` that selects backup `id` of this repository, even after newer ones were taken.
     pub(crate) fn reference_to(&self, id: &BackupId) -> String {
         match self.is_explicit {
-            false => format!("{}/{id}", self.repository.forest()),
+            false => format!("{}/{id}", self.owner),
             true => self.repository.display_path(&id.manifest_path()),
         }
     }

@@ -1,5 +1,6 @@
 //! `morpheus backup restore`: restores streams, into a forest that is recreated first if it was lost.
 
+mod accounts;
 mod ignored_options;
 mod recreate;
 
@@ -17,6 +18,7 @@ use futures::FutureExt as _;
 use schemars::JsonSchema;
 use serde::Serialize;
 
+use self::accounts::add_accounts_of_backup;
 use self::recreate::{RecreateForestArgs, recreate_if_lost};
 use crate::commands::backup::omission_lines;
 use crate::commands::change::Change;
@@ -37,12 +39,13 @@ use crate::ui::table::shorten;
   morpheus backup restore grove --from latest --dry-run
   morpheus backup restore grove --from 20261227-060000-123 --stream ORDERS --overwrite
   morpheus backup restore staging --from grove/latest
+  morpheus backup restore drill --from grove.yaml/latest
   morpheus backup restore grove --from s3://bucket/prefix")]
 pub struct RestoreBackupArgs {
     /// Name or spec file of the forest to restore into; optional if `MORPHEUS_FOREST` is set
     pub forest: BackupForestArg,
-    /// The backup: its id or `latest`, either of them after `OTHER_FOREST/`, or the path or s3:// URL of its manifest or
-    /// directory
+    /// The backup: its id or `latest`, either of them after `OTHER_FOREST/` or `SPEC_FILE/`, or the path or s3:// URL of
+    /// its manifest or directory
     #[arg(long, value_name = "BACKUP")]
     pub from: String,
     /// The streams and the key
@@ -66,7 +69,7 @@ pub struct RestoreBackupArgs {
 #[derive(Debug, Serialize, JsonSchema)]
 pub(in crate::commands) struct BackupRestoreOutput<'a> {
     backup: &'a BackupSummary,
-    /// The streams. The list is empty in a dry run for a forest that does not exist yet.
+    /// The streams. A dry run leaves out those of a forest or an account that does not exist yet.
     streams: &'a [PlannedStreamRestore],
     /// The backup of the streams that this run has replaced, or `null` if it has taken none.
     safety_backup: Option<&'a BackupId>,
@@ -211,8 +214,9 @@ impl RestoreOperation<'_> {
             timeout: self.args.recreate.timeout,
             ..ExecutionOptions::with_dry_run(self.args.dry_run)
         };
-        let change = Change::open(&opened.provider, &opened.record.id, cx, options).await?;
+        let mut change = Change::open(&opened.provider, &opened.record.id, cx, options).await?;
         self.require_options_apply(&change)?;
+        add_accounts_of_backup(&mut change, &self.backup)?;
         self.run_with(change).await
     }
 

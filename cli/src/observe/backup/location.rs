@@ -15,6 +15,7 @@ use super::{BackupForestArg, LATEST};
 use crate::error::CliError;
 use crate::machines::backups::find_backup_share;
 use crate::machines::context::CliCommandContext;
+use crate::machines::dispatch::is_spec_file;
 use crate::share::bucket;
 use crate::share::registry_client::RegistryClient;
 
@@ -206,6 +207,20 @@ fn signed_bucket(share: &RegistryClient, forest: &ForestId) -> Result<Option<Buc
     // Any client of the share can make up an open forest.
     let document = share.read_signed(forest).ok().filter(|document| document.open_key.is_none());
     document.map_or(Ok(None), |document| document.backup_bucket())
+}
+
+/// Splits `FILE/ID` or `FILE/latest` into the path of a spec file and the backup. `FILE` alone means the latest.
+pub(super) fn split_spec_reference(text: &str) -> Option<(&str, &str)> {
+    if text.starts_with(BUCKET_SCHEME) {
+        return None;
+    }
+    if is_spec_file(text) {
+        return Some((text, LATEST));
+    }
+
+    let (file, name) = text.rsplit_once('/')?;
+    let is_backup = name == LATEST || name.parse::<BackupId>().is_ok();
+    if is_spec_file(file) && is_backup { Some((file, name)) } else { None }
 }
 
 /// Parses `ID`, `latest`, `FOREST/ID` or `FOREST/latest`.

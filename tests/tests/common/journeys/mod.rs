@@ -67,6 +67,7 @@ journeys! {
         team::stolen_machine_stays_out(4),
         commands::change_the_operators(3),
         team::second_operator_applies_from_an_empty_home(3),
+        team::drill_on_a_new_computer(3),
         team::restore_after_the_loss_of_all_machines(3),
     }
 

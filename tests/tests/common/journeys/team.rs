@@ -3,9 +3,11 @@
 use std::fs;
 
 use forest_core::signed_document::OperatorKey;
+use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary};
 use forest_tests::nats;
 use forest_tests::s3_server::{BACKUP_URL, ROOT_KEY};
+use forest_tests::signed::OPERATOR_KEY;
 use forest_tests::wait::wait_for_value;
 use serde_json::json;
 
@@ -13,6 +15,8 @@ use super::accounts::connect_as;
 use super::agreement::Journey;
 use super::commands::revoke_a_node;
 use super::forest::JourneyHosts;
+use crate::common::backup::stored_message_count;
+use crate::common::cli_host::LocalForestCliFixture;
 
 /// The bucket for a forest's backups.
 pub(super) struct BackupBucket {
@@ -125,6 +129,43 @@ pub(super) fn second_operator_applies_from_an_empty_home(journey: &mut Journey) 
     let signed = forest.run("auth operator sign grove").assert_exit_code(0);
     assert_eq!(signed.json()["details"]["keys"][1], key.public_key().to_string());
     connect_as(forest, "storefront").publish_numbered("returns.new", 1);
+}
+
+/// This follows the production guide on a computer that has only the operator key, the spec file and the bucket's variables.
+pub(super) fn drill_on_a_new_computer(journey: &mut Journey) {
+    let forest = &journey.forest;
+    let backup = forest.create_backup("")["backup"].take();
+    let orders = stored_message_count(&connect_as(forest, "billing"), "ORDERS");
+
+    let computer = LocalForestCliFixture::new();
+    let home = computer.state.path();
+    fs::write(home.join("grove.yaml"), forest.run_ok("export grove").to_string()).unwrap();
+    let [key_id, secret] = forest.bucket.as_ref().unwrap().node_key;
+    let run_ok = |line: &str| {
+        let mut command = computer.command(&Vec::from_iter(line.split(' ')));
+        command.current_dir(home).env("MORPHEUS_OPERATOR_KEY", OPERATOR_KEY.seed().expose());
+        command.env("BACKUP_KEY_ID", key_id).env("BACKUP_SECRET", secret);
+        run_command(&mut command).assert_exit_code(0).json()
+    };
+    assert_eq!(run_ok("backup verify grove.yaml --checksums-only")["backup"], backup);
+
+    run_ok("plant local --name drill");
+    let restored = run_ok("backup restore drill --from grove.yaml/latest");
+
+    assert_eq!(backup["streams"], restored["details"]["streams"].as_array().unwrap().len());
+    let spec = run_ok("export drill");
+    assert!(spec["backup"].is_null() && spec["accounts"]["production"]["users"].is_null(), "{spec:#}");
+    assert_eq!(run_ok("backup list grove.yaml")["backups"][0], backup);
+
+    let login = run_ok("user add drill reader --account production --unrestricted")["details"].take();
+    let reader = BlockingJetStreamTestClient::connect_as(&serde_json::from_value(login).unwrap());
+    reader.publish_numbered("orders.drill", 1);
+    assert_eq!(stored_message_count(&reader, "ORDERS"), orders + 1);
+
+    // Under its own name, the forest is found on its machines instead of being planted a second time.
+    let mut restore = forest.command("backup restore grove.yaml --from latest --dry-run");
+    let refusal = run_command(restore.current_dir(home).env("HOME", home)).json();
+    assert_eq!(refusal["error"]["reason"], "restore_refused", "{refusal:#}");
 }
 
 /// This follows the runbook on a computer that has only its keys and the spec file.

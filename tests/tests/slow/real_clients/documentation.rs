@@ -143,8 +143,11 @@ fn production_guide_leads_from_three_ssh_machines_to_a_client_that_publishes() {
         assert!(page.contains(example), "the guide no longer has the example value {example}");
         page = page.replace(example, actual);
     }
+    // The fixture ends the processes of the drill if the guide fails before its teardown.
+    let local = LocalForestCliFixture::new();
     let shell = || {
         let mut shell = machines.command("/bin/sh");
+        shell.env("XDG_STATE_HOME", local.state.path());
         shell.env_remove("MORPHEUS_OPERATOR_KEY");
         shell
     };
@@ -159,6 +162,7 @@ fn production_guide_leads_from_three_ssh_machines_to_a_client_that_publishes() {
     assert!(transcript.contains("note:     user shop gets a new key"), "{transcript}");
     assert!(transcript.contains("stored in ORDERS at sequence 1"), "{transcript}");
     assert!(transcript.contains(&format!("{BACKUP_URL}/grove/")), "{transcript}");
+    assert!(transcript.contains("restored 2 streams"), "{transcript}");
     assert!(webhook.summary().iter().any(|message| message.starts_with("test")));
     assert!(webhook.state().heartbeats > 0);
     let connect_as = |user: &str| {

@@ -132,6 +132,11 @@ pub(super) async fn recreate_if_lost(
     }
     let notes = recreation_notes(&document, &change.target.document, backup);
     change.target.summary.notes.extend(notes);
+    change.target.summary.warnings.push(format!(
+        "the original {} must be gone, and its machines must not return, because both forests would write to the same \
+         backups and send the same heartbeat; to rehearse a recovery, restore into a forest with another name",
+        forest.id
+    ));
     restore.run_with(change).await.map(Some)
 }
 
@@ -190,6 +195,7 @@ fn keep_roots(
     Ok(())
 }
 
+/// Returns the document in `backup`, if a trusted operator has signed it.
 pub(super) fn read_unsealed_document(
     backup: &OpenedBackup,
     cx: &CliCommandContext<'_>,

@@ -643,6 +643,9 @@ reasons! {
     BackupOverdue = "backup_overdue", "run `morpheus backup create FOREST`, which reports what is wrong";
     /// Another backup of the forest is being written to the same place, or is being restored from it.
     BackupRunning = "backup_running", "wait for it to finish; the backup of a machine that died expires after a minute";
+    /// Two forests of the same name have written backups to one place at the same time.
+    BackupSecondWriter = "backup_second_writer",
+        "compare them with `morpheus backup list FOREST`, and shut down the machines of the forest that your clients do not use";
     /// The place of the backups cannot be read or written.
     BackupStorage = "backup_storage", "check that the share or the directory is available, or the bucket and its endpoint";
     /// A backup does not fit. Its unfinished files are removed, and earlier backups are unchanged.

@@ -170,7 +170,10 @@ impl ApplyOperation<'_> {
         let mut report = change.review(&plan);
         if report.result == ChangeResult::Applied && plan.summary.has_deferred_checks {
             plan = self.plan(&mut change, true).boxed_local().await?;
-            if plan.summary.has_same_effects(&report.plan) {
+            // The warnings about a running forest name its clients, and would differ too often.
+            let has_new_warning = change.executor.is_new
+                && plan.summary.warnings.iter().any(|warning| !report.plan.warnings.contains(warning));
+            if plan.summary.has_same_effects(&report.plan) && !has_new_warning {
                 report.plan = plan.summary.clone();
             } else {
                 cx.ui.print_info("the remaining checks have changed the plan");

@@ -24,7 +24,7 @@ use crate::error::CliError;
 use crate::execute::acknowledge::acknowledge_losses;
 use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::machines::discovery::LocatedForest;
-use crate::observe::backup::find_backup_damage;
+use crate::observe::backup::find_backup_problems;
 use crate::observe::logs::stream_redacted_logs;
 use crate::observe::root_ca::rotation_note;
 use crate::transport::logs::{LogLine, LogQuery};
@@ -85,7 +85,7 @@ impl DoctorArgs {
         examination.inspect_machines().await;
         let urls = check_client_urls(provider.http(), share, id, &examination.probes).await;
         examination.other_problems = urls.findings;
-        examination.other_problems.extend(find_backup_damage(share, id));
+        examination.other_problems.extend(find_backup_problems(share, id).unwrap_or_default());
         let firewall = Vec::from_iter(examination.review_firewall().await);
         let logins = Vec::from_iter(examination.review_logins().await);
         let Examination { probes, streams, .. } = &examination;

@@ -19,6 +19,7 @@ use crate::error::CliError;
 use crate::execute::rotation::ClientCaBundleReport;
 use crate::execute::{ExecutionResults, Executor, ssh_keys};
 use crate::machines::{NodeOutcome, unmanaged_share_accounts_error};
+use crate::observe::backup::instances::existing_backups_warning;
 use crate::observe::node_result::{NodeResultStatus, PerNodeCommandResult};
 use crate::plan::declarations::comparison_request;
 use crate::plan::summary::PlanSummary;
@@ -66,6 +67,16 @@ impl Executor<'_> {
                     return Ok(());
                 }
                 self.check_bucket(target, self.options.safety.dry_run).await.map(drop)
+            }
+            Task::CheckBucket if self.is_new => {
+                if self.is_spec_unconfirmed {
+                    summary.defer_check(
+                        "whether backup.to already has the backups of another forest of this name",
+                    );
+                } else {
+                    summary.warnings.extend(existing_backups_warning(target).await?);
+                }
+                Ok(())
             }
             Task::Restore(restore) => self.check_restore(restore, target, summary).await,
             _ => Ok(()),

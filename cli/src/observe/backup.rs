@@ -1,5 +1,6 @@
 //! Resolves `--from` to a verified backup, and decrypts the keys of its snapshots.
 
+pub(crate) mod instances;
 mod latest;
 pub(crate) mod location;
 
@@ -23,6 +24,7 @@ use forest_core::spec::ForestSpec;
 use forest_core::streams::declared::{DeclarationAction, DeclarationPlan};
 use forest_core::version::{MIN_SUPPORTED_VERSION, NatsVersion};
 
+use self::instances::{InstancePeriods, find_second_writer};
 use self::latest::{BackupSelection, SkippedBackup, find_latest};
 use self::location::{BackupLocation, split_spec_reference};
 use crate::config::{load_spec, operator_key};
@@ -145,13 +147,20 @@ impl OpenedBackup {
             load_identities(content.identity.as_deref(), cx)?;
         }
 
-        let BackupSelection { id, skipped, mut lost } = match id {
+        let BackupSelection { id, skipped, mut lost, choices } = match id {
             Some(id) => {
                 require_backup(&repository, &id)?;
                 BackupSelection::of(id)
             }
             None => find_latest(&repository, &catalog, &trust, &content.stream)?,
         };
+        if choices.len() > 1 {
+            let command = |id: &BackupId| {
+                cx.ui.command_with(&[("--from", reference(&repository, is_explicit, &owner, id))])
+            };
+            return Err(InstancePeriods::new(&catalog, &trust).choice_error(&choices, command));
+        }
+
         let VerifiedBackup { manifest, author } = repository.verified(&id, &trust)?;
         let is_selected = |name: &String| content.stream.is_empty() || content.stream.contains(name);
         lost.retain(|name, _| is_selected(name) && has_stream(&manifest, name));
@@ -191,10 +200,7 @@ impl OpenedBackup {
 
     /// Returns the value of `--from` that selects backup `id` of this repository, even after newer ones were taken.
     pub(crate) fn reference_to(&self, id: &BackupId) -> String {
-        match self.is_explicit {
-            false => format!("{}/{id}", self.owner),
-            true => self.repository.display_path(&id.manifest_path()),
-        }
+        reference(&self.repository, self.is_explicit, &self.owner, id)
     }
 
     /// Returns the newest older backup that is good, holds `streams`, and needs neither a missing file nor one that the
@@ -274,6 +280,10 @@ pub(crate) fn backups_of_created_streams(
         .unwrap_or_default()
 }
 
+fn reference(repository: &BackupRepository, is_explicit: bool, owner: &str, id: &BackupId) -> String {
+    if is_explicit { repository.display_path(&id.manifest_path()) } else { format!("{owner}/{id}") }
+}
+
 fn revoked_error(manifest: &BackupManifest) -> CliError {
     let id = &manifest.backup.id;
     let node = &manifest.backup.node_id;
@@ -300,18 +310,28 @@ pub(crate) fn load_trust(
     Ok(trust)
 }
 
-/// Reports a forged or damaged manifest that is newer than the last usable backup, or else the lost files of the last
-/// good backup.
-pub(crate) fn find_backup_damage(share: &RegistryClient, forest: &ForestId) -> Option<Problem> {
+/// Reports damage to the recent backups of `forest`, and another forest that writes to them. Returns `None` if there are
+/// no backups, or if they cannot be read.
+pub(crate) fn find_backup_problems(share: &RegistryClient, forest: &ForestId) -> Option<Vec<Problem>> {
     let repository = BackupLocation::target(share, forest).ok()?.repository;
     let ids = repository.ids().ok().filter(|ids| !ids.is_empty())?;
     let document = share.read_signed(forest).ok().filter(|document| document.open_key.is_none())?;
     let trust = share.backup_trust(&document).ok()?;
+
+    let mut problems = Vec::from_iter(find_damage(&repository, &ids, &trust));
+    problems.extend(find_second_writer(&repository, &ids, &document, &trust));
+    Some(problems)
+}
+
+/// Reports a forged or damaged manifest that is newer than the last usable backup, or else the lost files of the last
+/// good backup.
+fn find_damage(repository: &BackupRepository, ids: &[BackupId], trust: &BackupTrust) -> Option<Problem> {
+    let forest = repository.forest();
     for id in ids.iter().take(MAX_CHECKED_MANIFESTS) {
-        match repository.verified(id, &trust) {
+        match repository.verified(id, trust) {
             Ok(found) if found.author != BackupAuthor::Revoked => break,
             // Retention may have deleted the backup since the listing.
-            Err(err) if require_backup(&repository, id).is_ok() => {
+            Err(err) if require_backup(repository, id).is_ok() => {
                 let next = "find out who changed the backups; `morpheus backup list FOREST` shows the usable backups";
                 let remedy = Remedy::manual(forest.as_str(), next);
                 return Some(backup_problem(err.reason, &err.message, remedy));
@@ -322,9 +342,9 @@ pub(crate) fn find_backup_damage(share: &RegistryClient, forest: &ForestId) -> O
     let last_good = ids
         .iter()
         .take(MAX_CHECKED_MANIFESTS)
-        .filter_map(|id| repository.verified(id, &trust).ok())
+        .filter_map(|id| repository.verified(id, trust).ok())
         .find(|found| found.author == BackupAuthor::Member && found.manifest.backup.is_good())?;
-    find_lost_files(&repository, &last_good.manifest)
+    find_lost_files(repository, &last_good.manifest)
 }
 
 fn find_lost_files(repository: &BackupRepository, manifest: &BackupManifest) -> Option<Problem> {

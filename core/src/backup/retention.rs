@@ -15,7 +15,8 @@ use crate::signed_document::ForestDocument;
 /// ones. `backups` are ordered newest first. Those of nodes that are no longer members expire, but displace no other.
 ///
 /// Other instances are left alone, so that a forest that was planted again, and is still empty, cannot displace the
-/// backups of the one that was lost.
+/// backups of the one that was lost. The last backup from before another instance's newest stays too, because it shows a
+/// restore that the two have run at the same time.
 pub(super) fn expired_backups(
     backups: &[(BackupSummary, BackupAuthor)],
     instance: &str,
@@ -35,6 +36,12 @@ pub(super) fn expired_backups(
             newer += 1;
             newer_good += usize::from(backup.is_good());
         }
+    }
+
+    let mut earlier =
+        backups.iter().map(|(backup, _)| backup).skip_while(|backup| backup.instance == instance);
+    if let Some(overlapping) = earlier.find(|backup| backup.instance == instance) {
+        expired.retain(|id| *id != overlapping.id);
     }
     expired
 }

@@ -503,6 +503,20 @@ fn recovery_key_unseals_the_variables_in_a_backup_but_not_the_root_key() {
     assert!(!unsealed.content().root.has_key());
 }
 
+#[test]
+fn retention_keeps_one_backup_that_shows_an_overlap_with_another_instance() {
+    let expired = |other_hour| {
+        let backups = [5, 4, 3, 2, 1].map(|hour| {
+            let instance = if hour == other_hour { "other" } else { "first" };
+            (BackupSummary { instance: instance.to_owned(), ..summary(hour) }, BackupAuthor::Member)
+        });
+        expired_backups(&backups, "first", 1)
+    };
+
+    assert_eq!(expired(3), [id(4), id(1)]);
+    assert_eq!(expired(1), [id(4), id(3), id(2)]);
+}
+
 proptest! {
     #[test]
     fn retention_bounds_scheduled_backups_and_never_expires_the_last_good_one(
@@ -523,6 +537,6 @@ proptest! {
             backups.iter().partition(|backup| backup.scheduled && backup.instance == "first");
         let last_good = managed.iter().find(|backup| backup.is_good());
         prop_assert!(others.iter().chain(last_good).all(|backup| !expired.contains(&backup.id)));
-        prop_assert!(managed.len() - expired.len() <= 2 * keep.max(1));
+        prop_assert!(managed.len() - expired.len() <= 2 * keep.max(1) + 1);
     }
 }

@@ -66,6 +66,12 @@ impl BackupTrust {
         self.former_operators.contains(key)
     }
 
+    /// Returns the instance of the forest that exists now, if the reader knows one.
+    #[must_use]
+    pub fn current_instance(&self) -> Option<&str> {
+        Some(&self.current.as_ref()?.instance)
+    }
+
     /// Returns the standing of the node that has signed `manifest`, if the current document lists its key.
     pub(super) fn listed_author(&self, manifest: &BackupManifest) -> Option<BackupAuthor> {
         manifest.author_in(self.current.as_ref()?)

@@ -18,6 +18,7 @@ use serde::Serialize;
 use crate::error::CliError;
 use crate::machines::context::CliCommandContext;
 use crate::machines::dispatch::list_forests;
+use crate::observe::backup::instances::InstancePeriods;
 use crate::observe::backup::location::BackupLocation;
 use crate::observe::backup::{BackupForestArg, BackupSignerArg, load_trust};
 use crate::sanitize;
@@ -118,11 +119,18 @@ pub(super) fn run(args: &ListBackupsArgs, cx: &CliCommandContext<'_>) -> Command
     let path = repository.display_path("");
     let mut lines = vec![format!("{} in {path}", pluralize(backups.len(), "backup"))];
     if !backups.is_empty() {
-        let header = ["id", "age", "kind", "streams", "messages", "size", "new", "contents"];
-        let rows = backups
-            .iter()
-            .map(|backup| table_row(backup, missing_files.contains_key(&backup.id.to_string())));
-        lines.push(render_table(&header, rows));
+        lines.push(render_backups(&backups, &missing_files));
+    }
+
+    let overlapping = InstancePeriods::new(&catalog, &trust).overlapping();
+    if !overlapping.is_empty() {
+        lines.push(format!(
+            "warning:  the instances {} are different forests of this name, which have run at the same time",
+            sanitize::line(&format_name_list(&overlapping))
+        ));
+        lines.extend(
+            trust.current_instance().map(|own| format!("note:     this machine manages instance {own}")),
+        );
     }
     if let Some((id, paths)) = missing_files.last_key_value() {
         lines.push(format!(
@@ -157,6 +165,24 @@ fn require_known_forest(forest: &ForestId, cx: &CliCommandContext<'_>) -> Result
              the name, or its URL with --from"
         ),
     ))
+}
+
+/// Renders the table, which names each backup's instance if there are several.
+fn render_backups(backups: &[BackupSummary], missing_files: &BTreeMap<String, Vec<String>>) -> String {
+    let has_several_instances = backups.iter().any(|backup| backup.instance != backups[0].instance);
+    let mut header = vec!["id", "age", "kind", "streams", "messages", "size", "new", "contents"];
+    if has_several_instances {
+        header.insert(1, "instance");
+    }
+
+    let rows = backups.iter().map(|backup| {
+        let mut row = table_row(backup, missing_files.contains_key(&backup.id.to_string()));
+        if has_several_instances {
+            row.insert(1, sanitize::line(&backup.instance));
+        }
+        row
+    });
+    render_table(&header, rows)
 }
 
 fn table_row(backup: &BackupSummary, lacks_files: bool) -> Vec<String> {

@@ -157,7 +157,7 @@ impl RestoreOperation<'_> {
                 command(&newer.id, newer.signer.as_ref())
             ));
         }
-        lines.push(format!("to restore the older backup {id}, run `{}`", command(id, None)));
+        lines.push(format!("to restore backup {id} instead, run `{}`", command(id, None)));
         lines.extend(losses);
         Err(CliError::new(newer.cause.reason, lines.join("\n")))
     }

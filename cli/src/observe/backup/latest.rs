@@ -12,6 +12,7 @@ use forest_core::signed_document::OperatorPublicKey;
 use forest_core::streams::format_name_list;
 use jiff::Timestamp;
 
+use super::instances::InstancePeriods;
 use crate::error::CliError;
 use crate::sanitize;
 
@@ -20,12 +21,14 @@ pub(super) struct BackupSelection {
     pub(super) id: BackupId,
     pub(super) skipped: Vec<SkippedBackup>,
     pub(super) lost: BTreeMap<String, BackupId>,
+    /// The latest backup, followed by that of each instance that has overlapped with its own.
+    pub(super) choices: Vec<BackupSummary>,
 }
 
 impl BackupSelection {
     /// Selects the backup that the operator has named.
     pub(super) fn of(id: BackupId) -> Self {
-        Self { id, skipped: Vec::new(), lost: BTreeMap::new() }
+        Self { id, skipped: Vec::new(), lost: BTreeMap::new(), choices: Vec::new() }
     }
 }
 
@@ -75,7 +78,8 @@ pub(super) fn find_latest(
 
     let mut skipped: Vec<_> =
         catalog.rejected.iter().map(|other| SkippedBackup::rejected(other, trust)).collect();
-    let latest = find_newest_suitable(catalog, streams, &mut skipped)?;
+    let periods = InstancePeriods::new(catalog, trust);
+    let latest = find_newest_suitable(catalog, &periods, streams, &mut skipped)?;
     skipped.sort_by(|a, b| b.id.cmp(&a.id));
     let Some(BackupOutline { summary: latest, .. }) = latest else {
         return Err(no_backup_error(repository, &skipped));
@@ -86,8 +90,36 @@ pub(super) fn find_latest(
         return Err(newer.cause.clone().into());
     }
 
-    require_no_hidden_predecessor(catalog, latest, streams)?;
-    Ok(BackupSelection { id: latest.id.clone(), skipped, lost: catalog.last_before_loss(latest) })
+    // The forest that this machine manages leaves no doubt about which instance is meant.
+    let mut choices = vec![latest.clone()];
+    if !periods.is_current(&latest.instance) {
+        let overlaps = |instance: &str| periods.overlap(instance, &latest.instance);
+        for other in &catalog.backups {
+            let summary = &other.summary;
+            let is_offered = choices.iter().any(|choice| choice.instance == summary.instance);
+            let is_ordinary = summary.before_restore_of.is_none() && !summary.during_restore;
+            if overlaps(&summary.instance) && !is_offered && is_ordinary && is_suitable(other, streams) {
+                choices.push(summary.clone());
+            }
+        }
+
+        let is_of_other_forest = |other: &&RejectedBackup| {
+            other.unknown_signer.as_ref().is_some_and(|signer| overlaps(&signer.instance))
+        };
+        if let Some(untrusted) = catalog.rejected.iter().find(is_of_other_forest) {
+            let mut other = SkippedBackup::rejected(untrusted, trust);
+            other
+                .cause
+                .message
+                .push_str("; it is of another forest of this name, which ran at the same time");
+            skipped.push(other);
+        }
+    }
+
+    if choices.len() == 1 {
+        require_no_hidden_predecessor(catalog, latest, streams)?;
+    }
+    Ok(BackupSelection { id: latest.id.clone(), skipped, lost: catalog.last_before_loss(latest), choices })
 }
 
 fn no_backup_error(repository: &BackupRepository, skipped: &[SkippedBackup]) -> CliError {
@@ -119,6 +151,7 @@ fn is_suitable(backup: &BackupOutline, streams: &[String]) -> bool {
 /// any date, so the operator must choose between its backup and an earlier one by a member.
 fn find_newest_suitable<'a>(
     catalog: &'a BackupCatalog,
+    periods: &InstancePeriods<'_>,
     streams: &[String],
     skipped: &mut Vec<SkippedBackup>,
 ) -> Result<Option<&'a BackupOutline>, CliError> {
@@ -147,6 +180,11 @@ fn find_newest_suitable<'a>(
             }
         } else if found.author == BackupAuthor::Member {
             let Some(newer) = by_non_member else { return Ok(Some(found)) };
+            // The caller offers both, and explains that they are of two forests.
+            let is_current = |backup: &BackupOutline| periods.is_current(&backup.summary.instance);
+            if is_current(found) && !is_current(newer) {
+                break;
+            }
             return Err(CliError::usage(format!(
                 "the latest backup {} is by {}, which is no longer a member, and the latest by a member is {id}; pass one \
                  of them with --from",

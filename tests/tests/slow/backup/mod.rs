@@ -7,6 +7,7 @@ mod overwrite;
 mod recreate;
 mod remote;
 mod schedule;
+mod second_writer;
 mod tampering;
 
 use std::path::{Path, PathBuf};

@@ -18,6 +18,7 @@ pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, args: &Rebalanc
     let request = Rebalance {
         dry_run: args.dry_run,
         leaders_only: args.leaders_only,
+        keep_consumer_leaders: false,
         slow_nodes: args.slow_node.iter().map(ToString::to_string).collect(),
         timeout: args.wait,
     };

@@ -45,14 +45,19 @@ impl LocatedForest<'_> {
 
     /// Evens out the leaders after nodes were added or restarted. A failure is only a warning, because the forest works
     /// with any leaders.
-    pub(crate) async fn even_out_leaders(&self, ui: &Ui) {
+    pub(crate) async fn even_out_leaders(&self, keep_consumer_leaders: bool, ui: &Ui) {
         if self.record.members.len() < 2 {
             return;
         }
         // The health reports save a forest without streams the login to a node.
         let probes = self.probe_all().await;
         let mut usages = probes.iter().filter_map(|probe| probe.report()?.jetstream.as_ref());
-        let request = Rebalance { leaders_only: true, timeout: LEADER_TIMEOUT, ..Rebalance::default() };
+        let request = Rebalance {
+            leaders_only: true,
+            keep_consumer_leaders,
+            timeout: LEADER_TIMEOUT,
+            ..Rebalance::default()
+        };
         if usages.any(|usage| usage.streams > 0)
             && let Err(error) = self.rebalance(request, ui).await
         {

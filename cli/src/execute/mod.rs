@@ -246,7 +246,9 @@ impl<'a> Executor<'a> {
             ExecutionStep::AwaitClientsServed => self.await_clients_served().await?,
             ExecutionStep::EnforceAccountLimits => self.enforce_account_limits().await?,
             ExecutionStep::CompareStreams => self.compare_streams().await?,
-            ExecutionStep::EvenOutLeaders => self.forest.even_out_leaders(ui).await,
+            ExecutionStep::EvenOutLeaders { keep_consumer_leaders } => {
+                self.forest.even_out_leaders(keep_consumer_leaders, ui).await;
+            }
             ExecutionStep::Settle => self.settle().await,
             ExecutionStep::PrintRemainingWarnings => self.print_remaining_warnings().await,
             ExecutionStep::RefreshClientContexts => {

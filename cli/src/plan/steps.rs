@@ -26,7 +26,11 @@ pub(crate) enum ExecutionStep<'a> {
     EnforceAccountLimits,
     /// Compares the streams with their state before the first operation that stopped a server.
     CompareStreams,
-    EvenOutLeaders,
+    /// Evens out the leaders of streams. A new leader stalls the workers of a consumer, which a restart has just done
+    /// too, so those of consumers move only for the sake of new nodes.
+    EvenOutLeaders {
+        keep_consumer_leaders: bool,
+    },
     /// Lets the warnings about the operations clear.
     Settle,
     PrintRemainingWarnings,
@@ -63,7 +67,7 @@ impl Plan {
             (restores || opens_ports, ExecutionStep::AwaitClientsServed),
             // A stopped forest cannot be read, and a restore replaces streams on purpose.
             (!stops && !restores, ExecutionStep::CompareStreams),
-            (moves_leaders, ExecutionStep::EvenOutLeaders),
+            (moves_leaders, ExecutionStep::EvenOutLeaders { keep_consumer_leaders: !has(&adds_nodes) }),
             (moves_leaders || changes_nodes || is_repair, ExecutionStep::Settle),
             (is_repair, ExecutionStep::PrintRemainingWarnings),
             (changes_nodes || changes_settings || restores, ExecutionStep::RefreshClientContexts),
@@ -104,6 +108,12 @@ impl Plan {
 pub(super) fn moves_leaders(operation: &Operation) -> bool {
     match operation {
         Operation::Roll(roll) => !roll.restarted.is_empty(),
+        _ => adds_nodes(operation),
+    }
+}
+
+fn adds_nodes(operation: &Operation) -> bool {
+    match operation {
         Operation::StartNodes(start) => !start.joining.is_empty(),
         Operation::RemoveNodes(removal) => removal.successor.is_some(),
         _ => false,

@@ -186,6 +186,9 @@ pub struct Rebalance {
     pub dry_run: bool,
     /// Whether only leaders change, so that no replica is copied.
     pub leaders_only: bool,
+    /// Whether the leaders of consumers stay where they are. An agent that does not know this field evens them out.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keep_consumer_leaders: bool,
     /// The nodes that give up their leaders and get no further replica.
     pub slow_nodes: Vec<String>,
     /// Maximum time in which no messages are copied.

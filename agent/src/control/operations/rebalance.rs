@@ -45,6 +45,7 @@ impl ControlOperation {
         slow_nodes.extend_from_slice(&request.slow_nodes);
         let options = BalanceOptions {
             leaders_only: request.leaders_only,
+            keep_consumer_leaders: request.keep_consumer_leaders,
             slow_nodes: &slow_nodes,
             nimsforest_streams: if runs_nimsforest { &HOLDER_MANAGED_STREAMS } else { &[] },
         };

@@ -26,6 +26,8 @@ use crate::streams::{
 pub struct BalanceOptions<'a> {
     /// Whether all replicas stay where they are.
     pub leaders_only: bool,
+    /// Whether the leaders of consumers stay where they are, even on a slow node.
+    pub keep_consumer_leaders: bool,
     /// The nodes that get no further replica, and lead only what no other node can.
     pub slow_nodes: &'a [String],
     /// The streams whose replicas and leaders NimsForest's failover places.
@@ -87,6 +89,9 @@ impl BalancePlan {
         }
         plan.leader_transfers =
             leaders::plan(&plan.after_moves(inventory), options.slow_nodes, &fixed_leaders);
+        if options.keep_consumer_leaders {
+            plan.leader_transfers.retain(|transfer| transfer.consumer.is_none());
+        }
         plan
     }
 

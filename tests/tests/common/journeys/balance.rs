@@ -38,11 +38,16 @@ pub(super) fn grow_and_rebalance(journey: &mut Journey) {
     forest.delete_streams(&streams);
 }
 
-pub(super) fn restart_leaves_the_leaders_even(journey: &mut Journey) {
+pub(super) fn restart_evens_out_only_the_stream_leaders(journey: &mut Journey) {
     let forest = &journey.forest;
     let streams = create_streams(&forest.connect(), 18);
     forest.run_ok("node restart grove --timeout 5m");
     assert_even("stream leaders", &count_by_node(forest, stream_leaders));
+
+    // The node that restarted last leads no replicated consumer.
+    let result = forest.run_ok("stream rebalance grove")["details"].take();
+    let transfers = result["leader_transfers"].as_array().unwrap();
+    assert!(transfers.iter().any(|transfer| transfer["consumer"].is_string()), "{result:#}");
     assert_even("consumer leaders", &count_by_node(forest, consumer_leaders));
     forest.delete_streams(&streams);
 }

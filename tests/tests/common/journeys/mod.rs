@@ -93,7 +93,7 @@ journeys! {
     Slow local_commands on local {
         plans::shortcuts_plan_the_same_as_apply(3),
         plans::upgrade_asks_and_ends_at_the_leader(3),
-        balance::restart_leaves_the_leaders_even(3),
+        balance::restart_evens_out_only_the_stream_leaders(3),
         commands::back_up_and_restore_streams(3),
         commands::restore_over_the_mqtt_streams(3),
         commands::replace_a_running_node(3),

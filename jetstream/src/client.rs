@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use async_nats::client::RequestErrorKind;
 use async_nats::connection::State;
+use async_nats::rustls::ClientConfig;
 use async_nats::{Client, ConnectOptions, HeaderMap, Request};
 use bytes::Bytes;
 use forest_core::account::SYSTEM_ACCOUNT;
@@ -28,6 +29,8 @@ use crate::monitor::dial_address;
 
 /// The name of every connection that an agent opens, by which it is told apart from those of applications.
 pub const AGENT_CLIENT_NAME: &str = "forest-agent";
+/// Starts the inboxes of the agent on an ingress server, where it may subscribe to nothing else.
+pub const INGRESS_INBOX_PREFIX: &str = "_AGENT_INBOX";
 const RECONNECT_DELAY: Duration = Duration::from_millis(250);
 /// Initial read buffer of a [`CachedNatsClient`], which stays open and mostly receives small responses. It grows for a
 /// larger message. Other connections keep the library's 64 KiB, which suits bulk transfers.
@@ -112,6 +115,23 @@ impl NatsClient {
         request_timeout: Duration,
     ) -> NatsResult<Self> {
         let options = ConnectOptions::with_user_and_password(user.to_owned(), password.expose().to_owned());
+        Self::connect_with_options(addr, options, request_timeout).await
+    }
+
+    /// Logs in to the system account like [`Self::connect_as`], at the TLS port of an ingress server.
+    ///
+    /// # Errors
+    /// Fails like [`Self::connect_as`], and if `tls` does not accept the server's certificate.
+    pub async fn connect_to_ingress(
+        addr: SocketAddr,
+        user: &NodeKey,
+        tls: ClientConfig,
+        request_timeout: Duration,
+    ) -> NatsResult<Self> {
+        let options = login_options(addr, Some(user))
+            .require_tls(true)
+            .tls_client_config(tls)
+            .custom_inbox_prefix(INGRESS_INBOX_PREFIX);
         Self::connect_with_options(addr, options, request_timeout).await
     }
 

@@ -328,7 +328,12 @@ fn start_supervisors(
     }
     let supervise = |name, server, hook: PreStartHook| {
         let hook = hook.followed_by(staged_config::pre_start_hook(settings, server));
-        factory.supervise_with_hook(Some(hook), name, SupervisorLimits::default())
+        let mut limits = SupervisorLimits::default();
+        if server == ConfiguredServer::Ingress {
+            // A drain leaves the server in lame duck mode, in which it ignores SIGTERM.
+            limits.stop_signal = rustix::process::Signal::INT;
+        }
+        factory.supervise_with_hook(Some(hook), name, limits)
     };
     ChildSupervisors {
         engine: supervise("engine", ConfiguredServer::Engine, engine_hook),

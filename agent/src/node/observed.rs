@@ -62,6 +62,7 @@ pub struct ObservedClusterMember {
     pub share: ObservedShare,
     pub engine: ObservedEngine,
     pub witness: ObservedChildProcess,
+    pub ingress: ObservedChildProcess,
     pub cluster: ObservedCluster,
     pub nimsforest: ObservedNimsforest,
 }
@@ -154,6 +155,7 @@ impl ObservedNodeState {
             share: self.share.clone(),
             engine: self.engine,
             witness: self.witness,
+            ingress: self.ingress,
             cluster: self.cluster.clone(),
             nimsforest: self.nimsforest.clone(),
         }

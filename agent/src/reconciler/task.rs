@@ -33,6 +33,7 @@ use crate::reconciler::steps::{OrderedSteps, ReconcileStepCheckOutcome, Reconcil
 use crate::reconciler::systemd::SystemdNotifier;
 use crate::reconciler::timers::{HEARTBEAT_INTERVAL, ReconcilerTimers};
 use crate::servers::engine::configured_engine;
+use crate::servers::ingress::drain::drain_clients;
 use crate::servers::supervisor::ChildProcessControlRequest;
 
 /// The steps that lock a revoked node out. They do not wait for a pass, which may hang on the share.
@@ -533,7 +534,18 @@ impl Reconciler {
                     None,
                     "stopping the agent and its child processes",
                 );
-                self.children.stop().boxed()
+
+                let settings = Arc::clone(&self.settings);
+                let key = self.observed.share.node_key().cloned();
+                let ingress_pid = self.observed.ingress.pid;
+                let children = self.children;
+                let stop = async move {
+                    if let Some(pid) = ingress_pid {
+                        drain_clients(&settings, key.as_ref(), pid, Duration::ZERO).await;
+                    }
+                    children.stop().await;
+                };
+                stop.boxed()
             }
             StopOrReloadSignal::Reload => {
                 self.systemd.notify_reloading();

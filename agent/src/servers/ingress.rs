@@ -3,6 +3,8 @@
 //! It is an ordinary member of the cluster. The engine still accepts only local clients. Anyone can
 //! reach this server, so it runs as a user that cannot read the store, and what clients can make it allocate is limited.
 
+pub mod drain;
+
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 

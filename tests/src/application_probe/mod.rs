@@ -20,6 +20,7 @@ use async_nats::jetstream::stream::RetentionPolicy::Limits;
 use tokio::time::timeout;
 
 pub use self::login::ExternalLogin;
+pub use self::mqtt::{MqttSession, MqttSubscriber};
 pub use self::stream::wait_for_replicas;
 use crate::client::BlockingJetStreamTestClient;
 use crate::wait::sleep_poll_intervals;

@@ -16,11 +16,16 @@ const PUBLISH_QOS_1: u8 = 0x32;
 const PUBLISH_RETAINED_QOS_1: u8 = 0x33;
 const PUBACK: u8 = 0x40;
 const SUBSCRIBE: u8 = 0x82;
+const SUBACK: u8 = 0x90;
 const PINGREQ: u8 = 0xc0;
 const PINGRESP: u8 = 0xd0;
 
 /// Protocol level 4, with a user, a password and a clean session, and without a keep-alive.
 const CONNECT_HEADER: &[u8] = b"\0\x04MQTT\x04\xc2\0\0";
+/// The same with a persistent session.
+const PERSISTENT_CONNECT_HEADER: &[u8] = b"\0\x04MQTT\x04\xc0\0\0";
+/// The flag of a message that may have been delivered before.
+const DUPLICATE_FLAG: u8 = 0x08;
 /// Only one packet is in flight at a time, so all have the same identifier.
 const PACKET_ID: &[u8] = &[0, 1];
 /// The longest body whose length fits into one byte. The probe receives no longer one.
@@ -69,17 +74,78 @@ impl ExternalLogin {
     }
 }
 
+/// The kind of session that an MQTT client asks for.
+#[derive(Debug, Clone, Copy)]
+pub enum MqttSession<'a> {
+    /// The session ends with the connection. Its client ID is never used again.
+    Clean,
+    /// The session of this client ID is created or resumed.
+    Persistent(&'a str),
+}
+
+/// An MQTT client whose subscriptions have QoS 1. Dropping it closes its connection.
+pub struct MqttSubscriber(MqttClient);
+
+impl MqttSubscriber {
+    /// Connects to the node that has the index `node` among the URLs of `login`.
+    ///
+    /// # Errors
+    /// Fails if the login is refused.
+    pub fn connect(login: &ExternalLogin, node: usize, session: MqttSession<'_>) -> anyhow::Result<Self> {
+        let urls = login.mqtt_servers.as_ref().context("MQTT is not enabled")?;
+        let url = urls.split(',').nth(node).context("the login has no such node")?;
+        Ok(Self(MqttClient::open_session(url, login, session)?))
+    }
+
+    /// Subscribes to `topic`, for which the server creates a consumer.
+    ///
+    /// # Errors
+    /// Fails unless the server grants QoS 1.
+    pub fn subscribe(&mut self, topic: &str) -> anyhow::Result<()> {
+        self.0.send(SUBSCRIBE, &[PACKET_ID, &encode(topic)?, &[1]])?;
+        let response = self.0.receive()?;
+        ensure!(response == (SUBACK, [PACKET_ID, &[1]].concat()), "the server responded with {response:?}");
+        Ok(())
+    }
+
+    /// Acknowledges the next message, and returns its payload.
+    ///
+    /// # Errors
+    /// Fails unless the next packet is a message on `topic`.
+    pub fn receive(&mut self, topic: &str) -> anyhow::Result<String> {
+        let (kind, body) = self.0.receive()?;
+        ensure!(kind & !DUPLICATE_FLAG == PUBLISH_QOS_1, "the server sent a packet of type {kind:#x}");
+
+        let rest = body.strip_prefix(encode(topic)?.as_slice()).context("the message has another topic")?;
+        let (packet_id, payload) = rest.split_at(PACKET_ID.len());
+        self.0.send(PUBACK, &[packet_id])?;
+        Ok(String::from_utf8(payload.to_vec())?)
+    }
+}
+
 struct MqttClient(TlsStream);
 
 impl MqttClient {
     fn connect(url: &str, login: &ExternalLogin) -> anyhow::Result<Self> {
+        Self::open_session(url, login, MqttSession::Clean)
+    }
+
+    fn open_session(url: &str, login: &ExternalLogin, session: MqttSession<'_>) -> anyhow::Result<Self> {
+        let (header, client_id) = match session {
+            MqttSession::Clean => (CONNECT_HEADER, unique_token()),
+            MqttSession::Persistent(client_id) => (PERSISTENT_CONNECT_HEADER, client_id.to_owned()),
+        };
+
         let mut client = Self(login.open_tls(url)?);
         let password_file = login.mqtt_password_file.as_ref().context("the user has no MQTT password")?;
         let password = std::fs::read_to_string(password_file)?;
-        let identity = [encode(&unique_token())?, encode(&login.user)?, encode(password.trim())?].concat();
-        client.send(CONNECT, &[CONNECT_HEADER, &identity])?;
+        let identity = [encode(&client_id)?, encode(&login.user)?, encode(password.trim())?].concat();
+        client.send(CONNECT, &[header, &identity])?;
         let response = client.receive()?;
-        ensure!(response == (CONNACK, vec![0, 0]), "the server responded with {response:?}");
+        ensure!(
+            matches!((response.0, response.1.as_slice()), (CONNACK, [_, 0])),
+            "the server responded with {response:?}"
+        );
         Ok(client)
     }
 

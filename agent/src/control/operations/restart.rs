@@ -20,11 +20,14 @@ use crate::nimsforest::output_leaders;
 use crate::servers::engine::EngineProperties;
 use crate::servers::engine::restart_request::{EngineRestartRequest, RestartRequestFile};
 use crate::servers::engine::store::downgrade_guard::StoreDowngradeGuard;
-use crate::servers::engine::version::BinaryVersionCache;
+use crate::servers::engine::version::{BinaryVersionCache, runs_different_binary};
+use crate::servers::ingress::drain::serves_mqtt;
 
 /// Number of starts after which an engine that is still unhealthy counts as failed. Waiting for the timeout instead would
 /// keep the node down, because a rollback can begin only when this request has ended.
 const MAX_ENGINE_STARTS: u64 = 5;
+/// Maximum wait for an ingress server that is due to restart. It covers its drain.
+const INGRESS_RESTART_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl ControlOperation {
     /// Restarts the engine, or follows the restart that is already pending.
@@ -77,6 +80,8 @@ impl ControlOperation {
             options;
         let node = self.daemon.settings.node.clone();
         self.check_engine_can_start(downgrade).await?;
+        self.wait_for_ingress_restart().await;
+
         let restarts = self.daemon.restarts.clone();
         if !is_rollback {
             restarts.gate.require_intact_peers().await?;
@@ -94,6 +99,27 @@ impl ControlOperation {
         output_leaders::hand_over_before_stop(&self.daemon.settings, &self.daemon.observed).await;
         restarts.gate.open(&DataSafetyPlan::default(), is_rollback).await?;
         Ok(())
+    }
+
+    /// Lets an outdated ingress server restart first if it serves MQTT, because it needs JetStream to end its sessions.
+    async fn wait_for_ingress_restart(&mut self) {
+        let mut observed = self.daemon.observed.clone();
+        let Some(pid) = observed.borrow().ingress.pid else { return };
+        let Some(key) = observed.borrow().share.node_key().cloned() else { return };
+        if !serves_mqtt(&self.daemon.settings, &key).await {
+            return;
+        }
+
+        let comparison = self
+            .run_blocking(move |settings| Ok(runs_different_binary(pid, &settings.auxiliary_binary().path)));
+        let has_old_binary = comparison.await.unwrap_or_default();
+        let is_done = observed.wait_for(|state| {
+            let ingress_counter = state.ingress_config.map(|progress| progress.counter);
+            let is_outdated = has_old_binary || ingress_counter < state.written_config_counter;
+            !is_outdated || state.ingress.pid != Some(pid)
+        });
+        // An ingress server that is stuck must not prevent the restart.
+        let _ = tokio::time::timeout(INGRESS_RESTART_TIMEOUT, is_done).await;
     }
 
     /// Moves the memory streams and consumers off `node`, and waits until the other replicas have caught up.

@@ -26,8 +26,8 @@ pub struct NodeLeaveInputs<'a> {
     pub requested_force: Option<bool>,
     /// The meta group, as reported by its leader.
     pub group: Option<&'a MetaGroup>,
-    /// Whether the local engine is running.
-    pub engine_running: bool,
+    /// Whether the local engine or ingress server is running.
+    pub is_serving: bool,
     /// Whether the leaving node still has a registry entry or has no tombstone yet.
     pub is_registered: bool,
     /// Whether this node can send system account requests, in a cluster where not every node can (NimsForest). Any node
@@ -163,7 +163,7 @@ fn plan_own_leave(inputs: &NodeLeaveInputs<'_>, leaving: &LeavingNode) -> NodeLe
     match leaving.stage {
         NodeLeaveStage::Moving if inputs.is_fresh => plan_moving_stage(inputs, leaving, &remaining),
         NodeLeaveStage::Moving => NodeLeaveAction::Wait(NodeLeaveWaitReason::FreshRegistry),
-        NodeLeaveStage::Stopping | NodeLeaveStage::Stopped if inputs.engine_running => {
+        NodeLeaveStage::Stopping | NodeLeaveStage::Stopped if inputs.is_serving => {
             NodeLeaveAction::Wait(NodeLeaveWaitReason::EngineStop)
         }
         NodeLeaveStage::Stopping => NodeLeaveAction::RecordStopped,

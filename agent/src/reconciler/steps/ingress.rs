@@ -9,6 +9,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use forest_core::cluster_record::NodeLeaveStage;
 use forest_core::health::IngressServerReport;
 use forest_core::http::pinned_tls_config;
 use forest_core::reason::Reason;
@@ -46,6 +47,7 @@ use crate::servers::engine::route_pooling::RoutePooling;
 use crate::servers::engine::server_options::LoadedServerOptionsFile;
 use crate::servers::engine::version::{BinaryVersionCache, runs_different_binary};
 use crate::servers::engine::{EngineProperties, config_files};
+use crate::servers::ingress::drain::drain_clients;
 use crate::servers::ingress::{IngressServerLaunchInputs, client_certificate_path, ingress_server_name};
 use crate::servers::reload::ServerReloader;
 
@@ -124,6 +126,14 @@ impl IngressServerReconcileStep {
         if observed.share.removed_at.is_some() {
             return Ok(DesiredIngressServer::Stopped("the node was removed from the forest"));
         }
+        // The server needs its routes to end the MQTT sessions, and loses them once the node is removed.
+        if let Some(leaving) = observed.share.cluster_record().and_then(|record| record.leaving.as_ref())
+            && leaving.node == self.settings.node.as_str()
+            && leaving.stage >= NodeLeaveStage::Stopping
+        {
+            return Ok(DesiredIngressServer::Stopped("the node is leaving the forest"));
+        }
+
         let Some(last_read) = &observed.share.secrets else {
             return Ok(DesiredIngressServer::Unknown);
         };
@@ -321,11 +331,9 @@ impl IngressServerReconcileStep {
                     .await?;
             }
             (ServerConfigUpdateMethod::Restart, Some(pid)) => {
-                // The clients of a single node have nowhere to go, so a drain would only prolong their outage.
-                let has_peers = !observed.share.peers().peers.is_empty();
-                self.restart(pid, has_peers).await;
+                self.drain_and_restart(pid, &observed.share).await;
             }
-            (ServerConfigUpdateMethod::RestartNow, Some(pid)) => self.restart(pid, false).await,
+            (ServerConfigUpdateMethod::RestartNow, Some(pid)) => self.restart(pid).await,
             _ => {}
         }
         self.state().pooling = spec.config.pooling();
@@ -476,6 +484,11 @@ impl ReconcileStep for IngressServerReconcileStep {
                 Ok("the external listener needs no change".to_owned())
             }
             (DesiredIngressServer::Stopped(cause), ReconcileDecision::Pending(..)) => {
+                if let Some(pid) = observed.ingress.pid
+                    && !self.control.is_stop_requested()
+                {
+                    drain_clients(&self.settings, share.node_key(), pid, Duration::ZERO).await;
+                }
                 self.control.request_stop(cause);
                 Ok(format!("stopping the external listener: {cause}"))
             }

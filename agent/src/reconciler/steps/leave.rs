@@ -124,7 +124,7 @@ impl NodeLeaveReconcileStep {
             is_fresh: observed.share.is_fresh(&self.settings),
             requested_force: request.as_ref().map(|request| request.force),
             group: observed.cluster.view.meta_group.as_ref(),
-            engine_running: observed.engine.process.active,
+            is_serving: observed.engine.process.active || observed.ingress.pid.is_some(),
             is_registered,
             has_system_access: (!EngineProperties::of(&self.settings).has_system_user)
                 .then(|| observed.system_account_endpoint(&self.settings).is_some()),

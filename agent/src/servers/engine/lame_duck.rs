@@ -82,18 +82,10 @@ pub async fn shut_down(pid: u32, log: &Path) -> bool {
     false
 }
 
-/// Drains the server `pid`, which has no JetStream: it refuses new clients, tells the connected ones to move, and serves
-/// them for `timeout` before it is told to exit. A server without clients exits at once.
-pub async fn drain(pid: u32, timeout: Duration) {
-    let signal = |signal| {
-        if let Err(err) = send_signal(pid, signal) {
-            tracing::warn!(pid, %err, "failed to signal the server while draining it");
-        }
-    };
-    signal(Signal::USR2);
-    if !Poller::new(timeout, POLL_INTERVAL).until_true(|| async { !is_alive(pid) }).await {
-        // A server in lame duck mode ignores SIGTERM.
-        signal(Signal::INT);
+/// Puts the server `pid` into lame duck mode, in which it refuses new clients and tells the connected ones to move.
+pub fn enter(pid: u32) {
+    if let Err(err) = send_signal(pid, Signal::USR2) {
+        tracing::warn!(pid, %err, "failed to put the server into lame duck mode");
     }
 }
 

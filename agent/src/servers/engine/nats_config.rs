@@ -212,7 +212,14 @@ impl NatsServerConfigInputs<'_> {
                 }
                 text.value("max_connections", &limits.max_connections.to_string());
                 text.value("max_pending", &limits.max_pending_bytes.to_string());
-                accounts::render_external(&mut text, options, clients, rules, cluster.name);
+                accounts::render_external(
+                    &mut text,
+                    options,
+                    clients,
+                    rules,
+                    cluster,
+                    self.client_listen.port(),
+                );
                 render_client_tls(&mut text, clients, certificate);
                 protocols::render_listeners(
                     &mut text,

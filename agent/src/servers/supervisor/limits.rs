@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use rustix::process::Signal;
+
 /// Timeouts and thresholds for supervising one child process.
 #[derive(Debug, Clone, PartialEq)]
 pub struct SupervisorLimits {
@@ -15,7 +17,9 @@ pub struct SupervisorLimits {
     pub crash_loop_threshold: usize,
     /// Time window in which [`SupervisorLimits::crash_loop_threshold`] exits count as a crash loop.
     pub crash_loop_window: Duration,
-    /// Grace period between SIGTERM and SIGKILL.
+    /// The signal that asks the child process to exit, which is SIGTERM by default.
+    pub stop_signal: Signal,
+    /// Grace period between that signal and SIGKILL.
     pub stop_grace_period: Duration,
     /// Time after which a child process that has not exited on SIGTERM is reported as ignoring it.
     pub sigterm_warn_after: Duration,
@@ -40,6 +44,7 @@ impl Default for SupervisorLimits {
             stable_after: Duration::from_secs(60),
             crash_loop_threshold: 5,
             crash_loop_window: Duration::from_secs(60),
+            stop_signal: Signal::TERM,
             stop_grace_period: Duration::from_secs(10),
             sigterm_warn_after: Duration::from_secs(3),
             kill_timeout: Duration::from_secs(5),

@@ -82,9 +82,9 @@ impl ChildProcess {
         }
     }
 
-    /// Sends SIGTERM to the process but not to its group.
-    pub(super) fn terminate(&self) -> io::Result<()> {
-        send_signal(self.fd.get_ref(), Signal::TERM)
+    /// Sends `signal` to the process but not to its group.
+    pub(super) fn terminate(&self, signal: Signal) -> io::Result<()> {
+        send_signal(self.fd.get_ref(), signal)
     }
 
     /// Kills the process, and also its group if it is a child of this process. Only then is it certain that the pid,

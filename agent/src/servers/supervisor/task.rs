@@ -314,7 +314,9 @@ impl SupervisorTask {
     fn apply(&mut self, action: SupervisorAction) {
         let result = match (action, &self.running) {
             (SupervisorAction::Spawn, _) => return self.spawn(),
-            (SupervisorAction::Terminate, Some(running)) => running.process.terminate(),
+            (SupervisorAction::Terminate, Some(running)) => {
+                running.process.terminate(self.deps.limits.stop_signal)
+            }
             (SupervisorAction::Kill, Some(running)) => running.process.kill(),
             (SupervisorAction::Terminate | SupervisorAction::Kill, None) => return,
         };

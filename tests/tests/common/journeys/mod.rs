@@ -19,6 +19,7 @@ mod gate;
 mod hand_made;
 mod hostile_share;
 mod interrupted;
+mod mqtt_sessions;
 mod plans;
 mod power_loss;
 mod releases;
@@ -102,6 +103,14 @@ journeys! {
         commands::repair_a_grow_that_timed_out(1),
     }
 
+    Slow planned_stops on local {
+        mqtt_sessions::upgrade_ends_only_clean_sessions(3),
+        mqtt_sessions::stop_ends_only_clean_sessions(3),
+        mqtt_sessions::shrink_ends_only_clean_sessions(3),
+        mqtt_sessions::shrink_ends_only_clean_sessions(2),
+        mqtt_sessions::upgrade_ends_only_clean_sessions(1),
+    }
+
     Slow local_accounts on local_with_accounts {
         commands::stop_and_start(3),
         commands::repair_after_all_nodes_are_killed(3),
@@ -175,6 +184,7 @@ journeys! {
         deploy::backup_brings_the_application_back(1),
         deploy::start_fails_while_nimsforest_is_suspended(1),
         deploy::files_that_do_not_work_are_rolled_back(1),
+        mqtt_sessions::stop_ends_only_clean_sessions(1),
     }
 
     Slow killed_nimsforest_agent on local_nimsforest {

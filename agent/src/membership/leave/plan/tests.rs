@@ -40,7 +40,7 @@ fn plan_for(
         is_fresh: true,
         requested_force,
         group,
-        engine_running: true,
+        is_serving: true,
         is_registered: true,
         has_system_access: None,
     })
@@ -301,7 +301,7 @@ impl ForestPropertyTestModel {
             is_fresh: true,
             requested_force: (local_node == self.leaving_node).then_some(false),
             group: group.as_ref(),
-            engine_running: self.up.contains(local_node),
+            is_serving: self.up.contains(local_node),
             is_registered,
             has_system_access: None,
         };

@@ -14,6 +14,7 @@ use super::IngressServerReconcileStep;
 use crate::agent_client::{AgentEndpoint, fetch_health};
 use crate::node::ObservedShare;
 use crate::servers::engine::lame_duck;
+use crate::servers::ingress::drain::drain_clients;
 use crate::servers::supervisor::ChildProcessControlRequest;
 
 /// Time that clients get to finish their requests and move, after the server has announced lame duck mode.
@@ -55,12 +56,19 @@ impl IngressServerReconcileStep {
         has_turn
     }
 
-    /// Stops the server `pid`, after a drain if `should_drain` is set. The supervisor starts the next one immediately.
-    pub(super) async fn restart(&self, pid: u32, should_drain: bool) {
+    /// Drains the server `pid` and stops it. The supervisor starts the next one immediately.
+    pub(super) async fn drain_and_restart(&self, pid: u32, share: &ObservedShare) {
+        // The clients of a single node have nowhere to go, so waiting for them would only prolong their outage.
+        let grace_period = if share.peers().peers.is_empty() { Duration::ZERO } else { DRAIN_TIMEOUT };
+
         self.control.send(ChildProcessControlRequest::ExpectExit { pid });
-        if should_drain {
-            lame_duck::drain(pid, DRAIN_TIMEOUT).await;
-        }
+        drain_clients(&self.settings, share.node_key(), pid, grace_period).await;
+        self.restart(pid).await;
+    }
+
+    /// Stops the server `pid` without a drain. The supervisor starts the next one immediately.
+    pub(super) async fn restart(&self, pid: u32) {
+        self.control.send(ChildProcessControlRequest::ExpectExit { pid });
         self.control.send(ChildProcessControlRequest::Replace { pid });
         // Otherwise the next check could take the old process for one that has the new configuration.
         Poller::new(EXIT_TIMEOUT, POLL_INTERVAL).until_true(|| async { !lame_duck::is_alive(pid) }).await;

@@ -11,7 +11,7 @@ use forest_core::spec::ClientProtocol;
 use serde_json::{Map, Value, json};
 
 use super::protocols::domain_mappings;
-use super::{IngressSubjectRules, NatsConfigTextBuilder, logins, quote};
+use super::{IngressSubjectRules, NatsClusterConfig, NatsConfigTextBuilder, logins, quote, system_users};
 use crate::servers::engine::login_option::{agent_login_option, nkey_login_option};
 use crate::servers::engine::server_options::NodeServerOptions;
 
@@ -54,17 +54,18 @@ pub(super) fn render_local(
     }
 }
 
-/// Renders the accounts of the ingress server of the forest `forest`.
+/// Renders the accounts of the ingress server whose client port is `port`.
 pub(super) fn render_external(
     text: &mut NatsConfigTextBuilder,
     node: &NodeServerOptions,
     clients: &ExternalClientSettings,
     rules: IngressSubjectRules,
-    forest: &str,
+    cluster: &NatsClusterConfig<'_>,
+    port: u16,
 ) {
     let accepts_leaf_nodes = clients.accepts(ClientProtocol::LeafNodes);
     let domains =
-        Vec::from_iter(node.jetstream_domain().into_iter().chain(accepts_leaf_nodes.then_some(forest)));
+        Vec::from_iter(node.jetstream_domain().into_iter().chain(accepts_leaf_nodes.then_some(cluster.name)));
     let common_mappings: Map<_, _> = domains.iter().copied().flat_map(domain_mappings).collect();
     let mut default_mappings = std::mem::take(&mut text.default_mappings);
     default_mappings.extend(common_mappings.clone());
@@ -72,7 +73,12 @@ pub(super) fn render_external(
         .extend(rules.mapping.map(|(source, destination)| (source.to_owned(), destination.into())));
     let render_users = |block: &mut NatsConfigTextBuilder, account: &str| {
         let users = clients.users.iter().filter(|user| logins::server_account(user) == account);
-        block.list("users", users.flat_map(|user| logins::render(clients, user, rules, &domains)));
+        let mut entries: Vec<_> =
+            users.flat_map(|user| logins::render(clients, user, rules, &domains)).collect();
+        if account == SYSTEM_ACCOUNT && clients.accepts(ClientProtocol::Mqtt) {
+            entries.push(system_users::render_agent_login(cluster.key, port));
+        }
+        block.list("users", entries.into_iter());
     };
 
     render_list(text, node);

@@ -40,7 +40,7 @@ use crate::servers::ingress::{ingress_monitor_address, ingress_server_name};
 const PHASE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for counting the consumers, after which they are listed.
 const COUNT_TIMEOUT: Duration = Duration::from_millis(500);
-/// Timeout for a server whose machine is reported as down. Its route lingers for over a minute. It is still asked, because
+/// Timeout for a server whose machine is reported as down. Its route lingers for 15 s or more. It is still asked, because
 /// it may have returned since that report.
 const DOWN_PEER_TIMEOUT: Duration = Duration::from_millis(250);
 /// Timeout for asking a server whether it serves MQTT. One that does not answer is not counted.

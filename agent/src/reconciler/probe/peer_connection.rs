@@ -2,7 +2,7 @@
 //!
 //! The connection closes as soon as the peer's server exits, and TCP keepalive closes it if the host or the network
 //! path goes silent. Neither the agent nor the server runs in between. The route is no substitute, because a server
-//! lists the route to a silent host for more than a minute.
+//! lists the route to a silent host for 15 seconds or more.
 
 use std::io;
 use std::pin::Pin;

@@ -47,6 +47,14 @@ pub const STORE_OPTIONS_FILE_NAME: &str = StateFileKind::StoreOptions.name();
 pub const UNLIMITED_CONSUMERS: &str =
     "default_max_consumers: -1, max_ha_assets: $default_max_consumers, max_ha_assets: 0";
 
+/// The options of the `cluster` block that close the routes to a silent server after 15 to 18 seconds. The server's own
+/// defaults take 60 to 90, during which the silent server still gets its share of direct gets and of queue groups.
+///
+/// A closed route drops its core messages, and a ping waits behind those, so the limit must not be much shorter. With
+/// 2.15.1 and a publisher that flooded a link of 100 Mbit/s, two pings at 5 s closed the route in one of three runs.
+/// These values kept it in all four, and at 50 Mbit/s, but not at 20 Mbit/s. A reload applies them to open routes.
+const ROUTE_PING_OPTIONS: [(&str, &str); 2] = [("ping_interval", "\"3s\""), ("ping_max", "5")];
+
 /// Inputs from which a server's configuration is rendered.
 #[derive(Debug, Clone, Copy)]
 pub struct NatsServerConfigInputs<'a> {
@@ -254,6 +262,11 @@ impl NatsClusterConfig<'_> {
         block.value("name", &quote(self.name.as_bytes()));
         block.value("listen", &quote(self.listen.to_string().as_bytes()));
         block.value("advertise", &quote(self.advertise.to_string().as_bytes()));
+        for (key, value) in ROUTE_PING_OPTIONS {
+            if block.operator_options.get(&format!("cluster.{key}")).is_none() {
+                block.value(key, value);
+            }
+        }
         if self.pooling == RoutePooling::SingleConnection {
             block.line(NO_POOL_OPTION);
         }

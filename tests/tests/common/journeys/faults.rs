@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use async_nats::jetstream::consumer::pull;
 use forest_core::signed_document::OperatorKey;
 use forest_tests::application_probe::{REPLICATED_STREAM, RETAINED_STREAM, SINGLE_STREAM};
-use forest_tests::client::{publish_with_retry, retry};
+use forest_tests::client::{BlockingJetStreamTestClient, publish_with_retry, retry};
 use forest_tests::command::RunningCommand;
 use forest_tests::process::signal;
 use forest_tests::wait::{sleep_before_fault, wait_for_value};
@@ -229,4 +229,35 @@ pub(super) fn copy_dir(from: &Path, to: &Path) {
 pub(super) fn replace_dir(dir: &Path, replacement: &Path) {
     fs::remove_dir_all(dir).unwrap();
     fs::rename(replacement, dir).unwrap();
+}
+
+pub(super) fn frozen_node_stops_getting_reads(journey: &mut Journey) {
+    /// The shortest time for which nats-server keeps a silent route by default.
+    const DEFAULT_ROUTE_TIMEOUT: Duration = Duration::from_secs(60);
+    /// Each read goes to a random replica, so one of this many would reach the frozen node.
+    const READS: usize = 50;
+
+    let forest = &journey.forest;
+    let nodes = forest.nodes();
+    let client = forest.connect_to(&nodes[0]);
+    client.request("STREAM.CREATE.READS", &json!({"name": "READS", "num_replicas": 3, "allow_direct": true}));
+    client.publish_numbered("READS", 1);
+
+    // An ingress server has no replica of its own that it could prefer.
+    let login = serde_json::from_value(forest.run_ok("user show grove probe")).unwrap();
+    forest.while_frozen(&nodes[2], || {
+        let frozen_at = Instant::now();
+        let reader = BlockingJetStreamTestClient::connect_as(&login);
+        let read = || {
+            reader.run(async |js| {
+                let request = async_nats::Request::new().timeout(Some(Duration::from_secs(1)));
+                js.client().send_request("$JS.API.DIRECT.GET.READS.READS", request).await.is_ok()
+            })
+        };
+
+        wait_for_value("all reads succeed", || (0..READS).all(|_| read()), |have_succeeded| *have_succeeded);
+        println!("reads worked again after {:?}", frozen_at.elapsed());
+        assert!(frozen_at.elapsed() < DEFAULT_ROUTE_TIMEOUT);
+    });
+    forest.delete_streams(&["READS"]);
 }

@@ -239,6 +239,7 @@ journeys! {
         faults::consumer_stays_stuck_through_a_reload(3),
         faults::dead_node_loses_only_its_store(3),
         faults::frozen_leader_answers_late(3),
+        faults::frozen_node_stops_getting_reads(3),
         faults::old_disk_snapshot_rolls_a_stream_back(3),
         power_loss::repair_corrects_a_consumer(3),
         faults::limit_stops_a_consumer_replica(3),

@@ -9,6 +9,15 @@ use super::permissions::render_permissions;
 use super::*;
 
 fn render(store_dir: &Path, role: NatsServerRole<'_>, routes: &[SocketAddr]) -> String {
+    render_with(store_dir, role, routes, &NodeServerOptions::default())
+}
+
+fn render_with(
+    store_dir: &Path,
+    role: NatsServerRole<'_>,
+    routes: &[SocketAddr],
+    options: &NodeServerOptions,
+) -> String {
     let key = NodeKey::generate().unwrap();
     let mut settings = crate::host::state_file::tests::settings(Path::new("/x"));
     settings.runtime_dir = "/run".into();
@@ -30,7 +39,7 @@ fn render(store_dir: &Path, role: NatsServerRole<'_>, routes: &[SocketAddr]) -> 
             tls: ServerTlsFiles::of(&settings, ConfiguredServer::Engine).as_ref(),
         }),
     }
-    .render()
+    .render_with(options)
     .text()
     .to_owned()
 }
@@ -71,6 +80,8 @@ fn rendered_nats_server_config_matches_the_snapshot() {
       name: "grove"
       listen: "[::]:6222"
       advertise: "[fd00::2]:6222"
+      ping_interval: "3s"
+      ping_max: 5
       tls {
         cert_file: "/run/routes.pem"
         key_file: "/run/routes.pem"
@@ -92,6 +103,21 @@ fn quorum_witness_config_has_no_server_tags_and_no_monitoring_port() {
     let text = render(Path::new("/x"), NatsServerRole::Witness, &[]);
     assert!(!text.contains("server_tags") && !text.contains("http"), "{text}");
     assert!(text.contains("unique_tag: \"node:\""));
+}
+
+#[test]
+fn operator_overrides_each_ping_option_of_the_routes_separately() {
+    let spec = ForestSpec::parse("{ name: grove, server: { ping_max: 1, cluster: { ping_interval: 20s } } }")
+        .unwrap();
+    let mut node = NodeServerOptions::default();
+    node.options = ResolvedServerOptions::new(&spec.server, &std::collections::BTreeMap::new()).unwrap();
+
+    for role in [engine_role(), NatsServerRole::Witness] {
+        let text = render_with(Path::new("/x"), role, &[], &node);
+        let cluster = text.split_once("\ncluster {\n").unwrap().1;
+        let lines: Vec<_> = cluster.lines().map(str::trim).filter(|line| line.contains("ping_")).collect();
+        assert_eq!(lines, ["ping_max: 5", r#""ping_interval": "20s""#]);
+    }
 }
 
 /// Returns a user with a generated key, whose section of the spec is `yaml`.
@@ -161,6 +187,8 @@ fn nats_config_for_external_clients_lists_each_user_that_has_an_enabled_protocol
       name: "grove"
       listen: "[::]:6222"
       advertise: "[fd00::2]:6222"
+      ping_interval: "3s"
+      ping_max: 5
       tls {
         cert_file: "/run/routes.pem"
         key_file: "/run/routes.pem"

@@ -408,6 +408,11 @@ impl CachedNatsClient {
         self.cached.as_ref().map(|(_, _, nats)| nats).filter(|nats| nats.is_reliable())
     }
 
+    /// Returns the cached connection unless it is down. After a timeout, it can take ten seconds to be replaced.
+    pub fn connected_despite_timeouts(&self) -> Option<&NatsClient> {
+        self.cached.as_ref().map(|(_, _, nats)| nats).filter(|nats| nats.is_connected())
+    }
+
     /// Returns a connection to the server at `addr`, authenticated as `user` if one is given.
     ///
     /// # Errors

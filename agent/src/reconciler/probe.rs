@@ -242,9 +242,11 @@ impl NodeServerProber {
 
     /// Makes a new engine eligible for replicas, before the probe reports it as a member. Cancel safe.
     async fn announce_engine(&mut self, node: &str, view: &ProbedClusterState) {
+        // Requests to an ingress server time out while it restarts, as it does in an upgrade. That says nothing about this
+        // connection, on which the meta leader has just responded, and the next node's turn waits for the announcement.
         if self.announced_pid != view.responding_pid
             && let Some(group) = view.meta_group.as_ref().filter(|group| group.has_member(node))
-            && let Some(nats) = self.system_client.connected()
+            && let Some(nats) = self.system_client.connected_despite_timeouts()
         {
             match announce_server(nats, node, &group.leader, REQUEST_TIMEOUT).await {
                 Ok(()) => self.announced_pid = view.responding_pid,

@@ -288,6 +288,8 @@ pub struct StreamOriginState {
     pub external: Option<Value>,
     /// Number of the origin's messages that had not been read at the last contact.
     pub lag: u64,
+    /// The origin's sequence number of the last message that a source has copied. 2.12 does not report it, nor does a mirror.
+    pub seq: Option<u64>,
 }
 
 impl StreamOriginState {
@@ -578,7 +580,7 @@ pub struct ConsumerInfo {
     /// In `/jsz`, the default value unless the request has `config=true`.
     pub config: ConsumerConfig,
     /// The last delivered message.
-    pub delivered: ConsumerPosition,
+    pub delivered: ConsumerDelivery,
     /// The message up to which all have been acknowledged.
     pub ack_floor: ConsumerPosition,
     /// Number of delivered messages that await an acknowledgement.
@@ -679,6 +681,27 @@ pub struct ConsumerPosition {
     pub stream_seq: u64,
     /// The delivery's sequence number in the consumer, which counts redeliveries too.
     pub consumer_seq: u64,
+}
+
+/// The last delivery of a consumer.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct ConsumerDelivery {
+    /// The highest sequence number in the stream that has been delivered or skipped.
+    pub stream_seq: u64,
+    /// Number of deliveries so far, including redeliveries.
+    pub consumer_seq: u64,
+    /// The time at which this server last recorded a delivery, a delay or an in-progress acknowledgement, if it has done so
+    /// since its start.
+    pub last_active: Option<Timestamp>,
+}
+
+impl ConsumerDelivery {
+    /// Returns the sequence numbers without the time.
+    #[must_use]
+    pub fn position(self) -> ConsumerPosition {
+        ConsumerPosition { stream_seq: self.stream_seq, consumer_seq: self.consumer_seq }
+    }
 }
 
 /// The metadata of a stream or a consumer.

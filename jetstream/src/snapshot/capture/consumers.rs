@@ -188,7 +188,7 @@ impl<'a> ConsumerPositionTracker<'a> {
         if let Some(state) = exact.filter(is_current) {
             record.state = state;
         } else {
-            record.state.delivered = self.rewound_to.unwrap_or(listed.delivered);
+            record.state.delivered = self.rewound_to.unwrap_or(listed.delivered.position());
             record.state.ack_floor = self.rewound_to.unwrap_or(listed.ack_floor);
             record.unacknowledged = listed.num_ack_pending;
             record.repeated = self.passed_messages.saturating_sub(listed.num_ack_pending);
@@ -208,6 +208,7 @@ impl<'a> ConsumerPositionTracker<'a> {
 
 #[cfg(test)]
 mod tests {
+    use forest_core::nats_monitor::ConsumerDelivery;
     use serde_json::{from_value, json};
 
     use super::*;
@@ -221,6 +222,10 @@ mod tests {
         tracker.to_record(exact, 10)
     }
 
+    fn delivery(consumer_seq: u64, stream_seq: u64) -> ConsumerDelivery {
+        ConsumerDelivery { consumer_seq, stream_seq, last_active: None }
+    }
+
     fn position(consumer_seq: u64, stream_seq: u64) -> ConsumerPosition {
         ConsumerPosition { consumer_seq, stream_seq }
     }
@@ -230,7 +235,7 @@ mod tests {
         let listed = ConsumerInfo {
             config: from_value(json!({"filter_subject": "even"})).unwrap(),
             ack_floor: position(1, 2),
-            delivered: position(4, 8),
+            delivered: delivery(4, 8),
             num_ack_pending: 1,
             ..Default::default()
         };
@@ -243,7 +248,7 @@ mod tests {
     fn consumer_of_new_messages_that_has_acknowledged_nothing_returns_only_to_its_start() {
         let listed = ConsumerInfo {
             config: from_value(json!({"deliver_policy": "new", "filter_subjects": ["even"]})).unwrap(),
-            delivered: position(2, 10),
+            delivered: delivery(2, 10),
             num_ack_pending: 2,
             ..Default::default()
         };
@@ -254,7 +259,7 @@ mod tests {
     #[test]
     fn exact_state_is_cut_off_at_the_end_of_the_snapshot_and_ignored_if_it_lags() {
         let listed =
-            ConsumerInfo { ack_floor: position(5, 5), delivered: position(5, 5), ..Default::default() };
+            ConsumerInfo { ack_floor: position(5, 5), delivered: delivery(5, 5), ..Default::default() };
         for (exact_seq, expected_seq) in [(14, 10), (3, 5)] {
             let exact = position(exact_seq, exact_seq);
             let state = StoredConsumerState { delivered: exact, ack_floor: exact, ..Default::default() };

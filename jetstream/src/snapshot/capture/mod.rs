@@ -265,7 +265,7 @@ impl LiveStream {
     /// recreated stream from the earlier one.
     fn fingerprint(&self) -> String {
         let describe = |info: &ConsumerInfo| {
-            json!([info.name, info.config, info.delivered, info.ack_floor, info.num_ack_pending])
+            json!([info.name, info.config, info.delivered.position(), info.ack_floor, info.num_ack_pending])
         };
         let consumers: Vec<_> = self.consumers.iter().map(describe).collect();
         let StreamState { messages, bytes, first_seq, last_seq, first_ts, last_ts } = &self.info.state;

@@ -188,10 +188,13 @@ mod tests {
     #[test]
     fn consumer_at_its_position_counts_as_restored_in_a_cluster_only_once_it_has_a_group() {
         let mut info = ConsumerInfo::default();
-        assert!(check_consumer(&info, info.delivered, false).is_ok());
-        assert!(matches!(check_consumer(&info, info.delivered, true), Err(SnapshotError::Mismatch(_))));
+        assert!(check_consumer(&info, info.delivered.position(), false).is_ok());
+        assert!(matches!(
+            check_consumer(&info, info.delivered.position(), true),
+            Err(SnapshotError::Mismatch(_))
+        ));
 
         info.cluster = Some(RaftGroup::default());
-        assert!(check_consumer(&info, info.delivered, true).is_ok());
+        assert!(check_consumer(&info, info.delivered.position(), true).is_ok());
     }
 }

@@ -598,10 +598,18 @@ reasons! {
     /// A consumer's position is beyond the end of its stream, so it skips new messages until the stream reaches it.
     ConsumerAhead = "consumer_ahead",
         "run `morpheus node repair FOREST`, and then repeat the work that the consumer has skipped";
-    /// A consumer has been at `max_ack_pending` for a minute without progress, and delivers no new messages.
+    /// Messages have waited for a consumer without progress for ten minutes or its `stuck_after`, and for at least twice its
+    /// `ack_wait` or longest backoff.
     ConsumerStuck = "consumer_stuck",
-        "check that its application is running and acknowledges messages, or raise the limit with `nats consumer \
-         edit STREAM CONSUMER --max-pending N`, or in the spec if that declares it";
+        "check that its application is running and acknowledges messages; if it runs only now and then, set the \
+         consumer's stuck_after in the spec";
+    /// A source or a mirror has been behind its origin for ten minutes, and has copied nothing in that time.
+    StreamCopyStuck = "stream_copy_stuck",
+        "raise the limit of the stream that refuses the next message, such as max_msgs or max_msg_size; otherwise look \
+         for its name in `morpheus logs FOREST`";
+    /// The consumer of a clean MQTT session has outlived its client, as after a crash, and has held messages for ten minutes.
+    MqttConsumerOrphaned = "mqtt_consumer_orphaned",
+        "run `nats consumer rm STREAM CONSUMER`, which loses nothing, because no client can resume a clean session";
     /// A node's file or memory store is above 85 % of its limit.
     StoreNearlyFull = "store_nearly_full",
         "limit undeclared streams with `nats stream edit STREAM --max-age AGE`, or delete messages with `nats \

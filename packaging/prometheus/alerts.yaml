@@ -112,7 +112,7 @@ groups:
         for: 3m
         labels: { severity: warning }
         annotations:
-          summary: "consumers stuck at max_ack_pending in {{ $labels.forest_id }}: {{ $value }}"
+          summary: "consumers that make no progress in {{ $labels.forest_id }}: {{ $value }}"
           next: "morpheus doctor {{ $labels.forest_id }}"
       - alert: ForestStoreFull
         expr: (forest_agent_jetstream_storage_bytes / forest_agent_jetstream_storage_limit_bytes >= 1 or forest_agent_jetstream_memory_bytes / forest_agent_jetstream_memory_limit_bytes >= 1) * on (instance, job) group_left (forest_id, node_id) forest_agent_node_info

@@ -49,7 +49,8 @@ const LASTING_PROBLEM_SECONDS: u64 = 45;
 /// The problems of a forest, with a summary of its state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Diagnosis {
-    /// `pass` without problems, `fail` if the forest has no quorum or no node reports, and otherwise `warn`.
+    /// `pass` without problems, `fail` if the forest has no quorum or no node reports, and otherwise `warn`. The
+    /// [problems of applications](StreamProblem::WORKLOAD_REASONS) do not count.
     pub status: HealthStatus,
     /// The problems, in the order in which to cure them.
     pub problems: Vec<Problem>,
@@ -61,7 +62,7 @@ pub struct Diagnosis {
     pub node_summary: String,
     /// A summary such as `all streams available`. It names no stream.
     pub stream_summary: String,
-    /// Whether no problem was found, but some stream or consumer is not known to work.
+    /// Whether no problem of the forest was found, but some stream or consumer is not known to work.
     pub is_inconclusive: bool,
     /// The time for which it is worth observing the forest again, because the result may change by itself.
     pub settling_time: Duration,
@@ -83,7 +84,7 @@ impl Diagnosis {
         let problem = |reason: Reason, message: &str, effect: &str, next: &str| {
             Problem::new(ProblemSubject::Streams, reason, message, effect, Remedy::manual(forest, next))
         };
-        if self.problems.is_empty() && self.streams_offline_during_command > 0 {
+        if self.problems.iter().all(Problem::is_of_workload) && self.streams_offline_during_command > 0 {
             let streams = format_count(self.streams_offline_during_command, "stream");
             self.problems.push(problem(
                 Reason::StreamOffline,
@@ -96,7 +97,7 @@ impl Diagnosis {
             let message = "not all streams and consumers are known to work";
             self.problems.push(problem(reason, message, "not known yet", reason.remedy()));
         }
-        if !self.problems.is_empty() {
+        if !self.problems.iter().all(Problem::is_of_workload) {
             self.status = self.status.max(HealthStatus::Warn);
         }
         self
@@ -148,8 +149,9 @@ pub fn diagnose(state: &ForestState<'_>) -> Diagnosis {
     let stream_summary = summarize_streams(state);
     let has_outage =
         !state.has_quorum() || during_command.is_some() && stream_summary != ALL_STREAMS_AVAILABLE;
+    let is_forest_sound = problems.iter().all(Problem::is_of_workload);
     Diagnosis {
-        status: match problems.is_empty() {
+        status: match is_forest_sound {
             _ if !state.has_quorum() || state.reports().next().is_none() => HealthStatus::Fail,
             true => HealthStatus::Pass,
             false => HealthStatus::Warn,
@@ -157,7 +159,7 @@ pub fn diagnose(state: &ForestState<'_>) -> Diagnosis {
         settling_time: settling_time(state, &problems, are_streams_known),
         node_summary: summarize_nodes(state),
         stream_summary,
-        is_inconclusive: problems.is_empty() && (!are_streams_known || has_outage),
+        is_inconclusive: is_forest_sound && (!are_streams_known || has_outage),
         streams_offline_during_command: during_command.map_or(0, |health| health.streams_offline),
         problems,
         expected,
@@ -200,6 +202,7 @@ enum Urgency {
     FailedGate,
     Operation,
     Other,
+    Workload,
 }
 
 fn urgency(state: &ForestState<'_>, problem: &Problem) -> Urgency {
@@ -211,6 +214,7 @@ fn urgency(state: &ForestState<'_>, problem: &Problem) -> Urgency {
         _ if problem.has_reason(Reason::DocumentForked) => Urgency::Fork,
         _ if problem.has_reason(Reason::GateFailed) => Urgency::FailedGate,
         ProblemSubject::Operation => Urgency::Operation,
+        _ if problem.is_of_workload() => Urgency::Workload,
         _ => Urgency::Other,
     }
 }
@@ -224,8 +228,9 @@ fn settling_time(state: &ForestState<'_>, problems: &[Problem], are_streams_know
         false => state.reports().any(|report| report.leader.is_some()),
     };
     // A partition keeps the streams unknown for as long as it lasts.
-    let has_lasting_cause = !problems.is_empty()
-        && problems.iter().all(|problem| is_lasting(problem) && !problem.symptoms.is_empty());
+    let of_forest = || problems.iter().filter(|problem| !problem.is_of_workload());
+    let has_lasting_cause = of_forest().next().is_some()
+        && of_forest().all(|problem| is_lasting(problem) && !problem.symptoms.is_empty());
     let transient = || problems.iter().filter(|problem| problem.is_transient());
     if state.halt.is_some() || state.is_command_running {
         Duration::ZERO

@@ -8,7 +8,7 @@ use super::Remedy;
 use crate::health::HealthStatus;
 use crate::reason::{Reason, ReceivedReasonCode};
 use crate::sanitize;
-use crate::streams::format_name_list;
+use crate::streams::{StreamProblem, format_name_list};
 use crate::time::Rfc3339Schema;
 
 /// The part of a forest that has a problem.
@@ -124,6 +124,11 @@ impl Problem {
     #[must_use]
     pub fn has_reason(&self, reason: Reason) -> bool {
         self.reason.known() == Some(reason)
+    }
+
+    /// Returns whether the forest itself works despite the problem. See [`StreamProblem::WORKLOAD_REASONS`].
+    pub(super) fn is_of_workload(&self) -> bool {
+        StreamProblem::WORKLOAD_REASONS.iter().any(|reason| self.has_reason(*reason))
     }
 
     /// Returns whether `node` has the problem.

@@ -1,9 +1,10 @@
 //! The description, the effect and the remedy of each problem of streams, consumers, accounts and stores.
 
 use super::{Remedy, RemedyAction};
+use crate::account::unqualified;
 use crate::health::{HealthReport, HealthStatus};
 use crate::reason::Reason;
-use crate::streams::{HUMUS, RIVER, RemedyFacts, StreamProblem, format_count};
+use crate::streams::{HUMUS, RIVER, RemedyFacts, StreamProblem, format_count, is_mqtt_stream};
 use crate::suggested_command::{adapt_to_account, fill_placeholder};
 
 /// Maximum number of names in a description.
@@ -62,11 +63,20 @@ impl StreamProblem {
         }
     }
 
-    /// Returns whether the stream, or the consumer as `STREAM > CONSUMER`, is named as having this problem.
+    /// Returns whether the stream, or the consumer as `STREAM > CONSUMER`, is named as having this problem. A stream shares
+    /// the problem of a consumer that does not read it.
     #[must_use]
     pub fn afflicts(&self, object: &str) -> bool {
         let is_of_space = matches!(self.noun_and_predicate().0, "store" | "account");
-        !self.is_notice() && !is_of_space && self.names.iter().any(|name| name == object)
+        if self.is_notice() || is_of_space {
+            return false;
+        }
+
+        let is_of_backlog =
+            matches!(self.reason.known(), Some(Reason::ConsumerStuck | Reason::MqttConsumerOrphaned));
+        self.names
+            .iter()
+            .any(|name| name == object || is_of_backlog && name.split(" > ").next() == Some(object))
     }
 
     fn noun_and_predicate(&self) -> (&'static str, String) {
@@ -96,7 +106,13 @@ impl StreamProblem {
             Some(Reason::ConsumerAhead) => ("consumer", format!("{is} ahead of the stream")),
             Some(Reason::ConsumerReplicaDown) => ("consumer", format!("{has} a replica that is not running")),
             Some(Reason::ConsumerUnavailable) => ("consumer", format!("{is} offline or leaderless")),
-            Some(Reason::ConsumerStuck) => ("consumer", format!("{is} stuck at max_ack_pending")),
+            Some(Reason::ConsumerStuck) => ("consumer", format!("{is} making no progress")),
+            Some(Reason::StreamCopyStuck) => {
+                ("stream", format!("{is} making no progress in copying an origin"))
+            }
+            Some(Reason::MqttConsumerOrphaned) => {
+                ("consumer", format!("{is} left over from a clean MQTT session"))
+            }
             Some(Reason::AccountFull) => ("account", format!("{is} full")),
             Some(Reason::AccountNearlyFull) => ("account", format!("{is} more than 85 % full")),
             Some(Reason::StoreFull) => ("store", format!("{is} full")),
@@ -127,17 +143,17 @@ impl StreamProblem {
                 | Reason::DiskFilledByStreams
                 | Reason::DiskFilledByOtherFiles,
             ) => "new messages will be refused when the space runs out",
-            Some(
-                Reason::DeclaredConsumerMissing
-                | Reason::ConsumerMissing
-                | Reason::ConsumerUnavailable
-                | Reason::ConsumerStuck,
-            ) => "new messages are not delivered",
+            Some(Reason::DeclaredConsumerMissing | Reason::ConsumerMissing | Reason::ConsumerUnavailable) => {
+                "new messages are not delivered"
+            }
+            Some(Reason::ConsumerStuck) => "messages are not processed",
+            Some(Reason::MqttConsumerOrphaned) => "messages that no client will read fill the store",
             Some(
                 Reason::OriginMissing
                 | Reason::OriginFailing
                 | Reason::OriginSilent
-                | Reason::StreamSourceStalled,
+                | Reason::StreamSourceStalled
+                | Reason::StreamCopyStuck,
             ) => "the copy gets no new messages",
             Some(
                 Reason::StreamReplicaDown
@@ -191,10 +207,7 @@ impl StreamProblem {
                 change("set num_replicas to 3", "stream edit STREAM --replicas 3")
             }
             Reason::StreamFull => change("raise max_bytes", "stream edit STREAM --max-bytes SIZE"),
-            Reason::ConsumerStuck => {
-                change("raise max_ack_pending", "consumer edit STREAM CONSUMER --max-pending N")
-                    .only("check that its application runs and acknowledges messages; if it does")
-            }
+            Reason::ConsumerStuck => manual(&self.stuck_consumer_advice()),
             Reason::AccountFull | Reason::AccountNearlyFull => apply_after(&format!(
                 "raise {} in the spec",
                 facts.spec_key.as_deref().unwrap_or("the limit")
@@ -252,12 +265,39 @@ Reason::OriginMissing if facts.spec_key.is_some() => apply_after("declare the or
         }
     }
 
+    fn stuck_consumer_advice(&self) -> String {
+        const CHECK: &str = "check that its application runs and acknowledges messages";
+
+        // The session is connected or unknown, so its client may still want the messages.
+        if self.names.first().is_some_and(|name| is_mqtt_stream(name)) {
+            return "find its topic with `nats consumer info STREAM CONSUMER`, and check that the MQTT client that \
+                    subscribes to it runs and acknowledges messages"
+                .to_owned();
+        }
+
+        match &self.facts.spec_key {
+            Some(key) => {
+                format!("{CHECK}; if it runs only now and then, set stuck_after under {key} in the spec")
+            }
+            None => format!(
+                "{CHECK}; if nothing needs its messages any more, run `nats consumer rm STREAM CONSUMER`"
+            ),
+        }
+    }
+
     /// Makes the commands in `instruction` name the first object, and reach its account.
     fn fill_names(&self, instruction: &str) -> String {
         let mut text = instruction.to_owned();
         let Some(name) = self.names.first() else { return text };
         for (placeholder, value) in ["STREAM", "CONSUMER"].into_iter().zip(name.split(" > ")) {
-            text = fill_placeholder(&text, placeholder, value);
+            // The names of MQTT's streams and consumers are the server's own, and need quotes only for their first character.
+            let own_name = unqualified(value);
+            text = match own_name.strip_prefix("$MQTT_") {
+                Some(rest) if rest.chars().all(|c| c.is_ascii_alphanumeric() || c == '_') => {
+                    text.replace(&format!(" {placeholder}"), &format!(" '{own_name}'"))
+                }
+                _ => fill_placeholder(&text, placeholder, value),
+            };
         }
         adapt_to_account(&text, name)
     }

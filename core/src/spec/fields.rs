@@ -14,6 +14,7 @@ use schemars::Schema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
+use super::Interval;
 use super::effects::{FieldUpdate, UpdateEffect, UpdateRule};
 use crate::jetstream_config::parse_size;
 use crate::nats_names::NatsSubject;
@@ -41,7 +42,8 @@ pub struct Field {
     pub name: &'static str,
     /// The effect of an update, or `None` for a part of another field, which is compared as a whole.
     rule: Option<UpdateRule>,
-    /// The key in the server's JSON. It differs from `name` only for a bucket, which the server knows as a stream.
+    /// The key in the server's JSON. It differs from `name` for a bucket, which the server knows as a stream, and for a
+    /// field that is kept in the metadata.
     api_name: &'static str,
     kind: FieldKind,
     is_required: bool,
@@ -67,6 +69,9 @@ pub(super) enum FieldKind {
     Time,
     /// Arbitrary keys with text values.
     Metadata,
+    /// A duration or `never` that only the agents read. The server keeps it in the object's metadata, so it must follow that
+    /// field in a table.
+    AgentInterval,
     Section(&'static [Field]),
     List(&'static FieldKind),
 }
@@ -97,7 +102,7 @@ impl Field {
     /// after it, and `retention` is the policy that the stream has afterwards.
     #[must_use]
     pub fn effect(&self, objects: &[Value; 2], retention: &str) -> UpdateEffect {
-        let [old, new] = objects.each_ref().map(|object| &object[self.api_name]);
+        let [old, new] = objects.each_ref().map(|object| self.value_in(object));
         self.rule.map_or(UpdateEffect::Fixed, |rule| {
             rule(FieldUpdate { key: self.api_name, old, new, objects, retention })
         })
@@ -109,11 +114,28 @@ impl Field {
         values.get(self.name).map_or_else(|| self.default_label().to_owned(), format_value)
     }
 
+    /// Returns the field's value in the server's JSON `config`.
+    fn value_in<'a>(&self, config: &'a Value) -> &'a Value {
+        match self.kind {
+            FieldKind::AgentInterval => &config["metadata"][self.api_name],
+            _ => &config[self.api_name],
+        }
+    }
+
+    /// Returns the part of the server's JSON `config` that holds the field, or `None` if that is no object.
+    fn parent_in<'a>(&self, config: &'a mut Map<String, Value>) -> Option<&'a mut Map<String, Value>> {
+        match self.kind {
+            FieldKind::AgentInterval => config.entry("metadata").or_insert_with(|| json!({})).as_object_mut(),
+            _ => Some(config),
+        }
+    }
+
     fn default_label(&self) -> &'static str {
         match self.kind {
             FieldKind::Choice(words) => words[0],
             FieldKind::Flag => "false",
             FieldKind::Limit | FieldKind::Size => "unlimited",
+            FieldKind::AgentInterval => "default",
             _ => "none",
         }
     }
@@ -134,8 +156,7 @@ impl FieldValues {
     /// Returns the values that `fields` have in the server's JSON `config`.
     #[must_use]
     pub fn read_from(fields: &[Field], config: &Value) -> Self {
-        let read =
-            |field: &Field| Some((field.name.to_owned(), field.kind.to_spec(&config[field.api_name])?));
+        let read = |field: &Field| Some((field.name.to_owned(), field.kind.to_spec(field.value_in(config))?));
         Self(fields.iter().filter_map(read).collect())
     }
 
@@ -143,7 +164,8 @@ impl FieldValues {
     pub fn write_to(&self, fields: &[Field], config: &mut Value) {
         let Some(config) = config.as_object_mut() else { return };
         for field in fields {
-            let previous = config.shift_remove(field.api_name);
+            let Some(parent) = field.parent_in(config) else { continue };
+            let previous = parent.shift_remove(field.api_name);
             let value = self.0.get(field.name).map(|value| field.kind.to_api(value));
             let value = match field.kind {
                 FieldKind::Choice(words) => value.or(Some(words[0].into())),
@@ -155,7 +177,7 @@ impl FieldValues {
                 }
                 _ => value,
             };
-            config.extend(value.map(|value| (field.api_name.to_owned(), value)));
+            parent.extend(value.map(|value| (field.api_name.to_owned(), value)));
         }
     }
 
@@ -187,8 +209,10 @@ impl FieldValues {
 fn parse_section(fields: &[Field], table: &ConfigField<'_>) -> Result<Value, ConfigProblem> {
     let mut config = Map::new();
     for field in fields {
-        if let Some(value) = table.get(field.name) {
-            config.insert(field.api_name.to_owned(), field.kind.parse(&value)?);
+        if let Some(value) = table.get(field.name)
+            && let Some(parent) = field.parent_in(&mut config)
+        {
+            parent.insert(field.api_name.to_owned(), field.kind.parse(&value)?);
         }
     }
     Ok(config.into())
@@ -230,6 +254,9 @@ impl FieldKind {
                     field.problem("is not a valid duration", "use a number with a unit, such as 30s or 7d")
                 })?
                 .into(),
+            Self::AgentInterval => {
+                field.parse::<Interval>("use a duration such as 26h, or `never`")?.to_string().into()
+            }
             Self::Time => {
                 field.parse::<Timestamp>("use a time such as 2026-01-31T12:00:00Z")?.to_string().into()
             }
@@ -262,6 +289,7 @@ impl FieldKind {
             Self::Limit => positive()?.into(),
             Self::Size => format_in_units(positive()?, &SIZE_UNITS),
             Self::Duration => format_in_units(positive()?, &DURATION_UNITS),
+            Self::AgentInterval => value.as_str()?.parse::<Interval>().ok()?.to_string().into(),
             Self::Time => value.as_str()?.parse::<Timestamp>().ok()?.to_string().into(),
             Self::Metadata => {
                 let entries = value.as_object()?.iter().filter(|(key, _)| !is_reserved_metadata(key));
@@ -296,6 +324,7 @@ impl FieldKind {
             Self::Limit => Self::Integer(-1, i64::MAX).schema(),
             Self::Size => json!({"type": ["string", "integer"], "x-type": "size"}),
             Self::Duration => json!({"type": ["string", "integer"], "x-type": "duration"}),
+            Self::AgentInterval => json!({"type": "string", "x-type": "duration"}),
             Self::Time => json!({"type": "string", "x-type": "time"}),
             Self::Metadata => json!({"type": "object", "x-type": "map of strings"}),
             Self::Section(fields) => section_schema(fields),

@@ -15,11 +15,12 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::effects as rule;
 use super::fields::FieldKind::{
-    Choice, Duration, Flag, Integer, Limit, List, Metadata, Section, Size, Subject, Text, Time,
+    AgentInterval, Choice, Duration, Flag, Integer, Limit, List, Metadata, Section, Size, Subject, Text, Time,
 };
 use super::fields::{Field, FieldKind, FieldValues, named_sections_schema, section_schema, to_schema};
 use super::named_sections;
 use crate::spec::InvalidSpecValue;
+use crate::streams::backlog::STUCK_AFTER_KEY;
 use crate::yaml::{ConfigField, ConfigProblem};
 
 /// The prefixes of the streams that the servers and the agents create for themselves.
@@ -355,6 +356,13 @@ pub const CONSUMER_FIELDS: &[Field] = &[
         "Maximum rate of a push consumer, in bits per second.",
     ),
     METADATA,
+    Field::new(
+        "stuck_after",
+        rule::harmless,
+        AgentInterval,
+        "Time for which messages may wait without progress before that is reported, or `never`. Default: `10m`.",
+    )
+    .stored_as(STUCK_AFTER_KEY),
 ];
 
 const KV_FIELDS: &[Field] = &[

@@ -4,6 +4,7 @@
 //! reports on streams reads it. The model lists a stream even if no running server has it, and
 //! [`StreamInventory::completeness`] says how much could be read.
 
+pub(crate) mod backlog;
 mod build;
 mod compare;
 mod copy_progress;
@@ -35,6 +36,7 @@ use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+pub use backlog::{BacklogTracker, MqttSessionKind, StuckBacklog};
 pub use build::{AssignedStreams, StreamServerResponses};
 pub use compare::{DataRegression, DataRegressionKind, DataSafetyReport};
 pub use copy_progress::CopyProgress;
@@ -546,6 +548,12 @@ impl InventoryStream {
     fn is_interest_stream(&self) -> bool {
         self.has_interest_retention()
             || self.settings.as_ref().is_some_and(|settings| settings.interest_suspended)
+    }
+
+    /// Returns whether a consumer that does not read keeps the stream's messages from being removed.
+    fn keeps_messages_for_consumers(&self) -> bool {
+        self.is_interest_stream()
+            || self.settings.as_ref().is_some_and(|settings| settings.retention == "workqueue")
     }
 
     /// Returns whether the stream sources messages from other streams.

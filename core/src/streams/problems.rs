@@ -1,6 +1,7 @@
 //! Finds the problems in a series of stream inventories. A problem is reported only once it has lasted, because every
 //! stream is briefly leaderless or incomplete while it is created, moved or electing a leader.
 
+mod backlogs;
 mod limits;
 mod origins;
 mod sightings;
@@ -15,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::declared::DeclarationDrift;
 use super::{
     InventoryCompleteness, ReplicaState, ReplicationState, StreamInventory, StreamRollback,
-    StreamServerResponses,
+    StreamServerResponses, StuckBacklog,
 };
 use crate::backup::BackupId;
 use crate::health::HealthStatus;
@@ -28,9 +29,6 @@ use sightings::{ProblemKey, ProblemSighting, failed_nodes, find_problems};
 const STREAM_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// Time for which a consumer must be unavailable. With 2.12.8, one had a new leader only 12 s after its node died.
 const CONSUMER_GRACE_PERIOD: Duration = Duration::from_secs(20);
-/// Time for which a consumer must stay at `max_ack_pending` without progress. It is twice the default `ack_wait`, so
-/// the messages have been redelivered in vain.
-const STUCK_CONSUMER_GRACE_PERIOD: Duration = Duration::from_secs(60);
 /// Time for which an origin must work and yet stay silent. A stream needs up to 20 seconds to notice that one is back.
 const STALLED_SOURCE_GRACE_PERIOD: Duration = Duration::from_secs(20);
 /// Time for which a stream must be closed, unreadable or short of replicas. A small restore, a busy moment and the
@@ -67,7 +65,8 @@ pub struct StreamHealthReport {
     pub unread_nodes: u64,
     /// The lasting problems, one for each reason code, the most urgent first.
     pub problems: Vec<StreamProblem>,
-    /// The reason codes of what the latest inventory shows, but has not lasted long enough to be a problem.
+    /// The reason codes of what the latest inventory shows, but has not lasted long enough to be a problem, or is
+    /// explained by another one.
     #[serde(default)]
     pub unconfirmed: Vec<ReceivedReasonCode>,
     /// Whether some of that was in the previous inventory too, or in the agent's first, so that it may be more than
@@ -135,6 +134,8 @@ pub struct StreamHealthInputs<'a> {
     pub backups: BTreeMap<String, BackupId>,
     /// The unacknowledged rollbacks, by stream name.
     pub rollbacks: BTreeMap<String, StreamRollback>,
+    /// The backlogs that have not moved for too long.
+    pub backlogs: Vec<StuckBacklog>,
     /// Whether a command of an operator is changing the forest.
     pub is_command_running: bool,
     /// The time of the inventory.
@@ -143,7 +144,7 @@ pub struct StreamHealthInputs<'a> {
 
 impl StreamHealthReport {
     /// The reason codes of stream problems with their severities, the most urgent first.
-    pub const REASONS: [(Reason, HealthStatus); 27] = [
+    pub const REASONS: [(Reason, HealthStatus); 29] = [
         // A full store comes first, because it makes its replicated streams leaderless.
         (Reason::StoreFull, HealthStatus::Fail),
         (Reason::AccountFull, HealthStatus::Fail),
@@ -171,15 +172,19 @@ impl StreamHealthReport {
         (Reason::AccountNearlyFull, HealthStatus::Warn),
         (Reason::DeclarationDrift, HealthStatus::Warn),
         (Reason::ConsumerStuck, HealthStatus::Warn),
+        (Reason::StreamCopyStuck, HealthStatus::Warn),
+        (Reason::MqttConsumerOrphaned, HealthStatus::Warn),
         (Reason::StreamNotFaultTolerant, HealthStatus::Pass),
     ];
 
     /// Returns a key by which the best informed of several nodes' reports is the greatest. A node that is cut off sees
     /// less of the forest, and one that has just started has not confirmed any problem yet. One whose own disk went back
-    /// does not know of the rollback.
+    /// does not know of the rollback, and a new one knows of fewer stuck consumers.
     #[must_use]
-    pub fn rank(&self) -> (InventoryCompleteness, bool, usize, bool) {
-        (self.completeness, self.has_problem(Reason::StreamRolledBack), self.problems.len(), self.settling)
+    pub fn rank(&self) -> (InventoryCompleteness, bool, usize, bool, u64) {
+        let has_rollback = self.has_problem(Reason::StreamRolledBack);
+        let objects = self.problems.iter().map(|problem| problem.count).fold(0, u64::saturating_add);
+        (self.completeness, has_rollback, self.problems.len(), self.settling, objects)
     }
 
     /// Returns whether one of the lasting problems has this reason.
@@ -198,6 +203,11 @@ impl StreamProblem {
         Reason::ConsumerUnavailable,
         Reason::ConsumerReplicaDown,
     ];
+
+    /// The problems of applications on a forest that works. They are reported and make `doctor` fail, but leave the forest's
+    /// status alone, so that a stopped worker cannot hold up a script that waits for a healthy forest.
+    pub const WORKLOAD_REASONS: [Reason; 3] =
+        [Reason::ConsumerStuck, Reason::StreamCopyStuck, Reason::MqttConsumerOrphaned];
 
     /// Returns whether this is only information, which requires no action.
     #[must_use]
@@ -244,7 +254,7 @@ pub struct StreamProblemTracker {
 #[derive(Debug, Clone, Copy)]
 struct FirstSighting {
     time: Instant,
-    /// The same moment by the wall clock.
+    /// The start of the problem by the wall clock.
     since: Timestamp,
     /// Whether the problem has been reported.
     is_confirmed: bool,
@@ -317,10 +327,10 @@ impl StreamProblemTracker {
             replicas_behind: replicas.filter(|replica| replica.state == ReplicaState::Behind).count() as u64,
             problems: problems.collect(),
             unconfirmed: unconfirmed_reasons.into_iter().map(Into::into).collect(),
-            // A slow application keeps its consumer at the limit for many inventories.
             settling: unconfirmed.iter().filter(|seen| !seen.is_being_created(inputs.time)).any(|seen| {
                 let first = self.first_seen[&seen.key];
-                Some(first.time) <= self.started_at || first.count > 1 && seen.reason != Reason::ConsumerStuck
+                let may_last = Some(first.time) <= self.started_at || first.count > 1;
+                may_last && !StreamProblem::WORKLOAD_REASONS.contains(&seen.reason)
             }),
         }
     }
@@ -338,7 +348,7 @@ impl StreamProblemTracker {
             Some(first) if seen.created.is_none_or(|new| is_same(first, new)) => *first,
             _ => FirstSighting {
                 time: now,
-                since: round_to_seconds(inputs.time),
+                since: seen.since.unwrap_or_else(|| round_to_seconds(inputs.time)),
                 is_confirmed: false,
                 count: 0,
                 created: None,
@@ -351,7 +361,8 @@ impl StreamProblemTracker {
             first.time = now;
         }
         let is_doubtful = seen.is_absent && seen.nodes.is_empty() && first.count < MIN_SIGHTINGS_OF_ABSENCE;
-        first.is_confirmed = now >= first.time + grace_period(seen.reason) && !is_doubtful;
+        first.is_confirmed =
+            now >= first.time + grace_period(seen.reason) && !is_doubtful && !seen.is_explained;
         first
     }
 
@@ -360,8 +371,9 @@ impl StreamProblemTracker {
     pub fn recheck_delay(&self, now: Instant) -> Option<Duration> {
         let recent = self.first_seen.iter().filter(|(_, first)| now < first.time + RECENT_PROBLEM_AGE);
         let delays = recent.filter_map(|(key, _)| match key.reason {
-            // A busy forest always has consumers that are at their limit, or seem to be ahead.
-            Some(Reason::ConsumerStuck | Reason::StreamNotFaultTolerant | Reason::StreamRolledBack) => None,
+            Some(reason) if StreamProblem::WORKLOAD_REASONS.contains(&reason) => None,
+            Some(Reason::StreamNotFaultTolerant | Reason::StreamRolledBack) => None,
+            // A busy forest always has consumers that seem to be ahead.
             Some(reason @ (Reason::ConsumerAhead | Reason::MirrorAhead)) => Some(grace_period(reason)),
             _ => Some(Duration::ZERO),
         });
@@ -409,7 +421,8 @@ fn grace_period(reason: Reason) -> Duration {
         Reason::StreamSourceStalled | Reason::OriginFailing | Reason::OriginSilent => {
             STALLED_SOURCE_GRACE_PERIOD
         }
-        Reason::ConsumerStuck => STUCK_CONSUMER_GRACE_PERIOD,
+        // The backlog tracker has done the waiting.
+        Reason::ConsumerStuck | Reason::StreamCopyStuck | Reason::MqttConsumerOrphaned => Duration::ZERO,
         _ => STREAM_GRACE_PERIOD,
     }
 }

@@ -283,37 +283,6 @@ fn stream_problem_is_reported_only_after_it_has_lasted_without_interruption() {
 }
 
 #[test]
-fn consumer_at_max_ack_pending_is_stuck_only_if_it_makes_no_progress() {
-    let blocked = single_server(orders_with_blocked_consumer(1));
-    assert_eq!(lasting_problems(&blocked), ["1 consumer is stuck at max_ack_pending: ORDERS > mail"]);
-    let mut tracker = StreamProblemTracker::default();
-    let start = Instant::now();
-    tracker.observe(&blocked, &StreamHealthInputs::default(), start);
-    let advanced = single_server(orders_with_blocked_consumer(2));
-    assert!(
-        tracker
-            .observe(&advanced, &StreamHealthInputs::default(), start + Duration::from_secs(120))
-            .problems
-            .is_empty()
-    );
-}
-
-#[test]
-fn consumer_that_is_at_its_limit_when_the_agent_starts_is_in_doubt_until_it_advances() {
-    let mut tracker = StreamProblemTracker::default();
-    let start = Instant::now();
-    let inputs = StreamHealthInputs::default();
-    let unlisted =
-        StreamInventory { completeness: InventoryCompleteness::Unknown, ..StreamInventory::default() };
-    tracker.observe(&unlisted, &inputs, start);
-    let are_conclusive = [(2, 1), (4, 1), (6, 2), (8, 2)].map(|(seconds, position)| {
-        let inventory = single_server(orders_with_blocked_consumer(position));
-        !tracker.observe(&inventory, &inputs, start + Duration::from_secs(seconds)).settling
-    });
-    assert_eq!(are_conclusive, [false, false, true, true]);
-}
-
-#[test]
 fn store_is_reported_with_its_largest_streams_above_85_percent_and_at_its_limit() {
     let problems_at = |used_bytes| {
         let mut inventory = single_server(orders(1, "n1", &[]));
@@ -579,10 +548,10 @@ fn stream_at_its_limit_is_full_only_if_it_will_not_make_room() {
 #[test]
 fn edit_is_advised_neither_for_a_declared_object_nor_for_an_async_stream() {
     let on_three_nodes = |report| responses(&[("n1", Some(report)), ("n2", None), ("n3", None)], &[]);
-    let blocked = on_three_nodes(orders_with_blocked_consumer(1));
-    assert_eq!(advice(blocked.clone(), "").matches(" edit ORDERS").count(), 2);
-    let declared = advice(blocked, "streams: { ORDERS: { num_replicas: 1, consumers: { mail: {} } } }");
-    assert_eq!(declared.matches("`morpheus apply").count(), 2, "{declared}");
+    let single = on_three_nodes(orders(1, "n1", &[]));
+    assert_eq!(advice(single.clone(), "").matches(" edit ORDERS").count(), 1);
+    let declared = advice(single, "streams: { ORDERS: { num_replicas: 1 } }");
+    assert_eq!(declared.matches("`morpheus apply").count(), 1, "{declared}");
     let mut deferred = orders(1, "n1", &[]);
     deferred["config"]["persist_mode"] = "async".into();
     assert_eq!(advice(on_three_nodes(deferred), ""), "");
@@ -639,12 +608,4 @@ fn running_command_delays_a_new_difference_from_the_spec_but_hides_no_reported_o
     assert_eq!(reports.each_ref().map(|report| report.problems.len()), [0, 0, 0, 1, 1]);
     assert_eq!(reports.each_ref().map(|report| report.unconfirmed.len()), [1, 1, 1, 0, 0]);
     assert_eq!(reports.each_ref().map(|report| !report.settling), [false, false, false, true, true]);
-}
-
-#[test]
-fn command_for_a_consumer_of_a_named_account_needs_a_user_of_that_account() {
-    let mut responses = responses(&[("n1", Some(orders_with_blocked_consumer(1)))], &[]);
-    responses.servers.get_mut("n1").unwrap().account_details[0].name = "shop".to_owned();
-    let advice = advice(responses, "");
-    assert!(advice.contains("`nats --context CONTEXT consumer edit ORDERS mail "), "{advice}");
 }

@@ -39,6 +39,8 @@ impl InterestRecord {
                 filter_subject: format!("{name}.{subject}"),
                 ack_wait: STEP_TIMEOUT,
                 max_deliver,
+                // The backlog is intended, however long a journey takes.
+                metadata: [("forest.stuck_after".to_owned(), "never".to_owned())].into(),
                 ..<_>::default()
             };
             retry("create the probe's consumer", || js.create_consumer_on_stream(config.clone(), name)).await;

@@ -45,7 +45,7 @@ const DAMAGE_CASES: &[(&[&str], ExpectedDamagedFileRecovery)] = &[
     (&["state/removed"], Tolerated),
     (&["state/leave.json"], Tolerated),
     (&["state/restart.json", "state/gate.json"], Tolerated),
-    (&["state/stream-history.json", "state/backup-history.json"], Tolerated),
+    (&["state/stream-history.json", "state/backup-history.json", "state/backlogs.json"], Tolerated),
     (&["state/events.json"], Tolerated),
     (&["state/log/engine.log"], Tolerated),
     (&["state/log/engine.position"], Tolerated),

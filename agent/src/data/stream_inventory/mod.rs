@@ -1,6 +1,7 @@
 //! Gathers the forest's stream inventory ([`forest_core::streams`]) and monitors it for problems. It changes only
 //! streams whose leader is a suspect replica or has stopped reading its origins, and every request has a timeout.
 
+mod backlogs;
 mod backup_search;
 mod gather;
 mod history;

@@ -13,8 +13,8 @@ use forest_core::reason::Reason;
 use forest_core::signed_document::AcknowledgedLoss;
 use forest_core::streams::declared::DeclarationDrift;
 use forest_core::streams::{
-    InventoryCompleteness, StreamHealthInputs, StreamHealthReport, StreamHistory, StreamInventory,
-    StreamProblem, StreamProblemTracker, StreamServerResponses,
+    BacklogTracker, InventoryCompleteness, StreamHealthInputs, StreamHealthReport, StreamHistory,
+    StreamInventory, StreamProblem, StreamProblemTracker, StreamServerResponses,
 };
 use forest_jetstream::declared::find_drift;
 use jiff::Timestamp;
@@ -92,6 +92,7 @@ struct StreamMonitor {
     backups: BackupSearch,
     idle_interval: Duration,
     history: PersistedValue<StreamHistory>,
+    backlogs: PersistedValue<BacklogTracker>,
     events: mpsc::UnboundedSender<String>,
     /// The servers' reasons for not running a stream or a consumer, by its name, with the time at which they were asked.
     causes: BTreeMap<String, (Instant, Option<String>)>,
@@ -131,12 +132,18 @@ impl StreamMonitor {
             .map(|drift| drift.name.clone())
             .collect();
         let backups = self.backups.poll(&self.gatherer, missing).await;
+
+        self.backlogs.value.observe(&inventory, &responses, spec, Instant::now());
+        self.gatherer.identify_mqtt_consumers(&mut self.backlogs.value).await;
+        self.backlogs.save();
+
         let inputs = StreamHealthInputs {
             responses,
             spec,
             drift: &self.drift,
             backups,
             rollbacks: self.history.value.rollbacks.clone(),
+            backlogs: self.backlogs.value.stuck(),
             is_command_running: self.gatherer.observed.borrow().share.is_command_running(),
             time: Timestamp::now(),
         };
@@ -197,6 +204,7 @@ pub async fn run_stream_monitor(
         backups: BackupSearch::default(),
         idle_interval: IDLE_GATHER_INTERVAL,
         history: PersistedValue::load(AgentStateFile::new(&gatherer.settings)).await,
+        backlogs: PersistedValue::load(AgentStateFile::new(&gatherer.settings)).await,
         events,
         causes: BTreeMap::new(),
     };

@@ -2,14 +2,17 @@
 
 use std::collections::BTreeMap;
 
-use forest_core::diagnosis::{Diagnosis, ForestState, Problem, ProblemSubject, diagnose};
+use forest_core::diagnosis::{Diagnosis, ForestState, Problem, ProblemSubject, Remedy, diagnose};
 use forest_core::health::ForestProblem;
 use forest_core::reason::Reason;
-use forest_core::streams::{InventoryCompleteness, StreamHealthReport};
+use forest_core::sanitize;
+use forest_core::streams::{InventoryCompleteness, StreamHealthReport, StreamProblem};
 
 /// Seconds that an agent needs after a start or a reload to find the problems of its checks and its backups again.
 const REDISCOVERY_SECONDS: u64 = 75;
 const NODE_ID_PREFIX: &str = "node_down/";
+/// The problems that are notified for each object, so that one neglected application cannot hide the next.
+const REASONS_BY_OBJECT: [Reason; 2] = [Reason::ConsumerStuck, Reason::StreamCopyStuck];
 
 /// The forest as the notifier sees it in one round.
 pub(super) struct NotifierRound<'a> {
@@ -52,7 +55,7 @@ impl<'a> NotifierRound<'a> {
         self.diagnosis.problems.iter().chain(expected.filter(of_members))
     }
 
-    /// Returns the problems by id. An id is `node_down/NODE`, `share`, or else a reason code.
+    /// Returns the problems by id. An id is `node_down/NODE`, `share`, `REASON/OBJECT`, or else a reason code.
     pub(super) fn problems(&self) -> BTreeMap<String, ForestProblem> {
         // Running NimsForest without an AI service is a choice, and a failed request is repeated anyway.
         let is_news = |problem: &&Problem| {
@@ -60,6 +63,11 @@ impl<'a> NotifierRound<'a> {
         };
         let mut by_id = BTreeMap::new();
         for problem in self.all_problems().filter(is_news) {
+            if let Some(shared) = self.problem_by_object(problem.reason.known()) {
+                by_id.extend(self.split_by_object(shared));
+                continue;
+            }
+
             let ids = match problem.subject {
                 ProblemSubject::Node => {
                     problem.nodes.iter().map(|node| format!("{NODE_ID_PREFIX}{node}")).collect()
@@ -83,6 +91,48 @@ impl<'a> NotifierRound<'a> {
         by_id
     }
 
+    /// Returns the problem of the streams that has `reason`, if that is one of [`REASONS_BY_OBJECT`].
+    fn problem_by_object(&self, reason: Option<Reason>) -> Option<&StreamProblem> {
+        if !REASONS_BY_OBJECT.contains(&reason?) {
+            return None;
+        }
+        self.state.streams?.problems.iter().find(|problem| problem.reason.known() == reason)
+    }
+
+    /// Returns a problem for each object that `shared` names. If it has more objects than names, it is returned as a whole too.
+    fn split_by_object(&self, shared: &StreamProblem) -> BTreeMap<String, ForestProblem> {
+        let forest = self.state.forest;
+        let to_notification = |problem: &StreamProblem, remedy: String| {
+            // Clients choose the names, which must not be displayed as commands.
+            let description = sanitize::line(&problem.describe()).replace('`', "'");
+            ForestProblem {
+                reason: problem.reason.clone(),
+                nodes: Vec::new(),
+                message: format!("{description}\nEffect: {}", problem.effect()),
+                remedy,
+            }
+        };
+        let general_advice = shared.reason.known().map(Reason::remedy).unwrap_or_default();
+        let general_remedy = Remedy::manual(forest, general_advice).next;
+
+        let mut by_id = BTreeMap::new();
+        for (index, name) in shared.names.iter().enumerate() {
+            let single = StreamProblem { count: 1, names: vec![name.clone()], ..shared.clone() };
+            // The detail and the facts are those of the first object.
+            let notification = if index == 0 {
+                to_notification(&single, single.remedy(forest, false).next)
+            } else {
+                to_notification(&StreamProblem { detail: None, ..single }, general_remedy.clone())
+            };
+            by_id.insert(format!("{}/{}", shared.reason, sanitize::line(name)), notification);
+        }
+
+        if lacks_names(shared) {
+            by_id.insert(shared.reason.to_string(), to_notification(shared, general_remedy));
+        }
+        by_id
+    }
+
     /// Returns whether [`Self::problems`] would list `problem` if it still existed. Otherwise its absence is no recovery.
     pub(super) fn would_show(&self, id: &str, problem: &ForestProblem) -> bool {
         let Self { state, diagnosis, has_broken_link } = self;
@@ -99,7 +149,16 @@ impl<'a> NotifierRound<'a> {
         if id.starts_with(NODE_ID_PREFIX) || id == Reason::QuorumLost.code() {
             return true;
         }
-        let mut symptoms = diagnosis.problems.iter().flat_map(|problem| &problem.symptoms);
+        // The object may only have been pushed off the end of the list.
+        if self.problem_by_object(problem.reason.known()).is_some_and(lacks_names) {
+            return false;
+        }
+
+        // The further objects of a problem are listed as symptoms with its own reason.
+        let others = diagnosis.problems.iter().filter(|other| {
+            other.reason != problem.reason || self.problem_by_object(other.reason.known()).is_none()
+        });
+        let mut symptoms = others.flat_map(|other| &other.symptoms);
         let concerns_streams =
             StreamHealthReport::REASONS.iter().any(|(other, _)| problem.reason.known() == Some(*other));
         let is_gone_from_streams = state.streams.is_some_and(|health| {
@@ -113,12 +172,58 @@ impl<'a> NotifierRound<'a> {
     }
 }
 
+fn lacks_names(problem: &StreamProblem) -> bool {
+    problem.count > problem.names.len() as u64
+}
+
 #[cfg(test)]
 mod tests {
+    use forest_core::health::HealthStatus;
+    use forest_core::streams::RemedyFacts;
+
     use super::*;
     use crate::health::forest_state::forest_state;
     use crate::health::report::full_report;
     use crate::health::report::tests::snapshot_with_supplied_certificate;
+
+    /// Returns the health of the streams, as `/health` has it, when the consumers with these `numbers` are stuck.
+    fn stuck_consumers(numbers: std::ops::Range<u64>) -> StreamHealthReport {
+        let mut problem = StreamProblem {
+            reason: Reason::ConsumerStuck.into(),
+            status: HealthStatus::Warn,
+            count: numbers.end - numbers.start,
+            names: numbers.map(|number| format!("JOBS > {number}")).collect(),
+            nodes: Vec::new(),
+            detail: None,
+            since: None,
+            facts: RemedyFacts::default(),
+        };
+        problem.abridge();
+        StreamHealthReport {
+            completeness: InventoryCompleteness::Complete,
+            problems: vec![problem],
+            ..StreamHealthReport::default()
+        }
+    }
+
+    #[test]
+    fn each_stuck_consumer_is_notified_and_resolved_by_itself() {
+        const ID: &str = "consumer_stuck/JOBS > 20";
+        let snapshot = snapshot_with_supplied_certificate(80);
+        let mut report = full_report(&snapshot);
+        report.leader = Some("grove-node-1".to_owned());
+        let timeline = [19..20, 19..21, 0..21, 0..5].map(stuck_consumers);
+
+        let [before, second, crowded, recovered] = timeline.each_ref().map(|health| {
+            let state = forest_state(&snapshot, [("grove-node-1", Some(&report))].into_iter());
+            NotifierRound::new(ForestState { streams: Some(health), ..state })
+        });
+
+        assert!(!before.problems().contains_key(ID));
+        let notified = second.problems().remove(ID).unwrap();
+        assert!(crowded.problems().contains_key("consumer_stuck") && !crowded.would_show(ID, &notified));
+        assert!(!recovered.problems().contains_key(ID) && recovered.would_show(ID, &notified));
+    }
 
     #[test]
     fn expiring_supplied_certificate_is_notified_although_no_command_waits_for_it() {

@@ -69,6 +69,8 @@ state_files! {
     Gate = (State, "gate.json"),
     /// The highest sequence numbers of the forest's streams. If it is lost, this node cannot report an earlier rollback.
     StreamHistory = (State, "stream-history.json"),
+    /// The time for which each backlog has not moved. If it is lost, those times start again.
+    Backlogs = (State, "backlogs.json"),
     /// The time of the last good backup. If it is lost, it is read from the share again.
     BackupHistory = (State, "backup-history.json"),
     /// The time and result of the last scheduled verification. If it is lost, the other nodes keep the schedule.

@@ -574,6 +574,23 @@ fn forest_passes_during_a_command_only_if_its_streams_are_known_to_work() {
 }
 
 #[test]
+fn problem_of_an_application_neither_degrades_the_forest_nor_hides_a_doubt() {
+    let probes = [1, 2, 3].map(healthy_probe);
+    for reason in StreamProblem::WORKLOAD_REASONS {
+        let outcomes = [false, true].map(|settling| {
+            let health = StreamHealthReport {
+                settling,
+                ..stream_health(0, vec![stream_problem(reason, "JOBS", &[])])
+            };
+            let diagnosis = diagnose(&ForestState { streams: Some(&health), ..state(&probes) })
+                .require_certainty("grove");
+            (diagnosis.status, diagnosis.problems.len())
+        });
+        assert_eq!(outcomes, [(HealthStatus::Pass, 1), (Warn, 2)], "{reason}");
+    }
+}
+
+#[test]
 fn remedy_that_cures_only_some_objects_of_a_problem_says_so() {
     let probes = [1, 2, 3].map(healthy_probe);
     let are_partial = [Reason::StreamFull, Reason::StreamMissing, Reason::StreamDiverged].map(|reason| {

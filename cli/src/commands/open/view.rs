@@ -9,7 +9,8 @@ use forest_core::status_page::widgets::{
 };
 use forest_core::status_page::{StatusPage, StatusPageServer};
 use forest_core::streams::{
-    DataAvailability, InventoryReplica, InventoryStream, ReplicaState, StreamInventory, format_name_list,
+    DataAvailability, InventoryReplica, InventoryStream, ReplicaState, StreamHealthReport, StreamInventory,
+    StreamProblem, format_name_list,
 };
 use forest_core::suggested_command::for_node;
 use forest_core::time::format_duration;
@@ -179,11 +180,13 @@ fn render_table<const N: usize>(
 fn render_streams(inventory: &StreamInventory, context: SectionContext<'_>) -> SectionContents {
     let SectionContext { snapshot, messages, .. } = context;
     let forest = &snapshot.forest;
+    let health = StreamHealthReport::select(reports(&snapshot.probes));
+    let problems = health.map_or(&[][..], |(_, health)| &health.problems);
     let mut streams = inventory.streams_by_urgency();
     // A diverged stream counts as available, but must not be hidden behind larger ones.
-    streams.sort_by_key(|stream| std::cmp::Reverse(stream_tone(stream)));
+    streams.sort_by_key(|stream| std::cmp::Reverse(stream_state(stream, problems).0));
     let body = html! {
-        (render_table(&STREAM_COLUMNS, streams.iter().copied().take(MAX_ROWS).map(stream_cells)))
+        (render_table(&STREAM_COLUMNS, streams.iter().copied().take(MAX_ROWS).map(|stream| stream_cells(stream, problems))))
         @if streams.len() > MAX_ROWS {
             (messages.render_notice(StatusTone::Info, &format!("The first {MAX_ROWS} are shown. To list all, run `morpheus stream list {forest}`")))
         }
@@ -205,7 +208,19 @@ fn stream_tone(stream: &InventoryStream) -> StatusTone {
     }
 }
 
-fn stream_cells(stream: &InventoryStream) -> [Markup; 7] {
+/// Returns the tone and the label of a stream's state. If its replicas work, that is the reason code of its problem, if any.
+fn stream_state(stream: &InventoryStream, problems: &[StreamProblem]) -> (StatusTone, String) {
+    let tone = stream_tone(stream);
+    if tone == StatusTone::Pass
+        && let Some(problem) = problems.iter().find(|problem| problem.afflicts(&stream.name))
+    {
+        return (StatusTone::from(problem.status), problem.reason.to_string());
+    }
+    (tone, stream.replication.state_label().to_owned())
+}
+
+fn stream_cells(stream: &InventoryStream, problems: &[StreamProblem]) -> [Markup; 7] {
+    let (tone, label) = stream_state(stream, problems);
     let replication = &stream.replication;
     let subjects = stream.settings.as_ref().map_or(&[][..], |settings| &settings.subjects);
     let (shown, hidden) = subjects.split_at(MAX_SUBJECTS.min(subjects.len()));
@@ -213,7 +228,7 @@ fn stream_cells(stream: &InventoryStream) -> [Markup; 7] {
         || replication.desired_replicas != Some(replication.replicas.len());
     [
         html! { (stream.name) small { (shown.join(", ")) @if !hidden.is_empty() { " and " (hidden.len()) " more" } } },
-        stream_tone(stream).render_badge(replication.state_label()),
+        tone.render_badge(&label),
         html! {
             @if replication.replicas.is_empty() { "None is running" } @else {
                 ul .replicas { @for replica in &replication.replicas { (render_replica(replica, replication.leader.as_deref())) } }

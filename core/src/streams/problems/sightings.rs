@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use jiff::Timestamp;
 
-use super::{RemedyFacts, STREAM_GRACE_PERIOD, StreamHealthInputs, StreamProblem, limits, origins};
+use super::{RemedyFacts, STREAM_GRACE_PERIOD, StreamHealthInputs, StreamProblem, backlogs, limits, origins};
 use crate::account::qualify;
 use crate::reason::Reason;
 use crate::streams::{
@@ -31,6 +31,10 @@ pub(super) struct ProblemSighting {
     pub(super) created: Option<Timestamp>,
     /// Whether no server runs the stream or consumer.
     pub(super) is_absent: bool,
+    /// The start of the problem, if that is known to precede its first sighting.
+    pub(super) since: Option<Timestamp>,
+    /// Whether another problem accounts for this one, which is then neither reported nor resolved.
+    pub(super) is_explained: bool,
 }
 
 /// What must stay the same for a problem to count as lasting.
@@ -39,8 +43,8 @@ pub(super) struct ProblemKey {
     /// `None` for a stream's availability, which is one problem even if it changes between its reasons.
     pub(super) reason: Option<Reason>,
     pub(super) subject: String,
-    /// The delivered and acknowledged sequence numbers of a consumer that is stuck or ahead. A busy consumer is often at
-    /// its limit too, or is read later than its stream, but then these advance. Likewise for a stream.
+    /// The delivered and acknowledged sequence numbers of a consumer that is ahead. A busy consumer is often read later
+    /// than its stream, but then these advance. Likewise for a stream.
     pub(super) position: Option<(u64, u64)>,
 }
 
@@ -65,6 +69,8 @@ impl ProblemSighting {
             facts: RemedyFacts::default(),
             created: None,
             is_absent: false,
+            since: None,
+            is_explained: false,
         }
     }
 
@@ -132,6 +138,9 @@ pub(super) fn find_problems(
         ProblemSighting::new(Reason::StreamRolledBack, name.clone(), vec![rollback.node_id.clone()])
             .with_detail(rollback.describe())
     }));
+
+    let stuck = backlogs::stuck_backlogs(inventory, inputs, &found);
+    found.extend(stuck);
     found
 }
 
@@ -251,19 +260,15 @@ fn replica_problem(
 
 fn position_problem(stream: &InventoryStream, consumer: &InventoryConsumer) -> Option<ProblemSighting> {
     consumer.replication.leader.as_ref()?;
-    let (settings, progress) = consumer.settings.zip(consumer.progress)?;
+    let progress = consumer.progress?;
     let last_seq = stream.contents?.last_seq;
-    let mut sighting = if progress.is_beyond(last_seq) {
-        let detail = format!("it is at {}, but its stream ends at {last_seq}", progress.delivered_seq);
-        consumer_sighting(Reason::ConsumerAhead, stream, consumer, Vec::new()).with_detail(detail)
-    } else if progress.ack_pending >= settings.max_ack_pending?
-        && progress.undelivered > 0
-        && !settings.paused
-    {
-        consumer_sighting(Reason::ConsumerStuck, stream, consumer, Vec::new())
-    } else {
+    if !progress.is_beyond(last_seq) {
         return None;
-    };
+    }
+
+    let detail = format!("it is at {}, but its stream ends at {last_seq}", progress.delivered_seq);
+    let mut sighting =
+        consumer_sighting(Reason::ConsumerAhead, stream, consumer, Vec::new()).with_detail(detail);
     sighting.key.position = Some((progress.delivered_seq, progress.ack_floor_seq));
     Some(sighting)
 }

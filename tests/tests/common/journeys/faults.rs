@@ -93,12 +93,15 @@ pub(super) fn client_deletes_the_mqtt_consumers(journey: &mut Journey) {
     journey.expect(Expectation::Healthy);
 }
 
-/// The agents forget for how long the consumer has been stuck, which must not look like a recovery.
+/// A reload of the agents must not look like a recovery.
 pub(super) fn consumer_stays_stuck_through_a_reload(journey: &mut Journey) {
     let forest = &journey.forest;
     let client = forest.connect();
     client.request("STREAM.CREATE.JOBS", &json!({"name": "JOBS", "num_replicas": 3}));
-    let config = json!({"durable_name": "worker", "ack_policy": "explicit", "max_ack_pending": 1});
+    let config = json!({
+        "durable_name": "worker", "ack_policy": "explicit", "max_ack_pending": 1, "ack_wait": 1_000_000_000,
+        "metadata": {"forest.stuck_after": "25s"},
+    });
     client.request("CONSUMER.CREATE.JOBS.worker", &json!({"stream_name": "JOBS", "config": config}));
     client.publish_numbered("JOBS", 2);
     let _unacknowledged = client.fetch_one("JOBS", "worker");
@@ -106,8 +109,8 @@ pub(super) fn consumer_stays_stuck_through_a_reload(journey: &mut Journey) {
 
     forest.run_ok(&format!("auth operator add grove {}", OperatorKey::generate().unwrap().public_key()));
 
-    forest.run("status grove").assert_exit_code(4);
-    forest.run("doctor grove").assert_exit_code(4);
+    assert_eq!(doctor_findings(forest)[0]["reason"], "consumer_stuck");
+    forest.run_ok("status grove");
     client.request("STREAM.DELETE.JOBS", &json!(null));
 }
 

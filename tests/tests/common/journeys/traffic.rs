@@ -13,7 +13,10 @@ use futures::{Stream, StreamExt as _};
 pub(super) const DECLARATIONS: &str = "streams:
   ORDERS:
     subjects: ['orders.>']
-    consumers: { billing: {}, throttled: { max_ack_pending: 2, ack_wait: 10s }, nightly: {} }
+    consumers:
+      billing: {}
+      throttled: { max_ack_pending: 2, ack_wait: 10s }
+      nightly: { stuck_after: 26h }
   ORDERS_COPY: { mirror: { name: ORDERS } }
   RECENT: { sources: [{ name: ORDERS }], max_bytes: 4000 }
   IDLE: { subjects: [idle] }

@@ -2,6 +2,7 @@
 
 mod accounts;
 mod apply;
+mod backlogs;
 mod backup;
 mod declarations;
 mod doctor;

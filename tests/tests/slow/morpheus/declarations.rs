@@ -88,6 +88,7 @@ consumers | loses messages | inactive_threshold | | 1d |
 consumers | interrupts clients | num_replicas | | 1 |
 consumers | fixed | mem_storage | | true |
 consumers | acts later | sample_freq | '50' | |
+consumers | harmless | stuck_after | | 26h |
 consumers | fixed | max_waiting | | 5 |
 consumers | interrupts clients | max_batch | | 5 |
 consumers | interrupts clients | max_bytes | | 1MiB |

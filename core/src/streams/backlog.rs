@@ -1,0 +1,377 @@
+//! Measures for how long the messages of each consumer, source and mirror have waited without progress.
+//!
+//! The servers' reports decide what can be known (measured with 2.12.8 and 2.15.1):
+//!
+//! - `num_ack_pending` counts the job of a dead worker, a delayed job and one that has used its last delivery alike. Only
+//!   messages that have never been delivered therefore count as waiting.
+//! - An in-progress acknowledgement changes nothing but `delivered.last_active`.
+//! - A copy keeps its `lag` after its origin has been emptied.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::{
+    InventoryCompleteness, InventoryConsumer, InventoryStream, StreamInventory, StreamServerResponses,
+    is_mqtt_stream,
+};
+use crate::account::qualify_beside;
+use crate::nats_monitor::{ConsumerInfo, StreamDetail};
+use crate::reason::Reason;
+use crate::spec::{ForestSpec, Interval};
+
+/// The key in a consumer's metadata that holds its `stuck_after`.
+pub(crate) const STUCK_AFTER_KEY: &str = "forest.stuck_after";
+const DEFAULT_STUCK_AFTER: Duration = Duration::from_mins(10);
+/// The most time that counts between two inventories. After a longer gap, the forest itself may not have been running.
+const MAX_COUNTED_GAP: Duration = Duration::from_mins(1);
+
+/// What the stored session of an MQTT client says about the client's consumers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MqttSessionKind {
+    /// The session ends with its connection.
+    Clean,
+    /// The client expects its messages when it returns.
+    Persistent,
+    /// The session is missing, or could not be decoded.
+    Unknown,
+}
+
+/// The backlogs of a forest, with the time for which each has not moved.
+///
+/// An agent keeps it on disk, so that its own restart neither resolves a problem nor postpones the report of a nightly job.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct BacklogTracker {
+    /// The streams that have a backlog, by their qualified names.
+    streams: BTreeMap<String, StreamBacklogs>,
+    #[serde(skip)]
+    observed_at: Option<Instant>,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+struct StreamBacklogs {
+    consumers: BTreeMap<String, ConsumerBacklog>,
+    /// The messages that the stream has yet to copy, by the name of their origin.
+    origins: BTreeMap<String, OriginBacklog>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+struct ConsumerBacklog {
+    messages: u64,
+    waited: Duration,
+    is_overdue: bool,
+    activity: ConsumerActivity,
+    push_bound: bool,
+    /// `None` until the session of an MQTT client's consumer has been looked up.
+    mqtt_session: Option<MqttSessionKind>,
+}
+
+/// The facts from which the progress of a consumer is judged.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+struct ConsumerActivity {
+    created: Option<Timestamp>,
+    delivered_seq: u64,
+    deliveries: u64,
+    ack_pending: u64,
+    leader_server_id: Option<String>,
+    last_active: Option<Timestamp>,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+struct OriginBacklog {
+    messages: u64,
+    waited: Duration,
+    /// A number that changes whenever a message is copied.
+    position: u64,
+}
+
+/// A backlog that has not moved for longer than it may.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StuckBacklog {
+    pub(super) reason: Reason,
+    /// The qualified name of the consumer's stream, or of the stream that copies.
+    pub(super) stream: String,
+    pub(super) reader: BacklogReader,
+    pub(super) messages: u64,
+    pub(super) waited: Duration,
+}
+
+/// What should be reading a backlog.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum BacklogReader {
+    Consumer(String),
+    Copy { origin: String },
+}
+
+impl BacklogTracker {
+    /// Records the inventory that was built from `responses` at `now`. The clock of a backlog stands still while its stream
+    /// or consumer has no leader.
+    pub fn observe(
+        &mut self,
+        inventory: &StreamInventory,
+        responses: &StreamServerResponses,
+        spec: Option<&ForestSpec>,
+        now: Instant,
+    ) {
+        let previous_time = self.observed_at.replace(now).unwrap_or(now);
+        let elapsed = now.saturating_duration_since(previous_time).min(MAX_COUNTED_GAP);
+        if inventory.completeness == InventoryCompleteness::Unknown {
+            return;
+        }
+
+        let mut declared: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
+        for stream in spec.into_iter().flat_map(ForestSpec::declared_streams) {
+            declared.insert(stream.stream_name(), stream.spec.consumers.keys().map(String::as_str).collect());
+        }
+
+        let reports = responses.reports_by_stream();
+        let mut previous = std::mem::take(&mut self.streams);
+        for stream in &inventory.streams {
+            let mut backlogs = previous.remove(&stream.name).unwrap_or_default();
+            if let Some(reports) = reports.get(&stream.name)
+                && let Some(leader) = stream.replication.leader.as_deref()
+                && let Some(leader_report) = reports.get(leader)
+            {
+                let declared = declared.remove(&stream.name).unwrap_or_default();
+                backlogs.observe_consumers(stream, reports, &declared, elapsed);
+                backlogs.observe_origins(inventory, stream, leader_report, elapsed);
+            }
+
+            if !backlogs.consumers.is_empty() || !backlogs.origins.is_empty() {
+                self.streams.insert(stream.name.clone(), backlogs);
+            }
+        }
+    }
+
+    /// Returns the qualified stream name and the name of each overdue consumer whose MQTT session should be looked up. Those
+    /// that have not been tried come first.
+    #[must_use]
+    pub fn unidentified_mqtt_consumers(&self) -> Vec<(String, String)> {
+        let mut untried = Vec::new();
+        let mut unknown = Vec::new();
+        for (stream, backlogs) in self.streams.iter().filter(|(stream, _)| is_mqtt_stream(stream)) {
+            for (name, backlog) in backlogs.consumers.iter().filter(|(_, backlog)| backlog.is_overdue) {
+                match backlog.mqtt_session {
+                    None => untried.push((stream.clone(), name.clone())),
+                    Some(MqttSessionKind::Unknown) => unknown.push((stream.clone(), name.clone())),
+                    // The server replaces the consumers of a session that changes its kind.
+                    Some(MqttSessionKind::Clean | MqttSessionKind::Persistent) => {}
+                }
+            }
+        }
+
+        untried.extend(unknown);
+        untried
+    }
+
+    /// Records the session of one of the [`Self::unidentified_mqtt_consumers`], none of which is reported before that.
+    pub fn identify_mqtt_consumer(&mut self, stream: &str, consumer: &str, session: MqttSessionKind) {
+        if let Some(backlogs) = self.streams.get_mut(stream)
+            && let Some(backlog) = backlogs.consumers.get_mut(consumer)
+        {
+            backlog.mqtt_session = Some(session);
+        }
+    }
+
+    /// Returns the backlogs that were overdue when they were last observed. Of a stream's origins, it returns only the first.
+    #[must_use]
+    pub fn stuck(&self) -> Vec<StuckBacklog> {
+        let mut stuck = Vec::new();
+        for (stream, backlogs) in &self.streams {
+            for (name, backlog) in &backlogs.consumers {
+                let Some(reason) = backlog.reason(stream) else { continue };
+                stuck.push(StuckBacklog {
+                    reason,
+                    stream: stream.clone(),
+                    reader: BacklogReader::Consumer(name.clone()),
+                    messages: backlog.messages,
+                    waited: backlog.waited,
+                });
+            }
+
+            let overdue = backlogs.origins.iter().find(|(_, backlog)| backlog.waited >= DEFAULT_STUCK_AFTER);
+            if let Some((origin, backlog)) = overdue {
+                stuck.push(StuckBacklog {
+                    reason: Reason::StreamCopyStuck,
+                    stream: stream.clone(),
+                    reader: BacklogReader::Copy { origin: origin.clone() },
+                    messages: backlog.messages,
+                    waited: backlog.waited,
+                });
+            }
+        }
+        stuck
+    }
+}
+
+impl StreamBacklogs {
+    fn observe_consumers(
+        &mut self,
+        stream: &InventoryStream,
+        reports: &BTreeMap<&str, &StreamDetail>,
+        declared: &BTreeSet<&str>,
+        elapsed: Duration,
+    ) {
+        let mut infos = BTreeMap::new();
+        for (node, report) in reports {
+            for info in &report.consumer_detail {
+                infos.insert((*node, info.name.as_str()), info);
+            }
+        }
+
+        let mut previous = std::mem::take(&mut self.consumers);
+        for consumer in &stream.consumers {
+            let name = consumer.name.as_str();
+            let earlier = previous.remove(name);
+            let leader = consumer.replication.leader.as_deref();
+            let Some(info) = leader.and_then(|leader| infos.get(&(leader, name))) else {
+                if let Some(earlier) = earlier {
+                    self.consumers.insert(name.to_owned(), earlier);
+                }
+                continue;
+            };
+
+            let has_waiting_messages = info.num_pending > 0 && !info.paused;
+            if has_waiting_messages
+                && (declared.contains(name) || is_expected_to_read(stream, consumer, info))
+            {
+                self.consumers
+                    .insert(name.to_owned(), ConsumerBacklog::new(consumer, info, earlier, elapsed));
+            }
+        }
+    }
+
+    fn observe_origins(
+        &mut self,
+        inventory: &StreamInventory,
+        stream: &InventoryStream,
+        report: &StreamDetail,
+        elapsed: Duration,
+    ) {
+        let previous = std::mem::take(&mut self.origins);
+        for origin in report.sources.iter().chain(&report.mirror).filter(|origin| origin.lag > 0) {
+            if origin.external.is_none()
+                && let Some(local) = inventory.stream(&qualify_beside(&stream.name, &origin.name))
+                && local.contents.is_some_and(|contents| contents.messages == 0)
+            {
+                continue;
+            }
+
+            // A stream can source from one origin several times, with different filters.
+            let backlog = self.origins.entry(origin.name.clone()).or_default();
+            backlog.messages = backlog.messages.saturating_add(origin.lag);
+            backlog.position = backlog.position.wrapping_add(origin.seq.unwrap_or(report.state.last_seq));
+        }
+
+        for (name, backlog) in &mut self.origins {
+            if let Some(earlier) = previous.get(name)
+                && earlier.position == backlog.position
+            {
+                backlog.waited = earlier.waited.saturating_add(elapsed);
+            }
+        }
+    }
+}
+
+impl ConsumerBacklog {
+    /// Returns the backlog in the leader's `info`, which continues the `earlier` one unless there was progress.
+    fn new(
+        consumer: &InventoryConsumer,
+        info: &ConsumerInfo,
+        earlier: Option<Self>,
+        elapsed: Duration,
+    ) -> Self {
+        let activity = ConsumerActivity {
+            created: info.created,
+            delivered_seq: info.delivered.stream_seq,
+            deliveries: info.delivered.consumer_seq,
+            ack_pending: info.num_ack_pending,
+            leader_server_id: consumer.replication.leader_server_id.clone(),
+            last_active: info.delivered.last_active,
+        };
+        let (waited, mqtt_session) = match earlier {
+            Some(earlier) if !activity.has_progressed_since(&earlier.activity) => {
+                (earlier.waited.saturating_add(elapsed), earlier.mqtt_session)
+            }
+            _ => (Duration::ZERO, None),
+        };
+
+        Self {
+            messages: info.num_pending,
+            waited,
+            is_overdue: is_overdue(info, waited),
+            activity,
+            push_bound: info.push_bound,
+            mqtt_session,
+        }
+    }
+
+    /// Returns the reason under which this backlog in `stream` is a problem, if it is one.
+    fn reason(&self, stream: &str) -> Option<Reason> {
+        if !self.is_overdue {
+            return None;
+        }
+        if !is_mqtt_stream(stream) {
+            return Some(Reason::ConsumerStuck);
+        }
+
+        match self.mqtt_session? {
+            MqttSessionKind::Persistent => None,
+            MqttSessionKind::Clean if !self.push_bound => Some(Reason::MqttConsumerOrphaned),
+            MqttSessionKind::Clean | MqttSessionKind::Unknown => Some(Reason::ConsumerStuck),
+        }
+    }
+}
+
+impl ConsumerActivity {
+    fn has_progressed_since(&self, earlier: &Self) -> bool {
+        if self.created != earlier.created || self.ack_pending < earlier.ack_pending {
+            return true;
+        }
+
+        // Neither number is enough alone. Redeliveries advance the first, and messages that expire advance the second.
+        if self.deliveries != earlier.deliveries {
+            return self.delivered_seq != earlier.delivered_seq;
+        }
+
+        // A worker has reported that its job is in progress. Each server has its own time for that.
+        self.leader_server_id == earlier.leader_server_id && self.last_active > earlier.last_active
+    }
+}
+
+/// Returns whether the backlog of a consumer matters although the spec does not declare the consumer. One that was merely
+/// forgotten on a stream with `limits` retention does no harm.
+fn is_expected_to_read(stream: &InventoryStream, consumer: &InventoryConsumer, info: &ConsumerInfo) -> bool {
+    let Some(settings) = consumer.settings else { return false };
+    // NimsForest is suspended, or its absence is a problem of its own.
+    if settings.nimsforest_observer && !info.push_bound {
+        return false;
+    }
+
+    let is_blocked = settings.max_ack_pending.is_some_and(|limit| info.num_ack_pending >= limit);
+    is_blocked || stream.keeps_messages_for_consumers()
+}
+
+/// Returns whether the messages of the consumer in `info` have `waited` for longer than they may.
+fn is_overdue(info: &ConsumerInfo, waited: Duration) -> bool {
+    let stuck_after = match info.config.metadata.get(STUCK_AFTER_KEY).map(str::parse::<Interval>) {
+        Some(Ok(interval)) => interval.duration(),
+        Some(Err(_)) | None => Some(DEFAULT_STUCK_AFTER),
+    };
+    if stuck_after.is_none_or(|limit| waited < limit) {
+        return false;
+    }
+
+    // A worker may be silent until its job is due for redelivery.
+    let config = info.config.unpacked().other;
+    let backoff = config.get("backoff").and_then(Value::as_array).into_iter().flatten();
+    let longest_nanos = backoff.chain(config.get("ack_wait")).filter_map(Value::as_u64).max();
+    waited >= Duration::from_nanos(longest_nanos.unwrap_or(0)).saturating_mul(2)
+}

@@ -598,6 +598,9 @@ reasons! {
     /// A consumer's position is beyond the end of its stream, so it skips new messages until the stream reaches it.
     ConsumerAhead = "consumer_ahead",
         "run `morpheus node repair FOREST`, and then repeat the work that the consumer has skipped";
+    /// For a minute, a server has been at `max_connections`, an account at `max_streams`, or a stream at `max_consumers`, or
+    /// at `max_msgs` with `discard: new`.
+    LimitReached = "limit_reached", "remove what is no longer needed, or raise the limit that `morpheus doctor FOREST` names";
     /// Messages have waited for a consumer without progress for ten minutes or its `stuck_after`, and for at least twice its
     /// `ack_wait` or longest backoff.
     ConsumerStuck = "consumer_stuck",

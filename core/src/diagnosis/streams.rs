@@ -4,6 +4,7 @@ use super::{Remedy, RemedyAction};
 use crate::account::unqualified;
 use crate::health::{HealthReport, HealthStatus};
 use crate::reason::Reason;
+use crate::streams::counts::{INGRESS_MAX_CONNECTIONS, MAX_CONNECTIONS, MAX_CONSUMERS, MAX_MSGS};
 use crate::streams::{HUMUS, RIVER, RemedyFacts, StreamProblem, format_count, is_mqtt_stream};
 use crate::suggested_command::{adapt_to_account, fill_placeholder};
 
@@ -113,6 +114,7 @@ impl StreamProblem {
             Some(Reason::MqttConsumerOrphaned) => {
                 ("consumer", format!("{is} left over from a clean MQTT session"))
             }
+            Some(Reason::LimitReached) => ("limit", format!("{has} been reached")),
             Some(Reason::AccountFull) => ("account", format!("{is} full")),
             Some(Reason::AccountNearlyFull) => ("account", format!("{is} more than 85 % full")),
             Some(Reason::StoreFull) => ("store", format!("{is} full")),
@@ -146,6 +148,7 @@ impl StreamProblem {
             Some(Reason::DeclaredConsumerMissing | Reason::ConsumerMissing | Reason::ConsumerUnavailable) => {
                 "new messages are not delivered"
             }
+            Some(Reason::LimitReached) => "whatever would exceed the limit is refused",
             Some(Reason::ConsumerStuck) => "messages are not processed",
             Some(Reason::MqttConsumerOrphaned) => "messages that no client will read fill the store",
             Some(
@@ -207,6 +210,16 @@ impl StreamProblem {
                 change("set num_replicas to 3", "stream edit STREAM --replicas 3")
             }
             Reason::StreamFull => change("raise max_bytes", "stream edit STREAM --max-bytes SIZE"),
+            Reason::LimitReached => match (facts.limit.as_deref(), &facts.spec_key) {
+                (Some(limit), Some(key)) => apply_after(&format!("raise {limit} under {key} in the spec")),
+                (Some(MAX_MSGS), None) => manual("raise it with `nats stream edit STREAM --max-msgs N`"),
+                (Some(MAX_CONSUMERS), None) => manual("raise it with `nats stream edit STREAM --max-consumers N`"),
+                (Some(MAX_CONNECTIONS), None) => apply_after("raise server.max_connections in the spec"),
+                (Some(INGRESS_MAX_CONNECTIONS), None) => {
+                    manual("raise ingress.max_connections in that node's agent.yaml, and reload its agent")
+                }
+                _ => manual(reason.remedy()),
+            },
             Reason::ConsumerStuck => manual(&self.stuck_consumer_advice()),
             Reason::AccountFull | Reason::AccountNearlyFull => apply_after(&format!(
                 "raise {} in the spec",

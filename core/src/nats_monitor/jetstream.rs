@@ -48,6 +48,9 @@ pub struct Jsz {
     /// The tags in the same server's `/varz`, if the caller has added them.
     #[serde(skip)]
     pub tags: Vec<String>,
+    /// The client connections in the same server's `/varz`, if the caller has added them.
+    #[serde(skip)]
+    pub clients: super::ConnectionUsage,
 }
 
 /// The `/raftz` response: one server's Raft groups, by account and by name.

@@ -42,7 +42,22 @@ pub struct Varz {
     pub in_msgs: u64,
 }
 
+/// The client connections of a server, from its `/varz`. The default value stands for a server that was not read.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ConnectionUsage {
+    /// Number of connected clients.
+    pub connections: u64,
+    /// The limit for that number. A negative value means that no clients are accepted.
+    pub max_connections: i64,
+}
+
 impl Varz {
+    /// Returns the number of clients with its limit.
+    #[must_use]
+    pub fn connection_usage(&self) -> ConnectionUsage {
+        ConnectionUsage { connections: self.connections, max_connections: self.max_connections }
+    }
+
     /// Returns the resident memory of the server process in MiB.
     #[must_use]
     #[expect(clippy::cast_precision_loss, reason = "no server has petabytes of memory")]

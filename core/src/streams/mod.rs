@@ -46,6 +46,7 @@ pub use name_list::{format_name_list, format_short_name_list, max_list_len, show
 pub use placement_tags::tags_match;
 pub use plan::balance::{BalanceOptions, BalancePlan, LeaderTransfer, ReplicaMove};
 pub use plan::{DataAtRiskError, DataEffectKind, DataSafetyPlan, PlannedDataEffect, ServerOperation};
+pub(crate) use problems::counts;
 pub use problems::{
     RemedyFacts, StreamHealthInputs, StreamHealthReport, StreamProblem, StreamProblemTracker,
 };

@@ -2,6 +2,7 @@
 //! stream is briefly leaderless or incomplete while it is created, moved or electing a leader.
 
 mod backlogs;
+pub(crate) mod counts;
 mod limits;
 mod origins;
 mod sightings;
@@ -20,6 +21,7 @@ use super::{
 };
 use crate::backup::BackupId;
 use crate::health::HealthStatus;
+use crate::nats_monitor::ConnectionUsage;
 use crate::reason::{Reason, ReceivedReasonCode};
 use crate::spec::ForestSpec;
 use crate::time::round_to_seconds;
@@ -29,6 +31,8 @@ use sightings::{ProblemKey, ProblemSighting, failed_nodes, find_problems};
 const STREAM_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// Time for which a consumer must be unavailable. With 2.12.8, one had a new leader only 12 s after its node died.
 const CONSUMER_GRACE_PERIOD: Duration = Duration::from_secs(20);
+/// Time for which a count must stay at its limit.
+const LIMIT_GRACE_PERIOD: Duration = Duration::from_mins(1);
 /// Time for which an origin must work and yet stay silent. A stream needs up to 20 seconds to notice that one is back.
 const STALLED_SOURCE_GRACE_PERIOD: Duration = Duration::from_secs(20);
 /// Time for which a stream must be closed, unreadable or short of replicas. A small restore, a busy moment and the
@@ -105,6 +109,8 @@ pub struct StreamProblem {
 pub struct RemedyFacts {
     /// The dotted key under which the spec declares the object or its limit, or `null` if it does not.
     pub spec_key: Option<String>,
+    /// The name of the limit that the object has reached, such as `max_consumers`, or `null`.
+    pub limit: Option<String>,
     /// Whether the object cannot be changed as the problem requires.
     pub fixed: bool,
     /// Whether the object differs from its declaration.
@@ -136,6 +142,8 @@ pub struct StreamHealthInputs<'a> {
     pub rollbacks: BTreeMap<String, StreamRollback>,
     /// The backlogs that have not moved for too long.
     pub backlogs: Vec<StuckBacklog>,
+    /// The clients of each ingress server that responded, by node id.
+    pub ingress_clients: BTreeMap<String, ConnectionUsage>,
     /// Whether a command of an operator is changing the forest.
     pub is_command_running: bool,
     /// The time of the inventory.
@@ -144,7 +152,7 @@ pub struct StreamHealthInputs<'a> {
 
 impl StreamHealthReport {
     /// The reason codes of stream problems with their severities, the most urgent first.
-    pub const REASONS: [(Reason, HealthStatus); 29] = [
+    pub const REASONS: [(Reason, HealthStatus); 30] = [
         // A full store comes first, because it makes its replicated streams leaderless.
         (Reason::StoreFull, HealthStatus::Fail),
         (Reason::AccountFull, HealthStatus::Fail),
@@ -171,6 +179,7 @@ impl StreamHealthReport {
         (Reason::StoreNearlyFull, HealthStatus::Warn),
         (Reason::AccountNearlyFull, HealthStatus::Warn),
         (Reason::DeclarationDrift, HealthStatus::Warn),
+        (Reason::LimitReached, HealthStatus::Warn),
         (Reason::ConsumerStuck, HealthStatus::Warn),
         (Reason::StreamCopyStuck, HealthStatus::Warn),
         (Reason::MqttConsumerOrphaned, HealthStatus::Warn),
@@ -206,8 +215,8 @@ impl StreamProblem {
 
     /// The problems of applications on a forest that works. They are reported and make `doctor` fail, but leave the forest's
     /// status alone, so that a stopped worker cannot hold up a script that waits for a healthy forest.
-    pub const WORKLOAD_REASONS: [Reason; 3] =
-        [Reason::ConsumerStuck, Reason::StreamCopyStuck, Reason::MqttConsumerOrphaned];
+    pub const WORKLOAD_REASONS: [Reason; 4] =
+        [Reason::LimitReached, Reason::ConsumerStuck, Reason::StreamCopyStuck, Reason::MqttConsumerOrphaned];
 
     /// Returns whether this is only information, which requires no action.
     #[must_use]
@@ -421,6 +430,7 @@ fn grace_period(reason: Reason) -> Duration {
         Reason::StreamSourceStalled | Reason::OriginFailing | Reason::OriginSilent => {
             STALLED_SOURCE_GRACE_PERIOD
         }
+        Reason::LimitReached => LIMIT_GRACE_PERIOD,
         // The backlog tracker has done the waiting.
         Reason::ConsumerStuck | Reason::StreamCopyStuck | Reason::MqttConsumerOrphaned => Duration::ZERO,
         _ => STREAM_GRACE_PERIOD,

@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 
 use super::declared::DeclarationDrift;
 use super::*;
+use crate::nats_monitor::ConnectionUsage;
 use crate::reason::Reason;
 use crate::spec::ForestSpec;
 
@@ -608,4 +609,37 @@ fn running_command_delays_a_new_difference_from_the_spec_but_hides_no_reported_o
     assert_eq!(reports.each_ref().map(|report| report.problems.len()), [0, 0, 0, 1, 1]);
     assert_eq!(reports.each_ref().map(|report| report.unconfirmed.len()), [1, 1, 1, 0, 0]);
     assert_eq!(reports.each_ref().map(|report| !report.settling), [false, false, false, true, true]);
+}
+
+#[test]
+fn count_at_its_limit_is_reported_unless_the_spec_fills_it() {
+    let on_one_node = |report| responses(&[("n1", Some(report))], &[]);
+    let unlimited = orders_with_blocked_consumer(1);
+    let mut limited = unlimited.clone();
+    limited["config"]["max_consumers"] = 1.into();
+
+    for (report, keys, expected) in [
+        (&limited, "", "`nats stream edit ORDERS --max-consumers N`"),
+        (&limited, "streams: { ORDERS: {} }", "max_consumers under streams.ORDERS"),
+        (&unlimited, "limits: { max_consumers: 1 }", "max_consumers under limits"),
+        (&unlimited, "limits: { max_streams: 1 }", "max_streams under limits"),
+    ] {
+        let advice = advice(on_one_node(report.clone()), keys);
+        assert!(advice.starts_with("limit_reached") && advice.contains(expected), "{advice}");
+    }
+
+    let filled = "limits: { max_streams: 1 }\nstreams: { ORDERS: { consumers: { mail: {} } } }";
+    assert_eq!(advice(on_one_node(limited), filled), "");
+    assert_eq!(advice(on_one_node(unlimited), "limits: { max_streams: 2, max_consumers: 2 }"), "");
+}
+
+#[test]
+fn server_at_max_connections_is_reported_unless_its_client_gate_is_closed() {
+    let reasons = [64, 65, -1].map(|max_connections| {
+        let mut responses = responses(&[("n1", None)], &[]);
+        responses.servers.get_mut("n1").unwrap().clients =
+            ConnectionUsage { connections: 64, max_connections };
+        first_reason(responses)
+    });
+    assert_eq!(reasons, ["limit_reached", "", ""]);
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use forest_core::account::{DEFAULT_ACCOUNT, GLOBAL_ACCOUNT, account_of};
-use forest_core::nats_monitor::{HealthzDetails, Jsz, Routez};
+use forest_core::nats_monitor::{ConnectionUsage, HealthzDetails, Jsz, Routez, Varz};
 use forest_core::registry::RegisteredNode;
 use forest_core::streams::{
     AssignedStreams, StreamHealthReport, StreamInventory, StreamServerResponses, UnreadNode, is_mqtt_stream,
@@ -45,6 +45,8 @@ const COUNT_TIMEOUT: Duration = Duration::from_millis(500);
 const DOWN_PEER_TIMEOUT: Duration = Duration::from_millis(250);
 /// Timeout for asking a server whether it serves MQTT. One that does not answer is not counted.
 const MQTT_QUERY_TIMEOUT: Duration = Duration::from_millis(500);
+/// Timeout for asking an ingress server for the number of its clients.
+const INGRESS_QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 /// Pause between the two readings that confirm unequal message counts. Followers apply a change within milliseconds.
 const SECOND_READING_DELAY: Duration = Duration::from_millis(500);
 /// Timeout for reading the meta group's log from the local disk.
@@ -433,6 +435,43 @@ impl StreamInventoryGatherer {
         counts
     }
 
+    /// Returns the clients of the ingress servers on the nodes in `responses`, by node id. One that does not answer is omitted.
+    pub(super) async fn count_ingress_clients(
+        &self,
+        responses: &StreamServerResponses,
+    ) -> BTreeMap<String, ConnectionUsage> {
+        let mut servers = Vec::new();
+        for node in responses.servers.keys() {
+            let Ok(id) = node.parse() else { continue };
+            let server = ingress_server_name(&id);
+            if responses.routed_servers.contains(&server) {
+                servers.push((node.clone(), server));
+            }
+        }
+
+        let mut clients = BTreeMap::new();
+        if servers.is_empty() {
+            return clients;
+        }
+        let Ok(reader) = within_timeout(self.connect_reader()).await else { return clients };
+        let Some(system) = &reader.system else { return clients };
+
+        let mut queries = Vec::new();
+        for (_, server) in &servers {
+            queries.push(timeout(
+                INGRESS_QUERY_TIMEOUT,
+                reader.request::<Varz>(system, server, "VARZ", json!({})),
+            ));
+        }
+        let answers = join_all(queries).await;
+        for ((node, _), answer) in servers.iter().zip(answers) {
+            if let Ok(Ok(varz)) = answer {
+                clients.insert(node.clone(), varz.connection_usage());
+            }
+        }
+        clients
+    }
+
     /// Returns the `/varz` of this node's ingress server, if that responds.
     pub async fn read_ingress_varz(&self) -> Option<Value> {
         let reader = self.connect_reader().await.ok()?;
@@ -516,8 +555,9 @@ impl ServerStreamReader<'_> {
             let varz = match &self.system {
                 None => self.monitor.varz(address).await,
                 Some(system) => self.request(system, server, "VARZ", json!({})).await,
-            };
-            jsz.tags = varz?.tags;
+            }?;
+            jsz.clients = varz.connection_usage();
+            jsz.tags = varz.tags;
         }
         if jsz.streams > 0 && quirks::keeps_stale_voters(jsz.api.level) {
             for account in jsz.account_details.iter().map(|account| account.name.as_str()) {

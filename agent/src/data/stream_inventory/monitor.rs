@@ -137,7 +137,9 @@ impl StreamMonitor {
         self.gatherer.identify_mqtt_consumers(&mut self.backlogs.value).await;
         self.backlogs.save();
 
+        let ingress_clients = self.gatherer.count_ingress_clients(&responses).await;
         let inputs = StreamHealthInputs {
+            ingress_clients,
             responses,
             spec,
             drift: &self.drift,

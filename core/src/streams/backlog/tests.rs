@@ -355,3 +355,17 @@ fn mqtt_consumer_is_to_be_deleted_only_if_its_session_is_clean_and_has_no_client
         assert_eq!(Forest::with_mqtt_session(session).run(20), NOTHING);
     }
 }
+
+#[test]
+fn full_queue_is_reported_after_a_minute_until_its_stopped_worker_explains_that() {
+    let mut forest = Forest::new();
+    forest.streams[0]["config"]["max_msgs"] = 30.into();
+    forest.streams[0]["config"]["discard"] = "old".into();
+    assert_eq!(forest.run(2), NOTHING);
+
+    forest.streams[0]["config"]["discard"] = "new".into();
+    assert_eq!(forest.run(1), NOTHING);
+    assert!(!forest.report.settling);
+    assert_eq!(forest.run(7), ["limit_reached: JOBS"]);
+    assert_eq!(forest.run(1), STUCK_WORKER);
+}

@@ -1,6 +1,7 @@
 //! Turns the backlogs that do not move into problems, unless another problem explains them.
 
 use super::StreamHealthInputs;
+use super::counts::MAX_MSGS;
 use super::sightings::ProblemSighting;
 use crate::account::{account_of, qualify_beside};
 use crate::reason::Reason;
@@ -92,6 +93,9 @@ fn is_copy_explained(
     others.iter().any(|other| match other.reason {
         Reason::StoreFull => {
             stream.replication.nodes().any(|node| other.nodes.iter().any(|full| full == node))
+        }
+        Reason::LimitReached => {
+            other.key.subject == stream.name && other.facts.limit.as_deref() == Some(MAX_MSGS)
         }
         Reason::AccountFull => other.key.subject == account_of(&stream.name),
         Reason::StreamClosed

@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 
 use jiff::Timestamp;
 
-use super::{RemedyFacts, STREAM_GRACE_PERIOD, StreamHealthInputs, StreamProblem, backlogs, limits, origins};
+use super::{
+    RemedyFacts, STREAM_GRACE_PERIOD, StreamHealthInputs, StreamProblem, backlogs, counts, limits, origins,
+};
 use crate::account::qualify;
 use crate::reason::Reason;
 use crate::streams::{
@@ -139,6 +141,7 @@ pub(super) fn find_problems(
             .with_detail(rollback.describe())
     }));
 
+    found.extend(counts::reached_limits(inventory, inputs));
     let stuck = backlogs::stuck_backlogs(inventory, inputs, &found);
     found.extend(stuck);
     found

@@ -9,15 +9,17 @@ use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::rpc::ShowKey;
 use forest_core::streams::sequence_gap::SequenceGap;
-use forest_core::streams::{StreamHealthReport, StreamProblem};
+use forest_core::streams::{DataAvailability, StreamHealthReport, StreamProblem};
 use futures::future::join_all;
 
 use crate::args::NodeBinaryAndMachineArgs;
 use crate::commands::change::{Change, ChangeReport, ChangeResult};
 use crate::commands::examination::add_members;
 use crate::commands::grow::advise_growth;
+use crate::commands::verify::{compare_replicas, repair_replicas};
 use crate::error::CliError;
 use crate::execute::binaries::inspect_new_binaries;
+use crate::execute::task::verification_error;
 use crate::execute::{ExecutionOptions, Executor};
 use crate::machines::MachineDrift;
 use crate::machines::context::{CliCommandContext, OpenedForest};
@@ -142,6 +144,14 @@ impl RepairForestArgs {
             let message = format!("`{}` is still unfinished; {next}", rest.command);
             report.fail(CliError::new(Reason::NotHealthy, message));
         }
+
+        if report.has_succeeded()
+            && !was_working
+            && let Err(error) = Box::pin(complete_interest_replicas(&change.executor, &mut report)).await
+        {
+            report.fail(error);
+        }
+
         if report.has_succeeded() {
             report.add_line(&format!("repair of {} finished: all nodes are running", record.id));
             if !self.lost.is_empty() {
@@ -151,6 +161,44 @@ impl RepairForestArgs {
         }
         Ok(report)
     }
+}
+
+/// Compares the replicas of the interest streams, rebuilds those that lack unread messages, and adds that to `report`.
+///
+/// A server that has lost its store copies such a stream before its consumers have arrived. Under traffic, it then skips
+/// messages and still counts as caught up (seen with 2.12.8).
+async fn complete_interest_replicas(
+    executor: &Executor<'_>,
+    report: &mut ChangeReport,
+) -> Result<(), CliError> {
+    let Executor { forest, cx, .. } = executor;
+
+    // The wait for the replicas has already reported streams that cannot be read.
+    let Ok(inventory) = executor.read_streams().await else { return Ok(()) };
+    let mut names = Vec::new();
+    for stream in inventory.streams {
+        if stream.has_interest_retention() && stream.replication.availability == DataAvailability::Available {
+            names.push(stream.name);
+        }
+    }
+    if names.is_empty() {
+        return Ok(());
+    }
+
+    let mut comparison = compare_replicas(forest, names, cx).await?;
+    match verification_error(&comparison, &forest.record.id, false) {
+        None => return Ok(()),
+        Some(error) if error.reason != Reason::StreamDiverged => return Err(error),
+        Some(_) => {}
+    }
+
+    // A loss that the operator has accepted for a node must not approve one here, so this plan gets no flags.
+    cx.ui.print_info(&std::mem::take(&mut report.text));
+    let change = Change::open(forest.provider, &forest.record.id, cx, ExecutionOptions::default()).await?;
+    let rebuild = repair_replicas(change, &mut comparison).await?;
+    report.plan.changes.extend(rebuild.plan.changes);
+    report.add_line(&rebuild.text);
+    rebuild.error.map_or(Ok(()), Err)
 }
 
 impl Change<'_> {

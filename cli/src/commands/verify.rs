@@ -10,11 +10,12 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::args::DataSafetyArgs;
-use crate::commands::change::Change;
+use crate::commands::change::{Change, ChangeReport};
 use crate::error::CliError;
 use crate::execute::ExecutionOptions;
 use crate::execute::task::verification_error;
 use crate::machines::context::{CliCommandContext, OpenedForest};
+use crate::machines::discovery::LocatedForest;
 use crate::plan::summary::ChangeAction;
 use crate::plan::task::Task;
 use crate::sanitize;
@@ -57,15 +58,15 @@ impl VerifyStreamsArgs {
     pub(super) async fn run(&self, opened: OpenedForest, cx: &CliCommandContext<'_>) -> CommandResult {
         let forest = opened.locate().await;
         let id = &forest.record.id;
-        let node = &forest.select_working_node("verify the streams").await?;
-        let request =
-            rpc::VerifyStreams { streams: self.stream.clone(), repair: false, accept_data_loss: false };
-        let report = forest.call(node, request, &mut cx.ui.progress()).await?;
+        let mut report = compare_replicas(&forest, self.stream.clone(), cx).await?;
+
         if self.repair {
             let safety = DataSafetyArgs { dry_run: self.dry_run, accept_data_loss: self.accept_data_loss };
             let options = ExecutionOptions { safety, ..ExecutionOptions::default() };
-            return repair(Change::open(&opened.provider, id, cx, options).await?, report).await;
+            let change = Change::open(&opened.provider, id, cx, options).await?;
+            return Ok(repair_replicas(change, &mut report).await?.with_details(&report));
         }
+
         let problem = verification_error(&report, id, false);
         let error = problem.as_ref().map(CliError::to_reported);
         let output = VerifyOutput { forest_id: id.as_str(), report: &report, error };
@@ -73,8 +74,22 @@ impl VerifyStreamsArgs {
     }
 }
 
-/// Repairs the streams whose replicas differ in `comparison`.
-async fn repair(mut change: Change<'_>, mut comparison: VerificationReport) -> CommandResult {
+/// Has a working node compare the replicas of `streams`, or of all streams if the list is empty.
+pub(super) async fn compare_replicas(
+    forest: &LocatedForest<'_>,
+    streams: Vec<String>,
+    cx: &CliCommandContext<'_>,
+) -> Result<VerificationReport, CliError> {
+    let node = forest.select_working_node("verify the streams").await?;
+    let request = rpc::VerifyStreams { streams, repair: false, accept_data_loss: false };
+    forest.call(&node, request, &mut cx.ui.progress()).await
+}
+
+/// Repairs the streams whose replicas differ in `comparison`, and replaces their entries with the results.
+pub(super) async fn repair_replicas(
+    mut change: Change<'_>,
+    comparison: &mut VerificationReport,
+) -> Result<ChangeReport, CliError> {
     let diverged = comparison.streams.iter().filter(|stream| stream.outcome == VerificationOutcome::Diverged);
     let names: Vec<String> = diverged.map(|stream| stream.name.clone()).collect();
     for name in &names {
@@ -94,12 +109,12 @@ async fn repair(mut change: Change<'_>, mut comparison: VerificationReport) -> C
         }
     }
     if report.has_succeeded()
-        && let Some(error) = verification_error(&comparison, &report.forest_id, true)
+        && let Some(error) = verification_error(comparison, &report.forest_id, true)
     {
         report.fail(error);
     }
-    report.add_line(&render(&comparison, &report.forest_id));
-    Ok(report.with_details(&comparison))
+    report.add_line(&render(comparison, &report.forest_id));
+    Ok(report)
 }
 
 fn render(report: &VerificationReport, forest: &ForestId) -> String {

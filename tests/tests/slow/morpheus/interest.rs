@@ -12,7 +12,7 @@ use forest_tests::nats;
 use forest_tests::wait::wait_for_value;
 use serde_json::{Value, json};
 
-use crate::common::cli_host::LocalForestCliFixture;
+use crate::common::cli_host::{LocalForestCliFixture, kill_matching};
 
 const REPLACED_NODE: &str = "grove-node-2";
 /// The number and the size of the messages of a backlog that takes longer to copy than its consumer.
@@ -125,6 +125,26 @@ fn backlogs_outlast_a_replacement_under_traffic_on_the_oldest_server() {
 #[ignore = "slow: make test-slow"]
 fn backlogs_outlast_a_replacement_under_traffic_on_the_newest_server() {
     backlogs_outlast_a_replacement(nats::server());
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn repair_of_a_lost_store_under_traffic_leaves_no_replica_short() {
+    let cli = plant(nats::oldest_supported());
+    let client = connect(&cli);
+    create_stream(&client, "I", 3, json!({}));
+    client.publish_numbered("I", 100);
+    kill_matching(&cli, &format!("/{REPLACED_NODE}/"));
+    std::fs::remove_dir_all(cli.share_dir().join("forests/grove").join(REPLACED_NODE)).unwrap();
+    let publisher = BackgroundPublisher::start(vec![address(&cli)], "I");
+
+    cli.run_ok(&["node", "repair", "grove"]);
+
+    let acknowledged = 100 + publisher.stop().acknowledged.len() as u64;
+    cli.run_ok(&["stream", "verify", "grove"]);
+    wait_for_counts(&cli, "I", |counts| counts.len() == 3 && counts[0] >= acknowledged);
+    client.publish_numbered("I", 1);
+    assert_eq!(finish_one(&client, "I"), 1);
 }
 
 #[test]

@@ -1,5 +1,7 @@
-//! The error type of commands: a stable reason code and a message. The reason determines the exit code.
+//! The error type of commands: a stable reason code, a message and at most one next step. The reason determines the
+//! exit code.
 
+use std::fmt;
 use std::io;
 use std::path::Path;
 
@@ -37,13 +39,41 @@ pub enum CliExitCode {
     Config = 78,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{message}")]
+/// The advice that comes with an error. Each text is a lowercase fragment with its commands in backticks, in
+/// which `FOREST` stands for the forest's name.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum NextStep {
+    /// The advice of code that knows the cause.
+    Specific(String),
+    /// Advice for any failure of this kind. It gives way if a diagnosis of the forest finds the cause.
+    General(String),
+}
+
+impl NextStep {
+    pub fn text(&self) -> &str {
+        match self {
+            Self::Specific(text) | Self::General(text) => text,
+        }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CliError {
     pub reason: Reason,
-    /// The message for the operator, including what to do next. It never contains a secret.
+    /// The failure and its cause, without advice. It never contains a secret.
     pub message: String,
+    pub next: Option<NextStep>,
 }
+
+/// Prints the message and the next step as one sentence, for a warning, a table or a log. To build one error from
+/// another, use [`CliError::context`] instead, which keeps them apart.
+impl fmt::Display for CliError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.to_reported())
+    }
+}
+
+impl std::error::Error for CliError {}
 
 impl From<InvalidMachineSpec> for CliError {
     fn from(error: InvalidMachineSpec) -> Self {
@@ -67,7 +97,21 @@ impl From<WrongEngineKindError> for CliError {
 
 impl From<Fault> for CliError {
     fn from(error: Fault) -> Self {
-        Self::new(error.reason, format!("{}; {}", sanitize::line(&error.message), error.remedy()))
+        let converted = Self::with_remedy(error.reason, sanitize::line(&error.message));
+        match error.remedy_override {
+            Some(remedy) => converted.with_next(remedy),
+            None => converted,
+        }
+    }
+}
+
+impl From<ReportedError> for CliError {
+    /// Converts the error of an agent. Its advice counts as general, because an agent cannot see the other machines.
+    fn from(error: ReportedError) -> Self {
+        // An unknown code must not look like an agent that is down, whose node a caller may give up.
+        let reason = error.reason.known().unwrap_or(Reason::AgentIncompatible);
+        let next = error.next.map(NextStep::General);
+        Self { reason, message: error.message, next }.map_text(sanitize::line)
     }
 }
 
@@ -86,13 +130,59 @@ impl CliError {
         )
     }
 
+    /// Creates an error without a next step.
     pub fn new(reason: Reason, message: impl Into<String>) -> Self {
-        Self { reason, message: message.into() }
+        Self { reason, message: message.into(), next: None }
     }
 
-    /// Creates an error whose message ends with the usual remedy for `reason`.
-    pub fn with_remedy(reason: Reason, problem: impl std::fmt::Display) -> Self {
-        Self::new(reason, format!("{problem}; {}", reason.remedy()))
+    /// Creates an error whose next step is the usual remedy for `reason`.
+    pub fn with_remedy(reason: Reason, problem: impl fmt::Display) -> Self {
+        Self::new(reason, problem.to_string()).or_next(reason.remedy())
+    }
+
+    /// Sets the next step, in place of any other. Use it where the cause is known.
+    #[must_use]
+    pub fn with_next(mut self, step: impl Into<String>) -> Self {
+        self.next = Some(NextStep::Specific(step.into()));
+        self
+    }
+
+    /// Sets a general next step, unless the error already has one.
+    #[must_use]
+    pub fn or_next(mut self, step: impl Into<String>) -> Self {
+        if self.next.is_none() {
+            self.next = Some(NextStep::General(step.into()));
+        }
+        self
+    }
+
+    /// Puts `context` and a colon before the message, and keeps the reason and the next step.
+    #[must_use]
+    pub fn context(mut self, context: impl fmt::Display) -> Self {
+        self.message = format!("{context}: {}", self.message);
+        self
+    }
+
+    /// Adds a line to the message, such as what the failure has left behind, and keeps the reason and the next step.
+    #[must_use]
+    pub fn with_note(mut self, note: impl fmt::Display) -> Self {
+        self.message = format!("{}\n{note}", self.message);
+        self
+    }
+
+    /// Applies `adapt` to the message and to the next step, for example to fill a placeholder in their commands.
+    #[must_use]
+    pub fn map_text(mut self, adapt: impl Fn(&str) -> String) -> Self {
+        self.message = adapt(&self.message);
+        if let Some(NextStep::Specific(text) | NextStep::General(text)) = &mut self.next {
+            *text = adapt(text);
+        }
+        self
+    }
+
+    /// Returns the text of the next step, if there is one.
+    pub fn next_step(&self) -> Option<&str> {
+        self.next.as_ref().map(NextStep::text)
     }
 
     /// Creates the error for an invalid command line.
@@ -157,7 +247,11 @@ impl CliError {
 
     /// Returns the error in the form that is part of a command's result.
     pub fn to_reported(&self) -> ReportedError {
-        ReportedError { reason: self.reason.into(), message: self.message.clone() }
+        ReportedError {
+            reason: self.reason.into(),
+            message: self.message.clone(),
+            next: self.next_step().map(str::to_owned),
+        }
     }
 
     /// Returns the machine-readable output of a command that failed with this error and has no result.

@@ -2,6 +2,7 @@
 //! reports an error must print the whole chain.
 
 use std::error::Error;
+use std::fmt;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -15,6 +16,36 @@ pub struct ReportedError {
     pub reason: ReceivedReasonCode,
     /// An explanation for people, which may change in any release.
     pub message: String,
+    /// The next step, for people. It is absent if there is no advice.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    pub next: Option<String>,
+}
+
+impl ReportedError {
+    /// Creates an error without a next step.
+    pub fn new(reason: impl Into<ReceivedReasonCode>, message: impl Into<String>) -> Self {
+        Self { reason: reason.into(), message: message.into(), next: None }
+    }
+
+    /// Returns the text with which a program ends: the message, and the next step on a line of its own.
+    #[must_use]
+    pub fn render(&self) -> String {
+        match &self.next {
+            Some(next) => format!("{}\nnext: {next}", self.message),
+            None => self.message.clone(),
+        }
+    }
+}
+
+/// Prints the message and the next step as one sentence, for a warning, a table or a log.
+impl fmt::Display for ReportedError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.next {
+            Some(next) => write!(f, "{}; {next}", self.message),
+            None => f.write_str(&self.message),
+        }
+    }
 }
 
 /// Returns the error and all its sources on one line, separated by colons.

@@ -1,5 +1,6 @@
-//! The error type of operations on a node: a stable reason code and a message.
+//! The error type of operations on a node: a stable reason code, a message and a remedy.
 
+use crate::error::ReportedError;
 use crate::reason::Reason;
 use crate::redact::mask_url_passwords;
 use crate::version::UnsupportedNatsVersion;
@@ -54,6 +55,15 @@ impl Fault {
     /// Returns what the operator should do next.
     pub fn remedy(&self) -> &str {
         self.remedy_override.as_deref().unwrap_or(self.reason.remedy())
+    }
+
+    /// Returns the fault in the form in which it is printed, or sent to another program.
+    pub fn to_reported(&self) -> ReportedError {
+        ReportedError {
+            reason: self.reason.into(),
+            message: self.message.clone(),
+            next: Some(self.remedy().to_owned()),
+        }
     }
 }
 

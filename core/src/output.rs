@@ -29,7 +29,7 @@ pub struct ErrorOutput {
 impl ErrorOutput {
     /// Creates the output for a failure with this reason code and message.
     pub fn new(reason: impl Into<ReceivedReasonCode>, message: String) -> Self {
-        Self { error: ReportedError { reason: reason.into(), message } }
+        Self { error: ReportedError::new(reason, message) }
     }
 }
 

@@ -13,6 +13,7 @@ pub mod command;
 pub mod concurrent_register;
 pub mod dav_servers;
 pub mod disk;
+pub mod error;
 pub mod executables;
 pub mod fake_clock;
 pub mod fake_hetzner;

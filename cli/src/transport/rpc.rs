@@ -10,7 +10,6 @@ use std::process::Stdio;
 use std::sync::mpsc::{self, Receiver, SyncSender};
 
 use forest_core::backup::{BackupRepository, FileDigest, PendingBackup};
-use forest_core::error::ReportedError;
 use forest_core::fault::Fault;
 use forest_core::reason::Reason;
 use forest_core::rpc::{self, AgentRequest, AnyAgentRequest, RpcFileWriter, RpcMessage, UnlockedSnapshot};
@@ -168,7 +167,7 @@ fn send_request_and_files(
         match repository.copy_checked(&path, digest, &mut writer) {
             Ok(()) => writer.flush()?,
             Err(err) => {
-                let error = ReportedError { reason: err.reason.into(), message: err.message };
+                let error = err.to_reported();
                 rpc::write_line(input, &RpcMessage::<()>::Error(error))?;
             }
         }
@@ -232,13 +231,7 @@ async fn receive_messages(
                 requested_files.try_send(requested).map_err(|_| violation())?;
             }
             RpcMessage::Result(_) => return Ok(line),
-            RpcMessage::Error(error) => {
-                // An unknown code must not look like an agent that is down, whose node a caller may give up.
-                let reason = error.reason.known().unwrap_or(Reason::AgentIncompatible);
-                return Err(
-                    CliError::new(reason, format!("{label}: {}", sanitize::line(&error.message))).into()
-                );
-            }
+            RpcMessage::Error(error) => return Err(CliError::from(error).context(label).into()),
         }
     }
     Err(violation())

@@ -335,7 +335,7 @@ impl Ui {
             return print_stdout(&sanitize::json(&output.json.to_string()));
         }
         let text = self.render_text(output);
-        let error = output.error.as_ref().map(|error| format!("\n{}", self.prepare_text(&error.message)));
+        let error = output.error.as_ref().map(|error| format!("\n{}", self.render_error(error)));
         let clear = if io::stdout().is_terminal() { CLEAR_SCREEN } else { "" };
         print_stdout(&format!("{clear}{text}{}", error.unwrap_or_default()))
     }
@@ -371,10 +371,14 @@ impl Ui {
         ExitCode::from(error.exit_kind() as u8)
     }
 
+    fn render_error(&self, error: &CliError) -> String {
+        self.prepare_text(&error.to_reported().render())
+    }
+
     fn print_error(&self, error: &CliError) {
         // The error has the next step, so it comes last.
         self.repeat_warnings();
-        let text = wrap::fit_to(io::stderr(), format!("error: {}", self.prepare_text(&error.message)));
+        let text = wrap::fit_to(io::stderr(), format!("error: {}", self.render_error(error)));
         let text =
             if self.stderr_has_colour { text.replacen("error:", &colour::error_prefix(), 1) } else { text };
         let mut stderr = io::stderr().lock();

@@ -9,6 +9,7 @@ pub(super) mod verify;
 
 use clap::Subcommand;
 use forest_core::backup::BackupSummary;
+use forest_core::suggested_command::fill_placeholder;
 
 use crate::error::CliError;
 use crate::machines::context::{CliCommandContext, ForestAccess};
@@ -65,8 +66,7 @@ pub(super) async fn run(command: &BackupCommand, cx: &CliCommandContext<'_>) -> 
         BackupCommand::Key(args) => return key::run(args, cx),
     };
     // Remedies name the forest with a placeholder.
-    let name_forest =
-        |err: CliError| CliError::new(err.reason, err.message.replace(" FOREST", &format!(" {forest}")));
+    let name_forest = |err: CliError| err.map_text(|text| fill_placeholder(text, "FOREST", forest.as_str()));
     let mut output = result.map_err(name_forest)?;
     output.error = output.error.map(name_forest);
     Ok(output)

@@ -48,6 +48,7 @@ use std::sync::atomic::Ordering;
 
 use clap::{Parser, Subcommand};
 use forest_core::build;
+use forest_core::reason::Reason;
 use futures::FutureExt as _;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -169,7 +170,8 @@ pub(crate) async fn run(
     );
     let result = dispatch(cli.command, &cx).await;
     let error = result.as_ref().map_or_else(Some, |result| result.error.as_ref());
-    let lacks_advice = error.is_some_and(|error| !error.message.contains(RECREATED_ADVICE));
+    // That error already says what to do about a forest that was planted again.
+    let lacks_advice = error.is_some_and(|error| error.reason != Reason::DocumentForeign);
     // Lost machines cannot report that their forest now runs elsewhere.
     if lacks_advice && cx.ssh.found_no_member.load(Ordering::Relaxed) {
         ui.print_warning(&format!("no known machine of the forest responds; {RECREATED_ADVICE}"));

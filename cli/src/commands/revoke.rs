@@ -106,9 +106,12 @@ pub(super) async fn run(args: &RevokeNodeArgs, cx: &CliCommandContext<'_>) -> Co
                 .add_line(&format!("{node} is revoked, and every member of forest {id} has confirmed it")),
             Err(error) => {
                 let command = cx.ui.command_with(&[]);
-                let message =
-                    format!("{error}\nthe revocation of {node} is unfinished; to continue, run `{command}`");
-                report.fail(CliError::new(error.reason, message));
+                let next = match error.next_step() {
+                    Some(first) => format!("{first}; then, to continue, run `{command}`"),
+                    None => format!("to continue, run `{command}`"),
+                };
+                report
+                    .fail(error.with_note(format!("the revocation of {node} is unfinished")).with_next(next));
             }
         }
         refresh_client_contexts(provider, id, cx.env, cx.ui).await;

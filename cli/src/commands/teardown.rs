@@ -6,7 +6,6 @@ use forest_core::spec::MachineProviderKind;
 
 use crate::clients::keyring::ClientCredentialStore;
 use crate::commands::change::ChangeReport;
-use crate::error::CliError;
 use crate::execute::ExecutionResults;
 use crate::execute::teardown::teardown;
 use crate::machines::MachineTeardownOptions;
@@ -117,14 +116,8 @@ impl TeardownArgs {
                     .await
                     .and_then(|()| delete_client_keys())
             }
-            Err(error) => {
-                // The provider decides whether a machine may be abandoned. One that refuses the login is still running.
-                let next = match !self.force && error.message.contains("--force") {
-                    true => format!("run `{command}` again, or `{command} --force` to abandon those nodes"),
-                    false => format!("run `{command}` again"),
-                };
-                Err(CliError::new(error.reason, format!("{error}\nnext: {next}")))
-            }
+            // Only the provider may advise abandoning a machine. One that refuses the login is still running.
+            Err(error) => Err(error.or_next(format!("run `{command}` again"))),
         };
         report.cost = provider.machines.cost().await;
         report.add_results(results);

@@ -6,7 +6,6 @@
 use forest_core::data_guard::DataGuard;
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
-use forest_core::spec::MachineProviderKind;
 use forest_core::streams::{ServerOperation, StreamInventory};
 
 use crate::error::CliError;
@@ -41,9 +40,7 @@ impl Executor<'_> {
             && let Err(error) = self.read_streams().await
             && error.reason == Reason::SshFailed
         {
-            // The error of an existing machine already names the login to try.
-            let is_cloud = self.forest.provider.kind() == Some(MachineProviderKind::Hetzner);
-            return Err(if is_cloud { CliError::with_remedy(error.reason, error.message) } else { error });
+            return Err(error.or_next(Reason::SshFailed.remedy()));
         }
         Ok(Some(guard))
     }

@@ -21,6 +21,7 @@ mod data_guard;
 mod delivery;
 pub(crate) mod logins;
 mod monitoring_access;
+mod next_step;
 mod nimsforest;
 mod operators;
 mod preflight;
@@ -325,20 +326,18 @@ impl<'a> Executor<'a> {
                 let outcome = match self.undo(operation, OperationOutcome::RolledBack).await {
                     Ok(()) if self.document.server_rollout.is_finished() => "the change was rolled back on all nodes, and no later step was run; users and client settings stay as signed".to_owned(),
                     Ok(()) => "the change was rolled back, but a node that has had server.jetstream.key keeps it, because its store may already be encrypted".to_owned(),
-                    Err(cause) => format!("the change could not be rolled back: {cause}"),
+                    Err(cause) => format!("the change could not be rolled back: {}", cause.message),
                 };
-                error.message = format!("{error}\n{outcome}");
+                error = error.with_note(outcome);
             }
             Operation::Task(Task::Restore(_)) if self.inputs.takes_over_restore => {}
             Operation::StartNodes(_) if start_nodes::is_refused_order(error.reason) => {
                 match self.withdraw_order(original).await {
-                    Ok(true) => {
-                        error.message = format!("{error}\nthe forest keeps its nodes, and has no new server");
-                        return error;
-                    }
+                    Ok(true) => return error.with_note("the forest keeps its nodes, and has no new server"),
                     Ok(false) => {}
                     Err(cause) => {
-                        error.message = format!("{error}\nthe order could not be withdrawn: {cause}");
+                        error =
+                            error.with_note(format!("the order could not be withdrawn: {}", cause.message));
                     }
                 }
             }
@@ -353,28 +352,35 @@ impl<'a> Executor<'a> {
             }
             _ => {}
         }
-        let own_record = self.document.operations.last().filter(|_| self.has_record);
-        if let Some(record) = own_record.filter(|record| record.outcome.is_none()) {
-            let hint = self.resume_hint(record);
-            let must_finish =
-                matches!(operation, Operation::Task(task) if task.obstacle_to_cancelling().is_some());
-            let undo = hint
-                .undo_command
-                .filter(|_| !must_finish)
-                .map(|undo| format!(", or give up with `{undo}`"))
-                .unwrap_or_default();
-            if record.suspends_nimsforest && self.runs_nimsforest() {
-                error.message = format!("{error}\nNimsForest stays stopped until the operation has ended");
+        self.advise_on_unfinished(operation, error)
+    }
+
+    /// Adds to `error` how the failed `operation` continues, if it is left unfinished.
+    fn advise_on_unfinished(&self, operation: &Operation, mut error: CliError) -> CliError {
+        let starts_nodes = matches!(operation, Operation::StartNodes(_));
+        let record = match self.document.operations.last() {
+            Some(record) if self.has_record && record.outcome.is_none() => record,
+            _ if starts_nodes => {
+                let retry = format!("try again with `morpheus node repair {}`", self.document.forest);
+                return next_step::with_resume(error, &retry, starts_nodes);
             }
-            // A resumed restore would meet the same damage, so that error has its own advice.
-            if error.reason != Reason::BackupCorrupt {
-                error.message = format!("{error}\nnext: resume with `{}`{undo}", hint.resume_command);
-            }
-        } else if let Operation::StartNodes(_) = operation {
-            error.message =
-                format!("{error}\nnext: try again with `morpheus node repair {}`", self.document.forest);
+            _ => return error,
+        };
+
+        if record.suspends_nimsforest && self.runs_nimsforest() {
+            error = error.with_note("NimsForest stays stopped until the operation has ended");
         }
-        error
+
+        let hint = self.resume_hint(record);
+        let must_finish =
+            matches!(operation, Operation::Task(task) if task.obstacle_to_cancelling().is_some());
+        let resume = match hint.undo_command {
+            Some(undo) if !must_finish => {
+                format!("resume with `{}`, or give up with `{undo}`", hint.resume_command)
+            }
+            _ => format!("resume with `{}`", hint.resume_command),
+        };
+        next_step::with_resume(error, &resume, starts_nodes)
     }
 
     /// Plans and runs the reverse of the running `operation`, as `node repair --cancel` would.

@@ -80,12 +80,15 @@ impl Executor<'_> {
         let plan = plan.map_err(|error| self.advise_on_damage(error, restore, &backup))?;
         if !plan.blockers.is_empty() {
             let causes: Vec<_> = plan.blockers.iter().map(|blocker| sanitize::line(blocker)).collect();
-            let mut message = format!(
+            let message = format!(
                 "the backup cannot be restored, and no stream was changed:\n  {}",
                 causes.join("\n  ")
             );
-            message.extend(restore.is_resumed.then(|| self.restore_alternatives(restore)));
-            return Err(CliError::new(Reason::RestoreRefused, message));
+            let error = CliError::new(Reason::RestoreRefused, message);
+            if restore.is_resumed {
+                return Err(error.with_next(self.restore_alternatives(restore)));
+            }
+            return Err(error);
         }
         if self.keeps_holding_stream(restore, &backup)
             && let Some(held) = backup.snapshots.iter().find(|snapshot| snapshot.stream.name == HELD)
@@ -172,9 +175,11 @@ impl Executor<'_> {
             takes_safety_backup: restore.takes_safety_backup,
         };
         let report = self.forest.call_with_files(&node, request, files, progress).await.map_err(|error| {
-            let mut error = self.advise_on_damage(error, restore, &backup);
-            error.message.extend(self.describe_safety_backups(restore).map(|text| format!("\n{text}")));
-            error
+            let error = self.advise_on_damage(error, restore, &backup);
+            match self.describe_safety_backups(restore) {
+                Some(saved) => error.with_note(saved),
+                None => error,
+            }
         })?;
         // The safety backup of a later attempt lacks the streams that an earlier one has deleted.
         let is_later_attempt = restore.is_resumed || self.inputs.takes_over_restore;
@@ -316,19 +321,20 @@ impl Executor<'_> {
         OpenedBackup::open(&self.document.forest.clone().into(), &restore.reference, &content, self.cx)
             .map(Rc::new)
             .map_err(|error| {
-                let message = format!(
-                    "cannot resume the restore on this machine: {error}{}",
-                    self.restore_alternatives(restore)
-                );
-                CliError::new(error.reason, message)
+                let alternatives = self.restore_alternatives(restore);
+                let next = match error.next_step() {
+                    Some(first) => format!("{first}; to do so, {alternatives}"),
+                    None => alternatives,
+                };
+                error.context("cannot resume the restore on this machine").with_next(next)
             })
     }
 
-    /// Returns the line that says how to proceed if `restore` cannot be resumed as it is.
+    /// Says how to proceed if `restore` cannot be resumed as it is.
     fn restore_alternatives(&self, restore: &BackupRestore) -> String {
         let forest = &self.document.forest;
         let command = self.restore_command(restore);
-        format!("\nnext: adapt and run `{command}`, or give up with `morpheus node repair {forest} --cancel`")
+        format!("adapt and run `{command}`, or give up with `morpheus node repair {forest} --cancel`")
     }
 
     /// Replaces the usual remedy if `error` is about a damaged file. A new backup cannot bring back what a forest has lost.
@@ -336,12 +342,9 @@ impl Executor<'_> {
         if error.reason != Reason::BackupCorrupt {
             return error;
         }
-        // A node may have adapted the command in the remedy.
-        let remedy_start = error.reason.remedy().split('`').next().unwrap_or_default();
-        let cause = error.message.split(remedy_start).next().unwrap_or_default().trim_end_matches("; ");
         let is_half_recreated = restore.closed_ports == ClosedPorts::All && !self.is_new;
         let forest = &self.document.forest;
-        let advice = match backup.older_without_file_in(cause, &restore.streams) {
+        let advice = match backup.older_without_file_in(&error.message, &restore.streams) {
             Some(id) => {
                 let reference = backup.reference_to(&id);
                 let command = if self.inputs.backup.is_some() && !self.has_record {
@@ -362,12 +365,7 @@ impl Executor<'_> {
             }
             None => "no older backup can take its place;".to_owned(),
         };
-        CliError::new(
-            error.reason,
-            format!(
-                "{cause}\nnext: {advice} you can restore the intact streams of this backup with --stream"
-            ),
-        )
+        error.with_next(format!("{advice} you can restore the intact streams of this backup with --stream"))
     }
 
     fn restore_command(&self, restore: &BackupRestore) -> String {

@@ -172,14 +172,21 @@ fn unhealthy_nodes_error(outcomes: &BTreeMap<NodeId, NodeReadinessOutcome>) -> O
         .iter()
         .filter_map(|(node, outcome)| Some(format!("\n  {node}: {}", outcome.failure.as_ref()?)));
     let failures: Vec<String> = failures.collect();
+    if failures.is_empty() {
+        return None;
+    }
+
+    let total = pluralize(outcomes.len(), "node");
+    let message =
+        format!("{} of {total} did not become healthy in time:{}", failures.len(), failures.concat());
+    let error = CliError::new(Reason::NotHealthy, message);
+
     // Logs cannot be fetched from a node that never responded.
     let with_logs = outcomes
         .iter()
         .find(|(_, outcome)| outcome.failure.is_some() && outcome.status != NodeResultStatus::Unreachable);
-    let advice =
-        with_logs.map(|(node, _)| format!("\ncheck `morpheus logs FOREST {node}`")).unwrap_or_default();
-    let total = pluralize(outcomes.len(), "node");
-    let message =
-        format!("{} of {total} did not become healthy in time:{}{advice}", failures.len(), failures.concat());
-    (!failures.is_empty()).then(|| CliError::new(Reason::NotHealthy, message))
+    match with_logs {
+        Some((node, _)) => Some(error.or_next(format!("check `morpheus logs FOREST {node}`"))),
+        None => Some(error),
+    }
 }

@@ -213,9 +213,8 @@ impl Executor<'_> {
             format!("  {}{}", position.unwrap_or_default(), sanitize::line(refusal))
         });
         let lines = Vec::from_iter(lines).join("\n");
-        let remedy = Reason::DeclarationRefused.remedy().replace("FOREST", self.document.forest.as_str());
-        let message = format!("the declarations cannot be applied:\n{lines}\n{outcome}; {remedy}");
-        Err(CliError::new(Reason::DeclarationRefused, message))
+        let message = format!("the declarations cannot be applied:\n{lines}\n{outcome}");
+        Err(CliError::with_remedy(Reason::DeclarationRefused, message))
     }
 
     async fn repair_replicas(
@@ -246,8 +245,12 @@ impl ExecutionResults {
             self.nodes.push(PerNodeCommandResult { node_id: node, ip, status });
             errors.extend(result.err());
         }
-        let combined =
-            errors.into_iter().reduce(|all, next| CliError::new(all.reason, format!("{all}; {next}")));
+        // The next attempt reports the advice for the failures that remain.
+        let combined = errors.into_iter().reduce(|all, other| CliError {
+            message: format!("{}; {}", all.message, other.message),
+            next: all.next.or(other.next),
+            ..all
+        });
         combined.map_or(Ok(()), Err)
     }
 }
@@ -275,7 +278,7 @@ pub(crate) fn verification_error(
         Reason::StreamDiverged => {
             format!("run `morpheus stream verify {forest} --repair` before you add, remove or replace a node")
         }
-        _ => reason.remedy().replace("FOREST", forest.as_str()),
+        _ => return Some(CliError::with_remedy(reason, sanitize::line(&message))),
     };
-    Some(CliError::new(reason, format!("{}; next: {next}", sanitize::line(&message))))
+    Some(CliError::new(reason, sanitize::line(&message)).with_next(next))
 }

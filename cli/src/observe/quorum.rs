@@ -46,7 +46,7 @@ impl ObservedForest {
     /// Returns the refusal of a repair that cannot work without the missing members.
     pub(crate) fn quorum_error(&self, lost: &LostQuorum) -> CliError {
         let remedy = lost.remedy(self.document.forest.as_str());
-        CliError::new(Reason::QuorumLost, format!("{}\nnext: {}", lost.describe(), remedy.next))
+        CliError::new(Reason::QuorumLost, lost.describe()).with_next(remedy.next)
     }
 
     /// Returns whether `node` is a new one whose server runs, while a voter is silent and no meta leader can add it.

@@ -185,13 +185,7 @@ impl ShareAudit {
     }
 
     fn add_error(&mut self, id: &ForestId, error: &CliError) {
-        let usual = error.reason.remedy();
-        let (message, next) = error
-            .message
-            .rsplit_once("; ")
-            .filter(|_| !error.message.ends_with(usual))
-            .unwrap_or((error.message.trim_end_matches(usual).trim_end_matches([' ', ';']), usual));
-        self.add(id, error.reason, message, next);
+        self.add(id, error.reason, &error.message, error.next_step().unwrap_or(error.reason.remedy()));
     }
 
     fn add(&mut self, id: &ForestId, reason: Reason, message: &str, next: &str) {

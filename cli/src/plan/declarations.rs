@@ -153,7 +153,7 @@ impl Planner<'_> {
         };
         let known_changes = self.plan.summary.changes.len();
         if let Some(compared) = compared {
-            self.describe_comparison(compared);
+            self.describe_comparison(compared, removed);
         }
         self.describe_spec_changes(removed, compared);
         for change in &mut self.plan.summary.changes[known_changes..] {
@@ -173,8 +173,7 @@ impl Planner<'_> {
             compared.map(|compared| require_available(&compared.unavailable)).and_then(Result::err);
         match &unavailable {
             Some(fault) if self.plan.summary.changes.is_empty() => {
-                let remedy = fault.remedy().replace("FOREST", self.target.document.forest.as_str());
-                return Err(CliError::new(fault.reason, format!("{fault}; {remedy}")));
+                return Err(fault.clone().into());
             }
             Some(fault) => self.note(format!(
                 "the command will make the other changes, and then fail: {}",
@@ -186,7 +185,8 @@ impl Planner<'_> {
         Ok(self.plan.summary.changes.len() > known_changes || is_resumed || is_unknown)
     }
 
-    fn describe_comparison(&mut self, DeclarationPlan { changes, warnings, effects, .. }: &DeclarationPlan) {
+    fn describe_comparison(&mut self, compared: &DeclarationPlan, removed: &[RemovedDeclaration]) {
+        let DeclarationPlan { changes, warnings, effects, .. } = compared;
         for warning in warnings {
             self.warn(sanitize::line(warning));
         }
@@ -199,9 +199,9 @@ impl Planner<'_> {
             let subject = field.as_ref().map_or_else(|| key.clone(), |field| format!("{key}.{field}"));
             self.describe(action, sanitize::line(&subject), sanitize::line(detail));
         }
-        if changes
-            .iter()
-            .any(|change| change.action == DeclarationAction::Delete && !change.key.starts_with("stream "))
+        // The streams of a removed account cannot be kept.
+        let can_be_kept = |key: &str| removed.iter().any(|removal| removal.key() == Some(key));
+        if changes.iter().any(|change| change.action == DeclarationAction::Delete && can_be_kept(&change.key))
         {
             self.note(
                 "with --keep-undeclared, streams and consumers that leave the spec stay on the servers",

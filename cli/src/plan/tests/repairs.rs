@@ -122,7 +122,7 @@ fn new_node_that_cannot_join_gives_no_quorum_and_must_be_off_for_a_rescue() {
         observed
     };
     for lost in [&[][..], &[2], &[2, 3]] {
-        let refusal = repair(&with_joiner(Power::Running), lost).unwrap_err().message;
+        let refusal = repair(&with_joiner(Power::Running), lost).unwrap_err().to_string();
         assert!(
             refusal.contains("power grove-node-3 off") && refusal.contains("--lost grove-node-3"),
             "{refusal}"

@@ -503,5 +503,5 @@ fn refused_restore_does_not_advise_resuming_another_command() {
     assert_eq!(run.forest.document().unfinished_operations().count(), 1);
     let error = run.result.unwrap_err();
     assert_eq!(error.reason, Reason::RestoreRefused);
-    assert!(!error.message.contains("node repair"), "{error}");
+    assert!(!error.to_string().contains("node repair"), "{error}");
 }

@@ -156,6 +156,16 @@ impl CliError {
         self
     }
 
+    /// Extends the next step with what to do if it does not help. `fallback` starts with its own condition.
+    #[must_use]
+    pub fn with_fallback(self, fallback: &str) -> Self {
+        let step = match self.next_step() {
+            Some(step) => format!("{step}; {fallback}"),
+            None => fallback.to_owned(),
+        };
+        self.with_next(step)
+    }
+
     /// Puts `context` and a colon before the message, and keeps the reason and the next step.
     #[must_use]
     pub fn context(mut self, context: impl fmt::Display) -> Self {

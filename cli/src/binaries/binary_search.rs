@@ -109,9 +109,9 @@ pub(crate) async fn search_local_binary(
     }
     let option = role.cli_option();
     let spec_key = if matches!(role, NodeBinaryKind::Engine(_)) { " (engine.binary in a spec)" } else { "" };
-    let message =
-        format!("{not_found}. Put a current release in PATH, or pass its path with {option}{spec_key}");
-    Err(CliError::new(not_found.reason, message))
+
+    let next = format!("put a current release in PATH, or pass its path with {option}{spec_key}");
+    Err(not_found.with_next(next))
 }
 
 fn missing_binary_error(name: &str, architecture: &str, rejected: &[String]) -> CliError {
@@ -130,7 +130,7 @@ fn missing_binary_error(name: &str, architecture: &str, rejected: &[String]) -> 
     };
     let reason = if rejected.is_empty() { Reason::BinaryMissing } else { Reason::BinaryArchitecture };
     let message = format!(
-        "no {name} binary for the nodes' architecture {architecture} found on this machine{rejected_list}; {remedy}"
+        "no {name} binary for the nodes' architecture {architecture} found on this machine{rejected_list}"
     );
-    CliError::new(reason, message)
+    CliError::new(reason, message).with_next(remedy)
 }

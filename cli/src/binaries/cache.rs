@@ -103,12 +103,9 @@ impl ArtifactCache {
 
     /// Returns the error for an artifact of which no copy is left.
     fn missing_error(&self, artifact: &ShareArtifactRef) -> CliError {
-        let message = format!(
-            "found no intact copy of the forest's {}; copy the file to {}, and run the command again",
-            artifact.file,
-            self.path(artifact).display()
-        );
-        CliError::new(Reason::BinaryMissing, message)
+        let message = format!("found no intact copy of the forest's {}", artifact.file);
+        let next = format!("copy the file to {}, and run the command again", self.path(artifact).display());
+        CliError::new(Reason::BinaryMissing, message).with_next(next)
     }
 
     /// Deletes all files but those with the `kept` names.

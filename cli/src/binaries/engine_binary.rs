@@ -47,13 +47,15 @@ pub(crate) fn require_forest_engine(
     match args.named_engine() {
         Some((named_kind, _)) if named_kind != kind => {
             let message = format!(
-                "forest {forest} runs {}, so {} does not apply; omit it, because new nodes get the forest's own \
-                 binaries, or use {} FILE; nothing was changed",
+                "forest {forest} runs {}, so {} does not apply; nothing was changed",
                 kind.display_name(),
-                engine_option(named_kind),
+                engine_option(named_kind)
+            );
+            let next = format!(
+                "omit it, because new nodes get the forest's own binaries, or use {} FILE",
                 engine_option(kind)
             );
-            Err(CliError::new(Reason::BinaryKind, message))
+            Err(CliError::new(Reason::BinaryKind, message).with_next(next))
         }
         // The provider reports a path that is not a file.
         Some((_, BinaryLocation::File(path))) if path.is_file() => {
@@ -72,9 +74,8 @@ pub(crate) fn require_standby_applies(
     kind: EngineKind,
 ) -> Result<(), CliError> {
     match kind == EngineKind::NatsServer && args.standby_binary.is_some() {
-        true => Err(CliError::usage(
-            "--standby-binary applies only to NimsForest; omit it, or add --forest-binary",
-        )),
+        true => Err(CliError::usage("--standby-binary applies only to NimsForest")
+            .with_next("omit it, or add --forest-binary")),
         false => Ok(()),
     }
 }
@@ -117,12 +118,12 @@ impl StandbyServerRequirement {
         version.require_supported(path.display())?;
         let Some(embedded) = self.conflict_with(version) else { return Ok(()) };
         let message = format!(
-            "NimsForest embeds NATS server {embedded}, but the standby server {} is version {version}; pass a {} \
-             release with --standby-binary; nothing was changed",
-            path.display(),
-            embedded.minor()
+            "NimsForest embeds NATS server {embedded}, but the standby server {} is version {version}; \
+             nothing was changed",
+            path.display()
         );
-        Err(CliError::new(Reason::NimsforestNoServer, message))
+        let next = format!("pass a {} release with --standby-binary", embedded.minor());
+        Err(CliError::new(Reason::NimsforestNoServer, message).with_next(next))
     }
 
     /// Returns the first of `candidates` that has the right minor version and is built for `architecture`, or else
@@ -152,12 +153,15 @@ impl StandbyServerRequirement {
             }
         }
         let message = format!(
-            "NimsForest needs nats-server {} for {architecture} as its standby server, but none is in PATH{}. Pass \
-             its path with --standby-binary",
+            "NimsForest needs nats-server {} for {architecture} as its standby server, but none is in \
+             PATH{}",
             release.minor(),
             rejected.concat()
         );
-        downloader.obtain(release, architecture, CliError::new(Reason::BinaryMissing, message)).await
+        let next = "pass its path with --standby-binary";
+        downloader
+            .obtain(release, architecture, CliError::new(Reason::BinaryMissing, message).with_next(next))
+            .await
     }
 }
 
@@ -176,11 +180,11 @@ pub(crate) async fn find_or_download_release(
             return Ok(NatsServerDownloadOutcome::Cached(path));
         }
     }
-    let message = format!(
-        "nats-server {version} for {architecture} is not in PATH. Put it there, or name a binary instead of a \
-         version (engine.binary or --engine-binary)"
-    );
-    downloader.obtain(version, architecture, CliError::new(Reason::BinaryMissing, message)).await
+    let message = format!("nats-server {version} for {architecture} is not in PATH");
+    let next = "put it there, or name a binary instead of a version (engine.binary or --engine-binary)";
+    downloader
+        .obtain(version, architecture, CliError::new(Reason::BinaryMissing, message).with_next(next))
+        .await
 }
 
 /// Returns the version of a nats-server. Builds from a source archive reveal it only when they run.
@@ -228,7 +232,7 @@ mod tests {
         }
         for (embedded, release) in [("v2.12.3", "v2.12.8"), ("v2.14.2", "v2.14.2")] {
             let search = embedding(embedded).find_or_download(servers[..1].to_vec(), ARCH, downloader);
-            let message = search.await.unwrap_err().message;
+            let message = search.await.unwrap_err().to_string();
             assert!(
                 message.contains("is version 2.15.1") && message.contains("--standby-binary"),
                 "{message}"

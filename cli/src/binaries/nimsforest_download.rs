@@ -28,30 +28,25 @@ pub(super) async fn fetch(source: &BinaryUrl, ui: &Ui) -> Result<(Vec<u8>, Sha25
     progress.finish(PROGRESS_LABEL, if result.is_ok() { "done" } else { "failed" });
 
     let bytes = result.map_err(|err| {
-        let message = format!(
-            "failed to download NimsForest from {url}: {err}; nothing was changed; check the URL, or download the \
-             file yourself and give its path instead"
-        );
-        CliError::new(Reason::DownloadFailed, message)
+        let message = format!("failed to download NimsForest from {url}: {err}; nothing was changed");
+        let next = "check the URL, or download the file yourself and give its path instead";
+        CliError::new(Reason::DownloadFailed, message).with_next(next)
     })?;
 
     if !elf::is_complete(&bytes) {
-        let message = format!(
-            "{url} is {}; nothing was changed; use the URL of the uncompressed binary for Linux",
-            describe_unusable_file(&bytes)
-        );
-        return Err(CliError::new(Reason::DownloadFailed, message));
+        let message = format!("{url} is {}; nothing was changed", describe_unusable_file(&bytes));
+        let next = "use the URL of the uncompressed binary for Linux";
+        return Err(CliError::new(Reason::DownloadFailed, message).with_next(next));
     }
 
     let digest = Sha256::digest(&bytes);
     if let Some(expected) = source.sha256
         && expected != digest
     {
-        let message = format!(
-            "{url} has the SHA-256 {digest} instead of {expected}; nothing was changed; check the digest, or give \
-             the path or URL of the expected release with --forest-binary or engine.binary"
-        );
-        return Err(CliError::new(Reason::DownloadSha256, message));
+        let message = format!("{url} has the SHA-256 {digest} instead of {expected}; nothing was changed");
+        let next = "check the digest, or give the path or URL of the expected release with --forest-binary \
+                    or engine.binary";
+        return Err(CliError::new(Reason::DownloadSha256, message).with_next(next));
     }
     Ok((bytes, digest))
 }

@@ -52,7 +52,7 @@ impl NatsServerDownloader<'_> {
 
     /// Returns nats-server `version` for Linux on `architecture` (`x86_64` or `aarch64`).
     ///
-    /// `not_found` is the result of the caller's own search. Its message says what was found and how to provide a
+    /// `not_found` is the result of the caller's own search. It says what was found and how to provide a
     /// server by hand. It becomes the error if the user declines or cannot be asked. An unusable cached
     /// file counts as absent, and the download replaces it.
     ///
@@ -71,7 +71,9 @@ impl NatsServerDownloader<'_> {
         if path.is_file() {
             match require_usable(&path, &path.display().to_string(), architecture).await {
                 Ok(()) => return Ok(NatsServerDownloadOutcome::Cached(path)),
-                Err(error) => self.ui.print_info(&format!("note: ignoring the cached download: {error}")),
+                Err(error) => {
+                    self.ui.print_info(&format!("note: ignoring the cached download: {}", error.message));
+                }
             }
         }
         let release = NatsServerReleaseArchive::new(self.env.get(BASE_URL_VARIABLE), version, architecture)
@@ -84,8 +86,8 @@ impl NatsServerDownloader<'_> {
             return Ok(NatsServerDownloadOutcome::Planned(url.clone()));
         }
         if !self.ui.ask_unless_assume_yes(&format!("{not_found}.\nDownload {url} to {}?", cache.display())) {
-            let message = format!("{not_found}. To download {url} instead, run the command again with --yes");
-            return Err(CliError::new(not_found.reason, message));
+            let fallback = format!("to download {url} instead, run the command again with --yes");
+            return Err(not_found.with_fallback(&fallback));
         }
 
         let label = format!("downloading nats-server {version}");
@@ -105,10 +107,9 @@ impl NatsServerDownloader<'_> {
         nats_release::write_executable(&staged, &binary)
             .map_err(|err| CliError::local_io("write", &staged, &err))?;
         require_usable(&staged, url.as_str(), architecture).await.map_err(|error| {
-            let message = format!(
-                "{error}. Nothing was installed. Check the mirror in {BASE_URL_VARIABLE}, if you set one"
-            );
-            CliError::new(error.reason, message)
+            let message = format!("{}; nothing was installed", error.message);
+            let next = format!("check the mirror in {BASE_URL_VARIABLE}, if you set one");
+            CliError::new(error.reason, message).with_next(next)
         })?;
         std::fs::rename(&staged, &path).map_err(|err| CliError::local_io("write", &path, &err))?;
         Ok(NatsServerDownloadOutcome::Cached(path))
@@ -146,9 +147,7 @@ fn download_failure(err: &NatsReleaseDownloadError, not_found: &CliError) -> Cli
             Reason::DownloadFailed
         }
     };
-    let message = format!(
-        "{}. Nothing was installed. Try again, set {BASE_URL_VARIABLE} to a mirror, or put a nats-server in PATH",
-        format_error_chain(err)
-    );
-    CliError::new(reason, message)
+    let message = format!("{}; nothing was installed", format_error_chain(err));
+    let next = format!("try again, set {BASE_URL_VARIABLE} to a mirror, or put a nats-server in PATH");
+    CliError::new(reason, message).with_next(next)
 }

@@ -184,9 +184,10 @@ impl BinaryWithSource {
     ) -> Result<Self, CliError> {
         // morpheus checks the other programs by running them.
         if role != NodeBinaryKind::Engine(EngineKind::Nimsforest) {
-            let message = "a URL applies only to NimsForest, but the forest runs nats-server; nothing was changed; \
-                           select a release with --engine-version";
-            return Err(CliError::new(Reason::BinaryKind, message));
+            let message =
+                "a URL applies only to NimsForest, but the forest runs nats-server; nothing was changed";
+            let next = "select a release with --engine-version";
+            return Err(CliError::new(Reason::BinaryKind, message).with_next(next));
         }
 
         // A stored copy still serves after the URL has moved on to another release.
@@ -309,8 +310,9 @@ async fn find_engine(
             }
         },
         (None, None) => {
-            let message = "engine.kind is nimsforest but no binary is configured; set engine.binary, or pass --forest-binary";
-            return Err(CliError::new(Reason::BinaryMissing, message));
+            let message = "engine.kind is nimsforest but no binary is configured";
+            let next = "set engine.binary, or pass --forest-binary";
+            return Err(CliError::new(Reason::BinaryMissing, message).with_next(next));
         }
     };
     BinaryWithSource::from_download(role, outcome, platform).await

@@ -64,11 +64,12 @@ pub async fn check_join_version(
         return Ok(());
     }
     let message = format!(
-        "forest {forest} runs nats-server {newest}, but the binary for new nodes, {}, is {new_version} and could \
-         lose replicated data; replace it with {newest} or newer; nothing was changed",
+        "forest {forest} runs nats-server {newest}, but the binary for new nodes, {}, is {new_version} and \
+         could lose replicated data; nothing was changed",
         binary.display()
     );
-    Err(CliError::new(Reason::EngineDowngrade, message))
+    let next = format!("replace it with {newest} or newer");
+    Err(CliError::new(Reason::EngineDowngrade, message).with_next(next))
 }
 
 /// The server versions of a forest before its servers are upgraded.
@@ -121,11 +122,11 @@ impl PreUpgradeForestState {
             self.unknown_store_nodes.first().filter(|_| newest.is_none_or(|newest| new_version < *newest))
         {
             let message = format!(
-                "cannot determine which nats-server version wrote the store of {node}, and an older \
-                 version could destroy its messages; retry once `morpheus status FOREST` shows the node as \
-                 healthy; nothing was changed"
+                "cannot determine which nats-server version wrote the store of {node}, and an older version \
+                 could destroy its messages; nothing was changed"
             );
-            return Err(CliError::new(Reason::AgentUnreachable, message));
+            let next = "retry once `morpheus status FOREST` shows the node as healthy";
+            return Err(CliError::new(Reason::AgentUnreachable, message).or_next(next));
         }
         for (node, newest) in &self.store_versions {
             if new_version >= *newest {
@@ -134,13 +135,14 @@ impl PreUpgradeForestState {
             let level = new_version.api_level();
             let streams = match streams {
                 _ if !downgrade => {
-                    let cause = "an older server may be unable to read the store; pass --downgrade to check the \
-                         streams and continue if they are compatible";
-                    return Err(downgrade_error(node, *newest, new_version, cause));
+                    let cause = "an older server may be unable to read the store";
+                    let next = "pass --downgrade to check the streams and continue if they are compatible";
+                    return Err(downgrade_error(node, *newest, new_version, cause).with_next(next));
                 }
                 None => {
-                    let cause = "failed to list the streams to check their compatibility; see `morpheus stream list FOREST`";
-                    return Err(downgrade_error(node, *newest, new_version, cause));
+                    let cause = "failed to list the streams to check their compatibility";
+                    let next = "see `morpheus stream list FOREST`";
+                    return Err(downgrade_error(node, *newest, new_version, cause).with_next(next));
                 }
                 Some(streams) => streams.streams_above_api_level(level),
             };
@@ -167,12 +169,11 @@ impl PreUpgradeForestState {
         for (node, running) in &self.running_versions {
             if let Some(embedded) = requirement.conflict_with(*running) {
                 let message = format!(
-                    "the new NimsForest embeds NATS server {embedded}, but {node} runs {running}, and NimsForest \
-                     cannot restart in a cluster with another minor version; use a build that embeds {}, or plant \
-                     a new forest; nothing was changed",
-                    running.minor()
+                    "the new NimsForest embeds NATS server {embedded}, but {node} runs {running}, and \
+                     NimsForest cannot restart in a cluster with another minor version; nothing was changed"
                 );
-                return Err(CliError::new(Reason::NimsforestNoServer, message));
+                let next = format!("use a build that embeds {}, or plant a new forest", running.minor());
+                return Err(CliError::new(Reason::NimsforestNoServer, message).with_next(next));
             }
         }
         Ok(())

@@ -101,7 +101,7 @@ pub(crate) async fn refresh_client_contexts(
     let refresh =
         async { LocatedForest::locate_live(provider, id).await?.write_client_contexts(&keyring).await };
     if let Err(error) = refresh.await {
-        ui.print_warning(&format!("failed to update the nats contexts: {}", error.message));
+        ui.print_warning(&format!("failed to update the nats contexts: {error}"));
     }
 }
 
@@ -111,18 +111,16 @@ fn no_ingress_error(forest: &str, probes: &[NodeProbeResult]) -> CliError {
     match probes.iter().find_map(|probe| probe.health.as_ref().ok()) {
         Some(health) => {
             let message = format!(
-                "no node of forest {forest} accepts external clients yet: {}; {advice}",
+                "no node of forest {forest} accepts external clients yet: {}",
                 describe_cause(&health.report)
             );
-            CliError::new(Reason::NotHealthy, message)
+            CliError::new(Reason::NotHealthy, message).or_next(advice)
         }
         None => {
             let cause = probes.iter().find_map(|probe| probe.health.as_ref().err());
             let cause = cause.map_or_else(|| "the forest has no nodes".to_owned(), ToString::to_string);
-            CliError::new(
-                Reason::AgentUnreachable,
-                format!("no agent of forest {forest} is reachable: {cause}; {advice}"),
-            )
+            let message = format!("no agent of forest {forest} is reachable: {cause}");
+            CliError::new(Reason::AgentUnreachable, message).or_next(advice)
         }
     }
 }

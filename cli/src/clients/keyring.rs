@@ -111,11 +111,9 @@ impl ClientCredentialStore {
             Err(err) => return Err(CliError::local_io("read", &path, &err)),
         };
         let key = KeyPair::from_seed(text.trim()).map_err(|_| {
-            let message = format!(
-                "{} does not contain a valid nkey seed; delete it and run this command again",
-                path.display()
-            );
-            CliError::new(Reason::LocalState, message)
+            let message = format!("{} does not contain a valid nkey seed", path.display());
+            let next = "delete it and run this command again";
+            CliError::new(Reason::LocalState, message).with_next(next)
         })?;
         public_key_of(&key).map(Some)
     }

@@ -45,10 +45,11 @@ pub(crate) fn read_hash(
         return Ok(Some(password.expose().to_owned()));
     }
     if password.expose().len() > MAX_PASSWORD_BYTES {
-        return Err(CliError::usage(format!(
-            "the password of user {user} in {variable} is longer than the {MAX_PASSWORD_BYTES} bytes that bcrypt uses; \
-             nothing was changed; choose a shorter one"
-        )));
+        let message = format!(
+            "the password of user {user} in {variable} is longer than the {MAX_PASSWORD_BYTES} bytes that \
+             bcrypt uses; nothing was changed"
+        );
+        return Err(CliError::usage(message).with_next("choose a shorter one"));
     }
     match stored.filter(|stored| bcrypt::verify(password.expose(), stored).unwrap_or_default()) {
         Some(stored) => Ok(Some(stored.to_owned())),
@@ -77,12 +78,17 @@ pub(crate) fn require_none_retired(
             // Each comparison runs bcrypt, so the passwords of unrelated users are left out.
             let is_related = retired.user == *name || retired.variable == variable;
             if is_related && is_same_password(&value, &retired.hash) {
-                return Err(CliError::usage(format!(
-                    "{variable} holds a former password of user {}, which may have leaked; nothing was changed; update \
-                     {variable}, or remove {name} from the spec; to reinstate that password, run \
+                let message = format!(
+                    "{variable} holds a former password of user {}, which may have leaked; nothing was \
+                     changed",
+                    retired.user
+                );
+                let next = format!(
+                    "update {variable}, or remove {name} from the spec; to reinstate that password, run \
                      `morpheus user add {} {name} --password-env {variable}`",
-                    retired.user, current.forest
-                )));
+                    current.forest
+                );
+                return Err(CliError::usage(message).with_next(next));
             }
         }
     }

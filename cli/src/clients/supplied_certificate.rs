@@ -61,7 +61,13 @@ pub(crate) fn load_supplied_certificate(
     let (not_before, not_after) =
         verify(&chain, &key, ca.as_deref(), &desired.hostnames).map_err(|problem| {
             let path = files.cert_file.display();
-            CliError::usage(format!("clients.certificate: cannot use {path}: {problem}; nothing was changed"))
+            let error = CliError::usage(format!(
+                "clients.certificate: cannot use {path}: {problem}; nothing was changed"
+            ));
+            match problem.next_step() {
+                Some(step) => error.with_next(step),
+                None => error,
+            }
         })?;
     Ok(Some(SuppliedCertificate { chain, key, ca, not_before, not_after }))
 }
@@ -132,23 +138,32 @@ enum CertificateProblem {
     NoCertificate,
     #[error("key_file contains no private key in PEM format, or only one with a passphrase")]
     NoKey,
-    #[error(
-        "not every client supports the type of its key; use ECDSA with P-256 or P-384, or RSA with 2048 to 4096 bits"
-    )]
+    #[error("not every client supports the type of its key")]
     UnsupportedKey,
     #[error("key_file does not contain its private key")]
     WrongKey,
-    #[error(
-        "it has no subject alternative name, and clients ignore the common name; with openssl, add `-addext \
-         subjectAltName=DNS:NAME` or `IP:ADDRESS`"
-    )]
+    #[error("it has no subject alternative name, and clients ignore the common name")]
     NoAlternativeName,
-    #[error("it is marked as a CA, but is not in ca_file itself; issue one with `basicConstraints=CA:FALSE`")]
+    #[error("it is marked as a CA, but is not in ca_file itself")]
     MarkedAsCa,
-    #[error("no trusted CA has issued it; add the intermediate certificates to it, or set ca_file to its CA")]
+    #[error("no trusted CA has issued it")]
     UnknownIssuer,
     #[error("clients that connect to {host} would reject it: {cause}")]
     Rejected { host: String, cause: rustls::Error },
+}
+
+impl CertificateProblem {
+    fn next_step(&self) -> Option<&'static str> {
+        match self {
+            Self::UnsupportedKey => Some("use ECDSA with P-256 or P-384, or RSA with 2048 to 4096 bits"),
+            Self::NoAlternativeName => {
+                Some("with openssl, add `-addext subjectAltName=DNS:NAME` or `IP:ADDRESS`")
+            }
+            Self::MarkedAsCa => Some("issue one with `basicConstraints=CA:FALSE`"),
+            Self::UnknownIssuer => Some("add the intermediate certificates to it, or set ca_file to its CA"),
+            _ => None,
+        }
+    }
 }
 
 /// Verifies a certificate for each of `hosts`, and returns the times at which its validity starts and ends.

@@ -64,12 +64,12 @@ impl ConfigFileSearchResult {
                 true => "; to use the config.yaml in the current directory, pass --config config.yaml",
                 false => "",
             };
-            let message = format!(
-                "no configuration file found (searched {}); run `morpheus config init` to create one, or \
-                 `morpheus config init cloud` to set up Hetzner Cloud{cwd_hint}",
-                searched.join(", ")
+            let message = format!("no configuration file found (searched {})", searched.join(", "));
+            let next = format!(
+                "run `morpheus config init` to create one, or `morpheus config init cloud` to set up \
+                 Hetzner Cloud{cwd_hint}"
             );
-            CliError::new(Reason::ConfigUnreadable, message)
+            CliError::new(Reason::ConfigUnreadable, message).with_next(next)
         })
     }
 }

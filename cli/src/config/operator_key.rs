@@ -28,7 +28,8 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub fn load(config_path: Option<&Path>, env: &EnvironmentVariables) -> Result<Option<OperatorKey>, CliError> {
     let parse = |source: &str, seed: &Secret| {
         seed.expose().parse::<OperatorKey>().map_err(|err: InvalidOperatorKey| {
-            CliError::new(Reason::ConfigInvalid, format!("{source}: {err}; restore it from your copy"))
+            let message = format!("{source}: {err}");
+            CliError::new(Reason::ConfigInvalid, message).with_next("restore it from your copy")
         })
     };
     if let Some(seed) = env.get(OPERATOR_KEY_VARIABLE) {
@@ -85,12 +86,12 @@ pub async fn load_or_create(
     let result = match load(config_path, env)? {
         Some(key) => Ok((key, None)),
         None => create(config_path, env).map_err(|err| {
-            let message = format!(
-                "failed to store a new operator key: {}; make the file writable, or create a key with `morpheus \
-                 --config FILE auth operator key` and pass its seed in {OPERATOR_KEY_VARIABLE}",
-                err.message
+            let message = format!("failed to store a new operator key: {}", err.message);
+            let next = format!(
+                "make the file writable, or create a key with `morpheus --config FILE auth operator key` \
+                 and pass its seed in {OPERATOR_KEY_VARIABLE}"
             );
-            CliError::new(err.reason, message)
+            CliError::new(err.reason, message).with_next(next)
         }),
     };
     // A leftover lock file is harmless.
@@ -104,8 +105,10 @@ async fn acquire_lock(path: &Path) -> Result<SingleInstanceLock, CliError> {
         match SingleInstanceLock::acquire(path) {
             Ok(lock) if lock.is_still_at_path() => return Ok(lock),
             Ok(_) | Err(SingleInstanceLockError::Held { .. }) => {
-                let message = "another morpheus command is creating the operator key; wait for it to finish";
-                poller.pause_or(CliError::new(Reason::Busy, message)).await?;
+                let message = "another morpheus command is creating the operator key";
+                poller
+                    .pause_or(CliError::new(Reason::Busy, message).with_next("wait for it to finish"))
+                    .await?;
             }
             Err(err) => return Err(CliError::new(Reason::LocalState, format_error_chain(&err))),
         }

@@ -130,9 +130,10 @@ fn find_private_key(text: &str) -> Option<&'static str> {
 }
 
 fn refusal(subject: &str, cause: &str, remedy: &str) -> CliError {
-    CliError::usage(format!(
-        "cannot upload {subject}, because {cause}, and every node could read it; nothing was changed; {remedy}"
-    ))
+    let message = format!(
+        "cannot upload {subject}, because {cause}, and every node could read it; nothing was changed"
+    );
+    CliError::usage(message).with_next(remedy)
 }
 
 #[cfg(test)]

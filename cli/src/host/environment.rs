@@ -83,7 +83,8 @@ impl EnvironmentVariables {
     /// Returns the directory in which morpheus keeps its state on this machine.
     pub fn state_dir(&self) -> Result<PathBuf, CliError> {
         let base = self.xdg_dir("XDG_STATE_HOME", ".local/state").ok_or_else(|| {
-            CliError::new(Reason::LocalState, "cannot locate the state directory: set HOME or XDG_STATE_HOME")
+            let message = "cannot locate the state directory";
+            CliError::new(Reason::LocalState, message).with_next("set HOME or XDG_STATE_HOME")
         })?;
         Ok(base.join("morpheus"))
     }

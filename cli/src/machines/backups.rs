@@ -47,10 +47,9 @@ pub(crate) fn find_backup_share(
     }
     let Some(client) = share_of(forest, cx)? else {
         return local_share.ok_or_else(|| {
-            CliError::new(
-                Reason::BackupUnknown,
-                "no share is configured; pass a directory or an s3:// URL with --from",
-            )
+            let message = "no share is configured";
+            let next = "pass a directory or an s3:// URL with --from";
+            CliError::new(Reason::BackupUnknown, message).with_next(next)
         });
     };
     if let Some(local) = local_share
@@ -98,11 +97,9 @@ pub(crate) async fn find_server_for_snapshots(
             return Ok(path);
         }
     }
-    let message = format!(
-        "the backup needs nats-server {} or newer. Put it in PATH, or pass --engine-binary",
-        version.minor()
-    );
-    let not_found = CliError::new(Reason::BinaryMissing, message);
+    let message = format!("the backup needs nats-server {} or newer", version.minor());
+    let next = "put it in PATH, or pass --engine-binary";
+    let not_found = CliError::new(Reason::BinaryMissing, message).with_next(next);
     let downloader = NatsServerDownloader { ui: cx.ui, env: cx.env, dry_run: false };
     downloader.obtain(version, std::env::consts::ARCH, not_found.clone()).await?.into_path().ok_or(not_found)
 }

@@ -142,11 +142,12 @@ pub(crate) fn ignored_binary_error(
     named: &BinaryLocation,
     signed: &ShareArtifactRef,
 ) -> CliError {
-    CliError::usage(format!(
-        "{named} would be ignored, because forest {forest} runs {}; nothing was changed; omit it; \
-         `morpheus upgrade` changes a forest's binaries",
+    let message = format!(
+        "{named} would be ignored, because forest {forest} runs {}; nothing was changed",
         signed.file
-    ))
+    );
+    let next = "omit it; `morpheus upgrade` changes a forest's binaries";
+    CliError::usage(message).with_next(next)
 }
 
 /// Returns the error for a signed binary of which no copy is left. Only the cache works for every command, because
@@ -158,22 +159,24 @@ pub(crate) fn missing_binary_error(
     cache: &ArtifactCache,
 ) -> CliError {
     let message = format!(
-        "found no verified copy of {}, which forest {forest} runs; copy the binary to {}, and run this command \
-         again; `morpheus node repair {forest} {option} FILE` also supplies it to unfinished work",
+        "found no verified copy of {}, which forest {forest} runs",
         artifact.file,
+        forest = record.id
+    );
+    let next = format!(
+        "copy the binary to {}, and run this command again; `morpheus node repair {forest} {option} FILE` \
+         also supplies it to unfinished work",
         cache.path(artifact).display(),
         option = role.cli_option(),
         forest = record.id
     );
-    CliError::new(Reason::BinaryMissing, message)
+    CliError::new(Reason::BinaryMissing, message).with_next(next)
 }
 
 /// Returns the error for a forest whose binaries a recovery from scratch has discarded.
 pub(crate) fn unsigned_binaries_error(record: &ForestRecord) -> CliError {
-    let message = format!(
-        "the signed document of {} names no binaries; nothing was changed; specify them with --agent-binary FILE \
-         --engine-binary FILE (--forest-binary FILE for new NimsForest nodes)",
-        record.id
-    );
-    CliError::new(Reason::BinaryMissing, message)
+    let message = format!("the signed document of {} names no binaries; nothing was changed", record.id);
+    let next = "specify them with --agent-binary FILE --engine-binary FILE (--forest-binary FILE for new \
+                NimsForest nodes)";
+    CliError::new(Reason::BinaryMissing, message).with_next(next)
 }

@@ -48,6 +48,10 @@ struct OperatorSetupCheckResult {
     status: HealthStatus,
     detail: String,
     reason: Option<ReceivedReasonCode>,
+    /// The next step, for people. It is absent if there is no advice.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    next: Option<String>,
 }
 
 /// Collector of the results of `morpheus config check`.
@@ -69,11 +73,12 @@ impl<'a> SetupCheckCollector<'a> {
         name: &'static str,
         result: Result<String, CliError>,
     ) {
+        let next = result.as_ref().err().and_then(CliError::next_step).map(str::to_owned);
         let (status, detail, reason) = match result {
             Ok(detail) => (HealthStatus::Pass, detail, None),
             Err(err) => (HealthStatus::Fail, err.message, Some(err.reason.into())),
         };
-        self.results.push(OperatorSetupCheckResult { part, name, status, detail, reason });
+        self.results.push(OperatorSetupCheckResult { part, name, status, detail, reason, next });
     }
 
     pub(super) fn warn(&mut self, part: &'static str, name: &'static str, detail: String) {
@@ -83,6 +88,7 @@ impl<'a> SetupCheckCollector<'a> {
             status: HealthStatus::Warn,
             detail,
             reason: None,
+            next: None,
         });
     }
 
@@ -136,7 +142,7 @@ impl<'a> SetupCheckCollector<'a> {
         match result {
             // Not a failure: another writer holds the lease, or left a stale one that is taken over within a minute.
             Err(err) if err.reason == Reason::RegistryLeaseHeld => {
-                self.warn("storage", "write access", err.message);
+                self.warn("storage", "write access", err.to_string());
             }
             result => self.record("storage", "write access", result.map(str::to_owned)),
         }
@@ -157,9 +163,11 @@ impl<'a> SetupCheckCollector<'a> {
             )
         });
         let rows = self.results.iter().map(|result| {
-            [result.part, result.name, result.status.as_str(), result.detail.as_str()]
-                .map(str::to_owned)
-                .to_vec()
+            let detail = match &result.next {
+                Some(next) => format!("{}; {next}", result.detail),
+                None => result.detail.clone(),
+            };
+            [result.part, result.name, result.status.as_str(), detail.as_str()].map(str::to_owned).to_vec()
         });
         let text = render_table(&["part", "check", "status", ""], rows);
         CliCommandResult::new(&SetupCheckOutput { status, checks: self.results }, text).with_error(problem)

@@ -65,7 +65,10 @@ impl CliCommandContext<'_> {
             if !self.lock.is_for_emergency() {
                 return Err(error);
             }
-            self.ui.print_info(&format!("note: this command will override the operation lock ({error})"));
+            self.ui.print_info(&format!(
+                "note: this command will override the operation lock ({})",
+                error.message
+            ));
         }
         Ok(is_needed)
     }
@@ -96,7 +99,7 @@ impl CliCommandContext<'_> {
             Ok(None) => {}
             Ok(Some(holder)) => self.ui.print_info(&format!("note: took the operation lock from {holder}")),
             Err(error) => {
-                self.ui.print_warning(&format!("continuing without the operation lock: {error}"));
+                self.ui.print_warning(&format!("continuing without the operation lock: {}", error.message));
             }
         }
     }

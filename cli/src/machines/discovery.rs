@@ -145,7 +145,10 @@ impl<'a> LocatedForest<'a> {
             return Ok(target.clone());
         }
         if let Some(absent) = absent.iter().find(|absent| absent.node_id == name) {
-            return Err(CliError::new(Reason::AgentUnreachable, format!("{name}: {}", absent.error)));
+            let message = format!("{name}: {}", absent.error);
+            return Err(
+                CliError::new(Reason::AgentUnreachable, message).or_next("run `morpheus doctor FOREST`")
+            );
         }
         let mut known: Vec<String> = targets.iter().map(|target| target.node.to_string()).collect();
         known.extend(absent.iter().map(|absent| absent.node_id.clone()));
@@ -162,7 +165,7 @@ impl<'a> LocatedForest<'a> {
             None => Ok(&self.nodes.targets),
             Some(absent) => {
                 let message = format!("{}: {}; nothing was changed", absent.node_id, absent.error);
-                Err(CliError::new(Reason::AgentUnreachable, message))
+                Err(CliError::new(Reason::AgentUnreachable, message).or_next("run `morpheus doctor FOREST`"))
             }
         }
     }
@@ -182,11 +185,9 @@ impl<'a> LocatedForest<'a> {
     pub(crate) fn host(&self, node: &NodeId) -> Result<ProviderReportedAddress, CliError> {
         let hosts = self.nodes.hosts.as_ref().map_err(Clone::clone)?;
         hosts.get(node).copied().ok_or_else(|| {
-            let message = format!(
-                "{node} is missing or not running; run `morpheus node repair {}` to restore it",
-                self.record.id
-            );
-            CliError::new(Reason::AgentUnreachable, message)
+            let message = format!("{node} is missing or not running");
+            let next = format!("run `morpheus node repair {}` to restore it", self.record.id);
+            CliError::new(Reason::AgentUnreachable, message).or_next(next)
         })
     }
 
@@ -222,7 +223,7 @@ impl<'a> LocatedForest<'a> {
         }
         let line = self.access(node).await?.send(node.as_str(), request.into(), files, progress).await;
         line.and_then(|line| parse_result::<R>(node.as_str(), &line))
-            .map_err(|error| CliError::new(error.reason, for_node(&error.message, node.as_str())))
+            .map_err(|error| error.map_text(|text| for_node(text, node.as_str())))
     }
 
     /// Like [`Self::call`], with a timeout and without progress, for a request that only reads.
@@ -260,12 +261,10 @@ impl<'a> LocatedForest<'a> {
         request: impl Future<Output = Result<T, CliError>>,
     ) -> Result<T, CliError> {
         tokio::time::timeout(QUERY_TIMEOUT, request).await.unwrap_or_else(|_| {
-            let message = format!(
-                "a request to forest-agent on {node} timed out after {} s; run `morpheus logs {} {node}`",
-                QUERY_TIMEOUT.as_secs(),
-                self.record.id
-            );
-            Err(CliError::new(Reason::AgentUnreachable, message))
+            let message =
+                format!("a request to forest-agent on {node} timed out after {} s", QUERY_TIMEOUT.as_secs());
+            let next = format!("run `morpheus logs {} {node}`", self.record.id);
+            Err(CliError::new(Reason::AgentUnreachable, message).or_next(next))
         })
     }
 
@@ -281,9 +280,9 @@ impl<'a> LocatedForest<'a> {
         });
         best.map(|(probe, _)| probe.target.node.clone()).ok_or_else(|| {
             let name = &self.record.id;
-            let message =
-                format!("cannot {purpose}, because no node of {name} responds; run `morpheus doctor {name}`");
-            CliError::new(Reason::AgentUnreachable, message)
+            let message = format!("cannot {purpose}, because no node of {name} responds");
+            let next = format!("run `morpheus doctor {name}`");
+            CliError::new(Reason::AgentUnreachable, message).or_next(next)
         })
     }
 }

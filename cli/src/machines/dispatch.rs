@@ -138,9 +138,8 @@ pub(crate) async fn check_setup(
     let provider = config.as_ref().and_then(|config| config.provider);
     let is_cloud = provider.map_or_else(has_api_token, |provider| provider == MachineProviderKind::Hetzner);
     if fix && !(is_cloud && is_selected(SetupCheckArea::Storage)) {
-        return Err(CliError::usage(
-            "--fix applies only to the part `storage` of a configuration for Hetzner Cloud; omit it",
-        ));
+        let message = "--fix applies only to the part `storage` of a configuration for Hetzner Cloud";
+        return Err(CliError::usage(message).with_next("omit it"));
     }
     if is_cloud {
         hetzner::check::check_setup(&mut checks, is_selected, fix).await;
@@ -228,19 +227,21 @@ pub(crate) async fn open_forest(
         }
         if id.is_some_and(|id| registry_client.read_signed(&id).is_ok()) {
             let message = format!(
-                "forest {name} has a signed document, but is not in the registry; if it has running nodes, a client of the \
-                 share has deleted their entries, and they restore them within a minute; run `morpheus list` to check"
+                "forest {name} has a signed document, but is not in the registry; if it has running nodes, \
+                 a client of the share has deleted their entries, and they restore them within a minute"
             );
-            return Err(CliError::new(Reason::ForestUnknown, message));
+            return Err(
+                CliError::new(Reason::ForestUnknown, message).with_next("run `morpheus list` to check")
+            );
         }
         known_names.extend(registry.forest_names());
     }
     let error = CliError::not_found(Reason::ForestUnknown, name, &known_names);
     let advice = "if another device has planted it over ssh, pass its spec file in place of the name once";
-    Err(CliError::new(error.reason, format!("{error}; {advice}")))
+    Err(error.with_next(advice))
 }
 
-/// Adds a note to the error of a command that found no node because the forest is not running.
+/// Adds the cause and its remedy to the error of a command that found no node because the forest is not running.
 fn explain_shutdown(
     result: Result<CliCommandResult, CliError>,
     forest: &str,
@@ -248,7 +249,8 @@ fn explain_shutdown(
 ) -> Result<CliCommandResult, CliError> {
     let explain = |error: CliError| match (error.reason, shutdown) {
         (Reason::AgentUnreachable | Reason::DataAtRisk, Some(shutdown)) => {
-            CliError::new(error.reason, format!("{error}\nnote: {}", shutdown.to_error(forest)))
+            let cause = shutdown.to_error(forest);
+            CliError { next: cause.next, ..error }.with_note(format!("note: {}", cause.message))
         }
         _ => error,
     };
@@ -589,10 +591,9 @@ pub(crate) async fn find_on_machines(spec: &ForestSpec, cx: &CliCommandContext<'
     let share = match document.content().share {
         Some(_) => ssh::share::remember(id, cx)?,
         None => open_configured_registry(cx)?.ok_or_else(|| {
-            let message = format!(
-                "forest {id} has an external share; run `morpheus config init`, and describe that share under `registry`"
-            );
-            CliError::new(Reason::ConfigInvalid, message)
+            let message = format!("forest {id} has an external share");
+            let next = "run `morpheus config init`, and describe that share under `registry`";
+            CliError::new(Reason::ConfigInvalid, message).with_next(next)
         })?,
     };
     // A known forest is replaced only by its successor on the same machines, after a recovery or a new plant.
@@ -606,9 +607,14 @@ pub(crate) async fn find_on_machines(spec: &ForestSpec, cx: &CliCommandContext<'
         // The other forest's files must not be kept, because its addresses would be taken for those of the known nodes.
         Some(known) if known.content().instance != document.content().instance => {
             let message = format!(
-                "the machines of the spec have another forest named {id} than the one that this machine knows; {RECREATED_ADVICE}"
+                "the machines of the spec have another forest named {id} than the one that this machine \
+                 knows"
             );
-            return if has_majority { Err(CliError::new(Reason::DocumentForeign, message)) } else { Ok(()) };
+            return if has_majority {
+                Err(CliError::new(Reason::DocumentForeign, message).with_next(RECREATED_ADVICE))
+            } else {
+                Ok(())
+            };
         }
         Some(_) => {
             if share.import_signed(id, document.file())?.is_err() {

@@ -391,9 +391,9 @@ impl OrphanedResource {
 
 /// Generates the key of a node whose machine cannot be asked for one before its agent starts.
 fn generate_node_key() -> Result<NodeKey, CliError> {
-    let message =
-        "failed to generate a node's key, because no randomness is available; run this command again";
-    NodeKey::generate().map_err(|_| CliError::new(Reason::LocalState, message))
+    let message = "failed to generate a node's key, because no randomness is available";
+    NodeKey::generate()
+        .map_err(|_| CliError::new(Reason::LocalState, message).with_next("run this command again"))
 }
 
 /// Returns the advice for a member whose machine is off or does not answer.
@@ -456,13 +456,14 @@ impl MachineQuote {
         if document.membership.status == ForestLifecycleStatus::Active
             && let Some(kind) = document.spec.engine.kind.filter(|kind| *kind != self.binaries.engine_kind)
         {
-            let message = format!(
-                "forest {0} runs {1}; nothing was changed; name its binary, as in `morpheus node repair {0} {option} FILE`",
+            let message =
+                format!("forest {} runs {}; nothing was changed", document.forest, kind.display_name());
+            let next = format!(
+                "name its binary, as in `morpheus node repair {} {option} FILE`",
                 document.forest,
-                kind.display_name(),
                 option = engine_option(kind)
             );
-            return Err(CliError::new(Reason::BinaryKind, message));
+            return Err(CliError::new(Reason::BinaryKind, message).with_next(next));
         }
         deployment::set(document, &Some(self.binaries.clone()));
         Ok(())
@@ -509,10 +510,9 @@ impl NodeMachine {
 
 /// Returns the error for an operation on a forest that morpheus did not plant.
 pub(crate) fn unmanaged_forest_error(forest: &ForestId) -> CliError {
-    let message = format!(
-        "forest {forest} was not planted by morpheus, so morpheus can only observe it; to manage a forest on your own \
-         machines, list them under `machines:` in a spec with a new name, and run `morpheus apply -f FILE`; \
-         docs/guides/node.md lists the commands for the nodes of a hand-made forest"
-    );
-    CliError::new(Reason::NotSupported, message)
+    let message = format!("forest {forest} was not planted by morpheus, so morpheus can only observe it");
+    let next = "to manage a forest on your own machines, list them under `machines:` in a spec with a new \
+                name, and run `morpheus apply -f FILE`; docs/guides/node.md lists the commands for the \
+                nodes of a hand-made forest";
+    CliError::new(Reason::NotSupported, message).with_next(next)
 }

@@ -47,6 +47,6 @@ impl ForestShutdown {
     /// Returns the error of a command that needs `forest` to be running.
     pub fn to_error(self, forest: &str) -> CliError {
         let Problem { message, remedy, .. } = self.to_problem(forest);
-        CliError::new(Reason::NotHealthy, format!("{message}; {}", remedy.next))
+        CliError::new(Reason::NotHealthy, message).with_next(remedy.next)
     }
 }

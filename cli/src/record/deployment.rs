@@ -81,13 +81,10 @@ pub(crate) fn pinned_engine_url(document: &ForestDocument) -> Option<BinaryLocat
 pub(crate) fn section<T: DeploymentSection>(document: &ForestDocument) -> Result<T, CliError> {
     let Some(stored) = document.deployment.get(T::KEY) else { return Ok(T::default()) };
     T::deserialize(stored).map_err(|err| {
-        let message = format!(
-            "cannot read deployment.{} in the signed document of {}: {err}; use the version of morpheus that last \
-             changed the forest",
-            T::KEY,
-            document.forest
-        );
-        CliError::new(Reason::ShareFormat, message)
+        let message =
+            format!("cannot read deployment.{} in the signed document of {}: {err}", T::KEY, document.forest);
+        let next = "use the version of morpheus that last changed the forest";
+        CliError::new(Reason::ShareFormat, message).with_next(next)
     })
 }
 
@@ -149,10 +146,10 @@ pub(crate) fn require_same_forest(document: &ForestDocument, record: &ForestReco
         return Ok(());
     }
     let forest = &record.id;
-    // A report shows the last clause as the next step.
-    let message = format!(
-        "this machine's signed document and the registry describe different forests named {forest}; run \
-         `morpheus auth operator sign {forest}` only if the share was tampered with; {RECREATED_ADVICE}"
+    let message =
+        format!("this machine's signed document and the registry describe different forests named {forest}");
+    let next = format!(
+        "{RECREATED_ADVICE}; run `morpheus auth operator sign {forest}` only if the share was tampered with"
     );
-    Err(CliError::new(Reason::DocumentForeign, message))
+    Err(CliError::new(Reason::DocumentForeign, message).with_next(next))
 }

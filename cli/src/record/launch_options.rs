@@ -10,6 +10,7 @@ use std::path::{Component, Path, PathBuf};
 
 use forest_core::engine_files::{EngineFiles, FOREST_YAML};
 use forest_core::env_var;
+use forest_core::reason::Reason;
 use forest_core::secret::Secret;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -112,7 +113,9 @@ pub fn read_variables(
             None => {}
         }
         let value = guard.read_variable(name)?.ok_or_else(|| {
-            CliError::usage(format!("environment variable {name} is not set; run `export {name}=…` first"))
+            let message = format!("environment variable {name} is not set");
+            let next = format!("run `export {name}=…` first");
+            CliError::usage(message).with_next(next)
         })?;
         set(name, value);
     }
@@ -125,9 +128,9 @@ fn read_private_file(path: &Path) -> Result<Secret, CliError> {
     let mode = file.metadata().map_err(read_error)?.permissions().mode() & 0o777;
     if mode & 0o077 != 0 {
         let path = path.display();
-        let message =
-            format!("{path} is accessible to other users (mode {mode:04o}); run `chmod 600 {path}`");
-        return Err(CliError::usage(message));
+        let message = format!("{path} is accessible to other users (mode {mode:04o})");
+        let next = format!("run `chmod 600 {path}`");
+        return Err(CliError::usage(message).with_next(next));
     }
     Secret::read(file, MAX_FILE_BYTES).map_err(read_error)
 }
@@ -150,7 +153,8 @@ fn read_engine_files(paths: &[PathBuf]) -> Result<EngineFiles, CliError> {
     for reference in find_file_references(&text) {
         let path = normalize(&forest_yaml.with_file_name(&reference));
         let text = read_engine_file(&path).map_err(|err| {
-            CliError::usage(format!("{} refers to {}: {err}", forest_yaml.display(), reference.display()))
+            let context = format!("{} refers to {}", forest_yaml.display(), reference.display());
+            CliError { reason: Reason::Usage, ..err.context(context) }
         })?;
         files.push((path, text));
         levels_up =
@@ -179,7 +183,8 @@ fn read_engine_file(path: &Path) -> Result<String, CliError> {
         return Err(CliError::usage(format!("{} is larger than 4 MiB", path.display())));
     }
     String::from_utf8(bytes).map_err(|_| {
-        CliError::usage(format!("{} is not UTF-8 text; convert it, or leave it out", path.display()))
+        let message = format!("{} is not UTF-8 text", path.display());
+        CliError::usage(message).with_next("convert it, or leave it out")
     })
 }
 
@@ -226,13 +231,15 @@ mod tests {
         assert_eq!(read(&["KEY", "KEY"]).unwrap(), [("KEY".to_owned(), "s3cret".into())]);
         for invalid in ["EMPTY", "OTHER", "KEY=s3cret", "HOME"] {
             let err = read(&[invalid]).unwrap_err();
-            assert!(err.reason == Reason::Usage && !err.message.contains("s3cret"), "{err}");
+            assert!(err.reason == Reason::Usage && !err.to_string().contains("s3cret"), "{err}");
         }
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("env");
         std::fs::write(&path, "KEY=other\ns3cret").unwrap();
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o640)).unwrap();
-        assert!(read_variables(&[], Some(&path), guard).unwrap_err().message.contains("chmod 600"));
+        assert!(
+            read_variables(&[], Some(&path), guard).unwrap_err().next_step().unwrap().contains("chmod 600")
+        );
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
         assert!(
             read_variables(&[], Some(&path), guard)

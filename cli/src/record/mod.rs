@@ -173,10 +173,9 @@ impl ForestRecord {
             Some(record) if record.status != ForestLifecycleStatus::Removing => Ok(record),
             Some(record) => {
                 record.document(share)?;
-                let message = format!(
-                    "forest {forest} is partly torn down; run `morpheus teardown {forest}` to finish"
-                );
-                Err(CliError::new(Reason::NameTaken, message))
+                let message = format!("forest {forest} is partly torn down");
+                let next = format!("run `morpheus teardown {forest}` to finish");
+                Err(CliError::new(Reason::NameTaken, message).with_next(next))
             }
             None => Err(CliError::new(Reason::ForestUnknown, format!("forest {forest} no longer exists"))),
         }
@@ -216,11 +215,8 @@ impl ForestRecord {
         // Another operator may have signed these names, and must not choose a path on this machine.
         if !is_safe_file_name(&record.provisioning_id) || !record.artifacts().all(ShareArtifactRef::is_valid)
         {
-            let message = format!(
-                "the signed document of {} names an invalid file; see docs/guides/runbook.md",
-                self.id
-            );
-            return Err(CliError::new(Reason::ShareFormat, message));
+            let message = format!("the signed document of {} names an invalid file", self.id);
+            return Err(CliError::new(Reason::ShareFormat, message).with_next("see docs/guides/runbook.md"));
         }
         Ok(record)
     }

@@ -77,11 +77,8 @@ pub fn publish_status(
         let has_same_network =
             |other: ForestRecord| other.network.is_some() && other.network == record.network;
         if registry.forest(&record.id).is_none() && ForestRecord::all(registry).any(has_same_network) {
-            let message = format!(
-                "another forest has just taken the loopback network of {}; plant it again",
-                record.id
-            );
-            return Err(CliError::new(Reason::PortTaken, message));
+            let message = format!("another forest has just taken the loopback network of {}", record.id);
+            return Err(CliError::new(Reason::PortTaken, message).with_next("plant it again"));
         }
         Ok(change(registry))
     })

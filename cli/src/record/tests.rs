@@ -134,7 +134,7 @@ fn document_of_another_forest_or_with_a_path_as_a_file_name_is_refused() {
     let other = ForestRecord::new(&share.identity.id, None);
     let error = other.with_document(&document).unwrap_err();
     assert_eq!(error.reason, Reason::DocumentForeign);
-    assert!(error.message.ends_with(deployment::RECREATED_ADVICE), "{error}");
+    assert!(error.next_step().unwrap().starts_with(deployment::RECREATED_ADVICE), "{error}");
 
     deployment::set(&mut document, &binaries("../x"));
     assert_eq!(share.identity.with_document(&document).unwrap_err().reason, Reason::ShareFormat);

@@ -45,10 +45,10 @@ pub(crate) fn operator_access(
         },
     );
     let credentials = exported.or(credentials).ok_or_else(|| {
-        CliError::usage(format!(
-            "there are no credentials for {url}; export AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, and for a server other \
-             than Amazon S3 also AWS_ENDPOINT_URL and AWS_REGION"
-        ))
+        let message = format!("there are no credentials for {url}");
+        let next = "export AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, and for a server other than Amazon \
+                    S3 also AWS_ENDPOINT_URL and AWS_REGION";
+        CliError::usage(message).with_next(next)
     })?;
     Ok(BucketAccess {
         url,

@@ -199,10 +199,9 @@ impl OperationLock {
                 }
             }
         };
-        let message = format!(
-            "stopped, because this command has lost the forest's operation lock: {cause}\nnext: check `morpheus status FOREST`, and run this command again to resume"
-        );
-        CliError::new(Reason::Busy, message)
+        let message = format!("stopped, because this command has lost the forest's operation lock: {cause}");
+        let next = "check `morpheus status FOREST`, and run this command again to resume";
+        CliError::new(Reason::Busy, message).with_next(next)
     }
 
     /// Describes this command as the holder of a lock, or returns `None` if it has no need to lock `forest`.

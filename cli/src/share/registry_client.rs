@@ -184,7 +184,7 @@ impl RegistryClient {
         match self.backend.list("") {
             Ok(_) => Ok(true),
             Err(err) if err.kind == RegistryBackendErrorKind::NotFound => Ok(false),
-            Err(err) => Err(CliError::new(err.reason(), format_error_chain(&err))),
+            Err(err) => Err(err.into()),
         }
     }
 
@@ -328,7 +328,7 @@ fn run_update<D: SharedDocument>(
         Err(err) => {
             let message =
                 format!("{}: {}", backend.display_path(&options.files.file), format_error_chain(&err));
-            Err(CliError::new(err.reason().unwrap_or(Reason::RegistryWrite), message))
+            Err(share_error(err.reason().unwrap_or(Reason::RegistryWrite), message, &err))
         }
     }
 }
@@ -342,7 +342,16 @@ impl From<RegistryBackendError> for CliError {
             Reason::RegistryServerUnsupported | Reason::ShareFormat => Self::with_remedy(reason, message),
             // The file that happened to be needed says nothing about the cause.
             Reason::ShareHostUnreachable | Reason::ShareMoving => Self::with_remedy(reason, err.source),
-            _ => Self::new(reason, message),
+            _ => share_error(reason, message, &err),
         }
+    }
+}
+
+/// Returns an error with the next step that the share's backend gives for `cause`, if any.
+fn share_error(reason: Reason, message: String, cause: &(dyn std::error::Error + 'static)) -> CliError {
+    let error = CliError::new(reason, message);
+    match crate::webdav::next_step(cause) {
+        Some(step) => error.with_next(step),
+        None => error,
     }
 }

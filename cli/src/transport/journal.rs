@@ -38,7 +38,9 @@ pub(crate) async fn stream_journals(
                 let reader = stream_node_journal(command, node.clone(), destination, sender.clone());
                 readers.spawn(async move { reader.await.err().map(|cause| format!("{node}: {cause}")) });
             }
-            Err(error) if error.reason == Reason::SshFailed => failures.push(format!("{node}: {error}")),
+            Err(error) if error.reason == Reason::SshFailed => {
+                failures.push(format!("{node}: {}", error.message));
+            }
             Err(error) => return Err(error),
         }
     }

@@ -371,7 +371,7 @@ impl NodeProbeHttpClient {
             .trust
             .get()
             .await
-            .map_err(|err| setup_error(format!("the forest's members are unknown: {}", err.message)))?;
+            .map_err(|err| setup_error(format!("the forest's members are unknown: {err}")))?;
         let key = trust
             .document
             .key_of(&target.node)

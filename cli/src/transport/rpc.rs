@@ -60,8 +60,8 @@ pub(crate) async fn call<R: AgentRequest>(
 pub(crate) fn parse_result<R: AgentRequest>(label: &str, line: &[u8]) -> Result<R::Output, CliError> {
     // The parser's own message could quote a secret.
     let Ok(RpcMessage::Result(output)) = serde_json::from_slice(line) else {
-        let message = format!("{label}: the result of forest-agent is unreadable; {}", rpc::MISMATCH_REMEDY);
-        return Err(CliError::new(Reason::AgentIncompatible, message));
+        let message = format!("{label}: the result of forest-agent is unreadable");
+        return Err(CliError::new(Reason::AgentIncompatible, message).with_next(rpc::MISMATCH_REMEDY));
     };
     Ok(output)
 }
@@ -119,10 +119,8 @@ pub(crate) async fn run_agent(
             if status.code() == Some(SSH_FAILED_EXIT_CODE) {
                 return CliError::new(Reason::SshFailed, format!("{label}: {cause}"));
             }
-            let message = format!(
-                "{label}: forest-agent exited without a result for {name} ({cause}); run the command again"
-            );
-            CliError::new(Reason::AgentUnreachable, message)
+            let message = format!("{label}: forest-agent exited without a result for {name} ({cause})");
+            CliError::new(Reason::AgentUnreachable, message).or_next("run the command again")
         }
     })
 }
@@ -194,11 +192,12 @@ async fn receive_messages(
         (&mut output).take(rpc::MAX_MESSAGE_BYTES).read_until(b'\n', &mut line).await?;
         if rpc::is_oversized(&line) {
             let message = format!(
-                "{label}: the response of forest-agent exceeds the limit of {} MiB; {}",
-                rpc::MAX_MESSAGE_BYTES >> 20,
-                rpc::OVERSIZED_REMEDY
+                "{label}: the response of forest-agent exceeds the limit of {} MiB",
+                rpc::MAX_MESSAGE_BYTES >> 20
             );
-            return Err(CliError::new(Reason::AgentIncompatible, message).into());
+            return Err(CliError::new(Reason::AgentIncompatible, message)
+                .with_next(rpc::OVERSIZED_REMEDY)
+                .into());
         }
         match RpcMessage::parse(&line)? {
             RpcMessage::Note(note) => {
@@ -284,7 +283,7 @@ mod tests {
     async fn result_of_another_version_names_the_upgrade() {
         let error = call_agent(r#"echo '{"result": {}}'"#).await.unwrap_err();
         assert_eq!(error.reason, Reason::AgentIncompatible);
-        assert!(error.message.contains("morpheus upgrade"), "{error}");
+        assert!(error.next_step().unwrap().contains("morpheus upgrade"), "{error}");
     }
 
     #[tokio::test]

@@ -89,6 +89,7 @@ pub fn find_ssh_binary(env: &EnvironmentVariables) -> Result<PathBuf, CliError> 
             OperatingSystem::MacOs => "add /usr/bin to PATH",
             OperatingSystem::Android => "install it with `pkg install openssh`",
         };
-        CliError::new(Reason::BinaryMissing, format!("ssh is not in PATH: {remedy}"))
+        let message = "ssh is not in PATH";
+        CliError::new(Reason::BinaryMissing, message).with_next(remedy)
     })
 }

@@ -74,16 +74,13 @@ impl<H: HttpTransport + ?Sized> HttpTransport for Arc<H> {
 #[derive(Debug, thiserror::Error)]
 pub enum HttpTransportError {
     /// The host name did not resolve.
-    #[error("failed to resolve the host name; check its spelling and this machine's DNS settings")]
+    #[error("failed to resolve the host name")]
     DnsFailed,
     /// No connection could be established.
-    #[error("failed to connect: {0}; check the host, the port and this machine's network")]
+    #[error("failed to connect: {0}")]
     ConnectFailed(String),
     /// The TLS handshake or the certificate verification failed.
-    #[error(
-        "TLS handshake failed: {0}; check the host name, and set SSL_CERT_FILE if the server uses a private \
-         CA"
-    )]
+    #[error("TLS handshake failed: {0}")]
     Tls(String),
     /// The request may have been sent, and it is unknown whether it took effect.
     #[error("no response: {0}")]
@@ -94,6 +91,18 @@ pub enum HttpTransportError {
 }
 
 impl HttpTransportError {
+    /// Returns what the operator can do about the failure, if anything.
+    pub(super) fn next_step(&self) -> Option<&str> {
+        match self {
+            Self::DnsFailed => Some("check its spelling and this machine's DNS settings"),
+            Self::ConnectFailed(_) => Some("check the host, the port and this machine's network"),
+            Self::Tls(_) => {
+                Some("check the host name, and set SSL_CERT_FILE if the server uses a private CA")
+            }
+            Self::NoResponse(_) | Self::ResponseTooLarge(..) => None,
+        }
+    }
+
     /// Returns the registry backend's error kind for an HTTP failure. `has_responded` is whether the server has
     /// responded before, in which case a connection failure is treated as transient.
     pub fn kind(&self, has_responded: bool) -> RegistryBackendErrorKind {

@@ -27,3 +27,14 @@ pub use http::{
 };
 pub use location::WebDavRegistryUrl;
 pub use upload::WebDavArtifactStore;
+
+/// Returns what the operator can do about `error`, if a WebDAV request has caused it.
+pub(crate) fn next_step<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a str> {
+    if let Some(response) = error.downcast_ref::<status::WebDavStatusError>() {
+        return response.next_step();
+    }
+    if let Some(failure) = error.downcast_ref::<HttpTransportError>() {
+        return failure.next_step();
+    }
+    next_step(error.source()?)
+}

@@ -4,7 +4,7 @@ use forest_core::registry::{RegistryBackendErrorKind, RegistryBackendOp};
 
 use super::http::HttpResponse;
 
-/// Error for an unsuccessful WebDAV response. Its message includes a remedy.
+/// Error for an unsuccessful WebDAV response.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the server returned HTTP {status}{}", status_explanation(*.status, .method, .location.as_deref()))]
 pub struct WebDavStatusError {
@@ -16,6 +16,20 @@ pub struct WebDavStatusError {
 impl WebDavStatusError {
     pub fn new(method: &'static str, response: &HttpResponse) -> Self {
         Self { status: response.status, method, location: response.location.clone() }
+    }
+
+    /// Returns what the operator can do about the response, if anything.
+    pub(super) fn next_step(&self) -> Option<&'static str> {
+        match self.status {
+            300..=399 if self.location.is_some() => Some("set registry.url to that host and path"),
+            401 | 407 => Some("check registry.username and registry.password"),
+            403 => Some("grant the user write access to the directory, and check registry.url"),
+            405 => Some("check that WebDAV is enabled and that registry.url is in a WebDAV directory"),
+            423 => Some("close it in that client"),
+            507 => Some("free some space"),
+            429 | 500.. => Some("try again later"),
+            _ => None,
+        }
     }
 }
 
@@ -46,33 +60,25 @@ pub fn error_kind(op: RegistryBackendOp, status: u16) -> RegistryBackendErrorKin
     }
 }
 
-/// Returns the explanation and remedy for a WebDAV server's HTTP status, as a suffix for the error message.
+/// Returns the explanation of a WebDAV server's HTTP status, as a suffix for the error message.
 fn status_explanation(status: u16, method: &str, location: Option<&str>) -> String {
     match (status, location) {
         (300..400, Some(target)) => {
             let target = target.split(['?', '#']).next().unwrap_or_default();
-            format!(", a redirect to {}: set registry.url to that host and path", target.escape_default())
+            format!(", a redirect to {}", target.escape_default())
         }
         _ => match status {
-            401 | 407 => ": wrong user name or password; check registry.username and registry.password",
-            403 => " (forbidden): grant the user write access to the directory, and check registry.url",
+            401 | 407 => ": wrong user name or password",
+            403 => " (forbidden)",
             404 | 410 => " (not found)",
-            405 => {
-                return format!(
-                    ": {method} is not allowed; check that WebDAV is enabled and that registry.url is in a \
-                     WebDAV directory"
-                );
-            }
+            405 => return format!(": {method} is not allowed"),
             409 => ": the parent directory does not exist",
             412 => " (precondition failed): the target already exists or has changed",
             413 => ": the request is too large",
-            423 => {
-                " (locked): another WebDAV client, such as an editor, holds a lock on the file; close it \
-                    in that client"
-            }
-            429 => ": too many requests; try again later",
-            507 => " (insufficient storage): the share is full; free some space",
-            500.. => " (server error): try again later",
+            423 => " (locked): another WebDAV client, such as an editor, holds a lock on the file",
+            429 => ": too many requests",
+            507 => " (insufficient storage): the share is full",
+            500.. => " (server error)",
             _ => "",
         }
         .to_owned(),
@@ -105,16 +111,15 @@ mod tests {
 
     #[test]
     fn webdav_http_error_suggests_a_remedy_and_hides_the_query_string_of_a_redirect_url() {
-        let error_message = |status, location: Option<&str>| {
+        let error = |status, location: Option<&str>| {
             let location = location.map(str::to_owned);
             WebDavStatusError::new("PUT", &HttpResponse { status, location, ..HttpResponse::default() })
-                .to_string()
         };
-        assert!(error_message(401, None).ends_with("check registry.username and registry.password"));
-        assert!(error_message(423, None).contains("another WebDAV client"));
-        let redirect_message = error_message(302, Some("https://other/x?token=hunter2"));
+        assert_eq!(error(401, None).next_step(), Some("check registry.username and registry.password"));
+        assert!(error(423, None).to_string().contains("another WebDAV client"));
+        let redirect_message = error(302, Some("https://other/x?token=hunter2")).to_string();
         assert!(
-            redirect_message.contains("redirect to https://other/x:")
+            redirect_message.ends_with("redirect to https://other/x")
                 && !redirect_message.contains("hunter2"),
             "{redirect_message}"
         );

@@ -86,7 +86,7 @@ fn missing_binary_error_lists_rejected_candidates_and_a_remedy() {
         "is built for x86_64",
         "nats-server-aarch64",
     ] {
-        assert!(err.message.contains(part), "{err}");
+        assert!(err.to_string().contains(part), "{err}");
     }
     let engine = EngineBinarySelectionConfig {
         kind: Some(EngineKind::Nimsforest),
@@ -109,7 +109,10 @@ fn outdated_nats_server_for_another_cpu_architecture_is_refused_without_running_
     for (version, expected) in [("v2.11.11", "nats-server 2.11.11"), ("(devel)", "an old nats-server")] {
         let err = find_with(version, "").unwrap_err();
         assert_eq!(err.reason, Reason::EngineUnsupported);
-        assert!(err.message.contains(expected) && err.message.contains("nats-server/releases"), "{err}");
+        assert!(
+            err.message.contains(expected) && err.next_step().unwrap().contains("nats-server/releases"),
+            "{err}"
+        );
     }
     find_with("v2.12.0", "").unwrap();
     find_with("(devel)", r#"json:"allow_atomic,omitempty""#).unwrap();
@@ -180,7 +183,10 @@ fn nats_server_download_is_offered_for_the_cpu_architecture_of_the_cloud_nodes()
     let err = find(&dir, &EngineBinarySelectionConfig::default(), CpuArchitecture::Arm).unwrap_err();
 
     let archive = format!("nats-server-v{}-linux-arm64.tar.gz", nats_release::DEFAULT_VERSION);
-    assert!(err.message.contains(&archive) && err.message.contains("--yes"), "{err}");
+    assert!(
+        err.next_step().unwrap().contains(&archive) && err.next_step().unwrap().contains("--yes"),
+        "{err}"
+    );
 }
 
 #[test]
@@ -212,7 +218,7 @@ fn nats_server_download_for_the_quorum_witness_has_the_minor_version_nimsforest_
 
     let err = find(&dir, &engine, CpuArchitecture::X86).unwrap_err();
 
-    assert!(err.message.contains("releases/download/v2.12."), "{err}");
+    assert!(err.next_step().unwrap().contains("releases/download/v2.12."), "{err}");
 }
 
 #[test]
@@ -224,7 +230,7 @@ fn agent_of_a_release_is_chosen_by_the_architecture_of_the_nodes() {
     write_executable(&prefix, "bin/forest-agent", X86);
     let env = EnvironmentVariables::from([("PATH", bin.to_str().unwrap())]);
     let err = search_binary("forest-agent", "aarch64", &env).unwrap_err();
-    assert!(err.message.contains("install a release of morpheus"), "{err}");
+    assert!(err.next_step().unwrap().contains("install a release of morpheus"), "{err}");
 
     for (architecture, machine) in [("aarch64", ARM), ("x86_64", X86)] {
         let bundled =

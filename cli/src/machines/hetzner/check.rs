@@ -199,9 +199,9 @@ async fn check_api(api: &HetznerClient, machine: &CloudMachineConfig) -> Result<
     let catalogue = HetznerServerCatalogue::fetch(api, &machine.image).await?;
 
     let defaults = machine.spec_defaults();
-    catalogue.check_new_values(&defaults, &HetznerSpec::default()).map_err(|error| {
-        CliError::new(error.reason, format!("the machine section of config.yaml: {error}"))
-    })?;
+    catalogue
+        .check_new_values(&defaults, &HetznerSpec::default())
+        .map_err(|error| error.context("the machine section of config.yaml"))?;
 
     let offers = rank_offers(&OfferRequest::for_new_forest(&defaults), &catalogue, jiff::Timestamp::now())?;
     let best = &offers[0];

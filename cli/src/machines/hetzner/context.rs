@@ -59,11 +59,12 @@ impl HetznerProvider {
         let machine = load_machine_config(&config_path, env)?;
         let Some((location, credentials, share)) = load_storage_box(&config_path, env)? else {
             let message = format!(
-                "{}: cloud forests need a share that both the CLI and the nodes can reach; run \
-                 `morpheus config init cloud`, or set registry.type to storagebox, with url, username and password",
+                "{}: cloud forests need a share that both the CLI and the nodes can reach",
                 config_path.display()
             );
-            return Err(CliError::new(Reason::ConfigInvalid, message));
+            let next = "run `morpheus config init cloud`, or set registry.type to storagebox, with url, \
+                        username and password";
+            return Err(CliError::new(Reason::ConfigInvalid, message).with_next(next));
         };
         Ok(Self {
             machine,

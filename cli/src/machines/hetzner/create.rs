@@ -174,11 +174,14 @@ impl CloudServerCreation<'_> {
         let failure = removed_concurrently_error(forest_labels, membership);
         let Err(err) = self.delete_new_resources(membership, earlier, timeout).await else { return failure };
         let message = format!(
-            "{}; failed to delete the resources that this command created: {}; delete the resources \
-             labelled instance={} in the Hetzner console",
-            failure.message, err.message, forest_labels.instance_id
+            "{}; failed to delete the resources that this command created: {}",
+            failure.message, err.message
         );
-        CliError::new(failure.reason, message)
+        let next = format!(
+            "delete the resources labelled instance={} in the Hetzner console",
+            forest_labels.instance_id
+        );
+        CliError::new(failure.reason, message).with_next(next)
     }
 
     /// Deletes the unwanted resources except the `earlier` servers, which may hold data. A client of the share can

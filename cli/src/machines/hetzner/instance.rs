@@ -24,10 +24,10 @@ pub(crate) fn select_instance(
     let recorded = registry.forest(forest).and_then(|record| record.get("provisioning")?.as_str());
     recorded.and_then(|recorded| instances.take(recorded)).map(Some).ok_or_else(|| {
         let message = format!(
-            "the project has several forests named {forest}, with the IDs {}; set forests.{forest}.provisioning in \
-             registry.json to the right one",
+            "the project has several forests named {forest}, with the IDs {}",
             Vec::from_iter(instances).join(", ")
         );
-        CliError::new(Reason::NameTaken, message)
+        let next = format!("set forests.{forest}.provisioning in registry.json to the right one");
+        CliError::new(Reason::NameTaken, message).with_next(next)
     })
 }

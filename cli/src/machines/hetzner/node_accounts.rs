@@ -90,7 +90,7 @@ impl HetznerProvider {
             Ok::<_, CliError>(accounts.delete_unused(&servers, previous, &unfinished).await?)
         };
         if let Err(err) = cleanup.await {
-            tracing::warn!("failed to delete unused Storage Box subaccounts: {}", err.message);
+            tracing::warn!("failed to delete unused Storage Box subaccounts: {err}");
         }
     }
 
@@ -104,10 +104,7 @@ impl HetznerProvider {
     ) -> Result<(), CliError> {
         let accounts = match self.accounts().await {
             Err(err) if !may_have_accounts(servers) => {
-                tracing::warn!(
-                    "failed to check whether the nodes had Storage Box subaccounts: {}",
-                    err.message
-                );
+                tracing::warn!("failed to check whether the nodes had Storage Box subaccounts: {err}");
                 return Ok(());
             }
             accounts => accounts?,

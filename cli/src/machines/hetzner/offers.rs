@@ -130,9 +130,8 @@ impl HetznerServerCatalogue {
             && self.images.is_empty()
         {
             let name = sanitize::line(name);
-            return Err(invalid_config_error(format!(
-                "hetzner.image: no image {name} exists; use {DEFAULT_IMAGE}"
-            )));
+            return Err(invalid_config_error(format!("hetzner.image: no image {name} exists"))
+                .with_next(format!("use {DEFAULT_IMAGE}")));
         }
         Ok(())
     }
@@ -208,7 +207,7 @@ impl<'a> OfferRequest<'a> {
                 let advice = format!(
                     "to keep {node}, add {kind} to hetzner.server_type_fallback in the spec, and run `morpheus apply -f FILE`"
                 );
-                CliError::new(Reason::HetznerUnavailable, format!("{message}; {advice}"))
+                CliError::new(Reason::HetznerUnavailable, message).with_next(advice)
             }
             _ => CliError::with_remedy(Reason::HetznerUnavailable, message),
         }
@@ -365,9 +364,8 @@ fn find_image_id(
     let matching_image = catalogue.images.iter().find(|image| image.architecture == architecture);
     matching_image.map(|image| image.id).ok_or_else(|| {
         let name = sanitize::line(spec.image.as_deref().unwrap_or(DEFAULT_IMAGE));
-        invalid_config_error(format!(
-            "hetzner.image: no image {name} exists for {architecture}; use {DEFAULT_IMAGE}"
-        ))
+        invalid_config_error(format!("hetzner.image: no image {name} exists for {architecture}"))
+            .with_next(format!("use {DEFAULT_IMAGE}"))
     })
 }
 

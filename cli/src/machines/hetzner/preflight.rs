@@ -64,9 +64,9 @@ impl HetznerPreflightResult {
         if self.ui.ask_unless_assume_yes(&format!("{situation}\norder it?")) {
             return Ok(());
         }
-        let message =
-            format!("{situation}; it was not ordered: add --yes to accept its price, or try again later");
-        Err(CliError::new(Reason::ConfirmationNeeded, message))
+        let message = format!("{situation}; it was not ordered");
+        let next = "add --yes to accept its price, or try again later";
+        Err(CliError::new(Reason::ConfirmationNeeded, message).with_next(next))
     }
 }
 
@@ -94,11 +94,11 @@ impl HetznerProvider {
             && !has_architecture(offer, &binaries.architecture)
         {
             let message = format!(
-                "the nodes of this forest are {} machines, and a forest cannot mix architectures; choose such a \
-                 type with hetzner.server_type in the spec",
+                "the nodes of this forest are {} machines, and a forest cannot mix architectures",
                 sanitize::line(&binaries.architecture)
             );
-            return Err(CliError::new(Reason::ConfigInvalid, message));
+            let next = "choose such a type with hetzner.server_type in the spec";
+            return Err(CliError::new(Reason::ConfigInvalid, message).with_next(next));
         }
         let architecture = CpuArchitecture::from_api_name(&offer.architecture).ok_or_else(|| {
             let message = format!(

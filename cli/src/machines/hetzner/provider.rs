@@ -203,11 +203,8 @@ impl Machines for HetznerProvider {
     async fn destroy(&self, record: &ForestRecord, node: &NodeId) -> Result<(), CliError> {
         let api = self.api()?;
         let forest_labels = record.forest_labels();
-        let with_retry_hint = |err: CliError| {
-            let context = format!(
-                "{node} has left the forest, but its server was not deleted (rerun the command to retry)"
-            );
-            CliError::new(err.reason, format!("{context}: {}", err.message))
+        let explain_remaining_server = |err: CliError| {
+            err.context(format!("{node} has left the forest, but its server was not deleted"))
         };
         let inventory = CloudInventory::fetch(api, &forest_labels).await?.owned_by(&forest_labels);
         let servers = inventory.servers.iter().filter(|server| server.name == node.as_str());
@@ -216,16 +213,16 @@ impl Machines for HetznerProvider {
             .delete_node_accounts(&forest_labels, &inventory.servers, |other| other == node.as_str())
             .await;
         let ids: Vec<u64> = servers.map(|server| server.id).collect();
-        delete_servers(api, &ids, SERVER_DELETE_TIMEOUT).await.map_err(|err| with_retry_hint(err.into()))?;
+        delete_servers(api, &ids, SERVER_DELETE_TIMEOUT)
+            .await
+            .map_err(|err| explain_remaining_server(err.into()))?;
         // Hetzner gives the server's addresses to other customers.
         let firewall_result = self.update_firewall(record).await;
         account_result.and(firewall_result).map_err(|err| {
             let context = format!(
-                "{node} was removed, but its Storage Box subaccount or firewall rules were not deleted (run \
-                 `morpheus node repair {}` to retry)",
-                record.id
+                "{node} was removed, but its Storage Box subaccount or firewall rules were not deleted"
             );
-            CliError::new(err.reason, format!("{context}: {}", err.message))
+            err.context(context)
         })?;
         // A node that never had a server has not received its password.
         PendingSubaccountPasswords::new(&self.env, &forest_labels)?.delete(node, SubaccountDelivery::UserData)
@@ -267,11 +264,12 @@ impl Machines for HetznerProvider {
         }
         let message = format!(
             "{} was torn down, but the project still has resources of another forest with that name, which \
-             is not in this registry: {}; if they are unused, delete them in the Hetzner Cloud Console",
+             is not in this registry: {}",
             record.id,
             inventory.names().join(", ")
         );
-        Err(CliError::new(Reason::HetznerNameTaken, message))
+        let next = "if they are unused, delete them in the Hetzner Cloud Console";
+        Err(CliError::new(Reason::HetznerNameTaken, message).with_next(next))
     }
 
     async fn rotate_share_account(
@@ -369,9 +367,9 @@ impl HetznerProvider {
         node: &NodeId,
     ) -> Result<CloudServer, CliError> {
         self.located_server(record, node).ok_or_else(|| {
-            let message =
-                format!("{node} has no server; run `morpheus node repair {}` to restore it", record.id);
-            CliError::new(Reason::AgentUnreachable, message)
+            let message = format!("{node} has no server");
+            let next = format!("run `morpheus node repair {}` to restore it", record.id);
+            CliError::new(Reason::AgentUnreachable, message).or_next(next)
         })
     }
 
@@ -388,7 +386,7 @@ impl HetznerProvider {
 /// no server.
 fn absent_node(node: &NodeId, host: Option<Option<ProviderReportedAddress>>) -> NodeWithoutAddress {
     let error = match host {
-        Some(None) => "the node has no server; run `morpheus node repair FOREST` to create one".to_owned(),
+        Some(None) => "the node has no server".to_owned(),
         Some(Some(host)) => format!("the node's server at {} has not registered itself yet", host.ip()),
         None => "the node has not registered itself yet".to_owned(),
     };

@@ -84,8 +84,7 @@ impl HetznerProvider {
         let unwanted: Vec<u64> = unwanted.iter().map(|server| server.id).collect();
         delete_servers(self.api()?, &unwanted, SERVER_DELETE_TIMEOUT).await?;
         self.update_firewall(record).await.map_err(|err| {
-            let context = "the Hetzner firewall was not updated (rerun the command to retry)";
-            CliError::new(err.reason, format!("{context}: {}", err.message))
+            err.context("the Hetzner firewall was not updated").or_next("run the command again")
         })?;
         let is_gone =
             |node: &str| !record.is_signed_member(node) && kept.iter().all(|server| server.name != node);

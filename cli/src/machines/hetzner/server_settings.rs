@@ -76,11 +76,11 @@ impl HetznerProvider {
 
         let mut image = spec.image.as_deref().unwrap_or(DEFAULT_IMAGE);
         let mut catalogue = HetznerServerCatalogue::fetch(api, image).await?;
-        if let Err(mut error) = catalogue.check_new_values(requested, &stored) {
+        if let Err(error) = catalogue.check_new_values(requested, &stored) {
             if is_new {
-                error
-                    .message
-                    .push_str("; the defaults for a new forest are under machine.hetzner in config.yaml");
+                return Err(
+                    error.with_note("the defaults for a new forest are under machine.hetzner in config.yaml")
+                );
             }
             return Err(error);
         }
@@ -131,21 +131,19 @@ impl HetznerProvider {
 /// Returns the ID of the network called `name`, if it can give addresses to cloud servers in the network zone `zone`.
 fn find_network(networks: &[PrivateNetwork], name: &str, zone: &str) -> Result<u64, CliError> {
     let Some(network) = networks.iter().find(|network| network.name == name) else {
-        let message = format!(
-            "hetzner.network: the project has no network named {}; create it in the Hetzner Console with a subnet in \
-             {zone}, or correct the spec",
-            sanitize::line(name)
-        );
-        return Err(CliError::new(Reason::ConfigInvalid, message));
+        let message = format!("hetzner.network: the project has no network named {}", sanitize::line(name));
+        let next = format!("create it in the Hetzner Console with a subnet in {zone}, or correct the spec");
+        return Err(CliError::new(Reason::ConfigInvalid, message).with_next(next));
     };
 
     if !network.subnets.iter().any(|subnet| subnet.network_zone == zone && subnet.kind != "vswitch") {
         let message = format!(
-            "hetzner.network: {} has no cloud subnet in {zone}, which is the network zone of the servers; name a \
-             network that has one, or set hetzner.locations to a location in this network's zone",
+            "hetzner.network: {} has no cloud subnet in {zone}, which is the network zone of the servers",
             sanitize::line(name)
         );
-        return Err(CliError::new(Reason::ConfigInvalid, message));
+        let next =
+            "name a network that has one, or set hetzner.locations to a location in this network's zone";
+        return Err(CliError::new(Reason::ConfigInvalid, message).with_next(next));
     }
     Ok(network.id)
 }

@@ -62,11 +62,12 @@ impl CloudSshClient {
         let host = server_host(server, has_ipv6()).ok_or_else(|| refused("the server has no address"))?;
         let keys = published_host_keys(&server.labels);
         if keys.is_empty() {
-            return Err(refused(&format!(
-                "the server has lost the label with its SSH host key; delete the server in the Hetzner Cloud \
-                 Console once its streams have other replicas, and run `morpheus node repair {}`",
+            let next = format!(
+                "delete the server in the Hetzner Cloud Console once its streams have other replicas, and run \
+                 `morpheus node repair {}`",
                 forest_labels.forest
-            )));
+            );
+            return Err(refused("the server has lost the label with its SSH host key").with_next(next));
         }
         let known_hosts = known_hosts_dir(forest_labels, env)?.join(server.id.to_string());
         let entries: Vec<String> = keys.iter().map(|key| format!("* {key}\n")).collect();

@@ -79,11 +79,14 @@ pub(super) async fn find_private_key_problem(
         line => format!("cannot be loaded ({})", sanitize::line(line)),
     };
     let message = format!(
-        "morpheus cannot log in to the nodes, because the private key {cause} and is not in ssh-agent; run `{}ssh-add {}`",
+        "morpheus cannot log in to the nodes, because the private key {cause} and is not in ssh-agent"
+    );
+    let next = format!(
+        "run `{}ssh-add {}`",
         if env.get("SSH_AUTH_SOCK").is_some() { "" } else { "eval $(ssh-agent) && " },
         quote_if_needed(&private.display().to_string())
     );
-    Some(CliError::new(Reason::SshFailed, message))
+    Some(CliError::new(Reason::SshFailed, message).with_next(next))
 }
 
 fn read_public_key(path: &Path) -> Result<AuthorizedKey, CliError> {
@@ -97,7 +100,7 @@ fn read_public_key(path: &Path) -> Result<AuthorizedKey, CliError> {
     let read_result = file.take(MAX_KEY_FILE_BYTES).read_to_string(&mut text);
     read_result.map_err(|err| invalid(&format!("the file is not a public key: {err}")))?;
     if text.starts_with("-----BEGIN") {
-        return Err(invalid("the file is a private key; use the matching .pub file"));
+        return Err(invalid("the file is a private key").with_next("use the matching .pub file"));
     }
     text.parse().map_err(|_| {
         invalid("the file is not a public key: expected one line that starts with ssh-ed25519, ssh-rsa or ecdsa-…")
@@ -149,9 +152,9 @@ mod tests {
             ("ssh-rsa AAAA\nssh-rsa hunter2", "is not a public key"),
         ] {
             let err = find_in_temp_home("key", text, &machine).unwrap_err();
-            assert!(err.message.contains(part) && !err.message.contains("hunter2"), "{err}");
+            assert!(err.to_string().contains(part) && !err.to_string().contains("hunter2"), "{err}");
         }
         let err = find_in_temp_home("other", "", &machine).unwrap_err();
-        assert!(err.message.contains("cannot be read"), "{err}");
+        assert!(err.to_string().contains("cannot be read"), "{err}");
     }
 }

@@ -136,11 +136,10 @@ impl HetznerProvider {
             Ok(Some(key)) => format!("this machine's key is \"{key}\""),
             _ => "this machine has no key yet".to_owned(),
         };
-        let message = format!(
-            "{}; if `morpheus config check ssh` finds no problem here, use a computer that can log in: add this machine's key \
-             to hetzner.ssh_keys in the spec, which `morpheus export {forest}` prints, and run `morpheus apply -f FILE`; {own_key}",
-            error.message.trim_end_matches('.')
-        );
-        CliError::new(error.reason, message)
+        error.with_next(format!(
+            "if `morpheus config check ssh` finds no problem here, use a computer that can log in: add this \
+             machine's key to hetzner.ssh_keys in the spec, which `morpheus export {forest}` prints, and run \
+             `morpheus apply -f FILE`; {own_key}"
+        ))
     }
 }

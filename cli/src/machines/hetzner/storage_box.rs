@@ -109,10 +109,9 @@ fn order_cheapest(
     });
     let best = priced.min_by(|(one, ..), (other, ..)| one.total_cmp(other));
     let (price, setup_fee, box_type) = best.ok_or_else(|| {
-        let message = format!(
-            "no Storage Box type is available in {location}; choose another location with --location"
-        );
-        CliError::new(Reason::ConfigInvalid, message)
+        let message = format!("no Storage Box type is available in {location}");
+        let next = "choose another location with --location";
+        CliError::new(Reason::ConfigInvalid, message).with_next(next)
     })?;
     let size = box_type.size >> 40;
     let setup_fee = setup_fee.net.parse::<f64>().ok().filter(|fee| *fee > 0.0);

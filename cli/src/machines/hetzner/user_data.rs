@@ -77,9 +77,7 @@ impl CloudInitDataInputs<'_> {
 }
 
 fn user_data_error(cause: &str) -> CliError {
-    let message = format!(
-        "failed to render the nodes' user data: {cause}; check the `registry` section of the \
-                 configuration"
-    );
-    CliError::new(Reason::ConfigInvalid, message)
+    let message = format!("failed to render the nodes' user data: {cause}");
+    let next = "check the `registry` section of the configuration";
+    CliError::new(Reason::ConfigInvalid, message).with_next(next)
 }

@@ -35,10 +35,6 @@ use layout::LocalForestDirLayout;
 pub(crate) const REMOTE_FOREST_ADVICE: &str = "run `morpheus config init cloud` and `morpheus plant cloud`, or run \
     `morpheus plant ssh USER@HOST` to use your own Linux machines";
 
-/// Error message that explains why a host can run only one NimsForest node.
-pub const SINGLE_NIMSFOREST_NODE_MESSAGE: &str = "a local NimsForest forest can have only one node, because NimsForest binds \
-    monitoring port 8222 on all addresses; plant `small`, or use nats-server with --engine-binary";
-
 /// Poll interval while an agent reloads.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Timeout for an agent to reload. It may wait up to a minute for its binary to print its version.
@@ -64,10 +60,10 @@ impl LocalForestProvider {
     pub fn open(config_path: Option<&std::path::Path>, env: &EnvironmentVariables) -> Result<Self, CliError> {
         if !platform::is_linux() {
             let message = format!(
-                "local forests need Linux, because forest-agent does not run on {}\nnext: {REMOTE_FOREST_ADVICE}",
+                "local forests need Linux, because forest-agent does not run on {}",
                 OperatingSystem::current()
             );
-            return Err(CliError::new(Reason::NotSupported, message));
+            return Err(CliError::new(Reason::NotSupported, message).with_next(REMOTE_FOREST_ADVICE));
         }
         let layout = layout(env)?;
         let registry_client = open_registry(&layout)?.with_operator(config_path, env);
@@ -129,12 +125,14 @@ impl LocalForestProvider {
             return Ok(());
         }
         let message = format!(
-            "forest {forest} is missing from the registry but has nodes running on this machine: {}; their \
-             agents restore the record within seconds, so check with `morpheus status {forest}`, or choose \
-             another --name",
+            "forest {forest} is missing from the registry but has nodes running on this machine: {}",
             nodes.join(", ")
         );
-        Err(CliError::new(Reason::NameTaken, message))
+        let next = format!(
+            "their agents restore the record within seconds, so check with `morpheus status {forest}`, or \
+             choose another --name"
+        );
+        Err(CliError::new(Reason::NameTaken, message).with_next(next))
     }
 
     /// Picks an unused loopback network for a local forest. The search is seeded from the forest's name and the state
@@ -145,10 +143,8 @@ impl LocalForestProvider {
             .chain(ports::networks_in_use())
             .collect();
         LoopbackNetwork::choose(name_generator::seed(forest, self.layout.root()), &taken).ok_or_else(|| {
-            CliError::new(
-                Reason::NotSupported,
-                "no free loopback network is left; tear down a local forest first",
-            )
+            let message = "no free loopback network is left";
+            CliError::new(Reason::NotSupported, message).with_next("tear down a local forest first")
         })
     }
 
@@ -226,19 +222,17 @@ impl LocalForestProvider {
         if Poller::new(AGENT_RESTART_TIMEOUT, POLL_INTERVAL).until_true(has_reloaded).await {
             return Ok(());
         }
-        let message =
-            format!("the agent of {node} did not reload in time; see {}", dir.agent_log().display());
-        Err(CliError::new(Reason::AgentStart, message))
+        let message = format!("the agent of {node} did not reload in time");
+        let next = format!("see {}", dir.agent_log().display());
+        Err(CliError::new(Reason::AgentStart, message).with_next(next))
     }
 }
 
 /// Returns the address at which a local node's health is queried.
 fn probe_target(record: &ForestRecord, node: &NodeId) -> Result<NodeProbeAddress, CliError> {
     let ip = record.address(node).ok_or_else(|| {
-        CliError::new(
-            Reason::NotSupported,
-            format!("forest {} has run out of addresses in its network; plant a new forest", record.id),
-        )
+        let message = format!("forest {} has run out of addresses in its network", record.id);
+        CliError::new(Reason::NotSupported, message).with_next("plant a new forest")
     })?;
     Ok(NodeProbeAddress::with_default_ports(node.clone(), ip.into()))
 }

@@ -25,9 +25,9 @@ pub(super) fn ensure_key(dir: &LocalForestNodeDir) -> Result<NodePublicKey, CliE
     let path = dir.state().join(NODE_KEY_FILE);
     let key = match fs::read_to_string(&path) {
         Ok(text) => text.parse::<NodeKey>().map_err(|err| {
-            let message =
-                format!("{} is {err}; delete it, and run `morpheus node repair FOREST`", path.display());
-            CliError::new(Reason::LocalState, message)
+            let message = format!("{} is {err}", path.display());
+            let next = "delete it, and run `morpheus node repair FOREST`";
+            CliError::new(Reason::LocalState, message).with_next(next)
         })?,
         Err(err) if err.kind() == std::io::ErrorKind::NotFound => {
             let key = generate_node_key()?;

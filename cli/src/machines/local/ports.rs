@@ -40,20 +40,19 @@ fn try_bind(address: SocketAddr) -> Result<(), CliError> {
     let Err(err) = TcpListener::bind(address) else {
         return Ok(());
     };
+    if err.kind() != ErrorKind::AddrInUse {
+        let message = format!("failed to listen on {address}: {err}");
+        return Err(
+            CliError::new(Reason::PortTaken, message).with_next("check that the loopback interface is up")
+        );
+    }
+
     let port = address.port();
-    let message = if err.kind() == ErrorKind::AddrInUse {
-        let service = match port {
-            4222 => ", possibly the nats-server system service (sudo systemctl disable --now nats-server)",
-            _ => "",
-        };
-        format!(
-            "{address} is in use by another process{service}; find it with `ss -ltnp sport = :{port}` and \
-             stop it"
-        )
-    } else {
-        format!("failed to listen on {address}: {err}; check that the loopback interface is up")
-    };
-    Err(CliError::new(Reason::PortTaken, message))
+    let mut next = format!("find it with `ss -ltnp sport = :{port}` and stop it");
+    if port == 4222 {
+        next.push_str("; if it is the system service, run `sudo systemctl disable --now nats-server`");
+    }
+    Err(CliError::new(Reason::PortTaken, format!("{address} is in use by another process")).with_next(next))
 }
 
 /// Returns the loopback networks that have a TCP listener.

@@ -14,7 +14,7 @@ use futures::future::join_all;
 use tokio::process::Command;
 
 use super::layout::LocalForestNodeDir;
-use super::{LocalForestProvider, SINGLE_NIMSFOREST_NODE_MESSAGE, ports, probe_target, process};
+use super::{LocalForestProvider, ports, probe_target, process};
 use crate::args::NodeBinaryAndMachineArgs;
 use crate::binaries::cache::ArtifactCache;
 use crate::binaries::elf::CpuArchitecture;
@@ -164,7 +164,10 @@ impl Machines for LocalForestProvider {
         let (files, local_engine) = selection.select(registry).await?;
         let is_nimsforest = files.binaries.engine_kind == EngineKind::Nimsforest;
         if is_nimsforest && record.members.len() > 1 {
-            return Err(CliError::new(Reason::NotSupported, SINGLE_NIMSFOREST_NODE_MESSAGE));
+            let message = "a local NimsForest forest can have only one node, because NimsForest binds \
+                           monitoring port 8222 on all addresses";
+            let next = "plant `small`, or use nats-server with --engine-binary";
+            return Err(CliError::new(Reason::NotSupported, message).with_next(next));
         }
         let is_other_agent =
             record.binaries.as_ref().is_some_and(|signed| signed.agent != files.binaries.agent);

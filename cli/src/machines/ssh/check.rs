@@ -58,9 +58,8 @@ pub(in crate::machines) fn check_built_in_shares(
     for forest in share::known_forests(cx.env) {
         let result = share::open(&forest, cx)
             .and_then(|share| share.outage().map_or(Ok(format!("that of {forest} responds")), Err));
-        let result = result.map_err(|error| {
-            CliError::new(error.reason, fill_placeholder(&error.message, "FOREST", forest.as_str()))
-        });
+        let result =
+            result.map_err(|error| error.map_text(|text| fill_placeholder(text, "FOREST", forest.as_str())));
         checks.record("storage", "built-in share", result);
     }
 }

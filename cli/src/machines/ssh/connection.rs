@@ -151,13 +151,16 @@ impl SshConnection {
         let printed = sanitize::line(lines.collect::<String>().trim());
         let (host, port) = split_port(&self.target.destination);
         let message = format!(
-            "ssh to {} failed: {cause}{}; make sure that this works without a prompt: ssh {}{host} {}true",
+            "ssh to {} failed: {cause}{}",
             self.target.destination,
-            if printed.is_empty() { "the host printed nothing" } else { &printed },
-            port.map(|port| format!("-p {port} ")).unwrap_or_default(),
-            if printed.contains("sudo") { "sudo -n " } else { "" },
+            if printed.is_empty() { "the host printed nothing" } else { &printed }
         );
-        CliError::new(Reason::SshFailed, message)
+        let next = format!(
+            "make sure that this works without a prompt: ssh {}{host} {}true",
+            port.map(|port| format!("-p {port} ")).unwrap_or_default(),
+            if printed.contains("sudo") { "sudo -n " } else { "" }
+        );
+        CliError::new(Reason::SshFailed, message).with_next(next)
     }
 
     fn spawn_error(&self, err: &io::Error) -> CliError {
@@ -261,11 +264,11 @@ impl SshConnection {
     pub(super) async fn forward(&self, port: u16) -> Result<PathBuf, CliError> {
         let destination = &self.target.destination;
         if self.master_stderr().contains("administratively prohibited") {
-            let message = format!(
-                "{destination} does not forward ports; set `AllowTcpForwarding local` in its sshd_config, or \
-                 open port {port} to this machine"
+            let message = format!("{destination} does not forward ports");
+            let next = format!(
+                "set `AllowTcpForwarding local` in its sshd_config, or open port {port} to this machine"
             );
-            return Err(CliError::new(Reason::SshFailed, message));
+            return Err(CliError::new(Reason::SshFailed, message).with_next(next));
         }
         let socket = self.dir.path().join(port.to_string());
         let mut forwarded_ports = self.forwarded_ports.lock().await;
@@ -330,12 +333,11 @@ impl MachineIdentity {
 }
 
 fn wrong_machine_error(node: &NodeId, machine: &SshMachine, cause: &str) -> CliError {
-    let message = format!(
-        "{} is not the machine on which {node} was installed: {cause}; after a reinstall, run `morpheus node repair FOREST`, \
-         and add `--machine USER@HOST` if the machine has another address now",
-        machine.destination
-    );
-    CliError::new(Reason::SshFailed, message)
+    let message =
+        format!("{} is not the machine on which {node} was installed: {cause}", machine.destination);
+    let next = "after a reinstall, run `morpheus node repair FOREST`, and add `--machine USER@HOST` if the \
+                machine has another address now";
+    CliError::new(Reason::SshFailed, message).with_next(next)
 }
 
 async fn run_with_stdin(mut command: Command, input: &[u8]) -> io::Result<Output> {

@@ -140,12 +140,12 @@ impl SshConnection {
             return Ok(());
         }
         let message = format!(
-            "{}: {}; nothing was uploaded; remount the file system with the options rw and exec, or mount \
-             another one at that path",
+            "{}: {}; nothing was uploaded",
             self.target.destination,
             sanitize::line(&problems.join(", "))
         );
-        Err(CliError::new(Reason::NotSupported, message))
+        let next = "remount the file system with the options rw and exec, or mount another one at that path";
+        Err(CliError::new(Reason::NotSupported, message).with_next(next))
     }
 
     /// Returns whether systemd reports the agent's unit as active.
@@ -182,10 +182,8 @@ fn parse_facts(destination: &str, text: &str, registry_dir: &Path) -> Result<Mac
         return Err(unsupported("the machine does not run systemd, which forest-agent requires"));
     }
     if values("registry_dir").next().is_none() {
-        return Err(unsupported(&format!(
-            "the registry directory {} does not exist; mount the shared directory at that path",
-            registry_dir.display()
-        )));
+        let cause = format!("the registry directory {} does not exist", registry_dir.display());
+        return Err(unsupported(&cause).with_next("mount the shared directory at that path"));
     }
     let parse_address = |value: &str| {
         let (interface, address) = value.split_once(' ')?;
@@ -207,12 +205,9 @@ fn parse_facts(destination: &str, text: &str, registry_dir: &Path) -> Result<Mac
 
 fn parse_config(destination: &str, text: &str) -> Result<InstalledAgentConfig, CliError> {
     let invalid = |cause: &str| {
-        let message = format!(
-            "{destination}: {AGENT_CONFIG_PATH} is invalid: {}; correct the file, or delete it to have morpheus \
-             write a new one",
-            sanitize::line(cause)
-        );
-        CliError::new(Reason::AgentStart, message)
+        let message = format!("{destination}: {AGENT_CONFIG_PATH} is invalid: {}", sanitize::line(cause));
+        let next = "correct the file, or delete it to have morpheus write a new one";
+        CliError::new(Reason::AgentStart, message).with_next(next)
     };
     let root = raw::parse(text).map_err(|problem| invalid(&problem.message))?;
     let require = |key: &str| {
@@ -256,7 +251,7 @@ mod tests {
             (FACTS.replace("registry_dir exists\n", ""), "/mnt/forest does not exist"),
             (format!("{FACTS}forest_id: elm\n"), "it has no node_id"),
         ] {
-            assert!(parse(&text).unwrap_err().message.contains(cause), "{text}");
+            assert!(parse(&text).unwrap_err().to_string().contains(cause), "{text}");
         }
     }
 }

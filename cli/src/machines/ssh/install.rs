@@ -102,10 +102,12 @@ impl SshConnection {
         match self.call(agent, CheckState { state_dir: Some(AGENT_STATE_DIR.into()) }).await {
             Err(error) if error.reason == Reason::StateFormat => {
                 let message = format!(
-                    "the new forest-agent cannot read the node's state ({error}); the installed agent and its settings \
-                     were kept: pass one that reads the format with --agent-binary"
+                    "the new forest-agent cannot read the node's state ({}); the installed agent and \
+                     its settings were kept",
+                    error.message
                 );
-                Err(CliError::new(error.reason, message))
+                let next = "pass one that reads the format with --agent-binary";
+                Err(CliError::new(error.reason, message).with_next(next))
             }
             result => result.map(drop),
         }
@@ -192,10 +194,11 @@ impl SshProvider {
             return Ok(());
         }
         let message = format!(
-            "the machine of {node} now runs another node, so this device has an outdated copy of the forest; nothing was \
-             removed; pass the spec file in place of the forest's name"
+            "the machine of {node} now runs another node, so this device has an outdated copy of the \
+             forest; nothing was removed"
         );
-        Err(CliError::new(Reason::DocumentOutdated, message))
+        let next = "pass the spec file in place of the forest's name";
+        Err(CliError::new(Reason::DocumentOutdated, message).with_next(next))
     }
 
     /// Uninstalls a node from its machine. With `delete_data`, also deletes its data.

@@ -55,10 +55,9 @@ impl SshMachine {
 
 /// Returns the error for a node whose machine is not known.
 pub(super) fn not_in_inventory_error(node: &NodeId) -> CliError {
-    let message = format!(
-        "{node} is not in the forest's SSH inventory; first name its machine with `morpheus node repair FOREST --machine USER@HOST`"
-    );
-    CliError::new(Reason::AgentUnreachable, message)
+    let message = format!("{node} is not in the forest's SSH inventory");
+    let next = "first name its machine with `morpheus node repair FOREST --machine USER@HOST`";
+    CliError::new(Reason::AgentUnreachable, message).with_next(next)
 }
 
 /// The machines that host the nodes of a forest.
@@ -112,18 +111,20 @@ impl SshProvider {
     /// # Errors
     /// Fails if the signed document cannot be verified.
     pub(super) fn load_inventory(&self, record: &ForestRecord) -> Result<SshMachineInventory, CliError> {
-        let inventory: SshMachineInventory = deployment::read(&self.registry_client, record).map_err(|mut error| {
-            // `auth operator sign` needs the inventory to reach the nodes, but the nodes replace a missing document
-            // themselves.
-            if error.reason == Reason::UnsignedChange {
-                error.message.push_str(&format!(
-                    "; if that fails, delete the file and .{}.signed.last-good.json next to it, so that the nodes \
-                     restore their copy",
+        let inventory: SshMachineInventory =
+            deployment::read(&self.registry_client, record).map_err(|error| {
+                if error.reason != Reason::UnsignedChange {
+                    return error;
+                }
+
+                // `auth operator sign` needs the inventory to reach the nodes, but the nodes replace a missing document
+                // themselves.
+                error.with_fallback(&format!(
+                    "if that fails, delete the file and .{}.signed.last-good.json next to it, so \
+                     that the nodes restore their copy",
                     record.id
-                ));
-            }
-            error
-        })?;
+                ))
+            })?;
         self.ssh.remember_machines(&inventory.machines);
         Ok(inventory)
     }

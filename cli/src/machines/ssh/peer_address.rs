@@ -139,11 +139,14 @@ pub(super) fn predict_auto_address(assigned: &[AssignedAddress]) -> Option<IpAdd
 
 fn conflict_error(destination: &str, ip: IpAddr) -> CliError {
     let message = format!(
-        "{destination} and another machine of the forest both have the address {ip}, and morpheus found no other \
-         network that all nodes use; name the address at which the other nodes reach each machine, as in \
-         {destination},address=IP (for an existing node, with `morpheus node repair FOREST --machine {destination},address=IP`)"
+        "{destination} and another machine of the forest both have the address {ip}, and morpheus found no \
+         other network that all nodes use"
     );
-    CliError::new(Reason::AddressConflict, message)
+    let next = format!(
+        "name the address at which the other nodes reach each machine, as in {destination},address=IP (for \
+         an existing node, with `morpheus node repair FOREST --machine {destination},address=IP`)"
+    );
+    CliError::new(Reason::AddressConflict, message).with_next(next)
 }
 
 #[cfg(test)]

@@ -31,11 +31,11 @@ pub(super) fn plan_member_store(
         FoundStore::Missing => Ok(PlannedStoreUse::Create),
         FoundStore::Owned(owner) if !owner.is(forest, node) => {
             let message = format!(
-                "{destination}: the store in {} belongs to {owner}, not to {node}; nothing was changed; mount \
-                 the volume of {node} there, or move that store away",
+                "{destination}: the store in {} belongs to {owner}, not to {node}; nothing was changed",
                 data_dir.display()
             );
-            Err(CliError::new(Reason::StoreMismatch, message))
+            let next = format!("mount the volume of {node} there, or move that store away");
+            Err(CliError::new(Reason::StoreMismatch, message).with_next(next))
         }
         FoundStore::Owned(_) | FoundStore::Unmarked => Ok(PlannedStoreUse::Reuse),
     }
@@ -93,11 +93,13 @@ pub(super) fn identify_node(
     node.or_else(|| only_member(&|node| machines.get(node).is_some_and(has_machine_id)))
         .or_else(|| only_member(&|node| machines.get(node).is_some_and(has_destination)))
         .ok_or_else(|| {
-            CliError::usage(format!(
-                "{0} has neither the configuration, the store nor the machine-id of a node of {forest}; name \
-                 the node that belongs there with --machine {0},node=NAME",
+            let message = format!(
+                "{} has neither the configuration, the store nor the machine-id of a node of {forest}",
                 spec.destination
-            ))
+            );
+            let next =
+                format!("name the node that belongs there with --machine {},node=NAME", spec.destination);
+            CliError::usage(message).with_next(next)
         })
 }
 

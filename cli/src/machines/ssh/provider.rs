@@ -183,14 +183,19 @@ impl Machines for SshProvider {
         }
         let entries = registry.entries(&record.id);
         let hosts = self.locate_machines(registry, record, &machines).await;
+        let mut forced = format!("morpheus teardown {} --force", record.id);
+        if options.delete_data {
+            forced.push_str(" --data");
+        }
+        let abandon = format!("if the machine is permanently down, run `{forced}` to abandon it");
+
         let untracked = entries.iter().filter_map(|entry| {
             let node: NodeId = entry.id.parse().ok().filter(|node| !machines.contains_key(node))?;
             if options.force {
                 warn_machine_unknown(&node);
                 return None;
             }
-            let CliError { reason, message, .. } = not_in_inventory_error(&node);
-            let error = CliError::new(reason, format!("{message}, or pass --force to abandon the node"));
+            let error = not_in_inventory_error(&node).with_fallback(&abandon);
             Some((node, entry.ip.clone(), Err(error)))
         });
         let uninstall_node = async |(node, machine): (&NodeId, &SshMachine)| {
@@ -200,11 +205,7 @@ impl Machines for SshProvider {
                     Ok(())
                 }
                 Err(error) if error.reason == Reason::SshFailed && !is_refused_login(&error) => {
-                    let message = format!(
-                        "{}; if the machine is permanently down, pass --force to abandon it",
-                        error.message
-                    );
-                    Err(CliError::new(error.reason, message))
+                    Err(error.with_fallback(&abandon))
                 }
                 result => result,
             };

@@ -115,7 +115,7 @@ impl MachineOrder for SshOrder<'_> {
         errors.extend(started.into_iter().filter_map(Result::err));
         if let Some(first) = errors.first() {
             let messages: Vec<&str> = errors.iter().map(|error| error.message.as_str()).collect();
-            return Err(CliError::new(first.reason, messages.join("\n")));
+            return Err(CliError { message: messages.join("\n"), ..first.clone() });
         }
         let listed = provider.list(&provider.registry_client.read(&record.id)?, record).await;
         listed.hosts?;
@@ -204,7 +204,8 @@ impl SshProvider {
                 }
                 Err(error) if error.reason == Reason::SshFailed && !is_refused_login(error) => {
                     drift.notes.push(format!(
-                        "{node} does not answer ({error}); {}",
+                        "{node} does not answer ({}); {}",
+                        error.message,
                         silent_machine_advice(&record.id, node)
                     ));
                 }

@@ -99,12 +99,13 @@ impl SshProvider {
                         "has the host key"
                     };
                 let message = format!(
-                    "{destination} {evidence} of the revoked node {}, and would get the forest's secrets; nothing was \
-                     changed; name another machine under `machines` or with --machine; if you control this one again \
-                     and have reinstalled it, add --accept-revoked-machine",
+                    "{destination} {evidence} of the revoked node {}, and would get the forest's secrets; \
+                     nothing was changed",
                     machine.node
                 );
-                return Err(CliError::new(Reason::MachineRevoked, message));
+                let next = "name another machine under `machines` or with --machine; if you control this \
+                            one again and have reinstalled it, add --accept-revoked-machine";
+                return Err(CliError::new(Reason::MachineRevoked, message).with_next(next));
             }
         }
         Ok(())

@@ -139,9 +139,8 @@ pub(crate) async fn discover(
     if found.is_empty() {
         return Ok(None);
     }
-    let message = format!(
-        "the machines have a forest named {forest}, but its signer is not confirmed; run `sudo forest-agent pin` on a node \
-         to see the operators' keys, and list them under `operators` in the spec"
-    );
-    Err(CliError::new(Reason::OperatorKey, message))
+    let message = format!("the machines have a forest named {forest}, but its signer is not confirmed");
+    let next = "run `sudo forest-agent pin` on a node to see the operators' keys, and list them under \
+                `operators` in the spec";
+    Err(CliError::new(Reason::OperatorKey, message).with_next(next))
 }

@@ -95,9 +95,8 @@ impl SshProvider {
                 if let Some(other) = named.insert(node.clone(), spec) {
                     let first = &other.destination;
                     let second = &spec.destination;
-                    return Err(CliError::usage(format!(
-                        "{first} and {second} both belong to {node}; name only one"
-                    )));
+                    let message = format!("{first} and {second} both belong to {node}");
+                    return Err(CliError::usage(message).with_next("name only one"));
                 }
             }
         } else {
@@ -123,8 +122,10 @@ impl SshProvider {
         }
         // A node that has a machine must never be given an unused one.
         for node in machines.keys() {
-            let message = format!("another command changed {node} in the meantime; run this command again");
-            plans.entry(node.clone()).or_insert_with(|| Err(CliError::new(Reason::Busy, message)));
+            let message = format!("another command changed {node} in the meantime");
+            plans.entry(node.clone()).or_insert_with(|| {
+                Err(CliError::new(Reason::Busy, message).with_next("run this command again"))
+            });
         }
         Ok(plans)
     }
@@ -169,22 +170,22 @@ impl SshProvider {
         let facts = self.gather_facts(&connection).await?;
         let config = facts.config.as_ref();
         if let Some(other) = config.filter(|config| !config.owner.is(&record.id, node)) {
-            let message = format!(
-                "{destination} hosts {}, not {node}; if addresses have changed, name each machine with \
-                 `morpheus node repair {} --machine USER@HOST`",
-                other.owner, record.id
+            let message = format!("{destination} hosts {}, not {node}", other.owner);
+            let next = format!(
+                "if addresses have changed, name each machine with `morpheus node repair {} --machine \
+                 USER@HOST`",
+                record.id
             );
-            return Err(CliError::new(Reason::IdConflict, message));
+            return Err(CliError::new(Reason::IdConflict, message).with_next(next));
         }
         let is_other_machine =
             recorded.is_none_or(|recorded| recorded.machine_id != connection.identity.machine_id);
         let is_other_destination = recorded.is_some_and(|recorded| recorded.destination != *destination);
         if is_running && is_other_machine && (config.is_none() || is_other_destination) {
-            let message = format!(
-                "{node} is still running on a machine other than {destination}; to move it, use \
-                 `morpheus node replace FOREST {node} --machine {destination}`"
-            );
-            return Err(CliError::new(Reason::IdConflict, message));
+            let message = format!("{node} is still running on a machine other than {destination}");
+            let next =
+                format!("to move it, use `morpheus node replace FOREST {node} --machine {destination}`");
+            return Err(CliError::new(Reason::IdConflict, message).with_next(next));
         }
         // Health was queried at the recorded destination, which says nothing about an agent at a new one.
         let is_running =
@@ -192,10 +193,9 @@ impl SshProvider {
         let requested_dir = spec.and_then(|spec| spec.data_dir.clone());
         let data_dir = match config.map(InstalledAgentConfig::data_dir) {
             Some(installed) if requested_dir.is_some() && requested_dir != installed => {
-                let message = format!(
-                    "{destination} has an agent.yaml, which is kept; set engine.data_dir in that file"
-                );
-                return Err(CliError::usage(message));
+                let message = format!("{destination} has an agent.yaml, which is kept");
+                let next = "set engine.data_dir in that file";
+                return Err(CliError::usage(message).with_next(next));
             }
             Some(installed) => installed,
             None => requested_dir.or_else(|| recorded?.data_dir.clone()),
@@ -238,12 +238,13 @@ impl SshProvider {
                 ""
             };
             let message = format!(
-                "{} needed but only {} available; list machines as user@host with --machine or under \
-                 `machines` in the spec{in_use}{hint}",
+                "{} needed but only {} available{in_use}",
                 pluralize(count, "machine"),
                 available.len()
             );
-            return Err(CliError::usage(message));
+            let next =
+                format!("list machines as user@host with --machine or under `machines` in the spec{hint}");
+            return Err(CliError::usage(message).with_next(next));
         }
         try_join_all(available.into_iter().take(count).map(|spec| self.plan_unused(record, spec))).await
     }
@@ -263,16 +264,17 @@ impl SshProvider {
         let connection = self.ssh.connect(&spec.destination).await?;
         let facts = self.gather_facts(&connection).await?;
         if let Some(config) = &facts.config {
-            let message = describe_installed_node(record, &spec.destination, &config.owner);
-            return Err(CliError::new(Reason::NotSupported, message));
+            return Err(installed_node_error(record, &spec.destination, &config.owner));
         }
         if self.registry_client.is_built_in() && facts.has_mounted_share {
             let message = format!(
-                "{} has a file system mounted at /mnt/forest, where the node would write its copy of the registry; \
-                 unmount it, or use it as the share by setting registry.type and registry.path in the configuration",
+                "{} has a file system mounted at /mnt/forest, where the node would write its copy of the \
+                 registry",
                 spec.destination
             );
-            return Err(CliError::new(Reason::NotSupported, message));
+            let next = "unmount it, or use it as the share by setting registry.type and registry.path in \
+                        the configuration";
+            return Err(CliError::new(Reason::NotSupported, message).with_next(next));
         }
         let machine = SshMachine {
             peer_address: spec.address.map_or(PeerAddress::Auto, PeerAddress::Configured),
@@ -295,7 +297,7 @@ impl SshProvider {
 /// Explains why a machine on which `owner` is installed cannot become a new node of `record`, or of a new forest.
 ///
 /// Only a node that this forest has removed is known to be dispensable. Any other may be serving clients.
-fn describe_installed_node(record: Option<&ForestRecord>, destination: &str, owner: &OwningNode) -> String {
+fn installed_node_error(record: Option<&ForestRecord>, destination: &str, owner: &OwningNode) -> CliError {
     let forest = sanitize::line(&owner.forest_id);
     let next = match record.filter(|record| record.id.as_str() == forest) {
         Some(record) if record.members.iter().any(|member| owner.is(&record.id, member)) => format!(
@@ -313,7 +315,8 @@ fn describe_installed_node(record: Option<&ForestRecord>, destination: &str, own
         ),
     };
     let node = sanitize::line(&owner.node_id);
-    format!("{destination} already hosts {node} of forest {forest}; nothing was changed; {next}")
+    let message = format!("{destination} already hosts {node} of forest {forest}; nothing was changed");
+    CliError::new(Reason::NotSupported, message).with_next(next)
 }
 
 /// Returns the inventory entry of a machine that has no node and no settings yet.
@@ -344,14 +347,14 @@ async fn check_new_machine(
         && !record.is_pending(member)
     {
         let destination = &machine.destination;
-        let message = format!(
-            "{destination} holds the store of the member {member}; nothing was changed; to bring that node back, \
-             run `morpheus node repair {} --machine {destination}`; if the store is from an earlier forest of the same \
-             name, move the contents of {} away",
+        let message = format!("{destination} holds the store of the member {member}; nothing was changed");
+        let next = format!(
+            "to bring that node back, run `morpheus node repair {} --machine {destination}`; if the store \
+             is from an earlier forest of the same name, move the contents of {} away",
             record.id,
             machine.data_dir().display()
         );
-        return Err(CliError::new(Reason::StoreMismatch, message));
+        return Err(CliError::new(Reason::StoreMismatch, message).with_next(next));
     }
     Ok(if found == FoundStore::Missing { PlannedStoreUse::Create } else { PlannedStoreUse::MoveAside })
 }
@@ -379,13 +382,14 @@ async fn check_member_machine(
         && let Some(found) = connection.find_store(&record.id, node).await?
     {
         let message = format!(
-            "{destination}: the store of {node} is in {found}, not in {}; nothing was changed; to use it there, \
-             run \
-                 `morpheus node repair {} --machine {destination},data_dir={found}`",
-            data_dir.display(),
+            "{destination}: the store of {node} is in {found}, not in {}; nothing was changed",
+            data_dir.display()
+        );
+        let next = format!(
+            "to use it there, run `morpheus node repair {} --machine {destination},data_dir={found}`",
             record.id
         );
-        return Err(CliError::new(Reason::StoreMissing, message));
+        return Err(CliError::new(Reason::StoreMissing, message).with_next(next));
     }
     Ok(store)
 }

@@ -119,13 +119,12 @@ impl LockFile {
     /// Fails with `busy` if another file remains.
     pub(super) fn require_no_other_holder(&self) -> Result<(), CliError> {
         let Some(holder) = self.visit_live_holders(|_| Ok(()))? else { return Ok(()) };
-        let message = format!(
-            "forest {} is locked by {holder}; wait for that command to finish, or for its lock to expire {} s after it \
-             was killed; nothing was changed",
-            self.forest,
+        let message = format!("forest {} is locked by {holder}; nothing was changed", self.forest);
+        let next = format!(
+            "wait for that command to finish, or for its lock to expire {} s after it was killed",
             LOCK_TTL.as_secs()
         );
-        Err(CliError::new(Reason::Busy, message))
+        Err(CliError::new(Reason::Busy, message).with_next(next))
     }
 
     /// Deletes the files of all other commands, and returns one of those that may still be running.
@@ -178,9 +177,8 @@ impl LockFile {
                 result => return result.map(|()| last_holder).map_err(CliError::from),
             }
         }
-        let message =
-            format!("the operation lock of forest {} keeps changing; run this command again", self.forest);
-        Err(CliError::new(Reason::Busy, message))
+        let message = format!("the operation lock of forest {} keeps changing", self.forest);
+        Err(CliError::new(Reason::Busy, message).with_next("run this command again"))
     }
 
     /// Returns the holder of the lock file `name`, or deletes the file if it is no longer in force.

@@ -263,9 +263,8 @@ impl RegistryClient {
                 }
                 _ => "run `sudo forest-agent pin` on a node to see the forest's operator keys".to_owned(),
             };
-            let message =
-                format!("cannot trust the signed document of {forest}, because {rejection}; {advice}");
-            CliError::new(rejection.reason(), message)
+            let message = format!("cannot trust the signed document of {forest}, because {rejection}");
+            CliError::new(rejection.reason(), message).with_next(advice)
         })?;
         require_closed(verified.content())?;
         self.save_own_copy(&verified)?;
@@ -533,10 +532,11 @@ impl RegistryClient {
         }
         next.counter = current.counter.checked_add(1).ok_or_else(|| {
             let message = format!(
-                "the signed document of {forest} has the highest possible counter, so an operator key was misused; \
-                 run `morpheus auth operator recover {forest}` with a new key"
+                "the signed document of {forest} has the highest possible counter, so an operator key was \
+                 misused"
             );
-            CliError::new(Reason::OperatorKey, message)
+            let next = format!("run `morpheus auth operator recover {forest}` with a new key");
+            CliError::new(Reason::OperatorKey, message).with_next(next)
         })?;
         next.record_dropped_secrets(current);
         next.record_retired_passwords(current);
@@ -567,12 +567,16 @@ impl RegistryClient {
         if is_unknown_signer && self.read_sealed_copy(forest).is_none() && matches!(self.own_key(), Ok(None))
         {
             let message = format!(
-                "this machine has no operator key, so it can verify neither the signed document of {forest} nor its nodes; \
-                 copy {} from the config.yaml of your other machine, or set {OPERATOR_KEY_VARIABLE}, or run `morpheus auth \
-                 operator trust {forest} KEY` with the signer's public key to observe or recover the forest",
+                "this machine has no operator key, so it can verify neither the signed document of {forest} \
+                 nor its nodes"
+            );
+            let next = format!(
+                "copy {} from the config.yaml of your other machine, or set {OPERATOR_KEY_VARIABLE}, or run \
+                 `morpheus auth operator trust {forest} KEY` with the signer's public key to observe or \
+                 recover the forest",
                 operator_key::CONFIG_KEY
             );
-            return CliError::new(Reason::OperatorKey, message);
+            return CliError::new(Reason::OperatorKey, message).with_next(next);
         }
 
         let file = self.backend.display_path(&signed_document::document_paths(forest).file);
@@ -589,10 +593,8 @@ impl RegistryClient {
             }
             _ => format!("run `morpheus auth operator sign {forest}` to restore it from the nodes"),
         };
-        CliError::new(
-            rejection.reason(),
-            format!("cannot use the signed document {file}, because {rejection}; {advice}"),
-        )
+        let message = format!("cannot use the signed document {file}, because {rejection}");
+        CliError::new(rejection.reason(), message).with_next(advice)
     }
 
     fn own_copy_path(&self, forest: &ForestId) -> Option<PathBuf> {
@@ -688,11 +690,9 @@ pub(crate) fn admit_machine(
 ) -> Result<(), CliError> {
     let is_listed = !document.is_being_removed() && document.membership.state_of(node).is_some();
     if !is_listed || is_retired(document, node) {
-        let message = format!(
-            "cannot admit {node}, because another command has removed it; run `morpheus doctor {}`",
-            document.forest
-        );
-        return Err(CliError::new(Reason::TornDown, message));
+        let message = format!("cannot admit {node}, because another command has removed it");
+        let next = format!("run `morpheus doctor {}`", document.forest);
+        return Err(CliError::new(Reason::TornDown, message).with_next(next));
     }
     admit_node(document, node, key)
 }
@@ -709,7 +709,8 @@ fn admit_node(document: &mut ForestDocument, node: &NodeId, key: &NodePublicKey)
                 format!("run `morpheus doctor {}` with an operator's key", document.forest)
             }
         };
-        CliError::new(Reason::NotAdmitted, format!("cannot admit {node}, because {cause}; {next}"))
+        let message = format!("cannot admit {node}, because {cause}");
+        CliError::new(Reason::NotAdmitted, message).with_next(next)
     })
 }
 
@@ -718,12 +719,10 @@ fn require_closed(document: &ForestDocument) -> Result<(), CliError> {
     if document.open_key.is_none() {
         return Ok(());
     }
-    let message = format!(
-        "forest {} was not planted by morpheus, so it has no operator; to manage a forest on your own machines, list \
-         them under `machines:` in a spec with a new name, and run `morpheus apply -f FILE`",
-        document.forest
-    );
-    Err(CliError::new(Reason::NotSupported, message))
+    let message = format!("forest {} was not planted by morpheus, so it has no operator", document.forest);
+    let next = "to manage a forest on your own machines, list them under `machines:` in a spec with a new \
+                name, and run `morpheus apply -f FILE`";
+    Err(CliError::new(Reason::NotSupported, message).with_next(next))
 }
 
 /// Returns a document with a new root CA.
@@ -750,7 +749,7 @@ fn sign(document: &ForestDocument, key: &OperatorKey) -> Result<TrustedDocument,
 
 fn key_error(forest: &ForestId, problem: &str) -> CliError {
     let remedy = Reason::OperatorKey.remedy().replace("FOREST", forest.as_str());
-    CliError::new(Reason::OperatorKey, format!("{problem}; {remedy}"))
+    CliError::new(Reason::OperatorKey, problem).with_next(remedy)
 }
 
 #[cfg(test)]

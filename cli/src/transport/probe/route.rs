@@ -200,7 +200,7 @@ impl NodeTunnel {
     async fn prepare_request(&self, port: u16, path: &str) -> Result<NodeProbeHttpRequest, NodeProbeError> {
         let display_url = format!(":{port}/{path} through ssh");
         let failed = |cause| NodeProbeError::Transport { url: display_url.clone(), cause };
-        let socket = self.forwarder.forward(port).await.map_err(|err| failed(err.message))?;
+        let socket = self.forwarder.forward(port).await.map_err(|err| failed(err.to_string()))?;
         let client = client_builder(TrustRoots::Empty).unix_socket(socket.as_path()).build();
         let client = client.map_err(|err| failed(root_cause_message(&err)))?;
         Ok(NodeProbeHttpRequest {

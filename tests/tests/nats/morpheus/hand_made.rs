@@ -47,7 +47,7 @@ fn hand_made_forest_is_listed_and_observed_but_every_change_is_refused() {
     ] {
         let error = &run(line)["error"];
         assert_eq!(error["reason"], "not_supported", "{line}: {error}");
-        assert!(error["message"].as_str().unwrap().contains("`machines:`"), "{line}: {error}");
+        assert!(error["next"].as_str().unwrap().contains("`machines:`"), "{line}: {error}");
     }
     assert_eq!(signed::read_document(&node.path("share"), "grove"), before);
 

@@ -36,5 +36,5 @@ fn morpheus_check_reports_a_configured_nats_server_binary_that_is_too_old() {
     let checks = result["checks"].as_array().unwrap();
     let check = checks.iter().find(|check| check["name"] == "engine.binary").unwrap();
     assert_eq!(check["reason"], "engine_unsupported", "{result:#}");
-    assert_explains_unsupported(&check["detail"]);
+    assert_explains_unsupported(&check.to_string().into());
 }

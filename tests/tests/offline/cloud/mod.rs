@@ -296,7 +296,7 @@ async fn exceeded_hetzner_server_quota_is_reported_and_already_created_servers_a
     fake.project().server_limit = 2;
     let err = create_servers(&fake, &desired_servers(3), &offers).await.unwrap_err();
     assert_eq!(err.reason, Reason::HetznerLimit);
-    assert!(err.message.contains("Limits"), "{err}");
+    assert!(err.next_step().unwrap().contains("Limits"), "{err}");
     assert_eq!(fake.project().resources("servers").len(), 2);
     fake.project().server_limit = 3;
     create_servers(&fake, &desired_servers(3), &offers).await.unwrap();

@@ -57,7 +57,7 @@ fn lost_binary_comes_from_the_cache_or_another_node_or_else_from_the_command_lin
     lose_servers(&[1, 2]);
     let (code, result) = cli.run(&["node", "repair", "grove"]);
     assert_eq!((code, &result["error"]["reason"]), (Some(1), &"binary_missing".into()), "{result:#}");
-    assert!(result["error"]["message"].as_str().unwrap().contains("--engine-binary"), "{result:#}");
+    assert!(result["error"]["next"].as_str().unwrap().contains("--engine-binary"), "{result:#}");
     let binaries = copy_binaries(&cli);
     let repaired = cli.run_ok(&[&["node", "repair", "grove"], &binary_flags(&binaries)[..]].concat());
     schema::assert_matches_schema("change", &repaired);

@@ -222,6 +222,7 @@ fn morpheus_check_reports_a_result_for_each_part_of_the_cloud_setup() {
         let refusal = run_command(&mut cli.plant_command(&nats::server(), &args)).assert_exit_code(1).json();
         assert_eq!(refusal["error"]["reason"], "storagebox_access_disabled");
         assert_eq!(refusal["error"]["message"], failed["detail"]);
+        assert_eq!(refusal["error"]["next"], failed["next"]);
     }
     assert_no_cloud_resources(&cloud);
     cloud.api.enable_storage_box_access();

@@ -103,6 +103,7 @@ fn malformed_ca_certificate_is_skipped_and_an_empty_trust_store_is_reported() {
     std::fs::write(&bundle, malformed).unwrap();
     let (_, output) = cli.run_json(PASSWORD, &["list"]);
     assert!(output["error"]["message"].as_str().unwrap().contains("found no CA certificates"), "{output}");
+    assert_eq!(output["error"]["next"], "install ca-certificates, or correct SSL_CERT_FILE");
 
     let root = std::fs::read_to_string(apache.certificate_path()).unwrap();
     std::fs::write(&bundle, format!("{malformed}{root}")).unwrap();

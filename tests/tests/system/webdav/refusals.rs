@@ -15,6 +15,7 @@ use forest_core::registry::{
 use forest_tests::apache::{ApacheOptions, ApacheServer, PASSWORD, USER};
 use forest_tests::wait::wait_until;
 use jiff::Timestamp;
+use morpheus::testing::CliError;
 use morpheus::testing::webdav::{WebDavBackend, WebDavClient, WebDavCredentials, WebDavRegistryUrl, dirs};
 
 /// Number of threads that concurrently create one WebDAV directory.
@@ -219,11 +220,9 @@ fn wrong_webdav_password_is_reported_without_revealing_it() {
         (RegistryBackendErrorKind::Unauthorized, Reason::RegistryWrongPassword)
     );
     let url = apache.url("registry.json");
-    let expected = format!(
-        "cannot read {url}: the server returned HTTP 401: wrong user name or password; check \
-         registry.username and registry.password"
-    );
+    let expected = format!("cannot read {url}: the server returned HTTP 401: wrong user name or password");
     assert_eq!(error_text(&err), expected);
+    assert_eq!(CliError::from(err).next_step(), Some("check registry.username and registry.password"));
 }
 
 #[test]
@@ -263,7 +262,8 @@ fn untrusted_webdav_tls_certificate_is_refused_before_the_password_is_sent() {
     let err = apache.backend("registry.json").list("").unwrap_err();
     assert_eq!(err.kind, RegistryBackendErrorKind::Unreachable);
     let message = error_text(&err);
-    assert!(message.contains("TLS handshake failed") && message.contains("SSL_CERT_FILE"), "{message}");
+    assert!(message.contains("TLS handshake failed"), "{message}");
+    assert!(CliError::from(err).next_step().unwrap().contains("SSL_CERT_FILE"));
 }
 
 /// A forest's secrets are a document like the registry, stored in a subdirectory.

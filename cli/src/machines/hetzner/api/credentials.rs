@@ -38,10 +38,10 @@ impl HetznerApiCredentials {
         let from_env = |name| env.get(name).map(|token| Secret::from(token.trim()));
         let token = from_env("HCLOUD_TOKEN").or(configured).or_else(|| from_env("HETZNER_API_TOKEN"));
         let Some(token) = token else {
-            let message = "no Hetzner Cloud API token found; create one in the Hetzner console (Security, \
-                           API tokens, Read & Write), then export HCLOUD_TOKEN or set \
-                           secrets.hetzner_api_token";
-            return Err(CliError::new(Reason::HetznerNoToken, message));
+            let message = "no Hetzner Cloud API token found";
+            let next = "create one in the Hetzner console (Security, API tokens, Read & Write), then export \
+                        HCLOUD_TOKEN or set secrets.hetzner_api_token";
+            return Err(CliError::new(Reason::HetznerNoToken, message).with_next(next));
         };
         Self::new(env.get("HCLOUD_ENDPOINT").unwrap_or(CLOUD_API_ENDPOINT), token)
     }
@@ -78,10 +78,9 @@ impl HetznerApiCredentials {
         let url = Url::parse(endpoint).map_err(|_| invalid("the endpoint is not a valid URL"))?;
         if !url.username().is_empty() || url.password().is_some() || url.query().is_some() {
             // The URL is not displayed because these parts may contain a secret.
-            let message = format!(
-                "{variable} must contain only a scheme, host and path; remove the credentials or query"
-            );
-            return Err(CliError::new(Reason::ConfigInvalid, message));
+            let message = format!("{variable} must contain only a scheme, host and path");
+            let next = "remove the credentials or query";
+            return Err(CliError::new(Reason::ConfigInvalid, message).with_next(next));
         }
         url.host().ok_or_else(|| invalid("the endpoint URL has no host"))?;
         let is_loopback = has_loopback_host(&url);
@@ -91,9 +90,8 @@ impl HetznerApiCredentials {
             _ => return Err(invalid("the endpoint would receive the API token unencrypted")),
         }
         if !is_valid_token(&token) {
-            let message = "the Hetzner Cloud API token is empty or contains whitespace or invalid characters; copy it \
-                 again";
-            return Err(CliError::new(Reason::HetznerUnauthorized, message));
+            let message = "the Hetzner Cloud API token is empty or contains whitespace or invalid characters";
+            return Err(CliError::new(Reason::HetznerUnauthorized, message).with_next("copy it again"));
         }
         Ok(Self { endpoint: url.as_str().trim_end_matches('/').to_owned(), is_loopback, token })
     }
@@ -112,12 +110,9 @@ pub fn timing_from_env(env: &EnvironmentVariables) -> Result<HetznerApiTiming, C
     };
     let valid = parsed.filter(|poll| (Duration::from_millis(1)..=Duration::from_secs(60)).contains(poll));
     valid.map(HetznerApiTiming::from_poll_interval).ok_or_else(|| {
-        let message = format!(
-            "HCLOUD_POLL_INTERVAL {} is not a duration between 1ms and 60s; use a value such as \
-                     500ms",
-            text.escape_default()
-        );
-        CliError::new(Reason::ConfigInvalid, message)
+        let message =
+            format!("HCLOUD_POLL_INTERVAL {} is not a duration between 1ms and 60s", text.escape_default());
+        CliError::new(Reason::ConfigInvalid, message).with_next("use a value such as 500ms")
     })
 }
 

@@ -312,7 +312,7 @@ mod tests {
     fn hetzner_api_error_message_names_the_request_cause_invalid_fields_and_remedy() {
         let body = r#"{"error":{"code":"invalid_input","message":"bad\ninput","details":{"fields":[{"name":"image"},{"name":"labels","messages":["too long","invalid"]}]}}}"#;
         assert_eq!(
-            CliError::from(error_from_response(422, body)).message,
+            CliError::from(error_from_response(422, body)).to_string(),
             format!(
                 "Hetzner Cloud: POST https://x/v1/servers was rejected: bad input (invalid_input, \
                  fields image; labels: too long, invalid); {}",

@@ -279,9 +279,7 @@ impl SshShareChannel {
         let answer = async {
             let connection = self.ssh.connect_to_node(node, machine).await;
             // The advice of a failed login would hide that on the share.
-            let connection = connection.map_err(|error| {
-                ShareFailure::no_host(error.message.split("; ").next().unwrap_or_default())
-            })?;
+            let connection = connection.map_err(|error| ShareFailure::no_host(error.message))?;
             let mut session = ShareSession::start(connection.root_command(&RPC_COMMAND_LINE))?;
             let overview = session.request(&request).await?;
             Ok((session, overview))

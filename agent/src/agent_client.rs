@@ -161,7 +161,7 @@ async fn get_once<T: serde::de::DeserializeOwned>(
         BodyReadError::TooLarge { .. } => foreign_response(format!("larger than {} MiB", max_bytes >> 20)),
     })?;
     serde_json::from_slice(&body).map_err(|err| match serde_json::from_slice::<ErrorOutput>(&body) {
-        Ok(refusal) => failure(refusal.error.message.replace(char::is_control, "?")),
+        Ok(refusal) => failure(refusal.error.to_string().replace(char::is_control, "?")),
         Err(_) => foreign_response(err.to_string()),
     })
 }

@@ -6,11 +6,8 @@ pub use forest_core::error::format_chain;
 pub use forest_core::fault::Fault;
 use forest_core::reason::Reason;
 
-/// Remedy for errors caused by missing privileges.
-pub const SUDO_REMEDY: &str = "run with sudo";
-
 /// Returns the fault for one of the agent's own files. It suggests sudo if `cause` is a denied access.
 pub(crate) fn state_dir_fault(message: String, cause: &io::Error) -> Fault {
     let fault = Fault::new(Reason::StateDir, message);
-    if cause.kind() == io::ErrorKind::PermissionDenied { fault.with_remedy(SUDO_REMEDY) } else { fault }
+    if cause.kind() == io::ErrorKind::PermissionDenied { fault.mark_needs_root() } else { fault }
 }

@@ -19,19 +19,27 @@ pub struct Fault {
     /// Message shown to untrusted callers. It contains no path, host, user or log line. With `None`, they see the
     /// reason's generic description.
     pub public_override: Option<String>,
+    /// Whether this process lacks the privileges for the operation, so that a retry cannot help.
+    pub needs_root: bool,
 }
 
 impl Fault {
     /// Creates a fault. Passwords in URLs are masked, because a message may quote a server's log or its configuration.
     pub fn new(reason: Reason, message: impl Into<String>) -> Self {
         let message = mask_url_passwords(&message.into());
-        Self { reason, message, remedy_override: None, public_override: None }
+        Self { reason, message, remedy_override: None, public_override: None, needs_root: false }
     }
 
     /// Sets a remedy specific to this fault.
     pub fn with_remedy(mut self, remedy: impl Into<String>) -> Self {
         self.remedy_override = Some(remedy.into());
         self
+    }
+
+    /// Marks the fault as caused by missing privileges, and advises sudo.
+    pub fn mark_needs_root(mut self) -> Self {
+        self.needs_root = true;
+        self.with_remedy("run with sudo")
     }
 
     /// Sets the text that untrusted callers see instead of the message.

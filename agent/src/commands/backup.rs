@@ -4,7 +4,6 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use forest_core::backup::{BackupId, BackupManifest, PendingBackup, StoragePermissions, WritableRepository};
-use forest_core::error::ReportedError;
 use forest_core::output::NodeBackupOutput;
 use forest_core::reason::Reason;
 use forest_core::rpc::{
@@ -55,7 +54,7 @@ pub(super) fn create(
     if let Some(backup) = backup.as_ref().filter(|backup| !backup.scheduled) {
         record_manual_backup(settings, backup);
     }
-    let error = backup.as_ref().and_then(|backup| Some(to_reported(&backup.incompleteness()?)));
+    let error = backup.as_ref().and_then(|backup| Some(backup.incompleteness()?.to_reported()));
     let output = NodeBackupOutput { backup, error };
     if common.json {
         print_json(&output);
@@ -69,7 +68,7 @@ pub(super) fn create(
         }
     }
     let Some(error) = output.error else { return Ok(ExitCode::SUCCESS) };
-    print_diagnostic(&error.message);
+    print_diagnostic(&error.render());
     Ok(ExitCode::FAILURE)
 }
 
@@ -349,8 +348,4 @@ async fn until_cancelled<T>(
     future: impl Future<Output = Result<T, Fault>>,
 ) -> Result<T, Fault> {
     cancel.run_until_cancelled(future).await.ok_or_else(interrupted_fault)?
-}
-
-fn to_reported(fault: &Fault) -> ReportedError {
-    ReportedError { reason: fault.reason.into(), message: format!("{}; {}", fault.message, fault.remedy()) }
 }

@@ -38,11 +38,7 @@ fn prediction(
         Ok(ReconcileStepSyncStatus::Drifted(fault)) => {
             (DryRunStepOutcome::WouldChange, fault.message, Some(fault.reason))
         }
-        Err(fault) => (
-            DryRunStepOutcome::WouldFail,
-            format!("{}; {}", fault.message, fault.remedy()),
-            Some(fault.reason),
-        ),
+        Err(fault) => (DryRunStepOutcome::WouldFail, fault.to_reported().to_string(), Some(fault.reason)),
     };
     DryRunStepPrediction { name: name.into(), status, detail, reason: reason.map(Into::into) }
 }

@@ -15,11 +15,10 @@ use crate::host::state_file::format;
 pub(super) fn perform(state_dir: &Path) -> Result<CheckStateOutput, AgentCliCommandError> {
     super::require_readable_state(state_dir)?;
     if state_dir.exists() && !state_dir.is_dir() {
-        let message = format!(
-            "{} is not a directory; pass the state directory, or a configuration file with --config FILE",
-            state_dir.display()
-        );
-        return Err(Fault::new(Reason::StateDir, message).into());
+        let message = format!("{} is not a directory", state_dir.display());
+        return Err(Fault::new(Reason::StateDir, message)
+            .with_remedy("pass the state directory, or a configuration file with --config FILE")
+            .into());
     }
     Ok(CheckStateOutput { format_version: format::VERSION, error: () })
 }

@@ -80,14 +80,13 @@ impl NodeDataGuard {
 
     /// Checks that the remaining nodes can take the streams of the node that leaves.
     pub(super) fn require_movable(&self) -> Result<(), AgentCliCommandError> {
-        let result = self.guard.plan().require_movable();
-        result.map_err(|err| AgentCliCommandError::new(Reason::LeaveStreams, err))
+        Ok(self.guard.plan().require_movable()?)
     }
 
     /// Checks that the command may proceed, and shows the plan if it does.
     pub(super) fn approve(&self, accept_data_loss: bool) -> Result<(), AgentCliCommandError> {
         let plan = self.guard.plan();
-        plan.approve(accept_data_loss).map_err(|err| AgentCliCommandError::new(Reason::DataAtRisk, err))?;
+        plan.approve(accept_data_loss)?;
         if !plan.is_empty() {
             print_plan(&plan.render());
         }

@@ -398,11 +398,10 @@ impl ForgetDeadNodeCommand<'_> {
         {
             let stage =
                 if leaving.stage == NodeLeaveStage::Stopped { "is being removed" } else { "is leaving" };
-            let error = format!(
-                "{} {stage}, and only one node can be removed at a time; retry when it has finished",
-                leaving.node
+            let error = format!("{} {stage}, and only one node can be removed at a time", leaving.node);
+            return Err(
+                AgentCliCommandError::new(Reason::Busy, error).with_next("retry when it has finished")
             );
-            return Err(AgentCliCommandError::new(Reason::Busy, error));
         }
         if self.request.compromised || self.is_removed(node, registry, record) {
             return Ok(());

@@ -33,8 +33,9 @@ pub(super) fn perform(
     preflight::check_binary_versions(settings)?;
     if !Path::new(SYSTEMD_RUNTIME_DIR).is_dir() {
         let message = "cannot install the units: systemd is not running (/run/systemd/system does not \
-             exist); run `forest-agent run` under your own process supervisor";
-        return Err(AgentCliCommandError::new(Reason::NoSystemd, message));
+             exist)";
+        return Err(AgentCliCommandError::new(Reason::NoSystemd, message)
+            .with_next("run `forest-agent run` under your own process supervisor"));
     }
     // The agent is installed even without nft. It then starts no server, and reports the cause in /health.
     if settings.firewall.manage

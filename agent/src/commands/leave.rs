@@ -175,12 +175,13 @@ fn to_output(
 
 fn report_refusal(settings: &AgentSettings, common: &CommonArgs, request: &NodeLeaveRequest) -> ExitCode {
     let code = request.reason.clone().unwrap_or_else(|| String::new().into());
-    let remedy = code.known().map_or("", Reason::remedy);
+    let next = code.known().map(|reason| reason.remedy().to_owned());
+    let error = ReportedError { reason: code, message: request.message.clone(), next };
+
+    print_diagnostic(&format!("{} cannot leave: {}", request.node_id, error.render()));
     if common.json {
-        let error = ReportedError { reason: code, message: request.message.clone() };
         print_json(&to_output(settings, request, Some(error)));
     }
-    print_diagnostic(&format!("{} cannot leave: {}; {remedy}", request.node_id, request.message));
     ExitCode::FAILURE
 }
 

@@ -43,6 +43,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap_complete::Shell;
+use forest_core::error::ReportedError;
 use forest_core::health::HealthReport;
 use forest_core::output::{CompletionsOutput, ErrorOutput};
 use forest_core::reason::Reason;
@@ -157,7 +158,7 @@ impl ProcessEnv {
 /// Runs a command and returns its exit code.
 #[must_use]
 pub fn run(cli: &AgentCli, environment: &ProcessEnv) -> ExitCode {
-    report_result(dispatch(cli, environment), cli.common.json)
+    report_result(dispatch(cli, environment), cli)
 }
 
 fn dispatch(cli: &AgentCli, environment: &ProcessEnv) -> CommandResult {
@@ -256,12 +257,18 @@ fn require_readable_state(state_dir: &Path) -> Result<(), AgentCliCommandError> 
 }
 
 /// Prints the error of a failed command, and returns the exit code.
-fn report_result(result: CommandResult, json: bool) -> ExitCode {
+fn report_result(result: CommandResult, cli: &AgentCli) -> ExitCode {
     let code = result.unwrap_or_else(|failure| {
-        if json {
-            print_json(&ErrorOutput::new(failure.reason, failure.message.clone()));
+        let error = failure.to_reported();
+        if cli.common.json {
+            print_json(&ErrorOutput { error: error.clone() });
         }
-        print_diagnostic(&failure.message);
+
+        match cli.command {
+            // These write to a log, whose last line morpheus and systemd show as the cause of the exit.
+            AgentCliSubcommand::Run | AgentCliSubcommand::Mount => print_diagnostic(&error.to_string()),
+            _ => print_diagnostic(&error.render()),
+        }
         ExitCode::from(failure.exit_code)
     });
     output::final_exit_code(code)
@@ -288,15 +295,25 @@ fn print_completions(shell: Shell, json: bool) -> ExitCode {
 #[derive(Debug)]
 struct AgentCliCommandError {
     message: String,
+    next: Option<String>,
     reason: Reason,
     exit_code: u8,
 }
 
 impl AgentCliCommandError {
-    /// Creates an error without adding a remedy. The message of an [`anyhow::Error`] includes its causes.
+    /// Creates an error without a next step. The message of an [`anyhow::Error`] includes its causes.
     fn new(reason: Reason, message: impl Display) -> Self {
         let exit_code = if reason == Reason::Usage { 2 } else { 1 };
-        Self { message: format!("{message:#}"), reason, exit_code }
+        Self { message: format!("{message:#}"), next: None, reason, exit_code }
+    }
+
+    fn with_next(mut self, step: impl Into<String>) -> Self {
+        self.next = Some(step.into());
+        self
+    }
+
+    fn to_reported(&self) -> ReportedError {
+        ReportedError { reason: self.reason.into(), message: self.message.clone(), next: self.next.clone() }
     }
 
     fn with_exit_code(mut self, exit_code: u8) -> Self {
@@ -313,7 +330,7 @@ impl From<ConfigError> for AgentCliCommandError {
 
 impl From<Fault> for AgentCliCommandError {
     fn from(fault: Fault) -> Self {
-        Self::new(fault.reason, format!("{}; {}", fault.message, fault.remedy()))
+        Self::new(fault.reason, &fault.message).with_next(fault.remedy())
     }
 }
 

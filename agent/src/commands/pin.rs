@@ -22,12 +22,12 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, args: &PinArgs) -> CommandResult {
     if !args.key.is_empty() && steps::stored_document(settings).is_some_and(|accepted| accepted.is_open()) {
-        let error = format!(
-            "forest {} is hand-made, so a pinned key would cut this node off; to get a forest with operators, list \
-             the machines under `machines:` in a spec (docs/guides/node.md)",
-            settings.forest
-        );
-        return Err(AgentCliCommandError::new(Reason::NotSupported, error));
+        let error =
+            format!("forest {} is hand-made, so a pinned key would cut this node off", settings.forest);
+        return Err(AgentCliCommandError::new(Reason::NotSupported, error).with_next(
+            "to get a forest with operators, list the machines under `machines:` in a spec \
+             (docs/guides/node.md)",
+        ));
     }
     let pins = OperatorPins {
         keys: args.key.clone(),
@@ -77,12 +77,10 @@ async fn apply(
     let _lock = upgrade::acquire_upgrade_lock(settings, LOCK_TIMEOUT).await?;
     let text = forest_core::yaml::load(config).map_err(|err| AgentCliCommandError::new(err.reason(), err))?;
     let edited = with_pins(&text, config, pins).ok_or_else(|| {
-        let error = format!(
-            "failed to edit {}, because its top level is not in block style; set `operator` there by hand, and \
-             reload the agent",
-            config.display()
-        );
+        let error =
+            format!("failed to edit {}, because its top level is not in block style", config.display());
         AgentCliCommandError::new(Reason::NotSupported, error)
+            .with_next("set `operator` there by hand, and reload the agent")
     })?;
     upgrade::rewrite_config(config, &edited)?;
     match call_daemon::<()>(settings, ControlRequest::Reload).await {

@@ -33,10 +33,8 @@ fn require_registered(settings: &AgentSettings, nodes: &[NodeId]) -> Result<(), 
     let forest = &settings.forest;
     for node in nodes {
         if registry.entry(forest, node).is_none() {
-            let message = format!(
-                "--slow-node: forest {forest} has no node {node}; nothing was changed; check the name"
-            );
-            return Err(AgentCliCommandError::new(Reason::Usage, message));
+            let message = format!("--slow-node: forest {forest} has no node {node}; nothing was changed");
+            return Err(AgentCliCommandError::new(Reason::Usage, message).with_next("check the name"));
         }
     }
     Ok(())

@@ -12,7 +12,7 @@ use super::output::print_output;
 use super::{AgentCliCommandError, CommandResult, EXIT_CONFIG, ProcessEnv, block_on};
 use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
-use crate::fault::{Fault, SUDO_REMEDY};
+use crate::fault::Fault;
 use crate::host::atomic_file::create_trusted_dir;
 use crate::reconciler::steps::{
     self, NodeAddressSelectionStep, NodeRegistrar, RegistryCache, SecretsStore, SignedDocumentStore,
@@ -146,7 +146,7 @@ async fn preview(
 /// Converts a fault to a command error. A permission error gets the configuration exit code, which signals that a retry
 /// will not help.
 pub(super) fn to_command_error(fault: Fault) -> AgentCliCommandError {
-    let is_denied = fault.remedy_override.as_deref() == Some(SUDO_REMEDY);
+    let is_denied = fault.needs_root;
     let error = AgentCliCommandError::from(fault);
     if is_denied { error.with_exit_code(EXIT_CONFIG) } else { error }
 }

@@ -6,7 +6,6 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use forest_core::error::ReportedError;
 use forest_core::reason::Reason;
 use forest_core::rpc::{self, AgentRequest, AnyAgentRequest, RpcMessage};
 use forest_core::signed_document::{SignedDocumentVersion, SignedForestDocument};
@@ -33,8 +32,7 @@ use crate::reconciler::steps;
 pub(super) fn run(config: &Path, environment: &ProcessEnv) -> ExitCode {
     output::send_diagnostics_to_rpc_caller();
     let Err(failure) = serve(config, environment) else { return ExitCode::SUCCESS };
-    let error = ReportedError { reason: failure.reason.into(), message: failure.message };
-    RpcCaller::notify(&RpcMessage::Error(error));
+    RpcCaller::notify(&RpcMessage::Error(failure.to_reported()));
     ExitCode::from(failure.exit_code)
 }
 

@@ -20,7 +20,7 @@ use super::output::{print, print_diagnostic, print_json};
 use super::{AgentCliCommandError, CommandResult, ProcessEnv, block_on};
 use crate::cli::CommonArgs;
 use crate::config::{AgentSettings, ConfigError};
-use crate::fault::{Fault, SUDO_REMEDY, format_chain};
+use crate::fault::{Fault, format_chain};
 use crate::firewall::tools::SystemFirewallTools;
 use crate::host::engine_dir::{EngineOwnedDir, remove_path};
 use crate::host::share::ShareMountStep;
@@ -92,7 +92,7 @@ pub(super) fn perform(
     for dir in [&settings.state_dir, &settings.runtime_dir, &settings.engine.data_dir] {
         if EngineOwnedDir::open(dir).is_err_and(|err| err.kind() == ErrorKind::PermissionDenied) {
             let message = format!("failed to read {}: permission denied; nothing was removed", dir.display());
-            return Err(Fault::new(Reason::StateDir, message).with_remedy(SUDO_REMEDY).into());
+            return Err(Fault::new(Reason::StateDir, message).mark_needs_root().into());
         }
     }
     let mut report = UninstallReport { config: config.to_owned(), ..UninstallReport::default() };
@@ -184,10 +184,8 @@ async fn stop_orphaned_children(
     }
     let lock = SingleInstanceLock::acquire(&lock).map_err(|err| {
         let message = "an agent is running outside systemd";
-        AgentCliCommandError::new(
-            Reason::AlreadyRunning,
-            format!("{message}: {}; stop that agent and run this command again", format_chain(&err)),
-        )
+        AgentCliCommandError::new(Reason::AlreadyRunning, format!("{message}: {}", format_chain(&err)))
+            .with_next("stop that agent and run this command again")
     })?;
     let env = environment.child_env.clone();
     let factory = SupervisorFactory::open(&settings.state_dir, &settings.runtime_dir, env)?;
@@ -218,7 +216,7 @@ impl UninstallReport {
         match result {
             Ok(true) => self.removed.push(item.to_owned()),
             Ok(false) => {}
-            Err(fault) => self.failed.push(format!("{item}: {}; {}", fault.message, fault.remedy())),
+            Err(fault) => self.failed.push(format!("{item}: {}", fault.to_reported())),
         }
     }
 

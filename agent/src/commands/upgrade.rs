@@ -54,8 +54,9 @@ pub(super) fn run(
     let request =
         Upgrade { agent: args.agent(), engine: args.engine(), restart, dry_run: args.safety.dry_run };
     if request.agent.is_none() && request.engine.is_none() {
-        let error = "nothing to upgrade; pass --agent URL --agent-sha256 HEX, --engine URL --engine-sha256 HEX, or both";
-        return Err(AgentCliCommandError::new(Reason::Usage, error));
+        let error = "nothing to upgrade";
+        return Err(AgentCliCommandError::new(Reason::Usage, error)
+            .with_next("pass --agent URL --agent-sha256 HEX, --engine URL --engine-sha256 HEX, or both"));
     }
     let report = perform(settings, &common.config, environment, &request)?;
     if request.dry_run {
@@ -109,10 +110,13 @@ pub(super) async fn acquire_upgrade_lock(
         match SingleInstanceLock::acquire(&StateFileKind::UpgradeLock.path(settings)) {
             Ok(lock) => return Ok(lock),
             Err(err @ SingleInstanceLockError::Held { .. }) => {
-                let error = format!(
-                    "another forest-agent upgrade, remount or forget is in progress: {err}; run this command again when it has ended"
-                );
-                poller.pause_or(AgentCliCommandError::new(Reason::Busy, error)).await?;
+                let error = format!("another forest-agent upgrade, remount or forget is in progress: {err}");
+                poller
+                    .pause_or(
+                        AgentCliCommandError::new(Reason::Busy, error)
+                            .with_next("run this command again when it has ended"),
+                    )
+                    .await?;
             }
             Err(err @ SingleInstanceLockError::Io { .. }) => {
                 return Err(Fault::new(Reason::StateDir, format_chain(&err)).into());
@@ -350,9 +354,8 @@ impl NodeBinariesUpgradeCommand<'_> {
                 }
             }
         });
-        Err(agent_update_error(&format!(
-            "the upgraded agent did not start ({fault}){rollback_note}; see the agent's log for details"
-        )))
+        Err(agent_update_error(&format!("the upgraded agent did not start ({fault}){rollback_note}"))
+            .with_next("see the agent's log for details"))
     }
 }
 

@@ -15,7 +15,7 @@ use rustix::fs::{Mode, OFlags};
 use tokio::net::{UnixListener, UnixSocket, UnixStream};
 
 use crate::config::AgentSettings;
-use crate::fault::{Fault, SUDO_REMEDY};
+use crate::fault::Fault;
 use crate::host::state_file::StateFileKind;
 
 /// Maximum number of connections that wait to be accepted.
@@ -67,5 +67,5 @@ pub(super) fn is_authorized(peer: u32, owner: u32) -> bool {
 /// Returns the fault for a user who may not control the daemon.
 pub(super) fn access_denied_fault(settings: &AgentSettings) -> Fault {
     let message = format!("only the agent's user and root may use {}", path(settings).display());
-    Fault::new(Reason::StateDir, message).with_remedy(SUDO_REMEDY)
+    Fault::new(Reason::StateDir, message).mark_needs_root()
 }

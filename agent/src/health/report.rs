@@ -173,6 +173,7 @@ fn strip_private_fields(mut report: HealthReport) -> HealthReport {
     }
     if let Some(error) = report.backup.as_mut().and_then(|backup| backup.last_error.as_mut()) {
         error.message.clear();
+        error.next = None;
     }
     report.checks[HealthCheckName::EngineProcess].observed_value = Value::Null;
     let stream_health = report.jetstream.iter_mut().filter_map(|usage| usage.stream_health.as_mut());

@@ -15,6 +15,7 @@ use axum::routing::get;
 use axum::{Extension, Json, Router};
 use backon::{BackoffBuilder, ExponentialBuilder};
 use forest_core::diagnosis::{ForestState, diagnose};
+use forest_core::fault::Fault;
 use forest_core::health::{CONTENT_TYPE, HealthStatus};
 use forest_core::id::NodeId;
 use forest_core::output::{
@@ -143,12 +144,11 @@ async fn get_metrics(State(state): State<HealthHandlerState>, caller: HttpCaller
 /// `GET /targets`: the health ports of all nodes, in the format of Prometheus's HTTP service discovery.
 async fn get_targets(State(state): State<HealthHandlerState>, caller: HttpCaller) -> Response {
     if caller.scraper_trust(&state.streams.settings) == HttpCallerTrustLevel::Untrusted {
-        let message = format!(
-            "{} may not list the nodes; add it to monitoring_from in the forest's spec",
-            caller.source.to_canonical()
+        let message = format!("{} may not list the nodes", caller.source.to_canonical());
+        return forbidden(
+            &Fault::new(Reason::StreamsHidden, message)
+                .with_remedy("add it to monitoring_from in the forest's spec"),
         );
-        return (StatusCode::FORBIDDEN, Json(ErrorOutput::new(Reason::StreamsHidden, message)))
-            .into_response();
     }
     let settings = &state.streams.settings;
     let observed = state.streams.observed.borrow();
@@ -269,10 +269,14 @@ fn deferred_json(body: impl Future<Output = serde_json::Result<Vec<u8>>> + Send 
 }
 
 fn streams_hidden() -> Response {
-    let reason = Reason::StreamsHidden;
-    let message =
-        format!("only this host, its peers and operators may list the streams; {}", reason.remedy());
-    (StatusCode::FORBIDDEN, Json(ErrorOutput::new(reason, message))).into_response()
+    forbidden(&Fault::new(
+        Reason::StreamsHidden,
+        "only this host, its peers and operators may list the streams",
+    ))
+}
+
+fn forbidden(fault: &Fault) -> Response {
+    (StatusCode::FORBIDDEN, Json(ErrorOutput { error: fault.to_reported() })).into_response()
 }
 
 /// `GET /forest`: the health of every node, and the names of the unreachable ones. Concurrent callers share one query.

@@ -8,7 +8,7 @@ use forest_core::registry::{Clock as _, SingleInstanceLock, SingleInstanceLockEr
 use jiff::Timestamp;
 
 use crate::config::AgentSettings;
-use crate::fault::{Fault, SUDO_REMEDY, format_chain};
+use crate::fault::{Fault, format_chain};
 use crate::host::atomic_file::{SecretFileError, create_trusted_dir, read_secret_file, write_atomic};
 use crate::host::state_file::StateFileKind;
 
@@ -36,7 +36,7 @@ pub fn read(settings: &AgentSettings, known: Option<&NodeKey>) -> Result<Option<
             let fault = Fault::new(Reason::StateDir, format!("the node's key {} {err}", path.display()));
             Err(match err {
                 SecretFileError::Unreadable(err) if err.kind() == std::io::ErrorKind::PermissionDenied => {
-                    fault.with_remedy(SUDO_REMEDY)
+                    fault.mark_needs_root()
                 }
                 _ => fault,
             })

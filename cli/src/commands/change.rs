@@ -303,9 +303,9 @@ impl<'a> Change<'a> {
         let Some(streams) = &plan.summary.streams else { return Ok(()) };
         let evacuates = |operation: &Operation| matches!(operation, Operation::RemoveNodes(removal) if !(removal.force && accept_data_loss));
         if plan.operations.iter().any(evacuates) {
-            streams.require_movable().map_err(|err| CliError::new(Reason::LeaveStreams, err.to_string()))?;
+            streams.require_movable()?;
         }
-        streams.approve(accept_data_loss).map_err(|err| CliError::new(Reason::DataAtRisk, err.to_string()))
+        streams.approve(accept_data_loss).map_err(CliError::from)
     }
 }
 

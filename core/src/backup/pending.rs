@@ -79,11 +79,11 @@ impl WritableRepository {
         self.read_json::<ProcessIdentity>(&marker)?;
         if !self.list("")?.contains(&marker) {
             let message = format!(
-                "{} was written, but is not listed, so no backup could be found there; if the endpoint contains the \
-                 bucket's name, remove that name from it",
+                "{} was written, but is not listed, so no backup could be found there",
                 self.display_path(&marker)
             );
-            return Err(Fault::new(Reason::BackupStorage, message));
+            return Err(Fault::new(Reason::BackupStorage, message)
+                .with_remedy("if the endpoint contains the bucket's name, remove that name from it"));
         }
         Ok(StoragePermissions { can_delete: is_permitted(self.remove_file(&marker))? })
     }

@@ -9,6 +9,7 @@ use crate::binary::EngineKind;
 use crate::clock_skew::ClockSkew;
 use crate::health::{BackupHealthReport, HealthCheckName, HealthReport, ScheduledVerificationReport};
 use crate::reason::Reason;
+use crate::sanitize;
 use crate::time::{format_duration, round_to_seconds};
 use crate::version::NatsVersion;
 
@@ -61,15 +62,16 @@ fn find_failing_backups(state: &ForestState<'_>, backup: &BackupHealthReport) ->
     let (reason, message, remedy) = match &backup.last_error {
         Some(error) => {
             let reason = error.reason.known().unwrap_or(Reason::BackupStorage);
-            let cause = error.message.strip_suffix(reason.remedy()).unwrap_or(&error.message);
-            let cause = Some(cause.trim_end_matches([' ', ';'])).filter(|cause| !cause.is_empty());
+            // A node withholds the message from callers that it does not trust.
+            let cause = if error.message.is_empty() { reason.code() } else { &error.message };
             let remedy = match reason {
                 Reason::BackupTargetFull | Reason::BackupDenied | Reason::BackupStorage => {
-                    create.after(&state.usual_remedy(reason).next)
+                    let advice = sanitize::line(error.next.as_deref().unwrap_or(reason.remedy()));
+                    create.after(&state.instruct(&advice).next)
                 }
                 _ => create,
             };
-            (reason, format!("scheduled backups fail: {}", cause.unwrap_or(reason.code())), remedy)
+            (reason, format!("scheduled backups fail: {cause}"), remedy)
         }
         None if backup.overdue => {
             let message =

@@ -45,7 +45,7 @@ pub use history::{StreamHistory, StreamHistoryEvidence, StreamRollback};
 pub use name_list::{format_name_list, format_short_name_list, max_list_len, show_full_lists};
 pub use placement_tags::tags_match;
 pub use plan::balance::{BalanceOptions, BalancePlan, LeaderTransfer, ReplicaMove};
-pub use plan::{DataAtRiskError, DataEffectKind, DataSafetyPlan, PlannedDataEffect, ServerOperation};
+pub use plan::{DataEffectKind, DataSafetyPlan, PlannedDataEffect, ServerOperation};
 pub(crate) use problems::counts;
 pub use problems::{
     RemedyFacts, StreamHealthInputs, StreamHealthReport, StreamProblem, StreamProblemTracker,

@@ -16,6 +16,8 @@ use serde::{Deserialize, Serialize};
 
 use super::name_list::{join_causes, join_first};
 use super::{InventoryCompleteness, StreamInventory};
+use crate::fault::Fault;
+use crate::reason::Reason;
 
 /// An operation that stops, removes or empties servers. Nodes are named by id.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -145,11 +147,6 @@ pub struct DataSafetyPlan {
     pub requires_accept_data_loss: bool,
 }
 
-/// The refusal of an operation that endangers data. The message names the data and the way to proceed.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct DataAtRiskError(String);
-
 impl DataSafetyPlan {
     /// Predicts the effects of `operation` on the streams and consumers in `inventory`.
     #[must_use]
@@ -216,46 +213,47 @@ impl DataSafetyPlan {
     ///
     /// # Errors
     /// Fails if a diverged replica prevents the operation, or if the plan has losses and `accept_data_loss` is not set.
-    pub fn approve(&self, accept_data_loss: bool) -> Result<(), DataAtRiskError> {
+    pub fn approve(&self, accept_data_loss: bool) -> Result<(), Fault> {
         let list = |is_selected: fn(DataEffectKind) -> bool| {
             let selected = self.effects.iter().filter(move |effect| is_selected(effect.kind));
             selected.map(PlannedDataEffect::describe)
         };
         let blockers: Vec<_> = list(|kind| kind == DataEffectKind::Blocked).collect();
         if !blockers.is_empty() {
-            return Err(DataAtRiskError(format!(
-                "the operation would spread the damage of a diverged replica ({}); nothing was changed; run \
-                 `morpheus stream verify FOREST --repair` first",
+            let message = format!(
+                "the operation would spread the damage of a diverged replica ({}); nothing was changed",
                 join_causes(&blockers)
-            )));
+            );
+            return Err(Fault::new(Reason::DataAtRisk, message)
+                .with_remedy("run `morpheus stream verify FOREST --repair` first"));
         }
         if accept_data_loss || !self.requires_accept_data_loss {
             return Ok(());
         }
         let risks: Vec<_> =
             self.describe_unreadable().into_iter().chain(list(DataEffectKind::is_loss)).collect();
-        Err(DataAtRiskError(format!(
-            "the operation could lose data ({}); nothing was changed; remove the cause, or run the command \
-             again with --accept-data-loss",
-            join_causes(&risks)
-        )))
+        let message = format!("the operation could lose data ({}); nothing was changed", join_causes(&risks));
+        Err(Fault::new(Reason::DataAtRisk, message)
+            .with_remedy("remove the cause, or run the command again with --accept-data-loss"))
     }
 
     /// Checks that the nodes can be evacuated. A removal that is forced and accepts data loss skips this.
     ///
     /// # Errors
     /// Fails if no remaining node matches the placement of a stream or has room for it.
-    pub fn require_movable(&self) -> Result<(), DataAtRiskError> {
+    pub fn require_movable(&self) -> Result<(), Fault> {
         let unmovable = self.effects.iter().filter(|effect| effect.kind == DataEffectKind::Unmovable);
         let unmovable: Vec<_> = unmovable.map(PlannedDataEffect::describe).collect();
         if unmovable.is_empty() {
             return Ok(());
         }
-        Err(DataAtRiskError(format!(
-            "these streams cannot be moved to a remaining node ({}); nothing was changed; change their placement \
-             or max_bytes, make room or add a node, and run the command again",
+        let message = format!(
+            "these streams cannot be moved to a remaining node ({}); nothing was changed",
             join_causes(&unmovable)
-        )))
+        );
+        Err(Fault::new(Reason::LeaveStreams, message).with_remedy(
+            "change their placement or max_bytes, make room or add a node, and run the command again",
+        ))
     }
 
     /// Returns whether the plan has an effect of this `kind` on the stream, or on its consumer `consumer`.

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::{Child, Stdio};
 
 use forest_core::binary::Sha256;
+use forest_tests::error::next_step;
 use forest_tests::executables::{copy_executable, write_script};
 use forest_tests::nats;
 use forest_tests::node::{Node, agent_binary, node_builder};
@@ -90,9 +91,10 @@ fn request_of_another_version_is_refused_with_the_upgrade_command_and_without_it
         let error = &call(&node, &json!({name: "s3cret"}))["error"];
         let message = error["message"].as_str().unwrap();
         assert_eq!(error["reason"], "agent_incompatible");
+        assert!(message.contains(name) && !error.to_string().contains("s3cret"), "{error}");
         assert!(
-            message.contains(name) && message.contains("morpheus upgrade") && !message.contains("s3cret"),
-            "{message}"
+            next_step(error).contains("morpheus upgrade") && !message.contains("morpheus upgrade"),
+            "{error}"
         );
     }
     assert_succeeds(&node, &json!({"check_state/1": {"added_later": 1}}));

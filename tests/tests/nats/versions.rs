@@ -4,6 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use forest_tests::client::BlockingJetStreamTestClient;
+use forest_tests::error::error_text;
 use forest_tests::node::{Node, node_builder};
 use forest_tests::wait::wait_until;
 use forest_tests::{executables, nats, process};
@@ -136,5 +137,5 @@ fn agent_install_refuses_an_outdated_nats_server_binary() {
 
     assert_eq!(code, Some(1), "{result:#}");
     assert_eq!(result["error"]["reason"], "engine_unsupported", "{result:#}");
-    assert_explains_unsupported(&result["error"]["message"]);
+    assert_explains_unsupported(&error_text(&result["error"]).into());
 }

@@ -46,7 +46,7 @@ fn transfers_are_repeated_and_refusals_name_their_cause(implementation: S3Implem
     doubled.endpoint = Some(format!("{}/{}", server.endpoint(), doubled.url.bucket));
     let unlisted = WritableRepository::in_directory(Arc::new(open(&doubled)), &"grove".parse().unwrap());
     let error = unlisted.probe().unwrap_err();
-    assert!(error.message.contains("the endpoint contains the bucket's name"), "{error:?}");
+    assert!(error.remedy().contains("the endpoint contains the bucket's name"), "{error:?}");
     for (url, key, reason, cause) in [
         (BACKUP_URL, [ROOT_KEY[0], "wrong"], Reason::BackupDenied, "the secret access key is wrong"),
         (BACKUP_URL, ["unknown", ROOT_KEY[1]], Reason::BackupDenied, "does not know the access key"),

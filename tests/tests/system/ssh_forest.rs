@@ -27,7 +27,7 @@ fn cluster_on_existing_machines_is_created_grown_shrunk_and_torn_down_over_ssh()
         |doctor| doctor.stdout.contains("morpheus node replace grove grove-node-3 --machine USER@HOST"),
     );
     let repair = run_plant(&machines, "node repair grove --yes --timeout 5s").assert_exit_code(4);
-    assert!(repair.stderr.ends_with("next: morpheus doctor grove\n"), "{repair:?}");
+    assert!(repair.stderr.ends_with("next: run `morpheus doctor grove`\n"), "{repair:?}");
     let replaced = run_plant(&machines, "node replace grove grove-node-3 --machine root@m4 --json --yes")
         .assert_exit_code(0)
         .json();

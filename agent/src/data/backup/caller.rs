@@ -159,7 +159,8 @@ fn receive_files(requests: &Receiver<ChunkSender>) {
             }
             RpcMessage::EndOfFile => Ok(Vec::new()),
             RpcMessage::Error(error) => {
-                Err(Fault::new(error.reason.known().unwrap_or(Reason::BackupStorage), error.message).into())
+                let fault = Fault::new(error.reason.known().unwrap_or(Reason::BackupStorage), error.message);
+                Err(Fault { remedy_override: error.next, ..fault }.into())
             }
             _ => return,
         };

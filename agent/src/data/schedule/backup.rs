@@ -159,11 +159,11 @@ impl ScheduledJob for BackupJob<'_> {
         if let Some(taken) = self.taken.take().filter(|taken| self.latest.good < Some(taken.started_at)) {
             tracing::warn!(id = %taken.id, "a scheduled backup cannot be listed");
             let message = "the backup was written, but its target does not list it".to_owned();
-            self.last_error = Some(ReportedError { reason: Reason::BackupStorage.into(), message });
+            self.last_error = Some(ReportedError::new(Reason::BackupStorage, message));
         } else if self.latest.good.is_none() && self.latest.attempted.is_some() && self.last_error.is_none() {
             // The node that knew the cause may have restarted since.
             let message = "every backup so far lacks streams".to_owned();
-            self.last_error = Some(ReportedError { reason: Reason::BackupIncomplete.into(), message });
+            self.last_error = Some(ReportedError::new(Reason::BackupIncomplete, message));
         }
         if let Some(time) = self.history.value.record(self.latest, schedule.settings.acknowledgement) {
             self.scheduler.record_event(format!("the backup of {time:.0} has disappeared"));
@@ -202,7 +202,7 @@ impl ScheduledJob for BackupJob<'_> {
                 let message = format!("the backup process failed: {err}");
                 NodeBackupOutput {
                     backup: None,
-                    error: Some(ReportedError { reason: Reason::BackupInterrupted.into(), message }),
+                    error: Some(ReportedError::new(Reason::BackupInterrupted, message)),
                 }
             }
         };
@@ -220,13 +220,13 @@ impl ScheduledJob for BackupJob<'_> {
         else {
             return false;
         };
-        tracing::warn!(reason = error.reason.as_str(), err = error.message, "a scheduled backup failed");
+        tracing::warn!(reason = error.reason.as_str(), err = %error, "a scheduled backup failed");
         scheduler.record_event(format!("a scheduled backup failed with {}", error.reason.as_str()));
         let message = match error.message.char_indices().nth(MAX_REPORTED_ERROR_CHARS) {
             Some((end, _)) => format!("{}... (the agent's log has the rest)", &error.message[..end]),
             None => error.message,
         };
-        self.last_error = Some(ReportedError { reason: error.reason, message });
+        self.last_error = Some(ReportedError { reason: error.reason, message, next: error.next });
         self.publish();
         true
     }

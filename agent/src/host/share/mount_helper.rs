@@ -53,7 +53,13 @@ pub async fn request_mount(socket: &Path) -> Result<String, Fault> {
         Ok(MountHelperResponse::Mounted(description)) => Ok(description),
         Ok(MountHelperResponse::Failed { reason, message, advice, public }) => {
             let reason = reason.known().unwrap_or(Reason::ShareMountFailed);
-            Err(Fault { reason, message, remedy_override: advice, public_override: public })
+            Err(Fault {
+                reason,
+                message,
+                remedy_override: advice,
+                public_override: public,
+                needs_root: false,
+            })
         }
         Err(err) => Err(helper_fault(format!("invalid response: {err}"))),
     }
@@ -66,7 +72,7 @@ pub async fn request_mount(socket: &Path) -> Result<String, Fault> {
 pub fn send_response(connection: &mut impl Write, result: Result<String, Fault>) -> std::io::Result<()> {
     let response = match result {
         Ok(description) => MountHelperResponse::Mounted(description),
-        Err(Fault { reason, message, remedy_override, public_override }) => MountHelperResponse::Failed {
+        Err(Fault { reason, message, remedy_override, public_override, .. }) => MountHelperResponse::Failed {
             reason: reason.into(),
             message,
             advice: remedy_override,

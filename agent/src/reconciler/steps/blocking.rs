@@ -9,7 +9,7 @@ use rustix::fs::Access;
 use tokio::sync::{Mutex, oneshot};
 use tokio::task::spawn_blocking;
 
-use crate::fault::{Fault, SUDO_REMEDY, format_chain};
+use crate::fault::{Fault, format_chain};
 use crate::host::share::io_worker::IoWorkerError;
 
 tokio::task_local! {
@@ -69,7 +69,7 @@ pub fn ensure_dir_creatable(dir: &Path, reason: Reason) -> Result<(), Fault> {
     }
     rustix::fs::access(existing, Access::WRITE_OK | Access::EXEC_OK).map_err(|err| {
         let fault = Fault::new(reason, format!("{path} is not writable: {err}"));
-        if err == rustix::io::Errno::ACCESS { fault.with_remedy(SUDO_REMEDY) } else { fault }
+        if err == rustix::io::Errno::ACCESS { fault.mark_needs_root() } else { fault }
     })
 }
 

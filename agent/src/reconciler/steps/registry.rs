@@ -26,7 +26,7 @@ use super::BuiltInShare;
 use super::blocking::hung_fault;
 use super::registry::cache::{RegistryCache, read_cached_record};
 use crate::config::AgentSettings;
-use crate::fault::{Fault, SUDO_REMEDY, format_chain};
+use crate::fault::{Fault, format_chain};
 use crate::host::share::OpenedShare;
 use crate::host::share::io_worker::IoWorker;
 use crate::membership::leave::removal_delay::NodeRemovalDelay;
@@ -587,7 +587,7 @@ pub fn read_fault(settings: &AgentSettings, err: &DocumentReadError) -> Fault {
     }
     let fault = Fault::new(err.reason(), message);
     let denied = matches!(err, DocumentReadError::Unreadable(err) if err.kind == registry::RegistryBackendErrorKind::Denied);
-    if denied { fault.with_remedy(SUDO_REMEDY) } else { fault }
+    if denied { fault.mark_needs_root() } else { fault }
 }
 
 fn check_from_change(

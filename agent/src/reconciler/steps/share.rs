@@ -11,7 +11,7 @@ use rustix::io::Errno;
 
 use super::blocking::{ensure_dir_creatable, hung_fault, run_blocking};
 use super::registry::READ_TIMEOUT;
-use crate::fault::{Fault, SUDO_REMEDY, format_chain};
+use crate::fault::{Fault, format_chain};
 use crate::host::share::dir::ShareDirError;
 use crate::host::share::io_worker::IoWorker;
 use crate::host::share::{OpenedShare, ShareDir, ShareMountStep, mount_helper};
@@ -222,7 +222,7 @@ fn unavailable(result: Result<ReconcileStepSyncStatus, Fault>) -> ReconcileStepC
 fn unreadable_fault(err: &ShareDirError) -> Fault {
     let fault = Fault::new(Reason::RegistryUnreadable, format_chain(err));
     match err {
-        ShareDirError::Io { source: Errno::ACCESS | Errno::PERM, .. } => fault.with_remedy(SUDO_REMEDY),
+        ShareDirError::Io { source: Errno::ACCESS | Errno::PERM, .. } => fault.mark_needs_root(),
         _ => fault,
     }
 }

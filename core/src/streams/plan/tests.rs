@@ -208,7 +208,7 @@ fn diverged_replica_blocks_an_operation_that_would_copy_it_or_keep_only_it() {
     assert_eq!(kinds("+++", stream("S", "+!+"), &remove(&[3])), [Blocked, ScaledDown]);
     assert_eq!(kinds("+++", stream("S", "++!"), &replace("n3")), [Moved]);
     let plan = DataSafetyPlan::new(&forest("+++", vec![stream("S", "!++")]), &replace("n3"));
-    assert!(plan.approve(true).unwrap_err().to_string().contains("verify FOREST --repair"));
+    assert!(plan.approve(true).unwrap_err().remedy().contains("verify FOREST --repair"));
 }
 
 #[test]

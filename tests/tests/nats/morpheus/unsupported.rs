@@ -1,5 +1,6 @@
 //! morpheus refuses a nats-server that is older than the supported range.
 
+use forest_tests::error::error_text;
 use forest_tests::nats;
 use serde_json::json;
 
@@ -17,7 +18,7 @@ fn cluster_creation_refuses_an_outdated_nats_server_binary_before_creating_anyth
 
     assert_eq!(code, Some(1), "{result:#}");
     assert_eq!(result["error"]["reason"], "engine_unsupported", "{result:#}");
-    assert_explains_unsupported(&result["error"]["message"]);
+    assert_explains_unsupported(&error_text(&result["error"]).into());
     assert_eq!(cli.run_ok(&["list"])["forests"], json!([]));
     assert_eq!(cli.processes(), []);
 }

@@ -6,6 +6,7 @@ use std::time::Instant;
 use forest_tests::cloud::cli_host::{run_command, wait_for_output};
 use forest_tests::cloud::{CloudServerSimulationMode, OperatorMachineFixture, SimulatedCloud};
 use forest_tests::command::RunningCommand;
+use forest_tests::error::next_step;
 use forest_tests::fake_hetzner::{ApiFaultInjectionRule, InjectedApiFault};
 use forest_tests::process::signal;
 use forest_tests::wait::{WAIT_TIMEOUT, sleep_poll_interval, wait_until};
@@ -121,9 +122,9 @@ fn ctrl_c_during_cluster_creation_keeps_cloud_servers_and_prints_how_to_resume_o
     let interrupted = interrupted.json();
     assert_matches_schema("error", &interrupted);
     assert_eq!(interrupted["error"]["reason"], "interrupted");
-    let message = interrupted["error"]["message"].as_str().unwrap();
+    let next = next_step(&interrupted["error"]);
     for hint in ["morpheus node repair grove", "morpheus teardown grove"] {
-        assert!(message.contains(hint), "{message}");
+        assert!(next.contains(hint), "{next}");
     }
     assert_eq!(cloud.api.project().resources("servers").len(), 2);
     run_command(&mut teardown(&cli)).assert_exit_code(0);

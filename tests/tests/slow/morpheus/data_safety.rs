@@ -9,6 +9,7 @@ use forest_tests::client::{
     BackgroundPublisher, BlockingJetStreamTestClient, create_stream_with_retry, get_stream_with_retry,
     publish_with_retry,
 };
+use forest_tests::error::error_text;
 use forest_tests::wait::{wait_for_value, wait_until};
 use forest_tests::{nats, process};
 use futures::StreamExt as _;
@@ -66,7 +67,7 @@ pub(super) fn planned_effects(cli: &LocalForestCliFixture, args: &[&str]) -> Vec
 pub(super) fn assert_fails(cli: &LocalForestCliFixture, args: &[&str], reason: &str, expected: &str) {
     let (code, result) = cli.run(args);
     assert_eq!(json!([code, result["error"]["reason"]]), json!([1, reason]), "{result:#}");
-    assert!(result["error"]["message"].as_str().unwrap().contains(expected), "{result:#}");
+    assert!(error_text(&result["error"]).contains(expected), "{result:#}");
 }
 
 fn last_seq(client: &BlockingJetStreamTestClient, stream: &str) -> u64 {

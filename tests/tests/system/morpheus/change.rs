@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use forest_tests::client::{BackgroundPublisher, BlockingJetStreamTestClient};
+use forest_tests::error::error_text;
 use forest_tests::{http, nats, signed};
 
 use crate::common::cli_host::{LocalForestCliFixture, numbered_node_ids};
@@ -144,7 +145,7 @@ fn engine_upgrade_loses_nothing_and_downgrade_is_refused_without_changes() {
     let (code, result) =
         cli.run(&["upgrade", "grove", "--engine-binary", unsupported.to_str().unwrap(), "--downgrade"]);
     assert_eq!((code, &result["error"]["reason"]), (Some(1), &"engine_unsupported".into()), "{result:#}");
-    assert_explains_unsupported(&result["error"]["message"]);
+    assert_explains_unsupported(&error_text(&result["error"]).into());
     assert_eq!(cli.processes(), before, "a refused upgrade restarted processes");
     assert_eq!(orders_message_count(&client), MESSAGE_COUNT);
     cli.run_ok(&["teardown", "grove"]);

@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use async_nats::jetstream::stream;
 use forest_tests::client::{BlockingJetStreamTestClient, create_stream_with_retry};
+use forest_tests::error::next_step;
 use forest_tests::nats;
 use forest_tests::stream_contents::stored_numbers;
 
@@ -68,7 +69,7 @@ fn two_node_cluster_recovers_lost_quorum_after_the_first_node_and_its_quorum_wit
     assert_eq!(refused.status.code(), Some(1));
     let refusal: serde_json::Value = serde_json::from_slice(&refused.stdout).unwrap();
     assert_eq!(refusal["error"]["reason"], "quorum_lost", "{refusal:#}");
-    assert!(refusal["error"]["message"].as_str().unwrap().contains("--rescue"), "{refusal:#}");
+    assert!(next_step(&refusal["error"]).contains("--rescue"), "{refusal:#}");
     let unaccepted = forest.nodes[survivor_index].run(&["forget", founder, "--rescue", "--json"]);
     assert_eq!(unaccepted.status.code(), Some(1));
     let refusal: serde_json::Value = serde_json::from_slice(&unaccepted.stdout).unwrap();

@@ -27,7 +27,6 @@ use crate::id::{ForestId, NodeId};
 use crate::reason::{Reason, ReceivedReasonCode};
 use crate::server_config::ServerConfigProgress;
 use crate::signed_document::{DocumentSummary, SignedDocumentVersion};
-use crate::suggested_command::fill_placeholder;
 use crate::time::Rfc3339Schema;
 
 pub use backup::BackupHealthReport;
@@ -499,6 +498,10 @@ pub struct ReportedHealthCheckResult {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Rfc3339Schema")]
     pub since: Option<Timestamp>,
+    /// The problem, without advice. Only set if `output` ends with advice.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    pub cause: Option<String>,
     /// The advice at the end of `output`. Only set if it is not the usual one for the reason code.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "String")]
@@ -543,12 +546,10 @@ impl ReportedHealthCheckResult {
         self.reason.as_ref()?.known()
     }
 
-    /// Returns the output of a node of `forest` without the advice at its end.
+    /// Returns the result of the check without advice.
     #[must_use]
-    pub fn cause(&self, forest: &str) -> &str {
-        let advice = self.remedy.as_deref().or(self.known_reason().map(Reason::remedy)).unwrap_or_default();
-        let suffix = format!("; {}", fill_placeholder(advice, "FOREST", forest));
-        self.output.strip_suffix(&suffix).unwrap_or(&self.output)
+    pub fn cause(&self) -> &str {
+        self.cause.as_deref().unwrap_or(&self.output)
     }
 
     /// Returns whether the health check reports `reason`.
@@ -623,6 +624,7 @@ mod tests {
             output: String::new(),
             reason: None,
             since: None,
+            cause: None,
             remedy: None,
             peers: None,
             not_current: Vec::new(),

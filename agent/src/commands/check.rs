@@ -348,6 +348,7 @@ mod tests {
     fn dry_run_predicts_failure_for_a_setup_step_that_the_running_agent_reports_as_failing() {
         let check = |reason: Option<Reason>| ReportedHealthCheckResult {
             since: None,
+            cause: None,
             remedy: None,
             status: if reason.is_some() { HealthStatus::Warn } else { HealthStatus::Pass },
             time: String::new(),

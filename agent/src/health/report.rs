@@ -148,6 +148,7 @@ pub fn redact_peer_report(report: HealthReport, trust: HttpCallerTrustLevel) -> 
     for check in report.checks.iter_mut() {
         let reason = check.reason.as_ref().and_then(ReceivedReasonCode::known);
         check.output = reason.map_or("", Reason::meaning).trim().to_owned();
+        check.cause = None;
     }
     report
 }
@@ -217,6 +218,10 @@ fn build_checks(
             HttpCallerTrustLevel::Untrusted => &result.public_output,
             HttpCallerTrustLevel::Trusted => &result.output,
         };
+        let cause = result.fault.as_ref().map(|fault| match trust {
+            HttpCallerTrustLevel::Untrusted => fault.public_message().to_owned(),
+            HttpCallerTrustLevel::Trusted => fault.message.clone(),
+        });
         let mut check = ReportedHealthCheckResult {
             status: result.status,
             time: rfc3339(time),
@@ -225,7 +230,8 @@ fn build_checks(
             output: output.clone(),
             reason: result.reason.map(Into::into),
             since: result.since,
-            remedy: result.remedy_override.clone(),
+            cause,
+            remedy: result.fault.as_ref().and_then(|fault| fault.remedy_override.clone()),
             peers: result.peers.as_ref().map(|peers| peer_reports(peers, snapshot, now)),
             not_current: result.not_current.clone(),
         };
@@ -235,17 +241,22 @@ fn build_checks(
             check.status = HealthStatus::Warn;
             check.reason = Some(reason.into());
             check.output = format!("{message}; {}", reason.remedy());
+            check.cause = Some(message);
         }
         if let Some(age) = age.filter(|age| *age > max_age) {
             check.status =
                 if name.is_fatal() { HealthStatus::Fail } else { check.status.max(HealthStatus::Warn) };
             check.reason = Some(Reason::Stale.into());
+            check.cause = None;
             check.remedy = None;
             let previous_output = if output.is_empty() { "passed" } else { output };
             check.output =
                 format!("last checked {} s ago; previous result: {previous_output}", age.as_secs());
         }
-        check.output = fill_placeholder(&check.output, "FOREST", snapshot.agent.forest.as_str());
+
+        let forest = snapshot.agent.forest.as_str();
+        check.output = fill_placeholder(&check.output, "FOREST", forest);
+        check.cause = check.cause.map(|cause| fill_placeholder(&cause, "FOREST", forest));
         check
     })
 }

@@ -304,6 +304,7 @@ fn health_report_warning_says_how_to_fix_the_problem() {
     let check = &report.checks[HealthCheckName::RegistryEntry];
     assert!(check.has_reason(Reason::RegistryFull));
     assert!(check.output.contains("/mnt/forest/registry.json") && check.output.contains("free up space"));
+    assert_eq!(check.cause(), fault.message);
 }
 
 #[test]

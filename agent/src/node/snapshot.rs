@@ -183,8 +183,8 @@ pub struct HealthCheckResult {
     pub reason: Option<Reason>,
     /// Message for the operator.
     pub output: String,
-    /// The advice at the end of `output`, if it is not the usual one for the reason.
-    pub remedy_override: Option<String>,
+    /// The fault that `output` describes, with its message and its remedy apart.
+    pub fault: Option<Fault>,
     /// The time since which the check has not passed. It is set when the result is published.
     pub since: Option<Timestamp>,
     /// Message for untrusted callers. It is empty if the health check passes.
@@ -261,7 +261,7 @@ impl HealthCheckResult {
             status: HealthStatus::Pass,
             reason: None,
             output: output.into(),
-            remedy_override: None,
+            fault: None,
             since: None,
             public_output: String::new(),
             in_progress: false,
@@ -282,10 +282,10 @@ impl HealthCheckResult {
         Self {
             status,
             reason: Some(fault.reason),
-            remedy_override: fault.remedy_override.clone(),
+            fault: Some(fault.clone()),
             // Use the generic remedy, because a specific one may also contain a path.
             public_output: format!("{}; {}", fault.public_message(), fault.reason.remedy()),
-            ..Self::pass(observed_value, format!("{}; {}", fault.message, fault.remedy()), at)
+            ..Self::pass(observed_value, fault.to_reported().to_string(), at)
         }
     }
 
@@ -301,8 +301,10 @@ impl HealthCheckResult {
 
     /// Returns the output without the advice at its end.
     pub fn cause(&self) -> &str {
-        let advice = self.remedy_override.as_deref().or(self.reason.map(Reason::remedy)).unwrap_or_default();
-        self.output.strip_suffix(&format!("; {advice}")).unwrap_or(&self.output)
+        match &self.fault {
+            Some(fault) => &fault.message,
+            None => &self.output,
+        }
     }
 
     /// Marks the health check's problem as one that the agent is about to fix.

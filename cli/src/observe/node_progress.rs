@@ -47,7 +47,7 @@ impl NodeProgressWatch {
         let has_grown = node.record_store_size(report);
 
         if node.record_store_load(report) {
-            Some(report.checks[HealthCheckName::NatsServer].cause(report.forest_id.as_str()).to_owned())
+            Some(report.checks[HealthCheckName::NatsServer].cause().to_owned())
         } else if is_reloading {
             Some("a server is still reloading its configuration".to_owned())
         } else if has_grown && has_lagging_replicas && node.most_bytes <= forest_bytes {

@@ -121,7 +121,7 @@ fn check_problem(state: &ForestState<'_>, report: &HealthReport, root: &RootChec
     let node = report.node_id.as_str();
     let observe = |name: HealthCheckName| {
         let check = &report.checks[name];
-        let cause = check.cause(state.forest);
+        let cause = check.cause();
         Symptom {
             reason: check.reason.clone().unwrap_or(Reason::NotHealthy.into()),
             nodes: vec![node.to_owned()],

@@ -179,7 +179,7 @@ fn render_checks(report: &HealthReport, messages: MessageRenderer<'_>) -> Markup
                 li {
                     (StatusTone::from(check.status).render_labelled_icon())
                     b { (name.as_str()) }
-                    p { (messages.render_from(report.node_id.as_str(), check.cause(report.forest_id.as_str()))) @if let Some(reason) = &check.reason { " " code { (reason.as_str()) } } }
+                    p { (messages.render_from(report.node_id.as_str(), check.cause())) @if let Some(reason) = &check.reason { " " code { (reason.as_str()) } } }
                 }
             }
             @for note in &report.notes {

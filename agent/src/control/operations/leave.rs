@@ -82,8 +82,7 @@ impl ControlOperation {
             return phase.to_owned();
         }
         // The remedy tells the operator to wait, which this command is already doing.
-        let remedy = format!("; {}", Reason::Leaving.remedy());
-        format!("{phase}: {}", check.output.replace(remedy.as_str(), ""))
+        format!("{phase}: {}", check.cause())
     }
 }
 

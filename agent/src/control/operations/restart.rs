@@ -203,7 +203,7 @@ impl ControlOperation {
             let server = &report.checks[HealthCheckName::NatsServer];
             if server.has_reason(Reason::StoreLoading) && starts < MAX_ENGINE_STARTS {
                 deadline = Instant::now() + timeout;
-                self.note(server.cause(report.forest_id.as_str()));
+                self.note(server.cause());
             }
 
             // A script that did not load stays so until the next start.

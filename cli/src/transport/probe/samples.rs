@@ -53,6 +53,7 @@ pub(crate) fn set_check(
     let check = &mut report_mut(probe).checks[name];
     check.status = status;
     check.reason = Some(reason.into());
+    check.cause = Some("something is wrong".to_owned());
     check.output = format!("something is wrong; {}", reason.remedy().replace("FOREST", "grove"));
     let report = report_mut(probe);
     report.status = report.checks.overall_status();

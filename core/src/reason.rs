@@ -636,7 +636,7 @@ reasons! {
          to copy the damaged ones again";
     /// The bucket refuses the credentials, or the directory of the backups belongs to another user.
     BackupDenied = "backup_denied",
-        "check the credentials and their permissions; the nodes use those that `morpheus apply` has read, and morpheus \
+        "check the credentials and their permissions; the nodes use those that `apply` has read, and morpheus \
          deletes with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY; for a directory, check its owner and mode";
     /// A backup lacks streams that could not be copied. It holds all others.
     BackupIncomplete = "backup_incomplete", "run `morpheus doctor FOREST`, and then take another backup";

@@ -3,6 +3,9 @@
 //! Most messages are written where the forest, its provider and the reader's command line are unknown, and many come
 //! from another machine. They therefore follow a convention: a command is in backticks, or is the rest of a line after
 //! a label such as `next:`, and `FOREST` stands for the forest's name. The program that prints a message completes it.
+//!
+//! The words around a command have no meaning here. A message that only names a command leaves out the program, as in
+//! "locked by `grow`".
 
 use crate::account::{DEFAULT_ACCOUNT, account_of};
 
@@ -14,16 +17,12 @@ use crate::sanitize;
 const PROGRAMS: [&str; 3] = ["morpheus", "forest-agent", "nats"];
 /// The labels of lines that consist of a command.
 const LINE_LABELS: [&str; 6] = ["next", "try", "clients", "health", "to resume", "to undo"];
-/// The words with which a message asks the reader to run the command that follows.
-const INSTRUCTION_WORDS: [&str; 9] = ["run", "with", "check", "see", "use", "then", "or", "in", "from"];
 
 /// A command in a message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CommandInText<'a> {
     /// The command line, without backticks.
     pub line: &'a str,
-    /// Whether the message asks the reader to run it. Otherwise it may only name a command, without its arguments.
-    pub is_instruction: bool,
     /// The position of `line` in the message, in bytes.
     range: Range<usize>,
 }
@@ -51,9 +50,9 @@ pub fn find_commands(text: &str) -> Vec<CommandInText<'_>> {
         line.split_once(' ').is_some_and(|(program, _)| PROGRAMS.contains(&program))
     };
     let mut commands = Vec::new();
-    let mut add = |start: usize, end: usize, is_instruction: bool| {
+    let mut add = |start: usize, end: usize| {
         if is_command(&text[start..end]) {
-            commands.push(CommandInText { line: &text[start..end], is_instruction, range: start..end });
+            commands.push(CommandInText { line: &text[start..end], range: start..end });
         }
     };
     let mut line_start = 0;
@@ -61,15 +60,13 @@ pub fn find_commands(text: &str) -> Vec<CommandInText<'_>> {
         let line_end = line_start + line.len();
         let backticks: Vec<_> = line.match_indices('`').map(|(index, _)| line_start + index).collect();
         for pair in backticks.windows(2) {
-            let previous_word = text[line_start..pair[0]].split_whitespace().next_back().unwrap_or_default();
-            let previous_word = previous_word.trim_start_matches('(').to_ascii_lowercase();
-            add(pair[0] + 1, pair[1], INSTRUCTION_WORDS.contains(&previous_word.as_str()));
+            add(pair[0] + 1, pair[1]);
         }
         if let Some((label, rest)) = line.split_once(':')
             && LINE_LABELS.contains(&label)
             && backticks.is_empty()
         {
-            add(line_end - rest.trim_start().len(), line_end, true);
+            add(line_end - rest.trim_start().len(), line_end);
         }
         line_start = line_end + 1;
     }
@@ -173,7 +170,7 @@ pub fn equivalent_for_unmanaged_forest(line: &str, forest: &str) -> Option<Adapt
 #[must_use]
 pub fn for_node(message: &str, node: &str) -> String {
     adapt_commands(message, |command| {
-        let is_for_node = command.is_instruction && command.line.starts_with("forest-agent ");
+        let is_for_node = command.line.starts_with("forest-agent ");
         // The daemon would end with the session.
         (is_for_node && command.line != "forest-agent run")
             .then(|| format!("morpheus ssh FOREST {} -- {}", quote_if_needed(node), command.line).into())
@@ -212,13 +209,9 @@ mod tests {
 
     #[test]
     fn commands_are_found_in_backticks_and_after_labels() {
-        let text = "locked by `morpheus grow`; set `address`, or run `morpheus list`\nnext:  morpheus config check\nnote: morpheus waits";
-        let found: Vec<_> =
-            find_commands(text).iter().map(|command| (command.line, command.is_instruction)).collect();
-        assert_eq!(
-            found,
-            [("morpheus grow", false), ("morpheus list", true), ("morpheus config check", true)]
-        );
+        let text = "locked by `grow`; set `address`, or run `morpheus list`\nnext:  morpheus config check\nnote: morpheus waits";
+        let found: Vec<_> = find_commands(text).iter().map(|command| command.line).collect();
+        assert_eq!(found, ["morpheus list", "morpheus config check"]);
     }
 
     #[test]

@@ -46,7 +46,7 @@ impl AgentSuggestionContext {
             if self.is_unmanaged && command.line.starts_with("morpheus ") {
                 return equivalent_for_unmanaged_forest(command.line, &self.forest);
             }
-            if !command.is_instruction || !command.line.starts_with("forest-agent ") {
+            if !command.line.starts_with("forest-agent ") {
                 return None;
             }
             let line = format!("{}{}", if self.needs_sudo { "sudo " } else { "" }, command.line);

@@ -48,11 +48,7 @@ pub(super) fn parse_settings(node: &YamlNode) -> Result<AgentSettings, ConfigPro
     // Check the cross-field rules only after each value is known to be valid.
     if settings.has_built_in_share && (settings.share.is_some() || settings.operator.keys.is_empty()) {
         let message = "needs an `operator` section, and excludes a `share` section";
-        return Err(root.problem_at(
-            "built_in_share",
-            message,
-            "remove it, unless `morpheus plant ssh` has set it",
-        ));
+        return Err(root.problem_at("built_in_share", message, "remove it, unless morpheus has set it"));
     }
     check_port_conflicts(&root, &settings)?;
     check_paths(&root, &settings)?;

@@ -150,7 +150,7 @@ pub(super) async fn run(args: &PlantForestArgs, cx: &CliCommandContext<'_>) -> C
     };
     let target = target.or(config.provider).ok_or_else(missing_target_error)?;
     if target != MachineProviderKind::Hetzner && (args.server_type.is_some() || args.location.is_some()) {
-        return Err(CliError::usage("--server-type and --location apply only to `morpheus plant cloud`"));
+        return Err(CliError::usage("--server-type and --location apply only to `plant cloud`"));
     }
     if target == MachineProviderKind::Local && args.monitoring.is_some() {
         return Err(CliError::usage(

@@ -146,7 +146,7 @@ pub(crate) fn ignored_binary_error(
         "{named} would be ignored, because forest {forest} runs {}; nothing was changed",
         signed.file
     );
-    let next = "omit it; `morpheus upgrade` changes a forest's binaries";
+    let next = "omit it; `upgrade` changes a forest's binaries";
     CliError::usage(message).with_next(next)
 }
 

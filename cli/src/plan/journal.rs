@@ -24,7 +24,7 @@ use crate::plan::{NodeChange, NodeRemoval, NodeStart, Operation, RollingChange};
 pub(crate) fn remaining(record: &OperationRecord) -> Result<Vec<Operation>, CliError> {
     record.remaining.iter().map(Operation::deserialize).collect::<Result<_, _>>().map_err(|err| {
         let message = format!(
-            "cannot read the record of `morpheus {}`: {err}; run `morpheus node repair FOREST` with the version that {} used",
+            "cannot read the record of `{}`: {err}; run `morpheus node repair FOREST` with the version that {} used",
             record.command, record.user
         );
         CliError::new(Reason::ShareFormat, message)

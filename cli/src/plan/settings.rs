@@ -96,7 +96,7 @@ impl Planner<'_> {
         let changes_local_users = before.clients.local_users != after.clients.local_users;
         if changes_local_users && after.clients.local_users.is_some() {
             self.warn("on the nodes, Unix users outside clients.local_users lose their access and their open connections; \
-                 `morpheus connect` works only if its ssh user is root or listed",
+                 `connect` works only if its ssh user is root or listed",
             );
         }
         if !self.target.is_planting() {

@@ -190,7 +190,7 @@ impl OperationLock {
             match state {
                 LockState::Free => _ = states.changed().await,
                 LockState::TakenOver => {
-                    break "`morpheus auth revoke` or another client of the share removed it".to_owned();
+                    break "`auth revoke` or another client of the share removed it".to_owned();
                 }
                 LockState::HeldUntil(deadline) => {
                     if tokio::time::timeout_at(deadline, states.changed()).await.is_err() {

@@ -61,21 +61,9 @@ impl SuggestionContext {
     /// Returns `text` with its commands adapted.
     pub(crate) fn adapt(&self, text: &str) -> String {
         let text = fill_placeholder(text, "FOREST", self.forest.as_deref().unwrap_or("FOREST"));
-        // morpheus resumes and cancels operations even where it cannot repair machines.
-        let is_resume = |line: &str| {
-            line.ends_with(" --cancel")
-                || text.contains(&format!("`{line}` to resume"))
-                || text.contains(&format!("resume with `{line}`"))
-        };
-        let text = adapt_commands(&text, |command| {
-            self.adapt_to_provider(command.line).filter(|_| !is_resume(command.line))
-        });
+        let text = adapt_commands(&text, |command| self.adapt_to_provider(command.line));
         adapt_commands(&text, |command| {
             let arguments = command.line.strip_prefix("morpheus ")?;
-            let names_forest = arguments.split(' ').any(|word| Some(word) == self.forest.as_deref());
-            if !command.is_instruction && !names_forest {
-                return None;
-            }
             let line = format!("{} {arguments}", self.program.as_deref().unwrap_or("morpheus"));
             Some(match &self.config {
                 Some(path) => with_config_option(&line, path).into(),
@@ -136,8 +124,8 @@ mod tests {
         let context =
             SuggestionContext::new(Some(&program), Some("a.yaml".as_ref()), &EnvironmentVariables::default());
         assert_eq!(
-            context.adapt("locked by `morpheus grow`; run `morpheus list`"),
-            "locked by `morpheus grow`; run `./morpheus list --config a.yaml`"
+            context.adapt("locked by `grow`; `morpheus list` shows more"),
+            "locked by `grow`; `./morpheus list --config a.yaml` shows more"
         );
     }
 

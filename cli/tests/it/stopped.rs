@@ -74,10 +74,7 @@ fn command_waiting_for_the_registry_write_lease_can_be_interrupted_by_a_signal()
     };
     wait_until("teardown holds the operation lock", is_locked);
     let refused = home.command(&["node", "restart", "grove"]).output().unwrap();
-    assert!(
-        String::from_utf8_lossy(&refused.stderr).contains("locked by `morpheus teardown`"),
-        "{refused:?}"
-    );
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("locked by `teardown`"), "{refused:?}");
     let stderr = interrupt(teardown, Signal::TERM);
     assert!(!is_locked(), "an interrupted command should release its lock");
     assert!(stderr.contains("the remaining nodes of forest grove keep running"), "{stderr}");

@@ -78,9 +78,7 @@ pub(super) fn validate(field: &ConfigField<'_>) -> Result<(), ConfigProblem> {
     for item in field.list()? {
         let machine: MachineSpec = item.parse("write it as USER@HOST[:PORT][,address=IP][,data_dir=PATH]")?;
         if machine.node.is_some() {
-            return Err(
-                item.problem("names a node", "remove node=, which applies only to `morpheus node repair`")
-            );
+            return Err(item.problem("names a node", "remove node=, which applies only to `node repair`"));
         }
         if !destinations.insert(machine.destination) {
             return Err(

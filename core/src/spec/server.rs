@@ -115,7 +115,7 @@ fn parse_value(field: &ConfigField<'_>, secret_keys: &[&str]) -> Result<Value, C
 fn parse_scalar(field: &ConfigField<'_>) -> Result<Value, ConfigProblem> {
     let text = field.text()?;
     if secret_references(text).any(|name| env_var::name_error(name).is_some()) {
-        let remedy = "write `${NAME}`, with a name that `morpheus env` accepts";
+        let remedy = "write `${NAME}`, with a name that the `env` command accepts";
         return Err(field.problem("has an invalid reference to a secret", remedy));
     }
     if url_credential(text).is_some_and(|credential| secret_name(credential).is_none()) {

@@ -82,8 +82,8 @@ fn sample_argument(word: &str) -> String {
     }
 }
 
-/// Returns why the program would reject `line`. Unless it `is_instruction`, it may lack required arguments.
-fn rejection(line: &str, is_instruction: bool) -> Option<String> {
+/// Returns why the program would reject `line`.
+fn rejection(line: &str) -> Option<String> {
     let words: Vec<&str> = line.trim_start_matches("sudo ").split(' ').collect();
     let parser = match words[0] {
         _ if words.get(1)?.starts_with('{') => return None,
@@ -92,9 +92,8 @@ fn rejection(line: &str, is_instruction: bool) -> Option<String> {
         _ => return None,
     };
     match parser.try_get_matches_from(words.into_iter().map(sample_argument)) {
-        Ok(_) => rejection(line.split_once(" -- ")?.1, is_instruction),
+        Ok(_) => rejection(line.split_once(" -- ")?.1),
         Err(error) if !error.use_stderr() => None,
-        Err(error) if !is_instruction && format!("{:?}", error.kind()).contains("Missing") => None,
         Err(error) => error.to_string().lines().next().map(str::to_owned),
     }
 }
@@ -104,10 +103,9 @@ fn every_suggested_command_is_accepted_by_its_parser() {
     let mut checked = 0;
     let mut rejected = Vec::new();
     for (file, message) in messages() {
-        for CommandInText { line, is_instruction, .. } in find_commands(&message) {
+        for CommandInText { line, .. } in find_commands(&message) {
             checked += 1;
-            rejected
-                .extend(rejection(line, is_instruction).map(|error| format!("{file}: `{line}`: {error}")));
+            rejected.extend(rejection(line).map(|error| format!("{file}: `{line}`: {error}")));
         }
     }
     assert!(rejected.is_empty(), "{}", rejected.join("\n"));
@@ -142,7 +140,7 @@ fn every_suggestion_that_needs_a_machine_has_an_equivalent_for_a_forest_set_up_b
             }
             checked += 1;
             let error = match equivalent_for_unmanaged_forest(&line, "grove") {
-                Some(equivalent) => rejection(&equivalent.line, true),
+                Some(equivalent) => rejection(&equivalent.line),
                 None => Some("it has no equivalent".to_owned()),
             };
             rejected.extend(error.map(|error| format!("{file}: `{line}`: {error}")));
@@ -157,7 +155,7 @@ fn check_of_suggestions_rejects_an_unknown_option_and_a_missing_forest() {
     for line in
         ["morpheus grow {id} --repair", "morpheus doctor", "morpheus ssh FOREST NODE -- forest-agent heal"]
     {
-        assert!(rejection(line, true).is_some(), "{line}");
+        assert!(rejection(line).is_some(), "{line}");
     }
 }
 

@@ -220,7 +220,7 @@ fn lock_is_renewed_while_its_command_waits_and_revoke_stops_that_command(
     let teardown = PtySession::start(&mut morpheus_command(machines, "teardown grove"));
     let first_file = wait_until("the forest is locked", lock_file);
     wait_until("the lock is renewed", || lock_file().filter(|name| *name != first_file));
-    assert!(run_morpheus(machines, "user add grove shop").stderr.contains("locked by `morpheus teardown`"));
+    assert!(run_morpheus(machines, "user add grove shop").stderr.contains("locked by `teardown`"));
     run_morpheus(machines, "node restart grove --dry-run").assert_exit_code(0);
 
     machines.kill(3);
@@ -228,7 +228,7 @@ fn lock_is_renewed_while_its_command_waits_and_revoke_stops_that_command(
     teardown.wait_for_text("has lost the forest's operation lock");
     assert_eq!(teardown.wait_with_output().0.code(), Some(1));
     let revoked = wait_for_output(revoke).assert_exit_code(0);
-    assert!(revoked.stderr.contains("`morpheus teardown`"), "{revoked:?}");
+    assert!(revoked.stderr.contains("`teardown`"), "{revoked:?}");
     assert_eq!(lock_file(), None);
 }
 
@@ -240,7 +240,7 @@ fn emergency_command_takes_a_held_lock_only_when_it_is_confirmed(machines: &Simu
     for text in ["grove-node-1 on m1", "host key ssh-", "--yes"] {
         assert!(unconfirmed.stderr.contains(text), "{unconfirmed:?}");
     }
-    assert!(run_morpheus(machines, "teardown grove --yes").stderr.contains("locked by `morpheus teardown`"));
+    assert!(run_morpheus(machines, "teardown grove --yes").stderr.contains("locked by `teardown`"));
 
     run_morpheus(machines, "teardown grove --force --yes").assert_exit_code(0);
     holder.wait_for_text("has lost the forest's operation lock");

@@ -122,7 +122,7 @@ fn cancel_leave(settings: &AgentSettings) -> Result<(), Fault> {
     let Some(request) = file.read().filter(|request| request.state == NodeLeaveStatus::Requested) else {
         return Ok(());
     };
-    let message = "the leave was cancelled by `forest-agent rejoin --keep-store`".to_owned();
+    let message = "the leave was cancelled by `rejoin --keep-store`".to_owned();
     file.save(&NodeLeaveRequest {
         state: NodeLeaveStatus::Refused,
         reason: Some(Reason::Busy.into()),

@@ -85,7 +85,7 @@ pub async fn check_with(binary: &Path, state_dir: &Path) -> Result<(), Fault> {
             stderr.lines().next().map_or_else(|| output.status.to_string(), str::to_owned)
         }
         Ok(Err(err)) => err.to_string(),
-        Err(_) => format!("`forest-agent check-state` timed out after {} s", CHECK_TIMEOUT.as_secs()),
+        Err(_) => format!("`check-state` timed out after {} s", CHECK_TIMEOUT.as_secs()),
     };
     let message = format!("{} cannot read the state in {} ({cause})", binary.display(), state_dir.display());
     let remedy = format!(

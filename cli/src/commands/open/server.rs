@@ -95,5 +95,5 @@ async fn respond(State(state): State<Arc<PageHandlerState>>, uri: Uri) -> Respon
     {
         return Redirect::to(&state.page_path).into_response();
     }
-    (StatusCode::FORBIDDEN, "Open the full address that `morpheus open` printed.\n").into_response()
+    (StatusCode::FORBIDDEN, "Open the full address that morpheus printed.\n").into_response()
 }

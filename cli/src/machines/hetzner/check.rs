@@ -166,7 +166,7 @@ fn check_storage(checks: &mut SetupCheckCollector<'_>) {
             checks.check_write_access(&provider.registry_client);
         }
         Ok(false) => {
-            let detail = format!("{url} does not exist yet; `morpheus plant` creates it");
+            let detail = format!("{url} does not exist yet; `plant` creates it");
             checks.warn("storage", "directory", detail);
         }
         Err(err) => return checks.record("storage", "directory", Err(err)),

@@ -183,7 +183,7 @@ pub(crate) async fn existing_backups_warning(document: &ForestDocument) -> Resul
     let Some(newest) = ids.first() else { return Ok(None) };
     Ok(Some(format!(
         "{path} already has {} of another forest named {forest}, up to {newest}; if that still runs, choose another name; \
-         if it is lost, `morpheus backup restore` recreates it with its data, whereas this one starts empty",
+         if it is lost, `backup restore` recreates it with its data, whereas this one starts empty",
         pluralize(ids.len(), "backup")
     )))
 }

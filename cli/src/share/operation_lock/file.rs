@@ -41,7 +41,7 @@ pub(super) struct LockHolder {
 
 impl LockHolder {
     pub(super) fn current(command: &str, user: &str) -> Self {
-        let process = ProcessIdentity::current(&format!("morpheus {command}"));
+        let process = ProcessIdentity::current(command);
         Self { run_id: rand::random(), user: user.to_owned(), since: Timestamp::now(), process }
     }
 

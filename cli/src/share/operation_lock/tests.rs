@@ -58,10 +58,7 @@ async fn second_operator_sees_the_holder_until_the_lock_is_released() {
     upgrade.acquire(&fixture.share, &fixture.forest).await.unwrap();
 
     let error = fixture.try_lock("bob").err().unwrap();
-    assert!(
-        error.reason == Reason::Busy && error.message.contains("`morpheus upgrade`, which alice"),
-        "{error}"
-    );
+    assert!(error.reason == Reason::Busy && error.message.contains("`upgrade`, which alice"), "{error}");
     let other_forest = fixture.command("bob", "grow");
     other_forest.acquire(&fixture.share, &"grove-2".parse().unwrap()).await.unwrap();
     other_forest.release();

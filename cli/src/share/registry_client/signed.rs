@@ -421,7 +421,7 @@ impl RegistryClient {
         let rejection = self.verify(forest, offered.clone(), Some(copy), None).ok().and_then(Result::err);
         if let Some(rejection) = rejection.filter(|rejection| *rejection != DocumentRejection::Missing) {
             let warning = format!(
-                "replacing the signed document of {forest} on the share, because {rejection}; `morpheus doctor` \
+                "replacing the signed document of {forest} on the share, because {rejection}; `doctor` \
                  will no longer report this. Unless an operator changed or restored that file, a node or another client \
                  of the share may be compromised; see docs/guides/runbook.md"
             );

@@ -98,9 +98,9 @@ fn second_operator_sees_who_holds_the_lock_and_resumes_the_interrupted_command()
         cloud.api.project().fault_rules.clear();
         run_command(&mut command(&other)).assert_exit_code(0);
     };
-    interrupt_and_resume(&plant, "`morpheus plant`, which alice");
+    interrupt_and_resume(&plant, "`plant`, which alice");
     assert_exact_resources(&cloud, 2);
-    interrupt_and_resume(&|cli| cli.command(&["grow", "grove", "--nodes", "2", "--json"]), "`morpheus grow`");
+    interrupt_and_resume(&|cli| cli.command(&["grow", "grove", "--nodes", "2", "--json"]), "`grow`");
     assert_exact_resources(&cloud, 4);
     run_command(&mut teardown(&other)).assert_exit_code(0);
     assert_no_leftovers(&cloud);

@@ -266,9 +266,7 @@ fn recreation_notes(document: &ForestDocument, new: &ForestDocument, backup: &Op
         notes.push("the accounts' limits apply once the streams are restored, and an account above them takes no new data".to_owned());
     }
     if document.spec.declared_streams().next().is_some() {
-        notes.push(
-            "a declared stream that the backup lacks is created by the next `morpheus apply`".to_owned(),
-        );
+        notes.push("a declared stream that the backup lacks is created by the next `apply`".to_owned());
     }
     if document.operators.len() > 1 {
         notes.push(

@@ -200,9 +200,12 @@ impl ConfigFile for ForestSpec {
         ),
         ("allowed_connection_types", "did you mean `protocols`?"),
         ("jetstream", "it belongs at the top level; an account always has JetStream, and takes `limits`"),
-        ("no_auth_user", "remove it; clients on the nodes use the default account without a login"),
+        (
+            "no_auth_user",
+            "it is not supported; only clients on the nodes need no login, and they use the default account",
+        ),
         ("default_permissions", "write the permissions under each user"),
-        ("auth_callout", "a forest does not support auth callout; define logins under `users`"),
+        ("auth_callout", "auth callout is not supported; give each client a key or a password under `users`"),
     ];
 }
 

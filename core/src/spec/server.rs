@@ -219,6 +219,22 @@ mod tests {
     }
 
     #[test]
+    fn feature_that_no_setting_provides_is_called_unsupported() {
+        for (section, feature) in [
+            ("{ tls: { verify: true } }", "client certificates"),
+            ("{ tls: { ca_file: ca.pem, verify_and_map: true } }", "client certificates"),
+            ("{ no_auth_user: app }", "without a login"),
+            ("{ mqtt: { no_auth_user: app } }", "without a login"),
+            ("{ authorization: { auth_callout: { issuer: A } } }", "auth callout"),
+            ("{ auth_callout: { issuer: A } }", "auth callout"),
+            ("{ websocket: { no_tls: true } }", "skip TLS"),
+        ] {
+            let message = parse(section).unwrap_err().message;
+            assert!(message.contains(feature) && message.ends_with("not supported"), "{section}: {message}");
+        }
+    }
+
+    #[test]
     fn malformed_options_and_literal_secrets_are_refused_without_repeating_them() {
         for (section, message) in [
             ("{ jetstream: false }", "is a single value"),

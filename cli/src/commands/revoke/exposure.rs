@@ -63,14 +63,16 @@ pub(in crate::commands) fn list(document: &ForestDocument, insider: FormerInside
     for user in &clients.users {
         // An nkey signs a challenge, so a node never sees its seed. A password is sent as it is.
         if let Some(variable) = user.spec.password_variable() {
-            let advice = format!("Set {variable} to a new one, and give that to the user's clients.");
+            let advice = format!(
+                "Set {variable} to a new one. The user's applications are cut off until they have it."
+            );
             let command = format!("morpheus user add {forest} {} --password-env {variable}", user.name);
             add(&format!("password of user {}", user.name), &advice, &[&command]);
         }
         if !user.spec.has_generated_key() {
             continue;
         }
-        let (kind, advice) = match insider {
+        let (kind, risk) = match insider {
             FormerInsider::Operator => {
                 ("key", "The operator has it if they added the user or were given it.")
             }
@@ -79,8 +81,12 @@ pub(in crate::commands) fn list(document: &ForestDocument, insider: FormerInside
             }
             FormerInsider::Node(_) => continue,
         };
+        let advice = format!(
+            "{risk} Remove the user, and add it again only if it is still needed. Its applications are cut off until \
+             they have the new {kind}."
+        );
         let remove = format!("morpheus user remove {forest} {}", user.name);
-        add(&format!("{kind} of user {}", user.name), advice, &[&remove, &add_command(forest, user)]);
+        add(&format!("{kind} of user {}", user.name), &advice, &[&remove, &add_command(forest, user)]);
     }
 
     // A rollback to no options keeps exactly the encryption settings.

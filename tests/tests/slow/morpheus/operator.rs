@@ -167,6 +167,7 @@ fn operator_keys_can_be_added_and_removed_and_root_access_replaces_a_lost_one() 
 
     let removed = cli.run_ok(&["auth", "operator", "remove", "grove", &second_public]);
     assert!(removed["details"]["exposed"].to_string().contains("morpheus env grove TOKEN"), "{removed:#}");
+    replace_exposed_user_key(&cli, &removed["details"]["exposed"]);
     let repeated = cli.run_ok(&["auth", "operator", "remove", "grove", &second_public]);
     assert!(repeated["notes"].to_string().contains("not listed"), "{repeated:#}");
     assert_eq!(cli.run_as(&second, &["env", "grove"])["error"]["reason"], "operator_key");
@@ -261,4 +262,20 @@ fn repair_restores_the_quorum_before_it_creates_an_empty_node(cli: &LocalForestC
     assert_eq!(planned_subjects(&first, "start"), ["grove-node-1"], "{first:#}");
     assert!(first["error"].to_string().contains("`morpheus node repair grove` again"), "{first:#}");
     cli.run_ok(&["node", "repair", "grove"]);
+}
+
+/// Follows the advice on the key of the user `app`, which a former operator has added.
+fn replace_exposed_user_key(cli: &LocalForestCliFixture, exposed: &Value) {
+    let entry =
+        exposed.as_array().unwrap().iter().find(|entry| entry["secret"] == "key of user app").unwrap();
+    let advice = entry["advice"].as_str().unwrap();
+    assert!(advice.contains("only if it is still needed") && advice.contains("cut off"), "{advice}");
+
+    let read_key = || fs::read(cli.state.path().join("config/morpheus/clients/grove/app.nk")).unwrap();
+    let exposed_key = read_key();
+    for command in entry["commands"].as_array().unwrap() {
+        let words = command.as_str().unwrap().split(' ').skip(1).map(|word| word.trim_matches('\''));
+        cli.run_ok(&Vec::from_iter(words));
+    }
+    assert_ne!(read_key(), exposed_key);
 }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   ForestState ──► everything that is wrong ──► causes with their symptoms ──► remedies that can run now
-//!                   nodes, checks, streams,      causes.rs                      feasibility.rs
+//!                   nodes, checks, streams,      causes.rs                      waiting.rs, feasibility.rs
 //!                   operations, upkeep
 //! ```
 //!
@@ -21,6 +21,7 @@ mod remedy;
 mod state;
 mod streams;
 mod upkeep;
+mod waiting;
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -134,7 +135,10 @@ pub fn diagnose(state: &ForestState<'_>) -> Diagnosis {
         .concat(),
     };
     let (expected, mut problems) = operations::separate_expected(state, causes::group(state, found));
-    problems.iter_mut().for_each(|problem| feasibility::adjust(state, problem));
+    for problem in &mut problems {
+        waiting::adjust(state, problem);
+        feasibility::adjust(state, problem);
+    }
     problems.sort_by_key(|problem| (urgency(state, problem), Reverse(problem.status)));
     let are_streams_known = match state.streams {
         Some(health) => {

@@ -218,6 +218,25 @@ fn advice_on_a_failed_gate_covers_a_single_replica() {
 }
 
 #[test]
+fn waiting_is_advised_only_while_something_is_under_way() {
+    let advice = |forest: &ModelForest, minutes| {
+        let mut scene = Scene::of(forest);
+        let since = scene.state().now - jiff::SignedDuration::from_mins(minutes);
+        set_check(&mut scene.probes[0], NatsJetstream, HealthStatus::Warn, Reason::NotMember);
+        report_mut(&mut scene.probes[0]).checks[NatsJetstream].since = Some(since);
+
+        let problems = diagnose(&scene.state()).problems;
+        problems.into_iter().find(|problem| problem.has_reason(Reason::NotMember)).unwrap().remedy.next
+    };
+    let healthy = ModelForest::of(3);
+    let without_quorum = ModelForest::of(3).with_power(2, Power::Dead).with_power(3, Power::Dead);
+
+    assert_eq!(advice(&healthy, 4), Reason::NotMember.remedy());
+    assert_eq!(advice(&healthy, 60), "look for the cause in `morpheus logs grove grove-node-1`");
+    assert_eq!(advice(&without_quorum, 4), "restore the quorum first");
+}
+
+#[test]
 fn fork_is_to_be_resolved_before_a_restart() {
     let mut scene = Scene::of(&ModelForest::of(3));
     set_check(&mut scene.probes[0], EngineProcess, HealthStatus::Warn, Reason::EngineRestartNeeded);

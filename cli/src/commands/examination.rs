@@ -374,6 +374,16 @@ pub(super) fn add_members<'a>(state: &mut ForestState<'a>, observed: &'a Observe
     // The count of votes depends on the cluster record, which may have been deleted or replayed.
     state.lost_quorum =
         observed.lost_quorum().filter(|_| !is_rescuing && !observed.reports().any(reports_meta_leader));
+    if let Some(lost) = &mut state.lost_quorum {
+        // An agent does not respond while it reloads, but its server does.
+        for node in &state.nodes {
+            let is_missing = lost.missing.iter().any(|name| name == node.name);
+            if is_missing && matches!(node.observation, NodeObservation::ServerOnly) {
+                lost.unread.push(node.name.to_owned());
+            }
+        }
+    }
+
     let Some(drift) = &observed.drift else { return };
     for node in &mut state.nodes {
         let is_this = |id: &NodeId| id.as_str() == node.name;

@@ -13,7 +13,7 @@ use forest_core::version::NatsVersion;
 
 use crate::error::CliError;
 use crate::machines::NodeMachine;
-use crate::observe::state::{ObservedForest, node_names, reports_meta_leader};
+use crate::observe::state::{ObservedForest, is_engine_running, node_names, reports_meta_leader};
 
 /// The first version of nats-server with `$JS.API.META.RESCUE`.
 const MIN_RESCUE_VERSION: NatsVersion = NatsVersion::new(2, 15, 0);
@@ -39,6 +39,7 @@ impl ObservedForest {
             survivors: node_names(&survivors),
             missing: node_names(&missing),
             stranded: node_names(missing.iter().filter(|node| self.is_stranded_joiner(node))),
+            unread: self.unread_survivors(),
             obstacle_to_rescue: self.obstacle_to_rescue(),
         })
     }
@@ -96,6 +97,8 @@ impl ObservedForest {
             "NimsForest does not support it"
         } else if self.server_versions().iter().any(|version| *version < MIN_RESCUE_VERSION) {
             "it needs nats-server 2.15 or newer"
+        } else if self.reports().any(is_server_unread) {
+            return None;
         } else if servers().next().is_none() {
             "no surviving server is running"
         } else if servers().all(|server| server.started_alone) {
@@ -114,10 +117,32 @@ impl ObservedForest {
         ))
     }
 
+    /// Returns the nodes that have yet to report on their servers, if that decides whether a rescue can work.
+    fn unread_survivors(&self) -> Vec<String> {
+        let mut servers = self.reports().filter_map(|report| report.jetstream.as_ref());
+        if servers.any(|server| !server.started_alone) || self.obstacle_to_rescue().is_some() {
+            return Vec::new();
+        }
+
+        node_names(self.reports().filter(|report| is_server_unread(report)).map(|report| &report.node_id))
+    }
+
     /// Returns whether a node reports that a rescue has lowered its quorum.
     pub(crate) fn is_quorum_lowered(&self) -> bool {
         self.reports().filter_map(|report| report.jetstream.as_ref()).any(|server| server.quorum_lowered)
     }
+}
+
+/// Returns whether the node's server may be running, although the agent has no result of a probe.
+fn is_server_unread(report: &HealthReport) -> bool {
+    if report.jetstream.is_some() || waits_with_empty_store(report) {
+        return false;
+    }
+
+    let is_undecided =
+        |reason: Reason| reason.is_transient() || reason.may_await_setup() || reason == Reason::Stale;
+    is_engine_running(report)
+        || report.checks[HealthCheckName::EngineProcess].known_reason().is_none_or(is_undecided)
 }
 
 fn waits_with_empty_store(report: &HealthReport) -> bool {

@@ -86,7 +86,7 @@ impl Planner<'_> {
         let answers = |node: &NodeId| observed.report(node).is_some();
         // A rescue lowers the quorum of every running server, and one with an empty store must not become the leader.
         if let Some(lost) = observed.lost_quorum()
-            && !lost.stranded.is_empty()
+            && (!lost.stranded.is_empty() || !lost.unread.is_empty())
         {
             return Err(observed.quorum_error(&lost));
         }

@@ -228,6 +228,7 @@ fn settling_time(state: &ForestState<'_>, problems: &[Problem], are_streams_know
         |problem: &Problem| problem.age_seconds(state.now).is_some_and(|age| age >= LASTING_PROBLEM_SECONDS);
     let is_outcome_open = match state.has_quorum() {
         true => !are_streams_known,
+        false if state.lost_quorum.as_ref().is_some_and(|lost| !lost.unread.is_empty()) => true,
         // The survivors name a leader and list their routes for some seconds after the others have died.
         false => state.reports().any(|report| report.leader.is_some()),
     };

@@ -13,6 +13,8 @@ pub struct LostQuorum {
     pub missing: Vec<String>,
     /// Those of them that are new, and run without being able to join.
     pub stranded: Vec<String>,
+    /// The nodes on which a rescue depends, and of whose servers nothing is known yet, as after a reload of the agent.
+    pub unread: Vec<String>,
     /// The reason why a rescue cannot work, with the commands that restore a backup instead.
     pub obstacle_to_rescue: Option<String>,
 }
@@ -42,6 +44,16 @@ impl LostQuorum {
     /// Returns the ways out for `forest`. A partition looks like a loss, so the choice is the operator's.
     #[must_use]
     pub fn remedy(&self, forest: &str) -> Remedy {
+        if !self.unread.is_empty() {
+            let instruction = format!(
+                "power the missing machines on, or restore their network; remove nothing, because the state of the \
+                 server on {} is not known yet; run `morpheus doctor FOREST` again, and if that stays so, see \"The \
+                 quorum is lost\" in docs/guides/runbook.md",
+                self.unread.join(", ")
+            );
+            return Remedy::manual(forest, &instruction);
+        }
+
         let mut choice =
             "power the missing machines on, or restore their network; only if they are permanently lost"
                 .to_owned();

@@ -252,6 +252,32 @@ fn last_survivor_is_not_to_be_restarted() {
 }
 
 #[test]
+fn survivor_whose_agent_has_just_reloaded_is_not_given_up() {
+    let forest = ModelForest::of(3).with_power(2, Power::Dead).with_power(3, Power::Dead);
+    let rescue = RemedyAction::Rescue(vec![node(2).to_string(), node(3).to_string()]);
+    let without_probe = |reason| {
+        let mut scene = Scene::of(&forest);
+        set_check(&mut scene.probes[0], EngineProcess, HealthStatus::Fail, reason);
+        let report = report_mut(&mut scene.probes[0]);
+        report.jetstream = None;
+        scene.observed.nodes.get_mut(&node(1)).unwrap().report = Some(report.clone());
+        scene
+    };
+    let advice = |scene: &Scene| diagnose(&scene.state()).problems.remove(0).remedy.next;
+
+    let reloaded = without_probe(Reason::Starting);
+    let refusal = reloaded.plan(&rescue).unwrap().unwrap_err();
+    for text in [advice(&reloaded), refusal.to_string()] {
+        assert!(text.contains("not known yet"), "{text}");
+        assert!(!text.contains("teardown") && !text.contains("--lost"), "{text}");
+    }
+
+    // The next report decides.
+    Scene::of(&forest).plan(&rescue).unwrap().unwrap();
+    assert!(advice(&without_probe(Reason::EngineCrashLoop)).contains("no surviving server is running"));
+}
+
+#[test]
 fn interrupted_shrink_of_a_dead_machine_is_to_be_forced() {
     let forest = interrupted_command(ModelForest::of(4), "shrink").with_power(4, Power::Dead);
     let forced = RemedyAction::ForceRemoval { node: node(4).to_string(), accept_data_loss: false };

@@ -479,8 +479,13 @@ fn status_and_doctor_explain_the_most_common_faults_in_80_columns() {
         let mut state = ForestState { streams: Some(&streams), ..state(&probes) };
         if !state.has_quorum() {
             let survivors = vec![node(1).to_string()];
-            state.lost_quorum =
-                Some(LostQuorum { survivors, missing, stranded: Vec::new(), obstacle_to_rescue: None });
+            state.lost_quorum = Some(LostQuorum {
+                survivors,
+                missing,
+                stranded: Vec::new(),
+                unread: Vec::new(),
+                obstacle_to_rescue: None,
+            });
             state.streams = None;
         }
         for node in

@@ -5,17 +5,17 @@
 mod inputs;
 mod losses;
 mod named;
+mod spec_file;
 mod ssh_keys;
 #[cfg(test)]
 mod tests;
 
-use forest_core::binary_location::BinaryLocation;
 use forest_core::error::ReportedError;
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::sanitize;
-use forest_core::signed_document::{ForestDocument, MemberState, OperatorKey};
+use forest_core::signed_document::{MemberState, OperatorKey};
 use forest_core::streams::{DataSafetyReport, format_name_list};
 use futures::FutureExt as _;
 use jiff::Timestamp;
@@ -36,12 +36,12 @@ use crate::observe::node_result::NodeResultStatus;
 use crate::observe::state::ObservedForest;
 use crate::plan::summary::{ChangeAction, PlanSummary, PlannedChange};
 use crate::plan::{self, Operation, Plan, Target, limits};
-use crate::record::deployment::{self, SpecFileName};
 use crate::ui::progress::ProgressReporter;
 use crate::ui::table::render_table;
 use crate::ui::{CliCommandResult, Ui, print_stderr, warnings};
 
 pub(super) use self::inputs::{NewForestInputs, UpgradeInputs};
+pub(super) use self::spec_file::spec_file_advice;
 
 /// A change to a forest that is being prepared.
 pub(super) struct Change<'a> {
@@ -206,8 +206,11 @@ impl<'a> Change<'a> {
         }
         self.note_backups_of_losses(&mut plan.summary);
         // The name alone is no reason to sign a new document.
-        if self.spec_file.is_some() && !plan.summary.changes.is_empty() {
-            deployment::set(&mut plan.document, &SpecFileName(self.spec_file.clone()));
+        if let Some(name) = &self.spec_file
+            && let Some(source) = &self.executor.options.spec_source
+            && !plan.summary.changes.is_empty()
+        {
+            spec_file::record(&mut plan.document, name, source);
         }
         Ok(plan)
     }
@@ -470,39 +473,6 @@ pub(super) async fn move_unavailable_share(
         Change::open(&opened.provider, &opened.record.id, cx, ExecutionOptions::default()).await?;
     change.target.needs_share = true;
     change.run().await?.error.map_or(Ok(()), Err)
-}
-
-/// Returns how to update the file from which the forest was applied, if there is one and `document` differs from the
-/// `previous` one in what such a file states.
-pub(super) fn spec_file_advice(previous: &ForestDocument, document: &ForestDocument) -> Option<String> {
-    let file = sanitize::line(&deployment::section::<SpecFileName>(document).ok()?.0?);
-    let forest = &document.forest;
-
-    let is_outdated = document.spec != previous.spec
-        || document.operators != previous.operators
-        || !document.env.keys().eq(previous.env.keys());
-    if is_outdated {
-        let mut advice =
-            format!("Update {file} from `morpheus export {forest}`, or the next apply may undo this change.");
-        // With a path that names no file, `apply` would no longer deliver a renewed certificate.
-        if document.spec.clients.certificate.is_some() {
-            advice
-                .push_str(" Keep the file's own paths under clients.certificate, which the export shortens.");
-        }
-        return Some(advice);
-    }
-
-    let pinned = deployment::pinned_engine_url(document);
-    if pinned == deployment::pinned_engine_url(previous) {
-        return None;
-    }
-    let value = match pinned {
-        Some(BinaryLocation::Url(url)) => sanitize::line(&url.to_string()),
-        _ => "the path of the new binary".to_owned(),
-    };
-    Some(format!(
-        "If {file} has engine.binary, remove that key or set it to {value}, or the next apply may undo this change."
-    ))
 }
 
 #[expect(clippy::ref_option, reason = "serde passes a reference to the field")]

@@ -14,7 +14,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use self::recover::Recovery;
-use super::change::{ensure_key, move_unavailable_share};
+use super::change::{ensure_key, move_unavailable_share, spec_file_advice};
 use crate::clients::ingress::refresh_client_contexts;
 use crate::commands::change::ChangeReport;
 use crate::commands::revoke::exposure::{self, ExposedSecret, FormerInsider};
@@ -308,7 +308,12 @@ impl ForestOperatorCommand {
             _ => {
                 let mut executor =
                     Executor::new(cx, forest, share.read_signed(id)?, ExecutionOptions::default());
+                let previous = executor.document.clone();
                 self.sign(&mut executor, &report.plan).await?;
+                if let Some(advice) = spec_file_advice(&previous, &executor.document) {
+                    cx.ui.print_info(&format!("note:     {advice}"));
+                }
+
                 let progress = &mut cx.ui.progress();
                 result = if let Self::Sign { .. } = self {
                     executor.forest.wait_until_accepted(&executor.document, progress).await

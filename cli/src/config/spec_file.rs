@@ -16,6 +16,18 @@ pub(crate) struct SpecSource {
 }
 
 impl SpecSource {
+    /// Returns whether the file has the dotted `key`.
+    pub(crate) fn has_key(&self, key: &str) -> bool {
+        let mut node = &self.document;
+        for part in key.split('.') {
+            let Some((_, value)) = node.entries().iter().find(|(key, _)| key.name == part) else {
+                return false;
+            };
+            node = value;
+        }
+        true
+    }
+
     /// Returns the position of the dotted `key`, or of the closest section above it that the file has.
     pub(crate) fn position(&self, key: &str) -> (&Path, YamlLineAndColumn) {
         let mut node = &self.document;

@@ -64,6 +64,14 @@ impl DeploymentSection for SpecFileName {
     const KEY: &'static str = "spec_file";
 }
 
+/// The dotted keys that the spec file leaves out, among those for which `apply` then keeps the forest's value.
+#[derive(Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct SpecFileOmissions(pub(crate) Vec<String>);
+
+impl DeploymentSection for SpecFileOmissions {
+    const KEY: &'static str = "spec_file_omissions";
+}
+
 /// Returns the provisioning ID of the forest that `document` describes, unless nothing has been deployed to it.
 pub(crate) fn provisioning_id(document: &ForestDocument) -> Option<&str> {
     document.deployment.get(ProvisioningId::KEY).and_then(Value::as_str)

@@ -61,9 +61,9 @@ fn shortcut_says_how_to_update_the_file_only_if_the_forest_was_applied_from_one(
     let grown = home.run(&["grow", "grove", "--nodes", "2"]).assert_exit_code(0);
     let without_file = home.run(&["grow", "elm", "--nodes", "2"]).assert_exit_code(0);
 
-    assert!(grown.stderr.contains("Update production.yaml from `morpheus export grove`"), "{grown:?}");
+    assert!(grown.stderr.contains("Before you next apply production.yaml, set nodes to 3."), "{grown:?}");
     for output in [applied, without_file, same_spec] {
-        assert!(!output.stderr.contains("morpheus export"), "{output:?}");
+        assert!(!output.stderr.contains("next apply"), "{output:?}");
     }
 }
 

@@ -37,7 +37,9 @@ fn changed_machine_list_adds_and_replaces_nodes_and_the_stored_spec_follows() {
     assert_eq!(stored_machines(), ["root@m2", "root@m3"]);
     assert_eq!(apply("root@m3, root@m2", "--prune").assert_exit_code(0).json()["result"], "unchanged");
 
-    run_morpheus(&machines, "shrink grove grove-node-2 --yes").assert_exit_code(0);
+    let shrunk = run_morpheus(&machines, "shrink grove grove-node-2 --yes").assert_exit_code(0);
+    assert!(shrunk.stderr.contains(r#"apply spec.yaml, set machines to ["root@m3"]."#), "{shrunk:?}");
+    assert_eq!(apply(r#""root@m3""#, "").assert_exit_code(0).json()["result"], "unchanged");
     assert_eq!(stored_machines(), ["root@m3"]);
 
     assert_local_users_need_a_managed_firewall(&machines, 3);

@@ -35,27 +35,6 @@ impl fmt::Display for ClockSkew {
     }
 }
 
-/// Returns whether the message of a TLS error says that a certificate is expired or not valid yet.
-///
-/// reqwest hides rustls's error type behind `io::Error`, so the text of rustls 0.23 is matched.
-#[must_use]
-pub fn is_validity_period_error(cause: &str) -> bool {
-    ["certificate expired", "certificate not valid yet"].iter().any(|text| cause.contains(text))
-}
-
-/// Adds the local time to the message of a TLS error if it is about a certificate's validity period, because a wrong
-/// clock is the usual cause. Other messages are returned unchanged.
-#[must_use]
-pub fn with_clock_hint(cause: String, now: Timestamp) -> String {
-    if !is_validity_period_error(&cause) {
-        return cause;
-    }
-    let now = crate::time::rfc3339(now);
-    format!(
-        "{cause}; this machine's clock shows {now}: if that is wrong, run `sudo timedatectl set-ntp true`"
-    )
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use forest_core::error::root_cause_message;
 use forest_core::http::{self, ProxyPolicy};
 use reqwest::StatusCode;
 use reqwest::redirect::Policy;
 use url::Url;
 
-use crate::host::system_roots::{self, with_tls_hint};
+use crate::host::request_failure::RequestFailure;
+use crate::host::system_roots;
 
 /// Size limit for a download. It stops an endless response from exhausting memory.
 pub const MAX_DOWNLOAD_BYTES: usize = 512 << 20;
@@ -21,16 +21,26 @@ const MAX_REDIRECTS: usize = 10;
 pub enum DownloadError {
     /// The download's connection failed, timed out or closed early, or a redirect was refused.
     #[error("{0}")]
-    Transfer(String),
+    Transfer(RequestFailure),
     #[error("HTTP {0}")]
     Status(StatusCode),
     #[error("the response is larger than {} MiB", MAX_DOWNLOAD_BYTES >> 20)]
     TooLarge,
 }
 
+impl DownloadError {
+    /// Returns the next step if the cause probably lies with this machine.
+    pub(super) fn next_step(&self) -> Option<&'static str> {
+        match self {
+            Self::Transfer(failure) => failure.next_step(),
+            Self::Status(_) | Self::TooLarge => None,
+        }
+    }
+}
+
 impl From<reqwest::Error> for DownloadError {
     fn from(err: reqwest::Error) -> Self {
-        Self::Transfer(with_tls_hint(root_cause_message(&err.without_url()), jiff::Timestamp::now()))
+        Self::Transfer(RequestFailure::new(&err.without_url()))
     }
 }
 

@@ -29,7 +29,9 @@ pub(super) async fn fetch(source: &BinaryUrl, ui: &Ui) -> Result<(Vec<u8>, Sha25
 
     let bytes = result.map_err(|err| {
         let message = format!("failed to download NimsForest from {url}: {err}; nothing was changed");
-        let next = "check the URL, or download the file yourself and give its path instead";
+        let next = err
+            .next_step()
+            .unwrap_or("check the URL, or download the file yourself and give its path instead");
         CliError::new(Reason::DownloadFailed, message).with_next(next)
     })?;
 

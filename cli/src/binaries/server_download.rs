@@ -148,6 +148,12 @@ fn download_failure(err: &NatsReleaseDownloadError, not_found: &CliError) -> Cli
         }
     };
     let message = format!("{}; nothing was installed", format_error_chain(err));
+    if let NatsReleaseDownloadError::Download { source, .. } = err
+        && let Some(next) = source.next_step()
+    {
+        return CliError::new(reason, message).with_next(next);
+    }
+
     let next = format!("try again, set {BASE_URL_VARIABLE} to a mirror, or put a nats-server in PATH");
     CliError::new(reason, message).with_next(next)
 }

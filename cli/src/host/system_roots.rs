@@ -6,9 +6,7 @@
 
 use std::sync::LazyLock;
 
-use forest_core::clock_skew::with_clock_hint;
 use forest_core::http::TrustRoots;
-use jiff::Timestamp;
 use reqwest::Certificate;
 use rustls::RootCertStore;
 use rustls::pki_types::CertificateDer;
@@ -32,16 +30,4 @@ pub(crate) fn load() -> TrustRoots {
 /// Returns the same roots as [`load`], for connections other than HTTP.
 pub(crate) fn certificates() -> &'static [CertificateDer<'static>] {
     &SYSTEM_ROOTS
-}
-
-/// Adds the likely reason to the message of a TLS error if it lies with this machine: a wrong clock, or no roots at
-/// all. Other messages are returned unchanged.
-pub(crate) fn with_tls_hint(cause: String, now: Timestamp) -> String {
-    // reqwest hides rustls's error type, so the text of rustls 0.23 is matched.
-    if cause.contains("UnknownIssuer") && SYSTEM_ROOTS.is_empty() {
-        return format!(
-            "{cause} (found no CA certificates; install ca-certificates, or correct SSL_CERT_FILE)"
-        );
-    }
-    with_clock_hint(cause, now)
 }

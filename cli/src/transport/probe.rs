@@ -42,6 +42,7 @@ use serde_json::Value;
 
 use self::trust::{ForestTrust, ForestTrustCache};
 use crate::error::CliError;
+use crate::host::request_failure::{CertificateRejection, RequestFailure, RequestFailureKind};
 use crate::share::registry_client::RegistryClient;
 
 pub(crate) use route::NodePortForwarder;
@@ -108,7 +109,7 @@ pub enum NodeProbeError {
     #[error("failed to create a TLS client for {url}: {cause}")]
     TlsSetup { url: String, cause: String },
     #[error("request to {url} failed: {cause}")]
-    Transport { url: String, cause: String },
+    Transport { url: String, cause: RequestFailure },
     #[error("request to {url} timed out after {} s", REQUEST_TIMEOUT.as_secs())]
     TimedOut { url: String },
     #[error("{url} does not accept this machine as an operator")]
@@ -140,7 +141,9 @@ impl NodeProbeError {
 #[cfg(test)]
 impl NodeProbeError {
     pub fn refused() -> Self {
-        Self::Transport { url: "http://node/health".to_owned(), cause: "connection refused".to_owned() }
+        let cause =
+            RequestFailure { kind: RequestFailureKind::Refused, message: "connection refused".to_owned() };
+        Self::Transport { url: "http://node/health".to_owned(), cause }
     }
 }
 
@@ -286,11 +289,13 @@ async fn explain_tls_failure(
     target: &NodeProbeAddress,
     error: NodeProbeError,
 ) -> NodeProbeError {
-    let (NodeProbeError::Transport { url, cause } | NodeProbeError::TlsSetup { url, cause }) = &error else {
-        return error;
+    let (url, cause, kind) = match &error {
+        NodeProbeError::Transport { url, cause } => (url, &cause.message, cause.kind),
+        NodeProbeError::TlsSetup { url, cause } => (url, cause, RequestFailureKind::Other),
+        _ => return error,
     };
     let is_key_unknown = matches!(error, NodeProbeError::TlsSetup { .. });
-    if !url.starts_with("https:") || (!is_key_unknown && cause.starts_with("Connection refused")) {
+    if !url.starts_with("https:") || kind == RequestFailureKind::Refused {
         return error;
     }
     match http.get_unauthenticated::<AgentIdentity>(target, "livez").await {
@@ -300,14 +305,14 @@ async fn explain_tls_failure(
     }
     // An agent without a certificate closes the connection, whereas rustls names a certificate that it rejects.
     if !is_key_unknown
-        && !cause.contains("certificate")
+        && !matches!(kind, RequestFailureKind::Certificate(_))
         && let Ok(report) = http.get_unauthenticated::<HealthReport>(target, "health").await
         && report.step != AgentStep::Ready
     {
         let problem = describe_cause(&report);
         return NodeProbeError::NoCertificate { problem, is_fault: describe_fault(&report).is_some() };
     }
-    let is_other_key = cause.contains("ApplicationVerificationFailure");
+    let is_other_key = kind == RequestFailureKind::Certificate(CertificateRejection::OtherKey);
     let cause = if is_other_key { "the signed document lists another key for this node" } else { cause };
     NodeProbeError::TlsRejected { url: url.clone(), cause: cause.to_owned() }
 }
@@ -414,7 +419,7 @@ impl NodeProbeHttpClient {
             tokio::select! {
                 varz = &mut response => varz,
                 Ok(_) = health.clone() => tokio::time::timeout(MONITOR_GRACE_PERIOD, response).await.unwrap_or_else(|_| {
-                    let cause = "no response; the port is probably closed to this machine".to_owned();
+                    let cause = RequestFailure::other("no response; the port is probably closed to this machine");
                     Err(NodeProbeError::Transport { url: request.display_url.clone(), cause })
                 }),
             }
@@ -599,7 +604,7 @@ impl NodeProbeHttpRequest {
         let url = || self.display_url.clone();
         let body = body.map_err(|err| match err {
             BodyReadError::Transport(err) => {
-                NodeProbeError::Transport { url: url(), cause: root_cause_message(&err) }
+                NodeProbeError::Transport { url: url(), cause: RequestFailure::new(&err) }
             }
             BodyReadError::TooLarge { .. } => NodeProbeError::TooLarge { url: url() },
         })?;

@@ -1,8 +1,6 @@
 //! The HTTP transport of the WebDAV backend, and its errors. [`WebDavClient`] is the real implementation, and
 //! tests wrap it to inject faults.
 
-use std::error::Error;
-use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -10,7 +8,6 @@ use forest_core::http::{self, BodyReadError, ProxyPolicy};
 use forest_core::registry::{MAX_DOCUMENT_BYTES, RegistryBackendErrorKind};
 use forest_core::secret::Secret;
 use forest_core::storage_box;
-use jiff::Timestamp;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::header::{CONTENT_LENGTH, ETAG, HeaderMap, LAST_MODIFIED, LOCATION};
 use tokio::net::lookup_host;
@@ -19,7 +16,8 @@ use url::Url;
 use super::blocking::AsyncRuntimeThread;
 use super::location::WebDavRegistryUrl;
 use crate::error::CliError;
-use crate::host::system_roots::{self, with_tls_hint};
+use crate::host::request_failure::{RequestFailure, RequestFailureKind};
+use crate::host::system_roots;
 
 /// Timeout for a whole WebDAV request. It is much shorter than the age at which the registry lease is considered
 /// abandoned.
@@ -81,7 +79,7 @@ pub enum HttpTransportError {
     ConnectFailed(String),
     /// The TLS handshake or the certificate verification failed.
     #[error("TLS handshake failed: {0}")]
-    Tls(String),
+    Tls(RequestFailure),
     /// The request may have been sent, and it is unknown whether it took effect.
     #[error("no response: {0}")]
     NoResponse(String),
@@ -96,9 +94,9 @@ impl HttpTransportError {
         match self {
             Self::DnsFailed => Some("check its spelling and this machine's DNS settings"),
             Self::ConnectFailed(_) => Some("check the host, the port and this machine's network"),
-            Self::Tls(_) => {
-                Some("check the host name, and set SSL_CERT_FILE if the server uses a private CA")
-            }
+            Self::Tls(failure) => failure
+                .next_step()
+                .or(Some("check the host name, and set SSL_CERT_FILE if the server uses a private CA")),
             Self::NoResponse(_) | Self::ResponseTooLarge(..) => None,
         }
     }
@@ -214,25 +212,18 @@ async fn send_and_read(
 
 /// Classifies an HTTP client error by its root cause. The rest of the error chain adds little besides the URL.
 fn classify_error(err: &reqwest::Error) -> HttpTransportError {
-    let mut root_cause = "unknown cause".to_owned();
-    let mut tls = None;
-    let mut next: Option<&(dyn Error + 'static)> = err.source();
-    while let Some(inner_error) = next {
-        root_cause = inner_error.to_string();
-        tls = tls.or_else(|| tls_cause(inner_error));
-        next = inner_error.source();
-    }
-    match tls {
-        Some(cause) => HttpTransportError::Tls(with_tls_hint(cause, Timestamp::now())),
-        None if err.is_dns() => HttpTransportError::DnsFailed,
-        None if err.is_connect() && err.is_timeout() => {
+    let failure = RequestFailure::new(err);
+    match failure.kind {
+        RequestFailureKind::Tls | RequestFailureKind::Certificate(_) => HttpTransportError::Tls(failure),
+        _ if err.is_dns() => HttpTransportError::DnsFailed,
+        _ if err.is_connect() && err.is_timeout() => {
             HttpTransportError::ConnectFailed(format!("timed out after {} s", CONNECT_TIMEOUT.as_secs()))
         }
-        None if err.is_connect() => HttpTransportError::ConnectFailed(root_cause),
-        None if err.is_timeout() => {
+        _ if err.is_connect() => HttpTransportError::ConnectFailed(failure.message),
+        _ if err.is_timeout() => {
             HttpTransportError::NoResponse(format!("timed out after {} s", REQUEST_TIMEOUT.as_secs()))
         }
-        None => HttpTransportError::NoResponse(root_cause),
+        _ => HttpTransportError::NoResponse(failure.message),
     }
 }
 
@@ -258,14 +249,5 @@ impl Resolve for StorageBoxResolver {
             };
             Ok(Box::new(addresses) as Addrs)
         })
-    }
-}
-
-/// Finds a rustls error inside nested I/O errors, which do not expose it through `source`.
-fn tls_cause(err: &(dyn Error + 'static)) -> Option<String> {
-    let inner = err.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
-    match inner {
-        Some(inner) => tls_cause(inner),
-        None => err.downcast_ref::<rustls::Error>().map(ToString::to_string),
     }
 }

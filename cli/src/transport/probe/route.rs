@@ -21,6 +21,7 @@ use serde::Deserialize;
 use super::explain_tls_failure;
 use super::{NodeProbeAddress, NodeProbeError, NodeProbeHttpClient, NodeProbeHttpRequest, client_builder};
 use crate::error::CliError;
+use crate::host::request_failure::RequestFailure;
 
 /// Time for which a route is used after the agent has responded on it.
 const WORKING_ROUTE_TTL: Duration = Duration::from_secs(60);
@@ -173,10 +174,12 @@ impl NodeProbeHttpClient {
                 Some(NodeProbeError::Transport { url, cause }),
                 Some(NodeProbeError::Transport { cause: refusal, .. }),
             ) => {
-                selected(true, Some(NodeProbeError::Transport { url, cause: format!("{cause}; {refusal}") }))
+                let cause = RequestFailure::other(format!("{cause}; {refusal}"));
+                selected(true, Some(NodeProbeError::Transport { url, cause }))
             }
             (Some(NodeProbeError::TimedOut { url }), Some(NodeProbeError::Transport { cause, .. })) => {
-                selected(true, Some(NodeProbeError::Transport { url, cause: format!("timed out; {cause}") }))
+                let cause = RequestFailure::other(format!("timed out; {cause}"));
+                selected(true, Some(NodeProbeError::Transport { url, cause }))
             }
             (Some(failure), refusal) => selected(refusal.is_some(), Some(failure)),
         }
@@ -199,7 +202,10 @@ async fn check_responding_node(
 impl NodeTunnel {
     async fn prepare_request(&self, port: u16, path: &str) -> Result<NodeProbeHttpRequest, NodeProbeError> {
         let display_url = format!(":{port}/{path} through ssh");
-        let failed = |cause| NodeProbeError::Transport { url: display_url.clone(), cause };
+        let failed = |cause: String| NodeProbeError::Transport {
+            url: display_url.clone(),
+            cause: RequestFailure::other(cause),
+        };
         let socket = self.forwarder.forward(port).await.map_err(|err| failed(err.to_string()))?;
         let client = client_builder(TrustRoots::Empty).unix_socket(socket.as_path()).build();
         let client = client.map_err(|err| failed(root_cause_message(&err)))?;

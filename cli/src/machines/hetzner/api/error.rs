@@ -7,6 +7,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::error::CliError;
+use crate::host::request_failure::RequestFailure;
 use crate::sanitize;
 
 /// Message of the 422 `invalid_input` with which the API also refuses a server type that is sold out. No code
@@ -107,7 +108,7 @@ pub enum HetznerApiError {
     /// No response arrived from the Hetzner API. The request `may_have_arrived` unless the connection was refused, the
     /// name did not resolve, or the certificate was not trusted.
     #[error("no response to {request}: {cause}")]
-    NoResponse { request: String, may_have_arrived: bool, cause: String },
+    NoResponse { request: String, may_have_arrived: bool, cause: RequestFailure },
     /// The Hetzner API's response does not have the expected format.
     #[error("invalid response to {request}: {cause}")]
     InvalidResponse {
@@ -209,7 +210,13 @@ impl HetznerApiError {
 
 impl From<HetznerApiError> for CliError {
     fn from(err: HetznerApiError) -> Self {
-        Self::with_remedy(err.reason(), format!("Hetzner Cloud: {}", sanitize::line(&err.to_string())))
+        let message = format!("Hetzner Cloud: {}", sanitize::line(&err.to_string()));
+        if let HetznerApiError::NoResponse { cause, .. } = &err
+            && let Some(next) = cause.next_step()
+        {
+            return Self::new(err.reason(), message).with_next(next);
+        }
+        Self::with_remedy(err.reason(), message)
     }
 }
 

@@ -4,7 +4,6 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
 use backon::Retryable as _;
-use forest_core::error::root_cause_message;
 use forest_core::http::{self, BodyReadError, ProxyPolicy, TrustRoots};
 use reqwest::{Client, Method};
 use serde_json::Value;
@@ -16,7 +15,8 @@ use super::error::{HetznerApiError, HetznerErrorCode};
 use super::rate_limit::HetznerRateLimiter;
 use super::timing::HetznerApiTiming;
 use crate::error::CliError;
-use crate::host::system_roots::{self, with_tls_hint};
+use crate::host::request_failure::RequestFailure;
+use crate::host::system_roots;
 
 /// Maximum size of a Hetzner API response body, in bytes.
 const MAX_BODY_BYTES: usize = 16 << 20;
@@ -131,9 +131,11 @@ impl HetznerHttpTransport {
     fn no_response(&self, request: &HetznerApiRequest, err: &reqwest::Error) -> HetznerApiError {
         let may_have_arrived = !err.is_connect() || err.is_timeout();
         let cause = match err.is_timeout() {
-            true => format!("timed out after {} s", self.timing.request_timeout.as_secs_f32()),
-            // Report only the root cause, because the outer errors repeat the URL.
-            false => with_tls_hint(root_cause_message(err), jiff::Timestamp::now()),
+            true => RequestFailure::other(format!(
+                "timed out after {} s",
+                self.timing.request_timeout.as_secs_f32()
+            )),
+            false => RequestFailure::new(err),
         };
         HetznerApiError::NoResponse { request: self.request_line(request), may_have_arrived, cause }
     }

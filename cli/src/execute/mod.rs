@@ -25,6 +25,8 @@ mod next_step;
 mod nimsforest;
 mod operators;
 mod preflight;
+#[cfg(test)]
+mod quorum_tests;
 mod recovery;
 mod remove_nodes;
 mod replacement;

@@ -34,7 +34,7 @@ pub(super) async fn check_replaceable(forest: &LocatedForest<'_>, old: &NodeId) 
 }
 
 /// Returns an error if no node reports a meta leader, without which a successor cannot join.
-fn find_lost_quorum(forest: &str, probes: &[NodeProbeResult]) -> Option<CliError> {
+pub(super) fn find_lost_quorum(forest: &str, probes: &[NodeProbeResult]) -> Option<CliError> {
     let message = format!(
         "a new node cannot join {forest}, because no node reports a meta leader; nothing was changed; run `morpheus \
          doctor {forest}` to see how to restore the quorum"

@@ -153,26 +153,6 @@ impl Executor<'_> {
 
 /// Returns whether a forest of `size` nodes, of which `down` do not work, loses its quorum through the restart of a
 /// working node. With no node down, a forest of one or two nodes has no better choice.
-fn restart_costs_quorum(size: usize, down: usize) -> bool {
+pub(super) fn restart_costs_quorum(size: usize, down: usize) -> bool {
     down > 0 && size.saturating_sub(down + 1) * 2 <= size
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn restart_is_refused_only_if_other_nodes_are_down_and_no_majority_would_remain() {
-        for (size, down, expected) in [
-            (1, 0, false),
-            (2, 0, false),
-            (2, 1, true),
-            (3, 1, true),
-            (4, 1, true),
-            (5, 1, false),
-            (5, 2, true),
-        ] {
-            assert_eq!(restart_costs_quorum(size, down), expected, "{down} of {size} down");
-        }
-    }
 }

@@ -30,6 +30,7 @@ pub mod health;
 pub mod http;
 pub mod id;
 pub mod jetstream_config;
+pub mod meta_voters;
 pub mod nats_monitor;
 pub mod nats_names;
 pub mod node_info;

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use forest_core::cluster_record::{NodeLeaveStage, SharedClusterRecord};
 use forest_core::id::NodeId;
+use forest_core::meta_voters::MetaVoters;
 use forest_core::output::{ForgetOutcome, ForgetOutput};
 use forest_core::reason::Reason;
 use forest_core::registry::{Registry, RegistryNodeEntry};
@@ -169,13 +170,14 @@ impl ForgetDeadNodeCommand<'_> {
         let listed = self.names.join(", ");
         // The daemon must be running, because it takes part in the removal.
         daemon_report(self.settings).await?;
-        let quorum_needed = self.rescue_quorum(&registry, &record).await;
+        let voters = self.count_voters(&registry, &record).await;
+        let quorum_needed = voters.rescue_quorum();
         let mut leader = rescue::wait_for_lasting_meta_leader(self.settings, &self.names).await?;
         // A compromised node can have taken the witness's vote as well as its own, which leaves exactly half of them.
         if leader.is_none()
             && compromised
             && !self.dry_run
-            && rescue::is_lossless_quorum(self.settings, quorum_needed).await
+            && rescue::is_lossless(self.settings, voters.up).await
         {
             if let Err(fault) = rescue::restore_quorum(self.settings, quorum_needed).await {
                 tracing::debug!(%fault, "failed to lower the quorum to the remaining nodes");
@@ -273,9 +275,9 @@ impl ForgetDeadNodeCommand<'_> {
         stray_voters::find(self.settings, record, &nodes).await
     }
 
-    /// Returns the quorum that a rescue sets: a majority of the survivors, so that they cannot elect two leaders. Other
-    /// nodes may be dead along with a dead one, so they count only if they have a route. Next to a compromised node they run.
-    async fn rescue_quorum(&self, registry: &Registry, record: &SharedClusterRecord) -> u64 {
+    /// Counts the voters, of which the survivors are up. Other nodes may be dead along with a dead one, so they count only
+    /// if they have a route. Next to a compromised node they run.
+    async fn count_voters(&self, registry: &Registry, record: &SharedClusterRecord) -> MetaVoters {
         let read = async {
             let monitor = MonitoringClient::new(REQUEST_TIMEOUT).ok()?;
             let address = self.settings.listen.monitor;
@@ -300,7 +302,7 @@ impl ForgetDeadNodeCommand<'_> {
                 .as_ref()
                 .is_some_and(|witness| !self.names.contains(&witness.node) && runs(&witness.name));
         let votes = survivors + usize::from(has_witness);
-        u64::try_from(votes / 2 + 1).unwrap_or(1)
+        MetaVoters::of_reported_size(votes, voters)
     }
 
     async fn ensure_mover<'a>(

@@ -17,6 +17,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forest_core::meta_voters::MetaVoters;
 use forest_core::nats_monitor::Varz;
 use forest_core::reason::Reason;
 use forest_core::server_config::ConfiguredServer;
@@ -200,7 +201,8 @@ async fn count_routed_peers(
 /// Returns the maximum time that clients are kept out of a restarted server that has routes to `routed_peers` servers
 /// in a forest with `peer_count` other nodes.
 fn catch_up_timeout(peer_count: usize, routed_peers: usize) -> Duration {
-    if (routed_peers + 1) * 2 > peer_count + 1 { QUORUM_CATCH_UP_TIMEOUT } else { NO_QUORUM_CATCH_UP_TIMEOUT }
+    let voters = MetaVoters { up: routed_peers + 1, total: peer_count + 1 };
+    if voters.has_quorum() { QUORUM_CATCH_UP_TIMEOUT } else { NO_QUORUM_CATCH_UP_TIMEOUT }
 }
 
 /// Fetches `/varz` only once the server is listening, because the server caches the client port from its first

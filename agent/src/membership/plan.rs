@@ -25,6 +25,7 @@ use forest_core::cluster_record::{
     ClusterJoinSlot, ClusterRecordDocument, QuorumWitnessAssignment, SharedClusterRecord, may_join,
 };
 use forest_core::id::NodeId;
+use forest_core::meta_voters::MetaVoters;
 use forest_core::reason::Reason;
 use forest_jetstream::system::MetaGroup;
 
@@ -541,9 +542,7 @@ pub fn can_remove_witness(
 /// Returns whether the meta group keeps its quorum without `name`. If another voter is down, `name` may be needed.
 fn keeps_quorum_without(group: &MetaGroup, name: &str) -> bool {
     let other_members = group.members.iter().filter(|member| member.name != name);
-    let (current, all) =
-        other_members.fold((0, 0), |(current, all), member| (current + usize::from(member.current), all + 1));
-    current * 2 > all
+    MetaVoters::count(other_members, |member| member.current).has_quorum()
 }
 
 /// Plans the witness of a leaving node after it was reassigned. It keeps running until its successor is in the meta

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use forest_core::meta_voters::MetaVoters;
 use forest_core::reason::Reason;
 use forest_core::wait::Poller;
 use forest_jetstream::client::NatsClient;
@@ -94,8 +95,7 @@ pub async fn wait_for_lasting_meta_leader(
 fn has_majority_without(group: &MetaGroup, dead_nodes: &[String]) -> bool {
     let is_dead =
         |name: &str| dead_nodes.iter().any(|node| name == node || name.starts_with(&format!("w-{node}-")));
-    let others = group.members.iter().filter(|member| member.current && !is_dead(&member.name));
-    others.count() * 2 > group.members.len()
+    MetaVoters::count(&group.members, |member| member.current && !is_dead(&member.name)).has_quorum()
 }
 
 /// Polls until there is a meta leader or the timeout expires. The local server may be restarting, as it does when
@@ -123,12 +123,11 @@ async fn leader_from_jsz(settings: &AgentSettings) -> Result<Option<String>, Fau
     Ok(jsz.meta_cluster.map(|meta| meta.leader).filter(|leader| !leader.is_empty()))
 }
 
-/// Returns whether a quorum of `quorum_needed` servers overlaps every majority of the local server's meta group. A leader
-/// that such a quorum elects has every committed entry, and the other servers are too few to elect one of their own.
-pub async fn is_lossless_quorum(settings: &AgentSettings, quorum_needed: u64) -> bool {
+/// Returns whether a rescue by this many `survivors` loses nothing, given the present size of the local server's meta group.
+pub async fn is_lossless(settings: &AgentSettings, survivors: usize) -> bool {
     let Ok(monitor) = MonitoringClient::new(REQUEST_TIMEOUT) else { return false };
     let meta = monitor.jsz(settings.listen.monitor).await.ok().and_then(|jsz| jsz.meta_cluster);
-    meta.is_some_and(|meta| meta.cluster_size > 0 && quorum_needed * 2 >= meta.cluster_size)
+    meta.is_some_and(|meta| MetaVoters::of_reported_size(survivors, meta.cluster_size).is_rescue_lossless())
 }
 
 /// Sends a rescue request that lowers the meta group's quorum to `quorum_needed` on every connected server, and waits for
@@ -136,7 +135,7 @@ pub async fn is_lossless_quorum(settings: &AgentSettings, quorum_needed: u64) ->
 ///
 /// # Errors
 /// Fails if the server is older than 2.15, if it refuses, or if no leader is elected in time.
-pub async fn restore_quorum(settings: &AgentSettings, quorum_needed: u64) -> Result<(), Fault> {
+pub async fn restore_quorum(settings: &AgentSettings, quorum_needed: usize) -> Result<(), Fault> {
     let nats = system_client(settings).await?;
     let subject = "$JS.API.META.RESCUE";
     let to_fault = |cause: String| Fault::new(Reason::QuorumLost, format!("{subject} failed: {cause}"));

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use forest_core::cluster_record::ClusterJoinSlot;
+use forest_core::meta_voters::MetaVoters;
 use forest_jetstream::system::MetaGroup;
 
 /// Maximum time that an engine restart waits for missing meta group members, or for the share that coordinates
@@ -104,9 +105,8 @@ fn can_restart_safely(inputs: &RollingRestartInputs<'_>) -> bool {
     }
     // A node that cannot reach the leader cannot ask which members are missing, so it relies on its routes.
     let Some(group) = inputs.group else { return inputs.api_unreachable && inputs.fully_routed };
-    let current_others =
-        group.members.iter().filter(|member| member.current && member.name != inputs.local_node).count();
-    !group.has_current_member(inputs.local_node) || current_others * 2 > group.members.len()
+    let voters = MetaVoters::count(&group.members, |member| member.current);
+    !group.has_current_member(inputs.local_node) || voters.tolerates_restart()
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use forest_core::cluster_record::QuorumWitnessAssignment;
 use forest_core::health::{HealthCheckName, HealthStatus, ReconcileStepName};
+use forest_core::meta_voters::MetaVoters;
 use forest_core::reason::Reason;
 
 use crate::config::AgentSettings;
@@ -340,9 +341,9 @@ fn quorum_lost_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
         Some(assignment) => reachable.contains(&assignment.node.as_str()),
         None => false,
     };
-    let reachable_count =
-        u64::try_from(1 + reachable.len() + usize::from(is_witness_reachable)).unwrap_or(u64::MAX);
-    (view.meta_group_size > 0 && reachable_count * 2 <= view.meta_group_size).then(|| {
+    let reachable_count = 1 + reachable.len() + usize::from(is_witness_reachable);
+    let voters = MetaVoters::of_reported_size(reachable_count, view.meta_group_size);
+    (voters.total > 0 && !voters.has_quorum()).then(|| {
         let message = format!(
             "no quorum: only {reachable_count} of {} meta group members are reachable",
             view.meta_group_size

@@ -5,6 +5,7 @@ use std::time::Duration;
 use forest_core::diagnosis::NodeLiveness;
 use forest_core::health::{HealthCheckName, HealthStatus};
 use forest_core::id::NodeId;
+use forest_core::meta_voters::MetaVoters;
 use forest_core::reason::Reason;
 
 use crate::error::CliError;
@@ -45,7 +46,7 @@ pub(super) fn find_lost_quorum(forest: &str, probes: &[NodeProbeResult]) -> Opti
         let voters = report.checks[HealthCheckName::NatsJetstream].observed_value.as_u64().unwrap_or(2);
         let routes = report.peers().iter().filter(|peer| peer.route).count();
         let votes = 1 + routes + usize::from(reports().any(|report| report.witness));
-        votes as u64 > voters / 2
+        MetaVoters::of_reported_size(votes, voters).has_quorum()
     });
     (!has_quorum).then(|| CliError::new(Reason::QuorumLost, message))
 }

@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use forest_core::health::{HealthCheckName, HealthStatus};
 use forest_core::id::NodeId;
+use forest_core::meta_voters::MetaVoters;
 use forest_core::reason::Reason;
 use forest_core::rpc::RestartOptions;
 use futures::future::try_join_all;
@@ -154,5 +155,6 @@ impl Executor<'_> {
 /// Returns whether a forest of `size` nodes, of which `down` do not work, loses its quorum through the restart of a
 /// working node. With no node down, a forest of one or two nodes has no better choice.
 pub(super) fn restart_costs_quorum(size: usize, down: usize) -> bool {
-    down > 0 && size.saturating_sub(down + 1) * 2 <= size
+    let voters = MetaVoters { up: size.saturating_sub(down), total: size };
+    down > 0 && !voters.tolerates_restart()
 }

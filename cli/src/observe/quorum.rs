@@ -7,6 +7,7 @@ use forest_core::binary::EngineKind;
 use forest_core::diagnosis::LostQuorum;
 use forest_core::health::{HealthCheckName, HealthReport};
 use forest_core::id::NodeId;
+use forest_core::meta_voters::{MetaVoters, Voter, VoterState};
 use forest_core::reason::Reason;
 use forest_core::signed_document::{ForestLifecycleStatus, MemberState};
 use forest_core::version::NatsVersion;
@@ -78,16 +79,32 @@ impl ObservedForest {
     }
 
     /// Returns whether the voters other than `missing` have most of the votes.
+    ///
+    /// A new node whose server runs counts as a member. Otherwise a rescue could be allowed next to its empty store.
     pub(crate) fn has_quorum_without(&self, missing: &[NodeId]) -> bool {
-        let votes = |node: &NodeId| 1 + usize::from(self.node(node).hosts_witness);
-        let (mut lost, mut kept): (BTreeSet<_>, BTreeSet<_>) =
-            self.voters().into_iter().partition(|node| missing.contains(node));
-        // Only a meta leader can remove the outgoing voters. Until then they count towards the size of the group.
-        if !lost.is_empty() && !self.reports().any(reports_meta_leader) {
-            kept.retain(|node| !self.outgoing_voters.contains(node));
-            lost.extend(self.outgoing_voters.iter().cloned());
+        let voters = self.voters();
+        if !voters.iter().any(|node| missing.contains(node)) {
+            return !voters.is_empty();
         }
-        kept.iter().map(votes).sum::<usize>() > lost.iter().map(votes).sum()
+
+        let has_leader = self.reports().any(reports_meta_leader);
+        let nodes: BTreeSet<_> = voters.iter().chain(&self.outgoing_voters).collect();
+        let mut servers = Vec::new();
+        for node in nodes {
+            let server = if voters.contains(node) {
+                // An outgoing voter takes no part in an election, even if its agent still responds.
+                let abstains = !has_leader && self.outgoing_voters.contains(node);
+                Voter { state: VoterState::Member, is_up: !abstains && !missing.contains(node) }
+            } else {
+                Voter { state: VoterState::Leaving, is_up: false }
+            };
+            servers.push(server);
+            if self.node(node).hosts_witness {
+                servers.push(server);
+            }
+        }
+
+        MetaVoters::estimate(&servers, has_leader).has_quorum()
     }
 
     /// Returns why the forest cannot be rescued, with the commands that restore it instead.

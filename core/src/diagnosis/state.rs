@@ -4,6 +4,7 @@ use jiff::Timestamp;
 
 use super::{LostQuorum, NodeLiveness, Problem, Remedy, RemedyAction};
 use crate::health::{HealthCheckName, HealthReport, HealthStatus, PeerConnectivityReport};
+use crate::meta_voters::{MetaVoters, Voter, VoterState};
 use crate::reason::Reason;
 use crate::signed_document::{ForestDocument, Member, MemberState};
 use crate::spec::MachineProviderKind;
@@ -185,16 +186,31 @@ impl<'a> ForestState<'a> {
     /// Returns whether the servers that work have most of the votes. The witness breaks a tie.
     #[must_use]
     pub fn has_quorum(&self) -> bool {
-        let up = self.nodes.iter().filter(|node| !self.is_down(node)).count();
-        let witnesses = self.reports().filter(|report| report.witness).count();
-        let mut down = self.down_members().count();
-        // A leaving node counts as a voter until a meta leader has removed it.
-        if self.reports().all(|report| report.leader.is_none()) {
-            let leaving = self.members().filter(|member| member.state == MemberState::Leaving);
-            let is_down = |name: &str| self.nodes.iter().any(|node| node.name == name && self.is_down(node));
-            down += leaving.filter(|member| is_down(member.id.as_str())).count();
+        if self.lost_quorum.is_some() || self.nodes.iter().all(|node| self.is_down(node)) {
+            return false;
         }
-        up > 0 && up + witnesses > down && self.lost_quorum.is_none()
+
+        let mut servers = Vec::new();
+        for node in &self.nodes {
+            let is_up = !self.is_down(node);
+            servers.push(Voter { state: self.voter_state(node.name), is_up });
+            if node.observation.report().is_some_and(|report| report.witness) {
+                servers.push(Voter { state: VoterState::Member, is_up: true });
+            }
+        }
+
+        let has_leader = self.reports().any(|report| report.leader.is_some());
+        MetaVoters::estimate(&servers, has_leader).has_quorum()
+    }
+
+    fn voter_state(&self, node: &str) -> VoterState {
+        if self.members().any(|member| member.id.as_str() == node && member.state == MemberState::Leaving) {
+            VoterState::Leaving
+        } else if self.is_in_transition(node) {
+            VoterState::Unconfirmed
+        } else {
+            VoterState::Member
+        }
     }
 
     /// Returns the reason why the observer cannot read the share, without which no command can change the forest.

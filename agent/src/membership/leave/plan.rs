@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 
 use forest_core::cluster_record::{LeavingNode, NodeLeaveStage, SharedClusterRecord};
+use forest_core::meta_voters::MetaVoters;
 use forest_jetstream::system::MetaGroup;
 
 use crate::membership::plan::{MIN_NODES_WITHOUT_WITNESS, remaining_nodes};
@@ -150,8 +151,12 @@ pub fn check_refusal(inputs: &NodeLeaveInputs<'_>, remaining: &BTreeSet<String>)
     let reachable = current_nodes.len() + if current_nodes.is_empty() { 0 } else { witness };
     let total = remaining.len() + witness;
     // The leaving node counts as a voter until it is peer-removed.
-    let too_few = reachable * 2 <= total + 1;
-    too_few.then(|| NodeLeaveRefusal::NoQuorum {
+    let voters = MetaVoters { up: reachable, total: total + 1 };
+    if voters.has_quorum() {
+        return None;
+    }
+
+    Some(NodeLeaveRefusal::NoQuorum {
         reachable,
         total,
         unreachable: unreachable.into_iter().cloned().collect(),

@@ -54,9 +54,12 @@ impl MetaVoters {
     /// Counts those of `servers` that are likely to be voters. `has_leader` says whether any node reports a meta leader.
     #[must_use]
     pub fn estimate(servers: &[Voter], has_leader: bool) -> Self {
+        let is_voter_down =
+            servers.iter().any(|server| !server.is_up && server.state != VoterState::Unconfirmed);
         let voters = servers.iter().filter(|server| match server.state {
             VoterState::Member => true,
-            VoterState::Unconfirmed => server.is_up,
+            // Only a leader can add a voter, so a new server cannot stand in for one that is down.
+            VoterState::Unconfirmed => server.is_up && (has_leader || !is_voter_down),
             // Only a leader can remove a voter.
             VoterState::Leaving => server.is_up || !has_leader,
         });

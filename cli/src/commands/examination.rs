@@ -371,6 +371,7 @@ pub(super) fn add_members<'a>(state: &mut ForestState<'a>, observed: &'a Observe
         journal::resumable(&observed.document).any(|operation| matches!(operation, Operation::Rescue(_)));
     state.document = Some(&observed.document);
     state.departed = observed.nodes.keys().filter(has_left).map(NodeId::as_str).collect();
+    state.witness_host = observed.witness_host().map(NodeId::as_str);
     // The count of votes depends on the cluster record, which may have been deleted or replayed.
     state.lost_quorum =
         observed.lost_quorum().filter(|_| !is_rescuing && !observed.reports().any(reports_meta_leader));

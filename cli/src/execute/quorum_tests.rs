@@ -2,6 +2,7 @@
 
 use forest_core::diagnosis::{ForestState, NodeState};
 use forest_core::health::{HealthCheckName, JetStreamUsageReport};
+use forest_core::id::NodeId;
 use forest_core::signed_document::MemberState;
 use serde_json::json;
 
@@ -97,12 +98,13 @@ impl Forest {
             probes.iter().map(|probe| NodeState::new(probe.target.node.as_str(), probe.observation()));
         let mut state = ForestState::new("grove", None, nodes.collect());
         state.document = Some(&observed.document);
+        state.witness_host = observed.witness_host().map(NodeId::as_str);
 
         [
             state.has_quorum(),
             observed.has_quorum_without(&down),
             find_lost_quorum("grove", &probes).is_none(),
-            !restart_costs_quorum(self.nodes.into(), down.len()),
+            !restart_costs_quorum(self.nodes.into(), down.len(), self.voters as u64),
         ]
     }
 }
@@ -126,13 +128,13 @@ fn diagnosis_plan_replacement_and_restart_count_the_votes_of_the_same_forests() 
         (Forest::of(2, &[2]).witness_on(2).leaderless(), [false, false, false, false]),
         // A forest that has grown keeps its witness for a while.
         (Forest::of(3, &[3]).witness_on(1), [true, true, true, false]),
-        (Forest::of(3, &[3]).witness_on(3).leaderless(), [true, false, false, false]),
-        (Forest::of(5, &[5]).witness_on(5), [true, true, true, true]),
-        (Forest::of(5, &[5]).witness_on(1), [true, true, true, true]),
+        (Forest::of(3, &[3]).witness_on(3).leaderless(), [false, false, false, false]),
+        (Forest::of(5, &[5]).witness_on(5), [true, true, true, false]),
+        (Forest::of(5, &[5]).witness_on(1), [true, true, true, false]),
         // New nodes are not voters yet. The planner counts those that run, which keeps it from rescuing next to them.
         (Forest::of(4, &[3, 4]).joining(&[4]), [true, true, true, false]),
         (Forest::of(3, &[]).joining(&[1, 2, 3]).leaderless(), [true, true, false, true]),
-        (Forest::of(5, &[2, 3]).joining(&[4, 5]).leaderless(), [true, true, false, false]),
+        (Forest::of(5, &[2, 3]).joining(&[4, 5]).leaderless(), [false, true, false, false]),
         // A leaving node votes until a leader removes it. The planner learns of that from the registry.
         (Forest::of(3, &[2]).leaving(&[3]), [true, true, true, false]),
         (Forest::of(4, &[3, 4]).leaving(&[4]).leaderless(), [false, false, false, false]),

@@ -119,26 +119,34 @@ impl Executor<'_> {
         let ask_server = async |member: &NodeId| {
             let report = self.forest.member_health(member).await.map_err(|error| error.message)?;
             let server = &report.checks[HealthCheckName::NatsServer];
-            if server.status == HealthStatus::Fail { Err(server.output.clone()) } else { Ok(()) }
+            if server.status == HealthStatus::Fail {
+                return Err(server.output.clone());
+            }
+            Ok(report.checks[HealthCheckName::NatsJetstream].observed_value.as_u64().unwrap_or(0))
         };
-        let is_safe = |down: &[(NodeId, String)]| {
-            down.iter().any(|(id, _)| id == node) || !restart_costs_quorum(size, down.len() + absent)
-        };
+
         let wait =
             MemberWait { members: &others, timeout: self.restart_timeout().min(SERVER_RECOVERY_TIMEOUT) };
-        let down = wait
+        let (is_safe, down) = wait
             .until(ask_server, |responses| {
-                let failures = responses
-                    .latest
-                    .iter()
-                    .filter_map(|(id, response)| Some((id.clone(), response.result.clone().err()?)));
-                let down: Vec<_> = failures.collect();
-                responses.end_if(is_safe(&down), down)
+                let mut down: Vec<(NodeId, String)> = Vec::new();
+                let mut group_size: u64 = 0;
+                for (id, response) in &responses.latest {
+                    match &response.result {
+                        Ok(reported) => group_size = group_size.max(*reported),
+                        Err(cause) => down.push((id.clone(), cause.clone())),
+                    }
+                }
+
+                let is_safe = down.iter().any(|(id, _)| id == node)
+                    || !restart_costs_quorum(size, down.len() + absent, group_size);
+                responses.end_if(is_safe, (is_safe, down))
             })
             .await;
-        if is_safe(&down) {
+        if is_safe {
             return Ok(());
         }
+
         let absent =
             self.forest.nodes.absent.iter().map(|absent| format!("{}: {}", absent.node_id, absent.error));
         let causes: Vec<_> = down.iter().map(|(id, cause)| format!("{id}: {cause}")).chain(absent).collect();
@@ -154,7 +162,10 @@ impl Executor<'_> {
 
 /// Returns whether a forest of `size` nodes, of which `down` do not work, loses its quorum through the restart of a
 /// working node. With no node down, a forest of one or two nodes has no better choice.
-pub(super) fn restart_costs_quorum(size: usize, down: usize) -> bool {
-    let voters = MetaVoters { up: size.saturating_sub(down), total: size };
+///
+/// `group_size` is the size of the meta group according to the servers, or 0 if none reports it. The vote of a witness is
+/// never relied on, because it may stop with the node.
+pub(super) fn restart_costs_quorum(size: usize, down: usize, group_size: u64) -> bool {
+    let voters = MetaVoters::of_reported_size(size.saturating_sub(down), group_size.max(size as u64));
     down > 0 && !voters.tolerates_restart()
 }

@@ -78,6 +78,11 @@ impl ObservedForest {
         voters.map(|member| member.id.clone()).collect()
     }
 
+    /// Returns the node to which the cluster record assigns the witness.
+    pub(crate) fn witness_host(&self) -> Option<&NodeId> {
+        self.nodes.keys().find(|node| self.node(node).hosts_witness)
+    }
+
     /// Returns whether the voters other than `missing` have most of the votes.
     ///
     /// A new node whose server runs counts as a member. Otherwise a rescue could be allowed next to its empty store.

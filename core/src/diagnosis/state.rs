@@ -93,6 +93,8 @@ pub struct ForestState<'a> {
     pub nodes: Vec<NodeState<'a>>,
     /// The signed members that have left through their own agents.
     pub departed: Vec<&'a str>,
+    /// The node to which the cluster record assigns the witness, if the observer knows it.
+    pub witness_host: Option<&'a str>,
     /// The best informed report on the streams.
     pub streams: Option<&'a StreamHealthReport>,
     /// Set if an inspection has shown that starting every node that has its store would not restore the quorum.
@@ -122,6 +124,7 @@ impl<'a> ForestState<'a> {
             streams: StreamHealthReport::select(reports).map(|(_, health)| health),
             nodes,
             departed: Vec::new(),
+            witness_host: None,
             lost_quorum: None,
             halt: None,
             other_problems: Vec::new(),
@@ -196,6 +199,9 @@ impl<'a> ForestState<'a> {
             servers.push(Voter { state: self.voter_state(node.name), is_up });
             if node.observation.report().is_some_and(|report| report.witness) {
                 servers.push(Voter { state: VoterState::Member, is_up: true });
+            } else if !is_up && self.witness_host == Some(node.name) {
+                // The cluster record may be outdated, so it must not contradict a leader.
+                servers.push(Voter { state: VoterState::Leaving, is_up: false });
             }
         }
 

@@ -61,6 +61,7 @@ pub mod testing;
 pub mod time;
 pub mod umask;
 pub mod version;
+pub mod version_command;
 #[cfg(feature = "async")]
 pub mod wait;
 pub mod yaml;

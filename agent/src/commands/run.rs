@@ -13,7 +13,6 @@ use forest_core::output::{EventStatus, EventSubject};
 use forest_core::reason::Reason;
 use forest_core::registry::{SingleInstanceLock, SingleInstanceLockError};
 use forest_core::server_config::ConfiguredServer;
-use forest_core::wait::Poller;
 use futures::FutureExt;
 use tokio::sync::{Notify, mpsc, watch};
 
@@ -23,6 +22,7 @@ use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
 use crate::control::{self, DaemonHandles};
 use crate::fault::{format_chain, state_dir_fault};
+use crate::host::agent_binary;
 use crate::host::atomic_file::{allow_traversal, create_trusted_dir};
 use crate::host::panics::{reload_after_panic, watch_panics};
 use crate::host::signals::{BlockedSignals, SignalListener, StopOrReloadSignal, exec_replace};
@@ -56,13 +56,6 @@ use crate::servers::supervisor::{
     ChildLogFilter, PreStartHook, Redactor, SupervisorFactory, SupervisorLimits,
 };
 use crate::servers::witness;
-
-/// Timeout for a new agent binary to print its version. Ten seconds proved too short on a machine with a slow disk and
-/// a busy CPU, where the old agent then kept running permanently.
-const VERSION_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Delay between attempts to execute a file that is still open for writing.
-const EXEC_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Maximum size of the pool for local disk I/O, of which about half is normally started. The rest keeps the supervisors
 /// working while a stalled disk blocks one thread for each step and monitor that uses it.
@@ -442,38 +435,14 @@ fn reload_check(config: PathBuf, executable: Option<PathBuf>) -> Arc<ReloadCheck
         async move {
             let settings = AgentSettings::load(&config)?;
             let executable = executable.context("failed to determine the path of this executable")?;
-            let path = executable.display();
-            match tokio::time::timeout(VERSION_TIMEOUT, run_version_command(&executable)).await {
-                Ok(Ok(output)) if output.stdout.starts_with(b"forest-agent ") => {
-                    Ok(format::check_with(&executable, &settings.state_dir).await?)
-                }
-                Ok(Ok(output)) if output.status.success() => {
-                    Err(anyhow!("{path} is not a forest-agent binary: unexpected --version output"))
-                }
-                Ok(Ok(output)) => Err(anyhow!("`{path} --version` failed ({})", output.status)),
-                Ok(Err(err)) => Err(anyhow!("failed to execute {path}: {err}")),
-                Err(_) => Err(anyhow!("`{path} --version` timed out after {} s", VERSION_TIMEOUT.as_secs())),
+            if let Err(cause) = agent_binary::check(&executable).await {
+                let path = executable.display();
+                return Err(anyhow!(
+                    "{path} is not a forest-agent binary that runs on this machine ({cause})"
+                ));
             }
+            Ok(format::check_with(&executable, &settings.state_dir).await?)
         }
         .boxed()
     })
-}
-
-/// Runs `executable --version`. Retries while the file is busy, because a process that is just being spawned may
-/// briefly hold a newly installed file open for writing.
-async fn run_version_command(executable: &Path) -> std::io::Result<std::process::Output> {
-    let poller = Poller::without_timeout(EXEC_RETRY_DELAY);
-    loop {
-        let command = tokio::process::Command::new(executable)
-            .arg("--version")
-            .stdin(std::process::Stdio::null())
-            .kill_on_drop(true)
-            .output();
-        match command.await {
-            Err(err) if err.kind() == std::io::ErrorKind::ExecutableFileBusy => {
-                poller.pause().await;
-            }
-            result => return result,
-        }
-    }
 }

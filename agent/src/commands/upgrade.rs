@@ -5,7 +5,7 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{ExitCode, Stdio};
+use std::process::ExitCode;
 use std::time::Duration;
 
 use forest_core::binary::redact_url;
@@ -17,7 +17,6 @@ use forest_core::registry::{SingleInstanceLock, SingleInstanceLockError};
 use forest_core::rpc::Upgrade;
 use forest_core::streams::ServerOperation;
 use forest_core::wait::Poller;
-use tokio::process::Command;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
@@ -30,8 +29,8 @@ use crate::cli::{CommonArgs, UpgradeArgs};
 use crate::config::{AgentSettings, BinaryDownloadUrlAndDigest};
 use crate::control::ControlRequest;
 use crate::fault::{Fault, format_chain, state_dir_fault};
-use crate::host::atomic_file;
 use crate::host::state_file::{StateFileKind, format};
+use crate::host::{agent_binary, atomic_file};
 use crate::servers::engine::binary::{BinaryInspector, check_executable};
 use crate::servers::engine::download::{DownloadLimits, copy, fetch_http, file_path};
 use crate::servers::engine::require_configured_engine;
@@ -41,8 +40,6 @@ use crate::servers::engine::version::BinaryVersionCache;
 /// The extension under which a replaced agent binary is kept.
 const PREVIOUS_EXTENSION: &str = "before";
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Timeout for a binary to print its version.
-const VERSION_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) fn run(
     settings: &AgentSettings,
@@ -408,20 +405,8 @@ async fn download_to(
 
 /// Checks that the binary runs on this machine and is a `forest-agent`. Deletes it otherwise.
 async fn verify_agent_binary(path: &Path) -> Result<(), AgentCliCommandError> {
-    let command = Command::new(path).arg("--version").stdin(Stdio::null()).kill_on_drop(true).output();
-    let cause = match timeout(VERSION_TIMEOUT, command).await {
-        Ok(Ok(output)) if output.status.success() && output.stdout.starts_with(b"forest-agent ") => {
-            return Ok(());
-        }
-        Ok(Ok(output)) => {
-            format!(
-                "the binary's --version printed {}",
-                String::from_utf8_lossy(&output.stdout).lines().next().unwrap_or("nothing")
-            )
-        }
-        Ok(Err(err)) => err.to_string(),
-        Err(_) => format!("the binary's --version timed out after {} s", VERSION_TIMEOUT.as_secs()),
-    };
+    let Err(cause) = agent_binary::check(path).await else { return Ok(()) };
+
     let _ = fs::remove_file(path);
     Err(agent_update_error(&format!(
         "the downloaded file is not a forest-agent binary that runs on this machine \

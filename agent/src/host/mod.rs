@@ -5,6 +5,7 @@
 //! - [`state_file`], [`instance_id`] and [`node_key`] hold what must survive a restart of the agent.
 //! - [`engine_dir`] is the only way to access a directory that the [`service_user`] can write.
 
+pub mod agent_binary;
 pub mod atomic_file;
 pub mod engine_dir;
 pub mod file_events;

@@ -19,8 +19,8 @@ use crate::reconciler::steps::{
     DiskThreadQuota, OrderedSteps, ReconcileStepCheckOutcome, ReconcileStepSyncStatus,
 };
 
-/// Timeout of a reconcile step's check. It exceeds every check's own timeouts and ensures that a pass ends even if one
-/// is missing.
+/// Timeout of a reconcile step's check. It ensures that a pass ends, and exceeds every check's own timeouts except that
+/// of a binary's `--version`, which continues on its thread and leaves its result for a later check.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout of applying a reconcile step. It is long because a registry update may wait minutes for another holder of
 /// the registry lease or on corrupt contents.

@@ -1,13 +1,12 @@
 //! Reads the nats-server version of a binary, and refuses one that is too old.
 
 use std::path::Path;
-use std::process::Stdio;
-use std::time::Duration;
 
 use forest_core::platform;
 use forest_core::version::{NatsVersion, UnsupportedNatsVersion};
+use forest_core::version_command::read_version_line;
 use memchr::memmem;
-use tokio::process::Command;
+use tokio::task::spawn_blocking;
 
 use crate::error::CliError;
 
@@ -16,8 +15,6 @@ const NATS_SERVER_MAIN_PACKAGE: &[u8] = b"path\tgithub.com/nats-io/nats-server";
 /// The struct tag of a stream setting that was added in the minimum supported version. It is present in 2.12.8 and
 /// 2.15.1, and absent from 2.9.10. Change it together with [`forest_core::version::MIN_SUPPORTED_VERSION`].
 const MIN_VERSION_MARKER: &[u8] = b"json:\"allow_atomic";
-/// Maximum time for `--version`.
-const VERSION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the version of the nats-server at `path`, or `None` if it prints none or cannot run on this machine.
 pub async fn query_binary_version(path: &Path) -> Option<NatsVersion> {
@@ -42,14 +39,13 @@ pub fn require_supported_contents(source: &str, contents: &[u8]) -> Result<(), C
     Ok(())
 }
 
-/// Returns what the program at `path` prints for `--version`, or `None` if it does not run on this machine.
+/// Returns the line that the program at `path` prints for `--version`, or `None` if it does not run on this machine.
 pub(super) async fn print_version(path: &Path) -> Option<String> {
     // Every program that morpheus handles is for Linux.
     if !platform::is_linux() {
         return None;
     }
-    let mut command = Command::new(path);
-    command.arg("--version").env_clear().stdin(Stdio::null()).kill_on_drop(true);
-    let output = tokio::time::timeout(VERSION_TIMEOUT, command.output()).await.ok()?.ok()?;
-    Some(String::from_utf8_lossy(&output.stdout).into_owned())
+
+    let binary = path.to_owned();
+    spawn_blocking(move || read_version_line(&binary)).await.ok()?.ok()
 }

@@ -29,6 +29,7 @@ mod reconciler;
 mod servers;
 #[doc(hidden)]
 pub mod testing;
+mod timeouts;
 mod tls_proxy;
 
 use std::process::ExitCode;

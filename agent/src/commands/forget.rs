@@ -41,6 +41,7 @@ use crate::host::share::OpenedShare;
 use crate::membership::{rescue, stray_voters};
 use crate::reconciler::steps::{NodeRegistrar, SecretsStore};
 use crate::servers::engine::EngineProperties;
+use crate::timeouts::OPERATION_REQUEST_TIMEOUT;
 
 /// Interval between polls of the dead node's removal progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
@@ -50,7 +51,6 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(300);
 /// Maximum wait for streams to be scaled down after a dead node is removed. A stream whose only replica was on that
 /// node never gets a leader.
 const STREAM_SCALE_DOWN_TIMEOUT: Duration = Duration::from_secs(20);
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) fn run(
     settings: &Arc<AgentSettings>,
@@ -279,7 +279,7 @@ impl ForgetDeadNodeCommand<'_> {
     /// if they have a route. Next to a compromised node they run.
     async fn count_voters(&self, registry: &Registry, record: &SharedClusterRecord) -> MetaVoters {
         let read = async {
-            let monitor = MonitoringClient::new(REQUEST_TIMEOUT).ok()?;
+            let monitor = MonitoringClient::new(OPERATION_REQUEST_TIMEOUT).ok()?;
             let address = self.settings.listen.monitor;
             let meta = monitor.jsz(address).await.ok().and_then(|jsz| jsz.meta_cluster);
             Some((monitor.routez(address).await.ok()?, meta.map_or(0, |meta| meta.cluster_size)))
@@ -435,7 +435,10 @@ impl ForgetDeadNodeCommand<'_> {
         }) {
             return Some("agent");
         }
-        let varz = MonitoringClient::new(REQUEST_TIMEOUT).ok()?.varz((ip, entry.monitor_port()).into()).await;
+        let varz = MonitoringClient::new(OPERATION_REQUEST_TIMEOUT)
+            .ok()?
+            .varz((ip, entry.monitor_port()).into())
+            .await;
         varz.is_ok_and(|varz| varz.server_name == entry.id).then_some("NATS server")
     }
 

@@ -36,11 +36,11 @@ use crate::servers::engine::config_files::{is_written_for_user, write_for_user};
 use crate::servers::engine::store::{self, JetStreamStoreContentKind};
 use crate::servers::ingress::INGRESS_NAME_PREFIX;
 use crate::servers::reload::ServerReloader;
+use crate::timeouts::QUICK_REQUEST_TIMEOUT;
 
 const GATE_CLOSED_CONFIG: &str = "max_connections: -1\n";
 const GATE_OPEN_CONFIG: &str = "# open\n";
 
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Retry delay after writing the include file that admits clients or reloading the server has failed.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -132,7 +132,7 @@ async fn open_when_caught_up(
     pid: u32,
     observed: &watch::Receiver<ObservedNodeState>,
 ) {
-    let Ok(monitor) = MonitoringClient::new(REQUEST_TIMEOUT) else { return };
+    let Ok(monitor) = MonitoringClient::new(QUICK_REQUEST_TIMEOUT) else { return };
     let gate = ClientAdmissionGate::new(settings);
     let addr = settings.listen.monitor;
     let is_standby = EngineProperties::of(settings).has_standby_server;

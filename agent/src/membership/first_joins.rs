@@ -23,6 +23,7 @@ use crate::config::AgentSettings;
 use crate::membership::plan::MIN_NODES_WITHOUT_WITNESS;
 use crate::node::ObservedNodeState;
 use crate::servers::engine::EngineProperties;
+use crate::timeouts::QUICK_REQUEST_TIMEOUT;
 
 /// Time after the first election for which the founder watches for the planted servers.
 const JOIN_WATCH_TIMEOUT: Duration = Duration::from_secs(30);
@@ -30,7 +31,6 @@ const JOIN_WATCH_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL_PER_NODE: Duration = Duration::from_millis(7);
 /// Minimum interval between two commits. A new server reads its Raft messages up to 100 ms after its first route is up.
 const MIN_COMMIT_INTERVAL: Duration = Duration::from_millis(250);
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const CLEANUP_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Speeds up the joins of the planted nodes if this node is bootstrapping the forest, and returns when they are done.
@@ -71,7 +71,7 @@ async fn wait_for_state(
 }
 
 async fn commit_until_joined(settings: &AgentSettings, planted: &BTreeSet<String>) {
-    let Ok(monitor) = MonitoringClient::new(REQUEST_TIMEOUT) else { return };
+    let Ok(monitor) = MonitoringClient::new(QUICK_REQUEST_TIMEOUT) else { return };
     let poller =
         Poller::without_timeout(POLL_INTERVAL_PER_NODE * u32::try_from(planted.len()).unwrap_or(u32::MAX));
     let mut previous_members = 0;
@@ -115,7 +115,7 @@ async fn count_servers(
 }
 
 async fn create_and_delete_stream(settings: &AgentSettings) -> NatsResult<()> {
-    let nats = NatsClient::connect(settings.listen.client, REQUEST_TIMEOUT).await?;
+    let nats = NatsClient::connect(settings.listen.client, QUICK_REQUEST_TIMEOUT).await?;
     let config = json!({
         "name": BOOTSTRAP_STREAM,
         "storage": "memory",
@@ -123,12 +123,12 @@ async fn create_and_delete_stream(settings: &AgentSettings) -> NatsResult<()> {
         "placement": {"tags": [node_tag(settings.node.as_str())]},
     });
     let subject = format!("$JS.API.STREAM.CREATE.{BOOTSTRAP_STREAM}");
-    nats.request(&subject, config.to_string().into(), REQUEST_TIMEOUT).await?;
+    nats.request(&subject, config.to_string().into(), QUICK_REQUEST_TIMEOUT).await?;
     delete_stream(&nats).await
 }
 
 async fn delete_leftover_stream(settings: &AgentSettings) -> NatsResult<()> {
-    let nats = NatsClient::connect(settings.listen.client, REQUEST_TIMEOUT).await?;
+    let nats = NatsClient::connect(settings.listen.client, QUICK_REQUEST_TIMEOUT).await?;
     let names = nats.stream_names().await?;
     if names.iter().all(|name| name != BOOTSTRAP_STREAM) {
         return Ok(());

@@ -15,8 +15,8 @@ use forest_jetstream::system;
 
 use crate::config::AgentSettings;
 use crate::servers::engine::EngineProperties;
+use crate::timeouts::OPERATION_REQUEST_TIMEOUT;
 
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const META_GROUP_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Timeout for a newly started server to catch up with the meta leader and become the leader.
@@ -35,7 +35,7 @@ pub async fn transfer_from_older_leader(
     if !EngineProperties::of(settings).has_system_user {
         return Ok(None);
     }
-    let nats = NatsClient::connect_as(settings.listen.client, Some(key), REQUEST_TIMEOUT).await?;
+    let nats = NatsClient::connect_as(settings.listen.client, Some(key), OPERATION_REQUEST_TIMEOUT).await?;
     let local_node = settings.node.as_str();
     let local_version = server_version(&nats, local_node).await?;
     let poller = Poller::new(LEADER_TRANSFER_TIMEOUT, POLL_INTERVAL);
@@ -48,7 +48,8 @@ pub async fn transfer_from_older_leader(
                 return Ok(older_leader);
             }
             if group.has_current_member(local_node) {
-                system::transfer_meta_leader_to_tag(&nats, &node_tag(local_node), REQUEST_TIMEOUT).await?;
+                system::transfer_meta_leader_to_tag(&nats, &node_tag(local_node), OPERATION_REQUEST_TIMEOUT)
+                    .await?;
                 older_leader = Some(group.leader);
             }
         }
@@ -61,5 +62,5 @@ pub async fn transfer_from_older_leader(
 }
 
 async fn server_version(nats: &NatsClient, name: &str) -> NatsResult<Option<NatsVersion>> {
-    Ok(system::fetch_server_info(nats, name, REQUEST_TIMEOUT).await?.ver.parse().ok())
+    Ok(system::fetch_server_info(nats, name, OPERATION_REQUEST_TIMEOUT).await?.ver.parse().ok())
 }

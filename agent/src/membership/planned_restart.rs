@@ -29,9 +29,9 @@ use forest_jetstream::source_position::SourcePinOutcome;
 use super::gate::{NodeGate, behind_fault};
 use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::fault::Fault;
+use crate::timeouts::OPERATION_REQUEST_TIMEOUT;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(400);
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum wait for the first report of the server that is to restart. A server that gives none has nothing that could
 /// be moved.
 const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(8);
@@ -172,7 +172,7 @@ impl PlannedRestartCoordinator {
     /// sources while a node is being removed. A failure is logged.
     pub async fn prepare_unattended(&self) {
         let node = self.streams.settings.node.as_str();
-        let Ok(monitor) = MonitoringClient::new(REQUEST_TIMEOUT) else { return };
+        let Ok(monitor) = MonitoringClient::new(OPERATION_REQUEST_TIMEOUT) else { return };
         let Ok(jsz) = monitor.jsz_with_consumers(self.streams.settings.listen.monitor).await else { return };
         let responses = StreamServerResponses {
             servers: [(node.to_owned(), jsz)].into(),

@@ -18,8 +18,8 @@ use tokio::time::Instant;
 use crate::config::AgentSettings;
 use crate::fault::{Fault, format_chain};
 use crate::servers::engine::EngineProperties;
+use crate::timeouts::OPERATION_REQUEST_TIMEOUT;
 
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for the meta leader election after a request to restore a lost quorum, which normally takes seconds.
 const RESCUE_ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum wait for a normal meta leader election. A server starts one 4 to 9 s after its last contact with the leader,
@@ -36,14 +36,14 @@ pub(super) async fn system_client(settings: &AgentSettings) -> Result<NatsClient
         return Err(Fault::new(Reason::NotSupported, message));
     }
     let addr = settings.listen.client;
-    NatsClient::connect_as(addr, Some(&crate::host::node_key::load(settings)?), REQUEST_TIMEOUT)
+    NatsClient::connect_as(addr, Some(&crate::host::node_key::load(settings)?), OPERATION_REQUEST_TIMEOUT)
         .await
         .map_err(|err| unreachable_fault(&err))
 }
 
 /// Returns the meta group as its leader reports it, or `None` if it has no leader.
 pub(super) async fn fetch_meta_group(nats: &NatsClient) -> Result<Option<MetaGroup>, Fault> {
-    system::fetch_meta_group(nats, REQUEST_TIMEOUT).await.map_err(|err| unreachable_fault(&err))
+    system::fetch_meta_group(nats, OPERATION_REQUEST_TIMEOUT).await.map_err(|err| unreachable_fault(&err))
 }
 
 /// Returns the meta leader according to the local server, or `None` if none is elected within the timeout. None of
@@ -118,14 +118,14 @@ async fn poll_for_leader(
 /// Returns the meta leader reported by the local server's monitoring port.
 async fn leader_from_jsz(settings: &AgentSettings) -> Result<Option<String>, Fault> {
     let to_fault = |err: reqwest::Error| Fault::new(Reason::NatsUnreachable, format_chain(&err));
-    let monitor = MonitoringClient::new(REQUEST_TIMEOUT).map_err(to_fault)?;
+    let monitor = MonitoringClient::new(OPERATION_REQUEST_TIMEOUT).map_err(to_fault)?;
     let jsz = monitor.jsz(settings.listen.monitor).await.map_err(|err| unreachable_fault(&err))?;
     Ok(jsz.meta_cluster.map(|meta| meta.leader).filter(|leader| !leader.is_empty()))
 }
 
 /// Returns whether a rescue by this many `survivors` loses nothing, given the present size of the local server's meta group.
 pub async fn is_lossless(settings: &AgentSettings, survivors: usize) -> bool {
-    let Ok(monitor) = MonitoringClient::new(REQUEST_TIMEOUT) else { return false };
+    let Ok(monitor) = MonitoringClient::new(OPERATION_REQUEST_TIMEOUT) else { return false };
     let meta = monitor.jsz(settings.listen.monitor).await.ok().and_then(|jsz| jsz.meta_cluster);
     meta.is_some_and(|meta| MetaVoters::of_reported_size(survivors, meta.cluster_size).is_rescue_lossless())
 }
@@ -140,7 +140,11 @@ pub async fn restore_quorum(settings: &AgentSettings, quorum_needed: usize) -> R
     let subject = "$JS.API.META.RESCUE";
     let to_fault = |cause: String| Fault::new(Reason::QuorumLost, format!("{subject} failed: {cause}"));
     let response = nats
-        .try_request(subject, json!({"quorum_needed": quorum_needed}).to_string().into(), REQUEST_TIMEOUT)
+        .try_request(
+            subject,
+            json!({"quorum_needed": quorum_needed}).to_string().into(),
+            OPERATION_REQUEST_TIMEOUT,
+        )
         .await;
     let unsupported = || {
         let message =

@@ -17,8 +17,8 @@ use super::rescue::{fetch_meta_group, system_client};
 use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::servers::engine::EngineProperties;
+use crate::timeouts::OPERATION_REQUEST_TIMEOUT;
 
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum wait for the removal of all stray voters, which may include an election.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
@@ -67,10 +67,12 @@ pub async fn remove(settings: &AgentSettings, voters: &[String]) -> Result<(), F
                 {
                     break;
                 }
-                Some(group) => match remover.remove(&nats, voter, &group.leader, REQUEST_TIMEOUT).await {
-                    Ok(()) => "the meta leader still lists it".to_owned(),
-                    Err(err) => err.to_string(),
-                },
+                Some(group) => {
+                    match remover.remove(&nats, voter, &group.leader, OPERATION_REQUEST_TIMEOUT).await {
+                        Ok(()) => "the meta leader still lists it".to_owned(),
+                        Err(err) => err.to_string(),
+                    }
+                }
             };
             let message = format!("failed to peer-remove the server {voter:?}: {cause}");
             poller.pause_or(Fault::new(Reason::RevocationUnfinished, message)).await?;

@@ -15,9 +15,9 @@ use crate::membership::client_gate::varz_once_listening;
 use crate::node::nimsforest::role::NimsforestFailoverStatus;
 use crate::node::{ClientProxyTarget, ObservedNodeState};
 use crate::servers::engine::nimsforest::client_port;
+use crate::timeouts::QUICK_REQUEST_TIMEOUT;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Keeps [`NimsforestFailoverStatus::client_target`] up to date until the agent exits.
 pub(super) async fn run_port_discovery(
@@ -48,7 +48,7 @@ async fn wait_for_address(settings: &AgentSettings, pid: u32) -> SocketAddr {
     let poller = Poller::without_timeout(POLL_INTERVAL);
     let mut monitor = None;
     loop {
-        monitor = monitor.or_else(|| MonitoringClient::new(REQUEST_TIMEOUT).ok());
+        monitor = monitor.or_else(|| MonitoringClient::new(QUICK_REQUEST_TIMEOUT).ok());
         if let Some(monitor) = &monitor
             && let Some(address) = find_address(monitor, settings, pid).await
         {
@@ -63,7 +63,8 @@ async fn find_address(monitor: &MonitoringClient, settings: &AgentSettings, pid:
     let port = match varz.port {
         0 => {
             let monitor_port = settings.listen.monitor.port();
-            client_port::find_for_process(pid, settings.node.as_str(), monitor_port, REQUEST_TIMEOUT).await?
+            client_port::find_for_process(pid, settings.node.as_str(), monitor_port, QUICK_REQUEST_TIMEOUT)
+                .await?
         }
         port => port,
     };

@@ -27,6 +27,7 @@ const FIRST_REQUESTS: [(&str, &str); 4] = [
     ("$JS.API.STREAM.NAMES", r#"{"subject":"humus.>"}"#),
 ];
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Timeout of one request. Several attempts must fit into the five seconds for which NimsForest waits.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Watches the starting NimsForest whose server has these addresses, until the future is dropped.

@@ -3,7 +3,6 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use forest_core::account::qualify;
 use forest_jetstream::client::NatsClient;
@@ -15,8 +14,8 @@ use tokio::task::spawn_blocking;
 use crate::config::AgentSettings;
 use crate::host::engine_dir::EngineOwnedDir;
 use crate::reconciler::steps;
+use crate::timeouts::QUICK_REQUEST_TIMEOUT;
 
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// A sequence number that no stream reaches.
 const UNUSED_SEQUENCE: i64 = i64::MAX;
 
@@ -33,7 +32,7 @@ pub(super) async fn server_reports_write_error(
     hint: &str,
 ) -> bool {
     let monitor_address = settings.listen.monitor;
-    let Ok(monitor) = MonitoringClient::new(REQUEST_TIMEOUT) else { return false };
+    let Ok(monitor) = MonitoringClient::new(QUICK_REQUEST_TIMEOUT) else { return false };
     let (jsz, has_write_error) =
         tokio::join!(monitor.jsz(monitor_address), monitor.has_write_error(monitor_address));
     if jsz.is_ok_and(|jsz| jsz.disabled) || has_write_error.unwrap_or_default() {
@@ -54,13 +53,13 @@ async fn stream_returns_write_error(
     client_address: SocketAddr,
     stream: &str,
 ) -> bool {
-    let Ok(nats) = NatsClient::connect(client_address, REQUEST_TIMEOUT).await else { return false };
+    let Ok(nats) = NatsClient::connect(client_address, QUICK_REQUEST_TIMEOUT).await else { return false };
     let settings = settings.clone();
     let logins = spawn_blocking(move || steps::account_logins(&settings)).await.unwrap_or_default();
     let Ok((nats, name)) = nats.with_accounts(logins).resolve(stream).await else { return false };
     let subject = format!("$JS.API.STREAM.MSG.DELETE.{name}");
     let request = json!({"seq": UNUSED_SEQUENCE, "no_erase": true}).to_string();
-    let response = nats.request(&subject, request.into(), REQUEST_TIMEOUT).await;
+    let response = nats.request(&subject, request.into(), QUICK_REQUEST_TIMEOUT).await;
     response.is_err_and(|err| err.is(NatsApiErrorKind::StoreFileError))
 }
 

@@ -15,12 +15,10 @@ use reqwest::header::CONTENT_LENGTH;
 use reqwest::{Body, Method, StatusCode};
 use url::Url;
 
-use super::http::WebDavCredentials;
+use super::http::{REQUEST_TIMEOUT, WebDavCredentials};
 use super::location::WebDavRegistryUrl;
 use crate::error::CliError;
 
-/// Timeout for connecting to the WebDAV server, and for requests without a body.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Base timeout of an upload, regardless of its size.
 const BASE_UPLOAD_TIMEOUT: Duration = Duration::from_secs(120);
 /// Slowest supported upload rate in bytes per second, from which the size-dependent part of an upload's timeout is

@@ -16,9 +16,8 @@ use crate::config::AgentSettings;
 use crate::control::protocol::EmptyStoreAccepted;
 use crate::fault::{Fault, format_chain};
 use crate::membership::store_identity::NodeStoreIdentityChecker;
+use crate::timeouts::OPERATION_REQUEST_TIMEOUT;
 
-/// Timeout of a request to the engine.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of seconds that the stream list must stay unchanged to count as complete. Streams appear one by one as the
 /// meta leader assigns them.
 const STABLE_POLLS_THRESHOLD: u32 = 10;
@@ -95,7 +94,7 @@ impl ControlOperation {
 /// created before the operator accepted the loss.
 async fn find_lost_streams(settings: &AgentSettings, accepted_at: Timestamp) -> Result<Vec<String>, Fault> {
     let to_error = |err: &dyn std::error::Error| Fault::new(Reason::NatsUnreachable, format_chain(err));
-    let monitor = MonitoringClient::new(REQUEST_TIMEOUT).map_err(|err| to_error(&err))?;
+    let monitor = MonitoringClient::new(OPERATION_REQUEST_TIMEOUT).map_err(|err| to_error(&err))?;
     let mut lost_streams = Vec::new();
     let mut stable_polls = 0;
     let poller = Poller::without_timeout(Duration::from_secs(1));

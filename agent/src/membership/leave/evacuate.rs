@@ -35,9 +35,9 @@ use crate::membership::plan::MIN_NODES_WITHOUT_WITNESS;
 use crate::node::{ObservedClusterMember, SystemAccountEndpoint};
 use crate::servers::engine::EngineProperties;
 use crate::servers::engine::nimsforest::stream_names::{DECOMPOSER, HUMUS};
+use crate::timeouts::OPERATION_REQUEST_TIMEOUT;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time after which the evacuation reports its progress, and the reconciler checks the leave again.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(20);
 /// Pause between two rounds.
@@ -246,7 +246,7 @@ impl StreamEvacuator {
             return Ok(());
         }
         let system = self.system_client(settings, observed).await?;
-        let local = system::fetch_server_info(&system, settings.node.as_str(), REQUEST_TIMEOUT)
+        let local = system::fetch_server_info(&system, settings.node.as_str(), OPERATION_REQUEST_TIMEOUT)
             .await
             .map_err(unreachable)?;
         if local.tags.iter().any(|tag| tag.starts_with(NODE_TAG_PREFIX)) {
@@ -267,7 +267,7 @@ impl StreamEvacuator {
             .system_account_endpoint(settings)
             .ok_or_else(|| Fault::new(Reason::SecretsMissing, "no local server accepts system requests"))?;
         self.cached_client
-            .get_or_connect(address, Some(&key), REQUEST_TIMEOUT)
+            .get_or_connect(address, Some(&key), OPERATION_REQUEST_TIMEOUT)
             .await
             .map_err(|err| leave_fault(err.to_string()))
     }
@@ -284,12 +284,12 @@ impl StreamEvacuator {
     ) -> Result<(), Fault> {
         let to_fault = |err: NatsServerRequestError| leave_fault(err.to_string());
         let nats = self.system_client(settings, observed).await?;
-        let group = system::fetch_meta_group(&nats, REQUEST_TIMEOUT).await.map_err(to_fault)?;
+        let group = system::fetch_meta_group(&nats, OPERATION_REQUEST_TIMEOUT).await.map_err(to_fault)?;
         let group = group.ok_or_else(|| leave_fault("the meta group currently has no leader"))?;
         if group.leader != settings.node.as_str() {
             return Ok(());
         }
-        system::step_down_meta_leader(&nats, REQUEST_TIMEOUT).await.map_err(to_fault)
+        system::step_down_meta_leader(&nats, OPERATION_REQUEST_TIMEOUT).await.map_err(to_fault)
     }
 
     /// Returns the names of all streams, or `None` if the server cannot be queried.
@@ -390,7 +390,7 @@ impl EvacuationAttempt {
         if self.emptied_at.get_or_insert_with(Instant::now).elapsed() >= RELEASE_TIMEOUT {
             return false;
         }
-        let Ok(monitor) = MonitoringClient::new(REQUEST_TIMEOUT) else { return false };
+        let Ok(monitor) = MonitoringClient::new(OPERATION_REQUEST_TIMEOUT) else { return false };
         !monitor.jsz(settings.listen.monitor).await.is_ok_and(|jsz| jsz.streams == 0)
     }
 

@@ -30,8 +30,6 @@ use self::transfer::MessageTransfer;
 use super::streams;
 use crate::nimsforest::streams::request;
 
-/// Timeout of one request. No response arrives during a leader change, so retrying is faster than waiting.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for which a failed step is retried before a start is postponed. It covers an election, and the delay with which
 /// the meta leader learns the tags of a new server.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);

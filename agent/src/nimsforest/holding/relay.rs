@@ -20,7 +20,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
 use super::transfer::MessageTransfer;
-use super::{REQUEST_TIMEOUT, RETRY_INTERVAL, ensure_stream, request};
+use super::{RETRY_INTERVAL, ensure_stream, request};
 use crate::config::AgentSettings;
 use crate::nimsforest::drain::{self, NimsforestDrainError, NimsforestInput};
 use crate::nimsforest::streams::{STORED_NOTICE_SUBJECTS, holding_stream_config};
@@ -32,6 +32,7 @@ use crate::servers::engine::nimsforest::stream_names::{
     HELD, HELD_NEW_PREFIX, HELD_OLD_PREFIX, RIVER_SUBJECTS,
 };
 use crate::servers::engine::nimsforest::watched_subjects::BUILT_IN_SUBJECTS;
+use crate::timeouts::QUICK_REQUEST_TIMEOUT;
 
 /// Interval between checks of `HELD` while it announces no message.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -153,7 +154,7 @@ impl HeldMessageRelay {
 
     /// Measures the oldest held message through the server at `address`, and waits until the next measurement is due.
     async fn observe_while_waiting(&mut self, address: SocketAddr) {
-        let nats = self.cached_client.get_or_connect(address, None, REQUEST_TIMEOUT).await;
+        let nats = self.cached_client.get_or_connect(address, None, QUICK_REQUEST_TIMEOUT).await;
         let observe = async {
             match &nats {
                 Ok(nats) => drop(self.observe_held(nats).await),
@@ -185,7 +186,7 @@ impl HeldMessageRelay {
     /// Moves held messages to `RIVER` for as long as `target` should receive them. A batch is never interrupted,
     /// because its messages would then be in both streams.
     async fn release_messages(&mut self, target: ClientProxyTarget) -> NatsResult<()> {
-        let nats = self.cached_client.get_or_connect(target.address, None, REQUEST_TIMEOUT).await?;
+        let nats = self.cached_client.get_or_connect(target.address, None, QUICK_REQUEST_TIMEOUT).await?;
         // Without the stream, the standby servers have nowhere to store their clients' messages.
         ensure_stream(&nats, HELD, &holding_stream_config(1), &self.tags_excluding_other_nodes()).await?;
         let notices = nats.client().subscribe(STORED_NOTICE_SUBJECTS).await;

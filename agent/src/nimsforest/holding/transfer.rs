@@ -16,8 +16,9 @@ use jiff::Timestamp;
 use serde::{Deserialize, Deserializer};
 use serde_json::json;
 
-use super::{REQUEST_TIMEOUT, request};
+use super::request;
 use crate::servers::engine::nimsforest::stream_names::{HELD, HELD_NEW_PREFIX, HELD_OLD_PREFIX, RIVER};
+use crate::timeouts::QUICK_REQUEST_TIMEOUT;
 
 /// Size in bytes of a header block without headers: the version line and the closing empty line.
 const HEADER_BLOCK_BYTES: usize = "NATS/1.0\r\n\r\n".len();
@@ -70,7 +71,7 @@ impl MessageTransfer {
         let batch = read_batch(nats, source, filter, limit).await?;
         // The copies are sent in order on one connection, without waiting for each acknowledgement.
         let writes: Vec<_> = (batch.iter().zip(0_u32..))
-            .map(|(message, position)| (message, REQUEST_TIMEOUT + QUEUED_WRITE_ALLOWANCE * position))
+            .map(|(message, position)| (message, QUICK_REQUEST_TIMEOUT + QUEUED_WRITE_ALLOWANCE * position))
             .collect();
         let copies: Vec<_> =
             writes.iter().map(|(message, timeout)| self.publish_copy(nats, message, *timeout)).collect();

@@ -34,9 +34,7 @@ use crate::node::{
 };
 use crate::reconciler::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 use crate::servers::engine::EngineProperties;
-
-/// Timeout for a request to the meta leader.
-const META_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+use crate::timeouts::OPERATION_REQUEST_TIMEOUT;
 
 /// Time for which meta group voters must be missing before a node's request to leave the forest is refused. A newly
 /// started agent has not probed them yet, and an election may be in progress.
@@ -384,11 +382,14 @@ impl ReconcileStep for NodeLeaveReconcileStep {
                     .client
                     .lock()
                     .await
-                    .get_or_connect(address, Some(&key), META_REQUEST_TIMEOUT)
+                    .get_or_connect(address, Some(&key), OPERATION_REQUEST_TIMEOUT)
                     .await
                     .map_err(to_fault)?;
                 let leader = observed.cluster.view.meta_group.as_ref().map_or("", |group| &group.leader);
-                self.remover.remove(&client, &name, leader, META_REQUEST_TIMEOUT).await.map_err(to_fault)?;
+                self.remover
+                    .remove(&client, &name, leader, OPERATION_REQUEST_TIMEOUT)
+                    .await
+                    .map_err(to_fault)?;
                 Ok(format!("peer-removed {name} from the meta group"))
             }
             NodeLeaveAction::WriteTombstone(departed) => {

@@ -35,8 +35,8 @@ use super::SUPPLIED_CERT_FILE_NAME;
 use crate::config::AgentSettings;
 use crate::servers::engine::tls_files::ServerTlsFiles;
 use crate::servers::engine::{config_files, lame_duck};
+use crate::timeouts::QUICK_REQUEST_TIMEOUT;
 
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum time for listing the clients, and again for disconnecting them. A stop may be what withdraws a user's access,
 /// so it cannot wait long.
 const PHASE_TIMEOUT: Duration = Duration::from_secs(4);
@@ -106,7 +106,7 @@ async fn connect_if_serving_mqtt(
     let tls = pinned_tls_config(&CertificateDer::from_pem_slice(&pem)?)?;
 
     let address = settings.ingress_listen().client;
-    Ok(Some(NatsClient::connect_to_ingress(address, key, tls, REQUEST_TIMEOUT).await?))
+    Ok(Some(NatsClient::connect_to_ingress(address, key, tls, QUICK_REQUEST_TIMEOUT).await?))
 }
 
 /// Logs in and lists the clients, or returns `None` if the server has no MQTT.
@@ -199,7 +199,7 @@ async fn list_clients(nats: &NatsClient) -> NatsResult<ConnectedClients> {
     let mut offset = 0;
     loop {
         let options = json!({"offset": offset, "limit": BATCH_SIZE});
-        let page: Page = nats.request_monitoring(&subject, &options, REQUEST_TIMEOUT).await?;
+        let page: Page = nats.request_monitoring(&subject, &options, QUICK_REQUEST_TIMEOUT).await?;
         for connection in &page.connections {
             if connection.protocol == "mqtt" {
                 clients.mqtt_ids.push(connection.cid);

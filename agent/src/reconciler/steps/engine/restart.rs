@@ -29,6 +29,7 @@ use crate::servers::engine::restart_request::{EngineRestartRequest, RestartReque
 use crate::servers::engine::version::runs_different_binary;
 use crate::servers::supervisor::ChildProcessControlRequest;
 use crate::servers::witness;
+use crate::timeouts::QUICK_REQUEST_TIMEOUT;
 
 /// Maximum wait for the restarted engine to become ready, before other nodes may restart theirs. It is longer than an
 /// election.
@@ -38,7 +39,6 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum wait for them in all. Other nodes ignore an older join slot, and the step must release it before its own timeout.
 const SLOT_HOLD_TIMEOUT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A pending restart of the engine.
 #[derive(Debug, Clone)]
@@ -227,7 +227,7 @@ impl EngineReconcileStep {
     /// Waits until a process other than `pid` serves JetStream and, if `requires_leader` is set, has a meta leader. The
     /// wait is limited, because a large store takes a long time to load.
     async fn wait_until_restarted(&self, pid: u32, requires_leader: bool) {
-        let Ok(monitor) = MonitoringClient::new(REQUEST_TIMEOUT) else { return };
+        let Ok(monitor) = MonitoringClient::new(QUICK_REQUEST_TIMEOUT) else { return };
         let is_serving = |jsz: Jsz| {
             !jsz.disabled
                 && (!requires_leader || jsz.meta_cluster.is_some_and(|meta| !meta.leader.is_empty()))

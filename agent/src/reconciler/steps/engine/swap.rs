@@ -31,13 +31,13 @@ use crate::servers::engine::files;
 use crate::servers::engine::launch_spec::ServerLaunchSpec;
 use crate::servers::engine::nimsforest::watched_subjects::watched_subjects;
 use crate::servers::supervisor::ChildProcessControlRequest;
+use crate::timeouts::QUICK_REQUEST_TIMEOUT;
 
 /// Timeout for a running NimsForest to become operational. It exits much sooner by itself if JetStream does not
 /// respond.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time during which a request to the supervisor to replace the engine process is not repeated.
 const REPLACE_RETRY_INTERVAL: Duration = Duration::from_secs(15);
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for a consumer to become unbound. That happens almost immediately once the bound process has exited.
 const CONSUMER_UNBIND_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -148,8 +148,9 @@ impl EngineReconcileStep {
         }
         let to_fault =
             |err: NatsServerRequestError| Fault::new(Reason::NimsforestPreparingStore, err.to_string());
-        let client =
-            NatsClient::connect(self.settings.listen.client, REQUEST_TIMEOUT).await.map_err(to_fault)?;
+        let client = NatsClient::connect(self.settings.listen.client, QUICK_REQUEST_TIMEOUT)
+            .await
+            .map_err(to_fault)?;
         let deleted_consumers = streams::delete_observers(&client).await.map_err(to_fault)?;
         wait_until_consumer_unbound(&client).await.map_err(to_fault)?;
         self.move_streams_to_founder(observed, &client).await.map_err(to_fault)?;
@@ -214,18 +215,18 @@ impl EngineReconcileStep {
             return;
         };
         let transfer = async {
-            let client = NatsClient::connect_as(address, Some(&key), REQUEST_TIMEOUT).await?;
+            let client = NatsClient::connect_as(address, Some(&key), QUICK_REQUEST_TIMEOUT).await?;
             let poller = Poller::without_timeout(POLL_INTERVAL);
-            while system::fetch_meta_group(&client, REQUEST_TIMEOUT)
+            while system::fetch_meta_group(&client, QUICK_REQUEST_TIMEOUT)
                 .await?
                 .is_some_and(|group| group.leader == own_name)
             {
-                system::step_down_meta_leader(&client, REQUEST_TIMEOUT).await?;
+                system::step_down_meta_leader(&client, QUICK_REQUEST_TIMEOUT).await?;
                 poller.pause().await;
             }
             Ok::<_, NatsServerRequestError>(())
         };
-        if let Ok(Err(err)) = timeout(2 * REQUEST_TIMEOUT, transfer).await {
+        if let Ok(Err(err)) = timeout(2 * QUICK_REQUEST_TIMEOUT, transfer).await {
             tracing::debug!(%err, "failed to step down as meta leader before starting NimsForest");
         }
     }

@@ -20,9 +20,8 @@ use crate::membership::inputs::MembershipPlanWithInputs;
 use crate::membership::plan::{can_remove_witness, remaining_nodes};
 use crate::node::{ObservedClusterMember, SystemAccountEndpoint};
 use crate::servers::engine::EngineProperties;
+use crate::timeouts::OPERATION_REQUEST_TIMEOUT;
 
-/// Timeout for a request to the meta leader.
-pub(super) const META_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Short timeout for a meta leader step-down request, because no server responds during the election. The next check
 /// observes the new leader.
 const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -48,7 +47,7 @@ impl QuorumWitnessReconcileStep {
         {
             let mut cached_client = self.client.lock().await;
             let client = cached_client
-                .get_or_connect(address, Some(&key), META_REQUEST_TIMEOUT)
+                .get_or_connect(address, Some(&key), OPERATION_REQUEST_TIMEOUT)
                 .await
                 .map_err(to_fault)?;
             send(client).await.map_err(to_fault)?;
@@ -103,14 +102,15 @@ impl WitnessStepDownOrRemoval {
         match self {
             // Step down only if the witness is still the leader, so that a new leader does not step down too.
             Self::StepDown => match system::fetch_meta_group(&client, STEP_DOWN_TIMEOUT).await? {
-                Some(group) if group.leader == name => {
-                    timeout(STEP_DOWN_TIMEOUT, system::step_down_meta_leader(&client, META_REQUEST_TIMEOUT))
-                        .await
-                        .unwrap_or(Ok(()))
-                }
+                Some(group) if group.leader == name => timeout(
+                    STEP_DOWN_TIMEOUT,
+                    system::step_down_meta_leader(&client, OPERATION_REQUEST_TIMEOUT),
+                )
+                .await
+                .unwrap_or(Ok(())),
                 _ => Ok(()),
             },
-            Self::PeerRemove => match system::fetch_meta_group(&client, META_REQUEST_TIMEOUT)
+            Self::PeerRemove => match system::fetch_meta_group(&client, OPERATION_REQUEST_TIMEOUT)
                 .await?
                 .map(|group| group.resolve_names(&nodes))
             {
@@ -129,7 +129,7 @@ impl WitnessStepDownOrRemoval {
                 Some(group) if group.has_current_member(&name) && !is_assigned(&record, &name) => {
                     Err(refusal("not removing the witness because it is alive and current in the meta group"))
                 }
-                Some(group) => remover.remove(&client, &name, &group.leader, META_REQUEST_TIMEOUT).await,
+                Some(group) => remover.remove(&client, &name, &group.leader, OPERATION_REQUEST_TIMEOUT).await,
             },
         }
     }

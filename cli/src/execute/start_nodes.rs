@@ -68,7 +68,15 @@ impl Executor<'_> {
             // The stores need this cluster record again if all machines are reinstalled.
             self.share().copies(&record.id);
         }
-        let Some(error) = unhealthy_nodes_error(&outcomes) else { return Ok(()) };
+        let Some(mut error) = unhealthy_nodes_error(&outcomes) else { return Ok(()) };
+        let unreachable =
+            outcomes.iter().find(|(_, outcome)| outcome.status == NodeResultStatus::Unreachable);
+        if let Some((node, _)) = unreachable
+            && let Some(hint) = provider.unreachable_hint(node)
+        {
+            error = error.or_next(hint);
+        }
+
         let mut joined = start.joining.clone();
         joined.retain(|node| outcomes.get(node) == Some(&NodeReadinessOutcome::READY));
         if !joined.is_empty() {

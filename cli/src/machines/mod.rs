@@ -103,12 +103,12 @@ impl Provider {
         Duration::from_secs(if self.is_local() { 120 } else { 300 })
     }
 
-    /// Returns the function that gives advice for a machine that does not respond.
-    pub(crate) fn unreachable_hint(&self) -> fn(&NodeId) -> String {
+    /// Returns how to find out why the newly started `node` does not respond, if it has a machine of its own.
+    pub(crate) fn unreachable_hint(&self, node: &NodeId) -> Option<String> {
         match self.kind {
-            Some(MachineProviderKind::Hetzner) => hetzner::unreachable_hint,
-            Some(MachineProviderKind::Ssh) => ssh::unreachable_hint,
-            Some(MachineProviderKind::Local) | None => |_| String::new(),
+            Some(MachineProviderKind::Hetzner) => Some(hetzner::unreachable_hint(node)),
+            Some(MachineProviderKind::Ssh) => Some(ssh::unreachable_hint(node)),
+            Some(MachineProviderKind::Local) | None => None,
         }
     }
 

@@ -79,12 +79,10 @@ impl LocatedForest<'_> {
         let ask = async |node: &NodeId| {
             self.provider.http().health(&targets[node]).await.map(|health| health.report)
         };
-        let unreachable_hint = self.provider.unreachable_hint();
         let mut tracker = StartupTracker {
             nodes,
             criteria,
             stages: BTreeMap::new(),
-            unreachable_hint,
             slow_work: NodeProgressWatch::default(),
             progressed_at: Instant::now(),
             stall_timeout: timeout.unwrap_or(self.provider.provision_timeout()),
@@ -104,8 +102,6 @@ struct StartupTracker {
     nodes: Vec<NodeAwaitingReadiness>,
     criteria: NodeReadinessCriteria,
     stages: BTreeMap<NodeId, ObservedNodeStartupStage>,
-    /// Returns troubleshooting advice for a machine that does not respond.
-    unreachable_hint: fn(&NodeId) -> String,
     slow_work: NodeProgressWatch,
     /// The time at which a node last came further than it had been.
     progressed_at: Instant,
@@ -168,7 +164,7 @@ impl StartupTracker {
             show_progress(progress, id.as_str(), stage, result, outcome.as_ref());
             finished += usize::from(outcome.is_some());
             has_lost_node |= answered_at.is_some() && *silence >= STARTUP_SILENCE_TIMEOUT;
-            let timed_out = || stage.timeout_outcome(result, &(self.unreachable_hint)(id));
+            let timed_out = || stage.timeout_outcome(result);
             outcomes.insert(id.clone(), outcome.unwrap_or_else(timed_out));
         }
         if finished == self.nodes.len() || has_lost_node {
@@ -220,11 +216,7 @@ impl ObservedNodeStartupStage {
         is_further
     }
 
-    fn timeout_outcome(
-        &self,
-        response: &Result<HealthReport, NodeProbeError>,
-        unreachable_hint: &str,
-    ) -> NodeReadinessOutcome {
+    fn timeout_outcome(&self, response: &Result<HealthReport, NodeProbeError>) -> NodeReadinessOutcome {
         let time_in_stage = format_coarse_duration(self.since.elapsed());
         let status = match response.as_ref().map(|report| report.status) {
             Ok(HealthStatus::Pass) => NodeResultStatus::Pass,
@@ -234,7 +226,7 @@ impl ObservedNodeStartupStage {
         };
         let failure = match response {
             Ok(_) => format!("{} (for {time_in_stage})", self.description),
-            Err(cause) => format!("unreachable for {time_in_stage}: {cause}{unreachable_hint}"),
+            Err(cause) => format!("unreachable for {time_in_stage}: {cause}"),
         };
         NodeReadinessOutcome { status, failure: Some(failure) }
     }
@@ -304,7 +296,6 @@ mod tests {
             nodes: vec![NodeAwaitingReadiness { target: probe.target.clone(), agent: None }],
             criteria: NodeReadinessCriteria::default(),
             stages: BTreeMap::new(),
-            unreachable_hint: |_| String::new(),
             slow_work: NodeProgressWatch::default(),
             progressed_at: Instant::now(),
             stall_timeout: Duration::from_secs(60),

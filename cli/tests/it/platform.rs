@@ -16,7 +16,7 @@ fn local_forest_is_refused_with_the_alternatives_on_macos_and_android() {
         for arguments in [&["plant", "local", "--json"][..], &["apply", "--file", "grove.yaml", "--json"]] {
             let output = run_on(system, &home, arguments).assert_exit_code(1).json();
             assert_eq!(output["error"]["reason"], "not_supported");
-            let message = error_text(&output["error"]);
+            let message = output["error"].to_string();
             for expected in [name, "morpheus plant cloud", "morpheus plant ssh"] {
                 assert!(message.contains(expected), "{message}");
             }

@@ -66,7 +66,7 @@ impl NatsServerDownloadFixture {
     #[track_caller]
     fn assert_download_fails(&self, command: &mut Command, reason: &str, detail: &str) {
         let output = run_command(command.arg("--json")).assert_exit_code(1).json();
-        let message = error_text(&output["error"]);
+        let message = output["error"].to_string();
         assert_eq!(output["error"]["reason"], reason, "{message}");
         assert!(message.contains(detail) && message.contains(BASE_URL_VARIABLE), "{message}");
         assert_eq!(self.cached_files(), [] as [PathBuf; 0]);

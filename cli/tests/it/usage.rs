@@ -22,7 +22,7 @@ fn creating_a_cloud_cluster_reports_each_missing_config_setting() {
         let output = home.run(&["plant", "cloud", "--json"]).assert_exit_code(code).json();
         assert_matches_schema("error", &output);
         let error = &output["error"];
-        (error["reason"].as_str().unwrap().to_owned(), error_text(error))
+        (error["reason"].as_str().unwrap().to_owned(), error.to_string())
     };
     let (reason_code, message) = plant_error(78);
     assert!(

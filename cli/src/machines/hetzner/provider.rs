@@ -47,8 +47,8 @@ const COST_QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Returns troubleshooting advice for a machine that does not respond.
 pub(crate) fn unreachable_hint(node: &NodeId) -> String {
     format!(
-        "; check the server's console in the Hetzner Cloud Console, or run `morpheus ssh FOREST {node} -- tail \
-             /var/log/cloud-init-output.log`; `morpheus node repair FOREST` rebuilds a server whose first boot failed"
+        "check the server's console in the Hetzner Cloud Console, or run `morpheus ssh FOREST {node} -- tail \
+         /var/log/cloud-init-output.log`"
     )
 }
 

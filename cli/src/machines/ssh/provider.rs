@@ -39,7 +39,7 @@ use crate::ui::warnings;
 
 /// Returns troubleshooting advice for a machine that does not respond.
 pub(crate) fn unreachable_hint(node: &NodeId) -> String {
-    format!("; to investigate, run `morpheus ssh FOREST {node} -- systemctl status forest-agent`")
+    format!("to investigate, run `morpheus ssh FOREST {node} -- systemctl status forest-agent`")
 }
 
 impl From<SshProvider> for Provider {

@@ -1,22 +1,10 @@
 //! Fits each remedy to the forest as a whole, so that none is advised that would be refused or could do harm.
 
 use super::operations::repair;
+use super::remedy::RemedyImpact;
 use super::{ForestState, MachineState, Problem, ProblemSubject, RemedyAction};
 use crate::reason::Reason;
 use crate::suggested_command::{adapt_commands, equivalent_for_unmanaged_forest};
-
-/// The parts of a remedy by which it removes a node or data. Remedies also come from the nodes, as text.
-const DESTRUCTIVE_ADVICE: [&str; 9] = [
-    "morpheus teardown",
-    "morpheus node replace",
-    "morpheus shrink",
-    "morpheus auth revoke",
-    "forest-agent forget",
-    "--prune",
-    "--accept-data-loss",
-    "--from-scratch",
-    "--overwrite",
-];
 
 pub(super) fn adjust(state: &ForestState<'_>, problem: &mut Problem) {
     let repair = repair(state);
@@ -46,13 +34,13 @@ pub(super) fn adjust(state: &ForestState<'_>, problem: &mut Problem) {
 
 /// Returns what must happen in place of the remedy of `problem`, if that cannot be followed now.
 fn find_prior_step(state: &ForestState<'_>, problem: &Problem) -> Option<String> {
-    let mentions = |parts: &[&str]| parts.iter().any(|part| problem.remedy.next.contains(part));
+    let impact = problem.remedy.impact();
     let action = problem.remedy.action();
     let can_start_node = state.nodes.iter().any(|node| node.machine == MachineState::Startable);
     let needs_quorum = match action {
         _ if state.halt.is_some() || problem.has_reason(Reason::QuorumLost) => false,
         // A restart of the last survivor can make a rescue impossible.
-        None => state.lost_quorum.is_some() && mentions(&["morpheus node restart", "forest-agent restart"]),
+        None => state.lost_quorum.is_some() && impact == RemedyImpact::Restarts,
         Some(RemedyAction::Repair { .. }) => {
             state.lost_quorum.is_some() && !can_start_node && !problem.has_reason(Reason::NotAdmitted)
         }
@@ -63,9 +51,9 @@ fn find_prior_step(state: &ForestState<'_>, problem: &Problem) -> Option<String>
         action,
         Some(RemedyAction::Restart(_) | RemedyAction::Verify { .. } | RemedyAction::Grow { .. })
     );
-    let step = if mentions(&DESTRUCTIVE_ADVICE) && state.is_view_doubtful {
+    let step = if impact == RemedyImpact::Removes && state.is_view_doubtful {
         "remove nothing until the share and the nodes agree again"
-    } else if mentions(&DESTRUCTIVE_ADVICE) && state.provider.is_none() {
+    } else if impact == RemedyImpact::Removes && state.provider.is_none() {
         // On a machine without a copy, an attacker can pass any forest off as a hand-made one with nodes of their own.
         "run `sudo forest-agent check` on the nodes, and see docs/guides/runbook.md"
     } else if action.is_some() && state.is_command_running {

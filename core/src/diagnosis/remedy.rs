@@ -4,7 +4,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::reason::Reason;
-use crate::suggested_command::{fill_placeholder, quote_if_needed};
+use crate::suggested_command::{fill_placeholder, find_commands, quote_if_needed};
 
 /// A command of morpheus that cures a problem.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -131,6 +131,39 @@ impl RemedyAction {
     }
 }
 
+/// The most that following a remedy can cost, in ascending order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum RemedyImpact {
+    Harmless,
+    /// It restarts a server.
+    Restarts,
+    /// It removes a node or data.
+    Removes,
+}
+
+impl RemedyImpact {
+    /// Classifies a command line by its subcommand and its options.
+    fn of_command(words: &[&str]) -> Self {
+        let gives_up_data =
+            |word: &&str| matches!(*word, ACCEPT_DATA_LOSS | "--prune" | "--from-scratch" | "--overwrite");
+        if words.iter().any(gives_up_data) {
+            return Self::Removes;
+        }
+
+        match words {
+            ["sudo", command @ ..] | ["morpheus", "ssh", _, _, "--", command @ ..] => {
+                Self::of_command(command)
+            }
+            ["morpheus", "teardown" | "shrink", ..]
+            | ["morpheus", "node", "replace", ..]
+            | ["morpheus", "auth", "revoke", ..]
+            | ["forest-agent", "forget", ..] => Self::Removes,
+            ["morpheus", "node", "restart", ..] | ["forest-agent", "restart", ..] => Self::Restarts,
+            _ => Self::Harmless,
+        }
+    }
+}
+
 /// The command of a remedy, for programs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct RemedyCommand {
@@ -201,8 +234,10 @@ impl Remedy {
             _ => return Self { next, command: None },
         };
         // A node may know better than the table.
-        let is_advised =
-            |command: &RemedyCommand| next.contains(&format!("`morpheus {}`", command.arguments.join(" ")));
+        let is_advised = |command: &RemedyCommand| {
+            let line = format!("morpheus {}", command.arguments.join(" "));
+            find_commands(&next).iter().any(|suggested| suggested.line == line)
+        };
         Self { command: Self::run(forest, action).command.filter(is_advised), next }
     }
 
@@ -233,9 +268,46 @@ impl Remedy {
         }
     }
 
+    /// Returns the greatest impact of the commands that the remedy suggests. The typed command alone would not do,
+    /// because a remedy may offer an alternative, and those of the nodes arrive as templates.
+    pub(super) fn impact(&self) -> RemedyImpact {
+        if self.command.as_ref().is_some_and(|command| command.destructive) {
+            return RemedyImpact::Removes;
+        }
+
+        let mut impact = RemedyImpact::Harmless;
+        for command in find_commands(&self.next) {
+            let words: Vec<&str> = command.line.split_whitespace().collect();
+            impact = impact.max(RemedyImpact::of_command(&words));
+        }
+        impact
+    }
+
     /// Returns the typed command, if the remedy has one.
     #[must_use]
     pub fn action(&self) -> Option<&RemedyAction> {
         self.command.as_ref().map(|command| &command.action)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn impact_depends_on_the_suggested_commands_and_not_on_the_words_around_them() {
+        for (advice, expected) in [
+            ("run `morpheus apply -f FILE` without --prune", RemedyImpact::Harmless),
+            ("run `morpheus logs FOREST teardown`", RemedyImpact::Harmless),
+            ("run `sudo forest-agent restart`", RemedyImpact::Restarts),
+            ("run `morpheus apply -f FILE --prune`", RemedyImpact::Removes),
+            ("run `morpheus ssh FOREST n1 -- forest-agent forget n2`", RemedyImpact::Removes),
+            ("run `morpheus teardown FOREST`, and then `morpheus list`", RemedyImpact::Removes),
+        ] {
+            assert_eq!(Remedy::manual("grove", advice).impact(), expected, "{advice}");
+        }
+
+        let shrink = Remedy::run("grove", RemedyAction::Shrink("n1".to_owned()));
+        assert_eq!(shrink.impact(), RemedyImpact::Removes);
     }
 }

@@ -213,7 +213,9 @@ impl StreamProblem {
             Reason::LimitReached => match (facts.limit.as_deref(), &facts.spec_key) {
                 (Some(limit), Some(key)) => apply_after(&format!("raise {limit} under {key} in the spec")),
                 (Some(MAX_MSGS), None) => manual("raise it with `nats stream edit STREAM --max-msgs N`"),
-                (Some(MAX_CONSUMERS), None) => manual("raise it with `nats stream edit STREAM --max-consumers N`"),
+                (Some(MAX_CONSUMERS), None) => {
+                    manual("raise it with `nats stream edit STREAM --max-consumers N`")
+                }
                 (Some(MAX_CONNECTIONS), None) => apply_after("raise server.max_connections in the spec"),
                 (Some(INGRESS_MAX_CONNECTIONS), None) => {
                     manual("raise ingress.max_connections in that node's agent.yaml, and reload its agent")
@@ -228,9 +230,15 @@ impl StreamProblem {
             Reason::StoreFull | Reason::StoreNearlyFull if facts.spec_key.is_some() => apply_after(
                 "in the spec, raise jetstream.max_file_store or max_memory_store, or lower the limits of these streams",
             ),
-            Reason::OriginMissing if facts.spec_key.is_some() && facts.fixed => apply_after("declare the origin").followed_by(
-"; if the origin's name is wrong, correct it, rename the mirror and add --prune, because a mirror cannot change"),
-Reason::OriginMissing if facts.spec_key.is_some() => apply_after("declare the origin or correct its name in the spec"),
+            Reason::OriginMissing if facts.spec_key.is_some() && facts.fixed => {
+                apply_after("declare the origin").followed_by(
+                    "; if the origin's name is wrong, correct it, rename the mirror and run \
+                 `morpheus apply -f FILE --prune`, because a mirror cannot change",
+                )
+            }
+            Reason::OriginMissing if facts.spec_key.is_some() => {
+                apply_after("declare the origin or correct its name in the spec")
+            }
             Reason::OriginFailing => match &facts.missing_import_from {
                 Some(exporter) => apply_after(&format!(
                     "export the service $JS.FC.> from account {exporter} and import it in account {}",
@@ -245,8 +253,9 @@ Reason::OriginMissing if facts.spec_key.is_some() => apply_after("declare the or
                 run(RemedyAction::Restart(self.nodes.first().filter(|_| self.nodes.len() == 1).cloned()))
             }
             // A repair copies the majority, which is not intact.
-            Reason::StreamDiverged if facts.fixed => run(RemedyAction::Verify { repair: false })
-                .followed_by(", and keep every node, because one replica may have the only copy of some messages"),
+            Reason::StreamDiverged if facts.fixed => run(RemedyAction::Verify { repair: false }).followed_by(
+                ", and keep every node, because one replica may have the only copy of some messages",
+            ),
             Reason::StreamDiverged => run(RemedyAction::Verify { repair: true }),
             Reason::StreamClosed | Reason::ConsumerAhead => {
                 run(RemedyAction::Repair { accept_data_loss: false })

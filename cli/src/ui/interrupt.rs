@@ -8,8 +8,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use forest_core::reason::Reason;
 use forest_core::suggested_command::quote_if_needed;
 use forest_core::wait::Poller;
+
+use crate::error::CliError;
 
 /// Maximum wait for a running registry update after an interruption, because an aborted update would block the next
 /// writer.
@@ -85,6 +88,20 @@ impl CtrlCHandlerState {
         }
     }
 
+    /// Returns the interruption as an error, for machine-readable output.
+    pub(super) fn to_error(&self) -> CliError {
+        let effect = self.effect.lock().unwrap_or_else(PoisonError::into_inner);
+        let CtrlCBehaviour::Hint(hint) = &*effect else {
+            return CliError::new(Reason::Interrupted, "interrupted");
+        };
+
+        let mut next = format!("resume with `{}`", hint.resume_command);
+        if let Some(undo) = &hint.undo_command {
+            next.push_str(&format!(", or give up with `{undo}`"));
+        }
+        CliError::new(Reason::Interrupted, format!("interrupted: {}", hint.notice)).with_next(next)
+    }
+
     /// Returns this process's command line with each of `options` set to its value, instead of any that it has.
     pub fn command_with(&self, options: &[(&str, String)]) -> String {
         let mut args = self.args.to_vec();
@@ -157,6 +174,10 @@ mod tests {
         });
         let message = state.message().unwrap();
         assert_eq!(message, "interrupted: grove keeps running\nto resume: morpheus a\nto undo:   morpheus b");
+        assert_eq!(
+            state.to_error().next_step(),
+            Some("resume with `morpheus a`, or give up with `morpheus b`")
+        );
         state.mark_handled_by_command();
         assert_eq!(state.message(), None);
     }

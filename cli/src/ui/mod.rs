@@ -226,8 +226,7 @@ impl Ui {
         let spinner_guard = self.spinners.clear_and_lock();
         self.restore_echo();
         if self.is_machine_readable() {
-            let message = if hint.is_empty() { "interrupted" } else { &hint };
-            let error = to_json(&CliError::new(Reason::Interrupted, message).to_output());
+            let error = to_json(&self.interrupt_state.to_error().to_output());
             // The process is about to exit, so a write error is ignored.
             let _ = print_stdout(&self.serialize(&error));
         } else if self.stderr_is_terminal || !hint.is_empty() {
@@ -259,10 +258,10 @@ impl Ui {
             return Ok(());
         }
         if !self.can_prompt() {
-            let message = format!(
-                "{prompt}; cannot ask for confirmation without a terminal: rerun the command with --yes"
+            let message = format!("{prompt}; cannot ask for confirmation without a terminal");
+            return Err(
+                CliError::new(Reason::ConfirmationNeeded, message).with_next("rerun the command with --yes")
             );
-            return Err(CliError::new(Reason::ConfirmationNeeded, message));
         }
         if read_answer(&format!("{prompt}\ntype {expected} to confirm: ")).as_deref() == Some(expected) {
             return Ok(());

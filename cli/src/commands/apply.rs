@@ -97,10 +97,10 @@ pub(super) async fn run(args: &ApplySpecArgs, cx: &CliCommandContext<'_>) -> Com
     if let Some(current) = current.filter(|current| requested.is_some_and(|requested| requested != *current))
     {
         let message = format!(
-            "forest {name} already exists with the provider {}, which cannot be changed; choose another name",
+            "forest {name} already exists with the provider {}, which cannot be changed",
             current.as_str()
         );
-        return Err(CliError::new(Reason::NameTaken, message));
+        return Err(CliError::new(Reason::NameTaken, message).with_next("choose another name"));
     }
     if existing.is_some() {
         dispatch::accept_signers(&operation.spec, cx)?;
@@ -152,12 +152,13 @@ impl ApplyOperation<'_> {
         if change.observed.document.unfinished_restore().is_some()
             && self.spec.declared_streams().next().is_some()
         {
-            let message = format!(
-                "a restore is unfinished, and empty declared streams would take the place of its own; nothing was \
-                 changed; finish it with `morpheus node repair {0}`, or give it up with `morpheus node repair {0} --cancel`",
+            let message = "a restore is unfinished, and empty declared streams would take the place of its own; \
+                nothing was changed";
+            let next = format!(
+                "finish it with `morpheus node repair {0}`, or give it up with `morpheus node repair {0} --cancel`",
                 self.spec.name
             );
-            return Err(CliError::new(Reason::OperationInterrupted, message));
+            return Err(CliError::new(Reason::OperationInterrupted, message).with_next(next));
         }
         change.source = ChangeSource::File { prune: self.args.prune };
         change.named.agent_binary.clone_from(&self.args.agent_binary);
@@ -185,12 +186,12 @@ impl ApplyOperation<'_> {
             report.fail(error);
         }
         if self.args.check && report.result == ChangeResult::Planned {
-            let message = format!(
-                "forest {0} differs from the spec; run `morpheus apply -f {1}`, or update the file",
-                self.spec.name,
+            let message = format!("forest {} differs from the spec", self.spec.name);
+            let next = format!(
+                "run `morpheus apply -f {}`, or update the file",
                 shell_quote::quote(&self.args.file.to_string_lossy())
             );
-            report.error = Some(CliError::new(Reason::SpecDrift, message));
+            report.error = Some(CliError::new(Reason::SpecDrift, message).with_next(next));
         }
         if report.result == ChangeResult::Applied {
             let id = &self.spec.name;
@@ -247,7 +248,7 @@ impl ApplyOperation<'_> {
         if listed.is_empty() {
             return Ok(());
         }
-        let problem = if change.executor.is_new {
+        let (problem, next) = if change.executor.is_new {
             for (name, key) in &self.spec.operators {
                 change.target.summary.add(
                     ChangeAction::Add,
@@ -259,7 +260,10 @@ impl ApplyOperation<'_> {
             if own.is_some_and(|own| listed.contains(own.public_key())) {
                 return Ok(());
             }
-            "lacks this machine's key; add the output of `morpheus auth operator key` to it".to_owned()
+            (
+                "lacks this machine's key".to_owned(),
+                "add the output of `morpheus auth operator key` to it".to_owned(),
+            )
         } else {
             let current = &change.observed.document.operators;
             let added = listed
@@ -274,16 +278,15 @@ impl ApplyOperation<'_> {
             if commands.is_empty() {
                 return Ok(());
             }
-            format!(
-                "differs from the keys that the nodes of {forest} trust; update it from `morpheus auth operator list {forest}`, or have \
-                 an operator run {}",
+            let next = format!(
+                "update it from `morpheus auth operator list {forest}`, or have an operator run {}",
                 commands.join(" and ")
-            )
+            );
+            (format!("differs from the keys that the nodes of {forest} trust"), next)
         };
-        Err(CliError::new(
-            Reason::OperatorKey,
-            format!("the list under `operators` {problem}; nothing was changed"),
-        ))
+
+        let message = format!("the list under `operators` {problem}; nothing was changed");
+        Err(CliError::new(Reason::OperatorKey, message).with_next(next))
     }
 
     async fn edit_new_forest(&self, change: &mut Change<'_>) -> Result<(), CliError> {
@@ -369,11 +372,11 @@ fn unconfirmed_nodes_error(observed: &ObservedForest, result: ChangeResult) -> O
     silent.retain(|node| observed.report(node).is_none());
     if result == ChangeResult::Unchanged && !silent.is_empty() {
         let message = format!(
-            "there is nothing to change, but {} did not respond and may still have earlier users and settings; run \
-             `morpheus node repair {forest}`",
+            "there is nothing to change, but {} did not respond and may still have earlier users and settings",
             format_node_list(&silent)
         );
-        return Some(CliError::new(Reason::NotHealthy, message));
+        let next = format!("run `morpheus node repair {forest}`");
+        return Some(CliError::new(Reason::NotHealthy, message).or_next(next));
     }
     let mut unenforced = observed.members();
     unenforced.retain(|node| {
@@ -381,10 +384,11 @@ fn unconfirmed_nodes_error(observed: &ObservedForest, result: ChangeResult) -> O
     });
     if result == ChangeResult::Unchanged && !unenforced.is_empty() {
         let message = format!(
-            "there is nothing to change, but clients.local_users is not enforced on {}; run `morpheus doctor {forest}`",
+            "there is nothing to change, but clients.local_users is not enforced on {}",
             format_node_list(&unenforced)
         );
-        return Some(CliError::new(Reason::LocalUsersUnenforced, message));
+        let next = format!("run `morpheus doctor {forest}`");
+        return Some(CliError::new(Reason::LocalUsersUnenforced, message).or_next(next));
     }
     None
 }

@@ -289,12 +289,13 @@ impl<'a> Change<'a> {
     fn require_flags(&self, plan: &Plan) -> Result<(), CliError> {
         let pruned = plan.summary.pruned_subjects();
         if !pruned.is_empty() && self.source == (ChangeSource::File { prune: false }) {
-            let message = format!(
-                "removing {} requires --prune; nothing was changed; if the file is outdated, update it from `morpheus export {}`",
-                format_name_list(&pruned),
+            let message =
+                format!("removing {} requires --prune; nothing was changed", format_name_list(&pruned));
+            let next = format!(
+                "add --prune, or if the file is outdated, update it from `morpheus export {}`",
                 plan.document.forest
             );
-            return Err(CliError::new(Reason::ConfirmationNeeded, message));
+            return Err(CliError::new(Reason::ConfirmationNeeded, message).with_next(next));
         }
         let accept_data_loss = self.executor.options.safety.accept_data_loss;
         if !accept_data_loss

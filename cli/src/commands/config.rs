@@ -112,9 +112,9 @@ fn read_values(path: &Path, env: &EnvironmentVariables) -> Result<YamlNode, Conf
 fn get(path: &Path, key: &str, env: &EnvironmentVariables) -> CommandResult {
     require_known_key(key)?;
     let Some(entry) = config::display_value(&read_values(path, env)?, key) else {
-        let message =
-            format!("{}: {key} is not set; set it with `morpheus config set {key}`", path.display());
-        return Err(CliError::new(Reason::ConfigInvalid, message));
+        let message = format!("{}: {key} is not set", path.display());
+        let next = format!("set it with `morpheus config set {key}`");
+        return Err(CliError::new(Reason::ConfigInvalid, message).with_next(next));
     };
 
     let output = ConfigValueOutput { key, value: &entry.text, secret: is_secret(key) };
@@ -137,27 +137,27 @@ fn set(path: &Path, key: &str, value: Option<&str>, env: &EnvironmentVariables) 
     require_known_key(key)?;
     let input = match value {
         Some(value) if is_secret(key) && !value.starts_with("${") => {
-            let message = format!(
-                "other users can read a secret on the command line; omit the value to be prompted for it, \
-                 or refer to an environment variable: morpheus config set {key} '${{MORPHEUS_SECRET}}'"
+            let message = "other users can read a secret on the command line";
+            let next = format!(
+                "omit the value to be prompted for it, or refer to an environment variable: \
+                 `morpheus config set {key} '${{MORPHEUS_SECRET}}'`"
             );
-            return Err(CliError::usage(message));
+            return Err(CliError::usage(message).with_next(next));
         }
         Some(value) => value.into(),
         None => prompt_for_value(key, key, "as an argument")?,
     };
     if let Some((problem, remedy)) = config::find_disallowed_variable(input.expose()) {
-        return Err(CliError::usage(format!("{key}: {problem}; {remedy}")));
+        return Err(CliError::usage(format!("{key}: {problem}")).with_next(remedy));
     }
     let old_text = config::read_config_file(path)?;
     CliConfig::parse(&old_text, path, env)?;
     let Some(new_text) = edit::set(&old_text, key, input.expose()) else {
         let message = format!(
-            "failed to set {key} in {}: the file's YAML layout cannot be edited automatically; edit it \
-                 by hand",
+            "failed to set {key} in {}: the file's YAML layout cannot be edited automatically",
             path.display()
         );
-        return Err(CliError::new(Reason::ConfigInvalid, message));
+        return Err(CliError::new(Reason::ConfigInvalid, message).with_next("edit it by hand"));
     };
     CliConfig::parse(&new_text, path, env)?;
     atomic_file::replace(&absolute_path(path)?, &new_text)?;
@@ -207,7 +207,11 @@ pub(super) fn prompt_for_value(key: &str, prompt: &str, alternative: &str) -> Re
     }
     result.map_err(|err| stdin_error(key, &err))?;
     match Secret::from(line).expose().trim_end_matches(['\r', '\n']) {
-        "" => Err(CliError::usage(format!("no value for {key}; pass it {alternative} or on standard input"))),
+        "" => {
+            let message = format!("no value for {key}");
+            let next = format!("pass it {alternative} or on standard input");
+            Err(CliError::usage(message).with_next(next))
+        }
         value => Ok(value.into()),
     }
 }

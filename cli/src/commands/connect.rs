@@ -88,11 +88,9 @@ impl ConnectToForestCommandArgs {
             }
             let probes = provider.http().probe_all(std::slice::from_ref(&target)).await;
             let address = probes.first().and_then(NodeProbeResult::client_address).ok_or_else(|| {
-                let message = format!(
-                    "the NATS server of {} is unreachable; run `morpheus status {}`",
-                    target.node, self.forest
-                );
-                CliError::new(Reason::AgentUnreachable, message)
+                let message = format!("the NATS server of {} is unreachable", target.node);
+                let next = format!("run `morpheus status {}`", self.forest);
+                CliError::new(Reason::AgentUnreachable, message).or_next(next)
             })?;
             return Ok(self.build_output(&target, address, None));
         };
@@ -100,9 +98,8 @@ impl ConnectToForestCommandArgs {
             return Ok(self.build_output(&target, address, Some(&command_argv(&tunnel))));
         }
         if TcpListener::bind(address).is_err() {
-            let message =
-                format!("local port {} is already in use; choose another with --port", address.port());
-            return Err(CliError::new(Reason::PortTaken, message));
+            let message = format!("local port {} is already in use", address.port());
+            return Err(CliError::new(Reason::PortTaken, message).with_next("choose another with --port"));
         }
         run_tunnel(tunnel, &target, address, cx.ui).await?;
         Ok(CliCommandResult::streamed())
@@ -116,9 +113,9 @@ impl ConnectToForestCommandArgs {
         let selected =
             probes.iter().find(is_healthy).or_else(|| probes.iter().find(|probe| probe.health.is_ok()));
         selected.ok_or_else(|| {
-            let message =
-                format!("all nodes of forest {0} are unreachable; run `morpheus status {0}`", self.forest);
-            CliError::new(Reason::AgentUnreachable, message)
+            let message = format!("all nodes of forest {} are unreachable", self.forest);
+            let next = format!("run `morpheus status {}`", self.forest);
+            CliError::new(Reason::AgentUnreachable, message).or_next(next)
         })
     }
 

@@ -186,7 +186,7 @@ async fn collect_logs(forest: &LocatedForest<'_>, probes: &[NodeProbeResult]) ->
     let query = LogQuery { from, follow: false, tail: None };
     let on_warning = |warning: &str| print_stderr(warning, "\n");
     if let Err(err) = stream_redacted_logs(forest, nodes, query, &mut on_line, &on_warning).await {
-        lines.push(json!({"error": err.message}));
+        lines.push(json!({"error": err.to_string()}));
     }
     lines.split_off(lines.len().saturating_sub(MAX_BUNDLE_LOG_LINES))
 }
@@ -200,8 +200,7 @@ async fn write_bundle(
     let Examination { forest, probes, .. } = examination;
     // A bundle is meant to be shared, so none is written without the secrets to redact.
     let document = forest.provider.registry_client().read_unsealed(&forest.record.id).map_err(|err| {
-        let problem = "cannot write a support bundle, because the secrets to redact could not be read";
-        CliError::new(err.reason, format!("{problem}: {err}"))
+        err.context("cannot write a support bundle, because the secrets to redact could not be read")
     })?;
     let redactor = Redactor::default();
     redactor.add_secrets(&document.secret_values());

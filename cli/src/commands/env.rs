@@ -58,9 +58,9 @@ impl EngineEnvArgs {
         let provider = &opened.provider;
         let mut values = read_variables(&self.names, self.env_file.as_deref(), cx.upload_guard())?;
         if let Some((name, _)) = values.iter().find(|(name, _)| self.unset.contains(name)) {
-            let message =
-                format!("cannot both set and unset {name}; run the command again with only one of the two");
-            return Err(CliError::usage(message));
+            let message = format!("cannot both set and unset {name}");
+            let next = "run the command again with only one of the two";
+            return Err(CliError::usage(message).with_next(next));
         }
         // The signed document marks an unset variable with an empty value.
         values.extend(self.unset.iter().map(|name| (name.clone(), Secret::from(""))));
@@ -136,11 +136,12 @@ fn require_options_keep_secrets(
     let used =
         values.iter().find(|(name, value)| value.expose().is_empty() && document.server_rollout.uses(name));
     let Some((name, _)) = used else { return Ok(()) };
-    Err(CliError::usage(format!(
-        "cannot unset {name}, because the server options of forest {} still use it; nothing was changed; remove \
-         ${{{name}}} from the spec, and run `morpheus apply -f FILE` first",
+    let message = format!(
+        "cannot unset {name}, because the server options of forest {} still use it; nothing was changed",
         document.forest
-    )))
+    );
+    let next = format!("remove ${{{name}}} from the spec, and run `morpheus apply -f FILE` first");
+    Err(CliError::usage(message).with_next(next))
 }
 
 /// Refuses to unset a variable that was never set, so that a typing error does not look like a deleted secret.
@@ -149,11 +150,12 @@ fn require_known_names(document: &ForestDocument, names: &[String]) -> Result<()
         return Ok(());
     }
     // The argument is not repeated, because it may be a misplaced value.
-    Err(CliError::usage(format!(
-        "--unset names a variable that forest {0} does not have; nothing was changed; list the names with \
-         `morpheus env {0}`",
+    let message = format!(
+        "--unset names a variable that forest {} does not have; nothing was changed",
         document.forest
-    )))
+    );
+    let next = format!("list the names with `morpheus env {}`", document.forest);
+    Err(CliError::usage(message).with_next(next))
 }
 
 /// Refuses `values` if they would replace the key with which the forest's stores are encrypted.
@@ -168,9 +170,9 @@ fn require_same_store_key(document: &ForestDocument, values: &[(String, Secret)]
         return Ok(());
     }
     let message = format!(
-        "the stores of forest {} would be unreadable with a new value of server.jetstream.key; nothing was changed; \
-         to use another key, restore a backup into a new forest",
+        "the stores of forest {} would be unreadable with a new value of server.jetstream.key; nothing was changed",
         document.forest
     );
-    Err(CliError::new(Reason::StoreEncryption, message))
+    let next = "to use another key, restore a backup into a new forest";
+    Err(CliError::new(Reason::StoreEncryption, message).with_next(next))
 }

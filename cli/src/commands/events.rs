@@ -80,9 +80,9 @@ impl EventsArgs {
         let mut text = if text.is_empty() { "no recent events".to_owned() } else { text };
         let events = entries.into_iter().map(|(node_id, event)| NodeEventOutput { node_id, event }).collect();
         let problem = (unreachable.len() == targets.len()).then(|| {
-            let message =
-                format!("all nodes of forest {0} are unreachable; run `morpheus status {0}`", self.forest);
-            CliError::new(Reason::AgentUnreachable, message)
+            let message = format!("all nodes of forest {} are unreachable", self.forest);
+            let next = format!("run `morpheus status {}`", self.forest);
+            CliError::new(Reason::AgentUnreachable, message).or_next(next)
         });
         let unreachable = unreachable.iter().map(|(node, _)| *node).collect();
         let output = ForestEventsOutput { forest_id: &self.forest, events, unreachable };

@@ -203,7 +203,7 @@ impl<'a> Examination<'a> {
         attempts.failed.retain(|(_, error)| is_refused_login(error));
         let failure = attempts.failure()?;
         if attempts.accepted.is_empty() {
-            return Some(failure.message);
+            return Some(failure.to_string());
         }
 
         let advice = "on a computer that can log in there, list this machine's key under hetzner.ssh_keys, and run \
@@ -247,8 +247,8 @@ impl<'a> Examination<'a> {
         let LocatedForest { provider, record, nodes } = &self.forest;
         let name = record.id.as_str();
         let unlisted = nodes.hosts.as_ref().err().map(|error| {
-            let message = format!("failed to list the forest's machines: {error}");
-            let remedy = Remedy::manual(name, error.reason.remedy());
+            let message = format!("failed to list the forest's machines: {}", error.message);
+            let remedy = Remedy::manual(name, error.next_step().unwrap_or(error.reason.remedy()));
             Problem::new(
                 ProblemSubject::Forest,
                 error.reason,
@@ -392,7 +392,7 @@ pub(super) fn add_members<'a>(state: &mut ForestState<'a>, observed: &'a Observe
             _ if drift.without_store.iter().any(is_this) => MachineState::WithoutStore,
             _ if observed.unlisted_keys().any(|(id, _)| is_this(id)) => MachineState::KeyLost,
             _ if drift.stopped.iter().any(is_this) => MachineState::Startable,
-            Some((_, error)) => MachineState::Unrepairable(error.message.clone()),
+            Some((_, error)) => MachineState::Unrepairable(error.to_string()),
             None => MachineState::NothingToStart,
         };
     }

@@ -74,10 +74,8 @@ impl ExportSpecArgs {
             spec.engine.files = files.iter().map(|(path, _)| Path::new(FILES_DIR).join(path)).collect();
         }
         let text = to_yaml(&spec).map_err(|err| {
-            CliError::new(
-                Reason::ConfigInvalid,
-                format!("failed to write the spec as YAML: {err}; use --json"),
-            )
+            let message = format!("failed to write the spec as YAML: {err}");
+            CliError::new(Reason::ConfigInvalid, message).with_next("use --json")
         })?;
         let output = match &self.dir {
             Some(dir) => write_export(dir, spec.name.as_str(), &text, files)?,
@@ -105,10 +103,8 @@ fn name_operators(
 fn write_export(dir: &Path, forest: &str, spec: &str, files: &EngineFiles) -> Result<String, CliError> {
     // The directory of an earlier export may hold edits that have not been applied.
     if dir.read_dir().is_ok_and(|mut entries| entries.next().is_some()) {
-        return Err(CliError::usage(format!(
-            "{} is not empty; pass a new directory with --dir",
-            dir.display()
-        )));
+        let message = format!("{} is not empty", dir.display());
+        return Err(CliError::usage(message).with_next("pass a new directory with --dir"));
     }
     let spec_path = dir.join(format!("{forest}.yaml"));
     let files = files.iter().map(|(path, text)| (dir.join(FILES_DIR).join(path), text));

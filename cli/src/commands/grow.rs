@@ -91,7 +91,9 @@ impl GrowForestArgs {
             && let Some(option) = self.binaries.given_options().first()
         {
             let count = self.binaries.machines.len().max(1);
-            return Err(CliError::usage(format!("{option} alone adds no node; add --nodes {count}")));
+            let message = format!("{option} alone adds no node");
+            let next = format!("add --nodes {count}");
+            return Err(CliError::usage(message).with_next(next));
         }
         let mut load = self.probe_load(provider, id).await?;
         if self.auto {
@@ -169,7 +171,7 @@ impl GrowForestArgs {
         if should_add {
             (should_add, explanation) = match cx.lock.acquire(provider.registry_client(), id).await {
                 // An automatic run is repeated, so it has no need to fail while the forest is being changed.
-                Err(error) if error.reason == Reason::Busy => (false, error.message),
+                Err(error) if error.reason == Reason::Busy => (false, error.to_string()),
                 Err(error) => return Err(error),
                 Ok(())
                     if LocatedForest::locate_live(provider, id).await?.record.members != record.members =>

@@ -61,8 +61,9 @@ pub(super) async fn run(args: &InitConfigArgs, cx: &CliCommandContext<'_>) -> Co
 fn write_template(cx: &CliCommandContext<'_>) -> CommandResult {
     let search = locate_config(cx.config_path, cx.env);
     if let Some(path) = search.path.as_ref().filter(|path| path.exists() && !has_only_operator_key(path)) {
-        let message = format!("{} already exists; view it with `morpheus config list`", path.display());
-        return Err(CliError::new(Reason::NameTaken, message));
+        let message = format!("{} already exists", path.display());
+        let next = "view it with `morpheus config list`";
+        return Err(CliError::new(Reason::NameTaken, message).with_next(next));
     }
     let path = search.path.unwrap_or(search.path_for_new_file);
     let existing = if path.exists() { config::read_config_file(&path)? } else { String::new() };
@@ -116,11 +117,9 @@ impl InitConfigArgs {
         let original = if exists { config::read_config_file(&path)? } else { config::TEMPLATE.to_owned() };
         CliConfig::parse(&original, &path, cx.env)?;
         if is_key_set(&original, "registry.type") {
-            let message = format!(
-                "{} already configures a registry; verify it with `morpheus config check`",
-                path.display()
-            );
-            return Err(CliError::new(Reason::NameTaken, message));
+            let message = format!("{} already configures a registry", path.display());
+            let next = "verify it with `morpheus config check`";
+            return Err(CliError::new(Reason::NameTaken, message).with_next(next));
         }
         let original = with_operator_key(&original, &original, &path, cx)?;
         let configured_token = if exists { load_api_token(&path, cx.env)? } else { None };
@@ -184,11 +183,11 @@ fn with_values(text: &str, path: &Path, values: &[(&str, &str)]) -> Result<Strin
     values.iter().try_fold(text.to_owned(), |text, (key, value)| {
         edit::set(&text, key, value).ok_or_else(|| {
             let message = format!(
-                "failed to set {key} in {}: the file's YAML layout cannot be edited automatically; move \
-                 the file away and run this command again",
+                "failed to set {key} in {}: the file's YAML layout cannot be edited automatically",
                 path.display()
             );
-            CliError::new(Reason::ConfigInvalid, message)
+            let next = "move the file away and run this command again";
+            CliError::new(Reason::ConfigInvalid, message).with_next(next)
         })
     })
 }

@@ -218,9 +218,9 @@ impl ForestOperatorCommand {
             Self::Remove { forest, key } => {
                 // The nodes would reject the document that removes its own signer.
                 if operator_key::load(cx.config_path, cx.env)?.is_some_and(|own| own.public_key() == key) {
-                    return Err(CliError::usage(format!(
-                        "{key} is this machine's own key; run this command on the machine of another operator"
-                    )));
+                    let message = format!("{key} is this machine's own key");
+                    let next = "run this command on the machine of another operator";
+                    return Err(CliError::usage(message).with_next(next));
                 }
                 // This is not an error, because an interrupted removal must still reach the nodes.
                 if document.is_some_and(|document| !document.operators.contains(key)) {

@@ -197,7 +197,7 @@ pub(super) async fn run(args: &PlantForestArgs, cx: &CliCommandContext<'_>) -> C
 fn missing_target_error() -> CliError {
     match platform::is_linux() {
         true => CliError::usage(MISSING_TARGET_MESSAGE),
-        false => CliError::usage(format!("specify a target: ssh or cloud\nnext: {REMOTE_FOREST_ADVICE}")),
+        false => CliError::usage("specify a target: ssh or cloud").with_next(REMOTE_FOREST_ADVICE),
     }
 }
 
@@ -276,29 +276,28 @@ impl PlantForestArgs {
         } else {
             return Ok(name.clone());
         };
-        Err(CliError::new(
-            Reason::NameTaken,
-            format!("{other} forest named {name} already exists; choose another --name"),
-        ))
+        let message = format!("{other} forest named {name} already exists");
+        Err(CliError::new(Reason::NameTaken, message).with_next("choose another --name"))
     }
 
     /// Adds the options to `base`, which is the unfinished spec if the plant is resumed.
     fn to_spec(&self, base: ForestSpec) -> Result<ForestSpec, CliError> {
         let forest = &base.name;
         if self.sync.is_some_and(|requested| requested != base.jetstream.sync_policy()) {
-            return Err(CliError::usage(format!(
-                "the unfinished plant of forest {forest} used {}; resume without --sync, or tear the forest \
-                 down and plant it again",
+            let message = format!(
+                "the unfinished plant of forest {forest} used {}",
                 base.jetstream.sync.map_or_else(|| "no --sync".to_owned(), |sync| format!("--sync {sync}"))
-            )));
+            );
+            let next = "resume without --sync, or tear the forest down and plant it again";
+            return Err(CliError::usage(message).with_next(next));
         }
         if self.monitoring == Some(MonitoringPortAccess::Operator)
             && base.monitoring_from == MonitoringPortAccess::Open.networks()
         {
-            return Err(CliError::usage(format!(
-                "the unfinished plant of forest {forest} used --monitoring open; resume with --monitoring closed, and \
-                 then set monitoring_from with `morpheus apply -f FILE`"
-            )));
+            let message = format!("the unfinished plant of forest {forest} used --monitoring open");
+            let next = "resume with --monitoring closed, and then set monitoring_from with \
+                `morpheus apply -f FILE`";
+            return Err(CliError::usage(message).with_next(next));
         }
         Ok(ForestSpec { monitoring_from: self.monitoring.and_then(MonitoringPortAccess::networks), ..base })
     }

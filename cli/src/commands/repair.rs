@@ -137,12 +137,13 @@ impl RepairForestArgs {
             && let Some(rest) = change.executor.document.unfinished_operations().next()
         {
             let id = &record.id;
-            let next = match has_rescued {
-                true => format!("the quorum is restored, so finish it with `morpheus node repair {id}`"),
-                false => format!("run `morpheus doctor {id}`"),
-            };
-            let message = format!("`{}` is still unfinished; {next}", rest.command);
-            report.fail(CliError::new(Reason::NotHealthy, message));
+            let error = CliError::new(Reason::NotHealthy, format!("`{}` is still unfinished", rest.command));
+            report.fail(match has_rescued {
+                true => error.with_next(format!(
+                    "the quorum is restored, so finish it with `morpheus node repair {id}`"
+                )),
+                false => error.or_next(format!("run `morpheus doctor {id}`")),
+            });
         }
 
         if report.has_succeeded()
@@ -232,12 +233,11 @@ impl Change<'_> {
             return;
         };
         for node in drift.without_store.extract_if(.., |node| voters.contains(node)) {
-            let message = format!(
-                "{node} has lost its store, and is not created before the other nodes run; then run `morpheus node repair {}` again",
-                observed.document.forest
-            );
-            drift.notes.push(message.clone());
-            self.executor.inputs.unrepairable.push((node, CliError::new(Reason::NotHealthy, message)));
+            let message = format!("{node} has lost its store, and is not created before the other nodes run");
+            let next = format!("once they do, run `morpheus node repair {}` again", observed.document.forest);
+            let error = CliError::new(Reason::NotHealthy, message).with_next(next);
+            drift.notes.push(error.to_string());
+            self.executor.inputs.unrepairable.push((node, error));
         }
     }
 

@@ -40,9 +40,9 @@ pub struct RestartEnginesArgs {
 impl RestartEnginesArgs {
     pub(super) async fn run(&self, opened: OpenedForest, cx: &CliCommandContext<'_>) -> CommandResult {
         if self.reboot && opened.provider.is_local() {
-            let message =
-                "a local forest has no machines of its own to reboot; run `morpheus node restart FOREST`";
-            return Err(CliError::new(Reason::NotSupported, message));
+            let message = "a local forest has no machines of its own to reboot";
+            let next = "run `morpheus node restart FOREST`";
+            return Err(CliError::new(Reason::NotSupported, message).with_next(next));
         }
         let options =
             ExecutionOptions { safety: self.safety, timeout: self.timeout, ..ExecutionOptions::default() };

@@ -171,10 +171,9 @@ fn require_revocable(document: &ForestDocument, machines: &[NodeId], node: &Node
         return Err(CliError::not_found(Reason::NodeUnknown, node.as_str(), &node_names(known)));
     }
     if document.admitted_nodes().all(|member| member == node) {
-        let message = format!(
-            "forest {id} has no other node; run `morpheus teardown {id} --force`, and plant a new forest"
-        );
-        return Err(CliError::new(Reason::LeaveLastNode, message));
+        let message = format!("forest {id} has no other node");
+        let next = format!("run `morpheus teardown {id} --force`, and plant a new forest");
+        return Err(CliError::new(Reason::LeaveLastNode, message).with_next(next));
     }
     Ok(())
 }

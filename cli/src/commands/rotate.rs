@@ -69,9 +69,9 @@ impl RotateSecretsArgs {
             document.switch_root();
             tasks.push(Task::SwitchRoot);
         } else {
-            return Err(CliError::usage(format!(
-                "forest {id} has no prepared CA to switch to; run `morpheus auth rotate {id} --ca` first"
-            )));
+            let message = format!("forest {id} has no prepared CA to switch to");
+            let next = format!("run `morpheus auth rotate {id} --ca` first");
+            return Err(CliError::usage(message).with_next(next));
         }
         Ok(change.run().await?.with_details(&change.executor.results.tasks.ca_bundle))
     }

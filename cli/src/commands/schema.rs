@@ -176,11 +176,9 @@ pub fn find_schema(name: &str) -> Result<Schema, CliError> {
     let Some(named) = all_schemas().find(|named| named.name == name) else {
         let suggestion = closest_match(name, all_schemas().map(|named| named.name));
         let suggestion = suggestion.map(|name| format!(" (did you mean `{name}`?)")).unwrap_or_default();
-        let message = format!(
-            "there is no schema `{}`{suggestion}; to list the names, run `morpheus config schema`",
-            name.escape_default()
-        );
-        return Err(CliError::usage(message));
+        let message = format!("there is no schema `{}`{suggestion}", name.escape_default());
+        let next = "to list the names, run `morpheus config schema`";
+        return Err(CliError::usage(message).with_next(next));
     };
     let mut schema = (named.generate)();
     schema.insert("title".to_owned(), named.title.into());

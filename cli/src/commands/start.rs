@@ -52,11 +52,11 @@ impl StartForestArgs {
             && let Some(record) = document.unfinished_operations().find(|record| record.suspends_nimsforest)
         {
             let message = format!(
-                "the nodes are running, but NimsForest stays stopped because `{}` is unfinished\nnext: resume with `{}`",
-                record.command,
-                record.resume_command(id.as_str())
+                "the nodes are running, but NimsForest stays stopped because `{}` is unfinished",
+                record.command
             );
-            report.fail(CliError::new(Reason::NotHealthy, message));
+            let next = format!("resume with `{}`", record.resume_command(id.as_str()));
+            report.fail(CliError::new(Reason::NotHealthy, message).with_next(next));
         }
         if report.error.is_none() && !self.safety.dry_run {
             report.add_line(&format!("{id} is running{}", client_hint(&change.executor.forest).await));

@@ -48,9 +48,9 @@ pub struct StatusArgs {
 /// Parses the value of `--wait`. The value is optional, so a forest's name after the flag arrives here.
 fn parse_wait(text: &str) -> Result<Duration, CliError> {
     if text.starts_with(|first: char| first.is_ascii_lowercase()) {
-        return Err(CliError::usage(format!(
-            "expected a duration such as 10m; if this is a forest, run `morpheus status {text} --wait`"
-        )));
+        let message = "expected a duration such as 10m";
+        let next = format!("if this is a forest, run `morpheus status {text} --wait`");
+        return Err(CliError::usage(message).with_next(next));
     }
     parse_timeout(text)
 }

@@ -56,8 +56,7 @@ pub(super) fn require_local(
     if provider.is_local() {
         return Ok(());
     }
-    let message = format!(
-        "only a local forest can be stopped and started, but {forest} runs on other machines; {alternative}"
-    );
-    Err(CliError::new(Reason::NotSupported, message))
+    let message =
+        format!("only a local forest can be stopped and started, but {forest} runs on other machines");
+    Err(CliError::new(Reason::NotSupported, message).with_next(alternative))
 }

@@ -77,10 +77,9 @@ impl ListStreamsArgs {
         sections.extend(render_problems(&problems, Timestamp::now(), cx.ui.is_verbose()));
         // A script must not mistake a partial list for all streams.
         let problem = (!is_listed).then(|| {
-            let message = format!(
-                "the streams of {forest} could not all be listed; next: run `morpheus doctor {forest}`"
-            );
-            CliError::new(Reason::NotHealthy, message)
+            let message = format!("the streams of {forest} could not all be listed");
+            let next = format!("run `morpheus doctor {forest}`");
+            CliError::new(Reason::NotHealthy, message).or_next(next)
         });
         let output = StreamsOutput { forest_id: forest, findings: &problems, inventory: &inventory };
         Ok(CliCommandResult::new(&output, sections.join("\n\n")).with_error(problem))

@@ -197,7 +197,7 @@ fn validate_users(spec: &ForestSpec) -> Result<(), CliError> {
     users_only.accounts.clone_from(&spec.accounts);
     let problem = to_yaml(&users_only).ok().and_then(|text| ForestSpec::parse(&text).err());
     problem.map_or(Ok(()), |ConfigProblem { key, message, remedy, .. }| {
-        Err(CliError::usage(format!("{key} {message}; {remedy}; nothing was changed")))
+        Err(CliError::usage(format!("{key} {message}; nothing was changed")).with_next(remedy))
     })
 }
 
@@ -209,11 +209,9 @@ impl UserAddArgs {
             self.account.as_deref().or(existing.map(|(account, _)| account)).unwrap_or(DEFAULT_ACCOUNT);
         if before.account(account).is_none() {
             let names: Vec<_> = before.all_accounts().map(|(name, _)| name).collect();
-            return Err(CliError::usage(format!(
-                "forest {} has no account {account}; use one of {}, or add it under `accounts` in the spec",
-                before.name,
-                names.join(", ")
-            )));
+            let message = format!("forest {} has no account {account}", before.name);
+            let next = format!("use one of {}, or add it under `accounts` in the spec", names.join(", "));
+            return Err(CliError::usage(message).with_next(next));
         }
         let user = self.spec.apply(existing.map(|(_, user)| user))?;
         edit_spec(change, |spec| {
@@ -259,7 +257,7 @@ impl UserAddArgs {
             && change.target.document.spec.users() == change.observed.document.spec.users()
             && !self.spec.has_grants()
         {
-            return Err(CliError::new(Reason::NameTaken, describe_missing_seed(id, name, keyring)));
+            return Err(missing_seed_error(id, name, keyring));
         }
         let report = change.run().await?;
         // While only some nodes lag behind, the user can connect to the others.
@@ -339,12 +337,14 @@ fn format_networks(networks: Option<&[String]>) -> String {
 }
 
 /// Explains how to connect if a user's key was generated on another machine. Replacing it would lock out its holder.
-fn describe_missing_seed(forest: &ForestId, name: &NatsUserName, keyring: &ClientCredentialStore) -> String {
-    format!(
-        "user {name} exists, but its key is not on this machine; add a user of your own, or copy the key from the machine \
-         that created it to {}, and run `morpheus user show {forest} {name}`",
+fn missing_seed_error(forest: &ForestId, name: &NatsUserName, keyring: &ClientCredentialStore) -> CliError {
+    let message = format!("user {name} exists, but its key is not on this machine");
+    let next = format!(
+        "add a user of your own, or copy the key from the machine that created it to {}, and run \
+         `morpheus user show {forest} {name}`",
         keyring.seed_path(name).display()
-    )
+    );
+    CliError::new(Reason::NameTaken, message).with_next(next)
 }
 
 async fn remove_user(mut change: Change<'_>, name: &str) -> CommandResult {
@@ -383,9 +383,8 @@ async fn remove_user(mut change: Change<'_>, name: &str) -> CommandResult {
 /// the limit.
 fn allowed_networks(sources: &[ClientNetwork]) -> Result<Option<Vec<String>>, CliError> {
     if sources.contains(&None) && sources.iter().any(Option::is_some) {
-        let message =
-            "`any` allows every address and cannot be combined with networks; pass one or the other";
-        return Err(CliError::usage(message));
+        let message = "`any` allows every address and cannot be combined with networks";
+        return Err(CliError::usage(message).with_next("pass one or the other"));
     }
     Ok(sources.iter().map(|source| source.map(|network| network.trunc().to_string())).collect())
 }
@@ -448,7 +447,7 @@ async fn show_user(
         .warnings
         .extend(connection.as_ref().err().map(|error| format!("the URLs are not known: {error}")));
     if user.spec.has_generated_key() && keyring.has_seed_of(&user) == Ok(false) {
-        details.warnings.push(describe_missing_seed(id, name, keyring));
+        details.warnings.push(missing_seed_error(id, name, keyring).to_string());
     }
     let mut lines = vec![format!("user:     {name}")];
     lines.extend(details.keys.iter().map(|key| format!("nkey:     {key}")));

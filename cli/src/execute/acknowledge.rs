@@ -41,11 +41,10 @@ pub(crate) async fn acknowledge_losses(forest: &LocatedForest<'_>, ui: &Ui) -> R
     if forest.await_probes(targets, CONFIRMATION_TIMEOUT, require_none).await.is_ok() {
         return Ok(());
     }
-    let message = format!(
-        "the acknowledgement is stored, but a node has not applied it, for which it needs the share and a meta \
-         leader; run `morpheus doctor {id}`"
-    );
-    Err(CliError::new(Reason::NotHealthy, message))
+    let message = "the acknowledgement is stored, but a node has not applied it, for which it needs the share and a \
+        meta leader";
+    let next = format!("run `morpheus doctor {id}`");
+    Err(CliError::new(Reason::NotHealthy, message).or_next(next))
 }
 
 impl Executor<'_> {

@@ -26,9 +26,9 @@ impl LocatedForest<'_> {
         let best = reports().min_by_key(|(_, report)| (report.role == NimsforestRole::Active, report.status));
         let Some((node, _)) = best else {
             let name = &self.record.id;
-            let message =
-                format!("cannot rebalance, because no node of {name} responds; run `morpheus doctor {name}`");
-            return Err(CliError::new(Reason::AgentUnreachable, message));
+            let message = format!("cannot rebalance, because no node of {name} responds");
+            let next = format!("run `morpheus doctor {name}`");
+            return Err(CliError::new(Reason::AgentUnreachable, message).or_next(next));
         };
         for (node, report) in reports() {
             if report.checks[HealthCheckName::NatsServer].has_reason(Reason::ServerSlow) {
@@ -61,7 +61,7 @@ impl LocatedForest<'_> {
         if usages.any(|usage| usage.streams > 0)
             && let Err(error) = self.rebalance(request, ui).await
         {
-            ui.print_warning(&format!("the leaders were not evened out: {}", error.message));
+            ui.print_warning(&format!("the leaders were not evened out: {error}"));
         }
     }
 }

@@ -61,11 +61,11 @@ impl CommitFailure {
     /// Returns the error of a command that has not signed anything itself.
     pub(crate) fn before_signing(self) -> CliError {
         let message = format!(
-            "no majority of the members has stored the current signed document ({}); nothing was changed; run `morpheus \
-             doctor FOREST`",
+            "no majority of the members has stored the current signed document ({}); nothing was changed",
             self.causes
         );
         CliError::new(if self.is_refused { Reason::Busy } else { Reason::MajorityUnreachable }, message)
+            .or_next("run `morpheus doctor FOREST`")
     }
 }
 
@@ -193,7 +193,7 @@ fn describe_failure(
     let others = responses.latest.iter().filter(|(node, _)| !stored.contains(*node));
     let causes = others.filter_map(|(node, response)| match (refusals.get(node), &response.result) {
         (Some(cause), _) | (_, Ok(Receipt::Pending(cause))) => Some(format!("{node}: {cause}")),
-        (_, Err(error)) => Some(format!("{node}: {error}")),
+        (_, Err(error)) => Some(format!("{node}: {}", error.message)),
         _ => None,
     });
     CommitFailure {

@@ -56,10 +56,11 @@ impl LoginAttempts {
     pub(crate) fn failure(&self) -> Option<CliError> {
         let (_, first) = self.failed.first()?;
         let nodes: Vec<&NodeId> = self.failed.iter().map(|(node, _)| node).collect();
-        let message = format!("this machine cannot log in to {}: {first}", format_node_list(&nodes));
-        Some(CliError::new(first.reason, message))
+        Some(first.clone().context(format!("this machine cannot log in to {}", format_node_list(&nodes))))
     }
 }
+
+const USE_OTHER_COMPUTER: &str = "run this command on a computer that can log in";
 
 fn uses_ssh(forest: &LocatedForest<'_>) -> bool {
     matches!(forest.provider.kind(), Some(MachineProviderKind::Hetzner | MachineProviderKind::Ssh))
@@ -88,7 +89,7 @@ pub(crate) async fn require_logins(
         summary.warnings.push(format!("another computer may have to finish this command, because {failure}"));
         return Ok(());
     }
-    Err(refusal(&failure))
+    Err(refusal(failure, USE_OTHER_COMPUTER))
 }
 
 /// Checks the login to every member, whether or not it is up.
@@ -106,7 +107,7 @@ pub(crate) async fn require_all_logins(forest: &LocatedForest<'_>) -> Result<(),
     for (node, result) in members.iter().zip(results) {
         attempts.failed.extend(result.err().map(|error| (node.clone(), error)));
     }
-    attempts.failure().map_or(Ok(()), |failure| Err(refusal(&failure)))
+    attempts.failure().map_or(Ok(()), |failure| Err(refusal(failure, USE_OTHER_COMPUTER)))
 }
 
 /// Checks the logins for `removal`. A node that serves hands over its replicas itself, and any other is removed by a peer.
@@ -132,16 +133,18 @@ pub(super) async fn require_logins_for_removal(
     leaving.retain(|probe| registered.contains(&probe.target.node) && (is_serving(probe) || !may_be_forced));
     let Some(failure) = LoginAttempts::make(forest, &leaving).await.failure() else { return Ok(()) };
 
-    let message = format!(
-        "{}; if none can, power the machine off, because a node that is down is replaced without a login",
-        refusal(&failure)
+    let alternative = format!(
+        "{USE_OTHER_COMPUTER}; if none can, power the machine off, because a node that is down is replaced without \
+         a login"
     );
-    Err(CliError::new(failure.reason, message))
+    Err(refusal(failure, &alternative))
 }
 
-fn refusal(failure: &CliError) -> CliError {
-    let message = format!(
-        "{failure}\nnothing was changed; you can also run this command on a computer that can log in"
-    );
-    CliError::new(failure.reason, message)
+/// Returns the error of a command that cannot begin. `alternative` is the way to do without the login that has failed.
+fn refusal(failure: CliError, alternative: &str) -> CliError {
+    let next = match failure.next_step() {
+        Some(correction) => format!("{correction}; you can also {alternative}"),
+        None => alternative.to_owned(),
+    };
+    failure.with_note("nothing was changed").with_next(next)
 }

@@ -47,11 +47,13 @@ impl Executor<'_> {
         // NimsForest would keep discarding its results, so no flag accepts this.
         let is_closed = |name| settings(name).is_some_and(|settings| settings.restoring);
         if let Some(name) = NIMSFOREST_STREAMS.into_iter().find(|name| is_closed(*name)) {
-            let message = format!(
-                "NimsForest cannot work while {name} is half restored; nothing was changed; finish the restore with \
-                 `morpheus node repair {forest}`, or first delete the stream with `nats stream rm {name}`"
+            let message =
+                format!("NimsForest cannot work while {name} is half restored; nothing was changed");
+            let next = format!(
+                "finish the restore with `morpheus node repair {forest}`, or first delete the stream with \
+                 `nats stream rm {name}`"
             );
-            return Err(CliError::new(Reason::StreamClosed, message));
+            return Err(CliError::new(Reason::StreamClosed, message).with_next(next));
         }
         let damaged: Vec<_> =
             NIMSFOREST_STREAMS.into_iter().filter(|name| settings(*name).is_none()).collect();
@@ -67,10 +69,10 @@ impl Executor<'_> {
             summary.warnings.push(loss);
             return Ok(());
         }
-        let message = format!(
-            "{loss}; nothing was changed; finish the operation with `morpheus node repair {forest}`, or add --accept-data-loss"
-        );
-        Err(CliError::new(Reason::DataAtRisk, message))
+        let message = format!("{loss}; nothing was changed");
+        let next =
+            format!("finish the operation with `morpheus node repair {forest}`, or add --accept-data-loss");
+        Err(CliError::new(Reason::DataAtRisk, message).with_next(next))
     }
 
     /// Waits until NimsForest has reached `goal`. Returns at once if the forest has another engine.
@@ -104,8 +106,9 @@ impl Executor<'_> {
                 return Break(Ok(()));
             };
             progress.set_status("NimsForest", waiting);
-            let message = format!("{failure}: {}; run `morpheus doctor {forest}`", sanitize::line(obstacle));
-            Continue(Err(CliError::new(Reason::NotHealthy, message)))
+            let message = format!("{failure}: {}", sanitize::line(obstacle));
+            let next = format!("run `morpheus doctor {forest}`");
+            Continue(Err(CliError::new(Reason::NotHealthy, message).or_next(next)))
         });
         wait.await
     }

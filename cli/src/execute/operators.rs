@@ -46,12 +46,9 @@ impl LocatedForest<'_> {
         if failures.is_empty() {
             return forest.wait_until_accepted(document, progress).await;
         }
-        let message = format!(
-            "some nodes still trust their previous operator keys: {}; restore them and run this command again, or run \
-         the pin command on them",
-            failures.join("; ")
-        );
-        Err(CliError::new(Reason::AgentUnreachable, message))
+        let message = format!("some nodes still trust their previous operator keys: {}", failures.join("; "));
+        let next = "restore them and run this command again, or run the pin command on them";
+        Err(CliError::new(Reason::AgentUnreachable, message).with_next(next))
     }
 
     /// Waits until every node confirms that it follows `document` or a successor.
@@ -71,10 +68,10 @@ impl LocatedForest<'_> {
             return Ok(());
         }
         let message = format!(
-            "these nodes have not confirmed the signed document: {}; run `morpheus doctor {}`",
-            node_names(gaps.keys()).join(", "),
-            document.forest
+            "these nodes have not confirmed the signed document: {}",
+            node_names(gaps.keys()).join(", ")
         );
-        Err(CliError::new(Reason::NotHealthy, message))
+        let next = format!("run `morpheus doctor {}`", document.forest);
+        Err(CliError::new(Reason::NotHealthy, message).or_next(next))
     }
 }

@@ -169,10 +169,11 @@ impl Executor<'_> {
         let needs_gates = !roll.is_rollback && !roll.restarted.is_empty();
         let Some(node) = failed.first().filter(|_| needs_gates) else { return Ok(None) };
         let forest = &self.document.forest;
-        let message =
-            format!("{node} has damaged replicas, so only it may restart; run `morpheus doctor {forest}`");
+        let message = format!("{node} has damaged replicas, so only it may restart");
+        let error =
+            CliError::new(Reason::GateFailed, message).or_next(format!("run `morpheus doctor {forest}`"));
         let may_heal = !is_first || failed.iter().any(|node| roll.nodes.contains(node));
-        if may_heal { Ok(Some(message)) } else { Err(CliError::new(Reason::GateFailed, message)) }
+        if may_heal { Ok(Some(error.to_string())) } else { Err(error) }
     }
 
     /// Checks that each node can be commanded, and that its own nats-server and agent.yaml accept new options.
@@ -237,7 +238,8 @@ impl Executor<'_> {
                 let check = rpc::Upgrade { dry_run: true, ..request };
                 if let Err(refusal) = self.forest.call(node, check, progress).await {
                     discard_refused(&self.forest, &binaries);
-                    return Err(CliError::new(refusal.reason, format!("{refusal}; nothing was changed")));
+                    let message = format!("{}; nothing was changed", refusal.message);
+                    return Err(CliError { message, ..refusal });
                 }
             }
         }
@@ -269,9 +271,10 @@ fn require_planned_stores(start: &NodeStart, quote: &MachineQuote) -> Result<(),
     };
     let message = format!(
         "{destination} does not hold the store of {node_id}, which was not known when the plan was made; no node was \
-         started; run `morpheus node repair FOREST`"
+         started"
     );
-    Err(CliError::new(Reason::StoreMissing, message))
+    let next = "run `morpheus node repair FOREST`";
+    Err(CliError::new(Reason::StoreMissing, message).or_next(next))
 }
 
 /// Adds each new node's machine and the price to the plan.

@@ -52,13 +52,15 @@ impl Executor<'_> {
         let gaps = wait.until_each(absence, "recovering", progress, check).await;
         // A node that is down may be the reason why the others are unhealthy.
         if let Some((node, gap)) = gaps.iter().min_by_key(|(_, gap)| gap.is_pending()) {
-            let message = match gap.is_pending() {
-                true => format!(
-                    "{node} is still unhealthy although its machine and agent are running: {gap}\nnext: morpheus logs {id} {node}"
+            let (state, next) = match gap.is_pending() {
+                true => (
+                    "unhealthy although its machine and agent are running",
+                    format!("run `morpheus logs {id} {node}`"),
                 ),
-                false => format!("{node} is still unreachable: {gap}\nnext: morpheus doctor {id}"),
+                false => ("unreachable", format!("run `morpheus doctor {id}`")),
             };
-            return Err(CliError::new(Reason::NotHealthy, message));
+            let message = format!("{node} is still {state}: {gap}");
+            return Err(CliError::new(Reason::NotHealthy, message).or_next(next));
         }
         nodes.iter().for_each(|node| progress.finish_if_shown(node.as_str(), "recovered"));
         match forest.wait_for_replicas(&nodes, self.restart_timeout(), progress).await {
@@ -70,10 +72,10 @@ impl Executor<'_> {
                 Ok(())
             }
             Err(error) if error.reason != Reason::ReplicasBehind => {
-                let message = format!(
-                    "the nodes are running, but their streams cannot be read: {error}\nnext: morpheus doctor {id}"
-                );
-                Err(CliError::new(Reason::NotHealthy, message))
+                let error = error
+                    .context("the nodes are running, but their streams cannot be read")
+                    .or_next(format!("run `morpheus doctor {id}`"));
+                Err(CliError { reason: Reason::NotHealthy, ..error })
             }
             result => result,
         }

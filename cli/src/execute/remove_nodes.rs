@@ -41,13 +41,12 @@ impl Executor<'_> {
             } else if removal.force || registry.tombstone(id, node).is_some() {
                 // Neither needs a running agent.
             } else if registry.entries(id).iter().all(|entry| entry.id != node.as_str()) {
-                let message = format!(
-                    "{node} cannot leave the forest because it has never registered; wait for it (see `morpheus status \
-                     {id}`), or remove it with --force"
-                );
-                return Err(CliError::new(Reason::AgentUnreachable, message));
+                let message = format!("{node} cannot leave the forest because it has never registered");
+                let next =
+                    format!("remove it with --force, or first let it join with `morpheus node repair {id}`");
+                return Err(CliError::new(Reason::AgentUnreachable, message).with_next(next));
             } else if let Err(error) = self.forest.host(node) {
-                return Err(self.unreachable_node_error(node, &error).await);
+                return Err(self.unreachable_node_error(node, error).await);
             }
         }
         Ok(())
@@ -109,8 +108,10 @@ impl Executor<'_> {
             .min_by_key(|probe| {
                 self.document.membership.state_of(&probe.target.node) != Some(MemberState::Active)
             });
-        let message = "no surviving server is running; run `morpheus doctor FOREST`";
-        survivor.map(|probe| probe.target.node).ok_or_else(|| CliError::new(Reason::QuorumLost, message))
+        let message = "no surviving server is running";
+        survivor
+            .map(|probe| probe.target.node)
+            .ok_or_else(|| CliError::new(Reason::QuorumLost, message).or_next("run `morpheus doctor FOREST`"))
     }
 
     /// Returns the `lost` nodes, and the revoked ones that may still be peers.
@@ -208,13 +209,14 @@ impl Executor<'_> {
             Ok(output) if force || output.evacuated => return Ok(()),
             Ok(_) => {
                 let message = format!(
-                    "{node} is marked as removed in the registry, but its agent does not \
-                     confirm that its streams were evacuated; the machine was kept; pass --force to remove it anyway"
+                    "{node} is marked as removed in the registry, but its agent does not confirm that its streams \
+                     were evacuated; the machine was kept"
                 );
-                return Err(CliError::new(Reason::LeaveStreams, message));
+                let next = "pass --force to remove it anyway";
+                return Err(CliError::new(Reason::LeaveStreams, message).with_next(next));
             }
             Err(error) if !is_agent_unavailable(error.reason) => return Err(error),
-            Err(error) if !force => return Err(self.unreachable_node_error(node, &error).await),
+            Err(error) if !force => return Err(self.unreachable_node_error(node, error).await),
             Err(error) => error,
         };
         progress.set_status(node.as_str(), "the node is unreachable; asking another node to peer-remove it");
@@ -228,24 +230,21 @@ impl Executor<'_> {
                 result => return result.map(drop),
             }
         }
-        let message = format!(
-            "no other node of forest {} is reachable to run the peer-remove: {last_error}",
-            forest.record.id
-        );
-        Err(CliError::new(last_error.reason, message))
+        let id = &forest.record.id;
+        Err(last_error.context(format!("no other node of forest {id} is reachable to run the peer-remove")))
     }
 
-    /// Adds the ways to proceed to the error of a node that cannot be asked to leave.
-    async fn unreachable_node_error(&self, node: &NodeId, cause: &CliError) -> CliError {
+    /// Chooses the next step for a node that cannot be asked to leave.
+    async fn unreachable_node_error(&self, node: &NodeId, cause: CliError) -> CliError {
         let probes = self.forest.probe_all().await;
-        let advice = match liveness(node, &probes) {
-            NodeLiveness::Down => "pass --force to remove a dead node",
-            _ => "run `morpheus doctor FOREST` to find the cause; the node may still be running",
-        };
-        CliError::new(
-            cause.reason,
-            format!("{}; retry when the node is reachable, or {advice}", cause.message),
-        )
+        match liveness(node, &probes) {
+            NodeLiveness::Down => {
+                cause.with_next("retry when the node is reachable, or pass --force to remove a dead node")
+            }
+            _ => cause
+                .with_note("the node may still be running")
+                .or_next("run `morpheus doctor FOREST` to find the cause"),
+        }
     }
 }
 

@@ -129,9 +129,10 @@ impl Executor<'_> {
             && self.share().is_built_in()
             && !has_bucket
         {
-            let message = "the streams cannot be backed up first, because the forest has no bucket; nothing was changed; take a \
-                 backup into another directory with --to, and then add --no-safety-backup";
-            return Err(CliError::new(Reason::BackupTargetMissing, message));
+            let message = "the streams cannot be backed up first, because the forest has no bucket; nothing was \
+                changed";
+            let next = "take a backup into another directory with --to, and then add --no-safety-backup";
+            return Err(CliError::new(Reason::BackupTargetMissing, message).with_next(next));
         }
         self.results.tasks.restored.streams = plan.streams;
         Ok(())
@@ -147,11 +148,10 @@ impl Executor<'_> {
             && found < needed
             && !found.has_same_minor(needed)
         {
-            let message = format!(
-                "nats-server {found} cannot restore a backup of {needed}; nothing was changed; pass a newer one with \
-                 --engine-binary"
-            );
-            return Err(CliError::new(Reason::RestoreRefused, message));
+            let message =
+                format!("nats-server {found} cannot restore a backup of {needed}; nothing was changed");
+            let next = "pass a newer one with --engine-binary";
+            return Err(CliError::new(Reason::RestoreRefused, message).with_next(next));
         }
         Ok(())
     }
@@ -277,11 +277,11 @@ impl Executor<'_> {
                 return Ok(());
             }
             let message = format!(
-                "these streams were restored, but are now absent or unreadable: {}; run `morpheus doctor {}`",
-                sanitize::line(&format_name_list(&broken)),
-                self.document.forest
+                "these streams were restored, but are now absent or unreadable: {}",
+                sanitize::line(&format_name_list(&broken))
             );
-            Err(CliError::new(Reason::RestoreFailed, message))
+            let next = format!("run `morpheus doctor {}`", self.document.forest);
+            Err(CliError::new(Reason::RestoreFailed, message).or_next(next))
         };
         Poller::new(self.restart_timeout(), POLL_INTERVAL).until(check).await
     }
@@ -295,12 +295,12 @@ impl Executor<'_> {
                 return Break(Ok(()));
             };
             let message = format!(
-                "the restore has ended, but {} is unhealthy: {}; run `morpheus doctor {}`",
+                "the restore has ended, but {} is unhealthy: {}",
                 failing.node_id,
-                describe_cause(failing),
-                self.document.forest
+                describe_cause(failing)
             );
-            Continue(Err(CliError::new(Reason::NotHealthy, sanitize::line(&message))))
+            let next = format!("run `morpheus doctor {}`", self.document.forest);
+            Continue(Err(CliError::new(Reason::NotHealthy, sanitize::line(&message)).or_next(next)))
         });
         wait.await
     }

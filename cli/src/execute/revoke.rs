@@ -81,9 +81,11 @@ impl Executor<'_> {
             Ok(self.commit(current).await?)
         };
         commit.await.map_err(|cause: CliError| {
-            let message =
-                format!("the revocation of {node} was sent to the members that respond, but {cause}");
-            CliError::new(Reason::RevocationUnfinished, message)
+            let message = format!(
+                "the revocation of {node} was sent to the members that respond, but {}",
+                cause.message
+            );
+            CliError::new(Reason::RevocationUnfinished, message).or_next("run `morpheus doctor FOREST`")
         })
     }
 
@@ -112,10 +114,8 @@ impl Executor<'_> {
         let probes = self.forest.probe_all().await;
         let running = probes.into_iter().filter(|probe| probe.health.is_ok()).map(|probe| probe.target.node);
         let host = running.min_by_key(|node| location.host.as_ref() != Some(node)).ok_or_else(|| {
-            CliError::new(
-                Reason::AgentUnreachable,
-                "no other node responds that could keep the share; run `morpheus doctor FOREST`",
-            )
+            let message = "no other node responds that could keep the share";
+            CliError::new(Reason::AgentUnreachable, message).or_next("run `morpheus doctor FOREST`")
         })?;
         self.sign_move(Some(&host), progress).await.map(drop)
     }
@@ -166,7 +166,7 @@ impl Executor<'_> {
                 self.await_self_reports(&members, "applying the revocation", progress, |_| None).await,
             );
             return Err(match require_no_gaps(&gaps) {
-                Err(unconfirmed) => CliError::new(unconfirmed.reason, format!("{unconfirmed}; {error}")),
+                Err(unconfirmed) => unconfirmed.with_note(error.message),
                 Ok(()) => error,
             });
         }
@@ -245,11 +245,9 @@ fn require_no_gaps(gaps: &BTreeMap<NodeId, MemberGap>) -> Result<(), CliError> {
         return Ok(());
     }
 
-    let message = format!(
-        "these members do not confirm the lockout: {}; `morpheus doctor FOREST` shows why",
-        describe_gaps(gaps)
-    );
-    Err(CliError::new(Reason::RevocationUnfinished, sanitize::line(&message)))
+    let message = format!("these members do not confirm the lockout: {}", describe_gaps(gaps));
+    let next = "run `morpheus doctor FOREST` to see why";
+    Err(CliError::new(Reason::RevocationUnfinished, sanitize::line(&message)).or_next(next))
 }
 
 /// Describes a route or a voter in a member's report that belongs to none of the `members`.

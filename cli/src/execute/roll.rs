@@ -151,12 +151,14 @@ impl Executor<'_> {
             self.forest.nodes.absent.iter().map(|absent| format!("{}: {}", absent.node_id, absent.error));
         let causes: Vec<_> = down.iter().map(|(id, cause)| format!("{id}: {cause}")).chain(absent).collect();
         let message = format!(
-            "{node} was not restarted, because the forest would have no quorum while other nodes are down ({}); run \
-             `morpheus doctor {}` first, because the restart of an only survivor can make a rescue impossible",
-            causes.join("; "),
+            "{node} was not restarted, because the forest would have no quorum while other nodes are down ({})",
+            causes.join("; ")
+        );
+        let next = format!(
+            "run `morpheus doctor {}` first, because the restart of an only survivor can make a rescue impossible",
             self.forest.record.id
         );
-        Err(CliError::new(Reason::NotHealthy, message))
+        Err(CliError::new(Reason::NotHealthy, message).or_next(next))
     }
 }
 

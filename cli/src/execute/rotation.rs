@@ -44,9 +44,9 @@ impl Executor<'_> {
         }
         for (node, gap) in &gaps {
             if gap.is_pending() || gaps.len() == members.len() {
-                let message =
-                    format!("{node} has not switched to the new CA: {gap}; run `morpheus doctor {id}`");
-                return Err(CliError::new(Reason::NotHealthy, message));
+                let message = format!("{node} has not switched to the new CA: {gap}");
+                let next = format!("run `morpheus doctor {id}`");
+                return Err(CliError::new(Reason::NotHealthy, message).or_next(next));
             }
             progress.finish(node.as_str(), "not reached");
             self.report_node(node, NodeResultStatus::Unreachable);

@@ -1,6 +1,5 @@
 //! Finds the consumers that are ahead of their streams, and has a node advance those streams.
 
-use forest_core::reason::Reason;
 use forest_core::rpc::CloseSequenceGap;
 use forest_core::streams::InventoryStream;
 use forest_core::streams::sequence_gap::{SequenceGap, filler_subject};
@@ -8,7 +7,7 @@ use forest_core::streams::sequence_gap::{SequenceGap, filler_subject};
 use crate::error::CliError;
 use crate::execute::Executor;
 use crate::observe::streams::stream_inventory;
-use crate::plan::task::describe_gap_obstacle;
+use crate::plan::task::gap_obstacle_error;
 use crate::sanitize;
 use crate::ui::progress::ProgressReporter;
 
@@ -45,8 +44,8 @@ impl Executor<'_> {
         let SequenceGap { stream, consumers, .. } = planned.clone();
         let request = CloseSequenceGap { stream, consumers, dry_run: false };
         let Some(gap) = self.forest.call(&node, request, progress).await? else { return Ok(()) };
-        if let Some(message) = describe_gap_obstacle(&gap) {
-            return Err(CliError::new(Reason::NotSupported, message));
+        if let Some(error) = gap_obstacle_error(&gap) {
+            return Err(error);
         }
         let line = format!("advanced {} to sequence {}", sanitize::line(&gap.stream), gap.delivered_seq);
         self.results.tasks.lines.push(line);

@@ -40,9 +40,9 @@ pub(crate) fn read(
     if let Some(key) = ignored_key.filter(|_| engine == Some(EngineKind::Nimsforest)) {
         let message = format!(
             "{key} cannot be applied, because NimsForest's embedded server reads no configuration; nothing was \
-             changed; remove the key"
+             changed"
         );
-        return Err(CliError::new(Reason::NotSupported, message));
+        return Err(CliError::new(Reason::NotSupported, message).with_next("remove the key"));
     }
     let stored = document.map(ForestDocument::variables).unwrap_or_default();
     let mut secrets = BTreeMap::new();
@@ -60,22 +60,20 @@ pub(crate) fn read(
     if digests.into_iter().any(|digest| Some(digest) != options.encryption_digest()) {
         let message = format!(
             "the stores of forest {forest} are encrypted, and would be unreadable without the same \
-             server.jetstream.key and server.jetstream.cipher; nothing was changed; keep both, or restore a backup \
-             into a new forest"
+             server.jetstream.key and server.jetstream.cipher; nothing was changed"
         );
-        return Err(CliError::new(Reason::StoreEncryption, message));
+        let next = "keep both, or restore a backup into a new forest";
+        return Err(CliError::new(Reason::StoreEncryption, message).with_next(next));
     }
     Ok(config)
 }
 
 fn invalid_options_error(err: &InvalidServerOptions) -> CliError {
-    let remedy = match err {
-        InvalidServerOptions::MissingSecret(name) => format!("; run `export {name}=…` first"),
-        InvalidServerOptions::LimitTooLow(..) | InvalidServerOptions::PayloadExceedsPending { .. } => {
-            String::new()
-        }
-    };
-    CliError::new(Reason::ServerOptions, format!("{err}{remedy}; nothing was changed"))
+    let error = CliError::new(Reason::ServerOptions, format!("{err}; nothing was changed"));
+    match err {
+        InvalidServerOptions::MissingSecret(name) => error.with_next(format!("run `export {name}=…` first")),
+        InvalidServerOptions::LimitTooLow(..) | InvalidServerOptions::PayloadExceedsPending { .. } => error,
+    }
 }
 
 /// Checks `config` with the nats-server `binary` that a new forest will run. Returns `false` if that is not possible,

@@ -49,10 +49,9 @@ impl Executor<'_> {
         let wait = MemberWait { members: &members, timeout: REACH_TIMEOUT };
         let gaps = wait.until_each(Absence::Unexpected, "switching to the new share", progress, check).await;
         let Some((node, _)) = gaps.iter().find(|(_, gap)| gap.is_pending()) else { return Ok(()) };
-        let message = format!(
-            "the share has moved, but {node} does not reach {host}; allow TCP port 8223 between the nodes, and run this command again"
-        );
-        Err(CliError::new(Reason::ShareHostUnreachable, message))
+        let message = format!("the share has moved, but {node} does not reach {host}");
+        let next = "allow TCP port 8223 between the nodes, and run this command again";
+        Err(CliError::new(Reason::ShareHostUnreachable, message).with_next(next))
     }
 
     /// Lets the `started` nodes find a built-in share, and gives it to the first of them if no node has it yet.
@@ -85,8 +84,8 @@ impl Executor<'_> {
             || current.content().share != self.document.share
             || !self.has_record && current.content().version() != self.document.version()
         {
-            let message = "stopped, because another command has changed the forest or moved its share; run this command again";
-            return Err(CliError::new(Reason::Busy, message));
+            let message = "stopped, because another command has changed the forest or moved its share";
+            return Err(CliError::new(Reason::Busy, message).with_next("run this command again"));
         }
         self.document = current.content().clone();
         self.commit(current).await.map_err(CommitFailure::before_signing)?;
@@ -124,7 +123,7 @@ impl Executor<'_> {
         next.share = Some(location.clone());
         let signed = self.share().sign_unpublished(&next)?;
         let unfinished = |cause: CliError| {
-            let message = format!("the move of the share is unfinished: {cause}");
+            let message = format!("the move of the share is unfinished: {}", cause.message);
             CliError::with_remedy(Reason::ShareMoving, message)
         };
         if let Some(host) = &location.host {

@@ -125,9 +125,9 @@ impl Executor<'_> {
         self.share().update_signed(id, |document| {
             if document.version() != self.document.version() {
                 let message = format!(
-                    "another command changed forest {id} while this one was planning; nothing was changed; run this command again"
+                    "another command changed forest {id} while this one was planning; nothing was changed"
                 );
-                return Err(CliError::new(Reason::Busy, message));
+                return Err(CliError::new(Reason::Busy, message).with_next("run this command again"));
             }
             document.clone_from(next);
             Ok(())
@@ -190,9 +190,8 @@ impl Executor<'_> {
         let signed = self.share().update_signed(&self.document.forest, |document| {
             // A command that has taken the lock over has appended its own record, which this one must not edit.
             if document.operations != self.document.operations {
-                let message =
-                    "stopped, because another command has taken the forest over; run `morpheus doctor FOREST`";
-                return Err(CliError::new(Reason::Busy, message));
+                let message = "stopped, because another command has taken the forest over";
+                return Err(CliError::new(Reason::Busy, message).or_next("run `morpheus doctor FOREST`"));
             }
             change(document);
             if !self.has_same_members(document) {
@@ -266,9 +265,10 @@ impl Executor<'_> {
         let registry = self.share().read_or_empty()?;
         if registry.forest(id).is_some() {
             let message = format!(
-                "another command has planted a forest named {id} in the meantime; nothing was changed; check `morpheus status {id}`"
+                "another command has planted a forest named {id} in the meantime; nothing was changed"
             );
-            return Err(CliError::new(Reason::NameTaken, message));
+            let next = format!("check `morpheus status {id}`");
+            return Err(CliError::new(Reason::NameTaken, message).with_next(next));
         }
         self.forest.provider.prepare_share(id)?;
         self.document = self

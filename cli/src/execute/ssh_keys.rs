@@ -99,9 +99,11 @@ fn require_own_key_stays(
         return Ok(());
     }
 
-    let message = "removing an ssh key could lock this machine out, because hetzner.ssh_keys lacks its own; nothing was \
-                   changed; use another computer, or name a listed key with `morpheus config set machine.ssh.key_path FILE`";
-    Err(CliError::new(Reason::SshNoKey, message))
+    let message = "removing an ssh key could lock this machine out, because hetzner.ssh_keys lacks its own; nothing \
+        was changed";
+    let next =
+        "use another computer, or name a listed key with `morpheus config set machine.ssh.key_path FILE`";
+    Err(CliError::new(Reason::SshNoKey, message).with_next(next))
 }
 
 fn require_store<'a>(forest: &LocatedForest<'a>) -> Result<&'a dyn SshKeyStore, CliError> {
@@ -130,19 +132,22 @@ pub(super) async fn update_servers(
     let nodes: Vec<&NodeId> = forest.record.members.iter().filter(|node| hosts.contains_key(*node)).collect();
     let results = join_all(nodes.iter().map(|node| update_server(forest, store, node, update))).await;
 
-    let mut failures = Vec::new();
+    let mut failures: Vec<CliError> = Vec::new();
     for (node, result) in nodes.iter().zip(results) {
         progress
             .finish(node.as_str(), if result.is_ok() { "ssh keys updated" } else { "ssh keys not updated" });
-        failures.extend(result.err().map(|error| error.message));
+        failures.extend(result.err());
     }
     if !failures.is_empty() {
-        let message = format!(
-            "some servers still have their previous ssh keys; if one is lost, first run `morpheus node replace {} NODE`:\n  {}",
-            forest.record.id,
-            failures.join("\n  ")
-        );
-        return Err(CliError::new(Reason::SshFailed, message));
+        let causes: Vec<_> = failures.iter().map(|failure| failure.message.as_str()).collect();
+        let message = format!("some servers still have their previous ssh keys:\n  {}", causes.join("\n  "));
+
+        // Neither another attempt nor a new server would add the missing key to the spec.
+        if let Some(refusal) = failures.iter().find(|failure| failure.reason == Reason::SshNoKey) {
+            return Err(CliError { message, ..refusal.clone() });
+        }
+        let next = format!("if one is lost, first run `morpheus node replace {} NODE`", forest.record.id);
+        return Err(CliError::new(Reason::SshFailed, message).with_next(next));
     }
 
     // While the project has a key, an operator key is enough to list it for new servers again.
@@ -170,10 +175,9 @@ async fn update_server(
     }
 
     if !update.removed.is_empty() && !store.own_key()?.is_some_and(|own| desired.has(&own)) {
-        let message = format!(
-            "{node} lacks this machine's key, so a removal could lock it out; list that key, and run `morpheus apply -f FILE --prune`"
-        );
-        return Err(CliError::new(Reason::SshNoKey, message));
+        let message = format!("{node} lacks this machine's key, so a removal could lock it out");
+        let next = "list that key, and run `morpheus apply -f FILE --prune`";
+        return Err(CliError::new(Reason::SshNoKey, message).with_next(next));
     }
 
     store.write_file(record, node, &desired).await?;

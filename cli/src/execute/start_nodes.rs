@@ -30,10 +30,8 @@ impl Executor<'_> {
         let provider = self.forest.provider;
         let record = self.forest.record.clone();
         let order = self.inputs.order.as_ref().ok_or_else(|| {
-            CliError::new(
-                Reason::LocalState,
-                "internal error: no machines were ordered; please report it as a bug",
-            )
+            let message = "internal error: no machines were ordered";
+            CliError::new(Reason::LocalState, message).with_next("please report it as a bug")
         })?;
         let created = order.create(&record, &start.nodes, progress).await?;
         if self.document.share.is_some() {

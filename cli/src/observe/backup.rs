@@ -171,7 +171,7 @@ impl OpenedBackup {
         if let Some(missing) = content.stream.iter().find(|name| !has_stream(&manifest, name)) {
             let names: BTreeSet<_> = manifest.streams.iter().map(|stream| stream.name.clone()).collect();
             let error = CliError::not_found(Reason::StreamUnknown, missing, &Vec::from_iter(names));
-            return Err(CliError::new(error.reason, format!("backup {id}: {error}")));
+            return Err(error.context(format!("backup {id}")));
         }
         let identities = load_identities(content.identity.as_deref(), cx)?;
         require_matching_key(&manifest, &identities)?;
@@ -321,6 +321,14 @@ pub(crate) fn find_backup_problems(share: &RegistryClient, forest: &ForestId) ->
     let mut problems = Vec::from_iter(find_damage(&repository, &ids, &trust));
     problems.extend(find_second_writer(&repository, &ids, &document, &trust));
     Some(problems)
+}
+
+/// Returns the next step of an error after which only the operator can decide how to restore. Each choice has a line.
+pub(crate) fn describe_choices(choices: &[String]) -> String {
+    match choices {
+        [only] => only.clone(),
+        _ => format!("choose how to continue:\n  {}", choices.join("\n  ")),
+    }
 }
 
 /// Reports a forged or damaged manifest that is newer than the last usable backup, or else the lost files of the last

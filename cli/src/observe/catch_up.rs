@@ -42,10 +42,9 @@ impl LocatedForest<'_> {
         // One node lists the replicas of all. The others only have to stay alive.
         let ask = async |node: &NodeId| {
             self.member_health(node).await.map_err(|cause| {
-                let message = format!(
-                    "{node} stopped responding before it had caught up: {cause}\nnext: morpheus doctor {id}"
-                );
-                CliError::new(Reason::ReplicasBehind, message)
+                let message = format!("{node} stopped responding before it had caught up: {}", cause.message);
+                let next = format!("run `morpheus doctor {id}`");
+                CliError::new(Reason::ReplicasBehind, message).or_next(next)
             })?;
             if node != reporter {
                 return Ok(None);
@@ -65,10 +64,13 @@ impl LocatedForest<'_> {
             lagging.map(Some)
         };
 
-        let behind = |message: String| Err(CliError::new(Reason::ReplicasBehind, message));
+        let behind =
+            |message: String, next: String| Err(CliError::new(Reason::ReplicasBehind, message).or_next(next));
         let judge = |responses: &MemberResponses<Option<Vec<String>>, CliError>| {
-            let mut result =
-                behind(format!("{reporter} did not list the replicas\nnext: morpheus doctor {id}"));
+            let mut result = behind(
+                format!("{reporter} did not list the replicas"),
+                format!("run `morpheus doctor {id}`"),
+            );
             for (node, response) in &responses.latest {
                 match &response.result {
                     Ok(Some(lagging)) if lagging.is_empty() => return Break(Ok(())),
@@ -84,10 +86,11 @@ impl LocatedForest<'_> {
                             WaitKind::Normal
                         };
                         progress.set_wait(id, kind, &format!("{phase}: {}", copies.describe(&names)));
-                        result = behind(format!(
-                            "these replicas are behind, and have made no progress for {} s: {names}\nnext: morpheus stream list {id}",
+                        let message = format!(
+                            "these replicas are behind, and have made no progress for {} s: {names}",
                             timeout.as_secs()
-                        ));
+                        );
+                        result = behind(message, format!("run `morpheus stream list {id}`"));
                     }
                     // A busy agent can answer its health checks long before it lists the streams in time.
                     Err(error) if error.reason == Reason::AgentUnreachable => result = Err(error.clone()),

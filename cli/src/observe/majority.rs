@@ -125,7 +125,7 @@ impl DocumentReading {
         let note = "no majority of the members has confirmed the signed document, so it may be outdated";
         (!self.has_majority())
             .then(|| note.to_owned())
-            .or(self.require_no_fork().err().map(|fork| fork.message))
+            .or(self.require_no_fork().err().map(|fork| fork.to_string()))
     }
 
     /// Checks that a majority has answered, or all members that are not `excused`.
@@ -136,25 +136,26 @@ impl DocumentReading {
         let id = &self.current.content().forest;
         if self.is_contradicted() {
             let message = format!(
-                "this machine cannot fetch or verify the signed document of {}; nothing was changed; run `sudo forest-agent \
-                 pin` on a node to see its keys, then {}; if this error remains, delete \
-                 secrets/.{id}.signed.last-good.json and secrets/{id}.signed.json from the share, so that the nodes restore \
-                 theirs, and trust the key again",
-                format_node_list(&Vec::from_iter(self.unverified.keys())),
+                "this machine cannot fetch or verify the signed document of {}; nothing was changed",
+                format_node_list(&Vec::from_iter(self.unverified.keys()))
+            );
+            let next = format!(
+                "run `sudo forest-agent pin` on a node to see its keys, then {}; if this error remains, delete \
+                 secrets/.{id}.signed.last-good.json and secrets/{id}.signed.json from the share, so that the nodes \
+                 restore theirs, and trust the key again",
                 self.trust_advice()
             );
-            return Err(CliError::new(Reason::OperatorKey, message));
+            return Err(CliError::new(Reason::OperatorKey, message).with_next(next));
         }
         if self.voters.suffice(excused, |node| self.has_answer_from(node)) {
             return Ok(());
         }
         let silent: Vec<_> = self.voters.0.iter().filter(|node| !self.has_answer_from(node)).collect();
         let message = format!(
-            "a change to {id} needs a majority of its members, and {} did not confirm the signed document; {}",
-            format_node_list(&silent),
-            Reason::MajorityUnreachable.remedy().replace("FOREST", id.as_str())
+            "a change to {id} needs a majority of its members, and {} did not confirm the signed document",
+            format_node_list(&silent)
         );
-        Err(CliError::new(Reason::MajorityUnreachable, message))
+        Err(CliError::with_remedy(Reason::MajorityUnreachable, message))
     }
 
     /// Describes why some members can never accept the current document, or must not.
@@ -176,11 +177,6 @@ impl DocumentReading {
     /// Fails with `document_forked` if there is a [fork](Self::fork).
     pub(crate) fn require_no_fork(&self) -> Result<(), CliError> {
         let Some(fork) = self.fork() else { return Ok(()) };
-        let remedy =
-            Reason::DocumentForked.remedy().replace("FOREST", self.current.content().forest.as_str());
-        Err(CliError::new(
-            Reason::DocumentForked,
-            format!("the signed document has forked: {fork}; {remedy}"),
-        ))
+        Err(CliError::with_remedy(Reason::DocumentForked, format!("the signed document has forked: {fork}")))
     }
 }

@@ -94,8 +94,8 @@ pub(crate) enum Absence {
 /// The reason why a member does not meet a condition.
 #[derive(Debug, Clone, thiserror::Error)]
 pub(crate) enum MemberGap {
-    /// The member does not respond, or has lost its key.
-    #[error(transparent)]
+    /// The member does not respond, or has lost its key. The wait that lists the gaps chooses the next step.
+    #[error("{}", .0.message)]
     Silent(#[from] CliError),
     /// The member responds, and this is still missing.
     #[error("{1}")]
@@ -332,8 +332,9 @@ impl LocatedForest<'_> {
         }
         // Waiting would not help such a node.
         if report.checks.iter().into_iter().any(|(_, check)| check.has_reason(Reason::NotAdmitted)) {
-            let message = format!("its key is not admitted; run `morpheus node repair {}`", self.record.id);
-            return Err(CliError::new(Reason::NotAdmitted, message).into());
+            let message = "its key is not admitted";
+            let next = format!("run `morpheus node repair {}`", self.record.id);
+            return Err(CliError::new(Reason::NotAdmitted, message).or_next(next).into());
         }
         Ok(report)
     }

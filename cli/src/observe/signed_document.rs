@@ -161,10 +161,10 @@ impl LocatedForest<'_> {
             let newest = newest.as_ref().map_err(Clone::clone)?;
             let request = rpc::DeliverDocument(newest.file().clone());
             let stored = self.query_machine(node, request).await?;
-            let message =
-                format!("{node} follows another signed document; run `morpheus doctor {}`", self.record.id);
+            let message = format!("{node} follows another signed document");
+            let next = format!("run `morpheus doctor {}`", self.record.id);
             let is_stored = confirms(Some(&stored), &newest.content().version());
-            is_stored.then_some(()).ok_or(CliError::new(Reason::DocumentForeign, message))
+            is_stored.then_some(()).ok_or(CliError::new(Reason::DocumentForeign, message).or_next(next))
         };
         join_all(nodes.iter().map(&deliver)).await.into_iter().filter_map(Result::err).collect()
     }
@@ -194,12 +194,15 @@ impl LocatedForest<'_> {
             return Ok(());
         }
         let message = format!(
-            "the nodes of {id} do not confirm the content of this machine's signed document, which may be a \
-             replayed one; make sure that they are reachable, run `sudo forest-agent pin` on a node to see its keys, \
-             then `morpheus auth operator trust {id} KEY`, or discard all users and variables with \
-             `morpheus auth operator recover {id} --from-scratch`; nothing was changed"
+            "the nodes of {id} do not confirm the content of this machine's signed document, which may be a replayed \
+             one; nothing was changed"
         );
-        Err(CliError::new(Reason::OperatorKey, message))
+        let next = format!(
+            "make sure that they are reachable, run `sudo forest-agent pin` on a node to see its keys, then \
+             `morpheus auth operator trust {id} KEY`, or discard all users and variables with \
+             `morpheus auth operator recover {id} --from-scratch`"
+        );
+        Err(CliError::new(Reason::OperatorKey, message).with_next(next))
     }
 
     /// Returns the version that `node` follows. Its machine is asked if its `/health` is unavailable.

@@ -72,14 +72,12 @@ pub(crate) async fn stream_inventory(
 ) -> Result<StreamInventory, CliError> {
     let fetch = async |target: &NodeProbeAddress| {
         http.streams(target).await.map_err(|err| {
-            let (reason, remedy) = match err {
-                NodeProbeError::Forbidden { .. } => (Reason::StreamsHidden, Reason::StreamsHidden.remedy()),
-                _ => (Reason::AgentUnreachable, "run `sudo forest-agent streams` on a node"),
-            };
-            CliError::new(
-                reason,
-                format!("failed to list the streams: {err}; {}", remedy.replace("FOREST", forest)),
-            )
+            let message = format!("failed to list the streams: {err}");
+            match err {
+                NodeProbeError::Forbidden { .. } => CliError::with_remedy(Reason::StreamsHidden, message),
+                _ => CliError::new(Reason::AgentUnreachable, message)
+                    .or_next("run `sudo forest-agent streams` on a node"),
+            }
         })
     };
     best_inventory(forest, probes, fetch).await
@@ -95,10 +93,10 @@ async fn best_inventory(
     let mut candidates: Vec<_> =
         probes.iter().filter_map(|probe| Some((&probe.target, probe.report()?))).collect();
     candidates.sort_by_key(|(_, report)| (report.status == HealthStatus::Fail, report.leader.is_none()));
-    let message = format!(
-        "cannot list the streams, because no node of {forest} responds; run `morpheus doctor {forest}`"
-    );
-    let mut best: Result<StreamInventory, _> = Err(CliError::new(Reason::AgentUnreachable, message));
+    let message = format!("cannot list the streams, because no node of {forest} responds");
+    let next = format!("run `morpheus doctor {forest}`");
+    let mut best: Result<StreamInventory, _> =
+        Err(CliError::new(Reason::AgentUnreachable, message).or_next(next));
     for (target, _) in candidates.into_iter().take(MAX_INVENTORY_ATTEMPTS) {
         best = match (best, fetch(target).await) {
             (_, Ok(new)) if new.completeness != InventoryCompleteness::Unknown => return Ok(new),

@@ -200,10 +200,10 @@ impl StartupTracker {
             return Ok(());
         }
         let message = format!(
-            "{} stopped responding, and no node can join without a quorum; run `morpheus doctor FOREST`",
+            "{} stopped responding, and no node can join without a quorum",
             node_names(down.into_iter().map(|(id, _)| id)).join(", ")
         );
-        Err(CliError::new(Reason::QuorumLost, message))
+        Err(CliError::new(Reason::QuorumLost, message).or_next("run `morpheus doctor FOREST`"))
     }
 }
 

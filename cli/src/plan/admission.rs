@@ -30,7 +30,7 @@ impl Planner<'_> {
         let mut admitted = Vec::new();
         for (node, key) in observed.unlisted_keys().filter(|(node, _)| !target.forced.contains(node)) {
             if let Err(error) = admit_machine(&mut self.plan.document, node, key) {
-                self.note(error.message);
+                self.note(error.to_string());
                 continue;
             }
             let detail = format!(

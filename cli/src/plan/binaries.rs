@@ -59,8 +59,9 @@ impl Planner<'_> {
         let signed: SignedBinaries = deployment::section(&observed.document)?;
         let wanted: SignedBinaries = deployment::section(&target.document)?;
         let wanted = wanted.ok_or_else(|| {
-            let message = "the forest has no signed binaries; name both with `morpheus upgrade FOREST --agent-binary FILE --engine-binary FILE`";
-            CliError::new(Reason::BinaryMissing, message)
+            let message = "the forest has no signed binaries";
+            let next = "name both with `morpheus upgrade FOREST --agent-binary FILE --engine-binary FILE`";
+            CliError::new(Reason::BinaryMissing, message).with_next(next)
         })?;
         let version = target.document.spec.engine.version;
         let is_new_agent = signed.as_ref().is_none_or(|signed| signed.agent != wanted.agent);

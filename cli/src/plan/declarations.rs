@@ -52,8 +52,9 @@ impl Target {
     ) -> Result<(), CliError> {
         let spec = &self.document.spec;
         let forest = &spec.name;
-        let refuse = |problem: String| {
-            Err(CliError::new(Reason::NotSupported, format!("{problem}; nothing was changed")))
+        let refuse = |problem: String, next: &str| {
+            Err(CliError::new(Reason::NotSupported, format!("{problem}; nothing was changed"))
+                .with_next(next))
         };
         let is_nimsforest = observed.engine_kind().or(spec.engine.kind) == Some(EngineKind::Nimsforest);
         if spec.account_options().is_some() && (is_nimsforest || observed.uses_global_account) {
@@ -67,19 +68,17 @@ impl Target {
                     "restore a backup into a new forest, which puts them in the default account",
                 ),
             };
-            return refuse(format!(
-                "forest {forest} cannot have `accounts`, `limits`, `exports` or `imports`, because {cause}; remove these keys, \
-                 or {remedy}"
-            ));
+            let problem = format!(
+                "forest {forest} cannot have `accounts`, `limits`, `exports` or `imports`, because {cause}"
+            );
+            return refuse(problem, &format!("remove these keys, or {remedy}"));
         }
         let mut declared = spec.declared_streams();
         if is_nimsforest
             && let Some(own) = declared.find(|own| NIMSFOREST_STREAMS.contains(&own.stream_name().as_str()))
         {
-            return refuse(format!(
-                "{} cannot be declared, because NimsForest manages that stream; remove the key",
-                own.key()
-            ));
+            let problem = format!("{} cannot be declared, because NimsForest manages that stream", own.key());
+            return refuse(problem, "remove the key");
         }
         // An interrupted command has already signed a spec without what it was to delete.
         let earlier = journal::resumable(&observed.document).flat_map(|operation| match operation {

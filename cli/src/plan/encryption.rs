@@ -33,20 +33,22 @@ pub(super) fn require_no_streams(forest: &str, inventory: &StreamInventory) -> R
     if !names.is_empty() {
         let message = format!(
             "server.jetstream.key cannot be added, because forest {forest} has streams whose messages would stay \
-             unencrypted ({}); nothing was changed; plant a new forest with the key, stop the publishers, run \
-             `morpheus backup create {forest}`, and then run `morpheus backup restore NEW --from {forest}/latest`, with \
-             --overwrite if the spec declares streams; clients will need the new forest's CA and user keys",
+             unencrypted ({}); nothing was changed",
             sanitize::line(&format_name_list(&names))
         );
-        return Err(CliError::new(Reason::NotSupported, message));
+        let next = format!(
+            "plant a new forest with the key, stop the publishers, run `morpheus backup create {forest}`, and then \
+             run `morpheus backup restore NEW --from {forest}/latest`, with --overwrite if the spec declares \
+             streams; clients will need the new forest's CA and user keys"
+        );
+        return Err(CliError::new(Reason::NotSupported, message).with_next(next));
     }
 
     if inventory.completeness == InventoryCompleteness::Unknown {
-        let message = format!(
-            "server.jetstream.key can be added only to a forest without streams, and the meta leader did not list \
-             them; nothing was changed; run `morpheus doctor {forest}`"
-        );
-        return Err(CliError::new(Reason::NotHealthy, message));
+        let message = "server.jetstream.key can be added only to a forest without streams, and the meta leader did \
+            not list them; nothing was changed";
+        let next = format!("run `morpheus doctor {forest}`");
+        return Err(CliError::new(Reason::NotHealthy, message).or_next(next));
     }
     Ok(())
 }

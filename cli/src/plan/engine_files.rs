@@ -47,9 +47,10 @@ impl Planner<'_> {
             return Ok(());
         }
         if target.document.suspends_nimsforest() {
-            let message = "the files cannot be tested while an unfinished command keeps NimsForest stopped; nothing was changed; \
-                 finish that command with `morpheus node repair FOREST`, or run it again";
-            return Err(CliError::new(Reason::NotHealthy, message));
+            let message = "the files cannot be tested while an unfinished command keeps NimsForest stopped; nothing \
+                was changed";
+            let next = "finish that command with `morpheus node repair FOREST`, or run it again";
+            return Err(CliError::new(Reason::NotHealthy, message).with_next(next));
         }
         let is_active =
             |node: &NodeId| observed.report(node).is_some_and(|report| report.role == NimsforestRole::Active);

@@ -23,11 +23,9 @@ use crate::plan::{NodeChange, NodeRemoval, NodeStart, Operation, RollingChange};
 /// Fails with `share_format` if another version of morpheus wrote one that this version does not know.
 pub(crate) fn remaining(record: &OperationRecord) -> Result<Vec<Operation>, CliError> {
     record.remaining.iter().map(Operation::deserialize).collect::<Result<_, _>>().map_err(|err| {
-        let message = format!(
-            "cannot read the record of `{}`: {err}; run `morpheus node repair FOREST` with the version that {} used",
-            record.command, record.user
-        );
-        CliError::new(Reason::ShareFormat, message)
+        let message = format!("cannot read the record of `{}`: {err}", record.command);
+        let next = format!("run `morpheus node repair FOREST` with the version that {} used", record.user);
+        CliError::new(Reason::ShareFormat, message).with_next(next)
     })
 }
 

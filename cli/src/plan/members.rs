@@ -37,10 +37,8 @@ impl Target {
             membership.next_node += 1;
         }
         let id = nth_node_id(&forest, membership.next_node).ok_or_else(|| {
-            CliError::new(
-                Reason::NotSupported,
-                format!("forest {forest} has run out of node names; plant a new forest"),
-            )
+            let message = format!("forest {forest} has run out of node names");
+            CliError::new(Reason::NotSupported, message).with_next("plant a new forest")
         })?;
         membership.next_node += 1;
         membership.members.push(Member::new(id.clone(), MemberState::Joining, replaces));
@@ -88,10 +86,9 @@ impl Target {
         nodes.iter().for_each(|node| membership.set_state(node, MemberState::Leaving));
         if membership.members.iter().all(|member| member.state == MemberState::Leaving) {
             let forest = &self.document.forest;
-            let message = format!(
-                "cannot remove every node of forest {forest}; to destroy it, run `morpheus teardown {forest}`"
-            );
-            return Err(CliError::new(Reason::LeaveLastNode, message));
+            let message = format!("cannot remove every node of forest {forest}");
+            let next = format!("to destroy it, run `morpheus teardown {forest}`");
+            return Err(CliError::new(Reason::LeaveLastNode, message).with_next(next));
         }
         self.leaving.extend_from_slice(nodes);
         self.forced.extend(nodes.iter().filter(|_| force).cloned());
@@ -321,12 +318,13 @@ pub(crate) fn require_unprotected(
 ) -> Result<(), CliError> {
     let protected: Vec<&NodeId> = nodes.iter().filter(|node| is_protected(node)).collect();
     let Some(first) = protected.first() else { return Ok(()) };
-    let message = format!(
-        "delete protection is enabled for {}; nothing was changed; disable it in the Hetzner Cloud Console or with \
-         `hcloud server disable-protection {first} delete rebuild`, and run this command again",
-        format_node_list(&protected)
+    let message =
+        format!("delete protection is enabled for {}; nothing was changed", format_node_list(&protected));
+    let next = format!(
+        "disable it in the Hetzner Cloud Console or with `hcloud server disable-protection {first} delete rebuild`, \
+         and run this command again"
     );
-    Err(CliError::new(Reason::HetznerProtected, message))
+    Err(CliError::new(Reason::HetznerProtected, message).with_next(next))
 }
 
 /// Makes the spec describe the members that stay: as `machines` if each has a known existing machine, or else as `nodes`.
@@ -373,11 +371,11 @@ fn require_same_machine_options(spec: &ForestSpec, observed: &ObservedForest) ->
             && listed.split(',').any(|option| current.split(',').all(|other| other != option))
         {
             let message = format!(
-                "the machine of {node} is `{current}`, and `apply` cannot change it to `{listed}`; run `morpheus node repair \
-                 {} --machine {listed}` first; nothing was changed",
-                spec.name
+                "the machine of {node} is `{current}`, and `apply` cannot change it to `{listed}`; nothing was \
+                 changed"
             );
-            return Err(CliError::new(Reason::NotSupported, message));
+            let next = format!("run `morpheus node repair {} --machine {listed}` first", spec.name);
+            return Err(CliError::new(Reason::NotSupported, message).with_next(next));
         }
     }
     Ok(())

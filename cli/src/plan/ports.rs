@@ -20,8 +20,8 @@ impl Planner<'_> {
         let nimsforest = NimsforestHttpPorts::from_env(&after.env);
         for (name, entry) in &after.spec.ports {
             if let Some(conflict) = nimsforest.conflict_with(entry) {
-                let message = format!("ports.{name}: {conflict}; choose another port; nothing was changed");
-                return Err(CliError::usage(message));
+                let message = format!("ports.{name}: {conflict}; nothing was changed");
+                return Err(CliError::usage(message).with_next("choose another port"));
             }
         }
         Ok(())

@@ -10,7 +10,7 @@ use crate::error::CliError;
 use crate::machines::discovery::OrphanedResource;
 use crate::observe::state::ObservedForest;
 use crate::plan::summary::{ChangeAction, PlannedChange};
-use crate::plan::task::{Task, describe_gap_obstacle};
+use crate::plan::task::{Task, gap_obstacle_error};
 use crate::plan::{NodeChange, Operation, Planner, RollingChange, Target, journal};
 use crate::sanitize;
 
@@ -75,8 +75,8 @@ impl Target {
 
     /// Adds the task that closes `gap`, in place of a resumed one, or a note if it cannot be closed.
     pub(crate) fn close_gap(&mut self, gap: SequenceGap) {
-        if let Some(note) = describe_gap_obstacle(&gap) {
-            return self.summary.notes.push(note);
+        if let Some(obstacle) = gap_obstacle_error(&gap) {
+            return self.summary.notes.push(obstacle.to_string());
         }
         let task = Task::AdvanceStream(gap);
         self.tasks.retain(|earlier| !task.supersedes(earlier));
@@ -179,9 +179,10 @@ fn require_vouched(document: &ForestDocument, record: &OperationRecord) -> Resul
         return Ok(());
     }
     let message = format!(
-        "the unfinished {} by {} is not resumed, because it was signed before a recovery or by a key that is no longer \
-         an operator's; give it up with `morpheus node repair {} --cancel`",
-        record.command, record.user, document.forest
+        "the unfinished {} by {} is not resumed, because it was signed before a recovery or by a key that is no \
+         longer an operator's",
+        record.command, record.user
     );
-    Err(CliError::new(Reason::DocumentForeign, message))
+    let next = format!("give it up with `morpheus node repair {} --cancel`", document.forest);
+    Err(CliError::new(Reason::DocumentForeign, message).with_next(next))
 }

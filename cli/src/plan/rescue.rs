@@ -73,11 +73,9 @@ impl Planner<'_> {
         if !is_lost || observed.drift.is_some() || !target.leaving.is_empty() {
             return Ok(());
         }
-        let message = format!(
-            "a new node cannot join, because the forest has no quorum; nothing was changed; run `morpheus doctor {}`",
-            observed.document.forest
-        );
-        Err(CliError::new(Reason::QuorumLost, message))
+        let message = "a new node cannot join, because the forest has no quorum; nothing was changed";
+        let next = format!("run `morpheus doctor {}`", observed.document.forest);
+        Err(CliError::new(Reason::QuorumLost, message).or_next(next))
     }
 
     fn check_rescue(&self) -> Result<(), CliError> {
@@ -138,9 +136,8 @@ impl Planner<'_> {
 
 /// Returns the refusal to give up `node`, which shows a sign of life.
 pub(crate) fn answering_node_error(node: &NodeId) -> CliError {
-    let message = format!(
-        "{node} answers, so it is not given up as lost; restore the network between the nodes, or if its store is \
-         gone, power it off and run this command again"
-    );
-    CliError::new(Reason::NodeAlive, message)
+    let message = format!("{node} answers, so it is not given up as lost");
+    let next = "restore the network between the nodes, or if its store is gone, power it off and run this command \
+        again";
+    CliError::new(Reason::NodeAlive, message).with_next(next)
 }

@@ -61,10 +61,10 @@ impl Target {
         }
         for node in nodes {
             let Some(boot) = observed.report(&node).and_then(|report| report.boot.as_ref()) else {
-                let message = format!(
-                    "{node} does not report the state of its machine; nothing was changed; run `morpheus doctor FOREST`"
+                let message = format!("{node} does not report the state of its machine; nothing was changed");
+                return Err(
+                    CliError::new(Reason::AgentUnreachable, message).or_next("run `morpheus doctor FOREST`")
                 );
-                return Err(CliError::new(Reason::AgentUnreachable, message));
             };
             if boot.reboot_required || !if_required && !already_planned.contains(&node) {
                 self.rebooted.insert(node, boot.id.clone());
@@ -100,11 +100,10 @@ impl Planner<'_> {
                 // A joining member starts with the result of the change, and a leaving one does not need it.
                 None if skips_silent_nodes || self.target.state_of(&node) != Some(MemberState::Active) => {}
                 None => {
-                    let message = format!(
-                        "{node} does not respond, so it cannot take its turn; nothing was changed; run `morpheus doctor {}`",
-                        self.plan.document.forest
-                    );
-                    return Err(CliError::new(Reason::AgentUnreachable, message));
+                    let message =
+                        format!("{node} does not respond, so it cannot take its turn; nothing was changed");
+                    let next = format!("run `morpheus doctor {}`", self.plan.document.forest);
+                    return Err(CliError::new(Reason::AgentUnreachable, message).or_next(next));
                 }
             }
         }

@@ -182,22 +182,24 @@ impl Planner<'_> {
             .iter()
             .filter(|node| observed.node(node).is_registered && !target.leaving.contains(node))
         {
-            let (reason, problem) = match &observed.node(node).report {
+            let (reason, problem, next) = match &observed.node(node).report {
                 // A server that starts without an account never catches up on its streams after a mere reload.
                 None => (
                     Reason::AgentUnreachable,
-                    format!("does not respond; run `morpheus node repair {forest}` first"),
+                    "does not respond",
+                    format!("run `morpheus node repair {forest}` first"),
                 ),
                 Some(report) if awaits_restart(report) => (
                     Reason::EngineRestartNeeded,
-                    format!("waits for a restart; run `morpheus node restart {forest}` first"),
+                    "waits for a restart",
+                    format!("run `morpheus node restart {forest}` first"),
                 ),
                 Some(_) => continue,
             };
             let message = format!(
                 "every server must load a change of the accounts, but {node} {problem}; nothing was changed"
             );
-            return Err(CliError::new(reason, message));
+            return Err(CliError::new(reason, message).or_next(next));
         }
         Ok(())
     }
@@ -275,19 +277,16 @@ fn require_managed_firewalls(spec: &ForestSpec, observed: &ObservedForest) -> Re
     let reports =
         observed.nodes.values().filter(|node| !node.is_departing).filter_map(|node| node.report.as_ref());
     let nodes: Vec<_> = reports.filter(is_unmanaged).map(|report| &report.node_id).collect();
-    let cause = if spec.provider == Some(MachineProviderKind::Local) {
-        "a local forest has no firewall; remove the key".to_owned()
+    let (cause, next) = if spec.provider == Some(MachineProviderKind::Local) {
+        ("a local forest has no firewall".to_owned(), "remove the key")
     } else if nodes.is_empty() {
         return Ok(());
     } else {
-        format!(
-            "the firewall of {} is not managed; {}",
-            format_node_list(&nodes),
-            Reason::LocalUsersUnenforced.remedy()
-        )
+        let cause = format!("the firewall of {} is not managed", format_node_list(&nodes));
+        (cause, Reason::LocalUsersUnenforced.remedy())
     };
     let message = format!("clients.local_users cannot be enforced, because {cause}; nothing was changed");
-    Err(CliError::new(Reason::LocalUsersUnenforced, message))
+    Err(CliError::new(Reason::LocalUsersUnenforced, message).with_next(next))
 }
 
 fn require_same_engine(spec: &ForestSpec, engine: Option<EngineKind>) -> Result<(), CliError> {
@@ -296,11 +295,11 @@ fn require_same_engine(spec: &ForestSpec, engine: Option<EngineKind>) -> Result<
         return Ok(());
     };
     let message = format!(
-        "forest {} runs {}, and engine.kind cannot be changed; plant a new forest; nothing was changed",
+        "forest {} runs {}, and engine.kind cannot be changed; nothing was changed",
         spec.name,
         kind.as_str()
     );
-    Err(CliError::new(Reason::NotSupported, message))
+    Err(CliError::new(Reason::NotSupported, message).with_next("plant a new forest"))
 }
 
 pub(super) fn describe_difference(

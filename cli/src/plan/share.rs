@@ -37,10 +37,13 @@ impl Planner<'_> {
             Operation::StartNodes(start) => start.nodes.clone(),
             _ => Vec::new(),
         });
-        let to = self.able_members().into_iter().chain(started).find(|node| self.stays(node)).ok_or_else(|| {
-            let message = format!("{host} keeps the share, and no node that stays can take it over; run `morpheus doctor {}`", observed.document.forest);
-            CliError::new(Reason::AgentUnreachable, message)
-        })?;
+        let to = self.able_members().into_iter().chain(started).find(|node| self.stays(node)).ok_or_else(
+            || {
+                let message = format!("{host} keeps the share, and no node that stays can take it over");
+                let next = format!("run `morpheus doctor {}`", observed.document.forest);
+                CliError::new(Reason::AgentUnreachable, message).or_next(next)
+            },
+        )?;
         self.describe(ChangeAction::Move, "share", format!("to {to}, before {host} leaves"));
         let share_move = ShareMove { to: Some(to), precedes_target: !self.able_members().contains(&host) };
         self.plan.operations.insert(position, Operation::MoveShare(share_move));
@@ -57,12 +60,13 @@ impl Planner<'_> {
             && !able.iter().any(|node| document.may_bootstrap(node))
             && document.admitted().count() > 1
         {
-            let message = format!(
-                "the plant is unfinished, and only its first node may bootstrap the cluster; bring {host} back and run \
-                 `morpheus node repair {0}`; only if it is permanently lost, start again after `morpheus teardown {0} --force`",
+            let message = "the plant is unfinished, and only its first node may bootstrap the cluster";
+            let next = format!(
+                "bring {host} back and run `morpheus node repair {0}`; only if it is permanently lost, start again \
+                 after `morpheus teardown {0} --force`",
                 document.forest
             );
-            return Err(CliError::new(Reason::ShareHostUnreachable, message));
+            return Err(CliError::new(Reason::ShareHostUnreachable, message).with_next(next));
         }
         // An interrupted move keeps its destination. Any other host has just failed.
         let has_failed = |node: &NodeId| (node == host) != document.proposes_share_move();
@@ -126,16 +130,16 @@ impl Planner<'_> {
         if document.share.is_none() || backup.to.is_some() {
             return Ok(());
         }
-        let advice =
-            "scheduled backups need a target outside the forest; set backup.to to a bucket in the spec";
+        let problem = "scheduled backups need a target outside the forest";
+        let advice = "set backup.to to a bucket in the spec";
         if backup.every.is_some() {
-            return Err(CliError::new(
-                Reason::BackupTargetMissing,
-                format!("nothing was changed, because {advice}"),
-            ));
+            let message = format!("nothing was changed, because {problem}");
+            return Err(CliError::new(Reason::BackupTargetMissing, message).with_next(advice));
         }
         if self.target.is_planting() {
-            self.note(format!("no share is configured, so the first node keeps a built-in one; {advice}"));
+            self.note(format!(
+                "no share is configured, so the first node keeps a built-in one; {problem}; {advice}"
+            ));
         }
         Ok(())
     }

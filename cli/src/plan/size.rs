@@ -21,19 +21,18 @@ impl Plan {
         });
         let recorded: Vec<_> = self.operations.iter().filter(|operation| operation.is_recorded()).collect();
         let accounts = document.server_accounts().len();
-        let problem = if accounts > MAX_ACCOUNTS {
-            format!(
-                "the forest would have {accounts} accounts, including removed ones, but the limit is {MAX_ACCOUNTS}; put \
-                 the new accounts in another forest"
-            )
+        let (problem, next) = if accounts > MAX_ACCOUNTS {
+            let problem = format!(
+                "the forest would have {accounts} accounts, including removed ones, but the limit is {MAX_ACCOUNTS}"
+            );
+            (problem, "put the new accounts in another forest")
         } else if may_grow && let Err(cause) = document.check_planned_size(json!(recorded)) {
-            format!(
-                "the signed document would be {cause}; use fewer users, variables or files, or take streams out of the \
-                 spec and keep them with --keep-undeclared"
-            )
+            let next = "use fewer users, variables or files, or take streams out of the spec and keep them with \
+                --keep-undeclared";
+            (format!("the signed document would be {cause}"), next)
         } else {
             return Ok(());
         };
-        Err(CliError::new(Reason::NotSupported, format!("{problem}; nothing was changed")))
+        Err(CliError::new(Reason::NotSupported, format!("{problem}; nothing was changed")).with_next(next))
     }
 }

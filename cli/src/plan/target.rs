@@ -175,12 +175,10 @@ impl Target {
     /// Fails with `not_supported` if the operation is past the point at which that is safe.
     pub(crate) fn undo(&mut self, operation: &Operation, observed: &ObservedForest) -> Result<(), CliError> {
         let refusal = |obstacle: String| {
-            let message = format!(
-                "cannot cancel {}, because {obstacle}; nothing was changed; finish it with `morpheus node repair {}`",
-                operation.stage(),
-                observed.document.forest
-            );
-            CliError::new(Reason::NotSupported, message)
+            let message =
+                format!("cannot cancel {}, because {obstacle}; nothing was changed", operation.stage());
+            let next = format!("finish it with `morpheus node repair {}`", observed.document.forest);
+            CliError::new(Reason::NotSupported, message).with_next(next)
         };
         match operation {
             Operation::Roll(roll) => match &roll.change {

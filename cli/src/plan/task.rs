@@ -172,12 +172,14 @@ impl Task {
     }
 }
 
-/// Returns the message for a gap that cannot be closed, or `None` if it can.
-pub(crate) fn describe_gap_obstacle(gap: &SequenceGap) -> Option<String> {
-    Some(sanitize::line(&format!(
-        "{} cannot be advanced to {}, because {}; see \"Correct a consumer that is ahead\" in docs/guides/streams.md",
+/// Returns the error for a gap that cannot be closed, or `None` if it can.
+pub(crate) fn gap_obstacle_error(gap: &SequenceGap) -> Option<CliError> {
+    let message = format!(
+        "{} cannot be advanced to {}, because {}",
         gap.stream,
         format_name_list(&gap.consumers),
         gap.obstacle.as_ref()?
-    )))
+    );
+    let next = "see \"Correct a consumer that is ahead\" in docs/guides/streams.md";
+    Some(CliError::new(Reason::NotSupported, sanitize::line(&message)).with_next(next))
 }

@@ -110,12 +110,12 @@ impl Planner<'_> {
         {
             return Ok(());
         }
-        let message = format!(
-            "an earlier restore that includes other streams is unfinished; nothing was changed; finish it with `morpheus \
-         node repair {0}`, or give it up with `morpheus node repair {0} --cancel`",
+        let message = "an earlier restore that includes other streams is unfinished; nothing was changed";
+        let next = format!(
+            "finish it with `morpheus node repair {0}`, or give it up with `morpheus node repair {0} --cancel`",
             document.forest
         );
-        Err(CliError::new(Reason::RestoreRefused, message))
+        Err(CliError::new(Reason::RestoreRefused, message).with_next(next))
     }
 
     /// Returns the current role of `node`, or the reason why it cannot be promoted.
@@ -128,9 +128,9 @@ impl Planner<'_> {
             return Err(CliError::new(Reason::NotSupported, message));
         }
         self.observed.report(node).map(|report| report.role).ok_or_else(|| {
-            let message =
-                format!("{node} does not respond; nothing was changed; run `morpheus doctor {forest}`");
-            CliError::new(Reason::AgentUnreachable, message)
+            let message = format!("{node} does not respond; nothing was changed");
+            let next = format!("run `morpheus doctor {forest}`");
+            CliError::new(Reason::AgentUnreachable, message).or_next(next)
         })
     }
 

@@ -90,13 +90,12 @@ fn cluster_creation_timeout_names_the_unhealthy_node_and_its_failing_health_chec
     let timed_out = timed_out.assert_exit_code(4).json();
     assert_matches_schema("change", &timed_out);
     let message = timed_out["error"]["message"].as_str().unwrap();
-    for part in [
-        "1 of 3",
-        "grove-node-2: nats:jetstream: the meta group has no leader (jetstream_no_leader)",
-        "morpheus logs grove grove-node-2",
-    ] {
+    for part in ["1 of 3", "grove-node-2: nats:jetstream: the meta group has no leader (jetstream_no_leader)"]
+    {
         assert!(message.contains(part), "{message}");
     }
+    let next = timed_out["error"]["next"].as_str().unwrap();
+    assert!(next.contains("morpheus logs grove grove-node-2") && next.contains("resume with"), "{next}");
     let status = home.run(&["status", "grove", "--json"]).assert_exit_code(4).json();
     assert_eq!(status["status"], "warn");
     // Running the same command again resumes the plant and restarts the stopped agents.

@@ -6,6 +6,7 @@ use forest_core::backup::{BackupManifest, READ_BACK_TURNS, SnapshotFileKind};
 use forest_tests::client::{
     BlockingJetStreamTestClient, create_stream_with_retry, get_stream_with_retry, publish_with_retry,
 };
+use forest_tests::error::error_text;
 use serde_json::Value;
 
 use super::streams::replicated_stream_config;
@@ -67,9 +68,9 @@ pub(crate) fn flip_bit(path: &Path) {
     std::fs::write(path, bytes).unwrap();
 }
 
-/// Asserts that a command has failed for this `reason`, and returns its message.
+/// Asserts that a command has failed for this `reason`, and returns its message with its next step.
 #[track_caller]
 pub(crate) fn assert_failure((code, output): (Option<i32>, Value), reason: &str) -> String {
     assert!(code != Some(0) && output["error"]["reason"] == reason, "expected {reason}: {code:?} {output:#}");
-    output["error"]["message"].as_str().unwrap().to_owned()
+    error_text(&output["error"])
 }

@@ -4,6 +4,7 @@ use std::fs;
 use std::process::Command;
 
 use async_nats::ConnectOptions;
+use forest_tests::error::error_text;
 use forest_tests::wait::{WAIT_TIMEOUT, wait_until};
 use forest_tests::{command, http};
 use futures::StreamExt as _;
@@ -48,10 +49,7 @@ pub(crate) fn apply_ok(cli: &LocalForestCliFixture, keys: &str) -> Vec<String> {
 #[track_caller]
 pub(crate) fn assert_apply_fails(cli: &LocalForestCliFixture, keys: &str, expected: &str) {
     let result = apply(cli, keys);
-    assert!(
-        result["error"]["message"].as_str().is_some_and(|message| message.contains(expected)),
-        "{result:#}"
-    );
+    assert!(error_text(&result["error"]).contains(expected), "{result:#}");
 }
 
 /// Returns the value at the JSON `pointer` in each engine's `/varz`.

@@ -113,19 +113,25 @@ impl DeleteBackupsArgs {
         if self.expired {
             // A sealed document does not show an unfinished restore.
             let document = document.filter(|document| !document.is_sealed());
-            let (document, schedule) = document.and_then(|document| Some((document, document.spec.backup_schedule()?))).ok_or_else(|| {
-                CliError::usage(format!("--expired needs an operator key of forest {forest}, and backup.every in its spec; name the backups instead"))
-            })?;
+            let (document, schedule) = document
+                .and_then(|document| Some((document, document.spec.backup_schedule()?)))
+                .ok_or_else(|| {
+                    let message = format!(
+                        "--expired needs an operator key of forest {forest}, and backup.every in its spec"
+                    );
+                    CliError::usage(message).with_next("name the backups instead")
+                })?;
             return Ok(repository.expired(document, &BackupId::at(Timestamp::now()), schedule.keep)?);
         }
         self.ids.iter().try_for_each(|id| require_backup(repository, id))?;
         let needed = document.and_then(ForestDocument::unfinished_restore).map(|restore| &restore.backup);
         if let Some(id) = needed.filter(|id| self.ids.contains(id)) {
-            let message = format!(
-                "an unfinished restore needs backup {id}; nothing was deleted; finish it with `morpheus node repair {forest}`, or give \
-                 it up with `morpheus node repair {forest} --cancel`"
+            let message = format!("an unfinished restore needs backup {id}; nothing was deleted");
+            let next = format!(
+                "finish it with `morpheus node repair {forest}`, or give it up with \
+                 `morpheus node repair {forest} --cancel`"
             );
-            return Err(CliError::new(Reason::BackupRunning, message));
+            return Err(CliError::new(Reason::BackupRunning, message).with_next(next));
         }
         Ok(self.ids.clone())
     }

@@ -158,13 +158,9 @@ fn require_known_forest(forest: &ForestId, cx: &CliCommandContext<'_>) -> Result
         return Ok(());
     }
     let error = CliError::not_found(Reason::ForestUnknown, forest.as_str(), &known);
-    Err(CliError::new(
-        error.reason,
-        format!(
-            "{error}; the share has no backups under that name either; for a bucket, pass the spec file in place of \
-             the name, or its URL with --from"
-        ),
-    ))
+    let message = format!("{}; the share has no backups under that name either", error.message);
+    let next = "for a bucket, pass the spec file in place of the name, or its URL with --from";
+    Err(CliError::new(error.reason, message).with_next(next))
 }
 
 /// Renders the table, which names each backup's instance if there are several.

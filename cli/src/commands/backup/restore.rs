@@ -27,7 +27,7 @@ use crate::execute::ExecutionOptions;
 use crate::machines::backups::find_backup_share;
 use crate::machines::context::{CliCommandContext, ForestAccess, OpenedForest};
 use crate::machines::dispatch::find_on_machines;
-use crate::observe::backup::{BackupContentArgs, BackupForestArg, OpenedBackup};
+use crate::observe::backup::{BackupContentArgs, BackupForestArg, OpenedBackup, describe_choices};
 use crate::plan::task::{BackupRestore, Task};
 use crate::sanitize;
 use crate::ui::CommandResult;
@@ -98,7 +98,7 @@ pub(super) async fn run(args: &RestoreBackupArgs, cx: &CliCommandContext<'_>) ->
                 "a backup of {owner} can recreate only {owner}, so create {forest} first with \
                  `morpheus plant --name {forest}` or `morpheus apply -f FILE`"
             );
-            CliError::new(err.reason, format!("{err}; {advice}"))
+            err.with_next(advice)
         },
     )
 }
@@ -138,14 +138,15 @@ impl RestoreOperation<'_> {
                 .push(format!("to go back to before the loss in {names}, run `{}`", command(earlier, None)));
         }
         let Some(newer) = skipped.iter().find(|newer| newer.is_usable()).or(skipped.first()) else {
-            return Err(CliError::usage(format!(
-                "the latest backup {id} was taken after a loss of messages that an earlier one has; nothing was changed\n{}\n\
-                 to do without those messages, run `{}`\nwith --stream, you can choose for each stream",
-                losses.join("\n"),
-                command(id, None)
-            )));
+            let message = format!(
+                "the latest backup {id} was taken after a loss of messages that an earlier one has; nothing was changed"
+            );
+            losses.push(format!("to do without those messages, run `{}`", command(id, None)));
+            losses.push("with --stream, you can choose for each stream".to_owned());
+            return Err(CliError::usage(message).with_next(describe_choices(&losses)));
         };
-        let mut lines = vec![format!("{}; nothing was changed", sanitize::line(&newer.cause.message))];
+        let message = format!("{}; nothing was changed", sanitize::line(&newer.cause.message));
+        let mut lines = Vec::new();
         if newer.signer.as_ref().is_some_and(|key| !self.backup.trust.is_former_operator(key)) {
             let advice =
                 "to trust that key, list it under `operators` in a spec file that you pass as the forest";
@@ -159,7 +160,7 @@ impl RestoreOperation<'_> {
         }
         lines.push(format!("to restore backup {id} instead, run `{}`", command(id, None)));
         lines.extend(losses);
-        Err(CliError::new(newer.cause.reason, lines.join("\n")))
+        Err(CliError::new(newer.cause.reason, message).with_next(describe_choices(&lines)))
     }
 
     /// Returns the trusted key that has signed the backup's spec, unless it is an operator of `target`. Without it,
@@ -171,7 +172,7 @@ impl RestoreOperation<'_> {
     }
 
     /// Says what the backup lacks, and where to find it. Returns `None` if it has all that was asked for.
-    fn describe_gaps(&self) -> Option<String> {
+    fn gaps_error(&self) -> Option<CliError> {
         let OpenedBackup { repository, manifest, trust, .. } = &*self.backup;
         if !self.args.content.stream.is_empty() {
             return None;
@@ -179,7 +180,7 @@ impl RestoreOperation<'_> {
         let gaps = manifest.backup.incompleteness()?;
 
         let earlier = self.backup.catalog.last_with_failed_streams(&manifest.backup);
-        let mut parts = vec![sanitize::line(&gaps.message)];
+        let mut parts = Vec::new();
         for (stream, id) in &earlier {
             let stream = quote_if_needed(&sanitize::line(stream));
             let from = quote_if_needed(&self.backup.reference_to(id));
@@ -206,7 +207,11 @@ impl RestoreOperation<'_> {
                 "create the missing consumers again, and the streams that no earlier backup has".to_owned(),
             );
         }
-        Some(parts.join("; "))
+        let error = CliError::new(Reason::BackupIncomplete, sanitize::line(&gaps.message));
+        if parts.is_empty() {
+            return Some(error);
+        }
+        Some(error.with_next(parts.join("; ")))
     }
 
     async fn run(&self, opened: OpenedForest, cx: &CliCommandContext<'_>) -> CommandResult {
@@ -247,11 +252,11 @@ impl RestoreOperation<'_> {
             closed_ports,
             is_resumed: false,
         }));
-        let gaps = self.describe_gaps();
-        change.target.summary.warnings.extend(gaps.clone());
+        let gaps = self.gaps_error();
+        change.target.summary.warnings.extend(gaps.as_ref().map(ToString::to_string));
         let mut report = change.run().await?;
         if let Some(gaps) = gaps {
-            report.fail(CliError::new(Reason::BackupIncomplete, gaps));
+            report.fail(gaps);
         }
         if content.stream.is_empty() {
             omission_lines(backup).for_each(|line| report.add_line(&line));

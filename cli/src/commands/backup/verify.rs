@@ -76,11 +76,11 @@ pub(in crate::commands) struct BackupVerifyOutput<'a> {
 pub(super) async fn run(args: &VerifyBackupArgs, cx: &CliCommandContext<'_>) -> CommandResult {
     if !args.checksums_only && !platform::is_linux() {
         let message = format!(
-            "a trial restore needs forest-agent, which does not run on {}; add --checksums-only to check the \
-             backup's files, or run this command on Linux",
+            "a trial restore needs forest-agent, which does not run on {}",
             OperatingSystem::current()
         );
-        return Err(CliError::new(Reason::NotSupported, message));
+        let next = "add --checksums-only to check the backup's files, or run this command on Linux";
+        return Err(CliError::new(Reason::NotSupported, message).with_next(next));
     }
     let backup = OpenedBackup::open(&args.forest, &args.from, &args.content, cx)?;
     let OpenedBackup { repository, manifest, .. } = &backup;
@@ -148,7 +148,7 @@ impl VerifyBackupArgs {
             .scratch_dir
             .clone()
             .or_else(cache)
-            .ok_or_else(|| CliError::usage("HOME is not set; pass --scratch-dir"))?;
+            .ok_or_else(|| CliError::usage("HOME is not set").with_next("pass --scratch-dir"))?;
         atomic_file::create_private_dir(&dir)?;
         let scratch_dir =
             std::path::absolute(&dir).map_err(|err| CliError::local_io("resolve", &dir, &err))?;
@@ -184,7 +184,8 @@ impl VerifyBackupArgs {
             error.or_else(|| opened.skipped.first().map(|newer| newer.cause.clone())).map(CliError::from);
         let error = error.map(|err| match opened.is_explicit && !damaged.is_empty() {
             true => {
-                CliError::new(err.reason, format!("{err}, and add the --to with which this backup was taken"))
+                let usual = Reason::BackupCorrupt.remedy();
+                err.with_next(format!("{usual}, and add the --to with which this backup was taken"))
             }
             false => err,
         });

@@ -40,9 +40,9 @@ use crate::share::registry_client::{first_document, revoked_keys};
 
 /// The error message for a local NimsForest forest whose open ports the operator has not accepted.
 const EXPOSURE_MESSAGE: &str = "NimsForest listens on all of this machine's addresses without a password, so anyone who can \
-    reach the machine could read, change and delete its data, and a local forest cannot close those ports. Add \
-    --accept-exposure if this machine's firewall blocks incoming connections or you trust its network, or use \
-    `morpheus plant ssh` or `morpheus plant cloud`, whose nodes close the ports";
+    reach the machine could read, change and delete its data, and a local forest cannot close those ports";
+const EXPOSURE_ADVICE: &str = "add --accept-exposure if this machine's firewall blocks incoming connections or you trust \
+    its network, or use `morpheus plant ssh` or `morpheus plant cloud`, whose nodes close the ports";
 
 /// Explains the limits that a plan has and its spec does not.
 const DEFAULT_ACCOUNT_NOTE: &str = "the unused default account gets small limits, because every user of a node could \
@@ -118,10 +118,9 @@ impl<'a> Change<'a> {
             return Err(name_taken_error(&id));
         }
         if founders > 0 && founders != count {
-            let message = format!(
-                "forest {id} has an unfinished plant with {founders} nodes; finish it with `morpheus node repair {id}`, or tear the forest down"
-            );
-            return Err(CliError::new(Reason::NameTaken, message));
+            let message = format!("forest {id} has an unfinished plant with {founders} nodes");
+            let next = format!("finish it with `morpheus node repair {id}`, or tear the forest down");
+            return Err(CliError::new(Reason::NameTaken, message).with_next(next));
         }
         self.target.add_members(count - founders)?;
         self.set_launch_options(inputs)?;
@@ -213,10 +212,11 @@ impl<'a> Change<'a> {
             && config != document.committed_server_config()
         {
             let message = format!(
-                "forest {id} is unfinished but already serves JetStream, and a plant cannot change `server` or `jetstream` \
-                 one node at a time; nothing was changed; finish it with `morpheus node repair {id}`, then run this command again"
+                "forest {id} is unfinished but already serves JetStream, and a plant cannot change `server` or \
+                 `jetstream` one node at a time; nothing was changed"
             );
-            return Err(CliError::new(Reason::NotSupported, message));
+            let next = format!("finish it with `morpheus node repair {id}`, then run this command again");
+            return Err(CliError::new(Reason::NotSupported, message).with_next(next));
         }
         document.commit_server_config(&config);
         let source = source.spec.clone();
@@ -256,10 +256,12 @@ impl<'a> Change<'a> {
                 tracing::info!("{id} and {secret} are not set, so the nodes keep their credentials");
             }
             _ => {
-                return Err(CliError::usage(format!(
-                    "the credentials for backup.to are in {id} and {secret}, which must both be set; nothing was changed; run \
-                     `export {id}=… {secret}=…` first"
-                )));
+                let message = format!(
+                    "the credentials for backup.to are in {id} and {secret}, which must both be set; nothing was \
+                     changed"
+                );
+                let next = format!("run `export {id}=… {secret}=…` first");
+                return Err(CliError::usage(message).with_next(next));
             }
         }
         self.target.check_changed_bucket(&self.observed);
@@ -284,10 +286,9 @@ impl<'a> Change<'a> {
                     tracing::info!("{name} is not set, so the nodes keep its URL");
                 }
                 _ => {
-                    let problem = format!("notify needs an HTTP or HTTPS URL in {name}");
-                    return Err(CliError::usage(format!(
-                        "{problem}; nothing was changed; run `export {name}=…` first"
-                    )));
+                    let message = format!("notify needs an HTTP or HTTPS URL in {name}; nothing was changed");
+                    let next = format!("run `export {name}=…` first");
+                    return Err(CliError::usage(message).with_next(next));
                 }
             }
         }
@@ -317,10 +318,12 @@ impl<'a> Change<'a> {
                     tracing::info!("{variable} is not set, so user {name} keeps its password");
                 }
                 None => {
-                    return Err(CliError::usage(format!(
-                        "the password of user {name} is in {variable}, which is empty or not set; nothing was changed; run \
-                         `export {variable}=…` first"
-                    )));
+                    let message = format!(
+                        "the password of user {name} is in {variable}, which is empty or not set; nothing was \
+                         changed"
+                    );
+                    let next = format!("run `export {variable}=…` first");
+                    return Err(CliError::usage(message).with_next(next));
                 }
             }
         }
@@ -370,13 +373,18 @@ impl<'a> Change<'a> {
             return Ok(());
         }
         if self.observed.engine_kind() != Some(EngineKind::Nimsforest) {
-            let problem = match env.first() {
-                Some(name) => format!(
-                    "engine.env: forest {id} has no variable {name}; add it with `morpheus env {id} {name}`"
+            let (problem, next) = match env.first() {
+                Some(name) => (
+                    format!("engine.env: forest {id} has no variable {name}"),
+                    format!("add it with `morpheus env {id} {name}`"),
                 ),
-                None => format!("engine.files: forest {id} does not run NimsForest; remove the key"),
+                None => (
+                    format!("engine.files: forest {id} does not run NimsForest"),
+                    "remove the key".to_owned(),
+                ),
             };
-            return Err(CliError::new(Reason::NotSupported, format!("{problem}; nothing was changed")));
+            let message = format!("{problem}; nothing was changed");
+            return Err(CliError::new(Reason::NotSupported, message).with_next(next));
         }
         let args = EngineEnvAndFileArgs { env, env_file: None, files: engine.files.clone() };
         self.target.set_engine_files(EngineEnvAndFiles::read(&args, self.executor.cx.upload_guard())?);
@@ -409,11 +417,9 @@ impl<'a> Change<'a> {
 
         if let Some(version) = version {
             if is_nimsforest {
-                let message = format!(
-                    "forest {} runs NimsForest, so name its binary instead of a version, with --forest-binary or engine.binary",
-                    record.id
-                );
-                return Err(CliError::new(Reason::BinaryKind, message));
+                let message = format!("forest {} runs NimsForest", record.id);
+                let next = "name its binary instead of a version, with --forest-binary or engine.binary";
+                return Err(CliError::new(Reason::BinaryKind, message).with_next(next));
             }
             version.require_supported("the requested release")?;
             let signed = self.observed.document.spec.engine.version;
@@ -489,17 +495,17 @@ impl<'a> Change<'a> {
     pub(crate) fn node_architecture(&self) -> Result<&str, CliError> {
         let record = &self.executor.forest.record;
         record.binaries.as_ref().map(|binaries| binaries.architecture.as_str()).ok_or_else(|| {
-            let message = format!("the architecture of the nodes of {} is not known; name the files with --agent-binary and --engine-binary", record.id);
-            CliError::new(Reason::NotSupported, message)
+            let message = format!("the architecture of the nodes of {} is not known", record.id);
+            let next = "name the files with --agent-binary and --engine-binary";
+            CliError::new(Reason::NotSupported, message).with_next(next)
         })
     }
 }
 
 fn name_taken_error(forest: &ForestId) -> CliError {
-    CliError::new(
-        Reason::NameTaken,
-        format!("forest {forest} already exists; see `morpheus status {forest}`, or choose another --name"),
-    )
+    let message = format!("forest {forest} already exists");
+    let next = format!("see `morpheus status {forest}`, or choose another --name");
+    CliError::new(Reason::NameTaken, message).or_next(next)
 }
 
 /// Checks the variables in the backup of a `lost` forest. Another operator, with other credentials, may have set them.
@@ -507,11 +513,10 @@ fn check_restored_variables(lost: &ForestDocument, guard: UploadGuard<'_>) -> Re
     let result =
         lost.variables().into_iter().try_for_each(|(name, value)| guard.check_variable(name, value.expose()));
     result.map_err(|error| {
-        let message = format!(
-            "{}\nnext: the variable comes from the backup, so first create forest {} with `morpheus apply -f FILE`",
-            error.message, lost.forest
-        );
-        CliError::new(error.reason, message)
+        error.with_next(format!(
+            "the variable comes from the backup, so first create forest {} with `morpheus apply -f FILE`",
+            lost.forest
+        ))
     })
 }
 
@@ -523,22 +528,27 @@ fn check_engine(
     accept_exposure: bool,
 ) -> Result<(), CliError> {
     let is_nimsforest = kind == EngineKind::Nimsforest;
-    let message = if let Some(requested) = spec.engine.kind.filter(|requested| *requested != kind) {
-        format!(
-            "the forest's engine.kind is {}, but no such binary was named; set engine.binary",
-            requested.as_str()
-        )
-    } else if kind == EngineKind::NatsServer && !files.is_empty() {
-        "--file applies only to NimsForest; nats-server reads no additional files".to_owned()
-    } else if is_nimsforest && let Some(key) = spec.jetstream.key_ignored_by_embedded_server() {
-        format!(
-            "{key} cannot be applied, because {EMBEDDED_SERVER_RESTRICTION}; plant without --sync \
-             and without the `jetstream` section of config.yaml, or use nats-server"
-        )
-    } else if is_nimsforest && spec.provider == Some(MachineProviderKind::Local) && !accept_exposure {
-        EXPOSURE_MESSAGE.to_owned()
-    } else {
-        return Ok(());
-    };
-    Err(CliError::usage(message))
+    if let Some(requested) = spec.engine.kind.filter(|requested| *requested != kind) {
+        let message =
+            format!("the forest's engine.kind is {}, but no such binary was named", requested.as_str());
+        return Err(CliError::usage(message).with_next("set engine.binary"));
+    }
+
+    if kind == EngineKind::NatsServer && !files.is_empty() {
+        return Err(CliError::usage(
+            "--file applies only to NimsForest; nats-server reads no additional files",
+        ));
+    }
+
+    if is_nimsforest && let Some(key) = spec.jetstream.key_ignored_by_embedded_server() {
+        let message = format!("{key} cannot be applied, because {EMBEDDED_SERVER_RESTRICTION}");
+        let next =
+            "plant without --sync and without the `jetstream` section of config.yaml, or use nats-server";
+        return Err(CliError::usage(message).with_next(next));
+    }
+
+    if is_nimsforest && spec.provider == Some(MachineProviderKind::Local) && !accept_exposure {
+        return Err(CliError::usage(EXPOSURE_MESSAGE).with_next(EXPOSURE_ADVICE));
+    }
+    Ok(())
 }

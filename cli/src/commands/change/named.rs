@@ -22,12 +22,14 @@ pub(super) fn require_machines_used(
         let MachineSpec { destination, .. } = machine.parse::<MachineSpec>()?;
         let used = signed_destinations(planned)?;
         if !used.contains(&destination) {
-            return Err(CliError::usage(format!(
-                "the machine {destination} would be ignored, because every node of {} has one without it ({}); nothing \
-                 was changed; name one machine for each new node, and the same ones to resume a command",
+            let message = format!(
+                "the machine {destination} would be ignored, because every node of {} has one without it ({}); \
+                 nothing was changed",
                 planned.forest,
                 used.join(", ")
-            )));
+            );
+            let next = "name one machine for each new node, and the same ones to resume a command";
+            return Err(CliError::usage(message).with_next(next));
         }
     }
     Ok(())

@@ -56,9 +56,8 @@ impl LocalPageServer {
     ) -> Result<Self, CliError> {
         let port = port.unwrap_or(0);
         let listen_error = |err: io::Error| {
-            let message =
-                format!("failed to listen on 127.0.0.1:{port}: {err}; choose another port with --port");
-            CliError::new(Reason::PortTaken, message)
+            let message = format!("failed to listen on 127.0.0.1:{port}: {err}");
+            CliError::new(Reason::PortTaken, message).with_next("choose another port with --port")
         };
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.map_err(listen_error)?;
         let address = listener.local_addr().map_err(listen_error)?;

@@ -139,7 +139,7 @@ fn render_section<T>(
         Ok(data) => render(data, context),
         Err(error) => SectionContents {
             summary: "Unknown".to_owned(),
-            body: context.messages.render_notice(StatusTone::Warn, &error.message),
+            body: context.messages.render_notice(StatusTone::Warn, &error.to_string()),
         },
     };
     let age = seconds_since(reading.time, context.now);

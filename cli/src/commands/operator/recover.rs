@@ -42,10 +42,13 @@ impl Recovery {
             let previous = read_through_nodes(forest).await?;
             if previous.is_sealed() {
                 let message = format!(
-                    "the secrets of {id} are sealed to other keys, and morpheus could get them from no node; nothing was \
-                     changed; restore a node, or discard them with `morpheus auth operator recover {id} --from-scratch`"
+                    "the secrets of {id} are sealed to other keys, and morpheus could get them from no node; nothing \
+                     was changed"
                 );
-                return Err(CliError::new(Reason::OperatorKey, message));
+                let next = format!(
+                    "restore a node, or discard them with `morpheus auth operator recover {id} --from-scratch`"
+                );
+                return Err(CliError::new(Reason::OperatorKey, message).with_next(next));
             }
             return Ok(Self {
                 previous: Some(previous),

@@ -243,11 +243,12 @@ impl ConnectionTestResults {
         } else {
             String::new()
         };
-        let message = format!(
-            "the user is saved, but cannot connect: {failure}; {repair}if clients use a DNS name or a NAT address, check \
-             clients.hostnames in the spec; pass --no-test if only other machines can connect"
+        let message = format!("the user is saved, but cannot connect: {failure}");
+        let next = format!(
+            "{repair}if clients use a DNS name or a NAT address, check clients.hostnames in the spec; pass --no-test \
+             if only other machines can connect"
         );
-        Some(CliError::new(Reason::ConnectionTestFailed, message))
+        Some(CliError::new(Reason::ConnectionTestFailed, message).with_next(next))
     }
 }
 

@@ -111,9 +111,10 @@ impl UserSpecArgs {
         let changes_account =
             |user: &UserSpec| if user.system { self.unrestricted || has_grants } else { self.system };
         if current.is_some_and(changes_account) {
-            let message = "an existing user cannot be moved into or out of the system account, because its clients would \
-                           stop working; choose another name, or run `morpheus user remove FOREST NAME` first";
-            return Err(CliError::usage(message));
+            let message = "an existing user cannot be moved into or out of the system account, because its clients \
+                would stop working";
+            let next = "choose another name, or run `morpheus user remove FOREST NAME` first";
+            return Err(CliError::usage(message).with_next(next));
         }
         let mut user = current.cloned().unwrap_or_default();
         user.system |= self.system;
@@ -137,9 +138,10 @@ impl GrantArgs {
         let changes_subscribe = self.no_subscribe || !self.subscribe.is_empty();
         if user.unrestricted {
             if !changes_publish && !changes_subscribe {
-                let message = "these flags have no effect on an unrestricted user, which may publish to every subject; \
-                               add --publish SUBJECT or --no-publish";
-                return Err(CliError::usage(message));
+                let message =
+                    "these flags have no effect on an unrestricted user, which may publish to every subject";
+                let next = "add --publish SUBJECT or --no-publish";
+                return Err(CliError::usage(message).with_next(next));
             }
             // A direction that the flags do not name stays open, so that the user's clients keep working.
             let all = subject_rules(&[">"], &[]);

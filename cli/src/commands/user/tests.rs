@@ -114,7 +114,7 @@ fn user_add_rejects_contradictory_permission_flags_and_unsafe_reply_subject_pref
 #[test]
 fn advice_for_a_missing_seed_names_its_path_and_does_not_remove_the_user() {
     let keyring = ClientCredentialStore::for_forest(&grove(), &[("HOME", "/home/bob")].into()).unwrap();
-    let advice = describe_missing_seed(&grove(), &"admin".parse().unwrap(), &keyring);
+    let advice = missing_seed_error(&grove(), &"admin".parse().unwrap(), &keyring).to_string();
     assert!(advice.contains("/home/bob/.config/morpheus/clients/grove/admin.nk"), "{advice}");
     assert!(!advice.contains("remove"), "{advice}");
 }

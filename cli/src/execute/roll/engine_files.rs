@@ -108,13 +108,16 @@ impl Executor<'_> {
                     restarted.push(node);
                 }
                 DeploymentState::Undelivered(node) | DeploymentState::Outdated(node) => {
-                    let message =
-                        format!("{node} has not loaded the signed files; run `morpheus doctor FOREST`");
-                    return Err(CliError::new(Reason::NotHealthy, message).into());
+                    let message = format!("{node} has not loaded the signed files");
+                    return Err(CliError::new(Reason::NotHealthy, message)
+                        .or_next("run `morpheus doctor FOREST`")
+                        .into());
                 }
                 DeploymentState::Moving => {
-                    let message = "no node has started NimsForest; run `morpheus doctor FOREST`";
-                    return Err(OperationError::Harmful(CliError::new(Reason::NotHealthy, message)));
+                    let message = "no node has started NimsForest";
+                    return Err(OperationError::Harmful(
+                        CliError::new(Reason::NotHealthy, message).or_next("run `morpheus doctor FOREST`"),
+                    ));
                 }
             }
         }
@@ -122,11 +125,9 @@ impl Executor<'_> {
 }
 
 fn failed_start_error(node: &NodeId, cause: &str) -> OperationError {
-    let message = format!(
-        "NimsForest has not started completely on {node}: {}; see `morpheus logs FOREST {node}`",
-        sanitize::line(cause)
-    );
-    OperationError::Harmful(CliError::new(Reason::NimsforestRuntime, message))
+    let message = format!("NimsForest has not started completely on {node}: {}", sanitize::line(cause));
+    let next = format!("see `morpheus logs FOREST {node}`");
+    OperationError::Harmful(CliError::new(Reason::NimsforestRuntime, message).or_next(next))
 }
 
 #[cfg(test)]

@@ -59,11 +59,10 @@ impl Executor<'_> {
             let problem = match (gap.is_pending(), request) {
                 (false, _) => "has not come back".to_owned(),
                 (true, Ok(())) => "has not rebooted".to_owned(),
-                (true, Err(error)) => format!("has not rebooted ({error})"),
+                (true, Err(error)) => format!("has not rebooted ({})", error.message),
             };
-            let message =
-                format!("{node} {problem} after {} s; check the machine's console", timeout.as_secs());
-            return Err(CliError::new(Reason::RebootFailed, message));
+            let message = format!("{node} {problem} after {} s", timeout.as_secs());
+            return Err(CliError::new(Reason::RebootFailed, message).or_next("check the machine's console"));
         }
 
         // A read replaces a session with the share that the reboot has ended, whereas a write is not repeated.

@@ -115,9 +115,10 @@ impl<'a> NodeTurn<'a> {
                     self.classify(executor, install.await).await
                 }
                 (NodeChange::Binaries(_), None) => {
-                    let message =
-                        "the signed document names no binaries to install; run `morpheus doctor FOREST`";
-                    Err(CliError::new(Reason::BinaryMissing, message).into())
+                    let message = "the signed document names no binaries to install";
+                    Err(CliError::new(Reason::BinaryMissing, message)
+                        .or_next("run `morpheus doctor FOREST`")
+                        .into())
                 }
             }
         };
@@ -334,17 +335,15 @@ impl<'a> NodeTurn<'a> {
 
     fn unhealthy(&self, cause: &str) -> OperationError {
         let node = self.node();
-        let message = format!(
-            "{node} is not healthy after the change: {}; see `morpheus logs FOREST {node}`",
-            sanitize::line(cause)
-        );
-        OperationError::Harmful(CliError::new(Reason::NotHealthy, message))
+        let message = format!("{node} is not healthy after the change: {}", sanitize::line(cause));
+        let next = format!("see `morpheus logs FOREST {node}`");
+        OperationError::Harmful(CliError::new(Reason::NotHealthy, message).or_next(next))
     }
 }
 
 fn silence_error(node: &NodeId) -> OperationError {
-    let message = format!("{node} has stopped responding; run `morpheus doctor FOREST`");
-    CliError::new(Reason::AgentUnreachable, message).into()
+    let message = format!("{node} has stopped responding");
+    CliError::new(Reason::AgentUnreachable, message).or_next("run `morpheus doctor FOREST`").into()
 }
 
 /// Returns whether the node that sent `report` has a route to `peer`.

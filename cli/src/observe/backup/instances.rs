@@ -87,11 +87,10 @@ impl<'a> InstancePeriods<'a> {
         choices: &[BackupSummary],
         command: impl Fn(&BackupId) -> String,
     ) -> CliError {
-        let mut lines = vec![
-            "forests of the same name have taken backups at the same time, so the latest may be of a copy that no client \
-             has used; nothing was changed"
-                .to_owned(),
-        ];
+        let message = "forests of the same name have taken backups at the same time, so the latest may be of a copy \
+            that no client has used; nothing was changed";
+
+        let mut lines = Vec::new();
         for backup in choices {
             let instance = backup.instance.as_str();
             let oldest = self.periods.get(instance).map_or(&backup.id, |(oldest, _)| *oldest);
@@ -103,7 +102,7 @@ impl<'a> InstancePeriods<'a> {
                 command(&backup.id)
             ));
         }
-        CliError::new(Reason::BackupSecondWriter, lines.join("\n"))
+        CliError::new(Reason::BackupSecondWriter, message).with_next(super::describe_choices(&lines))
     }
 }
 

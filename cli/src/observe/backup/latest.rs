@@ -70,10 +70,11 @@ pub(super) fn find_latest(
 ) -> Result<BackupSelection, CliError> {
     // However old it is, such a backup could show a revocation or a loss.
     if let Some(unread) = catalog.rejected.iter().find(|other| other.cause.is_backup_storage_failure()) {
-        let error = CliError::from(unread.cause.clone());
-        let message =
-            format!("{error}; `latest` needs all backups, but you can pass the id of one with --from");
-        return Err(CliError::new(error.reason, message));
+        let next = format!(
+            "{}; `latest` needs all backups, but you can pass the id of one with --from",
+            unread.cause.remedy()
+        );
+        return Err(CliError::from(unread.cause.clone()).with_next(next));
     }
 
     let mut skipped: Vec<_> =
@@ -126,13 +127,12 @@ fn no_backup_error(repository: &BackupRepository, skipped: &[SkippedBackup]) -> 
     if let Some(newest) = skipped.first() {
         return newest.cause.clone().into();
     }
-    let message = format!(
-        "there are no backups in {}; pass a directory or an s3:// URL with --from, or take one with \
-         `morpheus backup create {}`",
-        repository.display_path(""),
+    let message = format!("there are no backups in {}", repository.display_path(""));
+    let next = format!(
+        "pass a directory or an s3:// URL with --from, or take one with `morpheus backup create {}`",
         repository.forest()
     );
-    CliError::new(Reason::BackupUnknown, message)
+    CliError::new(Reason::BackupUnknown, message).with_next(next)
 }
 
 /// Returns whether `backup` has all `streams`, or without such a selection covers the whole forest.
@@ -185,11 +185,11 @@ fn find_newest_suitable<'a>(
             if is_current(found) && !is_current(newer) {
                 break;
             }
-            return Err(CliError::usage(format!(
-                "the latest backup {} is by {}, which is no longer a member, and the latest by a member is {id}; pass one \
-                 of them with --from",
+            let message = format!(
+                "the latest backup {} is by {}, which is no longer a member, and the latest by a member is {id}",
                 newer.summary.id, newer.summary.node_id
-            )));
+            );
+            return Err(CliError::usage(message).with_next("pass one of them with --from"));
         } else {
             by_non_member.get_or_insert(found);
         }
@@ -235,10 +235,11 @@ fn require_no_hidden_predecessor(
         } else {
             break;
         };
-        return Err(CliError::usage(format!(
-            "the latest backup {} {gap}, unlike backup {id} of an earlier forest of this name; pass one of them with --from",
+        let message = format!(
+            "the latest backup {} {gap}, unlike backup {id} of an earlier forest of this name",
             latest.id
-        )));
+        );
+        return Err(CliError::usage(message).with_next("pass one of them with --from"));
     }
     Ok(())
 }

@@ -196,10 +196,13 @@ fn spec_file_bucket(
 
     match own_bucket(&given.id, cx) {
         Some(own) if own.url == url && own.endpoint == backup.endpoint => Ok(Some(own)),
-        _ => Err(CliError::usage(format!(
-            "the credentials for {url} are in {id_variable} and {secret_variable}, which must both be set; run \
-             `export {id_variable}=… {secret_variable}=…` first"
-        ))),
+        _ => {
+            let message = format!(
+                "the credentials for {url} are in {id_variable} and {secret_variable}, which must both be set"
+            );
+            let next = format!("run `export {id_variable}=… {secret_variable}=…` first");
+            Err(CliError::usage(message).with_next(next))
+        }
     }
 }
 

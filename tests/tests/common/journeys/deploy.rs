@@ -10,6 +10,7 @@ use forest_tests::application_probe::SINGLE_STREAM;
 use forest_tests::certificate::{CERTIFICATE_KEYS, ExternalCa};
 use forest_tests::cloud::CapturedCommandOutput;
 use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary};
+use forest_tests::error::next_step;
 use forest_tests::netns::TcpConnectOutcome;
 use forest_tests::nimsforest::{NimsforestLoadPublisher, payments_in_soil};
 use forest_tests::wait::{wait_for_value, wait_until};
@@ -235,7 +236,7 @@ pub(super) fn backup_brings_the_application_back(journey: &mut Journey) {
     let [cache, kept_cache] = ["morpheus/artifacts", "kept-artifacts"].map(|dir| state_dir.join(dir));
     fs::rename(&cache, &kept_cache).unwrap();
     let error = forest.run(&restore).json()["error"].take();
-    assert!(error["message"].as_str().unwrap().contains("--forest-binary"), "{error}");
+    assert!(next_step(&error).contains("--forest-binary"), "{error}");
     let binaries = format!(
         "--forest-binary {} --standby-binary {}",
         nimsforest::binary().display(),

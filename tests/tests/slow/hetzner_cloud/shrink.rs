@@ -3,6 +3,7 @@
 
 use forest_tests::cloud::cli_host::run_command;
 use forest_tests::cloud::{CloudServerSimulationMode, OperatorMachineFixture, SimulatedCloud};
+use forest_tests::error::error_text;
 use forest_tests::fake_hetzner::{ApiFaultInjectionRule, InjectedApiFault, StorageBoxSubaccountLogin};
 use forest_tests::wait::wait_for_value;
 use forest_tests::{nats, signed};
@@ -88,10 +89,7 @@ fn shrink_removes_the_node_deletes_its_cloud_server_and_revokes_its_storage_box_
     let failed = cli.run(&shrink).assert_exit_code(1).json();
     assert_matches_schema("change", &failed);
     assert_eq!(failed["error"]["reason"], "hetzner_forbidden");
-    assert!(
-        failed["error"]["message"].as_str().unwrap().contains("morpheus node repair grove"),
-        "{failed:#}"
-    );
+    assert!(error_text(&failed["error"]).contains("morpheus node repair grove"), "{failed:#}");
     assert_eq!(cloud.api.project().resources("servers").len(), 3);
     let status = cli.run(&["status", "grove", "--json"]).assert_exit_code(4);
     assert!(status.stdout.contains("removing grove-node-1"), "{status:?}");
@@ -123,7 +121,7 @@ fn shrink_command_removes_a_dead_cloud_node_only_with_force(
     let refused = wait_for_value(
         "the peers confirm that the node is down",
         || shrink(&[]).assert_exit_code(1).json(),
-        |refused| refused["error"]["message"].as_str().unwrap().contains("--force"),
+        |refused| error_text(&refused["error"]).contains("--force"),
     );
     assert_matches_schema("change", &refused);
     assert_eq!(refused["error"]["reason"], "ssh_failed");

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use async_nats::{Client, ConnectOptions, Event};
 use forest_core::signed_document::OperatorKey;
 use forest_tests::command::run_with_timeout;
+use forest_tests::error::next_step;
 use forest_tests::wait::wait_for_value;
 use forest_tests::{logs, signed};
 use nkeys::KeyPair;
@@ -199,7 +200,7 @@ fn stateless_runner_applies_a_checkout_whoever_has_signed_last() {
         [(&[&laptop, &runner, &unlisted][..], "auth operator add"), (&[&laptop], "auth operator remove")]
     {
         let error = apply(&runner, &spec(operators, 3), &[])["error"].take();
-        assert!(error["message"].as_str().unwrap().contains(command), "{error}");
+        assert!(next_step(&error).contains(command), "{error}");
     }
     assert_eq!(apply(&unlisted, &spec(&both, 4), &[])["error"]["reason"], "operator_key");
 }

@@ -11,6 +11,7 @@ use forest_tests::cloud::{
     CapturedCommandOutput, CloudServerSimulationMode, FakeAgentResponses, OperatorMachineFixture,
     SimulatedCloud,
 };
+use forest_tests::error::next_step;
 use forest_tests::executables::write_script;
 use forest_tests::nats;
 use serde_json::json;
@@ -151,7 +152,7 @@ fn forged_node_removal_in_the_registry_does_not_get_the_cloud_server_deleted() {
         set_leave_response(text);
         let refused = shrink(&[]).assert_exit_code(1).json();
         assert_eq!(refused["error"]["reason"], "leave_streams", "{refused:#}");
-        assert!(refused["error"]["message"].as_str().unwrap().contains("--force"), "{refused:#}");
+        assert!(next_step(&refused["error"]).contains("--force"), "{refused:#}");
         let resumed = cli.run(&["node", "repair", "grove", "--yes"]).assert_exit_code(1);
         assert!(resumed.stderr.contains("the machine was kept"), "{resumed:?}");
         assert_eq!(cloud.api.project().resources("servers").len(), 2);

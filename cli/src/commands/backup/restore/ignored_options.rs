@@ -8,6 +8,7 @@ use super::recreate::read_unsealed_document;
 use crate::args::{EngineEnvAndFileArgs, names_of_given};
 use crate::commands::change::Change;
 use crate::error::CliError;
+use crate::observe::backup::describe_choices;
 use crate::record::launch_options::EngineEnvAndFiles;
 
 impl RestoreOperation<'_> {
@@ -35,15 +36,20 @@ impl RestoreOperation<'_> {
             return self.require_same_choices(change, &lost);
         }
 
-        Err(CliError::usage(format!(
+        let forest = &self.args.forest.id;
+        let options = given.join(", ");
+        let message = format!(
             "forest {forest} exists, so {options} would be ignored, and the streams would be restored into its current \
-             nodes; nothing was changed\n\
-             to rehearse a recovery, plant a forest under another name, and restore into that\n\
-             if all nodes of {forest} are permanently lost, see docs/guides/runbook.md#everything-is-lost\n\
-             to change the streams of {forest} itself, omit {options}",
-            forest = self.args.forest.id,
-            options = given.join(", ")
-        )))
+             nodes; nothing was changed"
+        );
+        let choices = [
+            "to rehearse a recovery, plant a forest under another name, and restore into that".to_owned(),
+            format!(
+                "if all nodes of {forest} are permanently lost, see docs/guides/runbook.md#everything-is-lost"
+            ),
+            format!("to change the streams of {forest} itself, omit {options}"),
+        ];
+        Err(CliError::usage(message).with_next(describe_choices(&choices)))
     }
 
     /// Checks that `change`, which resumes the recreation of the `lost` forest, has the identity and the files that the
@@ -73,11 +79,14 @@ impl RestoreOperation<'_> {
         if ignored.is_empty() {
             return Ok(());
         }
-        Err(CliError::usage(format!(
-            "{} would be ignored, because the recreation of {forest} began with other options; nothing was changed; \
-             finish it with `morpheus node repair {forest}`, or tear the forest down and recreate it again",
-            ignored.join(", "),
-            forest = target.forest
-        )))
+        let forest = &target.forest;
+        let message = format!(
+            "{} would be ignored, because the recreation of {forest} began with other options; nothing was changed",
+            ignored.join(", ")
+        );
+        let next = format!(
+            "finish it with `morpheus node repair {forest}`, or tear the forest down and recreate it again"
+        );
+        Err(CliError::usage(message).with_next(next))
     }
 }

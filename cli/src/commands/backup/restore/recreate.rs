@@ -71,12 +71,10 @@ pub(super) async fn recreate_if_lost(
     }
     let document = read_unsealed_document(backup, cx)?;
     let Some(kind) = document.spec.provider else {
-        let message = format!(
-            "cannot recreate {}, because the spec in its backup names no provider; create the forest with \
-             `morpheus apply -f FILE`, and run this command again",
-            args.forest.id
-        );
-        return Err(CliError::new(Reason::NotSupported, message));
+        let message =
+            format!("cannot recreate {}, because the spec in its backup names no provider", args.forest.id);
+        let next = "create the forest with `morpheus apply -f FILE`, and run this command again";
+        return Err(CliError::new(Reason::NotSupported, message).with_next(next));
     };
     args.recreate.binaries.require_machines_apply(Some(kind))?;
     let provider = &dispatch::open_provider(kind, &args.forest.id, load_config(cx)?.engine, cx)?;
@@ -164,11 +162,11 @@ fn find_nimsforest(change: &mut Change<'_>, lost: &ForestDocument) -> Result<(),
         return Ok(());
     }
     let message = format!(
-        "forest {} ran NimsForest, whose binary is neither in the backup nor cached on this machine; nothing was changed; \
-         add --forest-binary FILE",
+        "forest {} ran NimsForest, whose binary is neither in the backup nor cached on this machine; nothing was \
+         changed",
         lost.forest
     );
-    Err(CliError::new(Reason::BinaryMissing, message))
+    Err(CliError::new(Reason::BinaryMissing, message).with_next("add --forest-binary FILE"))
 }
 
 /// Gives the `new` forest the root CA of the `lost` one.
@@ -182,11 +180,12 @@ fn keep_roots(
 ) -> Result<(), CliError> {
     if new.adopt_roots_of(lost).is_err() && lost.is_ca_used_by_clients() {
         let message = format!(
-            "the root CA in backup {} is sealed to the operators of that time, and this machine has none of their keys; nothing \
-             was changed; use such a key, or add --new-ca and give the new ca.pem to every external client",
+            "the root CA in backup {} is sealed to the operators of that time, and this machine has none of their \
+             keys; nothing was changed",
             backup.manifest.backup.id
         );
-        return Err(CliError::new(Reason::BackupKey, message));
+        let next = "use such a key, or add --new-ca and give the new ca.pem to every external client";
+        return Err(CliError::new(Reason::BackupKey, message).with_next(next));
     }
     // A node may have been revoked after the backup.
     let has_revoked_member =
@@ -210,8 +209,8 @@ pub(super) fn read_unsealed_document(
             _ => "the backup may be forged, so use another one",
         };
         let message =
-            format!("cannot trust the spec in backup {}, because {rejection}; {advice}", summary.id);
-        CliError::new(Reason::BackupUntrusted, message)
+            format!("cannot trust the spec in backup {}, because {rejection}", summary.id);
+            CliError::new(Reason::BackupUntrusted, message).with_next(advice)
     })?;
     // Beside a recovery key, the operator key may still unseal the root CA.
     let own_key = operator_key::load(cx.config_path, cx.env)?;

@@ -63,6 +63,8 @@ pub struct CliError {
     /// The failure and its cause, without advice. It never contains a secret.
     pub message: String,
     pub next: Option<NextStep>,
+    /// The missing or damaged file of a `backup_corrupt` error. It ends with the path that the manifest has for it.
+    pub damaged_file: Option<String>,
 }
 
 /// Prints the message and the next step as one sentence, for a warning, a table or a log. To build one error from
@@ -97,7 +99,8 @@ impl From<WrongEngineKindError> for CliError {
 
 impl From<Fault> for CliError {
     fn from(error: Fault) -> Self {
-        let converted = Self::with_remedy(error.reason, sanitize::line(&error.message));
+        let mut converted = Self::with_remedy(error.reason, sanitize::line(&error.message));
+        converted.damaged_file = error.damaged_file;
         match error.remedy_override {
             Some(remedy) => converted.with_next(remedy),
             None => converted,
@@ -111,7 +114,8 @@ impl From<ReportedError> for CliError {
         // An unknown code must not look like an agent that is down, whose node a caller may give up.
         let reason = error.reason.known().unwrap_or(Reason::AgentIncompatible);
         let next = error.next.map(NextStep::General);
-        Self { reason, message: error.message, next }.map_text(sanitize::line)
+        Self { reason, message: error.message, next, damaged_file: error.damaged_file }
+            .map_text(sanitize::line)
     }
 }
 
@@ -132,7 +136,7 @@ impl CliError {
 
     /// Creates an error without a next step.
     pub fn new(reason: Reason, message: impl Into<String>) -> Self {
-        Self { reason, message: message.into(), next: None }
+        Self { reason, message: message.into(), next: None, damaged_file: None }
     }
 
     /// Creates an error whose next step is the usual remedy for `reason`.
@@ -261,6 +265,7 @@ impl CliError {
             reason: self.reason.into(),
             message: self.message.clone(),
             next: self.next_step().map(str::to_owned),
+            damaged_file: self.damaged_file.as_deref().map(sanitize::line),
         }
     }
 

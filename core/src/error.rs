@@ -20,12 +20,15 @@ pub struct ReportedError {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "String")]
     pub next: Option<String>,
+    /// The file of a backup that is missing or damaged. It is absent unless one such file has caused the error.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub damaged_file: Option<String>,
 }
 
 impl ReportedError {
     /// Creates an error without a next step.
     pub fn new(reason: impl Into<ReceivedReasonCode>, message: impl Into<String>) -> Self {
-        Self { reason: reason.into(), message: message.into(), next: None }
+        Self { reason: reason.into(), message: message.into(), next: None, damaged_file: None }
     }
 
     /// Returns the text with which a program ends: the message, and the next step on a line of its own.

@@ -21,13 +21,22 @@ pub struct Fault {
     pub public_override: Option<String>,
     /// Whether this process lacks the privileges for the operation, so that a retry cannot help.
     pub needs_root: bool,
+    /// The missing or damaged file of a `backup_corrupt` fault. It ends with the path that the manifest has for it.
+    pub damaged_file: Option<String>,
 }
 
 impl Fault {
     /// Creates a fault. Passwords in URLs are masked, because a message may quote a server's log or its configuration.
     pub fn new(reason: Reason, message: impl Into<String>) -> Self {
         let message = mask_url_passwords(&message.into());
-        Self { reason, message, remedy_override: None, public_override: None, needs_root: false }
+        Self {
+            reason,
+            message,
+            remedy_override: None,
+            public_override: None,
+            needs_root: false,
+            damaged_file: None,
+        }
     }
 
     /// Sets a remedy specific to this fault.
@@ -71,6 +80,7 @@ impl Fault {
             reason: self.reason.into(),
             message: self.message.clone(),
             next: Some(self.remedy().to_owned()),
+            damaged_file: self.damaged_file.clone(),
         }
     }
 }

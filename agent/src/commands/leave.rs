@@ -176,7 +176,7 @@ fn to_output(
 fn report_refusal(settings: &AgentSettings, common: &CommonArgs, request: &NodeLeaveRequest) -> ExitCode {
     let code = request.reason.clone().unwrap_or_else(|| String::new().into());
     let next = code.known().map(|reason| reason.remedy().to_owned());
-    let error = ReportedError { reason: code, message: request.message.clone(), next };
+    let error = ReportedError { next, ..ReportedError::new(code, request.message.clone()) };
 
     print_diagnostic(&format!("{} cannot leave: {}", request.node_id, error.render()));
     if common.json {

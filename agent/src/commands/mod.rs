@@ -296,6 +296,7 @@ fn print_completions(shell: Shell, json: bool) -> ExitCode {
 struct AgentCliCommandError {
     message: String,
     next: Option<String>,
+    damaged_file: Option<String>,
     reason: Reason,
     exit_code: u8,
 }
@@ -304,7 +305,7 @@ impl AgentCliCommandError {
     /// Creates an error without a next step. The message of an [`anyhow::Error`] includes its causes.
     fn new(reason: Reason, message: impl Display) -> Self {
         let exit_code = if reason == Reason::Usage { 2 } else { 1 };
-        Self { message: format!("{message:#}"), next: None, reason, exit_code }
+        Self { message: format!("{message:#}"), next: None, damaged_file: None, reason, exit_code }
     }
 
     fn with_next(mut self, step: impl Into<String>) -> Self {
@@ -313,7 +314,12 @@ impl AgentCliCommandError {
     }
 
     fn to_reported(&self) -> ReportedError {
-        ReportedError { reason: self.reason.into(), message: self.message.clone(), next: self.next.clone() }
+        ReportedError {
+            reason: self.reason.into(),
+            message: self.message.clone(),
+            next: self.next.clone(),
+            damaged_file: self.damaged_file.clone(),
+        }
     }
 
     fn with_exit_code(mut self, exit_code: u8) -> Self {
@@ -330,7 +336,8 @@ impl From<ConfigError> for AgentCliCommandError {
 
 impl From<Fault> for AgentCliCommandError {
     fn from(fault: Fault) -> Self {
-        Self::new(fault.reason, &fault.message).with_next(fault.remedy())
+        let error = Self::new(fault.reason, &fault.message).with_next(fault.remedy());
+        Self { damaged_file: fault.damaged_file, ..error }
     }
 }
 

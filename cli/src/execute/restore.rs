@@ -344,7 +344,7 @@ impl Executor<'_> {
         }
         let is_half_recreated = restore.closed_ports == ClosedPorts::All && !self.is_new;
         let forest = &self.document.forest;
-        let advice = match backup.older_without_file_in(&error.message, &restore.streams) {
+        let advice = match backup.older_without_file(error.damaged_file.as_deref(), &restore.streams) {
             Some(id) => {
                 let reference = backup.reference_to(&id);
                 let command = if self.inputs.backup.is_some() && !self.has_record {
@@ -438,7 +438,7 @@ fn require_files(backup: &OpenedBackup) -> Result<(), CliError> {
         stream.archive_files().map(|(path, _)| path).chain([stream.path(SnapshotFileKind::Record)])
     });
     if let Some(path) = files.map(|path| repository.display_path(&path)).find(|path| missing.contains(path)) {
-        return Err(Fault::new(Reason::BackupCorrupt, format!("{path} is missing")).into());
+        return Err(Fault::backup_file_missing(&path).into());
     }
     Ok(())
 }

@@ -203,9 +203,12 @@ impl OpenedBackup {
         reference(&self.repository, self.is_explicit, &self.owner, id)
     }
 
-    /// Returns the newest older backup that is good, holds `streams`, and needs neither a missing file nor one that the
-    /// message `damage` names. Successive backups share most of their files.
-    pub(crate) fn older_without_file_in(&self, damage: &str, streams: &[String]) -> Option<BackupId> {
+    /// Returns the newest older backup that is good, holds `streams`, and needs neither a missing file nor the `damaged`
+    /// one. Successive backups share most of their files.
+    pub(crate) fn older_without_file(&self, damaged: Option<&str>, streams: &[String]) -> Option<BackupId> {
+        // A node may reach the repository by another path than this machine does.
+        let is_damaged = |path: &str| damaged.is_some_and(|file| Path::new(file).ends_with(path));
+
         let mut listings = DataListings::default();
         let mut older = self.repository.ids().ok()?.into_iter().filter(|id| *id < self.manifest.backup.id);
         older.find(|id| {
@@ -214,7 +217,7 @@ impl OpenedBackup {
                     && manifest.backup.is_good()
                     && manifest.backup.messages > 0
                     && streams.iter().all(|name| has_stream(&manifest, name))
-                    && manifest.files().all(|(path, _)| !damage.contains(&path))
+                    && manifest.files().all(|(path, _)| !is_damaged(&path))
                     && self
                         .repository
                         .missing_files(&manifest, &mut listings)

@@ -5,11 +5,22 @@ use std::io;
 use crate::error::format_chain;
 use crate::fault::Fault;
 use crate::reason::Reason;
+use crate::redact::mask_url_passwords;
 
 impl Fault {
     /// Reports that the file at `path` does not have the content that was written.
     pub fn backup_corrupt(path: &str, cause: impl std::fmt::Display) -> Self {
-        Self::new(Reason::BackupCorrupt, format!("{path} is damaged: {cause}"))
+        Self::of_damaged_file(path, format!("{path} is damaged: {cause}"))
+    }
+
+    /// Reports that a backup needs the file at `path`, which does not exist.
+    #[must_use]
+    pub fn backup_file_missing(path: &str) -> Self {
+        Self::of_damaged_file(path, format!("{path} is missing"))
+    }
+
+    fn of_damaged_file(path: &str, message: String) -> Self {
+        Self { damaged_file: Some(mask_url_passwords(path)), ..Self::new(Reason::BackupCorrupt, message) }
     }
 
     /// Returns whether a backup's file is certainly forged, damaged or missing, and not just unreadable for the moment.

@@ -162,9 +162,7 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
     /// Fails with `backup_corrupt` if the file is missing, and with `backup_storage` if it cannot be opened.
     pub fn open(&self, path: &str) -> Result<Box<dyn Read + Send>, Fault> {
         self.storage.open(&self.storage_path(path)).map_err(|err| match err.kind() {
-            io::ErrorKind::NotFound => {
-                Fault::new(Reason::BackupCorrupt, format!("{} is missing", self.display_path(path)))
-            }
+            io::ErrorKind::NotFound => Fault::backup_file_missing(&self.display_path(path)),
             _ => self.io_error("open", path, &err),
         })
     }

@@ -160,7 +160,7 @@ fn receive_files(requests: &Receiver<ChunkSender>) {
             RpcMessage::EndOfFile => Ok(Vec::new()),
             RpcMessage::Error(error) => {
                 let fault = Fault::new(error.reason.known().unwrap_or(Reason::BackupStorage), error.message);
-                Err(Fault { remedy_override: error.next, ..fault }.into())
+                Err(Fault { remedy_override: error.next, damaged_file: error.damaged_file, ..fault }.into())
             }
             _ => return,
         };

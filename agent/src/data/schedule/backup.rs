@@ -226,7 +226,7 @@ impl ScheduledJob for BackupJob<'_> {
             Some((end, _)) => format!("{}... (the agent's log has the rest)", &error.message[..end]),
             None => error.message,
         };
-        self.last_error = Some(ReportedError { reason: error.reason, message, next: error.next });
+        self.last_error = Some(ReportedError { message, damaged_file: None, ..error });
         self.publish();
         true
     }

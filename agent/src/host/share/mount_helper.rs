@@ -59,6 +59,7 @@ pub async fn request_mount(socket: &Path) -> Result<String, Fault> {
                 remedy_override: advice,
                 public_override: public,
                 needs_root: false,
+                damaged_file: None,
             })
         }
         Err(err) => Err(helper_fault(format!("invalid response: {err}"))),

@@ -46,8 +46,12 @@ fn backup_is_encrypted_and_restores_and_a_wrong_key_or_damaged_file_changes_no_s
         restore(&["latest", "--overwrite", "--identity", wrong_key.to_str().unwrap()]),
         "backup_key",
     );
-    flip_bit(&snapshot_file(&second, "orders", SnapshotFileKind::Range(3)));
-    assert!(assert_failure(restore(&["latest", "--overwrite"]), "backup_corrupt").contains("orders"));
+    let damaged = snapshot_file(&second, "orders", SnapshotFileKind::Range(3));
+    flip_bit(&damaged);
+    let refused = restore(&["latest", "--overwrite"]);
+    let reported = std::path::Path::new(refused.1["error"]["damaged_file"].as_str().unwrap());
+    assert_eq!(reported.file_name(), damaged.file_name());
+    assert!(assert_failure(refused, "backup_corrupt").contains("orders"));
     assert!(assert_failure(cli.run(&["backup", "verify", "grove"]), "backup_corrupt").contains("orders"));
     assert_failure(cli.run(&["backup", "verify", "grove", "--checksums-only"]), "backup_corrupt");
     assert_eq!(stored_message_count(&client, "orders"), 4);

@@ -16,6 +16,9 @@ pub struct FormerMachine {
     /// The machine's own keys, as entries of a `known_hosts` file.
     pub(crate) host_keys: BTreeSet<String>,
     pub(crate) is_revoked: bool,
+    /// The destination of the member's machine that now has its place, if it was replaced.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) replaced_by: Option<String>,
 }
 
 /// The section of the signed document that lists them.

@@ -10,6 +10,7 @@
 pub(super) mod check;
 mod client;
 mod connection;
+mod departure;
 mod facts;
 mod install;
 mod inventory;

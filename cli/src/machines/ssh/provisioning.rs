@@ -14,6 +14,7 @@ use futures::future::join_all;
 
 use super::SshProvider;
 use super::connection::is_refused_login;
+use super::departure;
 use super::facts::InstalledAgentConfig;
 use super::inventory::{SshMachine, SshMachineInventory};
 use super::paths::REMOTE_ARTIFACT_DIR;
@@ -170,13 +171,15 @@ impl SshProvider {
         let plans = survey.assign(nodes);
         let usable = plans.iter().filter_map(|(node, plan)| Some((node, plan.as_ref().ok()?)));
         let installs = usable.map(|planned| self.describe_install(record, planned, &files.binaries));
+        let departures =
+            survey.unused.iter().filter_map(|plan| departure::note(record, &plan.machine.destination));
         let quote = MachineQuote {
             binaries: files.binaries.clone(),
             location: "self-hosted".to_owned(),
             local_engine,
             installs: installs.collect::<Result<_, _>>()?,
             cloud: None,
-            notes: survey.plans().flat_map(|plan| plan.notes(&record.id)).collect(),
+            notes: survey.plans().flat_map(|plan| plan.notes(&record.id)).chain(departures).collect(),
         };
         Ok(SshOrder { provider: self, plans, files, quote })
     }

@@ -20,14 +20,26 @@ fn former_machine(node: &NodeId, machine: SshMachine) -> FormerMachine {
     let SshMachine { destination, mut host_keys, .. } = machine;
     // An entry with a marker, such as that of a certificate authority, applies to other machines too.
     host_keys.retain(|entry| !entry.starts_with('@'));
-    FormerMachine { node: node.clone(), destination, host_keys, is_revoked: false }
+    FormerMachine { node: node.clone(), destination, host_keys, is_revoked: false, replaced_by: None }
 }
 
 /// Moves the machine of `node` from the inventory to the former machines.
 pub(super) fn retire_machine(document: &mut ForestDocument, node: &NodeId) -> Result<(), CliError> {
     let mut inventory: SshMachineInventory = deployment::section(document)?;
-    let mut former: FormerMachines = deployment::section(document)?;
-    former.extend(inventory.machines.remove(node).map(|machine| former_machine(node, machine)));
+    let Some(retired) = inventory.machines.remove(node) else { return Ok(()) };
+    let successor = document.membership.successor_of(node).and_then(|new| inventory.machines.get(new));
+    let replaced_by = successor.map(|machine| machine.destination.clone());
+
+    let mut former = FormerMachines::new();
+    for mut machine in deployment::section::<FormerMachines>(document)? {
+        // A spec file may have missed several replacements in a row.
+        if machine.replaced_by.as_ref() == Some(&retired.destination) {
+            machine.replaced_by.clone_from(&replaced_by);
+        }
+        former.insert(machine);
+    }
+    former.insert(FormerMachine { replaced_by, ..former_machine(node, retired) });
+
     deployment::set(document, &inventory);
     deployment::set(document, &former);
     Ok(())

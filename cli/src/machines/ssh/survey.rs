@@ -12,6 +12,7 @@ use forest_core::spec::MachineSpec;
 use futures::future::{join_all, try_join_all};
 
 use super::connection::SshConnection;
+use super::departure::explain_failed_login;
 use super::facts::{FoundStore, InstalledAgentConfig, MachineFacts, OwningNode};
 use super::inventory::{SshMachine, not_in_inventory_error};
 use super::paths::DEFAULT_DATA_DIR;
@@ -261,7 +262,8 @@ impl SshProvider {
                 spec.destination
             )));
         }
-        let connection = self.ssh.connect(&spec.destination).await?;
+        let login = self.ssh.connect(&spec.destination).await;
+        let connection = login.map_err(|error| explain_failed_login(record, &spec.destination, error))?;
         let facts = self.gather_facts(&connection).await?;
         if let Some(config) = &facts.config {
             return Err(installed_node_error(record, &spec.destination, &config.owner));

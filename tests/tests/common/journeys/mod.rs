@@ -63,7 +63,7 @@ journeys! {
         commands::verify_and_repair_a_replica(3),
         accounts::restore_the_streams_of_two_accounts(3),
         commands::repair_a_killed_node(3),
-        commands::replace_a_dead_node(3),
+        team::outdated_file_is_told_of_a_replacement(3),
         commands::apply_settings_and_another_node(3),
         team::stolen_machine_stays_out(4),
         commands::change_the_operators(3),

@@ -5,15 +5,16 @@ use std::fs;
 use forest_core::signed_document::OperatorKey;
 use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary};
+use forest_tests::error::next_step;
 use forest_tests::nats;
 use forest_tests::s3_server::{BACKUP_URL, ROOT_KEY};
 use forest_tests::signed::OPERATOR_KEY;
 use forest_tests::wait::wait_for_value;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::accounts::connect_as;
 use super::agreement::Journey;
-use super::commands::revoke_a_node;
+use super::commands::{replace_a_dead_node, revoke_a_node};
 use super::forest::JourneyHosts;
 use crate::common::backup::stored_message_count;
 use crate::common::cli_host::LocalForestCliFixture;
@@ -59,6 +60,33 @@ pub(super) fn agent_check_finds_nothing_to_change(journey: &mut Journey) {
             |report| report["status"] == "ok",
         );
     }
+}
+
+/// One operator replaces a dead machine, and another then applies the spec that still lists it.
+pub(super) fn outdated_file_is_told_of_a_replacement(journey: &mut Journey) {
+    let machines_of = |spec: &Value| serde_json::from_value::<Vec<String>>(spec["machines"].clone()).unwrap();
+    let mut spec = journey.forest.run_ok("export grove");
+    let before = machines_of(&spec);
+
+    replace_a_dead_node(journey);
+
+    let forest = &journey.forest;
+    let after = machines_of(&forest.run_ok("export grove"));
+    let position = before.iter().position(|machine| !after.contains(machine)).unwrap();
+    let old = &before[position];
+    let new = after.iter().find(|machine| !before.contains(machine)).unwrap();
+    let apply = |spec: &Value| {
+        fs::write(forest.home().join("colleague.yaml"), spec.to_string()).unwrap();
+        forest.run("apply -f colleague.yaml").json()
+    };
+
+    let error = apply(&spec)["error"].take();
+    assert!(error["message"].as_str().unwrap().contains(&format!("replaced by {new}")), "{error:#}");
+    assert!(next_step(&error).starts_with(&format!("replace {old} with {new} ")), "{error:#}");
+
+    spec["machines"][position] = json!(new);
+    let corrected = apply(&spec);
+    assert_eq!(corrected["result"], "unchanged", "{corrected:#}");
 }
 
 /// The thief makes the revoked machine look unused, and CI then applies the spec that still lists it.

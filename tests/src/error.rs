@@ -17,3 +17,10 @@ pub fn error_text(error: &Value) -> String {
         None => message.to_owned(),
     }
 }
+
+/// Returns the arguments of each command of morpheus in the next step of `error`, and panics if it has no step.
+#[track_caller]
+pub fn advised_commands(error: &Value) -> Vec<&str> {
+    let quoted = next_step(error).split('`').skip(1).step_by(2);
+    quoted.filter_map(|command| command.strip_prefix("morpheus ")).collect()
+}

@@ -74,6 +74,11 @@ impl Planner<'_> {
         if let Some(outage) =
             observed.share_outage.as_ref().filter(|_| to.is_none() && self.plan.started_nodes().is_empty())
         {
+            // The usual advice is a repair, which has no node to move the share to.
+            if outage.reason == Reason::ShareHostUnreachable && observed.reports().next().is_none() {
+                let next = format!("no node responds, so run `morpheus doctor {}`", document.forest);
+                return Err(outage.clone().with_next(next));
+            }
             return Err(outage.clone());
         }
         let share_move = ShareMove { to: to.clone(), precedes_target: true };

@@ -120,6 +120,10 @@ fn remedy(state: &ForestState<'_>, node: &NodeState<'_>) -> Remedy {
         _ if liveness == NodeLiveness::Unconfirmed && is_in_cloud => state.instruct(
             "power the machines on; if they are running, test the network with `morpheus config check`",
         ),
+        _ if state.nodes.iter().all(|node| matches!(node.observation, NodeObservation::Silent)) => state.instruct(
+            "power the machine on or restart it, or restore its network; only if all machines are permanently lost, \
+             follow \"Everything is lost\" in docs/guides/runbook.md",
+        ),
         _ => state.instruct("power the machine on or restart it, or restore its network"),
     }
 }

@@ -11,6 +11,7 @@ use clap::Args;
 use forest_core::backup::{BackupId, BackupSummary};
 use forest_core::reason::Reason;
 use forest_core::signed_document::{ClosedPorts, ForestDocument, OperatorPublicKey};
+use forest_core::spec::MachineProviderKind;
 use forest_core::streams::restore::{PlannedStreamRestore, RestoreReport};
 use forest_core::streams::{format_name_list, is_mqtt_stream};
 use forest_core::suggested_command::quote_if_needed;
@@ -220,6 +221,7 @@ impl RestoreOperation<'_> {
             ..ExecutionOptions::with_dry_run(self.args.dry_run)
         };
         let mut change = Change::open(&opened.provider, &opened.record.id, cx, options).await?;
+        require_responding_node(&change)?;
         self.require_options_apply(&change)?;
         add_accounts_of_backup(&mut change, &self.backup)?;
         self.run_with(change).await
@@ -268,4 +270,25 @@ impl RestoreOperation<'_> {
             safety_backup: safety_backup.as_ref(),
         }))
     }
+}
+
+/// Fails if no node of a remote forest responds. It is recreated only after a teardown, because a failure of the network
+/// looks the same as the loss of all machines.
+fn require_responding_node(change: &Change<'_>) -> Result<(), CliError> {
+    if change.observed.reports().next().is_some() {
+        return Ok(());
+    }
+    let force = match change.executor.forest.provider.kind() {
+        Some(MachineProviderKind::Ssh) => " --force",
+        Some(MachineProviderKind::Hetzner) => "",
+        Some(MachineProviderKind::Local) | None => return Ok(()),
+    };
+
+    let forest = &change.observed.document.forest;
+    let message =
+        format!("cannot restore the backup, because no node of {forest} responds; nothing was changed");
+    Err(CliError::new(Reason::AgentUnreachable, message).with_next(format!(
+        "if a machine may still exist, run `morpheus doctor {forest}`; only if all are permanently lost, follow \
+         \"Everything is lost\" in docs/guides/runbook.md, which begins with `morpheus teardown {forest}{force}`"
+    )))
 }

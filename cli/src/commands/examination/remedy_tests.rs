@@ -278,6 +278,14 @@ fn survivor_whose_agent_has_just_reloaded_is_not_given_up() {
 }
 
 #[test]
+fn forest_of_dead_machines_leads_to_the_runbook_and_not_to_a_repair() {
+    let scene = Scene::of(&ModelForest::of(2).with_power(1, Power::Dead).with_power(2, Power::Dead));
+    let problems = diagnose(&scene.state()).problems;
+    assert!(problems[0].remedy.next.contains("Everything is lost"), "{problems:?}");
+    assert!(scene.actions().is_empty(), "{problems:?}");
+}
+
+#[test]
 fn interrupted_shrink_of_a_dead_machine_is_to_be_forced() {
     let forest = interrupted_command(ModelForest::of(4), "shrink").with_power(4, Power::Dead);
     let forced = RemedyAction::ForceRemoval { node: node(4).to_string(), accept_data_loss: false };

@@ -5,7 +5,7 @@ use std::fs;
 use forest_core::signed_document::OperatorKey;
 use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary};
-use forest_tests::error::next_step;
+use forest_tests::error::{advised_commands, next_step};
 use forest_tests::nats;
 use forest_tests::s3_server::{BACKUP_URL, ROOT_KEY};
 use forest_tests::signed::OPERATOR_KEY;
@@ -205,7 +205,15 @@ pub(super) fn restore_after_the_loss_of_all_machines(journey: &mut Journey) {
     let lost = forest.nodes();
     lost.iter().for_each(|node| forest.destroy(node));
 
-    forest.run_ok("teardown grove --force");
+    let error = forest.run("backup restore grove --from latest").json()["error"].take();
+    assert!(
+        next_step(&error).contains("Everything is lost") && !error.to_string().contains("allow TCP"),
+        "{error:#}"
+    );
+    let teardown = advised_commands(&error).pop().unwrap();
+    assert!(teardown.starts_with("teardown grove"), "{error:#}");
+
+    forest.run_ok(teardown);
     fs::remove_dir_all(forest.home().join(".local/state/morpheus")).unwrap();
     spec["machines"] = json!(forest.take_machines(lost.len()));
     fs::write(forest.home().join("grove.yaml"), spec.to_string()).unwrap();

@@ -14,6 +14,7 @@ use forest_core::reason::Reason;
 use forest_core::rpc::{self, SnapshotLocation, UnlockedSnapshot};
 use forest_core::signed_document::{ClosedPorts, ForestDocument, ForestLifecycleStatus};
 use forest_core::size::format_bytes;
+use forest_core::spec::MachineProviderKind;
 use forest_core::streams::restore::{DisplacedMessages, PlannedStreamRestore, StreamRestoreAction};
 use forest_core::streams::{HELD, format_count, format_name_list};
 use forest_core::wait::Poller;
@@ -30,9 +31,9 @@ use crate::plan::task::BackupRestore;
 use crate::sanitize;
 use crate::transport::rpc::RpcFileAccess;
 use crate::transport::shell_quote::quote;
-use crate::ui::pluralize;
 use crate::ui::progress::ProgressReporter;
 use crate::ui::table::render_short_table;
+use crate::ui::{format_node_list, pluralize};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -174,13 +175,17 @@ impl Executor<'_> {
             backup: restore.backup.clone(),
             takes_safety_backup: restore.takes_safety_backup,
         };
-        let report = self.forest.call_with_files(&node, request, files, progress).await.map_err(|error| {
-            let error = self.advise_on_damage(error, restore, &backup);
-            match self.describe_safety_backups(restore) {
-                Some(saved) => error.with_note(saved),
-                None => error,
+        let report = match self.forest.call_with_files(&node, request, files, progress).await {
+            Ok(report) => report,
+            Err(error) => {
+                let error = self.advise_on_outage(self.advise_on_damage(error, restore, &backup)).await;
+                return Err(match self.describe_safety_backups(restore) {
+                    Some(saved) => error.with_note(saved),
+                    None => error,
+                });
             }
-        })?;
+        };
+
         // The safety backup of a later attempt lacks the streams that an earlier one has deleted.
         let is_later_attempt = restore.is_resumed || self.inputs.takes_over_restore;
         let saved = is_later_attempt.then(|| self.describe_safety_backups(restore)).flatten();
@@ -231,6 +236,34 @@ impl Executor<'_> {
             });
         }
         Ok(())
+    }
+
+    /// Chooses the next step of a restore that has failed with `error` while a node is down. A repeated restore would fail
+    /// too, because the meta leader keeps placing replicas on that node, whereas a repair starts the node first.
+    async fn advise_on_outage(&self, error: CliError) -> CliError {
+        // The node that has died may be the one that was doing the work.
+        if !matches!(error.reason, Reason::RestoreFailed | Reason::SshFailed | Reason::AgentUnreachable) {
+            return error;
+        }
+
+        let probes = self.forest.probe_all().await;
+        let silent: Vec<_> =
+            probes.iter().filter(|probe| probe.health.is_err()).map(|probe| &probe.target.node).collect();
+        if silent.is_empty() {
+            return error;
+        }
+
+        let repair = format!("run `morpheus node repair {}`", self.document.forest);
+        let nodes = format_node_list(&silent);
+        let next = match self.forest.provider.kind() {
+            Some(MachineProviderKind::Local | MachineProviderKind::Hetzner) => {
+                format!("{repair}, which starts {nodes} and resumes the restore")
+            }
+            Some(MachineProviderKind::Ssh) | None => {
+                format!("power on or reconnect {nodes}, and then {repair} to resume the restore")
+            }
+        };
+        CliError { reason: Reason::RestoreFailed, ..error }.with_next(next)
     }
 
     fn describe_undo(&self, safety_backup: impl std::fmt::Display) -> String {

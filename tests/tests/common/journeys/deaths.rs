@@ -6,6 +6,7 @@ use forest_tests::application_probe::REPLICATED_STREAM;
 use forest_tests::cloud::CapturedCommandOutput;
 use forest_tests::cloud::cli_host::wait_for_output;
 use forest_tests::command::RunningCommand;
+use forest_tests::error::advised_commands;
 use forest_tests::wait::wait_until;
 use futures::StreamExt as _;
 use serde_json::json;
@@ -43,6 +44,9 @@ pub(super) fn restore_names_the_dead_node(journey: &mut Journey) {
     let output = kill_during(forest, &node, restore);
 
     assert_blames(&output, &node, "restore_failed");
+    let error = output.json()["error"].take();
+    assert_eq!(advised_commands(&error), ["node repair grove"], "{error:#}");
+    assert!(!error.to_string().contains("repeat the restore"), "{error:#}");
     forest.repair(&[node]);
 }
 

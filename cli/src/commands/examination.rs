@@ -27,6 +27,7 @@ use crate::machines::ssh::is_refused_login;
 use crate::observe::share::{AuditedForest, ShareAudit, is_command_running};
 use crate::observe::state::{ObservedForest, is_listed_by_peers, is_working_member, reports_meta_leader};
 use crate::observe::streams::{fresh_stream_health, reported_stream_health};
+use crate::plan::task::Task;
 use crate::plan::{Operation, journal};
 use crate::record::node_number;
 use crate::transport::probe::NodeProbeResult;
@@ -239,7 +240,11 @@ impl<'a> Examination<'a> {
     }
 
     pub(super) fn diagnose(&self) -> Diagnosis {
-        diagnose_known_forest(&self.state())
+        let mut diagnosis = diagnose_known_forest(&self.state());
+        if let Some(document) = self.document() {
+            advise_on_failed_bucket_test(&mut diagnosis, document);
+        }
+        diagnosis
     }
 
     /// Returns the input of the diagnosis.
@@ -341,6 +346,23 @@ fn diagnose_known_forest(state: &ForestState<'_>) -> Diagnosis {
         diagnosis.problems.retain(|problem| problem.subject == ProblemSubject::Share);
     }
     diagnosis
+}
+
+/// Advises `apply` for an operation whose test of the bucket has failed. A repair would use the same credentials again.
+fn advise_on_failed_bucket_test(diagnosis: &mut Diagnosis, document: &ForestDocument) {
+    let has_failed = document.unfinished_operations().next().is_some_and(|record| record.error.is_some());
+    if !has_failed || journal::resumable(document).next() != Some(Operation::Task(Task::CheckBucket)) {
+        return;
+    }
+
+    for problem in &mut diagnosis.problems {
+        if problem.has_reason(Reason::OperationInterrupted)
+            && matches!(problem.remedy.action(), Some(RemedyAction::Repair { .. }))
+        {
+            problem.remedy = Remedy::run(document.forest.as_str(), RemedyAction::Apply)
+                .after("check the section `backup` of the spec and the variables that it names");
+        }
+    }
 }
 
 /// Returns the nodes that were probed and those without an address, in the order of their numbers.

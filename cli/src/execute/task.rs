@@ -8,7 +8,7 @@ use forest_core::output::PromoteOutput;
 use forest_core::reason::Reason;
 use forest_core::rpc;
 use forest_core::signed_document::{ForestDocument, ForestLifecycleStatus};
-use forest_core::spec::MachineProviderKind;
+use forest_core::spec::{BackupSpec, MachineProviderKind};
 use forest_core::streams::BalancePlan;
 use forest_core::streams::declared::{DeclarationRefusal, RemovedDeclaration};
 use forest_core::streams::restore::RestoreReport;
@@ -166,7 +166,7 @@ impl Executor<'_> {
         progress.set_status(node.as_str(), "testing the bucket");
         let result = self.forest.call(&node, rpc::CheckBucket { bucket, is_read_only }, progress).await;
         progress.clear();
-        result
+        result.map_err(|error| advise_on_bucket(error, document))
     }
 
     /// Has one node change the streams, and waits until a client of any node that responds can reach them.
@@ -230,6 +230,23 @@ impl Executor<'_> {
         self.results.tasks.repairs = report.streams;
         problem.map_or(Ok(()), Err)
     }
+}
+
+/// Returns the `error` of a test of the bucket of `document`, with its next step. A repair would test the signed
+/// settings again, because only `apply` reads the file and the variables.
+fn advise_on_bucket(error: CliError, document: &ForestDocument) -> CliError {
+    let variables = document.spec.backup.as_ref().and_then(BackupSpec::credential_variables);
+    let correction = match (error.reason, variables) {
+        (Reason::BackupDenied, Some([id, secret])) => {
+            format!("correct the variables {id} and {secret}, or the permissions of that key")
+        }
+        (Reason::BackupStorage, _) => {
+            "correct the bucket or its endpoint under `backup` in the spec, or let the nodes reach it"
+                .to_owned()
+        }
+        _ => return error,
+    };
+    error.with_next(format!("{correction}, and then run `morpheus apply -f FILE`"))
 }
 
 impl ExecutionResults {

@@ -3,6 +3,7 @@
 use forest_core::backup::{BackupStorage as _, S3Storage, WritableBackupStorage as _, map_concurrently};
 use forest_core::http::TrustRoots;
 use forest_tests::client::BlockingJetStreamTestClient;
+use forest_tests::error::{advised_commands, next_step};
 use forest_tests::s3_server::{BACKUP_URL, Direction, ROOT_KEY, S3Implementation, S3Server};
 use forest_tests::wait::{wait_for_value, wait_until};
 
@@ -29,12 +30,38 @@ fn list_of_several_pages_is_complete_on_both_servers() {
 fn backups_to_a_bucket_withstand_faults_and_a_restricted_key() {
     let server = S3Server::start(S3Implementation::Minio);
     let cli = LocalForestCliFixture::new();
-    expect_success(apply_with_key(&cli, &spec_with_bucket(&server, 1, ""), ROOT_KEY));
+    mistyped_secret_of_the_first_apply_is_corrected_by_the_next(&cli, &server);
     let client = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));
 
     broken_connections_and_wrong_settings_damage_no_backup(&cli, &client, &server);
     delete_orders_and_backups(&cli, &client);
     nodes_that_cannot_delete_keep_the_schedule_and_the_operator_applies_retention(&cli, &client, &server);
+}
+
+fn mistyped_secret_of_the_first_apply_is_corrected_by_the_next(
+    cli: &LocalForestCliFixture,
+    server: &S3Server,
+) {
+    let spec = spec_with_bucket(server, 1, "");
+    let find_unfinished = || {
+        let findings = cli.run(&["doctor", "grove"]).1["findings"].take();
+        findings
+            .as_array()
+            .unwrap()
+            .iter()
+            .find(|finding| finding["reason"] == "operation_interrupted")
+            .cloned()
+    };
+
+    let error = apply_with_key(cli, &spec, [ROOT_KEY[0], "mistyped"]).1["error"].take();
+
+    assert_eq!(error["reason"], "backup_denied", "{error:#}");
+    assert!(next_step(&error).contains("KEY_SECRET"), "{error:#}");
+    assert_eq!(advised_commands(&error), ["apply -f FILE"]);
+    assert_eq!(advised_commands(&find_unfinished().unwrap()), ["apply -f FILE"]);
+
+    expect_success(apply_with_key(cli, &spec, ROOT_KEY));
+    assert_eq!(find_unfinished(), None);
 }
 
 fn broken_connections_and_wrong_settings_damage_no_backup(

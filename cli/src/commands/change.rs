@@ -2,6 +2,7 @@
 //!
 //! A command opens a [`Change`], edits its target, and runs it. The edits that need this machine's files are in `inputs`.
 
+mod flags;
 mod inputs;
 mod losses;
 mod named;
@@ -16,13 +17,14 @@ use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::sanitize;
 use forest_core::signed_document::{MemberState, OperatorKey};
-use forest_core::streams::{DataSafetyReport, format_name_list};
+use forest_core::streams::DataSafetyReport;
 use futures::FutureExt as _;
 use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::{Serialize, Serializer};
 use serde_json::Value;
 
+use self::flags::GivenFlags;
 use crate::args::NodeBinaryAndMachineArgs;
 use crate::config::operator_key;
 use crate::error::CliError;
@@ -35,7 +37,7 @@ use crate::observe::backup::backups_of_created_streams;
 use crate::observe::node_result::NodeResultStatus;
 use crate::observe::state::ObservedForest;
 use crate::plan::summary::{ChangeAction, PlanSummary, PlannedChange};
-use crate::plan::{self, Operation, Plan, Target, limits};
+use crate::plan::{self, Plan, Target, limits};
 use crate::ui::progress::ProgressReporter;
 use crate::ui::table::render_table;
 use crate::ui::{CliCommandResult, Ui, print_stderr, warnings};
@@ -229,13 +231,13 @@ impl<'a> Change<'a> {
     pub(super) fn review(&self, plan: &Plan) -> ChangeReport {
         let summary = &plan.summary;
         let Executor { options, cx, .. } = &self.executor;
-        let approve_clients = |()| {
-            summary
-                .clients
-                .iter()
-                .try_for_each(|effects| effects.approve(options.clients.accept_address_change))
+        let given = GivenFlags {
+            source: self.source,
+            options,
+            can_confirm: cx.ui.assumes_yes() || cx.ui.can_prompt() || options.safety.dry_run,
         };
-        let refusal = self.require_flags(plan).and_then(approve_clients).err();
+        let refusal = given.approve(plan, &self.observed).err();
+
         ChangeReport::review(
             &plan.document.forest,
             summary.clone(),
@@ -283,33 +285,6 @@ impl<'a> Change<'a> {
         report.add_results(self.executor.results.clone());
         self.advise_on_losses(&mut report, began_at).boxed_local().await;
         Ok(report)
-    }
-
-    /// Checks that the command line allows everything that the plan removes or loses.
-    fn require_flags(&self, plan: &Plan) -> Result<(), CliError> {
-        let pruned = plan.summary.pruned_subjects();
-        if !pruned.is_empty() && self.source == (ChangeSource::File { prune: false }) {
-            let message =
-                format!("removing {} requires --prune; nothing was changed", format_name_list(&pruned));
-            let next = format!(
-                "add --prune, or if the file is outdated, update it from `morpheus export {}`",
-                plan.document.forest
-            );
-            return Err(CliError::new(Reason::ConfirmationNeeded, message).with_next(next));
-        }
-        let accept_data_loss = self.executor.options.safety.accept_data_loss;
-        if !accept_data_loss
-            && plan.operations.iter().any(|operation| matches!(operation, Operation::Rescue(_)))
-        {
-            let message = "a rescue requires --accept-data-loss, because the lost nodes may have had newer messages; nothing was changed";
-            return Err(CliError::new(Reason::DataAtRisk, message));
-        }
-        let Some(streams) = &plan.summary.streams else { return Ok(()) };
-        let evacuates = |operation: &Operation| matches!(operation, Operation::RemoveNodes(removal) if !(removal.force && accept_data_loss));
-        if plan.operations.iter().any(evacuates) {
-            streams.require_movable()?;
-        }
-        streams.approve(accept_data_loss).map_err(CliError::from)
     }
 }
 

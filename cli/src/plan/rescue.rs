@@ -9,7 +9,7 @@ use forest_core::signed_document::MemberState;
 use forest_core::spec::MachineProviderKind;
 
 use crate::error::CliError;
-use crate::observe::state::ObservedForest;
+use crate::observe::state::{ObservedForest, node_names};
 use crate::plan::members::{describe_removal, require_unprotected};
 use crate::plan::summary::ChangeAction;
 use crate::plan::{Operation, Planner, Target};
@@ -91,15 +91,12 @@ impl Planner<'_> {
         if let Some(node) = target.lost.iter().find(|node| answers(node)) {
             return Err(answering_node_error(node));
         }
+
+        let mut unnamed = observed.voters();
+        unnamed.retain(|node| !answers(node) && !target.lost.contains(node));
         let is_resumed = self.inherited.iter().any(|operation| matches!(operation, Operation::Rescue(_)));
-        let unnamed =
-            observed.voters().into_iter().find(|node| !answers(node) && !target.lost.contains(node));
-        let (reason, message) = if let Some(node) = unnamed {
-            (
-                Reason::AgentUnreachable,
-                format!("{node} does not answer either; bring it back first, or add --lost {node}"),
-            )
-        } else if !is_resumed && observed.has_quorum_without(&target.lost) {
+        let silent = [target.lost.as_slice(), &unnamed].concat();
+        if !is_resumed && observed.has_quorum_without(&silent) {
             let replace = |node: &NodeId| {
                 let action = RemedyAction::Replace {
                     node: node.to_string(),
@@ -109,17 +106,33 @@ impl Planner<'_> {
                 Remedy::run(forest.as_str(), action).next
             };
             let steps: Vec<_> = target.lost.iter().map(replace).collect();
-            let message = format!(
-                "the other nodes have a quorum, so no rescue is needed; {}",
-                steps.join(", and then ")
+            let message = "the other nodes have a quorum, so no rescue is needed; nothing was changed";
+            return Err(CliError::new(Reason::NotSupported, message).with_next(steps.join(", and then ")));
+        }
+
+        if !unnamed.is_empty() {
+            let names = node_names(&unnamed).join(", ");
+            let error = CliError::new(
+                Reason::AgentUnreachable,
+                format!("{names} did not answer either; nothing was changed"),
             );
-            (Reason::NotSupported, message)
-        } else if let Some(obstacle) = observed.obstacle_to_rescue() {
-            (Reason::QuorumLost, obstacle)
-        } else {
-            return Ok(());
-        };
-        Err(CliError::new(reason, format!("nothing was changed: {message}")))
+            // The advised rescue would be refused too.
+            if observed.obstacle_to_rescue().is_some() {
+                return Err(error.or_next(format!("bring {names} back")));
+            }
+
+            let rescue = Remedy::run(forest.as_str(), RemedyAction::Rescue(node_names(&silent)))
+                .only(&format!("bring {names} back; only if all these nodes are permanently lost"));
+            return Err(error.with_next(rescue.next));
+        }
+
+        match observed.obstacle_to_rescue() {
+            Some(obstacle) => {
+                Err(CliError::new(Reason::QuorumLost, "the quorum is lost; nothing was changed")
+                    .with_next(obstacle))
+            }
+            None => Ok(()),
+        }
     }
 
     /// Refuses a repair that could only create empty nodes. One that can start a survivor or wait for a machine goes on.

@@ -3,6 +3,7 @@
 use std::fs;
 
 use forest_tests::cloud::cli_host::stripped_agent_binary;
+use forest_tests::error::next_step;
 use forest_tests::ssh::SimulatedSshMachines;
 use forest_tests::wait::wait_for_value;
 use forest_tests::{nats, signed};
@@ -22,18 +23,20 @@ fn changed_machine_list_adds_and_replaces_nodes_and_the_stored_spec_follows() {
         let agent = stripped_agent_binary();
         run_morpheus(
             &machines,
-            &format!("apply -f {} --agent-binary {} --json {flags}", file.display(), agent.display()),
+            format!("apply -f {} --agent-binary {} --json {flags}", file.display(), agent.display())
+                .trim_end(),
         )
     };
     let stored_machines = || signed::read_document(&machines.path("share"), "grove").spec.machines;
     apply("root@m1", "--yes").assert_exit_code(0);
 
-    let refusal = apply("root@m2, root@m3", "--yes").assert_exit_code(2).json();
+    let refusal = apply("root@m2, root@m3", "").assert_exit_code(2).json();
     assert_eq!(planned_subjects(&refusal, "add"), ["grove-node-2", "grove-node-3"]);
     assert_eq!(planned_subjects(&refusal, "replace"), ["grove-node-1"]);
     assert_eq!(stored_machines(), ["root@m1"]);
 
-    apply("root@m2, root@m3", "--yes --prune").assert_exit_code(0);
+    let (_, flags) = next_step(&refusal["error"]).split_once("again with ").unwrap();
+    apply("root@m2, root@m3", flags).assert_exit_code(0);
     assert_eq!(stored_machines(), ["root@m2", "root@m3"]);
     assert_eq!(apply("root@m3, root@m2", "--prune").assert_exit_code(0).json()["result"], "unchanged");
 

@@ -65,6 +65,17 @@ fn dead_node_of_two_is_replaced_without_a_majority() {
 }
 
 #[test]
+fn incomplete_rescue_is_refused_with_the_whole_command() {
+    let forest = SimulatedForest::of(3).with_power(2, Power::Dead).with_power(3, Power::Dead);
+
+    let refusal = Device::new().repair(&forest, "--lost grove-node-2").result.unwrap_err();
+
+    let command = refusal.next_step().unwrap().split('`').nth(1).unwrap();
+    let rescued = Device::new().repair(&forest, command.strip_prefix("morpheus node repair grove").unwrap());
+    assert!(rescued.unwrap().nodes.keys().eq([&node(1)]));
+}
+
+#[test]
 fn replacement_without_a_login_creates_no_machine_even_if_data_may_be_lost() {
     let forest = SimulatedForest::of(3).with_power(3, Power::Dead);
     let replace = |target: &mut Target, observed: &ObservedForest| target.replace_member(&node(3), observed);

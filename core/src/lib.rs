@@ -33,6 +33,7 @@ pub mod jetstream_config;
 pub mod meta_voters;
 pub mod nats_monitor;
 pub mod nats_names;
+pub mod node_hosts;
 pub mod node_info;
 pub mod node_key;
 pub mod operation_lock;

@@ -159,8 +159,8 @@ pub struct ForestDocument {
     pub engine_files: EngineFiles,
     /// The names of the secrets that the forest no longer has, each with the number of the first node that never had it.
     pub dropped_secrets: BTreeMap<String, u64>,
-    /// What morpheus has deployed, by section: for example the digests of the binaries and the SSH inventory. Agents do
-    /// not read it, so morpheus defines the format of each section.
+    /// What morpheus has deployed, by section: for example the digests of the binaries and the SSH inventory. morpheus
+    /// defines the format of each section. Agents read only the [hosts](crate::node_hosts), which they display.
     pub deployment: BTreeMap<String, Value>,
     /// The keys that this version does not know. They are signed again unchanged.
     unknown_keys: Map<String, Value>,

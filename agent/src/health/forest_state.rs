@@ -2,6 +2,7 @@
 
 use forest_core::diagnosis::{ForestState, NodeState};
 use forest_core::health::HealthReport;
+use forest_core::node_hosts::NodeHosts;
 
 use crate::node::{AcceptedDocument, NodeStatusSnapshot};
 
@@ -27,6 +28,7 @@ pub(super) fn forest_state<'a>(
     let provider = snapshot.authorized_spec().and_then(|spec| spec.provider);
     ForestState {
         document,
+        hosts: document.map(NodeHosts::of).unwrap_or_default(),
         is_command_running: is_unfinished && !snapshot.cluster.has_interrupted_operation,
         observer: snapshot.agent.node.as_str(),
         ..ForestState::new(snapshot.agent.forest.as_str(), provider, nodes)

@@ -18,6 +18,7 @@ use forest_core::diagnosis::{ForestState, diagnose};
 use forest_core::fault::Fault;
 use forest_core::health::{CONTENT_TYPE, HealthStatus};
 use forest_core::id::NodeId;
+use forest_core::node_hosts::NodeHosts;
 use forest_core::output::{
     AgentEventLogEntry, AgentEventsResponse, AgentIdentity, ErrorOutput, ForestHealthResponse,
     ForestHealthResponseNode, HttpProbeStatus, LivenessResponse, ReadinessResponse, UnmetReadinessCheck,
@@ -210,7 +211,11 @@ async fn get_page(State(state): State<HealthHandlerState>, caller: HttpCaller) -
         health_by_node.iter().map(|(node, health)| (node.clone(), health.as_ref().map(redact))).collect();
     let forest = snapshot.agent.forest.as_str();
     let adapt = |message: &str, _: Option<&str>| fill_placeholder(message, "FOREST", forest);
-    let forest_state = state_of(&snapshot, &redacted);
+    let mut forest_state = state_of(&snapshot, &redacted);
+    // The name of a host reveals its address.
+    if trust == HttpCallerTrustLevel::Untrusted {
+        forest_state.hosts = NodeHosts::default();
+    }
     let mut diagnosis = diagnose(&forest_state);
     // The record of an operation names a user and a host, and its error can name anything.
     for problem in

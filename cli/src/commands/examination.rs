@@ -8,6 +8,7 @@ use forest_core::diagnosis::{
 };
 use forest_core::health::HealthStatus;
 use forest_core::id::NodeId;
+use forest_core::node_hosts::NodeHosts;
 use forest_core::reason::Reason;
 use forest_core::signed_document::{ForestDocument, ForestLifecycleStatus};
 use forest_core::spec::MachineProviderKind;
@@ -267,6 +268,7 @@ impl<'a> Examination<'a> {
         let mut state = ForestState {
             is_command_running: self.is_command_running,
             streams: self.streams.as_ref(),
+            hosts: record.hosts.clone(),
             halt: self.halt(),
             other_problems: unlisted.into_iter().chain(others).chain(orphans).collect(),
             is_view_doubtful: self.audit.is_view_doubtful,
@@ -392,6 +394,7 @@ pub(super) fn add_members<'a>(state: &mut ForestState<'a>, observed: &'a Observe
     let is_rescuing =
         journal::resumable(&observed.document).any(|operation| matches!(operation, Operation::Rescue(_)));
     state.document = Some(&observed.document);
+    state.hosts = NodeHosts::of(&observed.document);
     state.departed = observed.nodes.keys().filter(has_left).map(NodeId::as_str).collect();
     state.witness_host = observed.witness_host().map(NodeId::as_str);
     // The count of votes depends on the cluster record, which may have been deleted or replayed.

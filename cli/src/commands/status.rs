@@ -145,7 +145,11 @@ impl StatusView<'_> {
             count => pluralize(count, "problem"),
         };
         let overview = format!("{name}: {verdict}\n{}\n{}", diagnosis.headline(), self.render_nodes());
-        let share = report.share.host.as_ref().map(|host| format!("share: built in, kept by {host}"));
+        let share = report
+            .share
+            .host
+            .as_ref()
+            .map(|node| format!("share: built in, kept by {}", state.hosts.label(node.as_str())));
         let facts = [connection_summary(state), sync::summary(probes), encryption_summary(state), share];
         notes.extend(
             probes.iter().filter_map(|probe| format_recent_crash(probe, name)).chain(collect_notes(state)),
@@ -160,6 +164,18 @@ impl StatusView<'_> {
 
     fn render_nodes(&self) -> String {
         let has_roles = self.state.reports().any(|report| report.role != NimsforestRole::None);
+        let has_hosts = self.report.nodes.iter().any(|entry| entry.host.is_some());
+
+        let mut header = vec!["node"];
+        if has_hosts {
+            header.push("host");
+        }
+        header.push("address");
+        if has_roles {
+            header.push("role");
+        }
+        header.extend(["version", "health"]);
+
         let rows = self.state.nodes.iter().zip(&self.report.nodes).map(|(node, entry)| {
             let health = match node.observation {
                 NodeObservation::Reported(_) if self.state.is_down(node) => "fail",
@@ -169,18 +185,21 @@ impl StatusView<'_> {
                 _ if self.state.is_down(node) => "unreachable",
                 _ => "no agent",
             };
-            let role =
-                has_roles.then(|| or_dash(node.observation.report().map(|report| report.role.as_str())));
-            [entry.node_id.clone(), entry.ip.clone()]
-                .into_iter()
-                .chain(role)
-                .chain([health.to_owned()])
-                .collect()
+            let report = node.observation.report();
+
+            let mut row = vec![entry.node_id.clone()];
+            if has_hosts {
+                row.push(or_dash(entry.host.as_deref()));
+            }
+            row.push(entry.ip.clone());
+            if has_roles {
+                row.push(or_dash(report.map(|report| report.role.as_str())));
+            }
+            row.push(or_dash(report.and_then(|report| report.engine.version.as_deref())));
+            row.push(health.to_owned());
+            row
         });
-        render_table(
-            if has_roles { &["node", "address", "role", "health"] } else { &["node", "address", "health"] },
-            rows,
-        )
+        render_table(&header, rows)
     }
 
     /// Returns the lines with the URLs for local clients, and for the external users if there are any.

@@ -17,6 +17,7 @@ use std::net::Ipv4Addr;
 
 use forest_core::binary::EngineKind;
 use forest_core::id::{ForestId, NodeId};
+use forest_core::node_hosts::NodeHosts;
 use forest_core::reason::Reason;
 use forest_core::registry::{Registry, SharedDocument as _};
 pub use forest_core::signed_document::ForestLifecycleStatus;
@@ -67,6 +68,9 @@ pub struct ForestRecord {
     /// The names of the engines' environment variables.
     #[serde(skip)]
     pub launch_options: StoredEngineLaunchOptions,
+    /// The names of the members' machines.
+    #[serde(skip)]
+    pub hosts: NodeHosts,
     /// The existing machines that have left the forest.
     #[serde(skip)]
     pub former_machines: FormerMachines,
@@ -93,6 +97,7 @@ impl ForestRecord {
             tombstoned: Vec::new(),
             binaries: None,
             launch_options: StoredEngineLaunchOptions::default(),
+            hosts: NodeHosts::default(),
             former_machines: FormerMachines::new(),
             hetzner: HetznerSpec::default(),
             grown_at: None,
@@ -208,6 +213,7 @@ impl ForestRecord {
             tombstoned: membership.ids().into_iter().filter(|node| self.tombstoned.contains(node)).collect(),
             binaries: deployment::section::<SignedBinaries>(document)?,
             launch_options: deployment::section(document)?,
+            hosts: NodeHosts::of(document),
             former_machines: deployment::section(document)?,
             hetzner: document.spec.hetzner.clone(),
             ..self.clone()

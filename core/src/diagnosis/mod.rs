@@ -117,7 +117,7 @@ impl Diagnosis {
 pub fn diagnose(state: &ForestState<'_>) -> Diagnosis {
     let low_disks = StreamProblem::of_low_disks(state.reports());
     let of_streams = state.streams.iter().flat_map(|health| &health.problems).chain(&low_disks);
-    let (notices, of_streams): (Vec<_>, Vec<_>) = of_streams
+    let (mut notices, of_streams): (Vec<_>, Vec<_>) = of_streams
         .map(|problem| stream_problem(state, problem))
         .partition(|problem| problem.status == HealthStatus::Pass);
     // Of two problems with one reason, the earlier one supplies the wording.
@@ -134,12 +134,16 @@ pub fn diagnose(state: &ForestState<'_>) -> Diagnosis {
         ]
         .concat(),
     };
-    let (expected, mut problems) = operations::separate_expected(state, causes::group(state, found));
+    let (mut expected, mut problems) = operations::separate_expected(state, causes::group(state, found));
     for problem in &mut problems {
         waiting::adjust(state, problem);
         feasibility::adjust(state, problem);
     }
     problems.sort_by_key(|problem| (urgency(state, problem), Reverse(problem.status)));
+    for problem in problems.iter_mut().chain(&mut expected).chain(&mut notices) {
+        problem.hosts.clone_from(&state.hosts);
+    }
+
     let are_streams_known = match state.streams {
         Some(health) => {
             // The inventory can be the first to miss a node that has just died, and the last to miss one that is back.

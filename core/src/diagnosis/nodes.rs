@@ -150,7 +150,8 @@ fn recreate(state: &ForestState<'_>, node: &NodeState<'_>) -> Remedy {
     }
     match state.down_members().find(|other| other.machine != MachineState::WithoutStore) {
         Some(other) => {
-            state.instruct(&format!("bring {} back first, because this node's store is gone", other.name))
+            let other = state.hosts.label(other.name);
+            state.instruct(&format!("bring {other} back first, because this node's store is gone"))
         }
         None => state
             .run(RemedyAction::Repair { accept_data_loss: true })

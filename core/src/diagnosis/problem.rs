@@ -6,6 +6,7 @@ use serde::Serialize;
 
 use super::Remedy;
 use crate::health::HealthStatus;
+use crate::node_hosts::NodeHosts;
 use crate::reason::{Reason, ReceivedReasonCode};
 use crate::sanitize;
 use crate::streams::{StreamProblem, format_name_list};
@@ -57,6 +58,9 @@ pub struct Problem {
     /// The nodes whose failure would explain the problem.
     #[serde(skip)]
     pub suspects: Vec<String>,
+    /// The names of the forest's machines, which [`diagnose`](super::diagnose) fills in.
+    #[serde(skip)]
+    pub hosts: NodeHosts,
 }
 
 /// An observation that a problem explains.
@@ -105,6 +109,7 @@ impl Problem {
             symptoms: Vec::new(),
             remedy,
             suspects: Vec::new(),
+            hosts: NodeHosts::default(),
         }
     }
 
@@ -114,10 +119,10 @@ impl Problem {
         Self { status: HealthStatus::Fail, ..self }
     }
 
-    /// Returns the message, preceded by the nodes. Every report uses these words.
+    /// Returns the message, preceded by the nodes and their hosts. Every report uses these words.
     #[must_use]
     pub fn describe(&self) -> String {
-        with_nodes(&self.nodes, &self.message)
+        with_nodes(&self.hosts.labels(&self.nodes), &self.message)
     }
 
     /// Returns whether the problem itself has this reason.

@@ -2,6 +2,7 @@
 
 use super::nodes::describe_outage;
 use super::{ForestState, MachineState, NodeObservation, Problem, ProblemSubject, Remedy, RemedyAction};
+use crate::node_hosts::NodeHosts;
 use crate::reason::Reason;
 
 /// The voters of a forest that has too few stores left for a quorum.
@@ -28,6 +29,15 @@ impl LostQuorum {
             "the forest has no quorum without {missing}, and empty nodes cannot restore it{}",
             self.caution()
         )
+    }
+
+    /// Adds the hosts to the nodes whose machines the advice mentions. The missing nodes are arguments of a command.
+    fn with_hosts(&self, hosts: &NodeHosts) -> Self {
+        Self {
+            survivors: hosts.labels(&self.survivors),
+            stranded: hosts.labels(&self.stranded),
+            ..self.clone()
+        }
     }
 
     fn caution(&self) -> String {
@@ -93,7 +103,9 @@ pub(super) fn combine(state: &ForestState<'_>, problems: Vec<Problem>) -> Vec<Pr
     let (missing, others): (Vec<_>, Vec<_>) = problems.into_iter().partition(is_missing);
     let remedy = match &state.lost_quorum {
         // The prospects of a rescue are known only once the survivors have been started.
-        Some(lost) if !has_machine(MachineState::Startable) => Some(lost.remedy(state.forest)),
+        Some(lost) if !has_machine(MachineState::Startable) => {
+            Some(lost.with_hosts(&state.hosts).remedy(state.forest))
+        }
         _ => start.or_else(|| missing.first().map(|problem| problem.remedy.clone())),
     };
     let mut nodes: Vec<_> = missing.iter().flat_map(|problem| problem.nodes.clone()).collect();
@@ -105,7 +117,7 @@ pub(super) fn combine(state: &ForestState<'_>, problems: Vec<Problem>) -> Vec<Pr
     };
     if let Some(lost) = &state.lost_quorum {
         super::problem::add_names(&mut nodes, &lost.missing);
-        message.push_str(&lost.caution());
+        message.push_str(&lost.with_hosts(&state.hosts).caution());
     }
     let remedy = remedy.unwrap_or_else(|| state.usual_remedy(Reason::QuorumLost));
     let mut combined = Problem {

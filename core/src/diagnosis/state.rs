@@ -5,6 +5,7 @@ use jiff::Timestamp;
 use super::{LostQuorum, NodeLiveness, Problem, Remedy, RemedyAction};
 use crate::health::{HealthCheckName, HealthReport, HealthStatus, PeerConnectivityReport};
 use crate::meta_voters::{MetaVoters, Voter, VoterState};
+use crate::node_hosts::NodeHosts;
 use crate::reason::Reason;
 use crate::signed_document::{ForestDocument, Member, MemberState};
 use crate::spec::MachineProviderKind;
@@ -91,6 +92,8 @@ pub struct ForestState<'a> {
     pub is_command_running: bool,
     /// The nodes, in the order in which to name them.
     pub nodes: Vec<NodeState<'a>>,
+    /// The names of the nodes' machines, as far as the reader may know them.
+    pub hosts: NodeHosts,
     /// The signed members that have left through their own agents.
     pub departed: Vec<&'a str>,
     /// The node to which the cluster record assigns the witness, if the observer knows it.
@@ -123,6 +126,7 @@ impl<'a> ForestState<'a> {
             is_command_running: false,
             streams: StreamHealthReport::select(reports).map(|(_, health)| health),
             nodes,
+            hosts: NodeHosts::default(),
             departed: Vec::new(),
             witness_host: None,
             lost_quorum: None,

@@ -149,7 +149,7 @@ impl StatusPage<'_> {
                 p .forest { svg .icon aria-hidden="true" { use href="#icon-forest" {} } (self.state.forest) }
                 p .source {
                     @match &self.server {
-                        StatusPageServer::Agent(node) => { "As seen from " (node) }
+                        StatusPageServer::Agent(node) => { "As seen from " (self.state.hosts.label(node)) }
                         StatusPageServer::Morpheus { probed_at, .. } => { "Updated " (render_age(*probed_at, self.now)) }
                     }
                 }
@@ -172,19 +172,26 @@ impl StatusPage<'_> {
     fn render_headline(&self) -> Markup {
         let Diagnosis { status, problems, expected, notices, node_summary, stream_summary, .. } =
             &self.diagnosis;
-        let tone = StatusTone::from(*status);
-        let label = match status {
-            HealthStatus::Pass => "Healthy",
-            HealthStatus::Warn => "Degraded",
-            HealthStatus::Fail => "Failing",
-        };
+        // The problem of an application leaves the forest's status as it is, but must not appear in green.
+        let least_status = if problems.is_empty() { HealthStatus::Pass } else { HealthStatus::Warn };
+        let tone = StatusTone::from(least_status.max(*status));
+        let label = if *status == HealthStatus::Pass { "Healthy" } else { "Failing" };
+
         html! {
             div #headline .panel {
                 div .verdict .(tone.class()) {
                     (tone.render_icon())
                     div {
-                        h1 aria-live="polite" aria-atomic="true" { span { (label) ":" } " " (node_summary) }
-                        p { (stream_summary) }
+                        @if let Some(most_urgent) = problems.first() {
+                            h1 .cause aria-live="polite" aria-atomic="true" { (self.messages.render(&most_urgent.describe())) }
+                            p {
+                                @if problems.len() > 1 { (problems.len()) " problems; " }
+                                (self.diagnosis.headline())
+                            }
+                        } @else {
+                            h1 aria-live="polite" aria-atomic="true" { span { (label) ":" } " " (node_summary) }
+                            p { (stream_summary) }
+                        }
                     }
                 }
                 @for (index, problem) in problems.iter().enumerate() { (self.render_problem(index, problem)) }
@@ -204,7 +211,8 @@ impl StatusPage<'_> {
                 (StatusTone::from(problem.status).render_labelled_icon())
                 div .finding {
                     p {
-                        strong { (self.messages.render(&problem.describe())) }
+                        // The headline already names a single problem.
+                        @if self.diagnosis.problems.len() > 1 { strong { (self.messages.render(&problem.describe())) } }
                         @if let Some(since) = problem.since { " " span .muted { "began " (render_age(since, self.now)) } }
                     }
                     p { span .muted { "Effect: " } (problem.effect) }

@@ -22,6 +22,7 @@ pub(super) struct NodeRow<'a> {
     pub(super) name: &'a str,
     pub(super) tone: StatusTone,
     pub(super) is_leader: bool,
+    host: Option<&'a str>,
     state: &'static str,
     report: Option<&'a HealthReport>,
     error: Option<&'a str>,
@@ -38,7 +39,7 @@ impl<'a> NodeRow<'a> {
         rows
     }
 
-    fn new(page: &StatusPage<'_>, node: &'a NodeState<'a>, leader: Option<&str>) -> Self {
+    fn new(page: &'a StatusPage<'a>, node: &'a NodeState<'a>, leader: Option<&str>) -> Self {
         let report = node.observation.report();
         let problem = page.diagnosis.problem_of(node.name).map(|problem| problem.message.clone());
         let (tone, state) = match (page.state.is_down(node), report) {
@@ -52,6 +53,7 @@ impl<'a> NodeRow<'a> {
             name: node.name,
             tone,
             is_leader: leader == Some(node.name) && tone != StatusTone::Fail,
+            host: page.state.hosts.get(node.name),
             state,
             report,
             error: node.error.as_deref(),
@@ -70,7 +72,7 @@ impl<'a> NodeRow<'a> {
                 summary {
                     (self.tone.render_icon())
                     span .identity {
-                        b { (self.name) } " " (self.tone.render_badge(self.state))
+                        b { (self.name) @if let Some(host) = self.host { " (" (host) ")" } } " " (self.tone.render_badge(self.state))
                         small { (role_labels(self.report, self.is_leader).join(", ")) }
                     }
                     @if let Some(report) = self.report.filter(|_| self.tone != StatusTone::Fail) { (render_load(report)) }

@@ -51,7 +51,7 @@ fn wrong_clock_of_a_node_is_named_as_the_cause() {
     assert_names_clock(&status, "100 days ahead");
     let doctor = run_morpheus(&machines, "doctor grove").assert_exit_code(4);
     assert_names_clock(&doctor, "100 days ahead");
-    assert!(doctor.stdout.contains("\nfail: grove-node-3: the clock"), "{}", doctor.stdout);
+    assert!(doctor.stdout.contains("\nfail: grove-node-3 (m3): the clock"), "{}", doctor.stdout);
 
     fs::write(&clock, "+0").unwrap();
     let _ = retry_until_success(&machines, "status grove");

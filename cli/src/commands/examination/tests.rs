@@ -477,6 +477,13 @@ fn status_and_doctor_explain_the_most_common_faults_in_80_columns() {
         let missing: Vec<_> = down.collect();
         let streams = stream_health(missing.len(), problems);
         let mut state = ForestState { streams: Some(&streams), ..state(&probes) };
+        if name == "dead-node" {
+            state.hosts = NodeHosts::new([
+                ("grove-node-1", "nats-5"),
+                ("grove-node-2", "ops@nats-6"),
+                ("grove-node-3", "nats-7"),
+            ]);
+        }
         if !state.has_quorum() {
             let survivors = vec![node(1).to_string()];
             state.lost_quorum = Some(LostQuorum {

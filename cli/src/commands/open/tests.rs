@@ -75,9 +75,8 @@ fn status_page_leads_with_a_dead_node_and_shows_its_peers_as_up() {
     assert_in_order(
         &page,
         &[
-            "Degraded",
+            "grove-node-2: the node is unreachable</h1>",
             "2 of 3 nodes up",
-            "grove-node-2: the node is unreachable",
             "morpheus node repair grove",
             "Symptoms",
         ],

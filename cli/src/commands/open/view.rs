@@ -2,6 +2,7 @@
 
 use forest_core::backup::BackupSummary;
 use forest_core::diagnosis::{ForestState, diagnose};
+use forest_core::node_hosts::NodeHosts;
 use forest_core::output::{ClientListOutput, ConnectedClient};
 use forest_core::size::format_bytes;
 use forest_core::status_page::widgets::{
@@ -91,6 +92,7 @@ pub(super) fn build_page<'a>(
 ) -> StatusPage<'a> {
     let state = ForestState {
         document: snapshot.document.as_ref(),
+        hosts: snapshot.document.as_ref().map(NodeHosts::of).unwrap_or_default(),
         is_command_running: snapshot.is_command_running,
         now: snapshot.probed_at,
         ..ForestState::new(

@@ -44,6 +44,10 @@ pub struct StatusReport {
 #[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
 pub struct StatusCommandNodeEntry {
     pub node_id: String,
+    /// The ssh destination of the node's machine, without the user. Omitted unless the provider is `ssh`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    pub host: Option<String>,
     pub ip: String,
     /// Whether the node's agent responds.
     pub reachable: bool,
@@ -72,6 +76,7 @@ impl StatusReport {
             let probe = probes.iter().find(|probe| probe.target.node.as_str() == node.name);
             StatusCommandNodeEntry {
                 node_id: node.name.to_owned(),
+                host: state.hosts.get(node.name).map(str::to_owned),
                 ip: probe.map(|probe| probe.target.ip.to_string()).unwrap_or_default(),
                 reachable: node.observation.report().is_some(),
                 health: probe.and_then(|probe| probe.health.as_ref().ok()).map(|health| health.body.clone()),

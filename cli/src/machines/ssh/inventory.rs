@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use forest_core::id::NodeId;
+use forest_core::node_hosts::SSH_INVENTORY_SECTION;
 use forest_core::reason::Reason;
 use forest_core::signed_document::ForestDocument;
 use forest_core::spec::MachineProviderKind;
@@ -69,7 +70,7 @@ pub(super) struct SshMachineInventory {
 }
 
 impl DeploymentSection for SshMachineInventory {
-    const KEY: &'static str = "ssh_inventory";
+    const KEY: &'static str = SSH_INVENTORY_SECTION;
 }
 
 /// Returns the nodes that have a machine in the inventory of `document`.

@@ -43,7 +43,7 @@ const MAX_STDERR_TAIL_BYTES: usize = 4096;
 pub struct ConnectToForestCommandArgs {
     /// Name of the forest; optional if `MORPHEUS_FOREST` is set
     pub forest: String,
-    /// Node to connect to (default: the first healthy node)
+    /// Node or host to connect to (default: the first healthy node)
     pub node: Option<String>,
     /// Local port of the SSH tunnel to a remote forest (default: 4222)
     #[arg(long, value_name = "PORT")]
@@ -67,7 +67,7 @@ impl ConnectToForestCommandArgs {
         let provider = &opened.provider;
         let forest = opened.locate().await;
         let target = match &self.node {
-            Some(name) => forest.target(name)?,
+            Some(name) => forest.target(&forest.record.node_name(name)?)?,
             None => self
                 .select_node(&provider.http().probe_for_display(&forest.nodes.targets).await)?
                 .target

@@ -17,7 +17,7 @@ use crate::ui::{CliCommandResult, CommandResult, print_stderr};
 pub struct LogsArgs {
     /// Name of the forest; optional if `MORPHEUS_FOREST` is set
     pub forest: String,
-    /// Show only the logs of this node
+    /// Show only the logs of this node or host
     pub node: Option<String>,
     /// Keep printing new log lines
     #[arg(long, short)]
@@ -36,7 +36,7 @@ impl LogsArgs {
         let from = self.since.as_deref().map(|text| parse_since(text, Timestamp::now())).transpose()?;
         let forest = opened.locate().await;
         let nodes = match &self.node {
-            Some(name) => vec![forest.target(name)?.node],
+            Some(name) => vec![forest.target(&forest.record.node_name(name)?)?.node],
             None => {
                 for absent in &forest.nodes.absent {
                     cx.ui.print_info(&format!("{}: {}", absent.node_id, absent.error));

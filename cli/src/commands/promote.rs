@@ -16,7 +16,7 @@ use crate::ui::CommandResult;
 pub struct PromoteStandbyNodeArgs {
     /// Name of the forest
     pub forest: String,
-    /// Node that should run NimsForest
+    /// Node or host that should run NimsForest
     pub node: String,
     /// Show the plan, and change nothing
     #[arg(long)]

@@ -43,7 +43,7 @@ pub struct RepairForestArgs {
     /// Give up the unfinished operations instead, and take back what they have left half done
     #[arg(long, conflicts_with = "machines")]
     pub cancel: bool,
-    /// Restore the quorum without this node, which must never return; repeat it for each lost node, and add
+    /// Restore the quorum without this node or host, which must never return; repeat it for each lost node, and add
     /// --accept-data-loss
     #[arg(long, value_name = "NODE", conflicts_with = "cancel")]
     pub lost: Vec<String>,

@@ -16,7 +16,7 @@ use crate::ui::CommandResult;
 pub struct ReplaceNodeArgs {
     /// Name of the forest
     pub forest: String,
-    /// Node to replace; it may be running or dead
+    /// Node or host to replace; it may be running or dead
     pub node: String,
     /// The timeout applies to the new node, and again to its replicas
     #[command(flatten)]

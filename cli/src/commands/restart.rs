@@ -8,6 +8,7 @@ use crate::commands::change::Change;
 use crate::error::CliError;
 use crate::execute::ExecutionOptions;
 use crate::machines::context::{CliCommandContext, OpenedForest};
+use crate::record::node_lookup::node_name_in;
 use crate::ui::CommandResult;
 
 /// Arguments of `morpheus node restart`.
@@ -20,7 +21,7 @@ use crate::ui::CommandResult;
 pub struct RestartEnginesArgs {
     /// Name of the forest; optional if `MORPHEUS_FOREST` is set
     pub forest: String,
-    /// Nodes to restart; by default, all of them
+    /// Nodes or hosts to restart; by default, all of them
     #[arg(value_name = "NODE")]
     pub nodes: Vec<String>,
     /// Reboot the machines, and wait up to 15 minutes for each to come back
@@ -49,7 +50,8 @@ impl RestartEnginesArgs {
         let mut change = Change::open(&opened.provider, &opened.record.id, cx, options).await?;
         let mut nodes = if self.nodes.is_empty() { change.observed.members() } else { Vec::new() };
         for name in &self.nodes {
-            nodes.push(change.executor.forest.target(name)?.node);
+            let node = node_name_in(&change.observed.document, name)?;
+            nodes.push(change.executor.forest.target(&node)?.node);
         }
         match self.reboot {
             true => change.target.reboot(nodes, self.if_required, &change.observed)?,

@@ -25,7 +25,7 @@ use crate::execute::logins::require_logins;
 use crate::execute::{ExecutionOptions, Executor};
 use crate::machines::context::{CliCommandContext, ForestAccess, OpenedForest};
 use crate::machines::discovery::LocatedForest;
-use crate::machines::dispatch::open_from_machines;
+use crate::machines::dispatch::{open_from_machines, read_own_copy};
 use crate::observe::lost_streams::LostStreamBackups;
 use crate::observe::signed_document::SilentAgents;
 use crate::observe::state::node_names;
@@ -33,6 +33,7 @@ use crate::plan::client_addresses::has_published_addresses;
 use crate::plan::client_effects::ClientEffects;
 use crate::plan::summary::PlanSummary;
 use crate::plan::task::{Task, describe_lockout};
+use crate::record::node_lookup::node_name_in;
 use crate::ui::CommandResult;
 
 /// Arguments of `morpheus auth revoke`.
@@ -43,8 +44,8 @@ use crate::ui::CommandResult;
 pub struct RevokeNodeArgs {
     /// Name of the forest
     pub forest: String,
-    /// The compromised node, which may have left the forest already
-    pub node: NodeId,
+    /// The compromised node or host, which may have left the forest already
+    pub node: String,
     /// Options of the safety check
     #[command(flatten)]
     pub safety: DataSafetyArgs,
@@ -66,7 +67,8 @@ pub(super) struct RevokeOutput {
 }
 
 pub(super) async fn run(args: &RevokeNodeArgs, cx: &CliCommandContext<'_>) -> CommandResult {
-    let RevokeNodeArgs { node, safety, timeout, .. } = args;
+    let RevokeNodeArgs { safety, timeout, .. } = args;
+    let node = &identify_offline(args, cx)?;
     cx.ssh.avoid(node);
     let mut opened = open_from_machines(&args.forest, cx).await?;
     // The node may have replayed an earlier document, which may also list other machines.
@@ -79,6 +81,7 @@ pub(super) async fn run(args: &RevokeNodeArgs, cx: &CliCommandContext<'_>) -> Co
     let OpenedForest { provider, record, .. } = &opened;
     let id = &record.id;
     let document = provider.registry_client().read_unsealed(id)?;
+    require_same_node(&document, &args.node, node)?;
     require_revocable(&document, &record.members, node)?;
     let options = ExecutionOptions { safety: *safety, timeout: *timeout, ..ExecutionOptions::default() };
     let previous_document = document.clone();
@@ -144,6 +147,33 @@ pub(super) async fn run(args: &RevokeNodeArgs, cx: &CliCommandContext<'_>) -> Co
         exposed,
         next_steps,
     }))
+}
+
+/// Returns the node that `args` name. No machine is asked, because the compromised one must be avoided from the start.
+fn identify_offline(args: &RevokeNodeArgs, cx: &CliCommandContext<'_>) -> Result<NodeId, CliError> {
+    let name = match read_own_copy(&args.forest, cx)? {
+        Some(copy) => node_name_in(copy.content(), &args.node)?,
+        None => args.node.clone(),
+    };
+
+    name.parse().map_err(|_| {
+        let message = format!("this machine knows no node or host named {}", name.escape_default());
+        CliError::new(Reason::NodeUnknown, message)
+            .with_next(format!("look up the node's name with `morpheus status {}`", args.forest))
+    })
+}
+
+/// Checks that `name` stands for `node` in the current `document` too. A host may have been given to another node since
+/// this machine stored its copy.
+fn require_same_node(document: &ForestDocument, name: &str, node: &NodeId) -> Result<(), CliError> {
+    let current = node_name_in(document, name)?;
+    if current == node.as_str() {
+        return Ok(());
+    }
+
+    let message = format!("this machine's record of the host {name} was outdated, so nothing was changed");
+    Err(CliError::usage(message)
+        .with_next(format!("run `morpheus auth revoke {} {current}`", document.forest)))
 }
 
 /// Says how to restore the streams that only the revoked node had. The plan has not listed them, so all are checked.

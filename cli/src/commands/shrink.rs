@@ -17,7 +17,7 @@ use crate::ui::CommandResult;
 pub struct ShrinkForestArgs {
     /// Name of the forest
     pub forest: String,
-    /// Nodes to remove, one at a time
+    /// Nodes or hosts to remove, one at a time
     #[arg(required = true, value_name = "NODE")]
     pub nodes: Vec<String>,
     /// Remove the nodes even if they are dead; losing data or the quorum also requires --accept-data-loss

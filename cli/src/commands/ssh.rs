@@ -13,6 +13,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::error::CliError;
 use crate::machines::context::{CliCommandContext, OpenedForest};
+use crate::record::ForestRecord;
 use crate::transport::NodeSession;
 use crate::ui::{CliCommandResult, CommandResult};
 
@@ -24,7 +25,7 @@ use crate::ui::{CliCommandResult, CommandResult};
 pub struct NodeShellArgs {
     /// Name of the forest; optional if `MORPHEUS_FOREST` is set and nothing follows
     pub forest: String,
-    /// Node to log in to (default: the first node)
+    /// Node or host to log in to (default: the first node)
     pub node: Option<String>,
     /// Program and arguments to run instead of a shell; on a remote node, it runs as root
     #[arg(last = true)]
@@ -33,7 +34,7 @@ pub struct NodeShellArgs {
 
 impl NodeShellArgs {
     pub(super) async fn run(&self, opened: OpenedForest, cx: &CliCommandContext<'_>) -> CommandResult {
-        let node = self.select_node(&opened.record.members)?;
+        let node = self.select_node(&opened.record)?;
         let forest = opened.locate().await;
         let arguments: Vec<&str> = self.command.iter().map(String::as_str).collect();
         let has_terminal = io::stdin().is_terminal() && io::stdout().is_terminal();
@@ -60,10 +61,13 @@ impl NodeShellArgs {
         Ok(CliCommandResult::from_child_exit(shell_exit_code(child.wait().await.map_err(to_error)?)))
     }
 
-    /// Selects from the `members`, because a shell is most useful on a node that has never registered or responded.
-    fn select_node(&self, members: &[NodeId]) -> Result<NodeId, CliError> {
+    /// Selects from the members, because a shell is most useful on a node that has never registered or responded.
+    fn select_node(&self, record: &ForestRecord) -> Result<NodeId, CliError> {
+        let members = &record.members;
         let name = self.node.as_deref();
-        let node = members.iter().find(|member| name.is_none_or(|name| member.as_str() == name));
+        let id = name.map(|name| record.node_name(name)).transpose()?;
+
+        let node = members.iter().find(|member| id.as_deref().is_none_or(|id| member.as_str() == id));
         node.cloned().ok_or_else(|| {
             let known: Vec<String> = members.iter().map(ToString::to_string).collect();
             CliError::not_found(Reason::NodeUnknown, name.unwrap_or_default(), &known)

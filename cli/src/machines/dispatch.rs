@@ -6,7 +6,7 @@ use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use forest_core::registry::{Registry, SharedDocument as _};
 use forest_core::secret::Secret;
-use forest_core::signed_document::ForestDocument;
+use forest_core::signed_document::{ForestDocument, TrustedDocument};
 use forest_core::spec::{ForestSpec, MachineProviderKind};
 use futures::FutureExt as _;
 use schemars::JsonSchema;
@@ -533,6 +533,26 @@ pub(crate) fn share_of(
     } else {
         open_configured_registry(cx)
     }
+}
+
+/// Returns this machine's copy of the signed document of the forest or the spec file `name`, without opening its share.
+///
+/// # Errors
+/// Fails if the spec file is invalid.
+pub(crate) fn read_own_copy(
+    name: &str,
+    cx: &CliCommandContext<'_>,
+) -> Result<Option<TrustedDocument>, CliError> {
+    let id =
+        if is_spec_file(name) { Some(config::load_spec(Path::new(name))?.0.name) } else { name.parse().ok() };
+    let Some(id) = id else { return Ok(None) };
+
+    if built_in_forests(cx.env).contains(&id) {
+        return Ok(ssh::share::own_copies(&id, cx).read_sealed_copy(&id));
+    }
+    // A local forest works even if the configured share lacks its password.
+    let Ok(Some(share)) = open_configured_registry(cx) else { return Ok(None) };
+    Ok(share.read_sealed_copy(&id))
 }
 
 /// Like [`share_of`], for a command that is about to probe the nodes.

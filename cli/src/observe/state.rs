@@ -21,6 +21,7 @@ use crate::machines::discovery::LocatedForest;
 use crate::machines::{MachineDrift, NodeMachine};
 use crate::observe::majority::DocumentReading;
 use crate::observe::signed_document::SilentAgents;
+use crate::record::node_lookup::node_name_in;
 use crate::record::removed_nodes;
 use crate::transport::probe::{NodeProbeResult, reports};
 
@@ -149,12 +150,13 @@ impl ObservedForest {
         self.nodes.get(node)?.report.as_ref()
     }
 
-    /// Returns the node called `name`.
+    /// Returns the node that has this `name`, or whose host has it.
     ///
     /// # Errors
-    /// Fails with `node_unknown` and a list of the nodes.
+    /// Fails with `node_unknown` and a list of the nodes, or with `usage` if several nodes have the host.
     pub(crate) fn resolve(&self, name: &str) -> Result<NodeId, CliError> {
-        let node = self.nodes.keys().find(|node| node.as_str() == name).cloned();
+        let id = node_name_in(&self.document, name)?;
+        let node = self.nodes.keys().find(|node| node.as_str() == id).cloned();
         node.ok_or_else(|| self.unknown_node_error(name))
     }
 

@@ -8,6 +8,7 @@ pub(crate) mod deployment;
 pub mod former_machines;
 pub mod launch_options;
 pub mod loopback;
+pub(crate) mod node_lookup;
 mod status;
 #[cfg(test)]
 mod tests;

@@ -6,7 +6,6 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::str::FromStr;
 
-use crate::id::NodeId;
 use crate::yaml::{ConfigField, ConfigProblem};
 
 /// Error returned for text that does not name a machine.
@@ -26,8 +25,8 @@ pub struct MachineSpec {
     pub address: Option<IpAddr>,
     /// The directory of the JetStream store.
     pub data_dir: Option<PathBuf>,
-    /// The node that `node repair` binds to the machine.
-    pub node: Option<NodeId>,
+    /// The node that `node repair` binds to the machine, by its name or its previous host.
+    pub node: Option<String>,
 }
 
 impl FromStr for MachineSpec {
@@ -63,9 +62,10 @@ impl FromStr for MachineSpec {
                 }
                 Some(("data_dir", value)) if value.starts_with('/') => spec.data_dir = Some(value.into()),
                 Some(("data_dir", _)) => return Err(invalid("data_dir is not an absolute path")),
-                Some(("node", value)) => {
-                    spec.node = Some(value.parse().map_err(|_| invalid("the node's name is invalid"))?);
+                Some(("node", value)) if !value.is_empty() && value.chars().all(is_plain) => {
+                    spec.node = Some(value.to_owned());
                 }
+                Some(("node", _)) => return Err(invalid("the node's name is invalid")),
                 _ => return Err(invalid("it has an unknown option")),
             }
         }

@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use forest_core::id::{ForestId, NodeId};
+use forest_core::node_hosts::NodeHosts;
 use forest_core::reason::Reason;
 use forest_core::spec::MachineSpec;
 
@@ -16,6 +17,8 @@ use super::inventory::SshMachine;
 use super::peer_address::PeerAddress;
 use crate::error::CliError;
 use crate::machines::plant_preview::PlannedStoreUse;
+use crate::record::former_machines::FormerMachines;
+use crate::record::node_lookup::node_name;
 
 /// Decides what a node that has been installed before does with the contents of its data directory.
 ///
@@ -78,9 +81,17 @@ pub(super) fn identify_node(
     (forest, members): (&ForestId, &[NodeId]),
     machines: &BTreeMap<NodeId, SshMachine>,
 ) -> Result<NodeId, CliError> {
-    if let Some(node) = spec.node.as_ref().filter(|node| !members.contains(node)) {
+    if let Some(name) = &spec.node {
+        let hosts = NodeHosts::new(
+            machines.iter().map(|(node, machine)| (node.as_str(), machine.destination.as_str())),
+        );
+        let id = node_name(name, forest, &hosts, &FormerMachines::new())?;
+        if let Some(node) = members.iter().find(|member| member.as_str() == id) {
+            return Ok(node.clone());
+        }
+
         let known: Vec<String> = members.iter().map(ToString::to_string).collect();
-        return Err(CliError::not_found(Reason::NodeUnknown, node.as_str(), &known));
+        return Err(CliError::not_found(Reason::NodeUnknown, name, &known));
     }
     let only_member = |is_match: &dyn Fn(&NodeId) -> bool| {
         let mut matches = members.iter().filter(|node| is_match(node));
@@ -88,8 +99,7 @@ pub(super) fn identify_node(
     };
     let has_machine_id = |machine: &SshMachine| !machine_id.is_empty() && machine.machine_id == machine_id;
     let has_destination = |machine: &SshMachine| machine.destination == spec.destination;
-    let node =
-        spec.node.clone().or_else(|| only_member(&|node| owner.is_some_and(|owner| owner.is(forest, node))));
+    let node = only_member(&|node| owner.is_some_and(|owner| owner.is(forest, node)));
     node.or_else(|| only_member(&|node| machines.get(node).is_some_and(has_machine_id)))
         .or_else(|| only_member(&|node| machines.get(node).is_some_and(has_destination)))
         .ok_or_else(|| {
@@ -160,6 +170,7 @@ mod tests {
         assert_eq!(identify("b", "reinstalled", None), Ok(node(2)));
         assert_eq!(identify("new", "y", None), Err(Reason::Usage));
         assert_eq!(identify("new,node=grove-node-2", "z", None), Ok(node(2)));
+        assert_eq!(identify("new,node=b", "z", None), Ok(node(2)));
         assert_eq!(identify("new,node=grove-node-4", "z", None), Err(Reason::NodeUnknown));
     }
 }

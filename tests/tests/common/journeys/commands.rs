@@ -78,7 +78,11 @@ pub(super) fn repair_after_all_nodes_are_killed(journey: &mut Journey) {
 pub(super) fn shrink_by_the_busiest_node(journey: &mut Journey) {
     let node = busiest_node(&journey.forest);
     journey.with_single_interest_stream(&node, |forest| {
-        forest.run_ok(&format!("shrink grove {}", node.id));
+        let name = match forest.hosts {
+            JourneyHosts::Ssh(_) => format!("m{}", forest.machine_of(&node)),
+            _ => node.id.clone(),
+        };
+        forest.run_ok(&format!("shrink grove {name}"));
         assert!(!forest.nodes().contains(&node));
     });
 }

@@ -53,6 +53,7 @@ journeys! {
 
     System team on production {
         team::agent_check_finds_nothing_to_change(3),
+        team::nodes_are_known_by_their_hosts(3),
         commands::add_and_remove_a_user(3),
         commands::set_a_variable_and_restart(3),
         balance::grow_and_rebalance(3),

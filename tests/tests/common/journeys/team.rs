@@ -1,6 +1,8 @@
 //! The steps of a team that shares a forest, and keeps its backups in a bucket.
 
 use std::fs;
+use std::io::{self, Write as _};
+use std::net::TcpStream;
 
 use forest_core::signed_document::OperatorKey;
 use forest_tests::client::BlockingJetStreamTestClient;
@@ -87,6 +89,32 @@ pub(super) fn outdated_file_is_told_of_a_replacement(journey: &mut Journey) {
     spec["machines"][position] = json!(new);
     let corrected = apply(&spec);
     assert_eq!(corrected["result"], "unchanged", "{corrected:#}");
+}
+
+/// The operator knows the machines as `m1`, `m2` and so on. Each command here looks a host up in another way.
+pub(super) fn nodes_are_known_by_their_hosts(journey: &mut Journey) {
+    let forest = &journey.forest;
+    let node = forest.nodes().remove(1);
+    let number = forest.machine_of(&node);
+    let host = format!("m{number}");
+
+    assert_eq!(forest.run("status grove").json()["nodes"][1]["host"], host);
+    assert_eq!(forest.run_ok(&format!("connect grove {host}"))["node_id"], node.id);
+    let revocation = forest.run(&format!("auth revoke grove {host} --dry-run")).json();
+    assert_eq!(revocation["details"]["node_id"], node.id, "{revocation:#}");
+
+    // An agent does not trust a request that is addressed to a domain name.
+    let page_for = |domain: &str| {
+        let connect = || TcpStream::connect(("::1", 8223));
+        let mut stream = forest.network().in_namespace(number + 1, connect).unwrap();
+        let request = format!("GET / HTTP/1.0\r\nHost: {domain}\r\n\r\n");
+        stream.write_all(request.as_bytes()).unwrap();
+        io::read_to_string(stream).unwrap()
+    };
+    let label = format!("{} ({host})", node.id);
+    assert!(page_for("localhost").contains(&label));
+    let redacted = page_for("example.org");
+    assert!(redacted.contains(&node.id) && !redacted.contains(&label), "{redacted}");
 }
 
 /// The thief makes the revoked machine look unused, and CI then applies the spec that still lists it.

@@ -399,7 +399,7 @@ fn outdated_device_does_not_believe_a_revoked_host(forest: &PlantedForest) {
                  add rule inet isolation in iifname eth0 tcp dport != 22 drop";
     machines.network.run(3, &["nft", rules]).unwrap();
 
-    run_morpheus(machines, "auth revoke grove grove-node-2 --yes").assert_exit_code(0);
+    run_morpheus(machines, "auth revoke grove m2 --yes").assert_exit_code(0);
     let user = forest.assert_works(&[3, 4]);
 
     assert_eq!(stored_location(machines, 2)["generation"], generation);

@@ -16,7 +16,7 @@ use crate::sanitize;
 /// The programs whose commands are recognized.
 const PROGRAMS: [&str; 3] = ["morpheus", "forest-agent", "nats"];
 /// The labels of lines that consist of a command.
-const LINE_LABELS: [&str; 6] = ["next", "try", "clients", "health", "to resume", "to undo"];
+const LINE_LABELS: [&str; 7] = ["next", "try", "clients", "local", "health", "to resume", "to undo"];
 
 /// A command in a message.
 #[derive(Debug, Clone, PartialEq, Eq)]

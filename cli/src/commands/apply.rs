@@ -196,7 +196,7 @@ impl ApplyOperation<'_> {
         if report.result == ChangeResult::Applied {
             let id = &self.spec.name;
             report.add_line(&match change.target.is_planting() {
-                true => format!("{id} is ready{}", client_hint(&change.executor.forest).await),
+                true => format!("{id} is ready{}", client_hint(&change.executor).await),
                 false => format!("forest {id} now matches the spec"),
             });
             self.add_client_advice(&change.observed.document.spec, &mut report);

@@ -18,6 +18,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::process::Command;
 use tokio::time::Instant;
 
+use crate::commands::user::required_login_command;
 use crate::error::CliError;
 use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::sanitize;
@@ -66,6 +67,15 @@ impl ConnectToForestCommandArgs {
     pub(super) async fn run(&self, opened: OpenedForest, cx: &CliCommandContext<'_>) -> CommandResult {
         let provider = &opened.provider;
         let forest = opened.locate().await;
+        if let Some(copy) = provider.registry_client().read_sealed_copy(&forest.record.id)
+            && let Some(command) = required_login_command(&copy.content().spec)
+        {
+            cx.ui.print_warning(&format!(
+                "a client without a login reaches only the default account, in which the spec declares nothing; \
+                 to reach a named account, run `{command}`"
+            ));
+        }
+
         let target = match &self.node {
             Some(name) => forest.target(&forest.record.node_name(name)?)?,
             None => self

@@ -12,11 +12,11 @@ use forest_core::spec::{ForestSpec, HetznerSpec, MachineProviderKind};
 
 use crate::args::{self, MonitoringPortAccess, TimeoutArg};
 use crate::commands::change::{Change, ChangeResult, NewForestInputs};
+use crate::commands::user::required_login_command;
 use crate::config::{CliConfig, locate_config};
 use crate::error::CliError;
-use crate::execute::ExecutionOptions;
+use crate::execute::{ExecutionOptions, Executor};
 use crate::machines::context::CliCommandContext;
-use crate::machines::discovery::LocatedForest;
 use crate::machines::local::REMOTE_FOREST_ADVICE;
 use crate::machines::{dispatch, name_generator};
 use crate::transport::probe::client_urls;
@@ -188,8 +188,7 @@ pub(super) async fn run(args: &PlantForestArgs, cx: &CliCommandContext<'_>) -> C
         .await?;
     let mut report = change.run().await?;
     if report.result == ChangeResult::Applied {
-        report.text =
-            format!("{forest} is ready\n{}{}", report.text, client_hint(&change.executor.forest).await);
+        report.text = format!("{forest} is ready\n{}{}", report.text, client_hint(&change.executor).await);
     }
     Ok(report.into_result())
 }
@@ -240,9 +239,14 @@ fn node_count(size: Option<u8>, nodes: Option<u8>) -> Result<u8, CliError> {
     }
 }
 
-/// Returns how to connect to `forest`, after an empty line. Only local nodes accept clients without a tunnel.
-pub(super) async fn client_hint(forest: &LocatedForest<'_>) -> String {
+/// Returns how to connect to the forest, after an empty line. Only local nodes accept clients without a tunnel.
+pub(super) async fn client_hint(executor: &Executor<'_>) -> String {
+    let Executor { forest, document, .. } = executor;
     let id = &forest.record.id;
+    if let Some(command) = required_login_command(&document.spec) {
+        return format!("\n\nclients:  {command}\nhealth:   morpheus status {id}");
+    }
+
     let mut local = forest.nodes.targets.clone();
     local.retain(|target| target.ip.is_loopback());
     let urls = client_urls(&forest.provider.http().probe_all(&local).await);

@@ -59,7 +59,7 @@ impl StartForestArgs {
             report.fail(CliError::new(Reason::NotHealthy, message).with_next(next));
         }
         if report.error.is_none() && !self.safety.dry_run {
-            report.add_line(&format!("{id} is running{}", client_hint(&change.executor.forest).await));
+            report.add_line(&format!("{id} is running{}", client_hint(&change.executor).await));
         }
         Ok(report.into_result())
     }

@@ -11,11 +11,13 @@ use clap::Args;
 use forest_core::diagnosis::{Diagnosis, ForestState, NodeObservation};
 use forest_core::health::{HealthStatus, InformationalHealthNotice, NimsforestRole};
 use forest_core::reason::Reason;
+use forest_core::spec::ForestSpec;
 use forest_core::wait::Poller;
 use jiff::Timestamp;
 
 use self::report::StatusReport;
 use super::examination::Examination;
+use super::user::required_login_command;
 use crate::args::parse_timeout;
 use crate::clients::ingress::client_endpoints;
 use crate::error::CliError;
@@ -202,19 +204,38 @@ impl StatusView<'_> {
         render_table(&header, rows)
     }
 
-    /// Returns the lines with the URLs for local clients, and for the external users if there are any.
-    fn client_lines(&self) -> impl Iterator<Item = String> {
+    /// Returns the lines that say where clients connect.
+    fn client_lines(&self) -> Vec<String> {
         let local = match self.report.client_urls.as_slice() {
             [] if self.state.nodes.iter().all(|node| self.state.is_down(node)) => None,
-            [] => self.state.provider.map(|_| format!("clients:  morpheus connect {}", self.state.forest)),
-            urls => Some(format!("clients:  {}", urls.join(","))),
+            [] => self.state.provider.map(|_| format!("morpheus connect {}", self.state.forest)),
+            urls => Some(urls.join(",")),
         };
+
+        let document = self.state.document;
         let nodes = self.probes.iter().map(|probe| (probe.target.ip, probe.report()));
-        let endpoints =
-            self.state.document.and_then(|document| client_endpoints(&document.clients().hostnames, nodes));
-        local
-            .into_iter()
-            .chain(endpoints.map(|endpoints| format!("users:    {}", endpoints.nats_urls().join(","))))
+        let endpoints = document.and_then(|document| client_endpoints(&document.clients().hostnames, nodes));
+        let external = endpoints.map(|endpoints| endpoints.nats_urls().join(","));
+
+        label_client_access(document.map(|document| &document.spec), external, local)
+    }
+}
+
+/// Labels the ways into the forest of `spec`. `external` has the URLs at which users log in. `local` has the URLs or the
+/// command that lead into the default account without a login.
+fn label_client_access(
+    spec: Option<&ForestSpec>,
+    external: Option<String>,
+    local: Option<String>,
+) -> Vec<String> {
+    let login_command = spec.and_then(required_login_command);
+    match (external, local) {
+        (Some(external), Some(local)) if login_command.is_none() => {
+            vec![format!("clients:  {external}"), format!("local:    {local}")]
+        }
+        (Some(external), _) => vec![format!("clients:  {external}")],
+        (None, Some(local)) => vec![format!("clients:  {}", login_command.unwrap_or(local))],
+        (None, None) => Vec::new(),
     }
 }
 
@@ -262,4 +283,30 @@ fn collect_notes(state: &ForestState<'_>) -> BTreeSet<String> {
         sanitize::line(&format!("{}{}", note.output, remedy.unwrap_or_default()))
     };
     state.reports().flat_map(|report| &report.notes).map(describe).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn footer_leads_with_the_urls_of_applications_and_never_into_an_unused_account() {
+        let footer = |keys: &str, external: Option<&str>| {
+            let spec = ForestSpec::parse(&format!("name: grove\n{keys}")).unwrap();
+            let tunnel = "morpheus connect grove".to_owned();
+            label_client_access(Some(&spec), external.map(str::to_owned), Some(tunnel))
+        };
+        let url = Some("tls://a:4224");
+
+        assert_eq!(footer("", None), ["clients:  morpheus connect grove"]);
+        assert_eq!(
+            footer("users: { shop: {} }", url),
+            ["clients:  tls://a:4224", "local:    morpheus connect grove"]
+        );
+        assert_eq!(footer("accounts: { sales: { users: { shop: {} } } }", url), ["clients:  tls://a:4224"]);
+        assert_eq!(
+            footer("accounts: { sales: {} }", None),
+            ["clients:  morpheus user add grove NAME --account ACCOUNT"]
+        );
+    }
 }

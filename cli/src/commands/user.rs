@@ -18,6 +18,7 @@ use forest_core::nats_names::NatsUserName;
 use forest_core::reason::Reason;
 use forest_core::signed_document::{ExternalClientSettings, ExternalNatsUser};
 use forest_core::spec::{ANY_NETWORK, ForestSpec, SubjectPermissions, UserProtocol, UserSpec};
+use forest_core::streams::format_name_list;
 use forest_core::yaml::{ConfigProblem, to_yaml};
 use ipnet::IpNet;
 
@@ -112,7 +113,8 @@ pub struct UserAddArgs {
     /// Name of the user
     #[arg(value_name = "NAME")]
     pub user: NatsUserName,
-    /// The account under `accounts` of the spec (default: the user's current one, or else the default account)
+    /// The account under `accounts` of the spec (default: the user's current one, or else the default account); required for
+    /// a new user if the forest has only named accounts
     #[arg(long, value_name = "NAME")]
     account: Option<String>,
     #[command(flatten)]
@@ -164,10 +166,10 @@ impl UserCommand {
         let open =
             || Change::open(provider, &record.id, cx, ExecutionOptions::with_dry_run(self.is_read_only()));
         match self {
-            Self::List { .. } => Ok(list_users(
-                &record.id,
-                &opened.locate().await.read_document_for_display(cx.ui).await?.clients(),
-            )),
+            Self::List { .. } => {
+                let document = opened.locate().await.read_document_for_display(cx.ui).await?;
+                Ok(list_users(&document.spec, &document.clients()))
+            }
             Self::Show { user, code, .. } => show_user(&opened, user, *code, cx).await,
             Self::Add(add) => add.run(open().await?).await,
             Self::Remove { user, .. } => remove_user(open().await?, user).await,
@@ -201,19 +203,66 @@ fn validate_users(spec: &ForestSpec) -> Result<(), CliError> {
     })
 }
 
+/// Returns the command that adds a user to the forest of `spec`, with placeholders.
+fn add_command_template(spec: &ForestSpec) -> String {
+    let forest = &spec.name;
+    if spec.uses_default_account() {
+        format!("morpheus user add {forest} NAME")
+    } else {
+        format!("morpheus user add {forest} NAME --account ACCOUNT")
+    }
+}
+
+/// Returns the command that gives a client a login, or `None` if the default account, which needs none, is in use.
+pub(super) fn required_login_command(spec: &ForestSpec) -> Option<String> {
+    if spec.uses_default_account() {
+        return None;
+    }
+
+    if spec.users().values().all(|(_, user)| user.system) {
+        return Some(add_command_template(spec));
+    }
+    Some(format!("morpheus user show {} NAME", spec.name))
+}
+
 impl UserAddArgs {
+    /// Returns the account in which `user` belongs.
+    ///
+    /// # Errors
+    /// Fails with `usage` if a new user would land in a default account that nothing uses, and would reach no stream.
+    fn choose_account<'a>(&'a self, spec: &'a ForestSpec, user: &UserSpec) -> Result<&'a str, CliError> {
+        if let Some(account) = &self.account {
+            return Ok(account);
+        }
+        if let Some((account, _)) = spec.users().get(&self.user).copied() {
+            return Ok(account);
+        }
+        // The spec lists the users of the system account at its top level.
+        if user.system || spec.uses_default_account() {
+            return Ok(DEFAULT_ACCOUNT);
+        }
+
+        let names: Vec<&str> = spec.accounts.keys().map(String::as_str).collect();
+        let next = match names.as_slice() {
+            [name] => format!("repeat the command with --account {name}"),
+            _ => format!("repeat the command with --account and one of {}", format_name_list(&names)),
+        };
+        let message =
+            format!("forest {} has only named accounts, so the new user {} needs one", spec.name, self.user);
+        Err(CliError::usage(message).with_next(next))
+    }
+
     fn edit_target(&self, change: &mut Change<'_>) -> Result<(), CliError> {
         let before = &change.observed.document.spec.clone();
         let existing = before.users().get(&self.user).copied();
-        let account =
-            self.account.as_deref().or(existing.map(|(account, _)| account)).unwrap_or(DEFAULT_ACCOUNT);
+        let user = self.spec.apply(existing.map(|(_, user)| user))?;
+        let account = self.choose_account(before, &user)?;
         if before.account(account).is_none() {
             let names: Vec<_> = before.all_accounts().map(|(name, _)| name).collect();
             let message = format!("forest {} has no account {account}", before.name);
             let next = format!("use one of {}, or add it under `accounts` in the spec", names.join(", "));
             return Err(CliError::usage(message).with_next(next));
         }
-        let user = self.spec.apply(existing.map(|(_, user)| user))?;
         edit_spec(change, |spec| {
             remove_from_accounts(spec, self.user.as_str());
             spec.account_mut(account).and_then(|account| account.users.insert(self.user.clone(), user));
@@ -373,7 +422,7 @@ async fn remove_user(mut change: Change<'_>, name: &str) -> CommandResult {
     };
     // Generated keys are replaced by `remove` and `add`.
     if let Some(removed) = clients.user(name) {
-        let command = permissions::add_command(id, removed);
+        let command = permissions::add_command(&change.executor.document.spec, removed);
         report.add_line(&format!("to add it again with the same permissions: {command}"));
     }
     Ok(report.into_result())
@@ -497,7 +546,8 @@ async fn show_user(
     Ok(CliCommandResult::new(&output, lines.join("\n")))
 }
 
-fn list_users(forest: &ForestId, clients: &ExternalClientSettings) -> CliCommandResult {
+fn list_users(spec: &ForestSpec, clients: &ExternalClientSettings) -> CliCommandResult {
+    let forest = &spec.name;
     let users = clients.users.iter().map(|user| UserListEntry {
         name: user.name.as_str(),
         account: &user.account,
@@ -506,7 +556,7 @@ fn list_users(forest: &ForestId, clients: &ExternalClientSettings) -> CliCommand
     let output =
         UserListOutput { forest_id: forest.as_str(), users: users.collect(), from: clients.from.as_deref() };
     if clients.users.is_empty() {
-        let text = format!("forest {forest} has no users; add one with `morpheus user add {forest} NAME`");
+        let text = format!("forest {forest} has no users; add one with `{}`", add_command_template(spec));
         return CliCommandResult::new(&output, text);
     }
     let rows = clients

@@ -12,6 +12,7 @@ use super::fields::{Field, FieldKind, FieldValues, section_schema, to_schema};
 use super::streams::{self, StreamKind, StreamSpec, StreamSpecs};
 use super::{ConsumerGrant, ForestSpec, SpecDifference, UserSpec, is_default};
 use crate::account::{DEFAULT_ACCOUNT, qualify};
+use crate::binary::EngineKind;
 use crate::nats_names::NatsUserName;
 use crate::yaml::{ConfigField, ConfigProblem};
 
@@ -275,6 +276,13 @@ impl ForestSpec {
         let mut rest = AccountSpec { limits: FieldValues::default(), ..self.default_account.clone() };
         rest.users.retain(|_, user| !user.system);
         !self.accounts.is_empty() && is_default(&rest)
+    }
+
+    /// Returns whether applications may be expected in the default account. NimsForest keeps its streams there without
+    /// declaring them.
+    #[must_use]
+    pub fn uses_default_account(&self) -> bool {
+        self.engine.kind == Some(EngineKind::Nimsforest) || !self.has_only_named_accounts()
     }
 
     /// Gives the unused default account of a new forest the small limits that the spec does not set itself. That account

@@ -20,6 +20,7 @@ use maud::{Markup, html};
 
 use super::collector::{PageSnapshot, RecentBackups, SectionReading};
 use crate::commands::examination::node_states;
+use crate::commands::user::required_login_command;
 use crate::transport::probe::reports;
 use crate::ui::{Ui, pluralize};
 
@@ -265,13 +266,17 @@ fn render_replica(replica: &InventoryReplica, leader: Option<&str>) -> Markup {
 
 fn render_clients(list: &ClientListOutput, context: SectionContext<'_>) -> SectionContents {
     let SectionContext { snapshot, now, messages } = context;
+    let login_command =
+        snapshot.document.as_ref().and_then(|document| required_login_command(&document.spec));
+    let command = login_command.as_deref().unwrap_or("morpheus connect FOREST");
+
     let shown = &list.clients[..MAX_ROWS.min(list.clients.len())];
     let body = html! {
         (render_table(&CLIENT_COLUMNS, shown.iter().map(|client| client_cells(client, snapshot, now))))
         @if list.total > shown.len() {
             (messages.render_notice(StatusTone::Info, &format!("The {} that have published the most messages are shown.", shown.len())))
         } @else if shown.is_empty() {
-            p .empty { (messages.render("No client is connected. To connect one, run `morpheus connect FOREST`")) }
+            p .empty { (messages.render(&format!("No client is connected. To connect one, run `{command}`"))) }
         }
     };
     SectionContents { summary: pluralize(list.total, "connection"), body }

@@ -86,7 +86,11 @@ pub(in crate::commands) fn list(document: &ForestDocument, insider: FormerInside
              they have the new {kind}."
         );
         let remove = format!("morpheus user remove {forest} {}", user.name);
-        add(&format!("{kind} of user {}", user.name), &advice, &[&remove, &add_command(forest, user)]);
+        add(
+            &format!("{kind} of user {}", user.name),
+            &advice,
+            &[&remove, &add_command(&document.spec, user)],
+        );
     }
 
     // A rollback to no options keeps exactly the encryption settings.

@@ -5,11 +5,11 @@ use std::fmt::Display;
 
 use clap::Args;
 use forest_core::account::DEFAULT_ACCOUNT;
-use forest_core::id::ForestId;
 use forest_core::nats_names::{InboxPrefix, NatsSubject, PublicNkey};
 use forest_core::signed_document::ExternalNatsUser;
 use forest_core::spec::{
-    BucketAccess, BucketName, ConsumerGrant, SubjectRules, SubscriptionSubject, UserProtocol, UserSpec,
+    BucketAccess, BucketName, ConsumerGrant, ForestSpec, SubjectRules, SubscriptionSubject, UserProtocol,
+    UserSpec,
 };
 
 use crate::error::CliError;
@@ -222,16 +222,18 @@ pub(super) fn hint(user: &UserSpec) -> Option<&'static str> {
     }
 }
 
-/// Returns the shell command that creates `user` as it is.
-pub(in crate::commands) fn add_command(forest: &ForestId, user: &ExternalNatsUser) -> String {
+/// Returns the shell command that creates `user` as it is in `forest`.
+pub(in crate::commands) fn add_command(forest: &ForestSpec, user: &ExternalNatsUser) -> String {
     let spec = &user.spec;
+    // Beside named accounts, the default one must be named too once its last user has been removed.
+    let is_account_implied = spec.system || user.account == DEFAULT_ACCOUNT && forest.accounts.is_empty();
     let options = [
-        ("account", Vec::from_iter(Some(user.account.clone()).filter(|account| account != DEFAULT_ACCOUNT))),
+        ("account", if is_account_implied { Vec::new() } else { vec![user.account.clone()] }),
         ("key", to_texts(&spec.keys)),
         ("password-env", Vec::from_iter(spec.password_variable().map(str::to_owned))),
         ("protocol", to_texts(&spec.protocols)),
     ];
-    let mut args = vec![format!("morpheus user add {forest} {}", user.name)];
+    let mut args = vec![format!("morpheus user add {} {}", forest.name, user.name)];
     for (name, values) in options.into_iter().chain(list_grants(spec)) {
         args.extend(values.iter().map(|value| format!("--{name}={}", shell_quote::quote(value))));
     }

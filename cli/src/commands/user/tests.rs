@@ -56,10 +56,47 @@ fn flags_of_a_new_user_mean_the_same_as_its_keys_in_a_spec() {
         let user = user_after(&[flags]).unwrap();
         assert_eq!(Some(&user.spec), spec.default_account.users.remove(&user.name).as_ref(), "{flags}");
 
-        let command = permissions::add_command(&grove(), &user);
+        let command = permissions::add_command(&spec, &user);
         let suggested = command.strip_prefix("morpheus user add grove shop").unwrap().replace('\'', "");
         assert_eq!(user_after(&[&suggested]).unwrap(), user, "{command}");
     }
+}
+
+fn spec_with(keys: &str) -> ForestSpec {
+    ForestSpec::parse(&format!("name: grove\n{keys}")).unwrap()
+}
+
+/// Returns the account in which `user add grove shop FLAGS` puts the user.
+fn account_after(spec: &ForestSpec, flags: &str) -> Result<String, CliError> {
+    let args = parse_add(flags).unwrap();
+    args.choose_account(spec, &args.spec.apply(None)?).map(str::to_owned)
+}
+
+#[test]
+fn new_user_needs_an_account_only_if_the_default_one_is_unused() {
+    let error = account_after(&spec_with("accounts: { sales: {} }"), "--unrestricted").unwrap_err();
+    assert_eq!(error.next_step(), Some("repeat the command with --account sales"));
+
+    for (keys, flags, account) in [
+        ("accounts: { sales: {} }", "--account sales", "sales"),
+        ("accounts: { sales: {} }", "--account default", "default"),
+        ("accounts: { sales: {} }", "--system", "default"),
+        ("accounts: { sales: { users: { shop: {} } } }", "", "sales"),
+        ("accounts: { sales: {} }\nstreams: { ORDERS: {} }", "", "default"),
+        ("", "", "default"),
+    ] {
+        assert_eq!(account_after(&spec_with(keys), flags).unwrap(), account, "{keys} {flags}");
+    }
+}
+
+#[test]
+fn last_user_of_the_default_account_can_be_added_again_as_advised() {
+    let spec = spec_with("accounts: { sales: {} }");
+
+    let command = permissions::add_command(&spec, &user_after(&["--unrestricted"]).unwrap());
+
+    let flags = command.strip_prefix("morpheus user add grove shop").unwrap().replace('\'', "");
+    assert_eq!(account_after(&spec, &flags).unwrap(), DEFAULT_ACCOUNT);
 }
 
 #[test]
@@ -121,7 +158,8 @@ fn advice_for_a_missing_seed_names_its_path_and_does_not_remove_the_user() {
 
 #[test]
 fn suggested_user_add_command_has_shell_quoted_permissions() {
-    let command = permissions::add_command(&grove(), &user_after(&["--publish orders.>"]).unwrap());
+    let command =
+        permissions::add_command(&ForestSpec::new(grove()), &user_after(&["--publish orders.>"]).unwrap());
     assert!(command.contains("morpheus user add grove shop --publish='orders.>'"), "{command}");
 }
 

@@ -243,6 +243,9 @@ fn upgrade_refuses_contradictory_or_incomplete_choices_of_binaries() {
 #[test]
 fn option_that_would_be_ignored_is_a_usage_error() {
     let home = TempHome::new();
+    let exposed = home.run_plant(&["--name", "grove", "--accept-exposure"]).assert_exit_code(2);
+    assert!(format!("{exposed:?}").contains("applies only to NimsForest"), "{exposed:?}");
+
     home.run_plant(&["--name", "grove"]).assert_exit_code(0);
     std::fs::write(home.path().join("grove.yaml"), "name: grove").unwrap();
     let other_server = home.path().join("other-server");

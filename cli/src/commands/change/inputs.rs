@@ -540,6 +540,11 @@ fn check_engine(
         ));
     }
 
+    if kind == EngineKind::NatsServer && accept_exposure {
+        let message = "--accept-exposure applies only to NimsForest, and this forest would run nats-server";
+        return Err(CliError::usage(message).with_next("omit it"));
+    }
+
     if is_nimsforest && let Some(key) = spec.jetstream.key_ignored_by_embedded_server() {
         let message = format!("{key} cannot be applied, because {EMBEDDED_SERVER_RESTRICTION}");
         let next =

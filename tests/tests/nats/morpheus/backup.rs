@@ -40,6 +40,12 @@ fn backup_is_encrypted_and_restores_and_a_wrong_key_or_damaged_file_changes_no_s
         let message = assert_failure(restore(&["latest", option]), "usage");
         assert!(message.contains("would be ignored") && !message.contains("--overwrite"), "{message}");
     }
+    let spec_file = cli.state.path().join("grove.yaml");
+    let spec_file = spec_file.to_str().unwrap();
+    std::fs::write(spec_file, "name: grove\nprovider: hetzner").unwrap();
+    let message = assert_failure(cli.run(&["backup", "restore", spec_file, "--from", "latest"]), "usage");
+    assert!(message.contains("provider would be ignored") && !message.contains("--overwrite"), "{message}");
+
     let wrong_key = cli.state.path().join("wrong.key");
     std::fs::write(&wrong_key, BackupIdentity::generate().to_secret().expose()).unwrap();
     assert_failure(

@@ -106,6 +106,11 @@ fn new_computer_is_told_about_the_existing_backups(server: &S3Server, latest: &V
     let computer = Computer::new(server);
     assert_eq!(computer.run_ok("backup verify grove.yaml --checksums-only")["backup"], *latest);
 
+    let moved = format!("provider: hetzner\n{}", spec_with_bucket(server, 1, ""));
+    std::fs::write(computer.0.state.path().join("moved.yaml"), moved).unwrap();
+    let message = assert_failure(computer.run("backup restore moved.yaml --from latest --dry-run"), "usage");
+    assert!(message.contains("provider hetzner would be ignored"), "{message}");
+
     let list = || computer.command("backup list grove.yaml");
     let unset = run_command(list().env_remove("KEY_SECRET")).assert_exit_code(2);
     assert!(unset.stderr.contains("KEY_SECRET"), "{unset:?}");

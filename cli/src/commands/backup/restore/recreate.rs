@@ -77,6 +77,7 @@ pub(super) async fn recreate_if_lost(
         return Err(CliError::new(Reason::NotSupported, message).with_next(next));
     };
     args.recreate.binaries.require_machines_apply(Some(kind))?;
+    restore.require_same_provider(kind)?;
     let provider = &dispatch::open_provider(kind, &args.forest.id, load_config(cx)?.engine, cx)?;
     let RestoreBackupArgs { forest, recreate, dry_run, .. } = args;
     let mut spec = document.spec.clone();

@@ -501,6 +501,11 @@ fn describe_displaced(displaced: Option<DisplacedMessages>) -> String {
     let Some(DisplacedMessages { total, newer, is_exact }) = displaced else {
         return "current messages (which cannot be counted now)".to_owned();
     };
+    // A backup of another instance, or from before another restore, can lack messages that are older than its last one.
+    if newer == 0 {
+        return format_count(total, "current message");
+    }
+
     let precision = if is_exact { "" } else { "up to " };
     format!("{} ({precision}{newer} newer than the backup)", format_count(total, "current message"))
 }
@@ -516,4 +521,17 @@ fn describe_copy_times(stream: &BackedUpStream) -> String {
 fn remarks(stream: &PlannedStreamRestore) -> impl Iterator<Item = String> {
     let all = stream.config_changes.iter().chain(&stream.warnings);
     all.map(|remark| sanitize::line(&format!("{}: {remark}", stream.name)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn plan_does_not_suggest_that_the_backup_has_all_displaced_messages() {
+        let describe =
+            |newer| describe_displaced(Some(DisplacedMessages { total: 150, newer, is_exact: true }));
+        assert_eq!(describe(0), "150 current messages");
+        assert_eq!(describe(2), "150 current messages (2 newer than the backup)");
+    }
 }

@@ -24,7 +24,7 @@ use forest_core::spec::ForestSpec;
 use forest_core::streams::declared::{DeclarationAction, DeclarationPlan};
 use forest_core::version::{MIN_SUPPORTED_VERSION, NatsVersion};
 
-use self::instances::{InstancePeriods, find_second_writer};
+use self::instances::{InstancePeriods, ahead_in_previous_instance, find_second_writer};
 use self::latest::{BackupSelection, SkippedBackup, find_latest};
 use self::location::{BackupLocation, split_spec_reference};
 use crate::config::{load_spec, operator_key};
@@ -107,6 +107,8 @@ pub(crate) struct OpenedBackup {
     pub(crate) skipped: Vec<SkippedBackup>,
     /// The earlier backup with the lost messages of each stream, if `latest` has selected one from after the loss.
     pub(crate) lost: BTreeMap<String, BackupId>,
+    /// The backups of the previous instance that go further than the one that `latest` has selected, and in which streams.
+    pub(crate) ahead: BTreeMap<BackupId, Vec<String>>,
     /// The operator's long-term keys, which must not be part of a request.
     identities: Vec<BackupIdentity>,
     /// The selected streams.
@@ -147,6 +149,7 @@ impl OpenedBackup {
             load_identities(content.identity.as_deref(), cx)?;
         }
 
+        let is_latest = id.is_none();
         let BackupSelection { id, skipped, mut lost, choices } = match id {
             Some(id) => {
                 require_backup(&repository, &id)?;
@@ -158,12 +161,22 @@ impl OpenedBackup {
             let command = |id: &BackupId| {
                 cx.ui.command_with(&[("--from", reference(&repository, is_explicit, &owner, id))])
             };
-            return Err(InstancePeriods::new(&catalog, &trust).choice_error(&choices, command));
+            return Err(InstancePeriods::new(&catalog, &trust).choice_error(
+                &catalog,
+                &choices,
+                &content.stream,
+                command,
+            ));
         }
 
         let VerifiedBackup { manifest, author } = repository.verified(&id, &trust)?;
         let is_selected = |name: &String| content.stream.is_empty() || content.stream.contains(name);
         lost.retain(|name, _| is_selected(name) && has_stream(&manifest, name));
+        let ahead = if is_latest {
+            ahead_in_previous_instance(&catalog, &id, &content.stream)
+        } else {
+            BTreeMap::new()
+        };
 
         if author == BackupAuthor::Revoked && !content.accept_revoked {
             return Err(revoked_error(&manifest));
@@ -191,6 +204,7 @@ impl OpenedBackup {
             catalog,
             skipped,
             lost,
+            ahead,
             identities,
             snapshots,
             is_explicit,

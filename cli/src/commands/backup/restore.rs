@@ -254,6 +254,15 @@ impl RestoreOperation<'_> {
             closed_ports,
             is_resumed: false,
         }));
+        for (id, names) in &self.backup.ahead {
+            change.target.summary.warnings.push(format!(
+                "backup {id} of the previous forest of this name has a higher last sequence in {}, so the latest may be \
+                 of a copy that lacks messages; to restore {id} instead, pass --from {}",
+                sanitize::line(&format_name_list(names)),
+                quote_if_needed(&self.backup.reference_to(id))
+            ));
+        }
+
         let gaps = self.gaps_error();
         change.target.summary.warnings.extend(gaps.as_ref().map(ToString::to_string));
         let mut report = change.run().await?;

@@ -3,7 +3,7 @@
 //! Each plant and each recovery of the operator key starts a new instance, which every backup names. Instances normally
 //! follow one another. If two overlap in time, the newest backup may be of the one that no client has used.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use forest_core::backup::{
@@ -13,7 +13,7 @@ use forest_core::backup::{
 use forest_core::diagnosis::{Problem, ProblemSubject, Remedy};
 use forest_core::reason::Reason;
 use forest_core::signed_document::ForestDocument;
-use forest_core::streams::format_count;
+use forest_core::streams::{format_count, format_name_list};
 use jiff::Timestamp;
 
 use super::MAX_CHECKED_MANIFESTS;
@@ -81,10 +81,13 @@ impl<'a> InstancePeriods<'a> {
         all().filter(|one| all().any(|other| self.overlap(one, other))).collect()
     }
 
-    /// Returns the error that offers `choices`, which are the latest backups of overlapping instances.
+    /// Returns the error that offers `choices`, which are the latest backups of overlapping instances. It also offers
+    /// the last backup from before each loss in the `selected` streams, or in any if none is selected.
     pub(super) fn choice_error(
         &self,
+        catalog: &BackupCatalog,
         choices: &[BackupSummary],
+        selected: &[String],
         command: impl Fn(&BackupId) -> String,
     ) -> CliError {
         let message = "forests of the same name have taken backups at the same time, so the latest may be of a copy \
@@ -101,9 +104,72 @@ impl<'a> InstancePeriods<'a> {
                 sanitize::line(instance),
                 command(&backup.id)
             ));
+
+            for (earlier, names) in losses_before(catalog, backup, selected) {
+                lines.push(format!(
+                    "backup {} was taken after a loss in {}; to go back to before it, run `{}`",
+                    backup.id,
+                    sanitize::line(&format_name_list(&names)),
+                    command(&earlier)
+                ));
+            }
         }
         CliError::new(Reason::BackupSecondWriter, message).with_next(super::describe_choices(&lines))
     }
+}
+
+/// Returns the `selected` streams of `backup` that have lost messages, by the last backup that has those.
+fn losses_before(
+    catalog: &BackupCatalog,
+    backup: &BackupSummary,
+    selected: &[String],
+) -> BTreeMap<BackupId, Vec<String>> {
+    let outline = catalog.backups.iter().find(|other| other.summary.id == backup.id);
+    let mut losses = BTreeMap::<BackupId, Vec<String>>::new();
+    for (name, earlier) in catalog.last_before_loss(backup) {
+        let is_selected = selected.is_empty() || selected.contains(&name);
+        if is_selected && outline.is_some_and(|outline| outline.has_stream(&name)) {
+            losses.entry(earlier).or_default().push(name);
+        }
+    }
+    losses
+}
+
+/// Returns the streams of backup `id` whose last copy by the previous instance has a higher last sequence, by the backup
+/// with that copy. A forest that was recreated from an old backup leaves no other trace if the original wrote no more.
+pub(super) fn ahead_in_previous_instance(
+    catalog: &BackupCatalog,
+    id: &BackupId,
+    selected: &[String],
+) -> BTreeMap<BackupId, Vec<String>> {
+    let mut ahead = BTreeMap::<BackupId, Vec<String>>::new();
+    let Some(chosen) = catalog.backups.iter().find(|other| other.summary.id == *id) else { return ahead };
+    let last_seqs: BTreeMap<&String, u64> =
+        chosen.streams.iter().filter_map(|stream| Some((&stream.name, stream.last_seq?))).collect();
+
+    let mut previous: Option<&str> = None;
+    let mut seen = BTreeSet::new();
+    for BackupOutline { summary, author, streams, .. } in &catalog.backups {
+        let is_usable = *author != BackupAuthor::Revoked
+            && summary.before_restore_of.is_none()
+            && !summary.during_restore;
+        if !is_usable || summary.id > *id || summary.instance == chosen.summary.instance {
+            continue;
+        }
+        if *previous.get_or_insert(summary.instance.as_str()) != summary.instance.as_str() {
+            continue;
+        }
+
+        for stream in streams {
+            let is_last_copy = seen.insert(&stream.name);
+            let is_selected = selected.is_empty() || selected.contains(&stream.name);
+            let is_ahead = last_seqs.get(&stream.name).is_some_and(|seq| stream.last_seq > Some(*seq));
+            if is_last_copy && is_selected && is_ahead && stream.messages > 0 {
+                ahead.entry(summary.id.clone()).or_default().push(stream.name.clone());
+            }
+        }
+    }
+    ahead
 }
 
 /// Reports another instance that has written one of `ids` after a backup of the forest of `document`. The report ends

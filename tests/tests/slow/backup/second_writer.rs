@@ -124,3 +124,33 @@ fn new_computer_is_told_about_the_existing_backups(server: &S3Server, latest: &V
     let planted = computer.run_ok("apply -f grove.yaml --timeout 5m");
     assert!(planted["warnings"].to_string().contains(latest["id"].as_str().unwrap()), "{planted:#}");
 }
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn latest_names_the_backup_with_the_messages_that_a_copy_or_a_loss_would_hide() {
+    let server = S3Server::start(S3Implementation::Minio);
+    let [production, copy, rescuer] = [(); 3].map(|()| Computer::new(&server));
+    let back_up = |computer: &Computer| {
+        computer.run_ok("backup create grove")["backup"]["id"].as_str().unwrap().to_owned()
+    };
+    production.run_ok("apply -f grove.yaml --timeout 5m");
+    let client = production.connect();
+    add_message(&client, "orders", 1, "first");
+    let old = back_up(&production);
+    client.publish_numbered("orders.new", 9);
+    let full = back_up(&production);
+    copy.run_ok(&format!("backup restore grove.yaml --from {old} --timeout 5m"));
+    back_up(&copy);
+
+    let restore = "backup restore grove.yaml --from latest --dry-run";
+    let (_, plan) = rescuer.run(restore);
+    assert!(plan["warnings"].to_string().contains(&full), "{plan:#}");
+
+    client.request("STREAM.DELETE.orders", &Value::Null);
+    add_message(&client, "orders", 1, "after the loss");
+    back_up(&production);
+    back_up(&copy);
+
+    let choices = assert_failure(rescuer.run(restore), "backup_second_writer");
+    assert!(choices.lines().any(|line| line.contains("loss in orders") && line.contains(&full)), "{choices}");
+}

@@ -45,7 +45,7 @@ pub(super) async fn run(command: &BackupCommand, cx: &CliCommandContext<'_>) -> 
         BackupCommand::List(args) => Some(&args.forest.id),
         BackupCommand::Verify(args) => Some(&args.forest.id),
         BackupCommand::Restore(args) => Some(&args.forest.id),
-        BackupCommand::Delete(args) => Some(&args.forest),
+        BackupCommand::Delete(args) => Some(&args.forest.id),
         BackupCommand::Create(_) | BackupCommand::Key(_) => None,
     };
     if let Some(forest) = owner
@@ -62,7 +62,7 @@ pub(super) async fn run(command: &BackupCommand, cx: &CliCommandContext<'_>) -> 
         BackupCommand::List(args) => (&args.forest.id, list::run(args, cx)),
         BackupCommand::Verify(args) => (&args.forest.id, verify::run(args, cx).await),
         BackupCommand::Restore(args) => (&args.forest.id, restore::run(args, cx).await),
-        BackupCommand::Delete(args) => (&args.forest, delete::run(args, cx).await),
+        BackupCommand::Delete(args) => (&args.forest.id, delete::run(args, cx).await),
         BackupCommand::Key(args) => return key::run(args, cx),
     };
     // Remedies name the forest with a placeholder.

@@ -50,6 +50,30 @@ pub struct BackupForestArg {
     pub(crate) spec: Option<Box<ForestSpec>>,
 }
 
+impl BackupForestArg {
+    /// Converts `fault`, and names the spec file's variables if `bucket` has refused the credentials in them.
+    pub(crate) fn explain_denial(
+        &self,
+        fault: Fault,
+        bucket: Option<&BucketAccess>,
+        cx: &CliCommandContext<'_>,
+    ) -> CliError {
+        let error = CliError::from(fault);
+        let variables = self.spec.as_ref().and_then(|spec| spec.backup.as_ref()?.credential_variables());
+        let (Some([id_variable, secret_variable]), Some(bucket)) = (variables, bucket) else { return error };
+
+        let secret = cx.env.get(secret_variable).map(Secret::from);
+        if error.reason != Reason::BackupDenied
+            || secret.as_ref() != Some(&bucket.credentials.secret_access_key)
+        {
+            return error;
+        }
+        error.with_next(format!(
+            "check the credentials in {id_variable} and {secret_variable}, and their permissions"
+        ))
+    }
+}
+
 impl From<ForestId> for BackupForestArg {
     fn from(id: ForestId) -> Self {
         Self { id, operators: Vec::new(), spec: None }
@@ -143,7 +167,9 @@ impl OpenedBackup {
         };
 
         let mut trust = load_trust(&repository, forest, cx)?;
-        let catalog = repository.read_catalog(&mut trust, content.signer.key.as_ref(), &|_| {})?;
+        let catalog = repository
+            .read_catalog(&mut trust, content.signer.key.as_ref(), &|_| {})
+            .map_err(|fault| forest.explain_denial(fault, bucket.as_ref(), cx))?;
         if trust.operators.is_empty() && !catalog.rejected.is_empty() {
             // Without any key to trust, every backup would look forged.
             load_identities(content.identity.as_deref(), cx)?;
@@ -250,12 +276,18 @@ impl OpenedBackup {
 
     /// Names the node that took the backup, unless it is a member.
     pub(crate) fn author_note(&self) -> Option<String> {
+        let backup = &self.manifest.backup;
         let standing = match self.author {
             BackupAuthor::Member => return None,
-            BackupAuthor::FormerMember => "a former member",
+            // Only the current document of the backup's own instance shows that a node has left.
+            BackupAuthor::FormerMember => match self.trust.current_instance() {
+                Some(instance) if instance == backup.instance => "a former member",
+                Some(_) => "a node of another instance of the forest",
+                None => "which was a member at that time",
+            },
             BackupAuthor::Revoked => "which was revoked and may have forged it",
         };
-        Some(format!("the backup was taken by {}, {standing}", self.manifest.backup.node_id))
+        Some(format!("the backup was taken by {}, {standing}", backup.node_id))
     }
 
     /// Unseals the backup's document. Fails with `backup_key` rather than return it without its secrets.

@@ -2,7 +2,6 @@
 
 use clap::Args;
 use forest_core::backup::{BackupId, BackupRepository, BackupTrust, PendingBackup};
-use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::signed_document::{AcknowledgedLoss, ForestDocument};
 use jiff::Timestamp;
@@ -13,7 +12,7 @@ use crate::machines::backups::find_backup_share;
 use crate::machines::context::{CliCommandContext, ForestAccess};
 use crate::machines::dispatch::open_forest;
 use crate::observe::backup::location::BackupLocation;
-use crate::observe::backup::require_backup;
+use crate::observe::backup::{BackupForestArg, require_backup};
 use crate::plan::summary::{ChangeAction, PlanSummary};
 use crate::share::bucket;
 use crate::ui::{CommandResult, pluralize};
@@ -24,8 +23,8 @@ use crate::ui::{CommandResult, pluralize};
   morpheus backup delete grove 20261227-060000-123
   morpheus backup delete grove --expired")]
 pub struct DeleteBackupsArgs {
-    /// Name of the forest, which need not exist any more
-    pub forest: ForestId,
+    /// Name or spec file of the forest, which need not exist any more
+    pub forest: BackupForestArg,
     /// The backups to delete, as `morpheus backup list` shows them
     #[arg(required_unless_present = "expired", value_name = "ID")]
     pub ids: Vec<BackupId>,
@@ -41,10 +40,10 @@ pub struct DeleteBackupsArgs {
 }
 
 pub(super) async fn run(args: &DeleteBackupsArgs, cx: &CliCommandContext<'_>) -> CommandResult {
-    let forest = &args.forest;
+    let forest = &args.forest.id;
     let from = args.from.clone().or_else(|| args.ids.first().map(ToString::to_string));
     let BackupLocation { mut repository, bucket, .. } =
-        BackupLocation::resolve_own(&forest.clone().into(), from.as_deref(), cx)?;
+        BackupLocation::resolve_own(&args.forest, from.as_deref(), cx)?;
     let bucket = bucket
         .map(|found| bucket::open(&bucket::operator_access(found.url.clone(), Some(found), cx.env)?, forest));
     let bucket = bucket.transpose()?;
@@ -109,7 +108,7 @@ impl DeleteBackupsArgs {
         repository: &BackupRepository,
         document: Option<&ForestDocument>,
     ) -> Result<Vec<BackupId>, CliError> {
-        let forest = &self.forest;
+        let forest = &self.forest.id;
         if self.expired {
             // A sealed document does not show an unfinished restore.
             let document = document.filter(|document| !document.is_sealed());

@@ -80,7 +80,8 @@ pub(super) fn run(args: &ListBackupsArgs, cx: &CliCommandContext<'_>) -> Command
     let catalog = repository.read_catalog(&mut trust, args.signer.key.as_ref(), &|manifest| {
         let (listings, results) = &mut *file_checks.lock().unwrap_or_else(PoisonError::into_inner);
         results.insert(manifest.backup.id.clone(), repository.missing_files(manifest, listings));
-    })?;
+    });
+    let catalog = catalog.map_err(|fault| args.forest.explain_denial(fault, bucket.as_ref(), cx))?;
     let (_, mut file_checks) = file_checks.into_inner().unwrap_or_else(PoisonError::into_inner);
 
     // Retention may have deleted a backup since the listing.

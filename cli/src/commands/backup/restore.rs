@@ -97,7 +97,7 @@ pub(super) async fn run(args: &RestoreBackupArgs, cx: &CliCommandContext<'_>) ->
             }
             let advice = format!(
                 "a backup of {owner} can recreate only {owner}, so create {forest} first with \
-                 `morpheus plant --name {forest}` or `morpheus apply -f FILE`"
+                 `morpheus plant local --name {forest}` or `morpheus apply -f FILE`"
             );
             err.with_next(advice)
         },

@@ -118,7 +118,9 @@ impl BackupLocation {
                 Some(bucket) => Self::in_bucket(bucket, forest)?,
                 None => Self::target(&share, forest)?,
             };
-            if id.is_some() || shared_ids.is_empty() || !target.repository.ids()?.is_empty() {
+            let explain = |fault| given.explain_denial(fault, target.bucket.as_ref(), cx);
+            if id.is_some() || shared_ids.is_empty() || !target.repository.ids().map_err(explain)?.is_empty()
+            {
                 return Ok(Self { id, ..target });
             }
         }

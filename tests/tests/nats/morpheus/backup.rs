@@ -67,7 +67,8 @@ fn backup_is_encrypted_and_restores_and_a_wrong_key_or_damaged_file_changes_no_s
         serde_json::json!([]),
         "a refusal leaves no record"
     );
-    cli.run_ok(&["backup", "delete", "grove", second["backup"]["id"].as_str().unwrap()]);
+    std::fs::write(spec_file, "name: grove").unwrap();
+    cli.run_ok(&["backup", "delete", spec_file, second["backup"]["id"].as_str().unwrap()]);
     assert_matches_schema("backup-verify", &cli.run_ok(&["backup", "verify", "grove"]));
     let (_, restored) =
         restore(&[first["backup"]["id"].as_str().unwrap(), "--overwrite", "--stream", "orders"]);

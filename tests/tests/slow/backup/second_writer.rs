@@ -114,6 +114,13 @@ fn new_computer_is_told_about_the_existing_backups(server: &S3Server, latest: &V
     let list = || computer.command("backup list grove.yaml");
     let unset = run_command(list().env_remove("KEY_SECRET")).assert_exit_code(2);
     assert!(unset.stderr.contains("KEY_SECRET"), "{unset:?}");
+    let wrong = run_command(list().env("KEY_SECRET", "wrong"));
+    assert!(wrong.stderr.contains("KEY_SECRET") && !wrong.stderr.contains("AWS_"), "{wrong:?}");
+
+    let verified = run_command(&mut computer.command("backup verify grove.yaml --checksums-only"));
+    assert!(verified.stdout.contains("a member at that time"), "{verified:?}");
+    let (_, unplanted) = computer.run("backup restore drill --from grove.yaml/latest");
+    assert!(unplanted["error"].to_string().contains("plant local --name drill"), "{unplanted:#}");
 
     // The file chooses the server to which the id is sent.
     let _ = server.take_read_count();

@@ -3,7 +3,7 @@
 use forest_core::nats_names::NatsUserName;
 use forest_core::reason::Reason;
 use forest_core::secret::Secret;
-use forest_core::signed_document::ForestDocument;
+use forest_core::signed_document::{ExternalNatsUser, ForestDocument};
 
 use crate::config::UploadGuard;
 use crate::error::CliError;
@@ -61,17 +61,19 @@ pub(crate) fn read_hash(
 /// the user has in the `current` document always passes, because it has been reinstated or was never taken from that user.
 ///
 /// # Errors
-/// Fails with `usage`, and names the variable.
+/// Fails with `usage`, and names the variable. `add_command` returns the command that creates a missing user.
 pub(crate) fn require_none_retired(
     current: &ForestDocument,
     target: &ForestDocument,
     guard: UploadGuard<'_>,
+    add_command: impl Fn(&ExternalNatsUser) -> String,
 ) -> Result<(), CliError> {
-    for (name, (_, user)) in target.spec.users() {
+    for user in target.clients().users {
+        let name = &user.name;
         if target.password_hash_of(name) == current.password_hash_of(name) {
             continue;
         }
-        let Some(variable) = user.password_variable() else { continue };
+        let Some(variable) = user.spec.password_variable() else { continue };
         let Some(value) = guard.read_variable(variable)? else { continue };
 
         for retired in &current.retired_passwords {
@@ -83,10 +85,18 @@ pub(crate) fn require_none_retired(
                      changed",
                     retired.user
                 );
+                let step = if current.spec.users().contains_key(name) {
+                    format!("run `morpheus user add {} {name} --password-env {variable}`", current.forest)
+                } else if current.spec.account(&user.account).is_some() {
+                    format!("run `{}`", add_command(&user))
+                } else {
+                    format!(
+                        "create the account by applying the spec without {name}, and run `{}`",
+                        add_command(&user)
+                    )
+                };
                 let next = format!(
-                    "update {variable}, or remove {name} from the spec; to reinstate that password, run \
-                     `morpheus user add {} {name} --password-env {variable}`",
-                    current.forest
+                    "update {variable}, or remove {name} from the spec; to reinstate that password, {step}"
                 );
                 return Err(CliError::usage(message).with_next(next));
             }

@@ -20,6 +20,7 @@ use crate::commands::change::{
     Change, ChangeReport, ChangeResult, ChangeSource, NewForestInputs, UpgradeInputs,
 };
 use crate::commands::plant::client_hint;
+use crate::commands::user::permissions::add_command;
 use crate::config::operator_key::backup_key_notice;
 use crate::config::{SpecSource, load_spec};
 use crate::error::CliError;
@@ -224,6 +225,7 @@ impl ApplyOperation<'_> {
             &change.observed.document,
             &change.target.document,
             cx.upload_guard(),
+            |user| add_command(&change.observed.document.spec, user),
         )?;
         change.set_ssh_keys(&self.spec.hetzner.ssh_keys).await?;
         change.target.apply_declarations(&change.observed, self.args.keep_undeclared)?;

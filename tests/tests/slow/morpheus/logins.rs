@@ -127,6 +127,15 @@ fn only_user_add_brings_back_a_replaced_or_removed_password(forest: &LoginFixtur
     assert_refused(spec, HASH);
     assert_eq!(forest.apply(spec, "third")["result"], "unchanged");
     assert!(forest.connect_with_password("shop", "third").is_some());
+
+    // The advised command brings a removed user back as the spec has it.
+    forest.cli.run_ok(&["user", "remove", "grove", "shop"]);
+    let refusal = forest.apply(spec, "third");
+    let advice = refusal["error"]["next"].as_str().unwrap().split('`').nth(1).unwrap().replace('\'', "");
+    let mut command = forest.cli.command(&Vec::from_iter(advice.split(' ').skip(1)));
+    let output = run_with_timeout(command.env("SHOP_PASSWORD", "third"));
+    assert!(output.status.success(), "{output:?}");
+    assert_eq!(forest.apply(spec, "third")["result"], "unchanged");
 }
 
 fn key_is_rotated_without_an_outage_and_its_user_keeps_to_its_queue_group_and_deny_list(

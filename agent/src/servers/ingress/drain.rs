@@ -29,17 +29,18 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use serde::Deserialize;
 use serde_json::json;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::SUPPLIED_CERT_FILE_NAME;
 use crate::config::AgentSettings;
 use crate::servers::engine::tls_files::ServerTlsFiles;
 use crate::servers::engine::{config_files, lame_duck};
-use crate::timeouts::QUICK_REQUEST_TIMEOUT;
 
-/// Maximum time for listing the clients, and again for disconnecting them. A stop may be what withdraws a user's access,
-/// so it cannot wait long.
-const PHASE_TIMEOUT: Duration = Duration::from_secs(4);
+/// Maximum time for a drain, without the grace period. It must fit into the stop timeout of the agent's unit, and a stop
+/// may be what withdraws a user's access.
+const TOTAL_TIMEOUT: Duration = Duration::from_secs(8);
+/// The part of that time in which the clients must be listed. On a loaded host, the login alone can take seconds.
+const INSPECTION_TIMEOUT: Duration = Duration::from_secs(7);
 /// Maximum wait for a meta leader, without which no consumer is deleted. It covers a transfer of leadership.
 const META_LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 const META_LEADER_REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
@@ -61,8 +62,12 @@ pub async fn drain_clients(
     pid: u32,
     grace_period: Duration,
 ) {
-    let result = match within_timeout(inspect(settings, key)).await {
-        Ok(Some((nats, clients))) => drain_with_mqtt(&nats, &clients, pid, grace_period).await,
+    let started_at = Instant::now();
+    let result = match within_timeout(INSPECTION_TIMEOUT, inspect(settings, key)).await {
+        Ok(Some((nats, clients))) => {
+            let time_left = TOTAL_TIMEOUT.saturating_sub(started_at.elapsed().min(INSPECTION_TIMEOUT));
+            drain_with_mqtt(&nats, &clients, pid, grace_period, time_left).await
+        }
         result => {
             if !grace_period.is_zero() {
                 lame_duck::enter(pid);
@@ -106,7 +111,7 @@ async fn connect_if_serving_mqtt(
     let tls = pinned_tls_config(&CertificateDer::from_pem_slice(&pem)?)?;
 
     let address = settings.ingress_listen().client;
-    Ok(Some(NatsClient::connect_to_ingress(address, key, tls, QUICK_REQUEST_TIMEOUT).await?))
+    Ok(Some(NatsClient::connect_to_ingress(address, key, tls, INSPECTION_TIMEOUT).await?))
 }
 
 /// Logs in and lists the clients, or returns `None` if the server has no MQTT.
@@ -133,6 +138,7 @@ async fn drain_with_mqtt(
     clients: &ConnectedClients,
     pid: u32,
     grace_period: Duration,
+    disconnect_timeout: Duration,
 ) -> anyhow::Result<()> {
     // This also keeps the MQTT clients from returning to this server.
     lame_duck::enter(pid);
@@ -141,7 +147,7 @@ async fn drain_with_mqtt(
     if clients.other_count > 0 {
         wait_for_exit(pid, grace_period).await;
     }
-    within_timeout(disconnect(nats, &clients.mqtt_ids)).await
+    within_timeout(disconnect_timeout, disconnect(nats, &clients.mqtt_ids)).await
 }
 
 /// A server that has no clients when it enters lame duck mode exits at once.
@@ -168,9 +174,12 @@ async fn disconnect(nats: &NatsClient, ids: &[u64]) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn within_timeout<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
-    let result = timeout(PHASE_TIMEOUT, work).await;
-    result.with_context(|| format!("timed out after {} s", PHASE_TIMEOUT.as_secs()))?
+async fn within_timeout<T>(
+    limit: Duration,
+    work: impl Future<Output = anyhow::Result<T>>,
+) -> anyhow::Result<T> {
+    let result = timeout(limit, work).await;
+    result.with_context(|| format!("timed out after {} s", limit.as_secs()))?
 }
 
 /// The clients of the ingress server, without the agent.
@@ -199,7 +208,7 @@ async fn list_clients(nats: &NatsClient) -> NatsResult<ConnectedClients> {
     let mut offset = 0;
     loop {
         let options = json!({"offset": offset, "limit": BATCH_SIZE});
-        let page: Page = nats.request_monitoring(&subject, &options, QUICK_REQUEST_TIMEOUT).await?;
+        let page: Page = nats.request_monitoring(&subject, &options, INSPECTION_TIMEOUT).await?;
         for connection in &page.connections {
             if connection.protocol == "mqtt" {
                 clients.mqtt_ids.push(connection.cid);

@@ -602,10 +602,10 @@ reasons! {
     /// at `max_msgs` with `discard: new`.
     LimitReached = "limit_reached", "remove what is no longer needed, or raise the limit that `morpheus doctor FOREST` names";
     /// Messages have waited for a consumer without progress for ten minutes or its `stuck_after`, and for at least twice its
-    /// `ack_wait` or longest backoff.
+    /// `ack_wait` or longest backoff. A work queue that has no consumer is reported under its own name.
     ConsumerStuck = "consumer_stuck",
         "check that its application is running and acknowledges messages; if it runs only now and then, set the \
-         consumer's stuck_after in the spec";
+         consumer's stuck_after in the spec if it is declared, or else forest.stuck_after in the metadata";
     /// A source or a mirror has been behind its origin for ten minutes, and has copied nothing in that time.
     StreamCopyStuck = "stream_copy_stuck",
         "raise the limit of the stream that refuses the next message, such as max_msgs or max_msg_size; otherwise look \

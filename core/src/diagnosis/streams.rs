@@ -290,6 +290,16 @@ impl StreamProblem {
     fn stuck_consumer_advice(&self) -> String {
         const CHECK: &str = "check that its application runs and acknowledges messages";
 
+        if self.names.first().is_some_and(|name| !name.contains(" > ")) {
+            let exemption = match &self.facts.spec_key {
+                Some(key) => format!("declare the consumer with stuck_after under {key} in the spec"),
+                None => "set forest.stuck_after in the stream's metadata".to_owned(),
+            };
+            return format!(
+                "start the application that creates the consumer; if it runs only now and then, {exemption}"
+            );
+        }
+
         // The session is connected or unknown, so its client may still want the messages.
         if self.names.first().is_some_and(|name| is_mqtt_stream(name)) {
             return "find its topic with `nats consumer info STREAM CONSUMER`, and check that the MQTT client that \
@@ -302,7 +312,8 @@ impl StreamProblem {
                 format!("{CHECK}; if it runs only now and then, set stuck_after under {key} in the spec")
             }
             None => format!(
-                "{CHECK}; if nothing needs its messages any more, run `nats consumer rm STREAM CONSUMER`"
+                "{CHECK}; if it runs only now and then, set forest.stuck_after in the consumer's metadata; \
+                 if nothing needs its messages any more, run `nats consumer rm STREAM CONSUMER`"
             ),
         }
     }

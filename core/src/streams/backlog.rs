@@ -2,10 +2,11 @@
 //!
 //! The servers' reports decide what can be known (measured with 2.12.8 and 2.15.1):
 //!
-//! - `num_ack_pending` counts the job of a dead worker, a delayed job and one that has used its last delivery alike. Only
-//!   messages that have never been delivered therefore count as waiting.
+//! - `num_ack_pending` counts the job of a dead worker, a delayed job and one that has used its last delivery alike. Such
+//!   messages therefore count as waiting only if they pile up, or if the backlog has already been reported.
+//! - Acknowledgements are not counted, and one unfinished job holds back the `ack_floor`.
 //! - An in-progress acknowledgement changes nothing but `delivered.last_active`.
-//! - A copy keeps its `lag` after its origin has been emptied.
+//! - A copy keeps its `lag` after its origin has been emptied, and can report none after a restart.
 
 #[cfg(test)]
 mod tests;
@@ -18,19 +19,25 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::{
-    InventoryCompleteness, InventoryConsumer, InventoryStream, StreamInventory, StreamServerResponses,
-    is_mqtt_stream,
+    InventoryCompleteness, InventoryConsumer, InventoryStream, NIMSFOREST_STREAMS, StreamInventory,
+    StreamServerResponses, is_mqtt_stream,
 };
 use crate::account::qualify_beside;
-use crate::nats_monitor::{ConsumerInfo, StreamDetail};
+use crate::nats_monitor::{ConsumerInfo, JetStreamMetadata, StreamDetail};
 use crate::reason::Reason;
 use crate::spec::{ForestSpec, Interval};
 
-/// The key in a consumer's metadata that holds its `stuck_after`.
+/// The key in the metadata of a consumer or a work queue that holds its `stuck_after`.
 pub(crate) const STUCK_AFTER_KEY: &str = "forest.stuck_after";
 const DEFAULT_STUCK_AFTER: Duration = Duration::from_mins(10);
 /// The most time that counts between two inventories. After a longer gap, the forest itself may not have been running.
 const MAX_COUNTED_GAP: Duration = Duration::from_mins(1);
+/// Number of jobs that must fail without an acknowledgement in between before the worker is suspected, and not the jobs.
+const MIN_FAILURES_IN_A_ROW: u64 = 5;
+/// Time after which a copy is believed that reports no lag any more, although it has copied nothing.
+const VANISHED_LAG_TIMEOUT: Duration = Duration::from_mins(3);
+/// The JetStream API level from which a source is known to report its `seq`, unless that is 0.
+const SOURCE_SEQ_API_LEVEL: u32 = 5;
 
 /// What the stored session of an MQTT client says about the client's consumers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,6 +67,17 @@ struct StreamBacklogs {
     consumers: BTreeMap<String, ConsumerBacklog>,
     /// The messages that the stream has yet to copy, by the name of their origin.
     origins: BTreeMap<String, OriginBacklog>,
+    unattended: Option<UnattendedBacklog>,
+}
+
+/// The jobs of a work queue that has no consumer.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+struct UnattendedBacklog {
+    messages: u64,
+    waited: Duration,
+    is_overdue: bool,
+    /// Number of messages that have left the queue. It reveals a consumer that exists only between two inventories.
+    removed: u64,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -68,6 +86,9 @@ struct ConsumerBacklog {
     waited: Duration,
     is_overdue: bool,
     activity: ConsumerActivity,
+    /// Number of unacknowledged messages at the last acknowledgement, or else at the first observation.
+    #[serde(default)]
+    ack_pending_baseline: u64,
     push_bound: bool,
     /// `None` until the session of an MQTT client's consumer has been looked up.
     mqtt_session: Option<MqttSessionKind>,
@@ -80,6 +101,8 @@ struct ConsumerActivity {
     delivered_seq: u64,
     deliveries: u64,
     ack_pending: u64,
+    #[serde(default)]
+    ack_floor: u64,
     leader_server_id: Option<String>,
     last_active: Option<Timestamp>,
 }
@@ -90,6 +113,9 @@ struct OriginBacklog {
     waited: Duration,
     /// A number that changes whenever a message is copied.
     position: u64,
+    /// Time for which the server has reported no lag.
+    #[serde(default)]
+    without_lag: Duration,
 }
 
 /// A backlog that has not moved for longer than it may.
@@ -107,6 +133,7 @@ pub struct StuckBacklog {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum BacklogReader {
     Consumer(String),
+    MissingConsumer,
     Copy { origin: String },
 }
 
@@ -142,9 +169,17 @@ impl BacklogTracker {
                 let declared = declared.remove(&stream.name).unwrap_or_default();
                 backlogs.observe_consumers(stream, reports, &declared, elapsed);
                 backlogs.observe_origins(inventory, stream, leader_report, elapsed);
+
+                // A declared consumer that is missing is a problem of its own.
+                if !declared.is_empty() || !lacks_consumer(inventory, stream, leader_report) {
+                    backlogs.unattended = None;
+                } else if inventory.completeness == InventoryCompleteness::Complete {
+                    backlogs.observe_unattended(leader_report, elapsed);
+                }
             }
 
-            if !backlogs.consumers.is_empty() || !backlogs.origins.is_empty() {
+            if !backlogs.consumers.is_empty() || !backlogs.origins.is_empty() || backlogs.unattended.is_some()
+            {
                 self.streams.insert(stream.name.clone(), backlogs);
             }
         }
@@ -196,6 +231,18 @@ impl BacklogTracker {
                 });
             }
 
+            if let Some(backlog) = &backlogs.unattended
+                && backlog.is_overdue
+            {
+                stuck.push(StuckBacklog {
+                    reason: Reason::ConsumerStuck,
+                    stream: stream.clone(),
+                    reader: BacklogReader::MissingConsumer,
+                    messages: backlog.messages,
+                    waited: backlog.waited,
+                });
+            }
+
             let overdue = backlogs.origins.iter().find(|(_, backlog)| backlog.waited >= DEFAULT_STUCK_AFTER);
             if let Some((origin, backlog)) = overdue {
                 stuck.push(StuckBacklog {
@@ -238,14 +285,24 @@ impl StreamBacklogs {
                 continue;
             };
 
-            let has_waiting_messages = info.num_pending > 0 && !info.paused;
-            if has_waiting_messages
-                && (declared.contains(name) || is_expected_to_read(stream, consumer, info))
-            {
+            let has_work = (info.num_pending > 0 || info.num_ack_pending > 0) && !info.paused;
+            if has_work && (declared.contains(name) || is_expected_to_read(stream, consumer, info)) {
                 self.consumers
                     .insert(name.to_owned(), ConsumerBacklog::new(consumer, info, earlier, elapsed));
             }
         }
+    }
+
+    fn observe_unattended(&mut self, report: &StreamDetail, elapsed: Duration) {
+        let messages = report.state.messages;
+        let removed = report.state.last_seq.saturating_sub(messages);
+        let waited = match &self.unattended {
+            Some(earlier) if earlier.removed == removed => earlier.waited.saturating_add(elapsed),
+            _ => Duration::ZERO,
+        };
+
+        let is_overdue = exceeds_stuck_after(&report.config.metadata, waited);
+        self.unattended = Some(UnattendedBacklog { messages, waited, is_overdue, removed });
     }
 
     fn observe_origins(
@@ -255,8 +312,14 @@ impl StreamBacklogs {
         report: &StreamDetail,
         elapsed: Duration,
     ) {
+        let reports_seq = report.mirror.is_none()
+            && (inventory.api_level >= Some(SOURCE_SEQ_API_LEVEL)
+                || report.sources.iter().any(|source| source.seq.is_some()));
+        let default_position = if reports_seq { 0 } else { report.state.last_seq };
+
         let previous = std::mem::take(&mut self.origins);
-        for origin in report.sources.iter().chain(&report.mirror).filter(|origin| origin.lag > 0) {
+        let mut without_lag = Vec::new();
+        for origin in report.sources.iter().chain(&report.mirror) {
             if origin.external.is_none()
                 && let Some(local) = inventory.stream(&qualify_beside(&stream.name, &origin.name))
                 && local.contents.is_some_and(|contents| contents.messages == 0)
@@ -264,10 +327,16 @@ impl StreamBacklogs {
                 continue;
             }
 
+            let position = origin.seq.unwrap_or(default_position);
+            if origin.lag == 0 {
+                without_lag.push((origin, position));
+                continue;
+            }
+
             // A stream can source from one origin several times, with different filters.
             let backlog = self.origins.entry(origin.name.clone()).or_default();
             backlog.messages = backlog.messages.saturating_add(origin.lag);
-            backlog.position = backlog.position.wrapping_add(origin.seq.unwrap_or(report.state.last_seq));
+            backlog.position = backlog.position.wrapping_add(position);
         }
 
         for (name, backlog) in &mut self.origins {
@@ -276,6 +345,19 @@ impl StreamBacklogs {
             {
                 backlog.waited = earlier.waited.saturating_add(elapsed);
             }
+        }
+
+        // A server that has just started does not know the lag yet, so the clock only stands still.
+        for (origin, position) in without_lag {
+            let Some(mut backlog) = previous.get(&origin.name).cloned() else { continue };
+            let has_had_contact = origin.active >= 0;
+            if has_had_contact {
+                backlog.without_lag = backlog.without_lag.saturating_add(elapsed);
+                if position > backlog.position || backlog.without_lag >= VANISHED_LAG_TIMEOUT {
+                    continue;
+                }
+            }
+            self.origins.entry(origin.name.clone()).or_insert(backlog);
         }
     }
 }
@@ -293,24 +375,43 @@ impl ConsumerBacklog {
             delivered_seq: info.delivered.stream_seq,
             deliveries: info.delivered.consumer_seq,
             ack_pending: info.num_ack_pending,
+            ack_floor: info.ack_floor.consumer_seq,
             leader_server_id: consumer.replication.leader_server_id.clone(),
             last_active: info.delivered.last_active,
         };
-        let (waited, mqtt_session) = match earlier {
-            Some(earlier) if !activity.has_progressed_since(&earlier.activity) => {
-                (earlier.waited.saturating_add(elapsed), earlier.mqtt_session)
-            }
-            _ => (Duration::ZERO, None),
-        };
-
-        Self {
+        let mut backlog = Self {
             messages: info.num_pending,
-            waited,
-            is_overdue: is_overdue(info, waited),
+            waited: Duration::ZERO,
+            is_overdue: false,
             activity,
+            ack_pending_baseline: info.num_ack_pending,
             push_bound: info.push_bound,
-            mqtt_session,
+            mqtt_session: None,
+        };
+        let Some(earlier) = earlier else { return backlog };
+        if backlog.activity.created != earlier.activity.created
+            || backlog.activity.has_acknowledged_since(&earlier.activity, info)
+        {
+            return backlog;
         }
+
+        backlog.ack_pending_baseline = earlier.ack_pending_baseline;
+        let piled_up = info.num_ack_pending.saturating_sub(earlier.ack_pending_baseline);
+        let failures = piled_up.min(info.num_redelivered);
+        let is_suspected = earlier.is_overdue || failures >= MIN_FAILURES_IN_A_ROW;
+        if is_suspected {
+            backlog.messages = info.num_pending.saturating_add(info.num_ack_pending);
+        }
+
+        // A worker that takes a new job is trusted to work on it, unless there is evidence against that.
+        let has_begun_job =
+            !is_suspected && backlog.activity.max_first_deliveries_since(&earlier.activity) > 0;
+        if backlog.messages > 0 && earlier.messages > 0 && !has_begun_job {
+            backlog.waited = earlier.waited.saturating_add(elapsed);
+            backlog.is_overdue = is_overdue(info, backlog.waited);
+            backlog.mqtt_session = earlier.mqtt_session;
+        }
+        backlog
     }
 
     /// Returns the reason under which this backlog in `stream` is a problem, if it is one.
@@ -331,14 +432,27 @@ impl ConsumerBacklog {
 }
 
 impl ConsumerActivity {
-    fn has_progressed_since(&self, earlier: &Self) -> bool {
-        if self.created != earlier.created || self.ack_pending < earlier.ack_pending {
+    /// Returns an upper bound for the number of messages that have been delivered for the first time.
+    fn max_first_deliveries_since(&self, earlier: &Self) -> u64 {
+        // Redeliveries also advance the first number, and messages that expire or are filtered out advance the second.
+        let deliveries = self.deliveries.saturating_sub(earlier.deliveries);
+        deliveries.min(self.delivered_seq.saturating_sub(earlier.delivered_seq))
+    }
+
+    /// Returns whether a delivered message has been acknowledged, removed or reported as in progress.
+    fn has_acknowledged_since(&self, earlier: &Self, info: &ConsumerInfo) -> bool {
+        if self.ack_pending < earlier.ack_pending {
             return true;
         }
 
-        // Neither number is enough alone. Redeliveries advance the first, and messages that expire advance the second.
         if self.deliveries != earlier.deliveries {
-            return self.delivered_seq != earlier.delivered_seq;
+            let mut first_deliveries = self.max_first_deliveries_since(earlier);
+            // With both redeliveries and a filter, the bound says only whether there were any.
+            if info.num_redelivered > 0 && info.config.filters().next().is_some() {
+                first_deliveries = first_deliveries.min(1);
+            }
+            return self.ack_floor > earlier.ack_floor
+                || first_deliveries > self.ack_pending - earlier.ack_pending;
         }
 
         // A worker has reported that its job is in progress. Each server has its own time for that.
@@ -359,13 +473,34 @@ fn is_expected_to_read(stream: &InventoryStream, consumer: &InventoryConsumer, i
     is_blocked || stream.keeps_messages_for_consumers()
 }
 
-/// Returns whether the messages of the consumer in `info` have `waited` for longer than they may.
-fn is_overdue(info: &ConsumerInfo, waited: Duration) -> bool {
-    let stuck_after = match info.config.metadata.get(STUCK_AFTER_KEY).map(str::parse::<Interval>) {
+/// Returns whether `stream` is an application's work queue with jobs that nothing reads.
+fn lacks_consumer(inventory: &StreamInventory, stream: &InventoryStream, report: &StreamDetail) -> bool {
+    if !report.config.is_work_queue() || report.state.messages == 0 || !stream.consumers.is_empty() {
+        return false;
+    }
+    if is_mqtt_stream(&stream.name) || NIMSFOREST_STREAMS.contains(&stream.name.as_str()) {
+        return false;
+    }
+    // A schedule is a message that is meant to stay, and a restore creates the consumers last.
+    if stream.settings.as_ref().is_some_and(|settings| settings.allows_schedules || settings.restoring) {
+        return false;
+    }
+
+    // The consumer of a source or a mirror may be unlisted.
+    !inventory.streams.iter().flat_map(InventoryStream::origins).any(|origin| *origin == stream.name)
+}
+
+fn exceeds_stuck_after(metadata: &JetStreamMetadata, waited: Duration) -> bool {
+    let stuck_after = match metadata.get(STUCK_AFTER_KEY).map(str::parse::<Interval>) {
         Some(Ok(interval)) => interval.duration(),
         Some(Err(_)) | None => Some(DEFAULT_STUCK_AFTER),
     };
-    if stuck_after.is_none_or(|limit| waited < limit) {
+    stuck_after.is_some_and(|limit| waited >= limit)
+}
+
+/// Returns whether the messages of the consumer in `info` have `waited` for longer than they may.
+fn is_overdue(info: &ConsumerInfo, waited: Duration) -> bool {
+    if !exceeds_stuck_after(&info.config.metadata, waited) {
         return false;
     }
 

@@ -196,6 +196,22 @@ impl StreamHealthReport {
         (self.completeness, has_rollback, self.problems.len(), self.settling, objects)
     }
 
+    /// Returns whether `stream` may have no leader to report its counts, so that it could be at a limit unnoticed.
+    #[must_use]
+    pub fn may_hide_limit_of(&self, stream: &str) -> bool {
+        let hides = |reason: &ReceivedReasonCode| {
+            matches!(
+                reason.known(),
+                Some(Reason::StreamOffline | Reason::StreamLeaderless | Reason::StreamUnreadable)
+            )
+        };
+        self.unconfirmed.iter().any(hides)
+            || self
+                .problems
+                .iter()
+                .any(|problem| hides(&problem.reason) && (problem.is_abridged() || problem.afflicts(stream)))
+    }
+
     /// Returns whether one of the lasting problems has this reason.
     #[must_use]
     pub fn has_problem(&self, reason: Reason) -> bool {

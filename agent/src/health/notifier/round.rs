@@ -166,6 +166,15 @@ impl<'a> NotifierRound<'a> {
                 && !health.unconfirmed.contains(&problem.reason)
         });
         let has_had_time = state.reports().all(|report| report.uptime_seconds >= REDISCOVERY_SECONDS);
+
+        // After a start, streams have yet to be loaded and clients to return.
+        if problem.reason.known() == Some(Reason::LimitReached) {
+            let object = id.split_once('/').map_or(id, |(_, object)| object);
+            if !has_had_time || state.streams.is_some_and(|health| health.may_hide_limit_of(object)) {
+                return false;
+            }
+        }
+
         !state.is_command_running
             && symptoms.all(|symptom| symptom.reason != problem.reason)
             && if concerns_streams { is_gone_from_streams } else { has_had_time }

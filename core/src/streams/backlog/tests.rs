@@ -59,6 +59,7 @@ impl Forest {
     fn with_copy(key: &str, origins: Value) -> Self {
         let mut forest = Self::new();
         forest.streams[0]["consumer_detail"] = json!([]);
+        forest.streams[0]["config"]["retention"] = "limits".into();
         forest.streams.push(json!({"name": "COPY", "state": {"messages": 3, "last_seq": 3}}));
         forest.streams[1][key] = origins;
         forest
@@ -165,7 +166,11 @@ fn stopped_worker_is_reported_after_ten_minutes_and_resolved_when_it_returns() {
         [true, true, false]
     );
 
-    forest.deliver();
+    (0..30).for_each(|_| forest.deliver());
+    forest.run(1);
+    assert_eq!(forest.run(1), STUCK_WORKER);
+
+    forest.acknowledge();
     assert_eq!(forest.run(1), NOTHING);
     assert!(forest.report.unconfirmed.is_empty());
 }
@@ -272,6 +277,7 @@ fn consumer_that_holds_no_messages_is_reported_only_if_it_is_declared_or_at_max_
     forest.worker()["num_ack_pending"] = 1000.into();
     assert_eq!(forest.run(11), STUCK_WORKER);
     assert!(forest.remedy().contains("`nats consumer rm JOBS worker`"));
+    assert!(forest.remedy().contains("forest.stuck_after in the consumer's metadata"));
 }
 
 #[test]
@@ -357,7 +363,7 @@ fn mqtt_consumer_is_to_be_deleted_only_if_its_session_is_clean_and_has_no_client
 }
 
 #[test]
-fn full_queue_is_reported_after_a_minute_until_its_stopped_worker_explains_that() {
+fn full_queue_is_reported_after_a_minute_and_also_beside_its_stopped_worker() {
     let mut forest = Forest::new();
     forest.streams[0]["config"]["max_msgs"] = 30.into();
     forest.streams[0]["config"]["discard"] = "old".into();
@@ -367,5 +373,102 @@ fn full_queue_is_reported_after_a_minute_until_its_stopped_worker_explains_that(
     assert_eq!(forest.run(1), NOTHING);
     assert!(!forest.report.settling);
     assert_eq!(forest.run(7), ["limit_reached: JOBS"]);
-    assert_eq!(forest.run(1), STUCK_WORKER);
+    assert_eq!(forest.run(1), [STUCK_WORKER[0], "limit_reached: JOBS"]);
+    assert!(!forest.report.may_hide_limit_of("JOBS"));
+
+    forest.streams[0]["cluster"] = json!({"leader": ""});
+    forest.take_inventory();
+    assert!(forest.report.may_hide_limit_of("JOBS"));
+    forest.run(2);
+    assert!(forest.report.may_hide_limit_of("JOBS") && !forest.report.may_hide_limit_of("OTHER"));
+}
+
+#[test]
+fn work_queue_without_a_consumer_is_reported_unless_jobs_leave_it_or_it_is_exempt() {
+    let mut forest = Forest::new();
+    forest.streams[0]["consumer_detail"] = json!([]);
+    assert_eq!(forest.run(10), NOTHING);
+    assert_eq!(forest.run(1), ["consumer_stuck: JOBS"]);
+    assert!(forest.remedy().contains("creates the consumer"));
+    assert_eq!(forest.run_with(11, |forest| add(&mut forest.streams[0]["state"]["last_seq"], 1)), NOTHING);
+
+    for name in ["HELD", "RIVER", "$MQTT_out"] {
+        forest.streams[0]["name"] = name.into();
+        forest.run(11);
+        assert!(forest.backlogs.stuck().is_empty(), "{name}");
+    }
+
+    forest.streams[0]["name"] = "JOBS".into();
+    forest.streams[0]["config"]["metadata"] = json!({STUCK_AFTER_KEY: "never"});
+    assert_eq!(forest.run(11), NOTHING);
+}
+
+fn take_new_job(forest: &mut Forest) {
+    add(&mut forest.worker()["num_pending"], 1);
+    forest.deliver();
+}
+
+fn fail_new_job(forest: &mut Forest) {
+    take_new_job(forest);
+    forest.redeliver();
+    add(&mut forest.worker()["num_redelivered"], 1);
+}
+
+#[test]
+fn worker_that_fails_every_job_is_reported() {
+    for undelivered in [0, 30] {
+        let mut forest = Forest::new();
+        forest.worker()["num_pending"] = undelivered.into();
+        assert_eq!(forest.run_with(10, fail_new_job), NOTHING);
+        assert_eq!(forest.run_with(4, fail_new_job), STUCK_WORKER);
+    }
+
+    let mut forest = Forest::new();
+    forest.worker()["config"]["filter_subject"] = "jobs.a".into();
+    let reported = forest.run_with(14, |forest| {
+        add(&mut forest.worker()["delivered"]["stream_seq"], 7);
+        fail_new_job(forest);
+    });
+    assert_eq!(reported, STUCK_WORKER);
+}
+
+#[test]
+fn worker_that_delays_every_job_or_fails_only_some_raises_nothing() {
+    assert_eq!(Forest::new().run_with(30, take_new_job), NOTHING);
+
+    let reported = Forest::new().run_with(30, |forest| {
+        fail_new_job(forest);
+        take_new_job(forest);
+        forest.acknowledge();
+    });
+    assert_eq!(reported, NOTHING);
+}
+
+#[test]
+fn source_stays_stuck_while_a_restarted_server_reports_no_lag() {
+    let stuck = json!({"name": "JOBS", "lag": 5, "seq": 3});
+    let mut forest = Forest::with_copy("sources", json!([stuck]));
+    forest.run(11);
+
+    for source in [json!({"name": "JOBS", "active": -1}), json!({"name": "JOBS", "seq": 3}), stuck] {
+        forest.streams[1]["sources"][0] = source;
+        forest.run(1);
+        assert_eq!(forest.backlogs.stuck().len(), 1);
+    }
+
+    forest.streams[1]["sources"][0] = json!({"name": "JOBS", "seq": 8});
+    assert_eq!(forest.run(1), NOTHING);
+}
+
+#[test]
+fn source_that_is_stuck_at_its_first_message_is_not_hidden_by_a_busy_one() {
+    let sources = json!([{"name": "JOBS", "lag": 5}, {"name": "BUSY", "seq": 3}]);
+    let mut forest = Forest::with_copy("sources", sources);
+    forest.streams.push(json!({"name": "BUSY"}));
+
+    let reported = forest.run_with(11, |forest| {
+        add(&mut forest.streams[1]["sources"][1]["seq"], 1);
+        add(&mut forest.streams[1]["state"]["last_seq"], 1);
+    });
+    assert_eq!(reported, ["stream_copy_stuck: COPY"]);
 }

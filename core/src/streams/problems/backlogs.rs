@@ -30,6 +30,9 @@ pub(super) fn stuck_backlogs(
             BacklogReader::Consumer(consumer) => {
                 (format!("{} > {consumer}", backlog.stream), format!("{messages} waiting"))
             }
+            BacklogReader::MissingConsumer => {
+                (backlog.stream.clone(), format!("{messages} waiting, but no consumer exists"))
+            }
             BacklogReader::Copy { origin } => {
                 (backlog.stream.clone(), format!("at least {messages} waiting in {origin}"))
             }
@@ -57,6 +60,7 @@ fn is_explained(inventory: &StreamInventory, backlog: &StuckBacklog, others: &[P
 
     match &backlog.reader {
         BacklogReader::Consumer(name) => is_consumer_explained(stream, name, others),
+        BacklogReader::MissingConsumer => false,
         BacklogReader::Copy { origin } => is_copy_explained(inventory, stream, origin, others),
     }
 }

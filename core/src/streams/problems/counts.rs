@@ -59,7 +59,7 @@ pub(super) fn reached_limits(
 
     for (stream, report) in inputs.responses.leader_reports(inventory) {
         let declared = declared_consumers.get(&stream.name).copied().unwrap_or(0);
-        if let Some(sighting) = message_limit(stream, report, inputs) {
+        if let Some(sighting) = message_limit(stream, report) {
             found.push(sighting);
         } else if stream.consumers.len() > declared {
             found.extend(consumer_limit(stream, report, inputs.spec));
@@ -109,11 +109,7 @@ fn consumer_limit(
     Some(account_limit(stream.name.clone(), account, MAX_CONSUMERS, limit))
 }
 
-fn message_limit(
-    stream: &InventoryStream,
-    report: &StreamDetail,
-    inputs: &StreamHealthInputs<'_>,
-) -> Option<ProblemSighting> {
+fn message_limit(stream: &InventoryStream, report: &StreamDetail) -> Option<ProblemSighting> {
     let limit = u64::try_from(report.config.max_msgs).ok()?;
     if limit == 0 || report.state.messages < limit {
         return None;
@@ -128,10 +124,5 @@ fn message_limit(
     let mut sighting = at_limit(stream.name.clone(), MAX_MSGS, limit);
     // A queue that has accepted a message was below its limit in between.
     sighting.key.position = Some((report.state.first_seq, report.state.last_seq));
-    sighting.is_explained = stream.keeps_messages_for_consumers()
-        && inputs
-            .backlogs
-            .iter()
-            .any(|stuck| stuck.stream == stream.name && stuck.reason == Reason::ConsumerStuck);
     Some(sighting)
 }

@@ -18,7 +18,7 @@ use super::plan::format_subject;
 use super::{
     ConsumerProgress, DataAvailability, DataEffectKind, DataSafetyPlan, InventoryCompleteness,
     InventoryConsumer, InventoryStream, ReplicationState, StreamContents, StreamInventory, format_count,
-    format_name_list,
+    format_name_list, is_mqtt_stream,
 };
 
 /// A stream or a consumer that is worse off after an operation, although the plan did not announce it.
@@ -188,6 +188,7 @@ impl StreamInventory {
                 let finding = match current.consumer(&consumer.name) {
                     Some(current) => changed_consumer(consumer, current),
                     None if after.listing_error.is_some() => None,
+                    None if belongs_to_connected_mqtt_client(stream, consumer) => None,
                     None => missing_consumer(consumer, elapsed),
                 };
                 if let Some(finding) = finding {
@@ -276,6 +277,11 @@ fn min_message_count(
     before: StreamContents,
     after: StreamContents,
 ) -> u64 {
+    // The server itself deletes a clean session when its client disconnects, and a retained message that is cleared.
+    if is_mqtt_stream(&stream.name) {
+        return 0;
+    }
+
     // A change of the limits removes messages too.
     let (Some(old_settings), Some(settings)) = (&stream.settings, &current.settings) else { return 0 };
     let published = after.last_seq.saturating_sub(before.last_seq);
@@ -296,6 +302,12 @@ fn min_message_count(
     let is_idle =
         published == 0 && !was_consumed && !settings.expires_messages && old_settings.removes_messages;
     if is_idle { before.messages } else { 0 }
+}
+
+/// The server deletes such a consumer when its client unsubscribes, or disconnects from a clean session. That of an offline
+/// client holds the backlog of a persistent session, and must stay.
+fn belongs_to_connected_mqtt_client(stream: &InventoryStream, consumer: &InventoryConsumer) -> bool {
+    is_mqtt_stream(&stream.name) && consumer.progress.is_some_and(|progress| progress.push_bound)
 }
 
 fn missing_consumer(consumer: &InventoryConsumer, elapsed: Duration) -> Option<Finding> {

@@ -63,6 +63,22 @@ proptest! {
 }
 
 #[test]
+fn ended_mqtt_session_is_no_regression_but_the_lost_consumer_of_an_offline_one_is() {
+    let sessions = configured_stream("$MQTT_sess", "+", json!({"max_msgs_per_subject": 1}));
+    let mut fewer_sessions = sessions.clone();
+    set_messages(&mut fewer_sessions, 2, 100, 0);
+
+    let mut connected = consumer("connected", "+", 100);
+    connected.progress.as_mut().unwrap().push_bound = true;
+    let mut messages = stream("$MQTT_msgs", "+");
+    messages.consumers = vec![connected, consumer("offline", "+", 100)];
+
+    let found = regressions(vec![messages, sessions], vec![stream("$MQTT_msgs", "+"), fewer_sessions]);
+
+    assert_eq!(found, ["$MQTT_msgs > offline no longer exists"]);
+}
+
+#[test]
 fn messages_released_from_the_holding_stream_are_no_regression_but_an_emptied_one_is() {
     let before = configured_stream(crate::streams::HELD, "+", json!({"retention": "workqueue"}));
     for (first_seq, last_seq, expected_count) in [(101, 100, 0), (1, 0, 1)] {

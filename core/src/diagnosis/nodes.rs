@@ -153,6 +153,8 @@ fn recreate(state: &ForestState<'_>, node: &NodeState<'_>) -> Remedy {
             let other = state.hosts.label(other.name);
             state.instruct(&format!("bring {other} back first, because this node's store is gone"))
         }
+        // The agents have yet to report on the streams. A repair reads them itself, and refuses to lose any.
+        None if state.has_quorum() && unavailable_data(state).next().is_none() => repair(state),
         None => state
             .run(RemedyAction::Repair { accept_data_loss: true })
             .only("the store is gone; to give up the data that no other node has"),

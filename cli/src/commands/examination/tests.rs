@@ -34,6 +34,19 @@ fn findings(probes: &[NodeProbeResult]) -> Vec<Problem> {
     diagnose(&state(probes)).problems
 }
 
+#[test]
+fn no_loss_is_advised_for_a_missing_store_while_the_streams_are_unknown() {
+    let mut probes = [1, 2, 3].map(healthy_probe);
+    kill_node(&mut probes, 1);
+    let mut state = state(&probes);
+    state.nodes[1].machine = MachineState::WithoutStore;
+    state.streams = None;
+
+    let problems = diagnose(&state).problems;
+
+    assert_eq!(problems[0].remedy.next, "run `morpheus node repair grove`");
+}
+
 type FaultInjector = fn(&mut [NodeProbeResult]);
 
 /// Test cases: a description, the fault, the expected number of findings, and the reason code of the first.

@@ -63,7 +63,8 @@ async fn count(
 
 /// Returns the lowest sequence from which `stream` has only messages after `time`, or `None` if a request fails.
 ///
-/// The request's own `start_time` returns the wrong message of a stream with gaps in 2.12.3, which NimsForest embeds.
+/// The request's own `start_time` returns the wrong message of a stream with gaps in 2.12.3, which NimsForest embeds (see
+/// `findings/nats-server-skips-messages-when-it-searches-by-time.sh`).
 async fn find_start_after(
     nats: &NatsClient,
     stream: &str,

@@ -57,7 +57,7 @@ impl CliCommandContext<'_> {
         let (forest, shutdown) = open_forest(name, access, self).await?;
         // Without the type erasure, every caller would compile its own copy of the code that drops the command.
         let result = command(forest).boxed_local().await;
-        explain_shutdown(result, name, shutdown)
+        explain_shutdown(result, name, shutdown, self.lock.command())
     }
 }
 
@@ -246,8 +246,12 @@ fn explain_shutdown(
     result: Result<CliCommandResult, CliError>,
     forest: &str,
     shutdown: Option<ForestShutdown>,
+    command: &str,
 ) -> Result<CliCommandResult, CliError> {
+    let starts_forest = matches!(command, "node start" | "node repair");
     let explain = |error: CliError| match (error.reason, shutdown) {
+        // The start itself was refused, so advising it would lead in a circle.
+        (Reason::DataAtRisk, _) if starts_forest => error,
         (Reason::AgentUnreachable | Reason::DataAtRisk, Some(shutdown)) => {
             let cause = shutdown.to_error(forest);
             CliError { next: cause.next, ..error }.with_note(format!("note: {}", cause.message))
@@ -645,4 +649,24 @@ pub(crate) async fn find_on_machines(spec: &ForestSpec, cx: &CliCommandContext<'
     }
     share.import_copies(id, copies);
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refused_start_of_a_stopped_forest_keeps_its_own_advice() {
+        for (command, expected) in [
+            ("node start", "accept the loss"),
+            ("node repair", "accept the loss"),
+            ("shrink", "morpheus node start grove"),
+        ] {
+            let refusal = CliError::new(Reason::DataAtRisk, "refused").with_next("accept the loss");
+
+            let result = explain_shutdown(Err(refusal), "grove", Some(ForestShutdown::Stopped), command);
+
+            assert!(result.is_err_and(|error| error.to_string().contains(expected)), "{command}");
+        }
+    }
 }

@@ -57,7 +57,16 @@ impl Planner<'_> {
             }
         }
         self.note("the survivors keep all that they hold, also of the streams that are listed as lost");
-        self.note("a stream that only the lost nodes had comes back empty; without a quorum some may be unknown, so the result lists them");
+        if self.resumes_rescue() {
+            self.plan.summary.resumes_rescue = true;
+            self.note(format!(
+                "the interrupted rescue may already have emptied the streams that only the lost nodes had; the \
+                 result names their backups, if any, so check `morpheus stream list {}` for the others",
+                observed.document.forest
+            ));
+        } else {
+            self.note("a stream that only the lost nodes had comes back empty; without a quorum some may be unknown, so the result lists them");
+        }
         self.plan.operations.push(Operation::Rescue(target.lost.clone()));
         Ok(())
     }
@@ -78,6 +87,10 @@ impl Planner<'_> {
         Err(CliError::new(Reason::QuorumLost, message).or_next(next))
     }
 
+    fn resumes_rescue(&self) -> bool {
+        self.inherited.iter().any(|operation| matches!(operation, Operation::Rescue(_)))
+    }
+
     fn check_rescue(&self) -> Result<(), CliError> {
         let Self { target, observed, .. } = *self;
         let forest = &observed.document.forest;
@@ -94,9 +107,8 @@ impl Planner<'_> {
 
         let mut unnamed = observed.voters();
         unnamed.retain(|node| !answers(node) && !target.lost.contains(node));
-        let is_resumed = self.inherited.iter().any(|operation| matches!(operation, Operation::Rescue(_)));
         let silent = [target.lost.as_slice(), &unnamed].concat();
-        if !is_resumed && observed.has_quorum_without(&silent) {
+        if !self.resumes_rescue() && observed.has_quorum_without(&silent) {
             let replace = |node: &NodeId| {
                 let action = RemedyAction::Replace {
                     node: node.to_string(),

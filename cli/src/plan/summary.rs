@@ -155,6 +155,9 @@ pub(crate) struct PlanSummary {
     /// Whether a check has to wait for the confirmation, after which the plan must be made again.
     #[serde(skip)]
     pub(crate) has_deferred_checks: bool,
+    /// Whether an interrupted rescue may already have emptied streams, which `streams` then lacks.
+    #[serde(skip)]
+    pub(crate) resumes_rescue: bool,
 }
 
 impl PlanSummary {
@@ -232,10 +235,11 @@ impl PlanSummary {
         lines.extend(self.new_servers.as_ref().map(PlannedServerOrder::render));
         // These actions interrupt streams by their nature, so the plan must not say that none goes offline.
         let interrupts = self.has_any(&[ChangeAction::Stop, ChangeAction::Move]);
+        let has_unlisted_effects = interrupts || self.resumes_rescue;
         lines.extend(
             self.streams
                 .iter()
-                .filter(|streams| !interrupts || !streams.is_empty())
+                .filter(|streams| !has_unlisted_effects || !streams.is_empty())
                 .map(|streams| streams.render_summary(max_list_len())),
         );
         lines.extend(self.clients.as_ref().and_then(ClientEffects::render));

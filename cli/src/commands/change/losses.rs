@@ -21,6 +21,13 @@ impl Change<'_> {
         let mut streams: BTreeSet<_> = report.results.emptied_streams.iter().flatten().cloned().collect();
         if report.has_succeeded() {
             streams.extend(announced_losses(&report.plan));
+
+            // Nothing records which streams the interrupted attempt has emptied, so all are checked.
+            if report.plan.resumes_rescue
+                && let Ok(inventory) = self.executor.read_streams().await
+            {
+                streams.extend(inventory.streams.into_iter().map(|stream| stream.name));
+            }
         }
         let mut backups = self.find_backups(streams, began_at);
         if backups.is_empty() {

@@ -165,6 +165,17 @@ fn resumed_rescue_starts_no_lost_node_and_stops_if_one_answers() {
 }
 
 #[test]
+fn resumed_rescue_does_not_claim_that_nothing_is_lost() {
+    let mut summary = repair(&inspect(&killed_rescue()), &[]).unwrap().summary;
+    summary.streams.get_or_insert_default();
+
+    let text = summary.render("grove");
+
+    assert!(text.contains("may already have emptied"), "{text}");
+    assert!(!text.contains("no stream or consumer loses data"), "{text}");
+}
+
+#[test]
 fn record_from_before_a_recovery_is_not_resumed() {
     let mut forest = killed_rescue();
     forest.document.instance = "recovered".to_owned();

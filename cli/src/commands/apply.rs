@@ -30,7 +30,7 @@ use crate::machines::dispatch;
 use crate::observe::state::ObservedForest;
 use crate::plan::settings::enforces_local_users;
 use crate::plan::summary::ChangeAction;
-use crate::plan::{Plan, Target};
+use crate::plan::{Operation, Plan, Target, journal};
 use crate::transport::shell_quote;
 use crate::ui::{CommandResult, format_node_list};
 
@@ -168,7 +168,8 @@ impl ApplyOperation<'_> {
             change.spec_file = self.args.file.file_name().map(|name| name.to_string_lossy().into_owned());
         }
         let is_confirmed = cx.ui.assumes_yes() && !change.executor.options.safety.dry_run;
-        let mut plan = self.plan(&mut change, is_confirmed).boxed_local().await?;
+        let planned = self.plan(&mut change, is_confirmed).boxed_local().await;
+        let mut plan = planned.map_err(|error| advise_on_rescue(error, &change.observed.document))?;
         let mut report = change.review(&plan);
         if report.result == ChangeResult::Applied && plan.summary.has_deferred_checks {
             plan = self.plan(&mut change, true).boxed_local().await?;
@@ -361,6 +362,17 @@ impl ApplyOperation<'_> {
     }
 }
 
+/// Replaces the advice for an unreachable node while a rescue is unfinished, because the lost nodes must not return.
+fn advise_on_rescue(error: CliError, document: &ForestDocument) -> CliError {
+    let has_rescue = journal::resumable(document).any(|operation| matches!(operation, Operation::Rescue(_)));
+    if !has_rescue || error.reason != Reason::AgentUnreachable {
+        return error;
+    }
+
+    let forest = &document.forest;
+    error.with_next(format!("finish the rescue with `morpheus node repair {forest} --accept-data-loss`"))
+}
+
 /// Returns the users of `target` whose keys are yet to be generated.
 fn users_without_key(target: &ForestDocument) -> Vec<String> {
     let users = target.spec.users().into_keys();
@@ -393,4 +405,22 @@ fn unconfirmed_nodes_error(observed: &ObservedForest, result: ChangeResult) -> O
         return Some(CliError::new(Reason::LocalUsersUnenforced, message).or_next(next));
     }
     None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::plan::tests::model::ModelForest;
+    use crate::plan::tests::repairs::killed_rescue;
+
+    #[test]
+    fn missing_node_is_not_to_be_restored_during_a_rescue() {
+        let missing = CliError::new(Reason::AgentUnreachable, "it is missing").or_next("restore it");
+
+        let during_rescue = advise_on_rescue(missing.clone(), &killed_rescue().observe().document);
+        let otherwise = advise_on_rescue(missing, &ModelForest::of(3).observe().document);
+
+        assert!(during_rescue.next_step().unwrap().starts_with("finish the rescue"));
+        assert_eq!(otherwise.next_step(), Some("restore it"));
+    }
 }

@@ -17,7 +17,7 @@ use crate::args::{
 use crate::clients::passwords;
 use crate::clients::supplied_certificate::has_local_files;
 use crate::commands::change::{
-    Change, ChangeReport, ChangeResult, ChangeSource, NewForestInputs, UpgradeInputs,
+    Change, ChangeReport, ChangeResult, ChangeSource, NewForestInputs, UpgradeInputs, outdated_file_advice,
 };
 use crate::commands::plant::client_hint;
 use crate::commands::user::permissions::add_command;
@@ -189,10 +189,13 @@ impl ApplyOperation<'_> {
         }
         if self.args.check && report.result == ChangeResult::Planned {
             let message = format!("forest {} differs from the spec", self.spec.name);
-            let next = format!(
-                "run `morpheus apply -f {}`, or update the file",
-                shell_quote::quote(&self.args.file.to_string_lossy())
-            );
+            let path = self.args.file.to_string_lossy();
+            let file = shell_quote::quote(&path);
+            let next = if plan.summary.pruned_subjects().is_empty() {
+                format!("run `morpheus apply -f {file}`, or update the file")
+            } else {
+                format!("{}; otherwise run `morpheus apply -f {file} --prune`", outdated_file_advice(&plan))
+            };
             report.error = Some(CliError::new(Reason::SpecDrift, message).with_next(next));
         }
         if report.result == ChangeResult::Applied {

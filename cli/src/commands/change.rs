@@ -42,6 +42,7 @@ use crate::ui::progress::ProgressReporter;
 use crate::ui::table::render_table;
 use crate::ui::{CliCommandResult, Ui, print_stderr, warnings};
 
+pub(super) use self::flags::outdated_file_advice;
 pub(super) use self::inputs::{NewForestInputs, UpgradeInputs};
 pub(super) use self::spec_file::spec_file_advice;
 

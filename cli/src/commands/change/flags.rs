@@ -48,8 +48,11 @@ impl GivenFlags<'_> {
             error = error.with_note(format!("the plan also requires {name}, because {cause}"));
         }
         let names: Vec<_> = missing.iter().map(|flag| flag.name).collect();
-        Err(error
-            .with_next(format!("if you accept the plan, run the command again with {}", names.join(" "))))
+        let mut next = format!("if you accept the plan, run the command again with {}", names.join(" "));
+        if self.approve_pruning(plan).is_err() {
+            next = format!("{}; {next}", outdated_file_advice(plan));
+        }
+        Err(error.with_next(next))
     }
 
     fn require_no_obstacle(&self, plan: &Plan) -> Result<(), CliError> {
@@ -100,10 +103,7 @@ impl GivenFlags<'_> {
         }
 
         let message = format!("removing {} requires --prune; nothing was changed", format_name_list(&pruned));
-        let next = format!(
-            "add --prune, or if the file is outdated, copy the missing keys from `morpheus export {}`",
-            plan.document.forest
-        );
+        let next = format!("{}; otherwise add --prune", outdated_file_advice(plan));
         Err(CliError::new(Reason::ConfirmationNeeded, message).with_next(next))
     }
 
@@ -123,6 +123,11 @@ impl GivenFlags<'_> {
             None => Ok(()),
         }
     }
+}
+
+/// Returns the advice that precedes `--prune`, which would remove what other commands have added to the forest.
+pub(crate) fn outdated_file_advice(plan: &Plan) -> String {
+    format!("if the file is outdated, copy the missing keys from `morpheus export {}`", plan.document.forest)
 }
 
 fn removals(plan: &Plan) -> impl Iterator<Item = &NodeRemoval> {
@@ -189,6 +194,7 @@ mod tests {
             let next = refusal.next_step().unwrap();
 
             assert_eq!(refusal.reason, Reason::ConfirmationNeeded);
+            assert!(next.starts_with("if the file is outdated"), "{next}");
             assert!(next.ends_with(flags), "{next}");
             assert_eq!(apply_with(machines, next), Ok(()));
         }

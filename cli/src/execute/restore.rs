@@ -287,7 +287,17 @@ impl Executor<'_> {
                 .is_ok_and(|found| found.manifest.backup.before_restore_of.as_ref() == Some(&restore.backup))
         };
         let recent = repository.ids().ok()?.into_iter().take(MAX_CHECKED_MANIFESTS);
-        let ids = recent.filter(is_own).map(|id| id.to_string()).collect::<Vec<_>>().join(", ");
+        let ids = recent.filter(is_own).map(|id| id.to_string()).collect::<Vec<_>>();
+        if let [id] = ids.as_slice() {
+            // It may belong to an earlier restore of the same backup.
+            return Some(format!(
+                "streams that this backup replaces were saved in {id} (named by the time in UTC); \
+                 unless that was before this restore began, {}",
+                self.describe_undo(id)
+            ));
+        }
+
+        let ids = ids.join(", ");
         let undo = self.describe_undo("ID");
         (!ids.is_empty()).then_some(format!(
             "streams that this backup replaces were saved in {ids} (named by the time in UTC); \

@@ -200,6 +200,10 @@ fn undo_of_a_resumed_restore_names_the_first_safety_backup(forest: &JourneyFores
 
     let undo = output.stdout.lines().find(|line| line.starts_with("undo:"));
     assert!(undo.is_some_and(|line| line.contains(safety_backup.as_str().unwrap())), "{output:?}");
+
+    let id = safety_backup.as_str().unwrap();
+    let is_only_one = output.stdout.contains(&format!("saved in {id} ("));
+    assert_eq!(output.stdout.contains(&format!("--from {id} --overwrite")), is_only_one, "{output:?}");
 }
 
 pub(super) fn killed_revocations(journey: &mut Journey) {

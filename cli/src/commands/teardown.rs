@@ -132,8 +132,10 @@ impl TeardownArgs {
             ));
         }
         if let Some(url) = bucket {
-            report
-                .add_line(&format!("its bucket is unchanged; see `morpheus backup list {id} --from {url}`"));
+            report.add_line(&format!(
+                "its bucket is unchanged; pass the spec file to `backup list`, or set the bucket's AWS_* variables and \
+                 run `morpheus backup list {id} --from {url}`"
+            ));
         }
         if !kept_binaries.is_empty() {
             report.add_line("its binaries stay in this machine's cache, because no backup holds NimsForest");

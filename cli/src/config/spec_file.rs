@@ -16,6 +16,11 @@ pub(crate) struct SpecSource {
 }
 
 impl SpecSource {
+    /// Returns the path as the operator has given it.
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+
     /// Returns whether the file has the dotted `key`.
     pub(crate) fn has_key(&self, key: &str) -> bool {
         let mut node = &self.document;

@@ -13,8 +13,10 @@ use forest_core::streams::BalancePlan;
 use forest_core::streams::declared::{DeclarationRefusal, RemovedDeclaration};
 use forest_core::streams::restore::RestoreReport;
 use forest_core::streams::verification::{StreamVerification, VerificationOutcome, VerificationReport};
+use forest_core::suggested_command::quote_if_needed;
 use futures::future::try_join_all;
 
+use crate::config::SpecSource;
 use crate::error::CliError;
 use crate::execute::rotation::ClientCaBundleReport;
 use crate::execute::{ExecutionResults, Executor, ssh_keys};
@@ -166,7 +168,7 @@ impl Executor<'_> {
         progress.set_status(node.as_str(), "testing the bucket");
         let result = self.forest.call(&node, rpc::CheckBucket { bucket, is_read_only }, progress).await;
         progress.clear();
-        result.map_err(|error| advise_on_bucket(error, document))
+        result.map_err(|error| advise_on_bucket(error, document, self.options.spec_source.as_deref()))
     }
 
     /// Has one node change the streams, and waits until a client of any node that responds can reach them.
@@ -234,7 +236,7 @@ impl Executor<'_> {
 
 /// Returns the `error` of a test of the bucket of `document`, with its next step. A repair would test the signed
 /// settings again, because only `apply` reads the file and the variables.
-fn advise_on_bucket(error: CliError, document: &ForestDocument) -> CliError {
+fn advise_on_bucket(error: CliError, document: &ForestDocument, source: Option<&SpecSource>) -> CliError {
     let variables = document.spec.backup.as_ref().and_then(BackupSpec::credential_variables);
     let correction = match (error.reason, variables) {
         (Reason::BackupDenied, Some([id, secret])) => {
@@ -246,7 +248,12 @@ fn advise_on_bucket(error: CliError, document: &ForestDocument) -> CliError {
         }
         _ => return error,
     };
-    error.with_next(format!("{correction}, and then run `morpheus apply -f FILE`"))
+
+    let file = match source {
+        Some(source) => quote_if_needed(&source.path().to_string_lossy()),
+        None => "FILE".to_owned(),
+    };
+    error.with_next(format!("{correction}, and then run `morpheus apply -f {file}`"))
 }
 
 impl ExecutionResults {

@@ -20,7 +20,7 @@ use crate::machines::context::CliCommandContext;
 use crate::machines::dispatch::list_forests;
 use crate::observe::backup::instances::InstancePeriods;
 use crate::observe::backup::location::BackupLocation;
-use crate::observe::backup::{BackupForestArg, BackupSignerArg, load_trust};
+use crate::observe::backup::{BackupForestArg, BackupSignerArg, load_trust, operator_identity};
 use crate::sanitize;
 use crate::ui::table::render_table;
 use crate::ui::{CliCommandResult, CommandResult, pluralize};
@@ -83,6 +83,11 @@ pub(super) fn run(args: &ListBackupsArgs, cx: &CliCommandContext<'_>) -> Command
     });
     let catalog = catalog.map_err(|fault| args.forest.explain_denial(fault, bucket.as_ref(), cx))?;
     let (_, mut file_checks) = file_checks.into_inner().unwrap_or_else(PoisonError::into_inner);
+
+    if trust.operators.is_empty() && catalog.backups.is_empty() && !catalog.rejected.is_empty() {
+        // Without any key to trust, every backup would look forged.
+        operator_identity(cx)?;
+    }
 
     // Retention may have deleted a backup since the listing.
     let remaining = repository.ids()?;

@@ -57,7 +57,8 @@ fn mistyped_secret_of_the_first_apply_is_corrected_by_the_next(
 
     assert_eq!(error["reason"], "backup_denied", "{error:#}");
     assert!(next_step(&error).contains("KEY_SECRET"), "{error:#}");
-    assert_eq!(advised_commands(&error), ["apply -f FILE"]);
+    let advised = advised_commands(&error);
+    assert!(advised.len() == 1 && advised[0].starts_with("apply -f /"), "{advised:?}");
     assert_eq!(advised_commands(&find_unfinished().unwrap()), ["apply -f FILE"]);
 
     expect_success(apply_with_key(cli, &spec, ROOT_KEY));

@@ -116,6 +116,9 @@ fn new_computer_is_told_about_the_existing_backups(server: &S3Server, latest: &V
     assert!(unset.stderr.contains("KEY_SECRET"), "{unset:?}");
     let wrong = run_command(list().env("KEY_SECRET", "wrong"));
     assert!(wrong.stderr.contains("KEY_SECRET") && !wrong.stderr.contains("AWS_"), "{wrong:?}");
+    let newcomer = Computer::new(server);
+    let keyless = run_command(newcomer.command("backup list grove.yaml").env_remove("MORPHEUS_OPERATOR_KEY"));
+    assert!(keyless.stderr.contains("no operator key"), "{keyless:?}");
 
     let verified = run_command(&mut computer.command("backup verify grove.yaml --checksums-only"));
     assert!(verified.stdout.contains("a member at that time"), "{verified:?}");

@@ -105,7 +105,18 @@ impl RepairForestArgs {
                 change.target.close_gap(gap);
             }
         }
+        let has_lost_store = change.observed.drift.iter().any(|drift| !drift.without_store.is_empty());
         let mut report = change.run().await?;
+
+        // A second plan may make a short replica lead a consumer, which would skip the messages and hide their absence.
+        if has_lost_store
+            && !is_complete
+            && report.has_succeeded()
+            && let Err(error) = Box::pin(complete_interest_replicas(&change.executor, &mut report)).await
+        {
+            report.fail(error);
+        }
+
         // The flags of a rescue were given for the rescue, so they must not approve another plan.
         let has_rescued = report.results.nodes.iter().any(|node| node.status == NodeResultStatus::Removed);
         let may_continue = !has_rescued && report.has_succeeded();
@@ -167,7 +178,7 @@ impl RepairForestArgs {
 /// Compares the replicas of the interest streams, rebuilds those that lack unread messages, and adds that to `report`.
 ///
 /// A server that has lost its store copies such a stream before its consumers have arrived. Under traffic, it then skips
-/// messages and still counts as caught up (seen with 2.12.8).
+/// messages and still counts as caught up (seen with 2.12.8 and 2.15.1).
 async fn complete_interest_replicas(
     executor: &Executor<'_>,
     report: &mut ChangeReport,

@@ -46,7 +46,8 @@ machine:
 
 # Durability and size limits of the JetStream stores of new forests.
 # sync: `always` syncs each message to disk before it is acknowledged. An interval such as 2m is faster, but a power
-# failure can then lose acknowledged messages. A limit is a size or a percentage. NimsForest accepts only `sync: 2m`.
+# failure can then lose acknowledged messages. A limit is a size or a percentage.
+# With NimsForest, `sync` must be an interval, and its default is 1s.
 # jetstream: { sync: always, max_file_store: 75%, max_memory_store: 1GiB }
 
 # The `secrets` section has two keys.

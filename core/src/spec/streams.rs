@@ -167,7 +167,8 @@ const STREAM_FIELDS: &[Field] = &[
         "duplicate_window",
         rule::duplicate_window,
         Duration,
-        "Time for which a `Nats-Msg-Id` is remembered. Default: `2m`, or `max_age` if that is shorter.",
+        "Time for which a `Nats-Msg-Id` is remembered. Set it if clients publish to a stream with `sources`. \
+         Default: `2m`, or `max_age` if that is shorter; none for a mirror, or with `sources` on nats-server 2.15.",
     ),
     COMPRESSION,
     Field::new("first_seq", rule::fixed, POSITIVE, "The sequence number of the first message. Fixed."),

@@ -47,13 +47,13 @@ pub fn parse(
         && let Some(forest) = default_forest()
     {
         arguments.push(forest.into());
-        let with_default = try_parse(&arguments).ok();
-        if let Some(cli) =
-            with_default.filter(|cli| !matches!(cli.command, Command::Teardown(_) | Command::Shrink(_)))
+        if let Ok(cli) = try_parse(&arguments)
+            && !matches!(cli.command, Command::Teardown(_) | Command::Shrink(_))
         {
             return Ok((cli, arguments));
         }
     }
+
     match parsed {
         Ok(cli) => Ok((cli, arguments)),
         Err(mut error) => {

@@ -3,11 +3,12 @@
 use clap::Args;
 use jiff::Timestamp;
 
+use crate::error::CliError;
 use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::observe::logs::stream_redacted_logs;
 use crate::sanitize;
 use crate::transport::logs::{LogLine, LogQuery, parse_since};
-use crate::ui::{CliCommandResult, CommandResult, print_stderr};
+use crate::ui::{CliCommandResult, CommandResult, StdoutState, print_stderr};
 
 /// Arguments of `morpheus logs`.
 #[derive(Debug, Args)]
@@ -44,9 +45,11 @@ impl LogsArgs {
                 forest.nodes.targets.iter().map(|target| target.node.clone()).collect()
             }
         };
-        let mut on_line = |line: LogLine| {
+        let mut on_line = |line: LogLine| -> Result<bool, CliError> {
             let LogLine { node, source, text, .. } = &line;
-            cx.ui.print_stream_item(&line, &format!("{node} {source} | {}", sanitize::line(text)))
+            let stdout =
+                cx.ui.print_stream_item(&line, &format!("{node} {source} | {}", sanitize::line(text)))?;
+            Ok(stdout == StdoutState::Open)
         };
         let query = LogQuery { from, follow: self.follow, tail: self.tail };
         stream_redacted_logs(&forest, nodes, query, &mut on_line, &|warning| print_stderr(warning, "\n"))

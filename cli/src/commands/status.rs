@@ -27,7 +27,7 @@ use crate::sanitize;
 use crate::transport::probe::NodeProbeResult;
 use crate::ui::problems::{join_paragraphs, render_notes, render_problems};
 use crate::ui::table::{or_dash, render_table};
-use crate::ui::{CliCommandResult, CommandResult, pluralize};
+use crate::ui::{CliCommandResult, CommandResult, StdoutState, pluralize};
 
 /// Arguments of `morpheus status`.
 #[derive(Debug, Args)]
@@ -83,7 +83,7 @@ impl StatusArgs {
             return show().await;
         }
         let mut interrupted = pin!(cx.ui.interrupt_signal()?);
-        while cx.ui.redraw_result(&show().await?)? {
+        while cx.ui.redraw_result(&show().await?)? == StdoutState::Open {
             tokio::select! {
                 () = &mut interrupted => break,
                 () = tokio::time::sleep(REFRESH_INTERVAL) => {}
@@ -99,14 +99,14 @@ impl StatusArgs {
         if may_wait && examination.diagnose().is_inconclusive {
             examination = Examination::read_until_settled(&opened, cx.ui).await?;
         }
+
         let Examination { forest, probes, audit, .. } = &examination;
         let state = examination.state();
         let diagnosis = examination.diagnose().require_certainty(state.forest);
         let name = state.forest;
-        let shutdown = forest
-            .nodes
-            .shutdown
-            .filter(|_| state.halt.iter().any(|halt| halt.has_reason(Reason::ForestStopped)));
+        let is_stopped = state.halt.iter().any(|halt| halt.has_reason(Reason::ForestStopped));
+        let shutdown = if is_stopped { forest.nodes.shutdown } else { None };
+
         let mut report = StatusReport {
             stopped: shutdown == Some(ForestShutdown::Stopped),
             orphans: forest.nodes.orphans.clone(),
@@ -115,17 +115,23 @@ impl StatusArgs {
         };
         let listed_provider =
             opened.registry.forest(&forest.record.id).and_then(|copy| copy.get("provider")?.as_str());
-        if let Some(listed) = listed_provider.filter(|_| state.provider.is_none()) {
+        if state.provider.is_none()
+            && let Some(listed) = listed_provider
+        {
             listed.clone_into(&mut report.provider);
         }
         if let Some(shutdown) = shutdown {
             return Ok(render_shutdown(&report, shutdown));
         }
+
         let view = StatusView { state: &state, diagnosis: &diagnosis, report: &report, probes };
         let text = view.render(examination.notes(), cx.ui.is_verbose());
+        let result = CliCommandResult::new(&report, text);
+        if report.status == HealthStatus::Pass {
+            return Ok(result);
+        }
         let error = CliError::new(Reason::NotHealthy, format!("forest {name} is not healthy"));
-        Ok(CliCommandResult::new(&report, text)
-            .with_error((report.status != HealthStatus::Pass).then_some(error)))
+        Ok(result.with_error(Some(error)))
     }
 }
 
@@ -208,7 +214,8 @@ impl StatusView<'_> {
     fn client_lines(&self) -> Vec<String> {
         let local = match self.report.client_urls.as_slice() {
             [] if self.state.nodes.iter().all(|node| self.state.is_down(node)) => None,
-            [] => self.state.provider.map(|_| format!("morpheus connect {}", self.state.forest)),
+            [] if self.state.provider.is_none() => None,
+            [] => Some(format!("morpheus connect {}", self.state.forest)),
             urls => Some(urls.join(",")),
         };
 
@@ -259,7 +266,10 @@ fn connection_summary(state: &ForestState<'_>) -> Option<String> {
     let loads = || state.reports().map(|report| report.load);
     let total = loads().filter_map(|load| load.connections).fold(0, u64::saturating_add);
     let external = loads().filter_map(|load| load.external_connections).fold(0, u64::saturating_add);
-    (total > 0).then(|| format!("client connections: {total} ({external} external)"))
+    if total == 0 {
+        return None;
+    }
+    Some(format!("client connections: {total} ({external} external)"))
 }
 
 /// Returns a line with the CA and the shortest remaining certificate lifetime of the nodes that encrypt their routes.

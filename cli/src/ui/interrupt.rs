@@ -36,7 +36,10 @@ pub struct InterruptedCommandHint {
 impl fmt::Display for InterruptedCommandHint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "interrupted: {}\nto resume: {}", self.notice, self.resume_command)?;
-        self.undo_command.iter().try_for_each(|undo| write!(f, "\nto undo:   {undo}"))
+        if let Some(undo) = &self.undo_command {
+            write!(f, "\nto undo:   {undo}")?;
+        }
+        Ok(())
     }
 }
 

@@ -313,8 +313,8 @@ impl Ui {
         }
     }
 
-    /// Prints one line of streamed output, such as a log. Returns `false` if the reader has closed the pipe.
-    pub fn print_stream_item(&self, item: &impl Serialize, text: &str) -> Result<bool, CliError> {
+    /// Prints one line of streamed output, such as a log.
+    pub fn print_stream_item(&self, item: &impl Serialize, text: &str) -> Result<StdoutState, CliError> {
         match self.is_machine_readable() {
             true => print_stdout(&sanitize::json(&to_json(item).to_string())),
             false => print_stdout(&sanitize::text(text)),
@@ -327,9 +327,8 @@ impl Ui {
         if self.stdout_has_colour { colour::colourize_statuses(&text) } else { text }
     }
 
-    /// Prints a command's result in place of the previous one, or below it if stdout is not a terminal. Returns `false`
-    /// if the reader has closed the pipe.
-    pub fn redraw_result(&self, output: &CliCommandResult) -> Result<bool, CliError> {
+    /// Prints a command's result in place of the previous one, or below it if stdout is not a terminal.
+    pub fn redraw_result(&self, output: &CliCommandResult) -> Result<StdoutState, CliError> {
         if self.is_machine_readable() {
             return print_stdout(&sanitize::json(&output.json.to_string()));
         }
@@ -343,19 +342,23 @@ impl Ui {
     pub fn print_result(&self, output: &CliCommandResult) -> ExitCode {
         let write_result = if output.json.is_null() {
             // The output has already been streamed.
-            Ok(true)
+            Ok(StdoutState::Open)
         } else if self.is_machine_readable() || output.always_json {
             print_stdout(&self.serialize(&output.json))
         } else {
             let text = self.render_text(output);
-            let write_result = if text.is_empty() { Ok(true) } else { print_stdout(&text) };
-            output.error.iter().for_each(|error| self.print_error(error));
+            let write_result = if text.is_empty() { Ok(StdoutState::Open) } else { print_stdout(&text) };
+            if let Some(error) = &output.error {
+                self.print_error(error);
+            }
             write_result
         };
+
         if let Err(write_error) = write_result {
             self.print_error(&write_error);
             return ExitCode::from(write_error.exit_kind() as u8);
         }
+
         self.repeat_warnings();
         let exit = output.error.as_ref().map_or(CliExitCode::Success, CliError::exit_kind);
         ExitCode::from(output.child_exit_code.unwrap_or(exit as u8))
@@ -407,15 +410,24 @@ pub(crate) fn format_node_list<T: ToString>(nodes: &[T]) -> String {
     }
 }
 
-/// Prints a line to stdout. Returns `false` if the reader has closed the pipe, which is not an error.
+/// Whether anything still reads the standard output.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StdoutState {
+    /// More output can follow.
+    Open,
+    /// The reader has closed the pipe, which is not an error.
+    Closed,
+}
+
+/// Prints a line to stdout.
 ///
 /// # Errors
 /// Returns a [`CliError`] for any other write error, such as a full disk.
-pub(crate) fn print_stdout(text: &str) -> Result<bool, CliError> {
+pub(crate) fn print_stdout(text: &str) -> Result<StdoutState, CliError> {
     let mut stdout = io::stdout().lock();
     match writeln!(stdout, "{text}").and_then(|()| stdout.flush()) {
-        Ok(()) => Ok(true),
-        Err(err) if err.kind() == io::ErrorKind::BrokenPipe => Ok(false),
+        Ok(()) => Ok(StdoutState::Open),
+        Err(err) if err.kind() == io::ErrorKind::BrokenPipe => Ok(StdoutState::Closed),
         Err(err) => {
             Err(CliError::new(Reason::LocalState, format!("failed to write to standard output: {err}")))
         }

@@ -8,12 +8,15 @@ use jiff::Timestamp;
 pub(crate) fn render_problems(problems: &[Problem], now: Timestamp, with_symptoms: bool) -> Vec<String> {
     let render = |problem: &Problem| {
         let mut lines = vec![format!("{}: {}", problem.status.as_str(), problem.describe())];
-        lines.extend(
-            problem.age_seconds(now).map(|seconds| format!("  began:  {} ago", format_duration(seconds))),
-        );
+        if let Some(seconds) = problem.age_seconds(now) {
+            lines.push(format!("  began:  {} ago", format_duration(seconds)));
+        }
         lines.push(format!("  effect: {}", problem.effect));
-        let symptoms = problem.symptoms.iter().filter(|_| with_symptoms);
-        lines.extend(symptoms.map(|symptom| format!("  symptom: {}", symptom.describe())));
+        if with_symptoms {
+            for symptom in &problem.symptoms {
+                lines.push(format!("  symptom: {}", symptom.describe()));
+            }
+        }
         lines.push(format!("  next:   {}", problem.remedy.next));
         lines.join("\n")
     };

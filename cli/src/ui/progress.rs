@@ -179,7 +179,9 @@ impl SharedSpinners {
     pub(crate) fn clear_and_lock(&self) -> MutexGuard<'_, ProgressBars> {
         let mut bars = self.lock();
         let names: Vec<String> = bars.bars.keys().cloned().collect();
-        names.iter().for_each(|name| bars.remove(name));
+        for name in &names {
+            bars.remove(name);
+        }
         // If the terminal is closed, there is nothing to clear.
         let _ = bars.multi_progress.clear();
         bars

@@ -47,15 +47,13 @@ impl SuggestionContext {
                 .any(|dir| dir.join("morpheus").is_file())
         };
         // Cron and other programs use an absolute path, and their PATH says nothing about that of the reader.
-        let was_typed = |program: &&String| !program.starts_with('/') || io::stderr().is_terminal();
-        Self {
-            program: program
-                .filter(was_typed)
-                .filter(|_| !is_in_path())
-                .map(|program| quote_if_needed(program)),
-            config: config.map(|path| path.display().to_string()),
-            ..Self::default()
-        }
+        let was_typed = |program: &str| !program.starts_with('/') || io::stderr().is_terminal();
+        let program = match program {
+            Some(program) if was_typed(program) && !is_in_path() => Some(quote_if_needed(program)),
+            _ => None,
+        };
+
+        Self { program, config: config.map(|path| path.display().to_string()), ..Self::default() }
     }
 
     /// Returns `text` with its commands adapted.
@@ -75,7 +73,11 @@ impl SuggestionContext {
     /// Adapts the commands in the messages of a JSON result.
     pub(super) fn adapt_json(&self, value: &mut Value) {
         match value {
-            Value::Array(items) => items.iter_mut().for_each(|item| self.adapt_json(item)),
+            Value::Array(items) => {
+                for item in items {
+                    self.adapt_json(item);
+                }
+            }
             Value::Object(entries) => {
                 for (key, value) in entries {
                     match value {

@@ -48,6 +48,7 @@ fn wrap_line(line: &str, width: usize) -> Option<String> {
     {
         return None;
     }
+
     let indent = line.len() - sentence.len();
     let mut wrapped = line[..indent].to_owned();
     let mut column = indent;
@@ -56,6 +57,7 @@ fn wrap_line(line: &str, width: usize) -> Option<String> {
         is_in_command ^= character == '`';
         character == ' ' && !is_in_command
     });
+
     for word in words {
         let length = word.chars().count();
         if column > indent && column + 1 + length > width {

@@ -69,10 +69,14 @@ impl ProgressLine {
     /// because it is normal to wait while other nodes take their turns.
     pub(super) fn set_wait(&mut self, kind: WaitKind, cause: &str, last_advance: Instant, now: Instant) {
         let waiting_since = *self.waiting_since.get_or_insert(now);
-        self.fault_since = (kind == WaitKind::Fault).then(|| self.fault_since.unwrap_or(now));
+        self.fault_since = if kind == WaitKind::Fault { Some(self.fault_since.unwrap_or(now)) } else { None };
         let since = self.fault_since.unwrap_or_else(|| waiting_since.max(last_advance));
-        self.notice
-            .take_if(|(_, confirmed_at)| now.saturating_duration_since(*confirmed_at) >= NOTICE_HOLD_TIME);
+
+        if let Some((_, confirmed_at)) = &self.notice
+            && now.saturating_duration_since(*confirmed_at) >= NOTICE_HOLD_TIME
+        {
+            self.notice = None;
+        }
         if now.saturating_duration_since(since) >= kind.notice_delay() {
             let waited = format_coarse_duration(now.saturating_duration_since(waiting_since));
             self.notice = Some((format!("{cause} (for {waited})"), now));
@@ -102,10 +106,12 @@ impl ProgressLine {
             *printed != text
                 && (is_first_notice || now.saturating_duration_since(*printed_at) >= UPDATE_INTERVAL)
         });
-        (is_due && !text.is_empty()).then(|| {
-            self.printed = Some((text.clone(), now));
-            text
-        })
+        if !is_due || text.is_empty() {
+            return None;
+        }
+
+        self.printed = Some((text.clone(), now));
+        Some(text)
     }
 }
 

@@ -161,16 +161,19 @@ impl ApplyOperation<'_> {
             );
             return Err(CliError::new(Reason::OperationInterrupted, message).with_next(next));
         }
+
         change.source = ChangeSource::File { prune: self.args.prune };
         change.named.agent_binary.clone_from(&self.args.agent_binary);
         // Standard input and pipes cannot be updated later.
         if self.args.file.is_file() {
             change.spec_file = self.args.file.file_name().map(|name| name.to_string_lossy().into_owned());
         }
+
         let is_confirmed = cx.ui.assumes_yes() && !change.executor.options.safety.dry_run;
         let planned = self.plan(&mut change, is_confirmed).boxed_local().await;
         let mut plan = planned.map_err(|error| advise_on_rescue(error, &change.observed.document))?;
         let mut report = change.review(&plan);
+
         if report.result == ChangeResult::Applied && plan.summary.has_deferred_checks {
             plan = self.plan(&mut change, true).boxed_local().await?;
             // The warnings about a running forest name its clients, and would differ too often.
@@ -183,6 +186,7 @@ impl ApplyOperation<'_> {
                 report = change.review(&plan);
             }
         }
+
         let mut report = change.execute(&plan, report).await?;
         if let Some(error) = unconfirmed_nodes_error(&change.observed, report.result) {
             report.fail(error);
@@ -198,6 +202,7 @@ impl ApplyOperation<'_> {
             };
             report.error = Some(CliError::new(Reason::SpecDrift, message).with_next(next));
         }
+
         if report.result == ChangeResult::Applied {
             let id = &self.spec.name;
             report.add_line(&match change.target.is_planting() {
@@ -216,6 +221,7 @@ impl ApplyOperation<'_> {
         // A download is never run, so its checks need not wait.
         let names_server = matches!(self.spec.engine.binary, Some(BinaryLocation::File(_)))
             || self.spec.engine.standby_binary.is_some();
+
         change.target = Target::new(&change.observed);
         change.executor.inputs = LocalInputs::default();
         change.executor.is_spec_unconfirmed = !is_confirmed;
@@ -225,6 +231,7 @@ impl ApplyOperation<'_> {
             true => self.edit_new_forest(change).await?,
             false => self.edit_existing_forest(change).await?,
         }
+
         passwords::require_none_retired(
             &change.observed.document,
             &change.target.document,
@@ -233,6 +240,7 @@ impl ApplyOperation<'_> {
         )?;
         change.set_ssh_keys(&self.spec.hetzner.ssh_keys).await?;
         change.target.apply_declarations(&change.observed, self.args.keep_undeclared)?;
+
         let generated = users_without_key(&change.target.document);
         if !generated.is_empty() {
             change.target.summary.notes.push(format!(
@@ -243,6 +251,7 @@ impl ApplyOperation<'_> {
         if self.spec.backup.is_some() && self.spec.backup != change.observed.document.spec.backup {
             change.target.summary.notes.push(backup_key_notice(cx.config_path, cx.env));
         }
+
         change.plan().await
     }
 
@@ -254,6 +263,7 @@ impl ApplyOperation<'_> {
         if listed.is_empty() {
             return Ok(());
         }
+
         let (problem, next) = if change.executor.is_new {
             for (name, key) in &self.spec.operators {
                 change.target.summary.add(
@@ -262,6 +272,7 @@ impl ApplyOperation<'_> {
                     format!("{key} may sign and read all secrets"),
                 );
             }
+
             let own = change.executor.forest.provider.registry_client().own_key()?;
             if own.is_some_and(|own| listed.contains(own.public_key())) {
                 return Ok(());
@@ -284,6 +295,7 @@ impl ApplyOperation<'_> {
             if commands.is_empty() {
                 return Ok(());
             }
+
             let next = format!(
                 "update it from `morpheus auth operator list {forest}`, or have an operator run {}",
                 commands.join(" and ")

@@ -65,6 +65,7 @@ pub(super) async fn run(command: &BackupCommand, cx: &CliCommandContext<'_>) -> 
         BackupCommand::Delete(args) => (&args.forest.id, delete::run(args, cx).await),
         BackupCommand::Key(args) => return key::run(args, cx),
     };
+
     // Remedies name the forest with a placeholder.
     let name_forest = |err: CliError| err.map_text(|text| fill_placeholder(text, "FOREST", forest.as_str()));
     let mut output = result.map_err(name_forest)?;
@@ -76,8 +77,9 @@ pub(super) async fn run(command: &BackupCommand, cx: &CliCommandContext<'_>) -> 
 fn omission_lines(backup: &BackupSummary) -> impl Iterator<Item = String> {
     let omitted =
         backup.failed.iter().chain(&backup.skipped).map(|stream| sanitize::line(&stream.to_string()));
-    let partial = backup
-        .during_restore
-        .then(|| "warning:  the backup was taken while the forest was partly restored".to_owned());
-    shorten(omitted.map(|stream| format!("warning:  not in the backup: {stream}"))).into_iter().chain(partial)
+    let mut lines = shorten(omitted.map(|stream| format!("warning:  not in the backup: {stream}")));
+    if backup.during_restore {
+        lines.push("warning:  the backup was taken while the forest was partly restored".to_owned());
+    }
+    lines.into_iter()
 }

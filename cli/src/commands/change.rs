@@ -172,14 +172,20 @@ impl<'a> Change<'a> {
     /// Returns the plan, after all of its checks. It changes no node.
     pub(super) async fn plan(&mut self) -> Result<Plan, CliError> {
         let document = &self.target.document;
-        let rollout = document.server_rollout.target.as_ref().filter(|_| self.target.rolls_server_config);
-        if rollout.is_some_and(|desired| limits::may_lower(&document.committed_server_config(), desired))
+        let may_lower_server_limit = self.target.rolls_server_config
+            && document
+                .server_rollout
+                .target
+                .as_ref()
+                .is_some_and(|desired| limits::may_lower(&document.committed_server_config(), desired));
+        if may_lower_server_limit
             || self.target.adds_store_key(&self.observed.document)
             || !self.target.is_planting()
                 && limits::lowers_account_limit(&self.observed.document.spec, &document.spec)
         {
             self.observed.streams = Some(self.executor.read_streams().boxed_local().await?);
         }
+
         if let Some(request) = self.target.declaration_comparison(&self.observed) {
             let forest = &self.executor.forest;
             let compare = async {
@@ -193,6 +199,7 @@ impl<'a> Change<'a> {
             }
             self.observed.declarations = Some(compared);
         }
+
         let mut plan = plan::plan(&self.target, &self.observed)?;
         plan.check_size()?;
         if let Some(Ok(compared)) = &self.observed.declarations {
@@ -207,6 +214,7 @@ impl<'a> Change<'a> {
             named::require_machines_used(&self.named, &plan.document)?;
             named::require_binaries_used(&self.named, &plan.document)?;
         }
+
         self.note_backups_of_losses(&mut plan.summary);
         // The name alone is no reason to sign a new document.
         if let Some(name) = &self.spec_file
@@ -263,14 +271,19 @@ impl<'a> Change<'a> {
         {
             return Ok(report);
         }
-        summary.warnings.iter().for_each(|warning| warnings::remember(warning));
+
+        for warning in &summary.warnings {
+            warnings::remember(warning);
+        }
         if self.executor.is_new {
             ensure_key(self.executor.cx).await?;
         }
+
         let began_at = Timestamp::now();
         if let Err(error) = self.executor.execute(plan).boxed_local().await {
             report.fail(error);
         }
+
         if summary.new_servers.is_some()
             || self.executor.results.nodes.iter().any(|node| node.status == NodeResultStatus::Removed)
         {
@@ -283,6 +296,7 @@ impl<'a> Change<'a> {
         {
             self.executor.cx.ui.print_info(&format!("note:     {advice}"));
         }
+
         report.add_results(self.executor.results.clone());
         self.advise_on_losses(&mut report, began_at).boxed_local().await;
         Ok(report)
@@ -316,6 +330,7 @@ impl ChangeReport {
             error: None,
             is_dry_run,
         };
+
         if is_dry_run {
             report.text.extend(report.plan.machine_details.iter().map(|details| format!("\n\n{details}\n")));
             if ui.is_verbose() {
@@ -324,7 +339,10 @@ impl ChangeReport {
             let verdict = refusal.map(|refusal| format!("this plan would be refused: {refusal}"));
             report.add_line(&format!("dry run: {}", verdict.as_deref().unwrap_or("nothing was changed")));
         } else if has_changes {
-            report.error = refusal.or_else(|| report.confirm(source, ui).err());
+            report.error = match refusal {
+                Some(refusal) => Some(refusal),
+                None => report.confirm(source, ui).err(),
+            };
             report.result =
                 if report.error.is_some() { ChangeResult::Refused } else { ChangeResult::Applied };
         }
@@ -341,12 +359,15 @@ impl ChangeReport {
         let forest = self.forest_id.as_str();
         let is_irreversible = summary.has_any(&[ChangeAction::Remove, ChangeAction::Replace])
             || summary.streams.as_ref().is_some_and(|streams| streams.requires_accept_data_loss);
+
         if ui.can_prompt() && source != ChangeSource::Automatic {
             // The operator must see what they confirm, even with --quiet.
             print_stderr(&ui.prepare_text(text), "\n");
             if !is_irreversible {
-                let refusal = CliError::new(Reason::ConfirmationNeeded, "not confirmed: nothing was changed");
-                return ui.ask_yes_no("apply this plan?").then_some(()).ok_or(refusal);
+                if ui.ask_yes_no("apply this plan?") {
+                    return Ok(());
+                }
+                return Err(CliError::new(Reason::ConfirmationNeeded, "not confirmed: nothing was changed"));
             }
         } else {
             ui.print_info(text);
@@ -358,6 +379,7 @@ impl ChangeReport {
                 return Ok(());
             }
         }
+
         ui.confirm(&format!("this plan will be applied to forest {forest}"), forest)
     }
 
@@ -405,7 +427,9 @@ impl ChangeReport {
                 .map(|node| vec![node.node_id.to_string(), node.ip.clone(), node.status.to_string()]);
             self.add_line(&render_table(&["node", "address", "status"], rows));
         }
-        results.tasks.lines.iter().for_each(|line| self.add_line(line));
+        for line in &results.tasks.lines {
+            self.add_line(line);
+        }
         self.text.extend(results.data_safety.as_ref().map(DataSafetyReport::render));
         for stream in results.emptied_streams.iter().flatten() {
             self.add_line(&format!("emptied:  {}", sanitize::line(stream)));

@@ -63,7 +63,8 @@ pub fn handle_request(env: &EnvironmentVariables, args: &[OsString]) -> Option<E
     let completion =
         CompleteEnv::with_factory(|| with_completers(Cli::command(), env, args)).var(COMPLETION_VARIABLE);
     match completion.try_complete(args.iter().cloned(), working_dir.as_deref()) {
-        Ok(completed) => completed.then_some(ExitCode::SUCCESS),
+        Ok(true) => Some(ExitCode::SUCCESS),
+        Ok(false) => None,
         Err(err) => {
             // There is nowhere to report a failure to print during completion.
             let _ = err.print();
@@ -102,13 +103,13 @@ fn completer(arg: &clap::Arg, env: EnvironmentVariables, args: Vec<OsString>) ->
 }
 
 fn forest_names(env: &EnvironmentVariables, _: &[OsString]) -> Vec<String> {
-    known_forests(env).into_iter().map(|(forest, _)| forest).collect()
+    known_forests(env).into_iter().map(|forest| forest.name).collect()
 }
 
 fn node_names(env: &EnvironmentVariables, args: &[OsString]) -> Vec<String> {
     let forests = known_forests(env).into_iter();
-    let selected = forests.filter(|(forest, _)| args.iter().any(|typed| typed == forest.as_str()));
-    selected.flat_map(|(_, nodes)| nodes).collect()
+    let selected = forests.filter(|forest| args.iter().any(|typed| typed == forest.name.as_str()));
+    selected.flat_map(|forest| forest.nodes).collect()
 }
 
 /// Returns the users whose keys are on this machine, so that completion never reads the forest's secrets.
@@ -117,8 +118,14 @@ fn user_names(env: &EnvironmentVariables, args: &[OsString]) -> Vec<String> {
     args.iter().filter_map(open).flat_map(|keyring| keyring.users()).map(|user| user.to_string()).collect()
 }
 
+/// The names that a registry has for one forest.
+struct KnownForest {
+    name: String,
+    nodes: Vec<String>,
+}
+
 /// Returns all forests with their nodes, from the local registry and from the configured one if it responds in time.
-fn known_forests(env: &EnvironmentVariables) -> Vec<(String, Vec<String>)> {
+fn known_forests(env: &EnvironmentVariables) -> Vec<KnownForest> {
     let local = layout(env).ok().filter(|layout| layout.registry().exists());
     let local = local.and_then(|layout| open_registry(&layout).ok()?.read_unverified().ok());
     let (sender, receiver) = mpsc::channel();
@@ -134,7 +141,7 @@ fn read_configured_registry(env: &EnvironmentVariables) -> Option<Registry> {
     RegistryClient::open_configured(registry::load(&path, env).ok()??).ok()?.read_unverified().ok()
 }
 
-fn forests_with_nodes(registry: &Registry) -> Vec<(String, Vec<String>)> {
+fn forests_with_nodes(registry: &Registry) -> Vec<KnownForest> {
     let names = registry.forest_names().into_iter().filter_map(|name| name.parse().ok());
     let with_nodes = names.map(|forest| {
         let members = forest_members(registry, &forest).into_iter().flatten();
@@ -142,7 +149,7 @@ fn forests_with_nodes(registry: &Registry) -> Vec<(String, Vec<String>)> {
         nodes.extend(registry.entries(&forest).into_iter().map(|entry| entry.id));
         nodes.sort();
         nodes.dedup();
-        (forest.to_string(), nodes)
+        KnownForest { name: forest.to_string(), nodes }
     });
     with_nodes.collect()
 }

@@ -150,6 +150,7 @@ fn set(path: &Path, key: &str, value: Option<&str>, env: &EnvironmentVariables) 
     if let Some((problem, remedy)) = config::find_disallowed_variable(input.expose()) {
         return Err(CliError::usage(format!("{key}: {problem}")).with_next(remedy));
     }
+
     let old_text = config::read_config_file(path)?;
     CliConfig::parse(&old_text, path, env)?;
     let Some(new_text) = edit::set(&old_text, key, input.expose()) else {
@@ -160,6 +161,7 @@ fn set(path: &Path, key: &str, value: Option<&str>, env: &EnvironmentVariables) 
         return Err(CliError::new(Reason::ConfigInvalid, message).with_next("edit it by hand"));
     };
     CliConfig::parse(&new_text, path, env)?;
+
     atomic_file::replace(&absolute_path(path)?, &new_text)?;
     let output = ConfigSetOutput { path: path.display().to_string(), key };
     Ok(CliCommandResult::new(&output, format!("set {key} in {}", path.display())))
@@ -188,7 +190,8 @@ pub(super) fn absolute_path(path: &Path) -> Result<PathBuf, CliError> {
 /// Reads the value of the configuration key `key` as one line from standard input. On a terminal it shows a prompt, and
 /// hides the input of a secret. The error for an empty line names `alternative` as the other way to pass the value.
 pub(super) fn prompt_for_value(key: &str, prompt: &str, alternative: &str) -> Result<Secret, CliError> {
-    let saved_termios = (is_secret(key) && stdin().is_terminal()).then(|| tcgetattr(stdin()).ok()).flatten();
+    let hides_input = is_secret(key) && stdin().is_terminal();
+    let saved_termios = if hides_input { tcgetattr(stdin()).ok() } else { None };
     if stdin().is_terminal() {
         print_stderr(&format!("{prompt}: "), "");
     }
@@ -198,6 +201,7 @@ pub(super) fn prompt_for_value(key: &str, prompt: &str, alternative: &str) -> Re
         tcsetattr(stdin(), OptionalActions::Flush, &without_echo)
             .map_err(|err| stdin_error(key, &err.into()))?;
     }
+
     let mut line = String::new();
     let result = stdin().lock().read_line(&mut line);
     if let Some(original) = &saved_termios {
@@ -205,6 +209,7 @@ pub(super) fn prompt_for_value(key: &str, prompt: &str, alternative: &str) -> Re
         let _ = tcsetattr(stdin(), OptionalActions::Flush, original);
         print_stderr("", "\n");
     }
+
     result.map_err(|err| stdin_error(key, &err))?;
     match Secret::from(line).expose().trim_end_matches(['\r', '\n']) {
         "" => {

@@ -83,6 +83,7 @@ impl ConnectToForestCommandArgs {
                 .target
                 .clone(),
         };
+
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, self.port.unwrap_or(CLIENT_PORT)));
         forest.host(&target.node)?;
         let tunnel_use = if cx.ui.is_machine_readable() { TunnelUse::Print } else { TunnelUse::Run };
@@ -96,6 +97,7 @@ impl ConnectToForestCommandArgs {
                 );
                 return Err(CliError::usage(message));
             }
+
             let probes = provider.http().probe_all(std::slice::from_ref(&target)).await;
             let address = probes.first().and_then(NodeProbeResult::client_address).ok_or_else(|| {
                 let message = format!("the NATS server of {} is unreachable", target.node);
@@ -104,9 +106,11 @@ impl ConnectToForestCommandArgs {
             })?;
             return Ok(self.build_output(&target, address, None));
         };
+
         if cx.ui.is_machine_readable() {
             return Ok(self.build_output(&target, address, Some(&command_argv(&tunnel))));
         }
+
         if TcpListener::bind(address).is_err() {
             let message = format!("local port {} is already in use", address.port());
             return Err(CliError::new(Reason::PortTaken, message).with_next("choose another with --port"));
@@ -169,10 +173,12 @@ async fn run_tunnel(
         let message = format!("SSH tunnel to {} failed: {cause}", target.node);
         CliError::with_remedy(Reason::SshFailed, message)
     };
+
     command.stdout(Stdio::null()).stderr(Stdio::piped());
     let mut child = command.spawn().map_err(|err| tunnel_error(&err.to_string()))?;
     // Drain stderr continuously, because ssh would block on a full pipe.
     let stderr_tail = child.stderr.take().map(|stderr| tokio::spawn(read_tail(stderr)));
+
     let mut interrupted = pin!(ui.interrupt_signal()?);
     let started_at = Instant::now();
     let mut announced = false;
@@ -189,16 +195,20 @@ async fn run_tunnel(
         if !announced && started_at.elapsed() > TUNNEL_OPEN_TIMEOUT {
             return Err(tunnel_error("timed out waiting for the tunnel to accept connections"));
         }
+
         tokio::select! {
             exit = child.wait() => {
-                let stderr_tail = match stderr_tail {
-                    // A child of ssh can keep the pipe open indefinitely.
-                    Some(stderr_tail) => tokio::time::timeout(STDERR_DRAIN_TIMEOUT, stderr_tail).await.ok().and_then(Result::ok),
-                    None => None,
-                }
-                .unwrap_or_default();
+                // A child of ssh can keep the pipe open indefinitely.
+                let stderr_tail = if let Some(reader) = stderr_tail
+                    && let Ok(Ok(tail)) = tokio::time::timeout(STDERR_DRAIN_TIMEOUT, reader).await
+                {
+                    tail
+                } else {
+                    String::new()
+                };
                 let exit_status = exit.map_or_else(|err| err.to_string(), |status| status.to_string());
-                return Err(tunnel_error(&format!("ssh exited ({exit_status}) {}", sanitize::line(stderr_tail.trim()))));
+                let cause = format!("ssh exited ({exit_status}) {}", sanitize::line(stderr_tail.trim()));
+                return Err(tunnel_error(&cause));
             }
             () = &mut interrupted => return Ok(()),
             () = tokio::time::sleep(POLL_INTERVAL), if !announced => {}

@@ -81,6 +81,7 @@ impl DoctorArgs {
             Box::pin(super::change::move_unavailable_share(&opened, cx)).await?;
             acknowledge_losses(&opened.locate().await, cx.ui).await?;
         }
+
         let mut examination = Examination::read_until_settled(&opened, cx.ui).await?;
         examination.inspect_machines().await;
         let urls = check_client_urls(provider.http(), share, id, &examination.probes).await;
@@ -88,12 +89,14 @@ impl DoctorArgs {
         examination.other_problems.extend(find_backup_problems(share, id).unwrap_or_default());
         let firewall = Vec::from_iter(examination.review_firewall().await);
         let logins = Vec::from_iter(examination.review_logins().await);
+
         let Examination { probes, streams, .. } = &examination;
         let state = examination.state();
         let diagnosis = examination.diagnose().require_certainty(id.as_str());
         let rotation = Vec::from_iter(examination.document().and_then(rotation_note));
         let notes =
             [examination.notes(), urls.notes, firewall, logins, rotation, collect_notes(probes)].concat();
+
         let mut text = render(&state, &diagnosis, &notes, cx.ui.is_verbose());
         if let Some(path) = &self.bundle {
             write_bundle(path, &diagnosis.problems, &examination).await?;
@@ -103,6 +106,7 @@ impl DoctorArgs {
                 path.display()
             ));
         }
+
         let output = DoctorOutput {
             forest_id: id.as_str(),
             findings: &diagnosis.problems,
@@ -114,8 +118,12 @@ impl DoctorArgs {
             notes,
             backup: BackupHealthReport::combine(state.reports()),
         };
+        let result = CliCommandResult::new(&output, text);
+        if diagnosis.problems.is_empty() {
+            return Ok(result);
+        }
         let error = CliError::new(Reason::NotHealthy, format!("forest {id} has problems"));
-        Ok(CliCommandResult::new(&output, text).with_error((!diagnosis.problems.is_empty()).then_some(error)))
+        Ok(result.with_error(Some(error)))
     }
 }
 

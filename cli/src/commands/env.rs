@@ -56,29 +56,34 @@ pub(super) struct EnvOutput<'a> {
 impl EngineEnvArgs {
     pub(super) async fn run(&self, opened: OpenedForest, cx: &CliCommandContext<'_>) -> CommandResult {
         let provider = &opened.provider;
-        let mut values = read_variables(&self.names, self.env_file.as_deref(), cx.upload_guard())?;
+        let values = read_variables(&self.names, self.env_file.as_deref(), cx.upload_guard())?;
         if let Some((name, _)) = values.iter().find(|(name, _)| self.unset.contains(name)) {
             let message = format!("cannot both set and unset {name}");
             let next = "run the command again with only one of the two";
             return Err(CliError::usage(message).with_next(next));
         }
-        // The signed document marks an unset variable with an empty value.
-        values.extend(self.unset.iter().map(|name| (name.clone(), Secret::from(""))));
+
+        let mut changes: Vec<_> =
+            values.into_iter().map(|(name, value)| (name, VariableChange::from_value(value))).collect();
+        changes.extend(self.unset.iter().map(|name| (name.clone(), VariableChange::Unset)));
+
         let id = &opened.record.id;
         if self.only_lists() {
             let document = opened.locate().await.read_document_for_display(cx.ui).await?;
             provider.registry_client().require_unsealed(&document)?;
             return Ok(list_variables(&document));
         }
+
         let mut change = Change::open(provider, id, cx, ExecutionOptions::with_dry_run(self.dry_run)).await?;
         let Target { document, summary, tasks, .. } = &mut change.target;
-        require_options_keep_secrets(document, &values)?;
+        require_options_keep_secrets(document, &changes)?;
         require_known_names(document, &self.unset)?;
-        require_same_store_key(document, &values)?;
+        require_same_store_key(document, &changes)?;
+
         let mut passed = Vec::new();
         let mut advice = BTreeSet::new();
-        for (name, value) in &values {
-            if value.expose().is_empty() {
+        for (name, variable_change) in &changes {
+            if matches!(variable_change, VariableChange::Unset) {
                 summary.changes.push(PlannedChange::of_variable(
                     ChangeAction::Change,
                     name,
@@ -89,6 +94,7 @@ impl EngineEnvArgs {
                 ));
                 continue;
             }
+
             summary.changes.push(PlannedChange::upload(name));
             // A secret of the server options reaches the servers in a rollout, and not through their environment.
             if document.server_rollout.uses(name) {
@@ -104,13 +110,19 @@ impl EngineEnvArgs {
                 passed.push(name.clone());
             }
         }
-        document.env.extend(values);
-        tasks.extend((!passed.is_empty()).then_some(Task::PassVariables(passed)));
+
+        document.env.extend(stored_values(&changes));
+        if !passed.is_empty() {
+            tasks.push(Task::PassVariables(passed));
+        }
+
         let mut report = change.run().await?;
         let listing = list_variables(&change.executor.document);
         if report.has_succeeded() {
             report.add_line(&listing.text);
-            advice.iter().for_each(|line| report.add_line(line));
+            for line in &advice {
+                report.add_line(line);
+            }
         }
         Ok(report.with_details(&listing.json))
     }
@@ -121,6 +133,27 @@ impl EngineEnvArgs {
     }
 }
 
+/// What the command does to one variable.
+enum VariableChange {
+    Set(Secret),
+    Unset,
+}
+
+impl VariableChange {
+    /// An empty value, such as `NAME=` in an env file, unsets the variable.
+    fn from_value(value: Secret) -> Self {
+        if value.expose().is_empty() { Self::Unset } else { Self::Set(value) }
+    }
+}
+
+/// Returns `changes` in the form of the signed document, which marks an unset variable with an empty value.
+fn stored_values(changes: &[(String, VariableChange)]) -> impl Iterator<Item = (String, Secret)> {
+    changes.iter().map(|(name, change)| match change {
+        VariableChange::Set(value) => (name.clone(), value.clone()),
+        VariableChange::Unset => (name.clone(), Secret::from("")),
+    })
+}
+
 fn list_variables(document: &ForestDocument) -> CliCommandResult {
     let forest_id = document.forest.as_str();
     let variables: Vec<&str> = document.variables().into_keys().collect();
@@ -128,13 +161,14 @@ fn list_variables(document: &ForestDocument) -> CliCommandResult {
     CliCommandResult::new(&EnvOutput { forest_id, variables }, format!("variables of {forest_id}: {listing}"))
 }
 
-/// Refuses `values` if they would unset a secret of any node's server options, or of those that a rollback restores.
+/// Refuses `changes` if they would unset a secret of any node's server options, or of those that a rollback restores.
 fn require_options_keep_secrets(
     document: &ForestDocument,
-    values: &[(String, Secret)],
+    changes: &[(String, VariableChange)],
 ) -> Result<(), CliError> {
-    let used =
-        values.iter().find(|(name, value)| value.expose().is_empty() && document.server_rollout.uses(name));
+    let used = changes
+        .iter()
+        .find(|(name, change)| matches!(change, VariableChange::Unset) && document.server_rollout.uses(name));
     let Some((name, _)) = used else { return Ok(()) };
     let message = format!(
         "cannot unset {name}, because the server options of forest {} still use it; nothing was changed",
@@ -158,11 +192,14 @@ fn require_known_names(document: &ForestDocument, names: &[String]) -> Result<()
     Err(CliError::usage(message).with_next(next))
 }
 
-/// Refuses `values` if they would replace the key with which the forest's stores are encrypted.
-fn require_same_store_key(document: &ForestDocument, values: &[(String, Secret)]) -> Result<(), CliError> {
+/// Refuses `changes` if they would replace the key with which the forest's stores are encrypted.
+fn require_same_store_key(
+    document: &ForestDocument,
+    changes: &[(String, VariableChange)],
+) -> Result<(), CliError> {
     let keeps_key = |current: ServerConfig| {
         let mut changed = current.clone();
-        changed.secrets.extend(values.iter().cloned());
+        changed.secrets.extend(stored_values(changes));
         let [before, after] = [current, changed].map(|config| config.resolve().ok()?.encryption_digest());
         before == after
     };

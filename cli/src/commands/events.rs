@@ -61,6 +61,7 @@ impl EventsArgs {
         if let Err(error) = &document {
             ui.print_info(&format!("note: the operators' commands are not listed: {error}"));
         }
+
         let targets = &forest.nodes.targets;
         let responses = provider.http().events_of_all(targets).await;
         let mut entries = Vec::new();
@@ -71,19 +72,25 @@ impl EventsArgs {
                 Err(cause) => unreachable.push((target.node.as_str(), cause.to_string())),
             }
         }
+
         let records = document.iter().flat_map(|document| &document.operations);
         entries.extend(records.filter_map(operation_event).map(|event| ("morpheus", event)));
         let entries = sort_and_filter_events(entries, self.since);
+
         let lines = entries.iter().map(|(node, event)| format_event(node, event));
         let unreachable_lines = unreachable.iter().map(|(node, cause)| format!("{node}: {cause}"));
         let text = lines.chain(unreachable_lines).collect::<Vec<_>>().join("\n");
         let mut text = if text.is_empty() { "no recent events".to_owned() } else { text };
         let events = entries.into_iter().map(|(node_id, event)| NodeEventOutput { node_id, event }).collect();
-        let problem = (unreachable.len() == targets.len()).then(|| {
+
+        let problem = if unreachable.len() == targets.len() {
             let message = format!("all nodes of forest {} are unreachable", self.forest);
             let next = format!("run `morpheus status {}`", self.forest);
-            CliError::new(Reason::AgentUnreachable, message).or_next(next)
-        });
+            Some(CliError::new(Reason::AgentUnreachable, message).or_next(next))
+        } else {
+            None
+        };
+
         let unreachable = unreachable.iter().map(|(node, _)| *node).collect();
         let output = ForestEventsOutput { forest_id: &self.forest, events, unreachable };
         if problem.is_some() && provider.machines.detect_shutdown(&forest.record.id).is_some() {

@@ -100,7 +100,10 @@ impl<'a> Examination<'a> {
             if started_at.elapsed() >= examination.diagnose().settling_time {
                 return Ok(examination);
             }
-            notice.take().inspect(|notice| ui.print_info(notice));
+
+            if let Some(notice) = notice.take() {
+                ui.print_info(notice);
+            }
             Poller::without_timeout(SETTLING_INTERVAL).pause().await;
         }
     }
@@ -151,6 +154,7 @@ impl<'a> Examination<'a> {
         let Some(observed) = self.observed.as_mut().filter(|observed| observed.drift.is_none()) else {
             return;
         };
+
         let binaries = NodeBinaryAndMachineArgs::default();
         let inspection = Box::pin(find_drift(&self.forest, observed, &binaries));
         let drift = async {
@@ -175,6 +179,7 @@ impl<'a> Examination<'a> {
             Ok(review) => review,
             Err(error) => return Some(format!("the cloud firewall was not checked: {error}")),
         };
+
         let name = self.forest.record.id.as_str();
         for message in &review.exposures {
             let effect = "only the nodes' own firewalls protect the port";
@@ -187,10 +192,12 @@ impl<'a> Examination<'a> {
                 remedy,
             ));
         }
+
         let changes = review.changes.join(", and ");
-        (!changes.is_empty() && !self.is_command_running && self.halt().is_none()).then(|| {
-            format!("the cloud firewall differs from the spec; `morpheus node repair {name}` {changes}")
-        })
+        if changes.is_empty() || self.is_command_running || self.halt().is_some() {
+            return None;
+        }
+        Some(format!("the cloud firewall differs from the spec; `morpheus node repair {name}` {changes}"))
     }
 
     /// Adds a problem if only some cloud servers accept this machine's ssh key. Returns a note if none does, which may be
@@ -265,6 +272,7 @@ impl<'a> Examination<'a> {
         });
         let others = self.other_problems.iter().chain(&self.audit.findings).cloned();
         let orphans = nodes.orphans.iter().map(|orphan| self.orphan_problem(orphan));
+
         let mut state = ForestState {
             is_command_running: self.is_command_running,
             streams: self.streams.as_ref(),
@@ -323,16 +331,25 @@ impl<'a> Examination<'a> {
 
     /// Returns the remarks on the share and on running commands, which require no action.
     pub(super) fn notes(&self) -> Vec<String> {
-        let running = self.document().filter(|_| self.is_command_running).into_iter();
-        let running = running
-            .flat_map(ForestDocument::unfinished_operations)
-            .map(|record| describe_operation(record, true));
-        let sealed = "this machine has no operator key of the forest, so unfinished operations stay sealed and are not shown";
-        let sealed = self.document().is_some_and(ForestDocument::is_sealed).then(|| sealed.to_owned());
-        let outages =
-            self.diagnose().expected.into_iter().filter(|problem| problem.status == HealthStatus::Fail);
-        let outages = outages.map(|outage| format!("{}; meanwhile, {}", outage.describe(), outage.effect));
-        running.chain(outages).chain(sealed).chain(self.audit.notes.iter().cloned()).collect()
+        let mut notes = Vec::new();
+        if self.is_command_running
+            && let Some(document) = self.document()
+        {
+            notes.extend(document.unfinished_operations().map(|record| describe_operation(record, true)));
+        }
+
+        for problem in self.diagnose().expected {
+            if problem.status == HealthStatus::Fail {
+                notes.push(format!("{}; meanwhile, {}", problem.describe(), problem.effect));
+            }
+        }
+
+        if self.document().is_some_and(ForestDocument::is_sealed) {
+            let note = "this machine has no operator key of the forest, so unfinished operations stay sealed and are not shown";
+            notes.push(note.to_owned());
+        }
+        notes.extend(self.audit.notes.iter().cloned());
+        notes
     }
 }
 
@@ -393,13 +410,18 @@ pub(super) fn add_members<'a>(state: &mut ForestState<'a>, observed: &'a Observe
     };
     let is_rescuing =
         journal::resumable(&observed.document).any(|operation| matches!(operation, Operation::Rescue(_)));
+
     state.document = Some(&observed.document);
     state.hosts = NodeHosts::of(&observed.document);
     state.departed = observed.nodes.keys().filter(has_left).map(NodeId::as_str).collect();
     state.witness_host = observed.witness_host().map(NodeId::as_str);
+
     // The count of votes depends on the cluster record, which may have been deleted or replayed.
-    state.lost_quorum =
-        observed.lost_quorum().filter(|_| !is_rescuing && !observed.reports().any(reports_meta_leader));
+    state.lost_quorum = if is_rescuing || observed.reports().any(reports_meta_leader) {
+        None
+    } else {
+        observed.lost_quorum()
+    };
     if let Some(lost) = &mut state.lost_quorum {
         // An agent does not respond while it reloads, but its server does.
         for node in &state.nodes {

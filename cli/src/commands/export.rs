@@ -52,6 +52,7 @@ impl ExportSpecArgs {
         if let Some(note) = observed.reading.as_ref().and_then(DocumentReading::staleness_note) {
             ui.print_info(&format!("note: {note}"));
         }
+
         members::write_spec(&mut observed.document, &forest.nodes.machines);
         let mut spec = observed.document.spec.clone();
         if self.streams {
@@ -60,6 +61,7 @@ impl ExportSpecArgs {
                 ExportDeclarations { spec: spec.into(), nodes: remaining_nodes(&observed.document) };
             spec = forest.call(&node, request, &mut ProgressReporter::silent()).await?;
         }
+
         spec.operators = name_operators(&observed.document);
         // A node can also be upgraded through its own agent, which cannot sign the spec.
         if spec.engine.kind == Some(EngineKind::NatsServer) {
@@ -67,12 +69,14 @@ impl ExportSpecArgs {
             spec.engine.version =
                 running.or(spec.engine.version).or_else(|| registry.engine_version(&spec.name));
         }
+
         spec.engine.binary = deployment::pinned_engine_url(&observed.document);
         spec.engine.env = observed.document.engine_variables().map(|(name, _)| name.clone()).collect();
         let files = &observed.document.engine_files;
         if self.dir.is_some() {
             spec.engine.files = files.iter().map(|(path, _)| Path::new(FILES_DIR).join(path)).collect();
         }
+
         let text = to_yaml(&spec).map_err(|err| {
             let message = format!("failed to write the spec as YAML: {err}");
             CliError::new(Reason::ConfigInvalid, message).with_next("use --json")
@@ -90,13 +94,16 @@ impl ExportSpecArgs {
 fn name_operators(
     ForestDocument { operators, spec, .. }: &ForestDocument,
 ) -> BTreeMap<String, OperatorPublicKey> {
+    if operators.len() <= 1 && spec.operators.is_empty() {
+        return BTreeMap::new();
+    }
+
     let name = |key: OperatorPublicKey| {
         let stored = spec.operators.iter().find(|(_, listed)| **listed == key);
         let generated = || format!("operator-{:.8}", key.to_string().to_lowercase());
         (stored.map_or_else(generated, |(name, _)| name.clone()), key)
     };
-    let is_listed = operators.len() > 1 || !spec.operators.is_empty();
-    operators.iter().filter(|_| is_listed).cloned().map(name).collect()
+    operators.iter().cloned().map(name).collect()
 }
 
 /// Writes the text of the `spec` and the `files` to `dir`, and returns the output for people.

@@ -84,6 +84,7 @@ impl GrowForestArgs {
             return Err(unmanaged_forest_error(id));
         }
         self.binaries.require_machines_apply(provider.kind())?;
+
         if let Some(count) = self.nodes {
             return Ok(self.add_nodes(provider, id, count, cx).await?.into_result());
         }
@@ -95,10 +96,12 @@ impl GrowForestArgs {
             let next = format!("add --nodes {count}");
             return Err(CliError::usage(message).with_next(next));
         }
+
         let mut load = self.probe_load(provider, id).await?;
         if self.auto {
             return self.grow_automatically(provider, record, load, cx).await;
         }
+
         if is_managed && cx.ui.can_prompt() && should_add_node(&load, self.max_nodes) {
             load.high_load_remedy = None;
             cx.ui.print_info(&render_report(&load));
@@ -142,18 +145,22 @@ impl GrowForestArgs {
         forest.require_known_signer()?;
         let nodes = forest.nodes;
         let probes = provider.http().probe_all(&nodes.targets).await;
+
         let diagnosis =
             diagnose(&ForestState::new(id.as_str(), provider.kind(), node_states(&probes, &nodes.absent)));
         let mut load = report::grow_report(id.as_str(), &probes, &nodes.absent, self.threshold);
         if load.reachable_nodes < load.total_nodes {
             load.remedy = diagnosis.problems.into_iter().next().map(|problem| problem.remedy.next);
         }
-        let remedy = if load.runs_nimsforest {
-            advise_larger_server(id, provider.kind())
-        } else {
-            advise_growth(provider, id, 1)
-        };
-        load.high_load_remedy = load.cpu_high.then_some(remedy);
+
+        if load.cpu_high {
+            let remedy = if load.runs_nimsforest {
+                advise_larger_server(id, provider.kind())
+            } else {
+                advise_growth(provider, id, 1)
+            };
+            load.high_load_remedy = Some(remedy);
+        }
         Ok(load)
     }
 
@@ -166,27 +173,23 @@ impl GrowForestArgs {
         cx: &CliCommandContext<'_>,
     ) -> CommandResult {
         let id = &record.id;
-        let (mut should_add, mut explanation) =
-            decide_auto_grow(&load, record, provider.kind(), self, Timestamp::now());
-        if should_add {
-            (should_add, explanation) = match cx.lock.acquire(provider.registry_client(), id).await {
-                // An automatic run is repeated, so it has no need to fail while the forest is being changed.
-                Err(error) if error.reason == Reason::Busy => (false, error.to_string()),
-                Err(error) => return Err(error),
-                Ok(())
-                    if LocatedForest::locate_live(provider, id).await?.record.members != record.members =>
-                {
-                    (false, "not adding a node: another command has just changed the members".to_owned())
-                }
-                Ok(()) => match provider.registry_client().read_signed(id)?.unfinished_operations().next() {
-                    Some(operation) => {
-                        let obstacle = format!("`{}` is unfinished", operation.command);
-                        (false, format!("not adding a node: {obstacle}; run `morpheus doctor {id}`"))
+        let mut decision = decide_auto_grow(&load, record, provider.kind(), self, Timestamp::now());
+        if decision.should_add {
+            match cx.lock.acquire(provider.registry_client(), id).await {
+                Ok(()) => {
+                    if let Some(obstacle) = find_competing_change(provider, record).await? {
+                        decision = AutoGrowDecision::blocked_by(&obstacle);
                     }
-                    None => (true, explanation),
-                },
-            };
+                }
+                // An automatic run is repeated, so it has no need to fail while the forest is being changed.
+                Err(error) if error.reason == Reason::Busy => {
+                    decision = AutoGrowDecision { should_add: false, explanation: error.to_string() };
+                }
+                Err(error) => return Err(error),
+            }
         }
+        let AutoGrowDecision { should_add, explanation } = decision;
+
         let mut error = None;
         if should_add {
             let report = self.add_nodes(provider, id, 1, cx).await?;
@@ -198,9 +201,9 @@ impl GrowForestArgs {
                 .filter(|node| node.status == NodeResultStatus::Pass)
                 .map(|node| node.node_id)
                 .collect();
-            load.reasons.extend(
-                self.dry_run.then(|| format!("would {}; nothing was changed", report.plan.headline())),
-            );
+            if self.dry_run {
+                load.reasons.push(format!("would {}; nothing was changed", report.plan.headline()));
+            }
             if !load.added.is_empty() {
                 load.reasons
                     .push(format!("to move streams to the new node, run `morpheus stream rebalance {id}`"));
@@ -209,6 +212,7 @@ impl GrowForestArgs {
         } else if load.cpu_high {
             cx.ui.print_info(&explanation);
         }
+
         load.reasons.push(explanation);
         load.error = error.as_ref().map(CliError::to_reported);
         Ok(CliCommandResult::new(&load, "").with_error(error).with_always_json(true))
@@ -235,14 +239,41 @@ fn advise_larger_server(id: &ForestId, provider: Option<MachineProviderKind>) ->
     format!("a NimsForest standby takes no load, so {next}")
 }
 
-/// Decides whether `grow --auto` adds a node, and returns the explanation. It does no I/O.
+/// Describes the command that has changed the members since `record` was read, or that is unfinished, if there is one.
+async fn find_competing_change(
+    provider: &Provider,
+    record: &ForestRecord,
+) -> Result<Option<String>, CliError> {
+    let id = &record.id;
+    if LocatedForest::locate_live(provider, id).await?.record.members != record.members {
+        return Ok(Some("another command has just changed the members".to_owned()));
+    }
+
+    let document = provider.registry_client().read_signed(id)?;
+    let Some(operation) = document.unfinished_operations().next() else { return Ok(None) };
+    Ok(Some(format!("`{}` is unfinished; run `morpheus doctor {id}`", operation.command)))
+}
+
+/// Whether `grow --auto` adds a node, and why.
+struct AutoGrowDecision {
+    should_add: bool,
+    explanation: String,
+}
+
+impl AutoGrowDecision {
+    fn blocked_by(obstacle: &str) -> Self {
+        Self { should_add: false, explanation: format!("not adding a node: {obstacle}") }
+    }
+}
+
+/// Decides whether `grow --auto` adds a node. It does no I/O.
 fn decide_auto_grow(
     report: &GrowCommandReport,
     record: &ForestRecord,
     provider: Option<MachineProviderKind>,
     args: &GrowForestArgs,
     now: Timestamp,
-) -> (bool, String) {
+) -> AutoGrowDecision {
     let max = args.max_nodes;
     let obstacle = if !report.cpu_high {
         "the load is not above the threshold".to_owned()
@@ -257,9 +288,10 @@ fn decide_auto_grow(
         // The fault may be the cause of the load, and a new node does not repair it.
         format!("not all nodes are healthy; run `morpheus doctor {}`", record.id)
     } else {
-        return (true, "adding one node: the load is above the threshold".to_owned());
+        let explanation = "adding one node: the load is above the threshold".to_owned();
+        return AutoGrowDecision { should_add: true, explanation };
     };
-    (false, format!("not adding a node: {obstacle}"))
+    AutoGrowDecision::blocked_by(&obstacle)
 }
 
 fn render_report(report: &GrowCommandReport) -> String {
@@ -318,20 +350,20 @@ mod tests {
         let decide = |report: &GrowCommandReport, record: &ForestRecord, line: &str| {
             decide_auto_grow(report, record, Some(MachineProviderKind::Hetzner), &parse_args(line), now)
         };
-        assert!(!decide(&report, &record, "--auto").0);
+        assert!(!decide(&report, &record, "--auto").should_add);
         report.cpu_high = true;
         report.total_nodes = 3;
         report.healthy_nodes = 2;
-        let (should_add, explanation) = decide(&report, &record, "--auto");
+        let AutoGrowDecision { should_add, explanation } = decide(&report, &record, "--auto");
         assert!(!should_add && explanation.contains("`morpheus doctor grove`"), "{explanation}");
         report.healthy_nodes = 3;
-        assert!(decide(&report, &record, "--auto").0);
-        assert!(decide(&report, &record, "--auto --max-nodes 3").1.contains("--max-nodes 3"));
+        assert!(decide(&report, &record, "--auto").should_add);
+        assert!(decide(&report, &record, "--auto --max-nodes 3").explanation.contains("--max-nodes 3"));
         record.grown_at = "2026-11-22T20:15:00Z".parse().ok();
-        assert!(decide(&report, &record, "--auto").1.contains("ends in 185 seconds"));
-        assert!(decide(&report, &record, "--auto --cooldown 60").0);
+        assert!(decide(&report, &record, "--auto").explanation.contains("ends in 185 seconds"));
+        assert!(decide(&report, &record, "--auto --cooldown 60").should_add);
         report.runs_nimsforest = true;
-        let (should_add, explanation) = decide(&report, &record, "--auto --cooldown 60");
+        let AutoGrowDecision { should_add, explanation } = decide(&report, &record, "--auto --cooldown 60");
         assert!(!should_add && explanation.contains("larger hetzner.server_type"), "{explanation}");
     }
 }

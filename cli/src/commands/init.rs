@@ -121,6 +121,7 @@ impl InitConfigArgs {
             let next = "verify it with `morpheus config check`";
             return Err(CliError::new(Reason::NameTaken, message).with_next(next));
         }
+
         let original = with_operator_key(&original, &original, &path, cx)?;
         let configured_token = if exists { load_api_token(&path, cx.env)? } else { None };
         let env_token = ["HCLOUD_TOKEN", "HETZNER_API_TOKEN"].iter().find_map(|name| cx.env.get(name));
@@ -132,10 +133,11 @@ impl InitConfigArgs {
                 "in the environment variable HCLOUD_TOKEN",
             )?,
         };
-        let default_location =
-            if exists { load_machine_config(&path, cx.env)? } else { config::CloudMachineConfig::default() }
-                .location;
-        let location = self.location.clone().unwrap_or(default_location);
+
+        let machine =
+            if exists { load_machine_config(&path, cx.env)? } else { config::CloudMachineConfig::default() };
+        let location = self.location.clone().unwrap_or(machine.location);
+
         let saved_password = config::registry::password(&original, cx.env);
         // Save the token and the password first, so that an interrupted run can resume with them.
         let save_draft = |password: &Secret| {
@@ -152,6 +154,7 @@ impl InitConfigArgs {
             save_draft,
         )
         .await?;
+
         let ProvisionedShare { url, username, password, name } = share;
         let values = [
             ("machine.provider", "hetzner"),
@@ -164,6 +167,7 @@ impl InitConfigArgs {
         ];
         write_config(&path, &with_values(&original, &path, &values)?)?;
         crate::machines::dispatch::wait_for_share(cx).await?;
+
         let text = format!(
             "wrote {}; the registry is on the Storage Box {name}\nnext:     run `morpheus config check`, then \
          `morpheus plant cloud medium --name grove --dry-run`",

@@ -222,8 +222,10 @@ fn ignored_sections_warning(config_path: Option<&Path>, env: &EnvironmentVariabl
     let sections = crate::config::legacy::ignored_sections(&crate::config::read_config_file(&path).ok()?);
     let path = path.display();
     let sections = sections.join(", ");
-    (!sections.is_empty())
-        .then(|| format!("{path}: these settings are ignored and can be deleted: {sections}"))
+    if sections.is_empty() {
+        return None;
+    }
+    Some(format!("{path}: these settings are ignored and can be deleted: {sections}"))
 }
 
 /// The version of morpheus.

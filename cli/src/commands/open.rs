@@ -6,7 +6,7 @@
 //! ```text
 //! browser ──► server ── page requested ──► collector ──► nodes, share
 //!               ▲                              │
-//!               └────── view ◄── snapshot ─────┘
+//!               └────── view ◄── page data ────┘
 //! ```
 
 mod collector;

@@ -222,6 +222,7 @@ impl ForestOperatorCommand {
                     let next = "run this command on the machine of another operator";
                     return Err(CliError::usage(message).with_next(next));
                 }
+
                 // This is not an error, because an interrupted removal must still reach the nodes.
                 if document.is_some_and(|document| !document.operators.contains(key)) {
                     summary.notes.push(format!(
@@ -261,12 +262,14 @@ impl ForestOperatorCommand {
         if !dry_run && matches!(self, Self::Add { .. } | Self::Remove { .. } | Self::Sign { .. }) {
             Box::pin(move_unavailable_share(&opened, cx)).await?;
         }
+
         let forest = opened.locate().await;
         if let Self::List { .. } = self {
             return Ok(
                 OperatorListOutput::new(&forest.read_document_for_display(cx.ui).await?).into_result(&[], cx)
             );
         }
+
         let mut recovery = None;
         match self {
             Self::Recover { from_scratch, .. } => {
@@ -283,6 +286,7 @@ impl ForestOperatorCommand {
                 forest.read_document(SilentAgents::AskMachines).await?.require_majority(&[])?;
             }
         }
+
         let mut summary = match &recovery {
             Some(recovery) => recovery.describe(record),
             None => self.describe(share.read_signed(id).ok().as_ref(), cx)?,
@@ -292,10 +296,12 @@ impl ForestOperatorCommand {
         if !report.is_approved() {
             return Ok(report.into_result());
         }
+
         // The thief of a key may hold the lock.
         if cx.lock.is_for_emergency() {
             cx.take_over_lock(share, id).await;
         }
+
         let mut result = Ok(());
         match (self, recovery) {
             // A recovery has no record, because no other device could verify it.
@@ -323,6 +329,7 @@ impl ForestOperatorCommand {
                 };
             }
         }
+
         let document = share.read_signed(id)?;
         if self.changes_keys() {
             refresh_client_contexts(provider, id, cx.env, cx.ui).await;
@@ -381,6 +388,7 @@ impl ForestOperatorCommand {
                 output.pin_command
             ));
         }
+
         match self {
             Self::Add { .. } => lines.push(format!(
                 "next:     the new operator runs `morpheus auth operator trust FILE KEY` with the spec file and this machine's key\n\
@@ -396,6 +404,7 @@ impl ForestOperatorCommand {
             )),
             _ => {}
         }
+
         output.into_result(&lines, cx)
     }
 }

@@ -128,12 +128,14 @@ const SIZE_WITH_MACHINES_MESSAGE: &str = "each listed machine becomes one node, 
 
 pub(super) async fn run(args: &PlantForestArgs, cx: &CliCommandContext<'_>) -> CommandResult {
     let config = load_config(cx)?;
-    let (target, size) = parse_target_and_size(&args.positionals)?;
+    let TargetAndSize { target, size } = parse_target_and_size(&args.positionals)?;
     let mut binaries = args.binaries.clone();
-    binaries.machines.extend(args.positionals.iter().filter_map(|positional| match positional {
-        PlantCommandPositionalArg::Machine(machine) => Some(machine.clone()),
-        _ => None,
-    }));
+    for positional in &args.positionals {
+        if let PlantCommandPositionalArg::Machine(machine) = positional {
+            binaries.machines.push(machine.clone());
+        }
+    }
+
     let node_count = match u8::try_from(binaries.machines.len()).unwrap_or(u8::MAX) {
         0 => node_count(size, args.nodes)?,
         _ if target != Some(MachineProviderKind::Ssh) => {
@@ -148,6 +150,7 @@ pub(super) async fn run(args: &PlantForestArgs, cx: &CliCommandContext<'_>) -> C
         }
         machines => machines,
     };
+
     let target = target.or(config.provider).ok_or_else(missing_target_error)?;
     if target != MachineProviderKind::Hetzner && (args.server_type.is_some() || args.location.is_some()) {
         return Err(CliError::usage("--server-type and --location apply only to `plant cloud`"));
@@ -157,17 +160,20 @@ pub(super) async fn run(args: &PlantForestArgs, cx: &CliCommandContext<'_>) -> C
             "--monitoring applies only to remote machines; local nodes listen on loopback",
         ));
     }
+
     binaries.hetzner = HetznerSpec {
         server_type: args.server_type.clone(),
         locations: Vec::from_iter(args.location.clone()),
         ..HetznerSpec::default()
     };
     let jetstream = JetStreamSection { sync: args.sync.or(config.jetstream.sync), ..config.jetstream };
+
     let mut forest = args.choose_name(target, cx)?;
     let provider = dispatch::open_provider(target, &forest, config.engine, cx)?;
     while args.name.is_none() && provider.registry_client().read_or_empty()?.forest(&forest).is_some() {
         forest = args.choose_name(target, cx)?;
     }
+
     let options = ExecutionOptions {
         timeout: args.timeout,
         binaries: binaries.clone(),
@@ -175,6 +181,7 @@ pub(super) async fn run(args: &PlantForestArgs, cx: &CliCommandContext<'_>) -> C
     };
     let mut change = Change::open_or_create(&provider, &forest, cx, options).await?;
     change.named = binaries.clone();
+
     let is_resumed = !change.executor.is_new && change.target.is_planting();
     let base = match is_resumed {
         true => change.observed.document.spec.clone(),
@@ -186,6 +193,7 @@ pub(super) async fn run(args: &PlantForestArgs, cx: &CliCommandContext<'_>) -> C
     change
         .plant(spec, &NewForestInputs { launch_options, accept_exposure: args.accept_exposure, lost: None })
         .await?;
+
     let mut report = change.run().await?;
     if report.result == ChangeResult::Applied {
         report.text = format!("{forest} is ready\n{}{}", report.text, client_hint(&change.executor).await);
@@ -208,9 +216,15 @@ pub(super) fn load_config(cx: &CliCommandContext<'_>) -> Result<CliConfig, CliEr
     }
 }
 
-fn parse_target_and_size(
-    positionals: &[PlantCommandPositionalArg],
-) -> Result<(Option<MachineProviderKind>, Option<u8>), CliError> {
+/// What the positional arguments select, apart from machines.
+#[derive(Debug, PartialEq, Eq)]
+struct TargetAndSize {
+    target: Option<MachineProviderKind>,
+    /// The number of nodes that `small`, `medium` or `large` stands for.
+    size: Option<u8>,
+}
+
+fn parse_target_and_size(positionals: &[PlantCommandPositionalArg]) -> Result<TargetAndSize, CliError> {
     let mut target = None;
     let mut size = None;
     for positional in positionals {
@@ -229,7 +243,7 @@ fn parse_target_and_size(
             return Err(CliError::usage(message));
         }
     }
-    Ok((target, size))
+    Ok(TargetAndSize { target, size })
 }
 
 fn node_count(size: Option<u8>, nodes: Option<u8>) -> Result<u8, CliError> {
@@ -316,9 +330,12 @@ mod tests {
         assert_eq!(
             parse_target_and_size(&[PlantCommandPositionalArg::Local, PlantCommandPositionalArg::Large])
                 .unwrap(),
-            (Some(MachineProviderKind::Local), Some(5))
+            TargetAndSize { target: Some(MachineProviderKind::Local), size: Some(5) }
         );
-        assert_eq!(parse_target_and_size(&[PlantCommandPositionalArg::Medium]).unwrap(), (None, Some(3)));
+        assert_eq!(
+            parse_target_and_size(&[PlantCommandPositionalArg::Medium]).unwrap(),
+            TargetAndSize { target: None, size: Some(3) }
+        );
         for conflicting in [
             [PlantCommandPositionalArg::Local, PlantCommandPositionalArg::Cloud],
             [PlantCommandPositionalArg::Small, PlantCommandPositionalArg::Large],

@@ -38,6 +38,7 @@ impl RebalanceForestArgs {
         let timeout = self.timeout.unwrap_or(REBALANCE_TIMEOUT);
         let request = rpc::Rebalance { dry_run: true, timeout, ..rpc::Rebalance::default() };
         let planned = change.executor.forest.rebalance(request, cx.ui).await?;
+
         let Target { summary, tasks, .. } = &mut change.target;
         summary.notes.push(planned.render(if self.dry_run { "would move" } else { "will move" }));
         if !planned.is_empty() {
@@ -47,10 +48,15 @@ impl RebalanceForestArgs {
                 "each stream or consumer pauses briefly when its leader changes",
             );
         }
+
         // The servers may have finished the moves of an interrupted run, whose record must end too.
         let is_resumed = journal::resumable(&change.observed.document)
             .any(|operation| operation == Operation::Task(Task::Rebalance));
-        tasks.extend((is_resumed || !planned.is_empty()).then_some(Task::Rebalance));
-        Ok(change.run().await?.with_details(&change.executor.results.tasks.moves.unwrap_or(planned)))
+        if is_resumed || !planned.is_empty() {
+            tasks.push(Task::Rebalance);
+        }
+
+        let report = change.run().await?;
+        Ok(report.with_details(&change.executor.results.tasks.moves.unwrap_or(planned)))
     }
 }

@@ -67,6 +67,7 @@ impl RepairForestArgs {
             }
             Ok::<_, CliError>(change)
         };
+
         let mut change = open().await?;
         let mut resolution = Vec::new();
         if plan_fork_resolution(&change.target, &change.observed).is_some() {
@@ -77,6 +78,7 @@ impl RepairForestArgs {
             resolution = report.plan.changes;
             change = open().await?;
         }
+
         let mut report = if self.cancel {
             change.target.cancel_all(&change.observed)?;
             change.read_named_binaries().await?;
@@ -94,11 +96,13 @@ impl RepairForestArgs {
         let provider = change.executor.forest.provider;
         let record = change.executor.forest.record.clone();
         let options = change.executor.options.clone();
+
         let is_complete = change.repair().await?;
         // A second plan may still need the binaries. The inspection has already assigned each machine to a member.
         if is_complete {
             change.named = NodeBinaryAndMachineArgs { machines: Vec::new(), ..options.binaries.clone() };
         }
+
         let was_working = change.are_all_nodes_working();
         if was_working || change.reports_consumer_ahead() {
             for gap in change.readable_gaps().await {
@@ -130,20 +134,26 @@ impl RepairForestArgs {
             let second = async {
                 change = Change::open(provider, &record.id, cx, options).await?;
                 change.repair().await?;
-                gaps.into_iter().for_each(|gap| change.target.close_gap(gap));
+                for gap in gaps {
+                    change.target.close_gap(gap);
+                }
                 change.run().await
             };
+
             // The output must name what the first plan has given up, whatever becomes of the second.
             match second.await {
                 Ok(second) => {
                     let first = std::mem::replace(&mut report, second);
                     report.prepend_changes(first.plan.changes);
                     report.plan.notes.splice(0..0, first.plan.notes);
-                    first.plan.streams.iter().for_each(|effects| report.plan.add_stream_effects(effects));
+                    if let Some(effects) = &first.plan.streams {
+                        report.plan.add_stream_effects(effects);
+                    }
                 }
                 Err(error) => report.fail(error),
             }
         }
+
         if report.has_succeeded()
             && let Some(rest) = change.executor.document.unfinished_operations().next()
         {
@@ -317,10 +327,8 @@ pub(super) async fn find_drift(
     binaries: &NodeBinaryAndMachineArgs,
 ) -> Result<MachineDrift, CliError> {
     let mut drift = forest.provider.machines.inspect(forest, binaries).await?;
-    if let Some(node) = forest
-        .unknown_machines()
-        .next()
-        .filter(|_| !observed.reading.as_ref().is_some_and(DocumentReading::has_majority))
+    if let Some(node) = forest.unknown_machines().next()
+        && !observed.reading.as_ref().is_some_and(DocumentReading::has_majority)
     {
         drift.leftovers.clear();
         drift.without_store.clear();
@@ -328,6 +336,7 @@ pub(super) async fn find_drift(
             "no machine is deleted or created until a majority confirms the signed document, which does not know {node}"
         )];
     }
+
     // Only machines with a sign of life are asked, because a login to any other would time out.
     let ask_for_key = async |node: &NodeId| {
         let is_suspect = match &observed.node(node).report {
@@ -345,14 +354,10 @@ pub(super) async fn find_drift(
         }
         Some((node.clone(), forest.query_machine(node, ShowKey).await.ok()?))
     };
-    let keys = join_all(
-        forest
-            .record
-            .present_members()
-            .filter(|node| forest.nodes.machines.contains_key(node))
-            .map(&ask_for_key),
-    )
-    .await;
+
+    let with_machine =
+        forest.record.present_members().filter(|node| forest.nodes.machines.contains_key(node));
+    let keys = join_all(with_machine.map(&ask_for_key)).await;
     drift.keys = keys.into_iter().flatten().collect();
     Ok(drift)
 }

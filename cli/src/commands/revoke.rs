@@ -71,6 +71,7 @@ pub(super) async fn run(args: &RevokeNodeArgs, cx: &CliCommandContext<'_>) -> Co
     let node = &identify_offline(args, cx)?;
     cx.ssh.avoid(node);
     let mut opened = open_from_machines(&args.forest, cx).await?;
+
     // The node may have replayed an earlier document, which may also list other machines.
     let located_by = opened.provider.registry_client().read_sealed_copy(&opened.record.id);
     let reading =
@@ -78,11 +79,13 @@ pub(super) async fn run(args: &RevokeNodeArgs, cx: &CliCommandContext<'_>) -> Co
     if located_by.is_none_or(|copy| copy.file() != reading.current.file()) {
         opened = open_from_machines(&args.forest, cx).await?;
     }
+
     let OpenedForest { provider, record, .. } = &opened;
     let id = &record.id;
     let document = provider.registry_client().read_unsealed(id)?;
     require_same_node(&document, &args.node, node)?;
     require_revocable(&document, &record.members, node)?;
+
     let options = ExecutionOptions { safety: *safety, timeout: *timeout, ..ExecutionOptions::default() };
     let previous_document = document.clone();
     let mut executor = Executor::new(cx, locate_others(&opened, node).await, document, options);
@@ -101,6 +104,7 @@ pub(super) async fn run(args: &RevokeNodeArgs, cx: &CliCommandContext<'_>) -> Co
             DataGuard::check(&removal, async || executor.read_streams().await).await.plan(),
         );
     }
+
     let mut report = ChangeReport::propose(id, summary, safety.dry_run, cx.ui);
     let began_at = Timestamp::now();
     if report.is_approved() {
@@ -124,6 +128,7 @@ pub(super) async fn run(args: &RevokeNodeArgs, cx: &CliCommandContext<'_>) -> Co
 
     let exposed = exposure::list(&executor.document, FormerInsider::Node(node));
     report.add_line(&exposure::render(node.as_str(), &exposed));
+
     let mut next_steps = executor.results.tasks.lines.clone();
     if report.has_succeeded() && safety.accept_data_loss {
         next_steps.extend(advise_on_losses(&executor, began_at).await);
@@ -137,7 +142,10 @@ pub(super) async fn run(args: &RevokeNodeArgs, cx: &CliCommandContext<'_>) -> Co
         next_steps.push(format!("Replace {node} before you restart anything: {grow}."));
     }
     next_steps.extend(spec_file_advice(&previous_document, &executor.document));
-    next_steps.iter().for_each(|step| report.add_line(&format!("next:     {step}")));
+    for step in &next_steps {
+        report.add_line(&format!("next:     {step}"));
+    }
+
     if report.has_succeeded() && cx.ui.can_prompt() {
         offer_root_rotation(args, &mut report, cx).await;
     }

@@ -37,6 +37,7 @@ impl StartForestArgs {
             id,
             &format!("to bring its nodes back, run `morpheus node repair {id}`"),
         )?;
+
         let options =
             ExecutionOptions { safety: self.safety, timeout: self.timeout, ..ExecutionOptions::default() };
         let mut change = Change::open_without_key(provider, id, cx, options).await?;
@@ -45,6 +46,7 @@ impl StartForestArgs {
             drift.leftovers.clear();
         }
         let mut report = change.run().await?;
+
         let document = &change.executor.document;
         if report.has_succeeded()
             && change.executor.runs_nimsforest()
@@ -58,6 +60,7 @@ impl StartForestArgs {
             let next = format!("resume with `{}`", record.resume_command(id.as_str()));
             report.fail(CliError::new(Reason::NotHealthy, message).with_next(next));
         }
+
         if report.error.is_none() && !self.safety.dry_run {
             report.add_line(&format!("{id} is running{}", client_hint(&change.executor).await));
         }

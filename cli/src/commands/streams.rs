@@ -65,6 +65,7 @@ impl ListStreamsArgs {
         } else if is_listed {
             sections.push(format!("{forest} has no streams"));
         }
+
         let consumers = inventory.streams.iter().flat_map(|stream| {
             stream.consumers.iter().map(|consumer| with_problem(consumer.table_row(&stream.name), health))
         });
@@ -72,15 +73,20 @@ impl ListStreamsArgs {
         if self.consumers && !consumers.is_empty() {
             sections.push(render_table(&InventoryConsumer::TABLE_HEADERS, consumers));
         }
-        sections
-            .extend(inventory.describe_gaps().map(|gaps| format!("incomplete: {}", sanitize::line(&gaps))));
+
+        if let Some(gaps) = inventory.describe_gaps() {
+            sections.push(format!("incomplete: {}", sanitize::line(&gaps)));
+        }
         sections.extend(render_problems(&problems, Timestamp::now(), cx.ui.is_verbose()));
+
         // A script must not mistake a partial list for all streams.
-        let problem = (!is_listed).then(|| {
+        let problem = if is_listed {
+            None
+        } else {
             let message = format!("the streams of {forest} could not all be listed");
             let next = format!("run `morpheus doctor {forest}`");
-            CliError::new(Reason::NotHealthy, message).or_next(next)
-        });
+            Some(CliError::new(Reason::NotHealthy, message).or_next(next))
+        };
         let output = StreamsOutput { forest_id: forest, findings: &problems, inventory: &inventory };
         Ok(CliCommandResult::new(&output, sections.join("\n\n")).with_error(problem))
     }
@@ -90,7 +96,9 @@ impl ListStreamsArgs {
 fn with_problem(mut row: [String; 9], health: Option<&StreamHealthReport>) -> Vec<String> {
     let [name, state, ..] = &mut row;
     let problem = health.iter().flat_map(|health| &health.problems).find(|problem| problem.afflicts(name));
-    if let Some(problem) = problem.filter(|_| state == DataAvailability::Available.label()) {
+    if let Some(problem) = problem
+        && state == DataAvailability::Available.label()
+    {
         *state = problem.reason.to_string();
     }
     row.into()

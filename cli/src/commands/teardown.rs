@@ -45,6 +45,7 @@ impl TeardownArgs {
             LocatedForest::locate(provider, registry, record.clone().with_tombstoned_members()).await;
         let id = &record.id;
         members::require_unprotected(&nodes.protected, |_| true)?;
+
         let keeps_data = provider.kind() == Some(MachineProviderKind::Ssh) && !self.data;
         let fate = if keeps_data { "stays on the machines" } else { "will be permanently deleted" };
         let mut summary = PlanSummary::default();
@@ -58,18 +59,22 @@ impl TeardownArgs {
             summary.clients =
                 Some(ClientEffects::of_removal(&record.members, |node| nodes.client_addresses(node)));
         }
+
         let mut report = ChangeReport::propose(id, summary, self.dry_run, cx.ui);
         if !report.is_approved() {
             return Ok(report.into_result());
         }
+
         if self.force {
             cx.take_over_lock(provider.registry_client(), id).await;
         }
+
         let backups = provider.registry_client().backups(id);
         let has_backups = backups.ids().is_ok_and(|ids| !ids.is_empty());
         // The bucket is not asked, because a teardown must not wait for it.
         let bucket =
             provider.registry_client().read_signed(id).ok().and_then(|document| document.spec.backup?.to);
+
         // Without a home directory, this machine has no client keys.
         let keyring = ClientCredentialStore::for_forest(id, cx.env).ok();
         // A restore brings the users back, but no backup holds their private keys. With a built-in share, the
@@ -80,20 +85,27 @@ impl TeardownArgs {
             Some(keyring) if !keeps_user_keys => keyring.delete_all(),
             _ => Ok(()),
         };
+
         // The backups of a remote forest may be in any directory too, and a binary is no secret.
         let may_be_recreated = has_backups || bucket.is_some() || !provider.is_local();
         let kept_binaries = if may_be_recreated { provider.cache_nimsforest(&record) } else { Vec::new() };
+
         let options = MachineTeardownOptions { delete_data: self.data, force: self.force };
         let mut results = ExecutionResults::default();
         let mut progress = cx.ui.progress();
         let mut command = format!("morpheus teardown {id}");
-        command.extend(self.data.then_some(" --data"));
-        command.extend(self.force.then_some(" --force"));
+        if self.data {
+            command.push_str(" --data");
+        }
+        if self.force {
+            command.push_str(" --force");
+        }
         progress.set_resume_hint(InterruptedCommandHint {
             notice: format!("the remaining nodes of forest {id} keep running"),
             resume_command: command.clone(),
             undo_command: None,
         });
+
         let destroy_all = async |registry: &Registry| {
             // A built-in share disappears with its host, and the lock with it.
             if provider.registry_client().is_built_in() {
@@ -107,6 +119,7 @@ impl TeardownArgs {
         let delete_files = |registry: &Registry, files: &[String]| {
             provider.machines.delete_unused_artifacts(registry, files);
         };
+
         let result = match teardown(provider.registry_client(), &record, destroy_all, delete_files).await {
             Ok(()) => {
                 // If the command were killed from here on, a rerun would find no forest and leave the lock file.
@@ -119,12 +132,14 @@ impl TeardownArgs {
             // Only the provider may advise abandoning a machine. One that refuses the login is still running.
             Err(error) => Err(error.or_next(format!("run `{command}` again"))),
         };
+
         report.cost = provider.machines.cost().await;
         report.add_results(results);
         match result {
             Ok(()) => report.add_line(&format!("{id} has been torn down")),
             Err(error) => report.fail(error),
         }
+
         if has_backups {
             report.add_line(&format!(
                 "its backups stay in {}; see `morpheus backup list {id}`",

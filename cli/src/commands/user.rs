@@ -189,7 +189,9 @@ fn edit_spec(change: &mut Change<'_>, edit: impl FnOnce(&mut ForestSpec)) -> Res
 }
 
 fn remove_from_accounts(spec: &mut ForestSpec, name: &str) {
-    spec.accounts_mut().for_each(|account| account.users.retain(|user, _| user.as_str() != name));
+    for account in spec.accounts_mut() {
+        account.users.retain(|user, _| user.as_str() != name);
+    }
 }
 
 /// Checks the users of `spec` by the rules for a file.
@@ -299,6 +301,7 @@ impl UserAddArgs {
         let keyring = &ClientCredentialStore::for_forest(id, env)?;
         let name = &self.user;
         self.edit_target(&mut change)?;
+
         // Without any change, the operator is likely to expect a key.
         if let Some(user) = change.observed.document.clients().user(name.as_str())
             && user.spec.has_generated_key()
@@ -308,12 +311,14 @@ impl UserAddArgs {
         {
             return Err(missing_seed_error(id, name, keyring));
         }
+
         let report = change.run().await?;
         // While only some nodes lag behind, the user can connect to the others.
         let is_lagging = report.error.as_ref().is_some_and(|error| error.reason == Reason::NotHealthy);
         if !report.has_succeeded() && !is_lagging {
             return Ok(report.into_result());
         }
+
         let Executor { forest, document, .. } = &change.executor;
         let clients = document.clients();
         let user = require_user(&clients, name)?;
@@ -323,12 +328,14 @@ impl UserAddArgs {
         };
         let context = contexts.into_iter().find(|context| *context == keyring.context_name(name));
         let connection = ConnectionDetails::new(forest, &clients, &user, &endpoints, keyring)?;
+
         let login = self.test_login(&user, keyring, env)?;
         let test = match &login {
             Some(login) => connection.test(login, &client_tls_config(document)).await,
             None => ConnectionTestResults::default(),
         };
         let tested_servers = test.working_urls();
+
         let mut details = UserDetails::new(id.as_str(), &user, Some(&connection));
         details.warnings.extend(test.failures());
         let headline = if tested_servers.is_empty() {
@@ -337,6 +344,7 @@ impl UserAddArgs {
             details.warnings.extend(find_unreachable_listeners(&clients, &endpoints).await);
             format!("{name} can connect to {id} as an external client")
         };
+
         let mut lines = vec![headline, render_details(&details)];
         if login.is_some() {
             let urls = pluralize(endpoints.nats_urls().len(), "URL");
@@ -347,8 +355,11 @@ impl UserAddArgs {
             UserSpec { system: true, .. } => "server report jetstream",
             _ => "rtt",
         };
-        lines.extend(context.as_ref().map(|context| format!("try:      nats --context {context} {example}")));
+        if let Some(context) = &context {
+            lines.push(format!("try:      nats --context {context} {example}"));
+        }
         lines.push(code_hint(id, name));
+
         let output = UserAddOutput { details, tested_servers, context };
         Ok(report.with_output(
             CliCommandResult::new(&output, lines.join("\n")).with_error(test.error(id, &clients)),
@@ -360,19 +371,25 @@ impl UserAddArgs {
 fn render_details(details: &UserDetails<'_>) -> String {
     let UserDetails { user, account, connection, inbox_prefix, permissions: spec, warnings, .. } = details;
     let mut lines = Vec::from_iter(connection.map(|connection| connection.render(user)));
-    lines.extend(
-        spec.password_variable()
-            .map(|variable| format!("login:    {user}, with the password that was in {variable}")),
-    );
-    lines.extend((*account != DEFAULT_ACCOUNT).then(|| format!("account:  {account}")));
+    if let Some(variable) = spec.password_variable() {
+        lines.push(format!("login:    {user}, with the password that was in {variable}"));
+    }
+    if *account != DEFAULT_ACCOUNT {
+        lines.push(format!("account:  {account}"));
+    }
+
     let protocols: Vec<_> = spec.protocols.iter().map(ToString::to_string).collect();
-    lines.extend((!protocols.is_empty()).then(|| format!("only via: {}", protocols.join(", "))));
+    if !protocols.is_empty() {
+        lines.push(format!("only via: {}", protocols.join(", ")));
+    }
     lines.push(format!("access:   {}", permissions::summary(spec)));
-    lines.extend(
-        spec.is_limited()
-            .then(|| format!("inbox:    {inbox_prefix} (set this as the client's inbox prefix)")),
-    );
-    lines.extend(permissions::hint(spec).map(|hint| format!("note:     {hint}")));
+    if spec.is_limited() {
+        lines.push(format!("inbox:    {inbox_prefix} (set this as the client's inbox prefix)"));
+    }
+
+    if let Some(hint) = permissions::hint(spec) {
+        lines.push(format!("note:     {hint}"));
+    }
     lines.extend(warnings.iter().map(|warning| format!("warning:  {warning}")));
     lines.join("\n")
 }
@@ -400,26 +417,35 @@ async fn remove_user(mut change: Change<'_>, name: &str) -> CommandResult {
     let document = &change.observed.document;
     let id = &document.forest.clone();
     let keyring = ClientCredentialStore::for_forest(id, change.executor.cx.env)?;
+
     let clients = document.clients();
-    let is_unconfirmed = journal::resumable(document).any(|operation| matches!(operation, Operation::ApplySettings(settings) if settings.revoked_user.as_deref() == Some(name)));
+    let is_unconfirmed = journal::resumable(document).any(|operation| match operation {
+        Operation::ApplySettings(settings) => settings.revoked_user.as_deref() == Some(name),
+        _ => false,
+    });
     let names: Vec<String> = clients.users.iter().map(|user| user.name.to_string()).collect();
     let user: Option<NatsUserName> = name.parse().ok();
     let has_local_key = user.as_ref().is_some_and(|user| keyring.users().contains(user));
     if !names.iter().any(|known| known == name) && !has_local_key && !is_unconfirmed {
         return Err(CliError::not_found(Reason::UserUnknown, name, &names));
     }
+
     edit_spec(&mut change, |spec| remove_from_accounts(spec, name))?;
     let mut report = change.run().await?;
     if !report.is_approved() || change.executor.document.clients().user(name).is_some() {
         return Ok(report.into_result());
     }
+
     // The key is still on this machine if another machine removed the user.
-    user.map_or(Ok(()), |user| keyring.delete_user(&user))?;
+    if let Some(user) = user {
+        keyring.delete_user(&user)?;
+    }
     report.text = match report.error {
         None if has_local_key => format!("revoked user {name} and deleted its key from this machine"),
         None => format!("revoked user {name}"),
         Some(_) => format!("removed user {name}, but not all nodes have revoked its access yet"),
     };
+
     // Generated keys are replaced by `remove` and `add`.
     if let Some(removed) = clients.user(name) {
         let command = permissions::add_command(&change.executor.document.spec, removed);
@@ -487,23 +513,25 @@ async fn show_user(
     let document = forest.read_document_for_display(cx.ui).await?;
     let clients = document.clients();
     let user = require_user(&clients, name)?;
+
     let keyring = &ClientCredentialStore::for_forest(id, cx.env)?;
     let written = forest.write_client_contexts(keyring).await;
     let connection = written
         .and_then(|(endpoints, _)| ConnectionDetails::new(&forest, &clients, &user, &endpoints, keyring));
     let mut details = UserDetails::new(id.as_str(), &user, connection.as_ref().ok());
-    details
-        .warnings
-        .extend(connection.as_ref().err().map(|error| format!("the URLs are not known: {error}")));
+    if let Err(error) = &connection {
+        details.warnings.push(format!("the URLs are not known: {error}"));
+    }
     if user.spec.has_generated_key() && keyring.has_seed_of(&user) == Ok(false) {
         details.warnings.push(missing_seed_error(id, name, keyring).to_string());
     }
+
     let mut lines = vec![format!("user:     {name}")];
     lines.extend(details.keys.iter().map(|key| format!("nkey:     {key}")));
     lines.push(format!("from:     {}", format_networks(clients.from.as_deref())));
     lines.push(render_details(&details));
-    if let Some(SubjectPermissions { publish, subscribe }) =
-        details.subjects.as_ref().filter(|_| cx.ui.is_verbose())
+    if cx.ui.is_verbose()
+        && let Some(SubjectPermissions { publish, subscribe }) = &details.subjects
     {
         for (heading, subjects) in [
             ("may publish to", &publish.allow),
@@ -511,21 +539,25 @@ async fn show_user(
             ("may subscribe to", &subscribe.allow),
             ("may not subscribe to", &subscribe.deny),
         ] {
-            lines
-                .extend((!subjects.is_empty()).then(|| format!("\n{heading}:\n  {}", subjects.join("\n  "))));
+            if !subjects.is_empty() {
+                lines.push(format!("\n{heading}:\n  {}", subjects.join("\n  ")));
+            }
         }
     }
+
     let ca = client_ca(&document);
-    let snippets = connection
-        .as_ref()
-        .ok()
-        .filter(|_| user.spec.may_use(UserProtocol::Nats))
-        .map(|connection| SnippetConnection {
-            servers: connection.servers_for_code(&clients),
-            ca_file: connection.ca_file.as_deref(),
-            key_file: connection.key_file.as_deref(),
-        })
-        .map(|connection| ConnectionSnippets::new(&connection, &user, &document.spec));
+    let snippets = match &connection {
+        Ok(connection) if user.spec.may_use(UserProtocol::Nats) => {
+            let connection = SnippetConnection {
+                servers: connection.servers_for_code(&clients),
+                ca_file: connection.ca_file.as_deref(),
+                key_file: connection.key_file.as_deref(),
+            };
+            Some(ConnectionSnippets::new(&connection, &user, &document.spec))
+        }
+        _ => None,
+    };
+
     match (language, &snippets) {
         (Some(language), Some(snippets)) => {
             lines = vec![snippets.render(language)];
@@ -540,8 +572,10 @@ async fn show_user(
                 format!("there is no code for user {name}, because its `protocols` do not include nats");
             return Err(connection.err().unwrap_or(CliError::new(Reason::NotSupported, message)));
         }
-        (None, _) => lines.extend(snippets.is_some().then(|| code_hint(id, name))),
+        (None, Some(_)) => lines.push(code_hint(id, name)),
+        (None, None) => {}
     }
+
     let output = UserShowOutput { details, from: clients.from.as_deref(), ca, snippets };
     Ok(CliCommandResult::new(&output, lines.join("\n")))
 }

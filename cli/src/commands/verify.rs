@@ -99,7 +99,10 @@ pub(super) async fn repair_replicas(
             "each replica that differs from an agreeing majority",
         );
     }
-    change.target.tasks.extend((!names.is_empty()).then_some(Task::RepairReplicas(names)));
+    if !names.is_empty() {
+        change.target.tasks.push(Task::RepairReplicas(names));
+    }
+
     let mut report = change.run().await?;
     for stream in &mut comparison.streams {
         if let Some(repaired) =
@@ -108,6 +111,7 @@ pub(super) async fn repair_replicas(
             stream.clone_from(repaired);
         }
     }
+
     if report.has_succeeded()
         && let Some(error) = verification_error(comparison, &report.forest_id, true)
     {

@@ -125,9 +125,11 @@ impl CreateBackupArgs {
     ) -> Result<(BackupManifest, String), CliError> {
         let document = forest.provider.registry_client().read_signed(&self.forest)?;
         let recipients: Vec<_> = document.backup_recipients()?.iter().map(ToString::to_string).collect();
+
         let id = BackupId::at(Timestamp::now());
         let path = repository.display_path(&id.manifest_path());
         let pending = PendingBackup::begin(repository, id.clone(), "a backup by morpheus")?;
+
         let trust = &BackupTrust::of(&document);
         let mut reusable = if self.full {
             Vec::new()
@@ -136,6 +138,7 @@ impl CreateBackupArgs {
         };
         reusable.retain(|stream| self.stream.is_empty() || self.stream.contains(&stream.name));
         let damaged = pending.damaged_files(&reusable, ReadBack::InTurn);
+
         let request = BackUpToCaller { streams: self.stream.clone(), id, damaged, reusable, recipients };
         let manifest =
             forest.call_with_files(node, request, RpcFileAccess::Write(&pending), progress).await?;
@@ -155,6 +158,7 @@ fn build_output(manifest: &BackupManifest, path: &str, cx: &CliCommandContext<'_
         reused: stream.copied_by != backup.id,
     });
     let streams: Vec<_> = streams.collect();
+
     let rows = streams.iter().map(|stream| {
         vec![
             stream.name.to_owned(),
@@ -165,6 +169,7 @@ fn build_output(manifest: &BackupManifest, path: &str, cx: &CliCommandContext<'_
             if stream.reused { "unchanged" } else { "copied" }.to_owned(),
         ]
     });
+
     let mut lines = vec![format!("created backup {} with {}", backup.id, pluralize(streams.len(), "stream"))];
     if !streams.is_empty() {
         lines.push(render_short_table(&["stream", "messages", "consumers", "size", "new", "result"], rows));
@@ -173,6 +178,7 @@ fn build_output(manifest: &BackupManifest, path: &str, cx: &CliCommandContext<'_
     lines.push(format!("note:     {}", operator_key::backup_key_notice(cx.config_path, cx.env)));
     lines.extend(backup.damage_warning().map(|warning| format!("warning:  {}", sanitize::line(&warning))));
     lines.extend(omission_lines(backup));
+
     let error = backup.incompleteness().map(CliError::from);
     let output =
         BackupCreateOutput { backup, path, streams, error: error.as_ref().map(CliError::to_reported) };

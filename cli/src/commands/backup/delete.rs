@@ -44,17 +44,23 @@ pub(super) async fn run(args: &DeleteBackupsArgs, cx: &CliCommandContext<'_>) ->
     let from = args.from.clone().or_else(|| args.ids.first().map(ToString::to_string));
     let BackupLocation { mut repository, bucket, .. } =
         BackupLocation::resolve_own(&args.forest, from.as_deref(), cx)?;
-    let bucket = bucket
-        .map(|found| bucket::open(&bucket::operator_access(found.url.clone(), Some(found), cx.env)?, forest));
-    let bucket = bucket.transpose()?;
+    let bucket = match bucket {
+        Some(found) => {
+            let access = bucket::operator_access(found.url.clone(), Some(found), cx.env)?;
+            Some(bucket::open(&access, forest)?)
+        }
+        None => None,
+    };
     if let Some(bucket) = &bucket {
         repository = bucket.clone().into();
     }
+
     let share = find_backup_share(forest, None, cx);
     let document = share.as_ref().ok().and_then(|share| share.read_signed(forest).ok());
     let ids = args.select(&repository, document.as_ref())?;
     let remaining = repository.ids()?.iter().filter(|id| !ids.contains(id)).count();
     let path = repository.display_path("");
+
     let mut summary = PlanSummary::default();
     for id in &ids {
         summary.add(ChangeAction::Remove, id.to_string(), "this backup will be permanently deleted");
@@ -64,29 +70,21 @@ pub(super) async fn run(args: &DeleteBackupsArgs, cx: &CliCommandContext<'_>) ->
     if !report.is_approved() {
         return Ok(report.into_result());
     }
+
     let includes_last_good = match &document {
-        Some(document) => {
-            let trust = BackupTrust::of(document);
-            let last_good = repository.latest(&trust, &document.instance, Timestamp::now())?.good;
-            // The nodes still remember a later one whose node has left.
-            let mut deleted =
-                ids.iter().filter_map(|id| Some(repository.verified(id, &trust).ok()?.manifest.backup));
-            deleted.any(|backup| {
-                backup.is_good()
-                    && backup.instance == document.instance
-                    && Some(backup.started_at) >= last_good
-            })
-        }
+        Some(document) => includes_last_good_backup(&ids, &repository, document)?,
         None => false,
     };
+
     // Markers that the nodes could not delete would keep all data. Starting a backup removes those that are abandoned.
-    if let Some(Err(err)) = bucket
-        .as_ref()
-        .map(|bucket| PendingBackup::begin(bucket, BackupId::at(Timestamp::now()), "a cleanup by morpheus"))
+    if let Some(bucket) = &bucket
+        && let Err(err) =
+            PendingBackup::begin(bucket, BackupId::at(Timestamp::now()), "a cleanup by morpheus")
     {
         tracing::info!(%err, "failed to remove what interrupted backups have left");
     }
     repository.delete(&ids)?;
+
     // The nodes remember the last good backup in their target, and would report it as lost.
     if includes_last_good
         && let Ok(share) = share
@@ -97,8 +95,25 @@ pub(super) async fn run(args: &DeleteBackupsArgs, cx: &CliCommandContext<'_>) ->
         let (opened, _) = open_forest(forest.as_str(), ForestAccess::Observe, cx).await?;
         opened.locate().await.commit_acknowledgement(AcknowledgedLoss::Backup).await?;
     }
+
     report.add_line(&format!("deleted {}", pluralize(ids.len(), "backup")));
     Ok(report.into_result())
+}
+
+/// Returns whether `ids` include the last good backup of the forest that `document` describes.
+fn includes_last_good_backup(
+    ids: &[BackupId],
+    repository: &BackupRepository,
+    document: &ForestDocument,
+) -> Result<bool, CliError> {
+    let trust = BackupTrust::of(document);
+    let last_good = repository.latest(&trust, &document.instance, Timestamp::now())?.good;
+
+    // The nodes still remember a later one whose node has left.
+    let mut deleted = ids.iter().filter_map(|id| Some(repository.verified(id, &trust).ok()?.manifest.backup));
+    Ok(deleted.any(|backup| {
+        backup.is_good() && backup.instance == document.instance && Some(backup.started_at) >= last_good
+    }))
 }
 
 impl DeleteBackupsArgs {
@@ -122,7 +137,11 @@ impl DeleteBackupsArgs {
                 })?;
             return Ok(repository.expired(document, &BackupId::at(Timestamp::now()), schedule.keep)?);
         }
-        self.ids.iter().try_for_each(|id| require_backup(repository, id))?;
+
+        for id in &self.ids {
+            require_backup(repository, id)?;
+        }
+
         let needed = document.and_then(ForestDocument::unfinished_restore).map(|restore| &restore.backup);
         if let Some(id) = needed.filter(|id| self.ids.contains(id)) {
             let message = format!("an unfinished restore needs backup {id}; nothing was deleted");

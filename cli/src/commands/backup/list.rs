@@ -122,6 +122,7 @@ pub(super) fn run(args: &ListBackupsArgs, cx: &CliCommandContext<'_>) -> Command
     {
         require_known_forest(&args.forest.id, cx)?;
     }
+
     let path = repository.display_path("");
     let mut lines = vec![format!("{} in {path}", pluralize(backups.len(), "backup"))];
     if !backups.is_empty() {
@@ -134,9 +135,9 @@ pub(super) fn run(args: &ListBackupsArgs, cx: &CliCommandContext<'_>) -> Command
             "warning:  the instances {} are different forests of this name, which have run at the same time",
             sanitize::line(&format_name_list(&overlapping))
         ));
-        lines.extend(
-            trust.current_instance().map(|own| format!("note:     this machine manages instance {own}")),
-        );
+        if let Some(own) = trust.current_instance() {
+            lines.push(format!("note:     this machine manages instance {own}"));
+        }
     }
     if let Some((id, paths)) = missing_files.last_key_value() {
         lines.push(format!(
@@ -150,6 +151,7 @@ pub(super) fn run(args: &ListBackupsArgs, cx: &CliCommandContext<'_>) -> Command
         format!("warning:  backup {id} is by the revoked node {node_id}, and requires --accept-revoked")
     }));
     lines.extend(unreadable.iter().map(|backup| format!("warning:  {}", backup.problem)));
+
     Ok(CliCommandResult::new(
         &BackupListOutput { forest_id: &args.forest.id, path, backups, revoked, unreadable, missing_files },
         lines.join("\n"),

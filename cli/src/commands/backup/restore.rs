@@ -118,6 +118,7 @@ impl RestoreOperation<'_> {
         if skipped.is_empty() && lost.is_empty() {
             return Ok(());
         }
+
         let id = &self.backup.manifest.backup.id;
         let forest = &self.args.forest.id;
         let current = find_backup_share(forest, None, cx).and_then(|share| share.read_signed(forest));
@@ -126,11 +127,13 @@ impl RestoreOperation<'_> {
         {
             return Ok(());
         }
+
         let command = |id, signer: Option<&OperatorPublicKey>| {
             let mut options = vec![("--from", self.backup.reference_to(id))];
             options.extend(signer.map(|key| ("--signer", key.to_string())));
             cx.ui.command_with(&options)
         };
+
         let mut losses = Vec::new();
         for earlier in lost.values().collect::<BTreeSet<_>>() {
             let names: Vec<_> = lost.keys().filter(|name| lost[*name] == *earlier).cloned().collect();
@@ -138,6 +141,7 @@ impl RestoreOperation<'_> {
             losses
                 .push(format!("to go back to before the loss in {names}, run `{}`", command(earlier, None)));
         }
+
         let Some(newer) = skipped.iter().find(|newer| newer.is_usable()).or(skipped.first()) else {
             let message = format!(
                 "the latest backup {id} was taken after a loss of messages that an earlier one has; nothing was changed"
@@ -146,6 +150,7 @@ impl RestoreOperation<'_> {
             losses.push("with --stream, you can choose for each stream".to_owned());
             return Err(CliError::usage(message).with_next(describe_choices(&losses)));
         };
+
         let message = format!("{}; nothing was changed", sanitize::line(&newer.cause.message));
         let mut lines = Vec::new();
         if newer.signer.as_ref().is_some_and(|key| !self.backup.trust.is_former_operator(key)) {
@@ -187,27 +192,31 @@ impl RestoreOperation<'_> {
             let from = quote_if_needed(&self.backup.reference_to(id));
             let forest = &self.args.forest.id;
             let mut words = vec![format!("morpheus backup restore {forest} --from {from} --stream {stream}")];
+
             // A recreated forest does not trust the signer that this command was given.
             let BackupContentArgs { signer, identity, .. } = &self.args.content;
             let is_given = |key: &OperatorPublicKey| {
                 signer.key.as_ref() == Some(key) || self.args.forest.operators.contains(key)
             };
-            let key =
-                repository.document_signer(id).filter(|key| is_given(key) && trust.operators.contains(key));
-            words.extend(key.map(|key| format!("--signer {key}")));
-            words.extend(
-                identity
-                    .iter()
-                    .map(|path| format!("--identity {}", quote_if_needed(&path.to_string_lossy()))),
-            );
+            if let Some(key) = repository.document_signer(id)
+                && is_given(&key)
+                && trust.operators.contains(&key)
+            {
+                words.push(format!("--signer {key}"));
+            }
+            if let Some(path) = identity {
+                words.push(format!("--identity {}", quote_if_needed(&path.to_string_lossy())));
+            }
             parts.push(format!("for the last copy of {stream}, run `{}`", words.join(" ")));
         }
+
         let mut parts = shorten(parts.into_iter());
         if earlier.len() < manifest.backup.failed.len() {
             parts.push(
                 "create the missing consumers again, and the streams that no earlier backup has".to_owned(),
             );
         }
+
         let error = CliError::new(Reason::BackupIncomplete, sanitize::line(&gaps.message));
         if parts.is_empty() {
             return Some(error);
@@ -239,6 +248,7 @@ impl RestoreOperation<'_> {
             (false, true) => ClosedPorts::Mqtt,
             (false, false) => ClosedPorts::None,
         };
+
         change.named = self.args.recreate.binaries.clone();
         change.executor.inputs.backup = Some(Rc::clone(&self.backup));
         change.target.tasks.push(Task::Restore(BackupRestore {
@@ -254,6 +264,7 @@ impl RestoreOperation<'_> {
             closed_ports,
             is_resumed: false,
         }));
+
         for (id, names) in &self.backup.ahead {
             change.target.summary.warnings.push(format!(
                 "backup {id} of the previous forest of this name has a higher last sequence in {}, so the latest may be \
@@ -270,8 +281,11 @@ impl RestoreOperation<'_> {
             report.fail(gaps);
         }
         if content.stream.is_empty() {
-            omission_lines(backup).for_each(|line| report.add_line(&line));
+            for line in omission_lines(backup) {
+                report.add_line(&line);
+            }
         }
+
         let RestoreReport { streams, safety_backup } = &change.executor.results.tasks.restored;
         Ok(report.with_details(&BackupRestoreOutput {
             backup,

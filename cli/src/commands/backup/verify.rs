@@ -170,15 +170,18 @@ impl VerifyBackupArgs {
             .filter(|stream| stream.problem.is_some())
             .map(|stream| stream.name.as_str())
             .collect();
-        let error = if damaged.is_empty() {
-            backup.incompleteness().filter(|_| self.content.stream.is_empty())
-        } else {
+        let error = if !damaged.is_empty() {
             let message = format!(
                 "these streams of backup {id} failed the verification: {}",
                 format_name_list(&damaged)
             );
             Some(Fault::new(Reason::BackupCorrupt, message))
+        } else if self.content.stream.is_empty() {
+            backup.incompleteness()
+        } else {
+            None
         };
+
         // A check of `latest` must not pass because an older backup is sound.
         let error =
             error.or_else(|| opened.skipped.first().map(|newer| newer.cause.clone())).map(CliError::from);
@@ -189,12 +192,14 @@ impl VerifyBackupArgs {
             }
             false => err,
         });
+
         let mut damaged_first: Vec<_> = streams.iter().collect();
         damaged_first.sort_by_key(|stream| stream.problem.is_none());
         let rows = damaged_first.iter().map(|stream| {
             let result = stream.problem.clone().unwrap_or_else(|| "ok".to_owned());
             vec![stream.name.clone(), stream.messages.to_string(), stream.consumers.to_string(), result]
         });
+
         let sound = streams.len() - damaged.len();
         let outcome = if self.checksums_only {
             "had correct checksums; no restore was tried"
@@ -209,12 +214,13 @@ impl VerifyBackupArgs {
         lines.extend(opened.author_note().map(|note| format!("note:     {note}")));
         lines.extend(omission_lines(backup));
         let other_signer = other_signer.map(ToString::to_string);
-        lines.extend(other_signer.iter().map(|key| {
-            format!(
+        if let Some(key) = &other_signer {
+            lines.push(format!(
                 "warning:  the spec names the signer {key}, which is not a current operator key, so it was not checked; \
                  you need --signer to check it or to recreate the forest"
-            )
-        }));
+            ));
+        }
+
         let output = BackupVerifyOutput {
             backup,
             streams,

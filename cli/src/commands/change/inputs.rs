@@ -87,15 +87,18 @@ impl<'a> Change<'a> {
             }
             return Self::open(provider, id, cx, options).await;
         }
+
         // A hand-made forest has entries, but no record.
         if !registry.entries(id).is_empty() {
             return Err(name_taken_error(id));
         }
+
         let record = provider.machines.new_record(&registry, id)?;
         // A dry run creates no operator key, so the key is replaced when the document is signed.
         let mut document = first_document(id, record.provisioning_id.clone(), &operator_key::generate()?)?;
         document.share = provider.registry_client().is_built_in().then(ShareLocation::default);
         record.write_identity(&mut document);
+
         let forest = LocatedForest { provider, record, nodes: NodeDiscoveryResult::default() };
         let mut executor = Executor::new(cx, forest, document.clone(), options);
         executor.is_new = true;
@@ -122,6 +125,7 @@ impl<'a> Change<'a> {
             let next = format!("finish it with `morpheus node repair {id}`, or tear the forest down");
             return Err(CliError::new(Reason::NameTaken, message).with_next(next));
         }
+
         self.target.add_members(count - founders)?;
         self.set_launch_options(inputs)?;
         if let Some(lost) = inputs.lost {
@@ -131,6 +135,7 @@ impl<'a> Change<'a> {
                 &revoked_keys::read(self.executor.cx.env)?,
             )?;
         }
+
         spec.provider = self.executor.forest.provider.kind();
         let named = self.executor.options.binaries.named_engine();
         let mistake = named.and_then(|(engine, _)| {
@@ -150,11 +155,15 @@ impl<'a> Change<'a> {
         let ssh_keys = document.spec.hetzner.ssh_keys.clone();
         document.spec.hetzner = HetznerSpec { ssh_keys, ..spec.hetzner.clone() };
         let nodes = document.membership.ids();
+
         // A mistake in the command is reported before any problem of a machine, such as a port that is in use. A binary of
         // the wrong kind comes first, because it may be the cause of that mistake.
-        let quote = self.executor.order_machines(document, &nodes, &self.registry).await;
-        let quote =
-            quote.map_err(|error| mistake.filter(|_| error.reason != Reason::BinaryKind).unwrap_or(error))?;
+        let quote = match self.executor.order_machines(document, &nodes, &self.registry).await {
+            Ok(quote) => quote,
+            Err(error) if error.reason == Reason::BinaryKind => return Err(error),
+            Err(error) => return Err(mistake.unwrap_or(error)),
+        };
+
         let engine = quote.binaries.engine_kind;
         let local_engine = quote.local_engine.clone();
         let engine_url = quote.binaries.pinned_engine_url();
@@ -165,12 +174,8 @@ impl<'a> Change<'a> {
         let source = inputs.lost.unwrap_or(&self.observed.document);
         let config = server_options::read(Some(source), &spec, self.executor.cx.upload_guard())?;
         let certificate = load_supplied_certificate(&spec.clients, Some(source))?;
-        document.user_credentials.clone_from(&source.user_credentials);
-        document.retired_passwords.clone_from(&source.retired_passwords);
-        document.bucket_credentials.clone_from(&source.bucket_credentials);
-        document.notify_variables.clone_from(&source.notify_variables);
-        // A backup may have streams that a cancelled removal has left in such an account.
-        document.retired_accounts.clone_from(&source.retired_accounts);
+        inherit_credentials_and_retired_accounts(document, source);
+
         let summary = &mut self.target.summary;
         let detail = format!(
             "a new {} forest that runs {}",
@@ -187,11 +192,13 @@ impl<'a> Change<'a> {
         summary.warnings.extend(engine_files::describe_unset_variables(document));
         let variables: BTreeSet<&String> = document.env.keys().chain(config.secrets.keys()).collect();
         summary.changes.extend(variables.into_iter().map(|name| PlannedChange::upload(name)));
+
         // An unfinished or recreated forest may already have data in that account.
         let is_empty = self.executor.is_new && inputs.lost.is_none();
         if is_empty && engine == EngineKind::NatsServer && spec.limit_unused_default_account() {
             summary.notes.push(DEFAULT_ACCOUNT_NOTE.to_owned());
         }
+
         let is_unconfirmed = self.executor.is_spec_unconfirmed;
         // The engine of an unfinished forest may come from a machine that the spec names.
         if self.executor.options.binaries.has_unconfirmed_servers || is_unconfirmed && !self.executor.is_new {
@@ -207,6 +214,7 @@ impl<'a> Change<'a> {
             let note = "the forest's nats-server cannot run on this machine, so only the new nodes will check `server` and the accounts";
             summary.notes.push(note.to_owned());
         }
+
         // A forest is unfinished while one founder is missing, so the others may already hold data.
         if self.observed.reports().any(|report| report.leader.is_some())
             && config != document.committed_server_config()
@@ -218,6 +226,7 @@ impl<'a> Change<'a> {
             let next = format!("finish it with `morpheus node repair {id}`, then run this command again");
             return Err(CliError::new(Reason::NotSupported, message).with_next(next));
         }
+
         document.commit_server_config(&config);
         let source = source.spec.clone();
         self.target.set_settings(spec, certificate, &self.observed)?;
@@ -239,6 +248,7 @@ impl<'a> Change<'a> {
         let Some(names) = spec.backup.as_ref().and_then(BackupSpec::credential_variables) else {
             return Ok(());
         };
+
         let is_known = bucket_credentials.is_some()
             && before.backup.as_ref().and_then(BackupSpec::credential_variables) == Some(names);
         let guard = self.executor.cx.upload_guard();
@@ -264,6 +274,7 @@ impl<'a> Change<'a> {
                 return Err(CliError::usage(message).with_next(next));
             }
         }
+
         self.target.check_changed_bucket(&self.observed);
         Ok(())
     }
@@ -338,9 +349,12 @@ impl<'a> Change<'a> {
             launch.values.extend(lost.engine_variables().map(|(name, value)| (name.clone(), value.clone())));
             if launch.files.is_empty() {
                 launch.files = engine_files::last_good(lost).previous_files;
-                launch.files.iter().try_for_each(|(path, text)| guard.check_file(path, text.as_bytes()))?;
+                for (path, text) in launch.files.iter() {
+                    guard.check_file(path, text.as_bytes())?;
+                }
             }
         }
+
         // A plant that is resumed without these options keeps the signed ones.
         let document = &mut self.target.document;
         if !launch.values.is_empty() {
@@ -363,6 +377,7 @@ impl<'a> Change<'a> {
         let id = &document.forest;
         let mut env = engine.env.clone();
         env.retain(|name| !document.has_engine_variable(name));
+
         if engine.files.is_empty() && !document.engine_files.is_empty() {
             self.executor
                 .cx
@@ -372,6 +387,7 @@ impl<'a> Change<'a> {
         if env.is_empty() && engine.files.is_empty() {
             return Ok(());
         }
+
         if self.observed.engine_kind() != Some(EngineKind::Nimsforest) {
             let (problem, next) = match env.first() {
                 Some(name) => (
@@ -386,6 +402,7 @@ impl<'a> Change<'a> {
             let message = format!("{problem}; nothing was changed");
             return Err(CliError::new(Reason::NotSupported, message).with_next(next));
         }
+
         let args = EngineEnvAndFileArgs { env, env_file: None, files: engine.files.clone() };
         self.target.set_engine_files(EngineEnvAndFiles::read(&args, self.executor.cx.upload_guard())?);
         Ok(())
@@ -422,6 +439,7 @@ impl<'a> Change<'a> {
                 return Err(CliError::new(Reason::BinaryKind, message).with_next(next));
             }
             version.require_supported("the requested release")?;
+
             let signed = self.observed.document.spec.engine.version;
             let has_unfinished_work = self.observed.document.unfinished_operations().next().is_some();
             let differs =
@@ -438,6 +456,7 @@ impl<'a> Change<'a> {
         if roles == BinaryRoles::default() {
             return Ok(());
         }
+
         let may_run = !self.executor.options.binaries.has_unconfirmed_servers;
         let files = inspect_new_binaries(
             provider,
@@ -448,6 +467,7 @@ impl<'a> Change<'a> {
             self.executor.cx.ui,
         )
         .await?;
+
         if roles.engine {
             let wait = self.executor.forest.await_probes(
                 &nodes.targets,
@@ -472,9 +492,13 @@ impl<'a> Change<'a> {
                 }
                 None => {}
             }
+
             // A rollback names the version to which it returns, which a forest that was planted from a file has not signed.
             let signed = &mut self.target.document.spec.engine.version;
-            *signed = signed.or(self.observed.server_versions().pop_first().filter(|_| !is_nimsforest));
+            if signed.is_none() && !is_nimsforest {
+                *signed = self.observed.server_versions().pop_first();
+            }
+
             if let Some(version) = version {
                 let streams = if allow_downgrade { self.executor.read_streams().await.ok() } else { None };
                 let streams =
@@ -482,6 +506,7 @@ impl<'a> Change<'a> {
                 stores.check_target_version(version, allow_downgrade, streams.as_ref())?;
             }
         }
+
         self.target.set_binaries(&Some(files.binaries.clone()), roles, version, allow_downgrade)?;
         self.executor.inputs.new_binaries = Some(files);
         // New nodes of the same plan are ordered before the engine has been copied anywhere.
@@ -508,16 +533,28 @@ fn name_taken_error(forest: &ForestId) -> CliError {
     CliError::new(Reason::NameTaken, message).or_next(next)
 }
 
+/// Copies what a spec does not hold from `source`, the document of an unfinished plant or of a lost forest.
+fn inherit_credentials_and_retired_accounts(document: &mut ForestDocument, source: &ForestDocument) {
+    document.user_credentials.clone_from(&source.user_credentials);
+    document.retired_passwords.clone_from(&source.retired_passwords);
+    document.bucket_credentials.clone_from(&source.bucket_credentials);
+    document.notify_variables.clone_from(&source.notify_variables);
+    // A backup may have streams that a cancelled removal has left in such an account.
+    document.retired_accounts.clone_from(&source.retired_accounts);
+}
+
 /// Checks the variables in the backup of a `lost` forest. Another operator, with other credentials, may have set them.
 fn check_restored_variables(lost: &ForestDocument, guard: UploadGuard<'_>) -> Result<(), CliError> {
-    let result =
-        lost.variables().into_iter().try_for_each(|(name, value)| guard.check_variable(name, value.expose()));
-    result.map_err(|error| {
-        error.with_next(format!(
-            "the variable comes from the backup, so first create forest {} with `morpheus apply -f FILE`",
-            lost.forest
-        ))
-    })
+    for (name, value) in lost.variables() {
+        if let Err(error) = guard.check_variable(name, value.expose()) {
+            let next = format!(
+                "the variable comes from the backup, so first create forest {} with `morpheus apply -f FILE`",
+                lost.forest
+            );
+            return Err(error.with_next(next));
+        }
+    }
+    Ok(())
 }
 
 /// Rejects what does not apply to the engine that the provider selected, which may come from config.yaml.

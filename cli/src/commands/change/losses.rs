@@ -29,6 +29,7 @@ impl Change<'_> {
                 streams.extend(inventory.streams.into_iter().map(|stream| stream.name));
             }
         }
+
         let mut backups = self.find_backups(streams, began_at);
         if backups.is_empty() {
             return;
@@ -41,6 +42,7 @@ impl Change<'_> {
             }
             Err(_) => backups.describe(),
         };
+
         for sentence in sentences {
             report.add_line(&format!("note:     {sentence}"));
             if !report.plan.notes.contains(&sentence) {

@@ -84,6 +84,7 @@ pub fn grow_report(
         #[expect(clippy::cast_precision_loss, reason = "node counts are small")]
         count => round_to_tenths(values.iter().sum::<f64>() / count as f64),
     };
+
     // Idle standbys would hide an overloaded NimsForest.
     let load_averages: Vec<f64> = reports(probes)
         .filter(|report| report.role != NimsforestRole::Standby)
@@ -143,14 +144,14 @@ pub fn grow_report(
 /// Lists the `nodes` that pass `filter`, or returns `None` if none does.
 fn list_names(nodes: &[GrowCommandNodeEntry], filter: fn(&GrowCommandNodeEntry) -> bool) -> Option<String> {
     let names: Vec<_> = nodes.iter().filter(|node| filter(node)).map(|node| node.node_id.as_str()).collect();
-    (!names.is_empty()).then(|| names.join(", "))
+    if names.is_empty() { None } else { Some(names.join(", ")) }
 }
 
 fn node_load(probe: &NodeProbeResult) -> GrowCommandNodeEntry {
     let load = probe.load();
     let health = probe.health.as_ref().ok();
     // A failed `/varz` request is not an error if the agent reported the load instead.
-    let varz_error = probe.varz.as_ref().err().filter(|_| load.mem_mb.is_none());
+    let varz_error = if load.mem_mb.is_some() { None } else { probe.varz.as_ref().err() };
     GrowCommandNodeEntry {
         node_id: probe.target.node.to_string(),
         ip: probe.target.ip.to_string(),
@@ -174,8 +175,12 @@ pub fn cooldown_remaining(grown_at: Option<Timestamp>, cooldown: u32, now: Times
     let deadline = grown_at?.checked_add(SignedDuration::from_secs(i64::from(cooldown))).ok()?;
     // Cap the wait, so that a clock that was set back does not extend it.
     let remaining = deadline.duration_since(now).as_secs_f64().ceil().min(f64::from(cooldown));
+    if remaining <= 0.0 {
+        return None;
+    }
+
     #[expect(clippy::cast_possible_truncation, reason = "the value is capped at a u32")]
-    (remaining > 0.0).then_some(remaining as i64)
+    Some(remaining as i64)
 }
 
 fn round_to_tenths(value: f64) -> f64 {

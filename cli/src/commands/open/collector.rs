@@ -41,8 +41,8 @@ const REMOTE_DETAILS_INTERVAL: Duration = Duration::from_secs(15);
 const REMOTE_SHARE_INTERVAL: Duration = Duration::from_secs(30);
 /// Time for which a request waits for a new probe. After that, it gets the previous one, and the page shows its age.
 const FRESH_PROBE_TIMEOUT: Duration = Duration::from_secs(4);
-/// Time without a probe after which the snapshot is outdated, because nobody has been viewing the page.
-const SNAPSHOT_TTL: Duration = Duration::from_secs(15);
+/// Time without a probe after which the page data is outdated, because nobody has been viewing the page.
+const PAGE_DATA_TTL: Duration = Duration::from_secs(15);
 /// Time for which the first probe after such a pause waits for the current list of nodes.
 const MEMBER_LIST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Number of backups whose manifests are read.
@@ -50,7 +50,7 @@ const MAX_BACKUPS: usize = 10;
 
 /// Everything that the page shows. A section is `None` until its first read has finished.
 #[derive(Debug, Clone, Default)]
-pub(super) struct PageSnapshot {
+pub(super) struct PageData {
     pub(super) forest: String,
     pub(super) probed_at: Timestamp,
     pub(super) is_stopped: bool,
@@ -93,53 +93,53 @@ pub(super) struct RecentBackups {
 }
 
 /// The server's access to the collected data.
-pub(super) struct PageSnapshotReader {
+pub(super) struct PageDataReader {
     pub(super) requests: watch::Sender<()>,
-    pub(super) snapshots: watch::Receiver<Arc<PageSnapshot>>,
+    pub(super) published: watch::Receiver<Arc<PageData>>,
 }
 
-impl PageSnapshotReader {
-    /// Wakes the collector, and returns the snapshot after the next probe of the nodes.
-    pub(super) async fn read(&self) -> Arc<PageSnapshot> {
-        let mut snapshots = self.snapshots.clone();
-        let previous = snapshots.borrow().probed_at;
+impl PageDataReader {
+    /// Wakes the collector, and returns the page data after the next probe of the nodes.
+    pub(super) async fn read(&self) -> Arc<PageData> {
+        let mut published = self.published.clone();
+        let previous = published.borrow().probed_at;
         self.requests.send_replace(());
-        let next_probe = snapshots.wait_for(|snapshot| snapshot.probed_at != previous);
+        let next_probe = published.wait_for(|page_data| page_data.probed_at != previous);
         drop(tokio::time::timeout(FRESH_PROBE_TIMEOUT, next_probe).await);
-        Arc::clone(&self.snapshots.borrow())
+        Arc::clone(&self.published.borrow())
     }
 }
 
-/// Reads a forest and publishes [`PageSnapshot`]s.
+/// Reads a forest and publishes [`PageData`].
 pub(super) struct PageDataCollector<'a> {
     /// The source is replaced when the nodes are located again, while other loops may still use the previous one.
     source: RefCell<Rc<LocatedForest<'a>>>,
     requests: watch::Sender<()>,
-    snapshots: watch::Sender<Arc<PageSnapshot>>,
+    published: watch::Sender<Arc<PageData>>,
 }
 
 impl<'a> PageDataCollector<'a> {
     /// Creates a collector and probes the nodes once, so that there is always a page to show.
     pub(super) async fn new(source: LocatedForest<'a>) -> Self {
-        let snapshot = PageSnapshot {
+        let page_data = PageData {
             forest: source.record.id.to_string(),
             provider: source.provider.kind(),
-            ..PageSnapshot::default()
+            ..PageData::default()
         };
         let collector = Self {
             source: RefCell::new(Rc::new(source)),
             requests: watch::Sender::new(()),
-            snapshots: watch::Sender::new(Arc::new(snapshot)),
+            published: watch::Sender::new(Arc::new(page_data)),
         };
         collector.refresh_probes().await;
         collector
     }
 
-    pub(super) fn reader(&self) -> PageSnapshotReader {
-        PageSnapshotReader { requests: self.requests.clone(), snapshots: self.snapshots.subscribe() }
+    pub(super) fn reader(&self) -> PageDataReader {
+        PageDataReader { requests: self.requests.clone(), published: self.published.subscribe() }
     }
 
-    /// Refreshes the snapshot until the future is dropped.
+    /// Refreshes the page data until the future is dropped.
     pub(super) async fn run(&self) {
         futures::join!(
             self.repeat(PROBE_INTERVAL, || async {
@@ -189,42 +189,42 @@ impl<'a> PageDataCollector<'a> {
     /// hidden would be asked for the streams and clients.
     async fn probes(&self) -> Vec<NodeProbeResult> {
         let oldest = Timestamp::now() - PROBE_INTERVAL;
-        let mut snapshots = self.snapshots.subscribe();
-        let recent_probe = snapshots.wait_for(|snapshot| snapshot.probed_at >= oldest);
+        let mut published = self.published.subscribe();
+        let recent_probe = published.wait_for(|page_data| page_data.probed_at >= oldest);
         drop(tokio::time::timeout(FRESH_PROBE_TIMEOUT, recent_probe).await);
-        self.snapshots.borrow().probes.clone()
+        self.published.borrow().probes.clone()
     }
 
-    fn publish(&self, change: impl FnOnce(&mut PageSnapshot)) {
-        self.snapshots.send_modify(|snapshot| change(Arc::make_mut(snapshot)));
+    fn publish(&self, change: impl FnOnce(&mut PageData)) {
+        self.published.send_modify(|page_data| change(Arc::make_mut(page_data)));
     }
 
     /// Keeps outdated data from contradicting the next probe. A node that was removed would otherwise look dead.
     async fn catch_up_after_pause(&self) {
-        let oldest = Timestamp::now() - SNAPSHOT_TTL;
-        if self.snapshots.borrow().probed_at >= oldest {
+        let oldest = Timestamp::now() - PAGE_DATA_TTL;
+        if self.published.borrow().probed_at >= oldest {
             return;
         }
-        self.publish(|snapshot| {
-            snapshot.streams = None;
-            snapshot.clients = None;
+        self.publish(|page_data| {
+            page_data.streams = None;
+            page_data.clients = None;
         });
         // The same request has woken the loop that reads the share, and that loop publishes the backups last.
-        let mut snapshots = self.snapshots.subscribe();
-        let share_read = snapshots
-            .wait_for(|snapshot| snapshot.backups.as_ref().is_some_and(|reading| reading.time >= oldest));
+        let mut published = self.published.subscribe();
+        let share_read = published
+            .wait_for(|page_data| page_data.backups.as_ref().is_some_and(|reading| reading.time >= oldest));
         drop(tokio::time::timeout(MEMBER_LIST_TIMEOUT, share_read).await);
     }
 
     async fn refresh_probes(&self) -> Option<Reason> {
         let source = self.source();
         let probes = source.provider.http().probe_for_display(&source.nodes.targets).await;
-        self.publish(|snapshot| {
-            snapshot.probes = probes;
-            snapshot.is_stopped =
+        self.publish(|page_data| {
+            page_data.probes = probes;
+            page_data.is_stopped =
                 source.provider.machines.detect_shutdown(&source.record.id) == Some(ForestShutdown::Stopped);
-            snapshot.absent = source.nodes.absent.clone();
-            snapshot.probed_at = Timestamp::now();
+            page_data.absent = source.nodes.absent.clone();
+            page_data.probed_at = Timestamp::now();
         });
         None
     }
@@ -239,7 +239,7 @@ impl<'a> PageDataCollector<'a> {
             .zip(responses)
             .filter_map(|(target, events)| Some((target.node.clone(), events.ok()?)))
             .collect();
-        self.publish(|snapshot| snapshot.events = events);
+        self.publish(|page_data| page_data.events = events);
         None
     }
 
@@ -249,7 +249,7 @@ impl<'a> PageDataCollector<'a> {
         let reading = SectionReading::new(
             stream_inventory(source.provider.http(), source.record.id.as_str(), &probes).await,
         );
-        self.publish(|snapshot| snapshot.streams = Some(reading));
+        self.publish(|page_data| page_data.streams = Some(reading));
         None
     }
 
@@ -273,7 +273,7 @@ impl<'a> PageDataCollector<'a> {
             }
         });
         let failure = reading.result.as_ref().err().map(|error| error.reason);
-        self.publish(|snapshot| snapshot.clients = Some(reading));
+        self.publish(|page_data| page_data.clients = Some(reading));
         failure
     }
 
@@ -285,7 +285,7 @@ impl<'a> PageDataCollector<'a> {
         };
         let reading = SectionReading::new(backups);
         let failure = reading.result.as_ref().err().map(|error| error.reason);
-        self.publish(|snapshot| snapshot.backups = Some(reading));
+        self.publish(|page_data| page_data.backups = Some(reading));
         failure
     }
 
@@ -308,10 +308,10 @@ impl<'a> PageDataCollector<'a> {
             let names =
                 users.iter().flat_map(|user| user.keys().map(|key| (key.to_string(), user.name.to_string())));
             let names = names.collect();
-            self.publish(|snapshot| {
-                snapshot.user_names = names;
-                snapshot.document = Some(document);
-                snapshot.is_command_running = is_running;
+            self.publish(|page_data| {
+                page_data.user_names = names;
+                page_data.document = Some(document);
+                page_data.is_command_running = is_running;
             });
         }
         Ok(())
@@ -319,7 +319,7 @@ impl<'a> PageDataCollector<'a> {
 
     async fn list_backups(&self) -> Result<RecentBackups, CliError> {
         let forest = self.source().record.id.clone();
-        let previous = self.snapshots.borrow().backups.clone();
+        let previous = self.published.borrow().backups.clone();
         let known = previous.and_then(|reading| reading.result.ok()).unwrap_or_default();
         self.read_share(move |share| read_recent_backups(share, &forest, &known)).await
     }
@@ -345,10 +345,12 @@ fn read_recent_backups(
     if ids.is_empty() {
         return Ok(RecentBackups::default());
     }
+
     let trust = share.backup_trust(&share.read_signed(forest)?)?;
     let revoked_keys = trust.revoked_keys.len();
     let mut backups = RecentBackups { total: ids.len(), revoked_keys, ..RecentBackups::default() };
     let mut listings = DataListings::default();
+
     for id in ids.into_iter().take(MAX_BACKUPS) {
         if known.revoked_keys == revoked_keys
             && let Some(cached) = known.readable.iter().find(|backup| backup.id == id)
@@ -356,6 +358,7 @@ fn read_recent_backups(
             backups.readable.push(cached.clone());
             continue;
         }
+
         match repository.verified(&id, &trust) {
             Ok(found) if found.author == BackupAuthor::Revoked => {
                 backups.unreadable.push((id, CliError::new(Reason::BackupRevoked, "its node was revoked")));

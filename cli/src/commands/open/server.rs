@@ -21,7 +21,7 @@ use sha2::{Digest as _, Sha256};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
-use super::collector::PageSnapshotReader;
+use super::collector::PageDataReader;
 use super::view::{adapt_message, build_page};
 use crate::error::CliError;
 use crate::ui::Ui;
@@ -40,7 +40,7 @@ struct PageHandlerState {
     page_path: String,
     single_use_path: String,
     has_redirected: AtomicBool,
-    snapshots: PageSnapshotReader,
+    reader: PageDataReader,
     ui: Ui,
 }
 
@@ -49,11 +49,7 @@ impl LocalPageServer {
     ///
     /// # Errors
     /// Fails with `port_taken` if the port cannot be bound.
-    pub(super) async fn start(
-        port: Option<u16>,
-        snapshots: PageSnapshotReader,
-        ui: Ui,
-    ) -> Result<Self, CliError> {
+    pub(super) async fn start(port: Option<u16>, reader: PageDataReader, ui: Ui) -> Result<Self, CliError> {
         let port = port.unwrap_or(0);
         let listen_error = |err: io::Error| {
             let message = format!("failed to listen on 127.0.0.1:{port}: {err}");
@@ -65,7 +61,7 @@ impl LocalPageServer {
             page_path: random_path(),
             single_use_path: random_path(),
             has_redirected: AtomicBool::new(false),
-            snapshots,
+            reader,
             ui,
         };
         let url = format!("http://{address}{}", state.page_path);
@@ -84,9 +80,9 @@ async fn respond(State(state): State<Arc<PageHandlerState>>, uri: Uri) -> Respon
     // Digests are compared, so that the response time does not reveal a matching prefix.
     let requested = Sha256::digest(uri.path());
     if requested == Sha256::digest(&state.page_path) {
-        let snapshot = state.snapshots.read().await;
+        let page_data = state.reader.read().await;
         let adapt = |message: &str, node: Option<&str>| adapt_message(&state.ui, message, node);
-        let page = build_page(&snapshot, Timestamp::now(), MessageRenderer { adapt: &adapt });
+        let page = build_page(&page_data, Timestamp::now(), MessageRenderer { adapt: &adapt });
         return page.to_http_response().into_response();
     }
     if requested == Sha256::digest(&state.single_use_path)

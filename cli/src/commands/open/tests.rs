@@ -12,7 +12,7 @@ use jiff::{SignedDuration, Timestamp};
 use serde_json::json;
 use tokio::sync::watch;
 
-use super::collector::{PageSnapshot, PageSnapshotReader, RecentBackups, SectionReading};
+use super::collector::{PageData, PageDataReader, RecentBackups, SectionReading};
 use super::server::LocalPageServer;
 use super::view::{adapt_message, build_page};
 use crate::error::CliError;
@@ -20,22 +20,22 @@ use crate::machines::discovery::NodeWithoutAddress;
 use crate::transport::probe::samples::{NOW, healthy_probe, kill_node, report_mut};
 use crate::ui::Ui;
 
-fn healthy_forest(node_count: u8) -> PageSnapshot {
+fn healthy_forest(node_count: u8) -> PageData {
     let probes = (1..=node_count).map(healthy_probe).collect();
-    PageSnapshot {
+    PageData {
         forest: "grove".to_owned(),
         probes,
         probed_at: NOW.parse().unwrap(),
         provider: Some(forest_core::spec::MachineProviderKind::Local),
-        ..PageSnapshot::default()
+        ..PageData::default()
     }
 }
 
-fn render(snapshot: &PageSnapshot) -> String {
+fn render(page_data: &PageData) -> String {
     let ui = Ui::non_interactive();
-    ui.set_forest(&snapshot.forest);
+    ui.set_forest(&page_data.forest);
     let adapt = |message: &str, node: Option<&str>| adapt_message(&ui, message, node);
-    build_page(snapshot, Timestamp::now(), MessageRenderer { adapt: &adapt }).to_http_response().1
+    build_page(page_data, Timestamp::now(), MessageRenderer { adapt: &adapt }).to_http_response().1
 }
 
 fn stream(name: &str, availability: &str) -> InventoryStream {
@@ -54,8 +54,8 @@ fn stream(name: &str, availability: &str) -> InventoryStream {
     serde_json::from_value(stream).unwrap()
 }
 
-fn set_streams(snapshot: &mut PageSnapshot, streams: Vec<InventoryStream>) {
-    snapshot.streams =
+fn set_streams(page_data: &mut PageData, streams: Vec<InventoryStream>) {
+    page_data.streams =
         Some(SectionReading::new(Ok(StreamInventory { streams, ..StreamInventory::default() })));
 }
 
@@ -69,9 +69,9 @@ fn assert_in_order(page: &str, parts: &[&str]) {
 
 #[test]
 fn status_page_leads_with_a_dead_node_and_shows_its_peers_as_up() {
-    let mut snapshot = healthy_forest(3);
-    kill_node(&mut snapshot.probes, 1);
-    let page = render(&snapshot);
+    let mut page_data = healthy_forest(3);
+    kill_node(&mut page_data.probes, 1);
+    let page = render(&page_data);
     assert_in_order(
         &page,
         &[
@@ -86,17 +86,17 @@ fn status_page_leads_with_a_dead_node_and_shows_its_peers_as_up() {
 
 #[test]
 fn status_page_warns_about_nodes_that_cannot_reach_a_running_peer() {
-    let mut snapshot = healthy_forest(3);
-    kill_node(&mut snapshot.probes, 1);
-    snapshot.probes[1] = healthy_probe(2);
-    assert_eq!(render(&snapshot).matches(">warning<").count(), 2);
+    let mut page_data = healthy_forest(3);
+    kill_node(&mut page_data.probes, 1);
+    page_data.probes[1] = healthy_probe(2);
+    assert_eq!(render(&page_data).matches(">warning<").count(), 2);
 }
 
 #[test]
 fn status_page_lists_the_worst_streams_first_with_the_state_of_each_replica() {
-    let mut snapshot = healthy_forest(3);
-    set_streams(&mut snapshot, vec![stream("ORDERS", "under_replicated"), stream("LOST", "leaderless")]);
-    let page = render(&snapshot);
+    let mut page_data = healthy_forest(3);
+    set_streams(&mut page_data, vec![stream("ORDERS", "under_replicated"), stream("LOST", "leaderless")]);
+    let page = render(&page_data);
     assert_in_order(&page, &["LOST", ">leaderless<", "ORDERS", "1,002,030"]);
     assert_in_order(
         &page,
@@ -106,23 +106,23 @@ fn status_page_lists_the_worst_streams_first_with_the_state_of_each_replica() {
 
 #[test]
 fn status_page_distinguishes_pending_failed_and_old_sections() {
-    let mut snapshot = healthy_forest(1);
-    snapshot.clients = Some(SectionReading::new(Err(CliError::new(Reason::SshFailed, "login refused"))));
+    let mut page_data = healthy_forest(1);
+    page_data.clients = Some(SectionReading::new(Err(CliError::new(Reason::SshFailed, "login refused"))));
     let time = Timestamp::now() - SignedDuration::from_hours(48);
-    snapshot.backups = Some(SectionReading { time, result: Ok(RecentBackups::default()) });
-    assert_in_order(&render(&snapshot), &["Loading", "login refused", "as of 2 d", "has no backup"]);
+    page_data.backups = Some(SectionReading { time, result: Ok(RecentBackups::default()) });
+    assert_in_order(&render(&page_data), &["Loading", "login refused", "as of 2 d", "has no backup"]);
 }
 
 #[test]
 fn status_page_escapes_all_text_from_nodes_and_clients() {
     let injection = || "</style><script>alert(1)</script>`<script>`\" onload=\"x".to_owned();
-    let mut snapshot = healthy_forest(2);
-    let report = report_mut(&mut snapshot.probes[0]);
+    let mut page_data = healthy_forest(2);
+    let report = report_mut(&mut page_data.probes[0]);
     report.engine.version = Some(injection());
     report.leader = Some(injection());
     report.checks[HealthCheckName::ShareMounted].status = HealthStatus::Warn;
     report.checks[HealthCheckName::ShareMounted].output = injection();
-    snapshot.absent.push(NodeWithoutAddress { node_id: injection(), error: injection() });
+    page_data.absent.push(NodeWithoutAddress { node_id: injection(), error: injection() });
     let event = AgentEventLogEntry {
         time: Timestamp::now(),
         step: EventSubject::Unknown(injection()),
@@ -130,12 +130,12 @@ fn status_page_escapes_all_text_from_nodes_and_clients() {
         reason: None,
         message: injection(),
     };
-    snapshot.events.push((snapshot.probes[0].target.node.clone(), vec![event]));
-    set_streams(&mut snapshot, vec![stream(&injection(), "available")]);
+    page_data.events.push((page_data.probes[0].target.node.clone(), vec![event]));
+    set_streams(&mut page_data, vec![stream(&injection(), "available")]);
     let client = ConnectedClient {
         name: injection(),
         library: injection(),
-        node_id: snapshot.probes[0].target.node.clone(),
+        node_id: page_data.probes[0].target.node.clone(),
         user: None,
         ip: injection(),
         protocol: injection(),
@@ -144,9 +144,9 @@ fn status_page_escapes_all_text_from_nodes_and_clients() {
         published_messages: 0,
         received_messages: 0,
     };
-    snapshot.clients = Some(SectionReading::new(Ok(ClientListOutput { total: 1, clients: vec![client] })));
+    page_data.clients = Some(SectionReading::new(Ok(ClientListOutput { total: 1, clients: vec![client] })));
 
-    let page = render(&snapshot);
+    let page = render(&page_data);
 
     assert_eq!(page.matches("<script").count(), 1, "{page}");
     assert!(!page.contains("\" onload=\"x"), "{page}");
@@ -154,8 +154,8 @@ fn status_page_escapes_all_text_from_nodes_and_clients() {
 
 #[test]
 fn status_page_of_thirty_nodes_is_small_self_contained_and_in_numeric_order() {
-    let mut snapshot = healthy_forest(30);
-    for (own, probe) in (1..).zip(&mut snapshot.probes) {
+    let mut page_data = healthy_forest(30);
+    for (own, probe) in (1..).zip(&mut page_data.probes) {
         let peer = |number| json!({"node_id": format!("grove-node-{number}"), "tcp": true, "route": true, "rtt_ms": 0.4});
         let peers = (1..=30).filter(|number| ![own, 12].contains(number)).map(peer).collect();
         let report = report_mut(probe);
@@ -163,10 +163,10 @@ fn status_page_of_thirty_nodes_is_small_self_contained_and_in_numeric_order() {
         report.leader = Some("grove-node-4".to_owned());
         report.cpu_history = [0, 130, 50].repeat(20);
     }
-    kill_node(&mut snapshot.probes, 11);
-    snapshot.probes.reverse();
+    kill_node(&mut page_data.probes, 11);
+    page_data.probes.reverse();
 
-    let page = render(&snapshot);
+    let page = render(&page_data);
 
     assert_in_order(&page, &["<b>grove-node-12</b>", "<b>grove-node-9</b>", "<b>grove-node-10</b>"]);
     assert_in_order(&page, &["peaked at 130 %", "57,130 58,0 59,80", "406 of 435 up"]);
@@ -180,23 +180,23 @@ fn status_page_of_thirty_nodes_is_small_self_contained_and_in_numeric_order() {
 
 #[test]
 fn status_page_suggests_running_a_nodes_command_on_that_node() {
-    let mut snapshot = healthy_forest(1);
-    report_mut(&mut snapshot.probes[0]).checks[HealthCheckName::EngineProcess].output =
+    let mut page_data = healthy_forest(1);
+    report_mut(&mut page_data.probes[0]).checks[HealthCheckName::EngineProcess].output =
         "run `forest-agent restart`".to_owned();
-    assert_in_order(&render(&snapshot), &["morpheus ssh grove grove-node-1 -- forest-agent restart"]);
+    assert_in_order(&render(&page_data), &["morpheus ssh grove grove-node-1 -- forest-agent restart"]);
 }
 
 #[test]
 fn status_page_of_a_stopped_forest_suggests_starting_it() {
-    let mut snapshot = PageSnapshot { is_stopped: true, ..healthy_forest(1) };
-    kill_node(&mut snapshot.probes, 0);
-    assert_in_order(&render(&snapshot), &[">Stopped<", "morpheus node start grove"]);
+    let mut page_data = PageData { is_stopped: true, ..healthy_forest(1) };
+    kill_node(&mut page_data.probes, 0);
+    assert_in_order(&render(&page_data), &[">Stopped<", "morpheus node start grove"]);
 }
 
 #[tokio::test]
 async fn status_page_is_served_only_at_its_secret_address_and_once_through_the_browsers_link() {
-    let snapshots = watch::channel(Arc::new(healthy_forest(1))).1;
-    let reader = PageSnapshotReader { requests: watch::Sender::new(()), snapshots };
+    let published = watch::channel(Arc::new(healthy_forest(1))).1;
+    let reader = PageDataReader { requests: watch::Sender::new(()), published };
     let server = LocalPageServer::start(None, reader, Ui::non_interactive()).await.unwrap();
     let client = client_builder(ProxyPolicy::Direct, TrustRoots::Empty)
         .redirect(reqwest::redirect::Policy::none())

@@ -18,7 +18,7 @@ use forest_core::time::format_duration;
 use jiff::Timestamp;
 use maud::{Markup, html};
 
-use super::collector::{PageSnapshot, RecentBackups, SectionReading};
+use super::collector::{PageData, RecentBackups, SectionReading};
 use crate::commands::examination::node_states;
 use crate::commands::user::required_login_command;
 use crate::transport::probe::reports;
@@ -65,7 +65,7 @@ const BACKUP_COLUMNS: [TableColumn; 6] = [
 /// What a section needs besides its own data.
 #[derive(Clone, Copy)]
 struct SectionContext<'a> {
-    snapshot: &'a PageSnapshot,
+    page_data: &'a PageData,
     now: Timestamp,
     messages: MessageRenderer<'a>,
 }
@@ -85,39 +85,42 @@ pub(super) fn adapt_message(ui: &Ui, message: &str, node: Option<&str>) -> Strin
     }
 }
 
-/// Builds the page for `snapshot`, with ages as of `now`.
+/// Builds the page for `page_data`, with ages as of `now`.
 pub(super) fn build_page<'a>(
-    snapshot: &'a PageSnapshot,
+    page_data: &'a PageData,
     now: Timestamp,
     messages: MessageRenderer<'a>,
 ) -> StatusPage<'a> {
     let state = ForestState {
-        document: snapshot.document.as_ref(),
-        hosts: snapshot.document.as_ref().map(NodeHosts::of).unwrap_or_default(),
-        is_command_running: snapshot.is_command_running,
-        now: snapshot.probed_at,
+        document: page_data.document.as_ref(),
+        hosts: page_data.document.as_ref().map(NodeHosts::of).unwrap_or_default(),
+        is_command_running: page_data.is_command_running,
+        now: page_data.probed_at,
         ..ForestState::new(
-            &snapshot.forest,
-            snapshot.provider,
-            node_states(&snapshot.probes, &snapshot.absent),
+            &page_data.forest,
+            page_data.provider,
+            node_states(&page_data.probes, &page_data.absent),
         )
     };
-    let events = snapshot
+
+    let events = page_data
         .events
         .iter()
         .flat_map(|(node, events)| events.iter().map(move |event| (node.as_str(), event)));
-    let context = SectionContext { snapshot, now, messages };
+
+    let context = SectionContext { page_data, now, messages };
     let sections = html! {
-        (render_section("Streams", snapshot.streams.as_ref(), context, render_streams))
-        (render_section("Clients", snapshot.clients.as_ref(), context, render_clients))
-        (render_section("Backups", snapshot.backups.as_ref(), context, render_backups))
+        (render_section("Streams", page_data.streams.as_ref(), context, render_streams))
+        (render_section("Clients", page_data.clients.as_ref(), context, render_clients))
+        (render_section("Backups", page_data.backups.as_ref(), context, render_backups))
     };
+
     StatusPage {
         diagnosis: diagnose(&state),
         state,
         server: StatusPageServer::Morpheus {
-            probed_at: snapshot.probed_at,
-            is_stopped: snapshot.is_stopped,
+            probed_at: page_data.probed_at,
+            is_stopped: page_data.is_stopped,
             sections,
             style: STYLE,
         },
@@ -181,9 +184,9 @@ fn render_table<const N: usize>(
 }
 
 fn render_streams(inventory: &StreamInventory, context: SectionContext<'_>) -> SectionContents {
-    let SectionContext { snapshot, messages, .. } = context;
-    let forest = &snapshot.forest;
-    let health = StreamHealthReport::select(reports(&snapshot.probes));
+    let SectionContext { page_data, messages, .. } = context;
+    let forest = &page_data.forest;
+    let health = StreamHealthReport::select(reports(&page_data.probes));
     let problems = health.map_or(&[][..], |(_, health)| &health.problems);
     let mut streams = inventory.streams_by_urgency();
     // A diverged stream counts as available, but must not be hidden behind larger ones.
@@ -265,14 +268,14 @@ fn render_replica(replica: &InventoryReplica, leader: Option<&str>) -> Markup {
 }
 
 fn render_clients(list: &ClientListOutput, context: SectionContext<'_>) -> SectionContents {
-    let SectionContext { snapshot, now, messages } = context;
+    let SectionContext { page_data, now, messages } = context;
     let login_command =
-        snapshot.document.as_ref().and_then(|document| required_login_command(&document.spec));
+        page_data.document.as_ref().and_then(|document| required_login_command(&document.spec));
     let command = login_command.as_deref().unwrap_or("morpheus connect FOREST");
 
     let shown = &list.clients[..MAX_ROWS.min(list.clients.len())];
     let body = html! {
-        (render_table(&CLIENT_COLUMNS, shown.iter().map(|client| client_cells(client, snapshot, now))))
+        (render_table(&CLIENT_COLUMNS, shown.iter().map(|client| client_cells(client, page_data, now))))
         @if list.total > shown.len() {
             (messages.render_notice(StatusTone::Info, &format!("The {} that have published the most messages are shown.", shown.len())))
         } @else if shown.is_empty() {
@@ -282,8 +285,8 @@ fn render_clients(list: &ClientListOutput, context: SectionContext<'_>) -> Secti
     SectionContents { summary: pluralize(list.total, "connection"), body }
 }
 
-fn client_cells(client: &ConnectedClient, snapshot: &PageSnapshot, now: Timestamp) -> [Markup; 7] {
-    let user = client.user.as_ref().map(|user| snapshot.user_names.get(user).unwrap_or(user));
+fn client_cells(client: &ConnectedClient, page_data: &PageData, now: Timestamp) -> [Markup; 7] {
+    let user = client.user.as_ref().map(|user| page_data.user_names.get(user).unwrap_or(user));
     [
         html! { @if client.name.is_empty() { span .muted { "unnamed" } } @else { (client.name) } small { (client.library) } },
         html! { @if let Some(user) = user { (user) } @else { span .muted { "no login" } } small { (client.ip) } },
@@ -296,9 +299,9 @@ fn client_cells(client: &ConnectedClient, snapshot: &PageSnapshot, now: Timestam
 }
 
 fn render_backups(backups: &RecentBackups, context: SectionContext<'_>) -> SectionContents {
-    let SectionContext { snapshot, now, messages } = context;
-    let forest = &snapshot.forest;
-    let reports: Vec<_> = reports(&snapshot.probes).collect();
+    let SectionContext { page_data, now, messages } = context;
+    let forest = &page_data.forest;
+    let reports: Vec<_> = reports(&page_data.probes).collect();
     let schedule = reports.iter().find_map(|report| report.backup.as_ref());
     let body = html! {
         (render_table(&BACKUP_COLUMNS, backups.readable.iter().map(|backup| backup_cells(backup, now))))

@@ -57,9 +57,11 @@ impl Recovery {
                 ssh_key: None,
             });
         }
+
         let show_key = async |node: &NodeId| Some((node.clone(), forest.query(node, ShowKey).await.ok()?));
         let keys: BTreeMap<_, _> =
             join_all(members.iter().map(show_key)).await.into_iter().flatten().collect();
+
         let previous = read_through_nodes(forest).await.ok();
         let mut first_instance = previous.as_ref().map(|previous| previous.first_instance.clone());
         if first_instance.is_none() {
@@ -86,6 +88,7 @@ impl Recovery {
             return summary;
         };
         summary.add(ChangeAction::Replace, "the root CA", "at once");
+
         let former = self.previous.iter().flat_map(ForestDocument::former_members);
         for (node, key) in keys {
             let was_revoked = former.clone().any(|former| former.is_revoked && former.id == *node);
@@ -100,6 +103,7 @@ impl Recovery {
                 format!("its key has the fingerprint {}{warning}", key.fingerprint()),
             );
         }
+
         let listed = self.previous.iter().flat_map(ForestDocument::admitted_nodes);
         let known = listed.filter(|node| !record.members.contains(node)).chain(&record.members);
         for node in known.filter(|node| !keys.contains_key(*node)) {
@@ -115,6 +119,7 @@ impl Recovery {
             };
             summary.add(ChangeAction::Remove, node.as_str(), detail);
         }
+
         for key in self.previous.iter().flat_map(|previous| &previous.spec.hetzner.ssh_keys) {
             if !key.is_in(self.ssh_key.as_slice()) {
                 summary.warnings.push(format!(
@@ -123,6 +128,7 @@ impl Recovery {
                 ));
             }
         }
+
         summary.notes.push(describe_discarded(self.previous.as_ref()));
         summary
     }

@@ -83,6 +83,7 @@ impl StatusReport {
                 error: node.error.clone(),
             }
         };
+
         let running = state.is_command_running;
         let operations =
             state.document.into_iter().flat_map(ForestDocument::unfinished_operations).map(|record| {
@@ -92,6 +93,7 @@ impl StatusReport {
                     message: describe_operation(record, running),
                 }
             });
+
         Self {
             forest_id: state.forest.to_owned(),
             status: diagnosis.status,

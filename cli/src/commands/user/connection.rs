@@ -63,10 +63,18 @@ impl ConnectionDetails {
     ) -> Result<Self, CliError> {
         let name = &user.name;
         let admits = |protocol| clients.admits(user, protocol);
-        let urls = |protocol| Some(endpoints.urls(clients, protocol).filter(|_| admits(protocol))?.join(","));
+        let urls = |protocol| {
+            if !admits(protocol) {
+                return None;
+            }
+            Some(endpoints.urls(clients, protocol)?.join(","))
+        };
+
         let supplied_name = clients.certificate.as_ref().and(clients.hostnames.first());
         let has_seed = keyring.has_seed_of(user)?;
         let has_mqtt_password = has_seed && user.spec.has_generated_key() && admits(ClientProtocol::Mqtt);
+        let has_leaf_config = has_seed && admits(ClientProtocol::LeafNodes);
+
         Ok(Self {
             servers: endpoints.nats_urls().join(","),
             private_servers: private_urls(forest, endpoints),
@@ -76,8 +84,7 @@ impl ConnectionDetails {
             websocket_servers: urls(ClientProtocol::WebSocket),
             mqtt_servers: urls(ClientProtocol::Mqtt),
             mqtt_password_file: has_mqtt_password.then(|| keyring.mqtt_password_path(name)),
-            leaf_config_file: (has_seed && admits(ClientProtocol::LeafNodes))
-                .then(|| keyring.leaf_config_path(name)),
+            leaf_config_file: has_leaf_config.then(|| keyring.leaf_config_path(name)),
         })
     }
 

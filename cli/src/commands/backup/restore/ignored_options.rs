@@ -115,6 +115,7 @@ impl RestoreOperation<'_> {
         if ignored.is_empty() {
             return Ok(());
         }
+
         let forest = &target.forest;
         let message = format!(
             "{} would be ignored, because the recreation of {forest} began with other options; nothing was changed",

@@ -69,6 +69,7 @@ pub(super) async fn recreate_if_lost(
     {
         return Ok(None);
     }
+
     let document = read_unsealed_document(backup, cx)?;
     let Some(kind) = document.spec.provider else {
         let message =
@@ -79,10 +80,12 @@ pub(super) async fn recreate_if_lost(
     args.recreate.binaries.require_machines_apply(Some(kind))?;
     restore.require_same_provider(kind)?;
     let provider = &dispatch::open_provider(kind, &args.forest.id, load_config(cx)?.engine, cx)?;
+
     let RestoreBackupArgs { forest, recreate, dry_run, .. } = args;
     let mut spec = document.spec.clone();
     // The backup may be older than the removal of an operator.
     spec.operators.clear();
+
     let mut binaries = recreate.binaries.clone();
     if binaries.machines.is_empty()
         && kind == MachineProviderKind::Ssh
@@ -96,8 +99,12 @@ pub(super) async fn recreate_if_lost(
         spec.machines.clone_from(&binaries.machines);
         spec.nodes = None;
     }
-    spec.engine.version = spec.engine.version.filter(|_| binaries.named_engine().is_none());
+
+    if binaries.named_engine().is_some() {
+        spec.engine.version = None;
+    }
     binaries.engine_version = spec.engine.version;
+
     let options =
         ExecutionOptions { binaries, timeout: recreate.timeout, ..ExecutionOptions::with_dry_run(*dry_run) };
     let inputs = NewForestInputs {
@@ -111,6 +118,7 @@ pub(super) async fn recreate_if_lost(
     let mut change = Change::open_or_create(provider, &forest.id, cx, options).await?;
     // The machines follow from the backup, so the operator must confirm them.
     change.source = ChangeSource::File { prune: true };
+
     if spec.engine.kind == Some(EngineKind::Nimsforest) && change.executor.is_new {
         find_nimsforest(&mut change, &document)?;
     }
@@ -122,6 +130,7 @@ pub(super) async fn recreate_if_lost(
     for key in &change.observed.document.spec.hetzner.ssh_keys {
         key.add_to(&mut spec.hetzner.ssh_keys);
     }
+
     change.plant(spec, &inputs).await?;
     if recreate.new_user_keys {
         change.target.document.user_credentials.retain(|_, credentials| credentials.generated_key.is_none());
@@ -129,6 +138,7 @@ pub(super) async fn recreate_if_lost(
     if !change.executor.is_new {
         restore.require_same_choices(&change, &document)?;
     }
+
     let notes = recreation_notes(&document, &change.target.document, backup);
     change.target.summary.notes.extend(notes);
     change.target.summary.warnings.push(format!(
@@ -136,6 +146,7 @@ pub(super) async fn recreate_if_lost(
          backups and send the same heartbeat; to rehearse a recovery, restore into a forest with another name",
         forest.id
     ));
+
     restore.run_with(change).await.map(Some)
 }
 
@@ -229,6 +240,7 @@ fn recreation_notes(document: &ForestDocument, new: &ForestDocument, backup: &Op
     let mut notes = vec![format!(
         "forest {forest} does not exist, and will be recreated with its identity of {backed_up_at} (version {counter}{changed_at})"
     )];
+
     let kept_users: Vec<_> = new.user_credentials.keys().map(ToString::to_string).collect();
     if !kept_users.is_empty() {
         notes.push(format!(
@@ -236,6 +248,7 @@ fn recreation_notes(document: &ForestDocument, new: &ForestDocument, backup: &Op
             kept_users.join(", ")
         ));
     }
+
     let renewed: Vec<_> = new
         .spec
         .users()
@@ -246,6 +259,7 @@ fn recreation_notes(document: &ForestDocument, new: &ForestDocument, backup: &Op
     if !renewed.is_empty() {
         notes.push(format!("these users get new keys: {}", format_name_list(&renewed)));
     }
+
     if !new.spec.users().is_empty() {
         notes.push("the ports for external clients open when the streams have been restored".to_owned());
     }
@@ -262,12 +276,14 @@ fn recreation_notes(document: &ForestDocument, new: &ForestDocument, backup: &Op
         });
     }
     notes.extend(rotation_note(new));
+
     if new.spec.all_accounts().any(|(_, account)| account.without_quotas() != *account) {
         notes.push("the accounts' limits apply once the streams are restored, and an account above them takes no new data".to_owned());
     }
     if document.spec.declared_streams().next().is_some() {
         notes.push("a declared stream that the backup lacks is created by the next `apply`".to_owned());
     }
+
     if document.operators.len() > 1 {
         notes.push(
             "you become the only operator; add the others with `morpheus auth operator add FOREST KEY`"

@@ -27,6 +27,7 @@ use crate::machines::discovery::LocatedForest;
 use crate::observe::majority::DocumentReading;
 use crate::observe::node_result::NodeResultStatus;
 use crate::observe::state::{ObservedForest, is_working_member};
+use crate::plan::ResumedWork;
 use crate::plan::majority::plan_fork_resolution;
 use crate::ui::CommandResult;
 
@@ -308,7 +309,7 @@ impl Change<'_> {
         self.target.resolves_fork = true;
         self.inspect_machines().await?;
         self.read_named_binaries().await?;
-        let is_complete = self.target.resume_all(&self.observed)?;
+        let is_complete = self.target.resume_all(&self.observed)? == ResumedWork::Complete;
         self.target.summary.notes.extend(describe_pending_removals(&self.observed));
         if !is_complete {
             self.target

@@ -105,11 +105,13 @@ impl ObservedForest {
         let document = share.unseal(share.read_last_verified(id)?).content().clone();
         let entries = registry.entries(id);
         let mut departing = removed_nodes(registry, id);
+
         let cluster = share.read_cluster_record(id).ok().map(|verified| verified.record);
         let cluster = cluster.as_ref().and_then(|cluster| cluster.record());
         let leaving = cluster.and_then(|cluster| cluster.leaving.as_ref());
         departing.extend(leaving.and_then(|leaving| leaving.node.parse().ok()));
         let witness = cluster.and_then(|cluster| cluster.witness.as_ref());
+
         let observe = |node: &NodeId| ObservedNode {
             machine: forest.nodes.machines.get(node).cloned(),
             is_protected: forest.nodes.protected.contains(node),
@@ -121,6 +123,7 @@ impl ObservedForest {
         let names = forest.record.members.iter().chain(forest.nodes.machines.keys()).chain(&departing);
         let names = names.chain(document.admitted_nodes());
         let nodes = names.map(|node| (node.clone(), observe(node))).collect();
+
         let stopped = leaving.filter(|leaving| leaving.stage > NodeLeaveStage::Moving);
         // A revoked node keeps its machine until its lockout has finished.
         let outgoing_voters = document
@@ -129,6 +132,7 @@ impl ObservedForest {
             .filter(|node| forest.nodes.machines.contains_key(node) && document.key_of(node).is_none())
             .chain(stopped.and_then(|leaving| leaving.node.parse().ok()))
             .collect();
+
         Ok(Self {
             reading: Some(reading),
             nodes,
@@ -137,6 +141,11 @@ impl ObservedForest {
             share_outage: share.outage(),
             ..Self::new(document)
         })
+    }
+
+    /// Returns whether the machines were inspected, which makes a plan for this forest a repair. `start` is one too.
+    pub(crate) fn is_for_repair(&self) -> bool {
+        self.drift.is_some()
     }
 
     /// Returns what is known about `node`, which is nothing if it is yet to be created.

@@ -27,6 +27,7 @@ impl Planner<'_> {
     pub(super) fn repair_keys(&mut self) {
         let Self { target, observed, .. } = *self;
         let Some(drift) = &observed.drift else { return };
+
         let mut admitted = Vec::new();
         for (node, key) in observed.unlisted_keys().filter(|(node, _)| !target.forced.contains(node)) {
             if let Err(error) = admit_machine(&mut self.plan.document, node, key) {
@@ -40,12 +41,14 @@ impl Planner<'_> {
             self.describe(ChangeAction::Change, node.as_str(), detail);
             admitted.push(node);
         }
+
         for node in target.nodes_to_repair(observed) {
             let is_unchecked = !drift.keys.contains_key(&node) && !drift.powered_off.contains(&node);
             if is_unchecked && observed.document.key_of(&node).is_some() {
                 self.note(format!("{node} is admitted again with a new key, unless it still has its own"));
             }
         }
+
         let mut nodes = Vec::new();
         for (node, ObservedNode { report, .. }) in
             observed.nodes.iter().filter(|(_, node)| node.machine.is_some())
@@ -56,11 +59,12 @@ impl Planner<'_> {
                 }
                 None => drift.keys.contains_key(node),
             });
+
             // Every node is behind for a moment after a command, which is no fault to show.
             if is_behind && report.as_ref().is_some_and(|report| report.status != HealthStatus::Pass) {
                 self.note(format!("{node} lacks the newest signed document, which a repair delivers"));
             }
-            if is_behind || admitted.contains(&node) || !admitted.is_empty() && report.is_some() {
+            if is_behind || admitted.contains(&node) || (!admitted.is_empty() && report.is_some()) {
                 nodes.push(node.clone());
             }
         }

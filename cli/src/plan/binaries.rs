@@ -29,6 +29,7 @@ impl Target {
             previous_version,
             allow_downgrade,
         };
+
         for record in document.unfinished_operations().filter(|record| document.vouches_for(record)) {
             for operation in journal::remaining(record)? {
                 // The binaries of an interrupted upgrade have not proved to work, so a rollback goes further back.
@@ -43,6 +44,7 @@ impl Target {
                 }
             }
         }
+
         deployment::set(document, binaries);
         if roles.engine {
             document.spec.engine.version = version;
@@ -63,9 +65,11 @@ impl Planner<'_> {
             let next = "name both with `morpheus upgrade FOREST --agent-binary FILE --engine-binary FILE`";
             CliError::new(Reason::BinaryMissing, message).with_next(next)
         })?;
+
         let version = target.document.spec.engine.version;
         let is_new_agent = signed.as_ref().is_none_or(|signed| signed.agent != wanted.agent);
         let is_new_engine = signed.as_ref().is_none_or(|signed| signed.engine != wanted.engine);
+
         // A cancelled upgrade is not inherited, but may have left a node at its gate too.
         let earlier = journal::resumable_rolls(&observed.document)
             .find(|roll| matches!(roll.change, NodeChange::Binaries(_)));
@@ -93,6 +97,7 @@ impl Planner<'_> {
         };
         let is_at_gate =
             |node: &NodeId| is_waiting(node) && report(node).is_some_and(|report| report.gate.is_some());
+
         let nodes =
             self.order_turns(|node| needs_agent(node) || needs_engine(node) || is_at_gate(node), false)?;
         let agents: Vec<NodeId> = nodes.iter().filter(|node| needs_agent(node)).cloned().collect();
@@ -105,6 +110,7 @@ impl Planner<'_> {
         if is_new_agent || !agents.is_empty() {
             self.describe(ChangeAction::Change, "forest-agent", describe_digest(&wanted.agent.sha256));
         }
+
         // A new URL is signed even if it serves the same file. Otherwise a later `apply` would download it again.
         let is_new_url = signed.as_ref().is_some_and(|signed| signed.engine_url != wanted.engine_url);
         if is_new_engine || is_new_url || !restarted.is_empty() {
@@ -116,9 +122,11 @@ impl Planner<'_> {
             };
             self.describe(ChangeAction::Change, key, detail);
         }
+
         self.describe_restarts("agents", &agents, "; their servers keep running");
         let cause = if is_rollback { ", to run the previous binary" } else { ", to run the new binary" };
         self.describe_restarts("engines", &restarted, cause);
+
         if !nodes.is_empty() || earlier.is_some() {
             let change = NodeChange::Binaries(Box::new(upgrade.clone()));
             self.plan.operations.push(Operation::Roll(RollingChange {

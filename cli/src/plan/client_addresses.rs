@@ -79,6 +79,7 @@ impl Plan {
                 _ => {}
             }
         }
+
         let earlier = PublishedAddresses::of(previous);
         // This includes the leaving nodes, which stay if the plan is cancelled.
         let signed = PublishedAddresses::of(&self.document);
@@ -91,6 +92,7 @@ impl Plan {
         effects
             .removed_addresses
             .extend(earlier.hostnames.iter().filter(|name| !later.hostnames.contains(name)).cloned());
+
         let listeners = self.document.spec.clients.listeners();
         let closed = previous
             .spec
@@ -107,12 +109,16 @@ impl Plan {
         let earlier_users = previous.spec.users();
         for user in self.document.spec.users().into_keys() {
             let name = user.to_string();
-            let mut known =
-                earlier_users.contains_key(user).then(|| recorded.remove(&name).unwrap_or(earlier.clone()));
+            let mut known = None;
+            if earlier_users.contains_key(user) {
+                known = Some(recorded.remove(&name).unwrap_or(earlier.clone()));
+            }
+
             // A plan that takes nothing away must not be refused for what a revocation has done.
-            if !effects.removed_addresses.is_empty()
-                && known.take_if(|known| !known.reach(&later, managed)).is_some()
-            {
+            let is_stranded = !effects.removed_addresses.is_empty()
+                && known.as_ref().is_some_and(|known| !known.reach(&later, managed));
+            if is_stranded {
+                known = None;
                 effects.stranded_users.push(name.clone());
             }
             by_user.insert(name, known.unwrap_or(signed.clone()));
@@ -123,7 +129,8 @@ impl Plan {
             && !removed.is_empty()
             && earlier.nodes.iter().all(|node| removed.contains(&node));
         effects.requires_accept_address_change = strands_local_clients || !effects.stranded_users.is_empty();
-        self.summary.clients = (has_published_addresses(previous) || !managed.is_empty()).then_some(effects);
+        let has_known_addresses = has_published_addresses(previous) || !managed.is_empty();
+        self.summary.clients = if has_known_addresses { Some(effects) } else { None };
         Ok(())
     }
 }

@@ -41,17 +41,24 @@ impl ClientEffects {
 
     /// Fails with `last_client_address` if the plan needs a consent that the operator has not given.
     pub(crate) fn approve(&self, is_accepted: bool) -> Result<(), CliError> {
-        let Some(problem) = self.describe_stranded().filter(|_| !is_accepted) else { return Ok(()) };
+        if is_accepted {
+            return Ok(());
+        }
+
+        let Some(problem) = self.describe_stranded() else { return Ok(()) };
         Err(CliError::with_remedy(Reason::LastClientAddress, format!("{problem}; nothing was changed")))
     }
 
     fn describe_stranded(&self) -> Option<String> {
+        if !self.requires_accept_address_change {
+            return None;
+        }
+
         let clients = match &self.stranded_users[..] {
             [] => "the clients".to_owned(),
             users => format!("the clients of {}", format_name_list(users)),
         };
-        self.requires_accept_address_change
-            .then(|| format!("{clients} lose the last address that they were given"))
+        Some(format!("{clients} lose the last address that they were given"))
     }
 
     pub(super) fn render(&self) -> Option<String> {
@@ -72,6 +79,10 @@ impl ClientEffects {
             ));
         }
         lines.extend(self.describe_stranded());
-        (!lines.is_empty()).then(|| format!("clients:  {}", lines.join("\n          ")))
+
+        if lines.is_empty() {
+            return None;
+        }
+        Some(format!("clients:  {}", lines.join("\n          ")))
     }
 }

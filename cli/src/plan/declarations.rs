@@ -21,6 +21,15 @@ use crate::plan::{Operation, Planner, Target, journal};
 use crate::record::deployment::{self, SignedBinaries};
 use crate::sanitize;
 
+/// How the servers compare with the declarations.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum DeclarationStatus {
+    /// There is nothing to apply.
+    InSync,
+    /// The declarations change, could not be compared, or were being applied by an interrupted command.
+    MayDiffer,
+}
+
 /// Returns the request that compares the declarations of `document` with the servers.
 pub(crate) fn comparison_request(
     document: &ForestDocument,
@@ -56,6 +65,7 @@ impl Target {
             Err(CliError::new(Reason::NotSupported, format!("{problem}; nothing was changed"))
                 .with_next(next))
         };
+
         let is_nimsforest = observed.engine_kind().or(spec.engine.kind) == Some(EngineKind::Nimsforest);
         if spec.account_options().is_some() && (is_nimsforest || observed.uses_global_account) {
             let (cause, remedy) = match is_nimsforest {
@@ -73,6 +83,7 @@ impl Target {
             );
             return refuse(problem, &format!("remove these keys, or {remedy}"));
         }
+
         let mut declared = spec.declared_streams();
         if is_nimsforest
             && let Some(own) = declared.find(|own| NIMSFOREST_STREAMS.contains(&own.stream_name().as_str()))
@@ -80,6 +91,7 @@ impl Target {
             let problem = format!("{} cannot be declared, because NimsForest manages that stream", own.key());
             return refuse(problem, "remove the key");
         }
+
         // An interrupted command has already signed a spec without what it was to delete.
         let earlier = journal::resumable(&observed.document).flat_map(|operation| match operation {
             Operation::Task(Task::ApplyDeclarations(removed)) => removed,
@@ -90,6 +102,7 @@ impl Target {
         for key in kept.filter_map(|removal| removal.key().map(str::to_owned)) {
             self.summary.add(ChangeAction::Change, key, "no longer declared; it stays as it is");
         }
+
         // A removal that was cancelled has left streams behind.
         for account in self.document.retired_accounts.iter().cloned().map(RemovedDeclaration::Account) {
             if !removed.contains(&account) {
@@ -107,14 +120,17 @@ impl Target {
             _ => None,
         })?;
         let has_subject = !removed.is_empty() || self.document.spec.declared_streams().next().is_some();
+
         let [before, after] = [&observed.document.spec, &self.document.spec]
             .map(|spec| (spec.jetstream, spec.server.0.get("server_tags")));
         let is_new = |node| observed.document.membership.state_of(node) != Some(MemberState::Active);
+
         let [old_engine, new_engine] = [&observed.document, &self.document].map(|document| {
             let binaries: SignedBinaries = deployment::section(document).unwrap_or_default();
             // NimsForest is rehearsed on its standby server.
             binaries.map(|binaries| binaries.witness.unwrap_or(binaries.engine).sha256)
         });
+
         // A dry run downloads no release, so it knows only the version.
         let mut running = observed
             .members()
@@ -130,8 +146,11 @@ impl Target {
             nodes: self.joining.iter().any(is_new) || before != after,
             engine: old_engine != new_engine || has_new_version,
         };
-        (has_subject && !self.is_planting())
-            .then(|| PlanDeclarations { pending, ..comparison_request(&self.document, removed) })
+
+        if !has_subject || self.is_planting() {
+            return None;
+        }
+        Some(PlanDeclarations { pending, ..comparison_request(&self.document, removed) })
     }
 }
 
@@ -140,7 +159,10 @@ impl Planner<'_> {
     ///
     /// # Errors
     /// If the servers could not be read, it fails unless the plan has other changes, which may be what they need.
-    pub(super) fn describe_declarations(&mut self, removed: &[RemovedDeclaration]) -> Result<bool, CliError> {
+    pub(super) fn describe_declarations(
+        &mut self,
+        removed: &[RemovedDeclaration],
+    ) -> Result<DeclarationStatus, CliError> {
         let compared = match &self.observed.declarations {
             Some(Ok(compared)) => Some(compared),
             Some(Err(error)) if self.plan.summary.changes.is_empty() => return Err(error.clone()),
@@ -150,6 +172,7 @@ impl Planner<'_> {
             }
             None => None,
         };
+
         let known_changes = self.plan.summary.changes.len();
         if let Some(compared) = compared {
             self.describe_comparison(compared, removed);
@@ -159,6 +182,7 @@ impl Planner<'_> {
             change.is_routine = matches!(change.action, ChangeAction::Add | ChangeAction::Remove);
         }
         self.warn_of_pitfalls();
+
         let is_resumed = self
             .inherited
             .iter()
@@ -168,6 +192,7 @@ impl Planner<'_> {
         if has_subject && self.target.is_planting() {
             self.note("the streams are checked on the first node, before any of them is created");
         }
+
         let unavailable =
             compared.map(|compared| require_available(&compared.unavailable)).and_then(Result::err);
         match &unavailable {
@@ -180,8 +205,12 @@ impl Planner<'_> {
             )),
             None => {}
         }
+
         let is_unknown = has_subject && (compared.is_none() || unavailable.is_some());
-        Ok(self.plan.summary.changes.len() > known_changes || is_resumed || is_unknown)
+        if self.plan.summary.changes.len() > known_changes || is_resumed || is_unknown {
+            return Ok(DeclarationStatus::MayDiffer);
+        }
+        Ok(DeclarationStatus::InSync)
     }
 
     fn describe_comparison(&mut self, compared: &DeclarationPlan, removed: &[RemovedDeclaration]) {
@@ -260,29 +289,34 @@ impl Planner<'_> {
 
         for declared in target.document.spec.declared_streams() {
             let key = declared.key();
-
-            let is_unavailable =
-                compared.is_some_and(|compared| compared.unavailable.contains(&declared.stream_name()));
-            let compared = compared.filter(|_| !is_unavailable);
             if stored.get(&key) == Some(&declared.spec) || is_covered(&key) {
                 continue;
             }
+
+            let was_compared =
+                compared.is_some_and(|compared| !compared.unavailable.contains(&declared.stream_name()));
             let action = if stored.contains_key(&key) { ChangeAction::Change } else { ChangeAction::Add };
             let consumers = Vec::from_iter(declared.spec.consumers.keys().cloned());
-            let detail = match compared {
-                Some(_) => "only in the spec, because the servers match it already".to_owned(),
-                None if consumers.is_empty() => "as declared".to_owned(),
-                None => format!("as declared, with the consumers {}", format_name_list(&consumers)),
+            let detail = if was_compared {
+                "only in the spec, because the servers match it already".to_owned()
+            } else if consumers.is_empty() {
+                "as declared".to_owned()
+            } else {
+                format!("as declared, with the consumers {}", format_name_list(&consumers))
             };
             self.describe(action, key, detail);
         }
 
         for removal in removed {
             let Some(key) = removal.key() else { continue };
-            match compared.filter(|compared| compared.unavailable.is_empty()) {
-                _ if is_covered(key) => {}
-                Some(_) => self.describe(ChangeAction::Change, key, "no longer declared, and already gone"),
-                None => self.describe(ChangeAction::Remove, key, "it is deleted if that loses no data"),
+            if is_covered(key) {
+                continue;
+            }
+
+            if compared.is_some_and(|compared| compared.unavailable.is_empty()) {
+                self.describe(ChangeAction::Change, key, "no longer declared, and already gone");
+            } else {
+                self.describe(ChangeAction::Remove, key, "it is deleted if that loses no data");
             }
         }
     }

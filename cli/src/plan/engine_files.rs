@@ -46,12 +46,14 @@ impl Planner<'_> {
         if is_rollback && unfinished(&observed.document).is_none() {
             return Ok(());
         }
+
         if target.document.suspends_nimsforest() {
             let message = "the files cannot be tested while an unfinished command keeps NimsForest stopped; nothing \
                 was changed";
             let next = "finish that command with `morpheus node repair FOREST`, or run it again";
             return Err(CliError::new(Reason::NotHealthy, message).with_next(next));
         }
+
         let is_active =
             |node: &NodeId| observed.report(node).is_some_and(|report| report.role == NimsforestRole::Active);
         let mut restarted = self.order_turns(is_active, true)?;
@@ -60,10 +62,12 @@ impl Planner<'_> {
             let skips_silent_nodes = is_rollback && observed.reports().next().is_some();
             restarted.extend(self.order_turns(|_| true, skips_silent_nodes)?.pop());
         }
+
         // An interrupted turn may have left its gate open on the node that NimsForest has moved away from.
         let is_at_gate =
             |node: &NodeId| observed.report(node).is_some_and(|report| report.gate == Some(GateState::Open));
         let nodes = self.order_turns(|node| restarted.contains(node) || is_at_gate(node), true)?;
+
         let changes = &mut self.plan.summary.changes;
         changes.extend(describe_changes(&observed.document.engine_files, wanted));
         let uploaded =
@@ -75,6 +79,7 @@ impl Planner<'_> {
         };
         self.describe(ChangeAction::Restart, "NimsForest", detail);
         self.plan.summary.warnings.extend(describe_unset_variables(&target.document));
+
         let change = NodeChange::EngineFiles(deployment.clone());
         self.plan.operations.push(Operation::Roll(RollingChange { change, restarted, nodes, is_rollback }));
         Ok(())
@@ -126,11 +131,13 @@ pub(crate) fn describe_unset_variables(document: &ForestDocument) -> Option<Stri
         .filter_map(|reference| Some(reference.split_once('}')?.0))
         .filter(|name| !document.has_engine_variable(name))
         .collect();
-    (!unset.is_empty()).then(|| {
-        format!(
-            "forest.yaml refers to variables that are not set: {}; a webhook without its secret checks no signature; \
-             add them to engine.env or with --env",
-            Vec::from_iter(unset).join(", ")
-        )
-    })
+    if unset.is_empty() {
+        return None;
+    }
+
+    Some(format!(
+        "forest.yaml refers to variables that are not set: {}; a webhook without its secret checks no signature; \
+         add them to engine.env or with --env",
+        Vec::from_iter(unset).join(", ")
+    ))
 }

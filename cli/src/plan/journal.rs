@@ -61,7 +61,7 @@ fn set_remaining(record: &mut OperationRecord, operations: &[Operation], outcome
     };
     record.restore = operations.iter().find_map(Operation::unfinished_restore);
     record.stage = operations.first().map(Operation::stage).unwrap_or_default();
-    record.outcome = operations.is_empty().then_some(outcome);
+    record.outcome = if operations.is_empty() { Some(outcome) } else { None };
 }
 
 /// Appends `record` to `document`, with those of `operations` that a later command would have to resume.

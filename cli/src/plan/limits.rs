@@ -134,7 +134,10 @@ pub(crate) fn check_node(
 }
 
 fn describe_excess(key: &str, excess: &[String]) -> Option<String> {
-    (!excess.is_empty()).then(|| format!("{key} is exceeded by {}", format_name_list(excess)))
+    if excess.is_empty() {
+        return None;
+    }
+    Some(format!("{key} is exceeded by {}", format_name_list(excess)))
 }
 
 fn refuse(conflicts: &[String]) -> Result<(), CliError> {
@@ -249,7 +252,10 @@ fn streams_above_window(inventory: &StreamInventory, limit_ms: u64) -> Vec<Strin
     let describe = |stream: &InventoryStream| {
         let window_ms = stream.settings.as_ref()?.duplicate_window_ms;
         let window = SignedDuration::from_millis(window_ms.try_into().ok()?);
-        (window_ms > limit_ms).then(|| format!("{} ({window:#})", stream.name))
+        if window_ms <= limit_ms {
+            return None;
+        }
+        Some(format!("{} ({window:#})", stream.name))
     };
     inventory.streams.iter().filter_map(describe).collect()
 }
@@ -280,8 +286,12 @@ fn nodes_above_group_count(inventory: &StreamInventory, limit: u64) -> Vec<Strin
             let consumers = stream.consumers.iter().filter(|consumer| is_hosted(&consumer.replication));
             names.extend(consumers.map(|consumer| format!("{} > {}", stream.name, consumer.name)));
         }
+
         let count = names.len() as u64;
-        (count > limit).then(|| format!("{node} ({count} replicated: {})", format_name_list(&names)))
+        if count <= limit {
+            return None;
+        }
+        Some(format!("{node} ({count} replicated: {})", format_name_list(&names)))
     };
     inventory.node_ids().filter_map(describe).collect()
 }

@@ -53,6 +53,7 @@ impl ClientAccessChange {
     fn find_obstacle(&self, user: &ExternalNatsUser, client: &ConnectedClient) -> Option<&'static str> {
         let Self { before, after, .. } = self;
         let Some(changed) = find_user(after, client) else { return Some("their user or key is removed") };
+
         let keeps = |protocol| {
             after.admits(changed, protocol)
                 && before.listeners.get(&protocol) == after.listeners.get(&protocol)
@@ -66,11 +67,16 @@ impl ClientAccessChange {
         if !keeps_protocol {
             return Some("their protocol or port is closed to them");
         }
+
         if client.user.as_deref() == Some(user.name.as_str()) && user.credentials != changed.credentials {
             return Some("their password changes");
         }
+
         let ip = client.ip.parse().ok()?;
-        (self.allows(before, ip) && !self.allows(after, ip)).then_some("clients.from lacks their address")
+        if self.allows(before, ip) && !self.allows(after, ip) {
+            return Some("clients.from lacks their address");
+        }
+        None
     }
 
     fn allows(&self, settings: &ExternalClientSettings, ip: IpAddr) -> bool {

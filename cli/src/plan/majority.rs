@@ -15,8 +15,12 @@ const MAX_VOTERS_WITHOUT_REDUNDANCY: usize = 2;
 /// Returns the plan that resolves a fork, if `target` asks for that and enough members have answered. It does nothing else,
 /// because the result may have other members.
 pub(crate) fn plan_fork_resolution(target: &Target, observed: &ObservedForest) -> Option<Plan> {
-    let fork = observed.fork().filter(|_| target.resolves_fork)?;
+    let fork = observed.fork()?;
+    if !target.resolves_fork {
+        return None;
+    }
     observed.reading.as_ref()?.require_majority(&target.lost).ok()?;
+
     let mut summary = PlanSummary::default();
     let detail = format!("{fork}, so it is signed again with every revocation");
     summary.add(ChangeAction::Change, "the signed document", detail);
@@ -45,14 +49,18 @@ impl Planner<'_> {
         }
         let Some(reading) = &observed.reading else { return Ok(()) };
         self.plan.excused.extend(self.excused_members(reading));
-        // A repair has inspected the machines, and may therefore know the way out.
-        let lost_quorum = observed.lost_quorum().filter(|_| !reading.is_contradicted());
-        reading
-            .require_majority(&self.plan.excused)
-            .map_err(|error| lost_quorum.map_or(error, |lost| observed.quorum_error(&lost)))?;
+
+        if let Err(error) = reading.require_majority(&self.plan.excused) {
+            // A repair has inspected the machines, and may therefore know the way out.
+            return Err(match observed.lost_quorum() {
+                Some(lost) if !reading.is_contradicted() => observed.quorum_error(&lost),
+                _ => error,
+            });
+        }
         if self.needs_signature() && reading.has_majority() {
             reading.require_no_fork()?;
         }
+
         // A plan that finds nothing to do has only read the document.
         if self.plan.operations.is_empty() {
             self.plan.summary.warnings.extend(reading.staleness_note());
@@ -98,7 +106,7 @@ impl Planner<'_> {
             current.membership.members.iter().any(|member| member.id == *node && !member.has_joined())
         };
         let is_exempt = |operation: &Operation| match operation {
-            Operation::StartNodes(_) => self.observed.drift.is_some(),
+            Operation::StartNodes(_) => self.observed.is_for_repair(),
             Operation::RemoveNodes(removal) => removal.nodes.iter().all(has_never_joined),
             Operation::DeliverDocument { .. } | Operation::CleanUp(_) | Operation::AwaitRecovery => true,
             _ => false,

@@ -62,7 +62,10 @@ impl Target {
     /// Adds `count` members. Those that an earlier command left joining count towards that number.
     pub(crate) fn add_members(&mut self, count: usize) -> Result<(), CliError> {
         self.joining = self.members_in(MemberState::Joining);
-        (self.joining.len()..count).try_for_each(|_| self.add_member(None))
+        for _ in self.joining.len()..count {
+            self.add_member(None)?;
+        }
+        Ok(())
     }
 
     /// Removes `nodes`, which may also be machines of non-members. With `force`, they may be dead.
@@ -82,16 +85,22 @@ impl Target {
                 self.keep_member(&old);
             }
         }
+
         let membership = &mut self.document.membership;
-        nodes.iter().for_each(|node| membership.set_state(node, MemberState::Leaving));
+        for node in nodes {
+            membership.set_state(node, MemberState::Leaving);
+        }
         if membership.members.iter().all(|member| member.state == MemberState::Leaving) {
             let forest = &self.document.forest;
             let message = format!("cannot remove every node of forest {forest}");
             let next = format!("to destroy it, run `morpheus teardown {forest}`");
             return Err(CliError::new(Reason::LeaveLastNode, message).with_next(next));
         }
+
         self.leaving.extend_from_slice(nodes);
-        self.forced.extend(nodes.iter().filter(|_| force).cloned());
+        if force {
+            self.forced.extend_from_slice(nodes);
+        }
         Ok(())
     }
 
@@ -119,6 +128,7 @@ impl Target {
     ) -> Result<(), CliError> {
         let membership = self.document.membership.clone();
         require_same_machine_options(spec, observed)?;
+
         let is_in = |node: &NodeId, state| membership.state_of(node) == Some(state);
         let is_outdated = |node: &NodeId| {
             observed.node(node).machine.as_ref().is_some_and(|machine| !allows(spec, machine))
@@ -145,6 +155,7 @@ impl Target {
             )
         });
         dropped.extend(kept.split_off(count.min(kept.len())));
+
         for node in &kept {
             self.keep_member(node);
             if observed.node(node).is_departing {
@@ -170,22 +181,26 @@ impl Planner<'_> {
         let mut joining = target.members_in(MemberState::Joining);
         joining.retain(|node| target.joining.contains(node));
         let mut nodes = [target.nodes_to_repair(observed), joining.clone()].concat();
+
         // The founders wait for each other, so one that has stopped would keep the rest from becoming healthy.
         let is_plant = target.is_planting() && !joining.is_empty();
-        nodes.extend(target.members_in(MemberState::Active).into_iter().filter(|_| is_plant));
+        if is_plant {
+            nodes.extend(target.members_in(MemberState::Active));
+        }
         sort_by_number(&mut nodes);
         if nodes.is_empty() {
             return Ok(());
         }
         self.require_quorum_to_join()?;
+
         let has_lost_store = |node: &&NodeId| {
             let ObservedNode { machine, is_registered, .. } = observed.node(node);
             let has_had_store = *is_registered || !joining.contains(node);
-            has_had_store
-                && observed
-                    .drift
-                    .as_ref()
-                    .map_or(machine.is_none(), |drift| drift.without_store.contains(node))
+            let lacks_store = match &observed.drift {
+                Some(drift) => drift.without_store.contains(node),
+                None => machine.is_none(),
+            };
+            has_had_store && lacks_store
         };
         let emptied: Vec<NodeId> = nodes.iter().filter(has_lost_store).cloned().collect();
         for node in &nodes {
@@ -196,6 +211,7 @@ impl Planner<'_> {
             };
             self.describe(action, node.as_str(), detail);
         }
+
         let successors: Vec<NodeId> =
             self.order_removals().iter().filter_map(|old| target.successor_of(old)).collect();
         if !is_plant && joining.iter().any(|node| !successors.contains(node)) {
@@ -204,6 +220,7 @@ impl Planner<'_> {
                 target.document.forest
             ));
         }
+
         let node_count = observed.members().iter().filter(|node| !joining.contains(node)).count();
         if observed.engine_kind() == Some(EngineKind::Nimsforest)
             && (1..MIN_NODES_FOR_FAILOVER).contains(&node_count)
@@ -213,15 +230,15 @@ impl Planner<'_> {
                 "NimsForest restarts once when the third node joins, to get three replicas of its streams",
             );
         }
+
         // A provider limits the number of machines, so each further successor waits for the removal before its own.
-        for later in successors
-            .iter()
-            .skip(1)
-            .filter(|new| !emptied.contains(new) && observed.node(new).machine.is_none())
-        {
-            nodes.retain(|node| node != later);
-            joining.retain(|node| node != later);
+        for later in successors.iter().skip(1) {
+            if !emptied.contains(later) && observed.node(later).machine.is_none() {
+                nodes.retain(|node| node != later);
+                joining.retain(|node| node != later);
+            }
         }
+
         if !nodes.is_empty() {
             // A new forest has no node yet that could confirm its settings.
             let position = if is_plant { 0 } else { self.plan.operations.len() };
@@ -263,6 +280,7 @@ impl Planner<'_> {
         require_unprotected(&nodes, |node| observed.node(node).is_protected)?;
         let will_run =
             |new: &NodeId| target.state_of(new) == Some(MemberState::Active) || target.joining.contains(new);
+
         for node in nodes {
             self.note_unwiped_disk(&node);
             let machine = observed.node(&node).machine.as_ref();
@@ -279,6 +297,7 @@ impl Planner<'_> {
                     )
                 },
             });
+
             if let Some(new) = &successor
                 && target.state_of(new) == Some(MemberState::Joining)
                 && !self.plan.started_nodes().contains(new)
@@ -287,6 +306,7 @@ impl Planner<'_> {
                     NodeStart { nodes: vec![new.clone()], joining: vec![new.clone()], emptied: Vec::new() };
                 self.plan.operations.push(Operation::StartNodes(start));
             }
+
             let force = target.forced.contains(&node);
             match (self.plan.operations.last_mut(), successor) {
                 // The effects on a stream depend on how many nodes remain, so these nodes are one operation.

@@ -52,6 +52,7 @@ pub(crate) use self::operation::{
     BinaryRoles, BinaryUpgrade, FileDeployment, NodeChange, NodeRemoval, NodeStart, Operation, RollingChange,
     SettingsChange, ShareMove,
 };
+pub(crate) use self::repair::ResumedWork;
 pub(crate) use self::target::Target;
 
 /// The target of a command, and the operations that reach it.
@@ -86,18 +87,22 @@ pub(crate) fn plan(target: &Target, observed: &ObservedForest) -> Result<Plan, C
     if let Some(plan) = majority::plan_fork_resolution(target, observed) {
         return Ok(plan);
     }
+
     let mut document = target.document.clone();
     let inherited = journal::take_over(&mut document, |operation| target.covers(operation));
     let plan =
         Plan { document, operations: Vec::new(), summary: target.summary.clone(), excused: Vec::new() };
     let mut planner = Planner { target, observed, inherited, plan };
+
     planner.check_backup_target()?;
     planner.repair_keys();
     planner.clean_up();
     planner.rescue()?;
+
     planner.check_tls_ports()?;
     planner.apply_settings()?;
     planner.roll_server_config()?;
+
     // A dead node cannot be upgraded, and no other may restart while the forest is one short.
     let (dead, running): (Vec<_>, Vec<_>) =
         planner.order_removals().into_iter().partition(|node| observed.report(node).is_none());
@@ -110,10 +115,14 @@ pub(crate) fn plan(target: &Target, observed: &ObservedForest) -> Result<Plan, C
         planner.upgrade_and_restart()?;
     }
     planner.remove_nodes(running)?;
+
     planner.add_tasks()?;
     planner.await_recovery();
+
+    // Both depend on the operations above, so they must follow them.
     planner.move_share()?;
     planner.check_majority()?;
+
     planner.note_silent_nodes();
     planner.note_leader_changes();
     Ok(planner.plan)

@@ -14,42 +14,57 @@ use crate::plan::task::{Task, gap_obstacle_error};
 use crate::plan::{NodeChange, Operation, Planner, RollingChange, Target, journal};
 use crate::sanitize;
 
+/// How much of the interrupted commands' work a target has taken on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ResumedWork {
+    /// Nothing is left for a later plan.
+    Complete,
+    /// Some has to wait for a second plan, because its effects on the streams cannot be known until the nodes that are
+    /// down have been started, or the quorum is back.
+    Partial,
+}
+
 impl Target {
-    /// Adds the work of all interrupted commands. Returns `false` if some of it has to wait for a second plan, because
-    /// its effects on the streams cannot be known until the nodes that are down have been started, or the quorum is back.
+    /// Adds the work of all interrupted commands, as far as it can be planned now.
     ///
     /// # Errors
     /// Fails if a record is unreadable, or does not belong to the current document.
-    pub(crate) fn resume_all(&mut self, observed: &ObservedForest) -> Result<bool, CliError> {
+    pub(crate) fn resume_all(&mut self, observed: &ObservedForest) -> Result<ResumedWork, CliError> {
         let mut resumed = self.clone();
-        let mut is_complete = true;
+        let mut has_only_rescues = true;
         for record in observed.document.unfinished_operations() {
             require_vouched(&observed.document, record)?;
             resumed.summary.changes.push(describe_record(ChangeAction::Resume, record));
             for operation in journal::remaining(record)? {
-                is_complete &= matches!(operation, Operation::Rescue(_));
+                has_only_rescues &= matches!(operation, Operation::Rescue(_));
                 resumed.resume(operation);
             }
         }
+
         if !resumed.lost.is_empty() {
             // A survivor that has stopped is started first. The lost nodes must stay down.
             self.forced.clone_from(&resumed.lost);
             if self.lost.is_empty() && !self.nodes_to_repair(observed).is_empty() {
-                return Ok(false);
+                return Ok(ResumedWork::Partial);
             }
             self.give_up(&resumed.lost, observed)?;
             // The rescue removes the revoked nodes too, because no stream gets its majority back while they are peers.
             self.tasks.extend(journal::unfinished_lockouts(&observed.document).map(Task::LockOut));
-            return Ok(journal::resumable(&observed.document).all(|operation| self.covers(&operation)));
+            let covers_all = journal::resumable(&observed.document).all(|operation| self.covers(&operation));
+            return Ok(if covers_all { ResumedWork::Complete } else { ResumedWork::Partial });
         }
+
+        let if_postponed = if has_only_rescues { ResumedWork::Complete } else { ResumedWork::Partial };
         if observed.lost_quorum().is_some() {
-            return Ok(is_complete);
+            return Ok(if_postponed);
         }
+
         // A member's state can outlive its record, as it does in a recovery from scratch.
         resumed.joining = self.members_in(MemberState::Joining);
         // A leaving node that has lost its store has nothing to hand over, and is not created again.
         let emptied = observed.drift.iter().flat_map(|drift| &drift.without_store);
         resumed.forced.extend(emptied.filter(|node| resumed.leaving.contains(node)).cloned());
+
         // A node that may be removed without its help must still start if its own removal needs its vote.
         let is_stopped = |node: &NodeId| observed.drift.iter().any(|drift| drift.stopped.contains(node));
         let mut staying_down = observed.voters();
@@ -59,18 +74,20 @@ impl Target {
         if !observed.has_quorum_without(&staying_down) {
             resumed.forced.retain(|node| !is_stopped(node) || !staying_down.contains(node));
         }
+
         let is_down = |node: &NodeId| !resumed.joining.contains(node) && observed.report(node).is_none();
         if resumed.nodes_to_repair(observed).iter().any(is_down) {
             // A new machine keeps its place in the interrupted plan, after the changes that may be rolled back.
-            resumed
-                .joining
-                .retain(|node| is_complete || self.is_planting() || observed.node(node).machine.is_some());
+            resumed.joining.retain(|node| {
+                has_only_rescues || self.is_planting() || observed.node(node).machine.is_some()
+            });
             self.joining = resumed.joining;
             self.forced = resumed.forced;
-            return Ok(is_complete);
+            return Ok(if_postponed);
         }
+
         *self = resumed;
-        Ok(true)
+        Ok(ResumedWork::Complete)
     }
 
     /// Adds the task that closes `gap`, in place of a resumed one, or a note if it cannot be closed.
@@ -127,10 +144,13 @@ impl Target {
             Some(MemberState::Joining) => self.joining.contains(node) || drift.stopped.contains(node),
             state => state.is_some(),
         };
+
+        let mut nodes: Vec<NodeId> = drift.stopped.iter().filter(needs_repair).cloned().collect();
         // An empty node cannot join without a meta leader, and by answering it would block the rescue.
-        let has_quorum = observed.lost_quorum().is_none();
-        let emptied = drift.without_store.iter().filter(|_| has_quorum);
-        drift.stopped.iter().chain(emptied).filter(needs_repair).cloned().collect()
+        if observed.lost_quorum().is_none() {
+            nodes.extend(drift.without_store.iter().filter(needs_repair).cloned());
+        }
+        nodes
     }
 }
 
@@ -158,7 +178,7 @@ impl Planner<'_> {
     }
 
     pub(super) fn await_recovery(&mut self) {
-        if self.observed.drift.is_some() {
+        if self.observed.is_for_repair() {
             self.plan.operations.push(Operation::AwaitRecovery);
         }
     }

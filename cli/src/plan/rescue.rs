@@ -25,8 +25,11 @@ impl Target {
         if survivors.iter().all(|node| self.state_of(node) == Some(MemberState::Leaving)) {
             survivors
                 .retain(|node| observed.node(node).is_registered && !observed.outgoing_voters.contains(node));
-            survivors.iter().for_each(|node| self.keep_member(node));
+            for node in &survivors {
+                self.keep_member(node);
+            }
         }
+
         self.remove_members(nodes, true, observed)?;
         self.lost.append(&mut self.leaving);
         self.lost.sort();
@@ -41,8 +44,10 @@ impl Planner<'_> {
         if target.lost.is_empty() {
             return self.explain_lost_quorum();
         }
+
         self.check_rescue()?;
         require_unprotected(&target.lost, |node| observed.node(node).is_protected)?;
+
         self.describe(
             ChangeAction::Change,
             "quorum",
@@ -56,6 +61,7 @@ impl Planner<'_> {
                 self.note(format!("{node} still has its store, and a repair without --lost would start it"));
             }
         }
+
         self.note("the survivors keep all that they hold, also of the streams that are listed as lost");
         if self.resumes_rescue() {
             self.plan.summary.resumes_rescue = true;
@@ -67,6 +73,7 @@ impl Planner<'_> {
         } else {
             self.note("a stream that only the lost nodes had comes back empty; without a quorum some may be unknown, so the result lists them");
         }
+
         self.plan.operations.push(Operation::Rescue(target.lost.clone()));
         Ok(())
     }
@@ -79,7 +86,7 @@ impl Planner<'_> {
         let is_lost = !survivors.is_empty()
             && !observed.has_quorum_without(&silent)
             && observed.reports().all(|report| report.leader.is_none());
-        if !is_lost || observed.drift.is_some() || !target.leaving.is_empty() {
+        if !is_lost || observed.is_for_repair() || !target.leaving.is_empty() {
             return Ok(());
         }
         let message = "a new node cannot join, because the forest has no quorum; nothing was changed";
@@ -95,6 +102,7 @@ impl Planner<'_> {
         let Self { target, observed, .. } = *self;
         let forest = &observed.document.forest;
         let answers = |node: &NodeId| observed.report(node).is_some();
+
         // A rescue lowers the quorum of every running server, and one with an empty store must not become the leader.
         if let Some(lost) = observed.lost_quorum()
             && (!lost.stranded.is_empty() || !lost.unread.is_empty())

@@ -59,6 +59,7 @@ impl Target {
                 self.resume(operation);
             }
         }
+
         for node in nodes {
             let Some(boot) = observed.report(&node).and_then(|report| report.boot.as_ref()) else {
                 let message = format!("{node} does not report the state of its machine; nothing was changed");
@@ -66,10 +67,11 @@ impl Target {
                     CliError::new(Reason::AgentUnreachable, message).or_next("run `morpheus doctor FOREST`")
                 );
             };
-            if boot.reboot_required || !if_required && !already_planned.contains(&node) {
+            if boot.reboot_required || (!if_required && !already_planned.contains(&node)) {
                 self.rebooted.insert(node, boot.id.clone());
             }
         }
+
         if self.rebooted.is_empty() {
             self.summary.notes.push("no selected machine has the file /run/reboot-required".to_owned());
         }

@@ -21,8 +21,8 @@ const DEFAULT_INGRESS_PENDING: u64 = 16 << 20;
 impl Target {
     /// Makes `config` the target of a rollout. The spec keeps the last good configuration until every node has passed.
     pub(crate) fn set_server_config(&mut self, config: ServerConfig) {
-        self.document.server_rollout.target =
-            (config != self.document.committed_server_config()).then_some(config);
+        let is_committed = config == self.document.committed_server_config();
+        self.document.server_rollout.target = if is_committed { None } else { Some(config) };
         self.rolls_server_config = true;
     }
 }
@@ -34,6 +34,7 @@ impl Planner<'_> {
         if !target.rolls_server_config {
             return Ok(());
         }
+
         let is_resumed = journal::resumable_rolls(&observed.document)
             .any(|roll| matches!(roll.change, NodeChange::ServerConfig { .. }));
         let report = |node: &NodeId| observed.report(node);
@@ -46,6 +47,7 @@ impl Planner<'_> {
             }
             return Ok(());
         }
+
         let committed = document.committed_server_config();
         let desired = document.server_rollout.target.as_ref().unwrap_or(&committed);
         if let Some(streams) = &observed.streams {
@@ -54,6 +56,7 @@ impl Planner<'_> {
                 encryption::require_no_streams(document.forest.as_str(), streams)?;
             }
         }
+
         let is_rollback = document.server_rollout.target.is_none();
         let needs_turn = |node: &NodeId| {
             let is_unfinished = |report: &HealthReport| report.gate.is_some() || awaits_restart(report);
@@ -84,6 +87,7 @@ impl Planner<'_> {
                 ingress_keys.extend(keys(ConfiguredServer::Ingress));
             }
         }
+
         self.describe_options(desired);
         if restarted.len() < nodes.len() {
             self.describe(ChangeAction::Reload, "engines", "one node first, to test the options");
@@ -97,6 +101,7 @@ impl Planner<'_> {
         if !ingress_keys.is_empty() {
             self.describe_restarts("external listeners", &nodes, &cause(ingress_keys));
         }
+
         self.plan.operations.push(Operation::Roll(RollingChange { change, nodes, restarted, is_rollback }));
         Ok(())
     }

@@ -60,6 +60,7 @@ impl Planner<'_> {
         if !self.target.applies_settings {
             return Ok(());
         }
+
         let before = &self.observed.document.spec;
         let after = &self.target.document.spec;
         let mut differences = before.differences(after);
@@ -82,29 +83,36 @@ impl Planner<'_> {
 
         for difference in &differences {
             let mut change = describe_difference(difference);
-            let effect = difference.account_effect(before).filter(|_| !self.target.is_planting());
-            change.detail.extend(effect.map(|effect| format!(" ({})", effect.label())));
+            if let Some(effect) = difference.account_effect(before)
+                && !self.target.is_planting()
+            {
+                change.detail = format!("{} ({})", change.detail, effect.label());
+            }
             self.plan.summary.changes.push(change);
         }
         self.describe_users();
         self.describe_ports();
+
         let changes_accounts =
             !self.target.is_planting() && before.account_options() != after.account_options();
         if changes_accounts {
             self.check_accounts()?;
         }
+
         let changes_local_users = before.clients.local_users != after.clients.local_users;
         if changes_local_users && after.clients.local_users.is_some() {
             self.warn("on the nodes, Unix users outside clients.local_users lose their access and their open connections; \
                  `connect` works only if its ssh user is root or listed",
             );
         }
+
         if !self.target.is_planting() {
             self.describe_ingress();
         } else if after.users().is_empty() {
             // The founders start with the document, and only their ingress servers could still be behind.
             return Ok(());
         }
+
         let remaining_users = self.target.document.clients().users;
         let changed =
             self.observed.document.clients().users.into_iter().find(|user| !remaining_users.contains(user));
@@ -115,6 +123,7 @@ impl Planner<'_> {
             || self.observed.document.tls_ports_digest() != self.target.document.tls_ports_digest();
         let mut settings =
             SettingsChange { revoked_user, changes_ports, changes_local_users, changes_accounts };
+
         let mut is_needed = !self.plan.summary.changes.is_empty();
         for earlier in &self.inherited {
             if let Operation::ApplySettings(earlier) = earlier {
@@ -146,20 +155,21 @@ impl Planner<'_> {
                     "it has a new value; the user's clients need that",
                 );
             }
+
             if earlier_users.get(name) == Some(&(account, user)) {
                 continue;
             }
+
             let undeclared =
                 after.spec.account(account).into_iter().flat_map(|account| account.undeclared_grants(user));
             let mut notes: Vec<_> =
                 undeclared.map(|object| format!("the spec does not declare the {object}")).collect();
-            self.plan
-                .summary
-                .warnings
-                .extend(user.destruction_warning().map(|warning| format!("{key}: {warning}")));
-            notes.extend(
-                user.may_do_nothing().then(|| "it has no permissions, so it can only log in".to_owned()),
-            );
+            if let Some(warning) = user.destruction_warning() {
+                self.warn(format!("{key}: {warning}"));
+            }
+            if user.may_do_nothing() {
+                notes.push("it has no permissions, so it can only log in".to_owned());
+            }
             let listeners = after.spec.clients.listeners();
             if !user.may_use(UserProtocol::Nats)
                 && !listeners.keys().any(|protocol| user.may_use((*protocol).into()))
@@ -177,11 +187,12 @@ impl Planner<'_> {
         if let Some(streams) = &observed.streams {
             limits::check_accounts(&observed.document.spec, &target.document.spec, streams)?;
         }
-        for node in observed
-            .members()
-            .iter()
-            .filter(|node| observed.node(node).is_registered && !target.leaving.contains(node))
-        {
+
+        for node in &observed.members() {
+            if !observed.node(node).is_registered || target.leaving.contains(node) {
+                continue;
+            }
+
             let (reason, problem, next) = match &observed.node(node).report {
                 // A server that starts without an account never catches up on its streams after a mere reload.
                 None => (
@@ -196,6 +207,7 @@ impl Planner<'_> {
                 ),
                 Some(_) => continue,
             };
+
             let message = format!(
                 "every server must load a change of the accounts, but {node} {problem}; nothing was changed"
             );
@@ -211,8 +223,9 @@ impl Planner<'_> {
         let before = current.clients();
         let after = self.target.document.clients();
         let has_users = !spec.users().is_empty();
-        if let Some(certificate) =
-            after.certificate.as_ref().filter(|_| before.certificate != after.certificate)
+
+        if let Some(certificate) = &after.certificate
+            && before.certificate != after.certificate
         {
             let detail = format!("a new certificate, valid until {}", certificate.not_after);
             self.describe(ChangeAction::Change, "clients.certificate", detail);
@@ -220,6 +233,7 @@ impl Planner<'_> {
                 self.note("the certificate is self-signed, so clients need it as their CA; Rust's also need it to have CA:FALSE");
             }
         }
+
         // Either change is what an outdated checkout would cause, and the stored key cannot be recovered afterwards.
         if let Some(old) = &before.certificate
             && after.certificate.as_ref().is_none_or(|new| new.not_after < old.not_after)
@@ -227,6 +241,7 @@ impl Planner<'_> {
             let detail = format!("it is valid until {}, and the spec names no newer one", old.not_after);
             self.describe(ChangeAction::Remove, "the current certificate", detail);
         }
+
         // An unfinished rollout may be what keeps an ingress server down, so the settings must not wait for that server.
         let is_behind = current.server_rollout.is_finished()
             && self.observed.reports().any(|report| !has_loaded_clients(report, current));
@@ -244,12 +259,15 @@ impl Planner<'_> {
         {
             self.describe(ChangeAction::Reload, "external listeners", "to load the users and certificates");
         }
+
         let changes_ca =
             before.certificate.map(|supplied| supplied.ca) != after.certificate.map(|supplied| supplied.ca);
         if changes_ca && current.spec.has_external_clients() {
             self.warn("external clients can reconnect only if they trust the CA of the new certificate");
         }
-        if let Some(key) = spec.clients.key_that_needs_ingress().filter(|_| !has_users) {
+        if let Some(key) = spec.clients.key_that_needs_ingress()
+            && !has_users
+        {
             self.note(format!("clients.{key} has no effect until the forest has a user"));
         }
     }
@@ -258,7 +276,7 @@ impl Planner<'_> {
 /// Returns whether the ingress server of the node that sent `report` has the users of `document`.
 pub(crate) fn has_loaded_clients(report: &HealthReport, document: &ForestDocument) -> bool {
     let clients = document.served_clients();
-    let expected_digest = (!clients.users.is_empty()).then(|| clients.digest());
+    let expected_digest = if clients.users.is_empty() { None } else { Some(clients.digest()) };
     report.ingress.as_ref().map(|ingress| &ingress.users_digest) == expected_digest.as_ref()
 }
 
@@ -312,11 +330,13 @@ pub(super) fn describe_difference(
         "clients.local_users" => "(every user)",
         _ => "(default)",
     };
+
     let text = |value: Option<&Value>| match value.and_then(Value::as_str).and_then(NotifySpec::origin_of) {
         // The path of a webhook is its password.
         Some(origin) if key.starts_with("notify.") => format!("{origin}/…"),
         _ => value.map_or_else(|| unset.to_owned(), format_value),
     };
+
     match (kind, before.as_ref(), after.as_ref()) {
         (SpecDifferenceKind::User | SpecDifferenceKind::Port, None, after) => {
             PlannedChange::new(ChangeAction::Add, key, text(after))

@@ -21,29 +21,31 @@ impl Planner<'_> {
         let Some(mut host) = observed.document.share.as_ref().and_then(|share| share.host.clone()) else {
             return Ok(());
         };
-        let changes_members = observed.drift.is_some() || target.is_planting() || !target.leaving.is_empty();
+
+        let changes_members = observed.is_for_repair() || target.is_planting() || !target.leaving.is_empty();
         let needs_share = target.needs_share || !self.plan.operations.is_empty() || self.needs_signature();
-        if needs_share && observed.share_outage.is_some() || changes_members && self.is_cut_off(&host) {
+        if (needs_share && observed.share_outage.is_some()) || (changes_members && self.is_cut_off(&host)) {
             let Some(to) = self.move_unavailable_share(&host)? else { return Ok(()) };
             host = to;
         }
+
         let removes_host = |operation: &Operation| match operation {
             Operation::RemoveNodes(removal) => removal.nodes.contains(&host),
             Operation::Rescue(lost) => lost.contains(&host),
             _ => false,
         };
         let Some(position) = self.plan.operations.iter().position(removes_host) else { return Ok(()) };
+
         let started = self.plan.operations[..position].iter().flat_map(|operation| match operation {
             Operation::StartNodes(start) => start.nodes.clone(),
             _ => Vec::new(),
         });
-        let to = self.able_members().into_iter().chain(started).find(|node| self.stays(node)).ok_or_else(
-            || {
-                let message = format!("{host} keeps the share, and no node that stays can take it over");
-                let next = format!("run `morpheus doctor {}`", observed.document.forest);
-                CliError::new(Reason::AgentUnreachable, message).or_next(next)
-            },
-        )?;
+        let Some(to) = self.able_members().into_iter().chain(started).find(|node| self.stays(node)) else {
+            let message = format!("{host} keeps the share, and no node that stays can take it over");
+            let next = format!("run `morpheus doctor {}`", observed.document.forest);
+            return Err(CliError::new(Reason::AgentUnreachable, message).or_next(next));
+        };
+
         self.describe(ChangeAction::Move, "share", format!("to {to}, before {host} leaves"));
         let share_move = ShareMove { to: Some(to), precedes_target: !self.able_members().contains(&host) };
         self.plan.operations.insert(position, Operation::MoveShare(share_move));
@@ -55,6 +57,7 @@ impl Planner<'_> {
         let Self { target, observed, .. } = *self;
         let document = &observed.document;
         let able = self.able_members();
+
         let awaits_founder = target.is_planting() && observed.reports().all(|report| report.leader.is_none());
         if awaits_founder
             && !able.iter().any(|node| document.may_bootstrap(node))
@@ -68,11 +71,13 @@ impl Planner<'_> {
             );
             return Err(CliError::new(Reason::ShareHostUnreachable, message).with_next(next));
         }
+
         // An interrupted move keeps its destination. Any other host has just failed.
         let has_failed = |node: &NodeId| (node == host) != document.proposes_share_move();
         let to = able.iter().min_by_key(|node| (!self.stays(node), has_failed(node))).cloned();
-        if let Some(outage) =
-            observed.share_outage.as_ref().filter(|_| to.is_none() && self.plan.started_nodes().is_empty())
+        if let Some(outage) = &observed.share_outage
+            && to.is_none()
+            && self.plan.started_nodes().is_empty()
         {
             // The usual advice is a repair, which has no node to move the share to.
             if outage.reason == Reason::ShareHostUnreachable && observed.reports().next().is_none() {
@@ -81,6 +86,7 @@ impl Planner<'_> {
             }
             return Err(outage.clone());
         }
+
         let share_move = ShareMove { to: to.clone(), precedes_target: true };
         let detail = match &to {
             Some(to) if document.proposes_share_move() => {

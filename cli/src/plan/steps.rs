@@ -43,6 +43,7 @@ impl Plan {
         if let [operation @ Operation::ResolveFork] = self.operations.as_slice() {
             return vec![ExecutionStep::Run(operation)];
         }
+
         let has = |is_wanted: &dyn Fn(&Operation) -> bool| self.operations.iter().any(is_wanted);
         let starts_nimsforest = !self.document.suspends_nimsforest()
             && (current.suspends_nimsforest() || has(&|operation| self.may_restart_nimsforest(operation)));
@@ -60,6 +61,7 @@ impl Plan {
         });
         let changes_settings = has(&|operation| matches!(operation, Operation::ApplySettings(_)));
         let is_repair = self.operations.contains(&Operation::AwaitRecovery);
+
         let final_steps = [
             (self.summary.has_any(&[ChangeAction::Cancel]), ExecutionStep::PublishAddresses),
             (starts_nimsforest, ExecutionStep::AwaitNimsforest),
@@ -85,7 +87,12 @@ impl Plan {
             }
         }
         steps.insert(0, ExecutionStep::StageBinaries);
-        steps.extend(final_steps.into_iter().filter_map(|(is_needed, step)| is_needed.then_some(step)));
+
+        for (is_needed, step) in final_steps {
+            if is_needed {
+                steps.push(step);
+            }
+        }
         steps
     }
 

@@ -212,36 +212,40 @@ impl PlanSummary {
 
     /// Renders the plan for the forest with this name.
     pub(crate) fn render(&self, forest: &str) -> String {
-        let row = |change: &PlannedChange| {
-            vec![change.action.to_string(), change.subject.clone(), change.detail.clone()]
-        };
         let mut counts = BTreeMap::<String, usize>::new();
-        let shown = self.changes.iter().filter(|change| {
-            let count = counts.entry(change.action.to_string()).or_default();
-            *count += usize::from(change.is_routine);
-            !change.is_routine || *count <= max_list_len()
-        });
-        let mut lines = vec![match self.changes.is_empty() {
-            true => format!("no changes to forest {forest}"),
-            false => {
-                let table = render_table(&["action", "subject", "detail"], shown.map(row));
-                format!("plan for forest {forest}:\n{table}")
+        let mut rows = Vec::new();
+        for change in &self.changes {
+            if change.is_routine {
+                let count = counts.entry(change.action.to_string()).or_default();
+                *count += 1;
+                if *count > max_list_len() {
+                    continue;
+                }
             }
-        }];
+            rows.push(vec![change.action.to_string(), change.subject.clone(), change.detail.clone()]);
+        }
+
+        let mut lines = Vec::new();
+        if self.changes.is_empty() {
+            lines.push(format!("no changes to forest {forest}"));
+        } else {
+            let table = render_table(&["action", "subject", "detail"], rows);
+            lines.push(format!("plan for forest {forest}:\n{table}"));
+        }
         for (action, count) in counts.into_iter().filter(|(_, count)| *count > max_list_len()) {
             let rest = count - max_list_len();
             lines.push(format!("and {rest} more streams, buckets or consumers to {action}, which -v lists"));
         }
+
         lines.extend(self.new_servers.as_ref().map(PlannedServerOrder::render));
         // These actions interrupt streams by their nature, so the plan must not say that none goes offline.
         let interrupts = self.has_any(&[ChangeAction::Stop, ChangeAction::Move]);
         let has_unlisted_effects = interrupts || self.resumes_rescue;
-        lines.extend(
-            self.streams
-                .iter()
-                .filter(|streams| !has_unlisted_effects || !streams.is_empty())
-                .map(|streams| streams.render_summary(max_list_len())),
-        );
+        if let Some(streams) = &self.streams
+            && (!has_unlisted_effects || !streams.is_empty())
+        {
+            lines.push(streams.render_summary(max_list_len()));
+        }
         lines.extend(self.clients.as_ref().and_then(ClientEffects::render));
         lines.extend(self.remarks());
         lines.join("\n")

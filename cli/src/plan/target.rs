@@ -125,7 +125,9 @@ impl Target {
             },
             Operation::StartNodes(start) => self.joining.extend(start.joining),
             Operation::RemoveNodes(removal) => {
-                self.forced.extend(removal.nodes.iter().filter(|_| removal.force).cloned());
+                if removal.force {
+                    self.forced.extend_from_slice(&removal.nodes);
+                }
                 self.leaving.extend(removal.nodes);
             }
             Operation::Rescue(lost) => self.lost.extend(lost),
@@ -151,8 +153,12 @@ impl Target {
     ) -> Result<(), CliError> {
         self.undo(operation, observed)?;
         journal::end_operation(&mut self.document, outcome);
-        let record = self.document.operations.last().filter(|_| outcome == OperationOutcome::RolledBack);
-        for later in record.map(journal::remaining).transpose()?.unwrap_or_default() {
+        if outcome != OperationOutcome::RolledBack {
+            return Ok(());
+        }
+
+        let Some(record) = self.document.operations.last() else { return Ok(()) };
+        for later in journal::remaining(record)? {
             // What an earlier command has begun is for the operator to finish or to cancel.
             let may_have_begun = match &later {
                 Operation::StartNodes(start) => {
@@ -180,6 +186,7 @@ impl Target {
             let next = format!("finish it with `morpheus node repair {}`", observed.document.forest);
             CliError::new(Reason::NotSupported, message).with_next(next)
         };
+
         match operation {
             Operation::Roll(roll) => match &roll.change {
                 NodeChange::Restart | NodeChange::Reboot(_) => {}
@@ -208,7 +215,9 @@ impl Target {
                 if let Some(node) = nodes.iter().find(|node| !observed.node(node).is_registered) {
                     return Err(refusal(format!("{node} has never joined")));
                 }
-                nodes.iter().for_each(|node| self.keep_member(node));
+                for node in nodes {
+                    self.keep_member(node);
+                }
             }
             Operation::Task(Task::Restore(_)) => {
                 let note = "a stream that the restore has deleted or left closed lacks its messages until you restore it; check `morpheus stream list FOREST`";
@@ -231,7 +240,9 @@ impl Target {
                 self.summary.notes.push(note.to_owned());
             }
             Operation::Task(task) => {
-                task.obstacle_to_cancelling().map(refusal).map_or(Ok(()), Err)?;
+                if let Some(obstacle) = task.obstacle_to_cancelling() {
+                    return Err(refusal(obstacle));
+                }
             }
             Operation::ApplySettings(_)
             | Operation::DeliverDocument { .. }

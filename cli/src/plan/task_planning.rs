@@ -11,6 +11,7 @@ use forest_core::streams::sequence_gap::SequenceGap;
 
 use crate::error::CliError;
 use crate::observe::state::{ObservedForest, node_names};
+use crate::plan::declarations::DeclarationStatus;
 use crate::plan::summary::ChangeAction;
 use crate::plan::task::{BackupRestore, Task, describe_lockout};
 use crate::plan::{Operation, Planner, Target, journal};
@@ -33,7 +34,7 @@ impl Planner<'_> {
         for mut task in self.target.tasks.clone() {
             match &mut task {
                 Task::ApplyDeclarations(removed) => {
-                    if !self.describe_declarations(removed)? {
+                    if self.describe_declarations(removed)? == DeclarationStatus::InSync {
                         continue;
                     }
                 }
@@ -70,6 +71,7 @@ impl Planner<'_> {
                 | Task::PassVariables(_)
                 | Task::UpdateSshKeys(_) => {}
             }
+
             if task.changes_nimsforest_streams()
                 && self.observed.reports().any(|report| report.role != NimsforestRole::None)
             {

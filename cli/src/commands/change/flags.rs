@@ -139,8 +139,8 @@ fn removals(plan: &Plan) -> impl Iterator<Item = &NodeRemoval> {
 
 /// Returns whether `plan` asks a node to leave that its peers know to be down. A replacement finds that out by itself.
 fn needs_force(plan: &Plan, observed: &ObservedForest) -> bool {
-    // Only a repair inspects the machines. It starts such a node, and has no such flag.
-    if observed.drift.is_some() {
+    // A repair starts such a node, and has no such flag.
+    if observed.is_for_repair() {
         return false;
     }
 

@@ -33,7 +33,7 @@ pub(crate) async fn acknowledge_losses(forest: &LocatedForest<'_>, ui: &Ui) -> R
         ui.print_info("none of the nodes that respond reports a loss, so nothing was acknowledged");
         return Ok(());
     }
-    for (loss, description) in losses {
+    for ReportedLoss { loss, description } in losses {
         forest.commit_acknowledgement(loss).await?;
         ui.print_info(&format!("acknowledged: {}", sanitize::line(&description)));
     }
@@ -74,9 +74,12 @@ impl Executor<'_> {
         if streams.is_empty() {
             return Ok(());
         }
+
         self.sign(|document| document.accept_losses_of(streams, Timestamp::now())).await?;
+
         let require_none = |probes: &[NodeProbeResult]| {
-            streams.iter().all(|stream| !reports_rollback_of(stream, probes)).then_some(()).ok_or(())
+            let is_reported = streams.iter().any(|stream| reports_rollback_of(stream, probes));
+            if is_reported { Err(()) } else { Ok(()) }
         };
         // A node that is late applies the acknowledgement by itself.
         _ = self.forest.await_probes(&self.forest.nodes.targets, CONFIRMATION_TIMEOUT, require_none).await;
@@ -97,19 +100,34 @@ fn reported_rollback(probe: &NodeProbeResult) -> Option<&StreamProblem> {
     streams.problems.iter().find(|problem| problem.reason.known() == Some(Reason::StreamRolledBack))
 }
 
-/// Returns the distinct losses that the nodes report, each with its description.
-fn reported_losses(probes: &[NodeProbeResult]) -> Vec<(AcknowledgedLoss, String)> {
-    let rollbacks = probes.iter().filter_map(reported_rollback);
-    let mut losses = Vec::from_iter(rollbacks.map(|lost| (AcknowledgedLoss::Messages, lost.describe())));
+/// A loss that the operator can acknowledge.
+#[derive(PartialEq)]
+struct ReportedLoss {
+    loss: AcknowledgedLoss,
+    description: String,
+}
+
+/// Returns the distinct losses that the nodes report.
+fn reported_losses(probes: &[NodeProbeResult]) -> Vec<ReportedLoss> {
+    let mut losses = Vec::new();
+    for rollback in probes.iter().filter_map(reported_rollback) {
+        losses.push(ReportedLoss { loss: AcknowledgedLoss::Messages, description: rollback.describe() });
+    }
+
     for health in probes.iter().filter_map(|probe| probe.health.as_ref().ok()) {
         if health.report.gate == Some(GateState::Failed) {
             let description = format!("a change has damaged replicas on {}", health.report.node_id);
-            losses.push((AcknowledgedLoss::Replicas, description));
+            losses.push(ReportedLoss { loss: AcknowledgedLoss::Replicas, description });
         }
-        let backup = health.report.backup.as_ref().and_then(|backup| backup.lost.as_ref());
-        losses.extend(backup.map(|time| (AcknowledgedLoss::Backup, format!("the backup of {time} is gone"))));
+        if let Some(backup) = &health.report.backup
+            && let Some(time) = &backup.lost
+        {
+            let description = format!("the backup of {time} is gone");
+            losses.push(ReportedLoss { loss: AcknowledgedLoss::Backup, description });
+        }
     }
-    losses.sort_by(|(_, one), (_, other)| one.cmp(other));
+
+    losses.sort_by(|one, other| one.description.cmp(&other.description));
     losses.dedup();
     losses
 }

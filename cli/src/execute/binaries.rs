@@ -51,11 +51,13 @@ pub(crate) async fn inspect_new_binaries(
             may_run_servers,
         })
     };
+
     let Some(signed) = &record.binaries else {
         let (agent, engine) = agent.zip(engine).ok_or_else(|| unsigned_binaries_error(record))?;
         // Each node refuses an agent that it cannot run, so the file may state the architecture.
         let requirements = elf::parse_requirements(&read_binary(agent)?).ok();
         let platform = platform(requirements.map(|requirements| requirements.architecture))?;
+
         let kind = provider.registry_client().read_signed(&record.id)?.spec.engine.kind;
         let args = NodeBinaryAndMachineArgs { agent_binary: Some(agent.to_owned()), ..Default::default() };
         let config = EngineBinarySelectionConfig {
@@ -65,6 +67,7 @@ pub(crate) async fn inspect_new_binaries(
         let downloader = NatsServerDownloader { ui, env: &provider.env, dry_run: false };
         return NodeBinarySet::find(&args, &config, platform, downloader).await;
     };
+
     let platform = platform(CpuArchitecture::from_target_name(&signed.architecture))?;
     let mut set = NodeBinarySet { binaries: signed.clone(), sources: Vec::new(), platform };
     if let Some(path) = agent {
@@ -99,6 +102,7 @@ impl Executor<'_> {
         if let Some(files) = &self.inputs.new_binaries {
             files.store(&cache)?;
         }
+
         let transport = self.forest.access(node).await?;
         let area = transport.staging_area();
         let mut stage = async |role,
@@ -112,6 +116,7 @@ impl Executor<'_> {
             }
             artifact.to_download(&area.path_on_node())
         };
+
         let restart = self.restart_options(roll);
         let mut request = Upgrade { agent: None, engine: None, restart, dry_run: false };
         if roles.agent {

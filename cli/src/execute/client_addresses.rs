@@ -30,6 +30,7 @@ impl Executor<'_> {
                 .flat_map(|node| forest.nodes.client_addresses(node))
                 .collect(),
         };
+
         // A local forest has no firewall that would enforce the list.
         if forest.provider.is_local() {
             change.after.from.clone_from(&change.before.from);
@@ -37,13 +38,16 @@ impl Executor<'_> {
         if !change.may_lock_out() {
             return;
         }
+
         let list = async {
             forest.query_machine(&forest.select_working_node("list the clients").await?, ListClients).await
         };
         let Ok(Ok(list)) = tokio::time::timeout(CLIENT_LIST_TIMEOUT, list).await else {
             let warning = "this change may lock out connected clients, which could not be listed";
-            return plan.summary.warnings.push(warning.to_owned());
+            plan.summary.warnings.push(warning.to_owned());
+            return;
         };
+
         plan.summary.warnings.extend(change.warnings(&list.clients));
         if list.total > list.clients.len() {
             plan.summary.notes.push(format!(
@@ -96,7 +100,11 @@ impl Executor<'_> {
         progress: &mut ProgressReporter,
     ) -> Result<(), CliError> {
         let ttl = self.publish_addresses(nodes).await?;
-        for node in nodes.iter().filter(|_| !ttl.is_zero()) {
+        if ttl.is_zero() {
+            return Ok(());
+        }
+
+        for node in nodes {
             if self.forest.member_health(node).await.is_ok() {
                 progress.set_status(
                     node.as_str(),

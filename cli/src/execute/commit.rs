@@ -94,6 +94,7 @@ impl LocatedForest<'_> {
         let suffice = |is_selected: &dyn Fn(&NodeId) -> bool| {
             voters.suffice(excused, is_selected) && earlier_voters.suffice(excused, is_selected)
         };
+
         let deliver_at = Instant::now() + self.delivery_delay();
         // A login that has failed is not repeated, because it may prompt or get this machine banned.
         let attempted = RefCell::new(BTreeSet::new());
@@ -107,6 +108,7 @@ impl LocatedForest<'_> {
             }
             receipt
         };
+
         let mut stored = BTreeSet::new();
         let mut refusals = BTreeMap::new();
         let judge = |responses: &MemberResponses<Receipt, CliError>| {
@@ -121,13 +123,14 @@ impl LocatedForest<'_> {
             if suffice(&|node| stored.contains(node)) {
                 return Break(Ok(()));
             }
+
             let failure = describe_failure(responses, &stored, &refusals);
             let is_silent = |node: &NodeId| responses.latest.get(node).is_some_and(MemberResponse::is_silent);
-            match suffice(&|node| stored.contains(node) || !refusals.contains_key(node) && !is_silent(node)) {
-                true => Continue(Err(failure)),
-                false => Break(Err(failure)),
-            }
+            let may_store = |node: &NodeId| !refusals.contains_key(node) && !is_silent(node);
+            let may_succeed = suffice(&|node| stored.contains(node) || may_store(node));
+            if may_succeed { Continue(Err(failure)) } else { Break(Err(failure)) }
         };
+
         MemberWait { members: &voters.0, timeout: COMMIT_TIMEOUT }.until(ask, judge).boxed_local().await
     }
 
@@ -160,9 +163,12 @@ impl LocatedForest<'_> {
         match self.query_machine(node, DeliverDocument(document.file().clone())).await {
             Ok(version) if version == document.content().version() => Some(Receipt::Stored),
             Ok(version) => Some(rival_receipt(version.counter)),
-            Err(error) => [DocumentForeign, DocumentForked, DocumentOutdated, StateDir, UnsignedChange]
-                .contains(&error.reason)
-                .then_some(Receipt::Refused(error.message)),
+            Err(error) => match error.reason {
+                DocumentForeign | DocumentForked | DocumentOutdated | StateDir | UnsignedChange => {
+                    Some(Receipt::Refused(error.message))
+                }
+                _ => None,
+            },
         }
     }
 

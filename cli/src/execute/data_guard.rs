@@ -21,7 +21,7 @@ impl Executor<'_> {
             Operation::Roll(roll) if !roll.is_rollback => {
                 // Without access to a machine, the operator runs `forest-agent restart` there, which makes the same check.
                 let nodes = node_names(roll.restarted.iter().filter(|node| self.forest.host(node).is_ok()));
-                (!nodes.is_empty()).then_some(ServerOperation::Restart { nodes })
+                if nodes.is_empty() { None } else { Some(ServerOperation::Restart { nodes }) }
             }
             Operation::StartNodes(start) if !start.emptied.is_empty() => {
                 Some(ServerOperation::Recreate { nodes: node_names(&start.emptied) })
@@ -34,6 +34,7 @@ impl Executor<'_> {
             _ => None,
         };
         let Some(on_servers) = on_servers else { return Ok(None) };
+
         let guard = DataGuard::check(&on_servers, async || self.read_streams().await).await;
         if guard.plan().unreadable.is_some()
             && !self.options.safety.accept_data_loss

@@ -62,6 +62,7 @@ use crate::binaries::set::NodeBinarySet;
 use crate::clients::ingress::refresh_client_contexts;
 use crate::config::SpecSource;
 use crate::error::CliError;
+use crate::execute::start_nodes::OrderWithdrawal;
 use crate::execute::task::TaskResults;
 use crate::machines::MachineOrder;
 use crate::machines::context::CliCommandContext;
@@ -224,19 +225,21 @@ impl<'a> Executor<'a> {
 
     async fn run_step(&mut self, step: ExecutionStep<'_>, plan: &Plan) -> Result<(), OperationError> {
         let CliCommandContext { env, ui, .. } = *self.cx;
-        if !matches!(
+        let is_final_check = !matches!(
             step,
             ExecutionStep::StageBinaries
                 | ExecutionStep::UploadSshKeys(_)
                 | ExecutionStep::SignTarget
                 | ExecutionStep::Run(_)
-        ) {
+        );
+        if is_final_check {
             ui.progress().set_resume_hint(InterruptedCommandHint {
                 notice: "all changes have been made, but the final checks have not".to_owned(),
                 resume_command: format!("morpheus doctor {}", self.document.forest),
                 undo_command: None,
             });
         }
+
         match step {
             ExecutionStep::StageBinaries => self.stage_binaries(plan).await?,
             ExecutionStep::UploadSshKeys(keys) => ssh_keys::upload(&self.forest, keys).await?,
@@ -267,6 +270,7 @@ impl<'a> Executor<'a> {
         if operation.suspends_nimsforest() {
             self.await_nimsforest(NimsforestGoal::Suspended, progress).await?;
         }
+
         match operation {
             Operation::ApplySettings(settings) => self.apply_settings(settings, progress).await?,
             Operation::Roll(roll) => self.roll(roll, progress).await?,
@@ -288,10 +292,12 @@ impl<'a> Executor<'a> {
             Operation::MoveShare(share_move) => self.move_share(share_move, progress).await?,
             Operation::AwaitRecovery => self.await_recovery(progress).await?,
         }
+
         self.acknowledge_losses_of(&accepted_losses).await?;
         if operation.is_recorded() {
             self.sign(|document| journal::complete_operation(document, operation)).await?;
         }
+
         match operation {
             Operation::Roll(RollingChange { change: NodeChange::Binaries(_), .. }) => {
                 binaries::delete_unused(&self.forest)?;
@@ -316,6 +322,7 @@ impl<'a> Executor<'a> {
         if step != ExecutionStep::SignTarget {
             self.record_error(&error).await;
         }
+
         let ExecutionStep::Run(operation) = step else { return error };
         match operation {
             // Taking the operation back would need a majority too.
@@ -335,8 +342,10 @@ impl<'a> Executor<'a> {
             Operation::Task(Task::Restore(_)) if self.inputs.takes_over_restore => {}
             Operation::StartNodes(_) if start_nodes::is_refused_order(error.reason) => {
                 match self.withdraw_order(original).await {
-                    Ok(true) => return error.with_note("the forest keeps its nodes, and has no new server"),
-                    Ok(false) => {}
+                    Ok(OrderWithdrawal::Done) => {
+                        return error.with_note("the forest keeps its nodes, and has no new server");
+                    }
+                    Ok(OrderWithdrawal::LeftToOperator) => {}
                     Err(cause) => {
                         error =
                             error.with_note(format!("the order could not be withdrawn: {}", cause.message));
@@ -354,6 +363,7 @@ impl<'a> Executor<'a> {
             }
             _ => {}
         }
+
         self.advise_on_unfinished(operation, error)
     }
 

@@ -41,16 +41,19 @@ impl Executor<'_> {
         if networks.is_empty() {
             return Ok(());
         }
+
         self.sign(|document| document.spec.monitoring_from = Some(networks.iter().cloned().collect()))
             .await?;
         provider.machines.reconcile(&self.forest.record, &[]).await?;
+
         // The port may also be blocked on the way to a node, which is not an error.
         let targets: BTreeMap<_, _> = direct.map(|target| (target.node.clone(), target)).collect();
         let check = async |node: &NodeId| {
-            is_monitoring_port_open(targets[node])
-                .await
-                .then_some(())
-                .ok_or(MemberGap::pending("its port is closed"))
+            if is_monitoring_port_open(targets[node]).await {
+                Ok(())
+            } else {
+                Err(MemberGap::pending("its port is closed"))
+            }
         };
         let wait = MemberWait { members: &Vec::from_iter(targets.keys().cloned()), timeout: OPEN_TIMEOUT };
         wait.until_each(

@@ -44,6 +44,7 @@ impl Executor<'_> {
         let settings =
             |name| inventory.as_ref().and_then(|inventory| inventory.stream(name)?.settings.as_ref());
         let forest = &self.document.forest;
+
         // NimsForest would keep discarding its results, so no flag accepts this.
         let is_closed = |name| settings(name).is_some_and(|settings| settings.restoring);
         if let Some(name) = NIMSFOREST_STREAMS.into_iter().find(|name| is_closed(*name)) {
@@ -55,11 +56,13 @@ impl Executor<'_> {
             );
             return Err(CliError::new(Reason::StreamClosed, message).with_next(next));
         }
+
         let damaged: Vec<_> =
             NIMSFOREST_STREAMS.into_iter().filter(|name| settings(*name).is_none()).collect();
         if damaged.is_empty() {
             return Ok(());
         }
+
         let loss = format!(
             "NimsForest would start although these streams are deleted or unreadable, and a deleted one would \
              come back empty: {}",
@@ -69,6 +72,7 @@ impl Executor<'_> {
             summary.warnings.push(loss);
             return Ok(());
         }
+
         let message = format!("{loss}; nothing was changed");
         let next =
             format!("finish the operation with `morpheus node repair {forest}`, or add --accept-data-loss");
@@ -87,6 +91,7 @@ impl Executor<'_> {
         if self.document.spec.engine.kind == Some(EngineKind::NatsServer) {
             return Ok(());
         }
+
         let (waiting, done, failure) = match goal {
             NimsforestGoal::Suspended => (
                 "finishing its work",
@@ -97,14 +102,21 @@ impl Executor<'_> {
                 ("starting", "operational", "the changes were made, but NimsForest is not ready")
             }
         };
+
         let forest = &self.document.forest;
         let wait = self.forest.await_reports(self.restart_timeout(), |reports| {
-            let obstacle = goal.obstacle(reports, self.forest.nodes.targets.len());
             // After a recovery without a document, the spec names no engine.
-            let Some(obstacle) = obstacle.filter(|_| self.runs_nimsforest() || !reports.is_empty()) else {
+            let may_run_nimsforest = self.runs_nimsforest() || !reports.is_empty();
+            let obstacle = if may_run_nimsforest {
+                goal.obstacle(reports, self.forest.nodes.targets.len())
+            } else {
+                None
+            };
+            let Some(obstacle) = obstacle else {
                 progress.finish_if_shown("NimsForest", done);
                 return Break(Ok(()));
             };
+
             progress.set_status("NimsForest", waiting);
             let message = format!("{failure}: {}", sanitize::line(obstacle));
             let next = format!("run `morpheus doctor {forest}`");

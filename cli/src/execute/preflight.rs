@@ -37,6 +37,7 @@ impl Executor<'_> {
     ) -> Result<(), CliError> {
         let started = plan.started_nodes();
         let Plan { document, operations, summary, .. } = plan;
+
         let is_restarting_rollback = |operation: &Operation| match operation {
             Operation::Roll(roll) => roll.is_rollback && !roll.restarted.is_empty(),
             _ => false,
@@ -46,6 +47,7 @@ impl Executor<'_> {
                         stream that cannot be moved is lost";
             summary.notes.push(note.to_owned());
         }
+
         if !started.is_empty() {
             describe_machines(self.order_machines(document, &started, registry).await?, summary);
         }
@@ -61,7 +63,9 @@ impl Executor<'_> {
                 }
                 Operation::Roll(roll) => {
                     // An earlier operation may remove the dead node that endangers the quorum.
-                    if let Some(first) = roll.restarted.first().filter(|_| position == 0) {
+                    if position == 0
+                        && let Some(first) = roll.restarted.first()
+                    {
                         self.require_quorum_without(first, roll).await?;
                     }
                     summary.warnings.extend(self.check_gates(roll, position == 0).await?);
@@ -86,15 +90,18 @@ impl Executor<'_> {
                 | Operation::CleanUp(_)
                 | Operation::AwaitRecovery => {}
             }
+
             if let Some(guard) = self.guard_data(operation).await? {
                 summary.add_stream_effects(guard.plan());
             }
         }
+
         let stays_suspended =
             document.suspends_nimsforest() || operations.iter().any(Operation::suspends_nimsforest);
         if self.runs_nimsforest() && self.document.suspends_nimsforest() && !stays_suspended {
             self.check_early_resumption(summary).await?;
         }
+
         // A server type that does not exist must fail now, and not when a node is next needed.
         if document.spec.hetzner != self.document.spec.hetzner {
             self.order_machines(document, &[], registry).await?;
@@ -102,6 +109,7 @@ impl Executor<'_> {
         if !self.is_new && operations.iter().any(updates_firewall) {
             self.describe_firewall(document, summary).await;
         }
+
         ssh_keys::select(self, plan).await?;
         if !plan.summary.changes.is_empty() {
             self.assess_clients(plan).await?;
@@ -166,8 +174,11 @@ impl Executor<'_> {
         let reports = self.forest.health_reports().await.into_iter().flatten();
         let failed = reports.filter(|report| report.gate == Some(GateState::Failed));
         let failed: Vec<_> = failed.map(|report| report.node_id).collect();
-        let needs_gates = !roll.is_rollback && !roll.restarted.is_empty();
-        let Some(node) = failed.first().filter(|_| needs_gates) else { return Ok(None) };
+        if roll.is_rollback || roll.restarted.is_empty() {
+            return Ok(None);
+        }
+        let Some(node) = failed.first() else { return Ok(None) };
+
         let forest = &self.document.forest;
         let message = format!("{node} has damaged replicas, so only it may restart");
         let error =
@@ -191,6 +202,7 @@ impl Executor<'_> {
             summary.defer_check(OPTIONS_WITH_SECRETS);
             return Ok(());
         }
+
         let check = async |node: &NodeId| -> Result<Vec<String>, CliError> {
             let progress = &mut ProgressReporter::silent();
             match roll.change {
@@ -216,11 +228,11 @@ impl Executor<'_> {
                         |key: &String| format!("agent.yaml on {node} overrides {}", sanitize::line(key));
                     return Ok(output.overridden.iter().map(note).collect());
                 }
-
                 _ => _ = self.forest.host(node)?,
             }
             Ok(Vec::new())
         };
+
         summary.notes.extend(try_join_all(roll.nodes.iter().map(&check)).await?.concat());
         Ok(())
     }
@@ -281,7 +293,9 @@ fn require_planned_stores(start: &NodeStart, quote: &MachineQuote) -> Result<(),
 fn describe_machines(quote: &MachineQuote, summary: &mut PlanSummary) {
     summary.notes.extend_from_slice(&quote.notes);
     summary.machines.clone_from(&quote.installs);
-    summary.machine_details = (!quote.installs.is_empty()).then(|| render_machine_installs(&quote.installs));
+    summary.machine_details =
+        if quote.installs.is_empty() { None } else { Some(render_machine_installs(&quote.installs)) };
+
     let mut places: Vec<_> = quote
         .installs
         .iter()
@@ -299,6 +313,7 @@ fn describe_machines(quote: &MachineQuote, summary: &mut PlanSummary) {
         summary.user_data = Some(cloud.user_data.clone());
         summary.machine_details = Some(cloud.details.clone());
     }
+
     for change in summary.changes.iter_mut().filter(|change| change.action == ChangeAction::Add) {
         if let Some((_, place)) = places.iter().find(|(node, _)| node.as_str() == change.subject) {
             change.detail.clone_from(place);

@@ -33,6 +33,7 @@ impl Executor<'_> {
         if let Some((_, error)) = self.inputs.unrepairable.iter().find(|(node, _)| nodes.contains(node)) {
             return Err(error.clone());
         }
+
         let watch = NodeProgressWatch::default();
         let check =
             async |node: &NodeId| match forest.provider.http().health(&forest.target_or_machine(node)?).await
@@ -45,11 +46,13 @@ impl Executor<'_> {
                 }
                 Err(cause) => Err(CliError::new(Reason::AgentUnreachable, cause.to_string()).into()),
             };
+
         // An operator who sets a timeout may know that a machine is booting.
         let absence =
             if self.options.timeout.limit.is_some() { Absence::Expected } else { Absence::Unexpected };
         let wait = MemberWait { members: &nodes, timeout: self.options.timeout.unwrap_or(RECOVERY_TIMEOUT) };
         let gaps = wait.until_each(absence, "recovering", progress, check).await;
+
         // A node that is down may be the reason why the others are unhealthy.
         if let Some((node, gap)) = gaps.iter().min_by_key(|(_, gap)| gap.is_pending()) {
             let (state, next) = match gap.is_pending() {
@@ -62,7 +65,10 @@ impl Executor<'_> {
             let message = format!("{node} is still {state}: {gap}");
             return Err(CliError::new(Reason::NotHealthy, message).or_next(next));
         }
-        nodes.iter().for_each(|node| progress.finish_if_shown(node.as_str(), "recovered"));
+        for node in &nodes {
+            progress.finish_if_shown(node.as_str(), "recovered");
+        }
+
         match forest.wait_for_replicas(&nodes, self.restart_timeout(), progress).await {
             // The streams cannot be read without ssh access, which starting a cloud server does not need.
             Err(error) if matches!(error.reason, Reason::SshFailed | Reason::BinaryMissing) => {
@@ -86,7 +92,7 @@ impl Executor<'_> {
         let require_settled = |probes: &[NodeProbeResult]| {
             let is_settled = probes.iter().any(|probe| probe.health.is_err())
                 || !probes.iter().any(reports_transient_problem);
-            is_settled.then_some(()).ok_or(())
+            if is_settled { Ok(()) } else { Err(()) }
         };
         let timeout = self.options.timeout.unwrap_or(SETTLE_TIMEOUT).min(SETTLE_TIMEOUT);
         _ = self.forest.await_probes(&self.forest.nodes.targets, timeout, require_settled).await;
@@ -94,7 +100,9 @@ impl Executor<'_> {
 
     pub(super) async fn print_remaining_warnings(&self) {
         let probes = self.forest.probe_all().await;
-        probes.iter().filter_map(describe_unhealthy_node).for_each(|warning| self.cx.ui.print_info(&warning));
+        for warning in probes.iter().filter_map(describe_unhealthy_node) {
+            self.cx.ui.print_info(&warning);
+        }
     }
 }
 

@@ -58,18 +58,20 @@ impl Executor<'_> {
         progress: &mut ProgressReporter,
     ) -> Result<(), CliError> {
         self.withdraw_addresses(&removal.nodes, progress).await?;
+
         for node in &removal.nodes {
             let force = match removal.successor {
                 Some(_) => replacement::is_dead(&self.forest, node).await?,
                 None => removal.force,
             };
-            let result = self.remove_node(node, force, progress).await;
-            progress.finish(node.as_str(), if result.is_ok() { "removed" } else { "not removed" });
-            self.report_node(
-                node,
-                if result.is_ok() { NodeResultStatus::Removed } else { NodeResultStatus::Failed },
-            );
-            result?;
+            if let Err(error) = self.remove_node(node, force, progress).await {
+                progress.finish(node.as_str(), "not removed");
+                self.report_node(node, NodeResultStatus::Failed);
+                return Err(error);
+            }
+            progress.finish(node.as_str(), "removed");
+            self.report_node(node, NodeResultStatus::Removed);
+
             self.forest.nodes.targets.retain(|target| target.node != *node);
             if removal.nodes.last() != Some(node) {
                 let operation = Operation::RemoveNodes(removal.clone());
@@ -79,6 +81,7 @@ impl Executor<'_> {
                 .await?;
             }
         }
+
         if removal.successor.is_some() {
             // No further node may leave before the replicas are whole again. Others may be dead too.
             let probes = self.forest.probe_all().await;
@@ -141,10 +144,12 @@ impl Executor<'_> {
             rescue: true,
             compromised: false,
         };
+
         let before = self.forest.query(&survivor, rpc::ListStreams).await;
         progress.set_status(survivor.as_str(), "restoring the quorum");
         self.forest.call(&survivor, request, progress).await?;
         progress.finish(survivor.as_str(), "has a quorum");
+
         match (before, self.forest.query(&survivor, rpc::ListStreams).await) {
             (Ok(before), Ok(after)) if after.completeness != InventoryCompleteness::Unknown => {
                 let had_no_survivor =
@@ -157,6 +162,7 @@ impl Executor<'_> {
                 "could not list the streams that were emptied; check `morpheus stream list {id}`"
             )),
         }
+
         self.publish_addresses(lost).await?;
         for node in lost {
             self.remove_node(node, true, progress).await?;
@@ -219,6 +225,7 @@ impl Executor<'_> {
             Err(error) if !force => return Err(self.unreachable_node_error(node, error).await),
             Err(error) => error,
         };
+
         progress.set_status(node.as_str(), "the node is unreachable; asking another node to peer-remove it");
         // The other node refuses if this one turns out to be alive.
         for other in forest.record.members.iter().filter(|other| *other != node && forest.host(other).is_ok())
@@ -230,6 +237,7 @@ impl Executor<'_> {
                 result => return result.map(drop),
             }
         }
+
         let id = &forest.record.id;
         Err(last_error.context(format!("no other node of forest {id} is reachable to run the peer-remove")))
     }

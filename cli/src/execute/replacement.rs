@@ -29,17 +29,16 @@ pub(super) async fn check_replaceable(forest: &LocatedForest<'_>, old: &NodeId) 
             NodeLiveness::Unconfirmed => lost_quorum.or(unclear_state),
             _ => unclear_state.or(lost_quorum),
         };
-        obstacle.map_or(Ok(()), Err)
+        match obstacle {
+            Some(error) => Err(error),
+            None => Ok(()),
+        }
     };
     forest.await_probes(&forest.nodes.targets, ELECTION_TIMEOUT, find_obstacle).await
 }
 
 /// Returns an error if no node reports a meta leader, without which a successor cannot join.
 pub(super) fn find_lost_quorum(forest: &str, probes: &[NodeProbeResult]) -> Option<CliError> {
-    let message = format!(
-        "a new node cannot join {forest}, because no node reports a meta leader; nothing was changed"
-    );
-    let next = format!("run `morpheus doctor {forest}` to see how to restore the quorum");
     let reports = || probes.iter().filter_map(NodeProbeResult::report);
     // Servers that have lost their majority still name its leader for about ten seconds.
     let has_quorum = reports().filter(|report| reports_meta_leader(report)).any(|report| {
@@ -48,7 +47,15 @@ pub(super) fn find_lost_quorum(forest: &str, probes: &[NodeProbeResult]) -> Opti
         let votes = 1 + routes + usize::from(reports().any(|report| report.witness));
         MetaVoters::of_reported_size(votes, voters).has_quorum()
     });
-    (!has_quorum).then(|| CliError::new(Reason::QuorumLost, message).or_next(next))
+    if has_quorum {
+        return None;
+    }
+
+    let message = format!(
+        "a new node cannot join {forest}, because no node reports a meta leader; nothing was changed"
+    );
+    let next = format!("run `morpheus doctor {forest}` to see how to restore the quorum");
+    Some(CliError::new(Reason::QuorumLost, message).or_next(next))
 }
 
 /// Returns whether the node's agent responds and reports a working server.
@@ -129,6 +136,7 @@ fn needs_forced_removal(
         }
         NodeLiveness::Unconfirmed => "it does not respond, but no peer confirms that it is down",
     };
+
     let cause = own_probe.and_then(|probe| probe.health.as_ref().err()).map(|error| format!(" ({error})"));
     let message = format!("{node} was kept: {state}{}", cause.unwrap_or_default());
     let next = format!("run `morpheus doctor {forest}`");

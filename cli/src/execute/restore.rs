@@ -52,6 +52,7 @@ impl Executor<'_> {
             backup.require_not_revoked_in(&self.document)?;
         }
         require_files(&backup).map_err(|error| self.advise_on_damage(error, restore, &backup))?;
+
         summary.notes.push(format!("the streams come from backup {}", restore.reference));
         summary.notes.extend(backup.author_note());
         if backup.manifest.backup.during_restore {
@@ -59,12 +60,14 @@ impl Executor<'_> {
                 .warnings
                 .push("the backup is of a partly restored forest, and may lack streams".to_owned());
         }
+
         if self.forest.record.status == ForestLifecycleStatus::Provisioning {
             for snapshot in &backup.snapshots {
                 describe_unchecked(&snapshot.stream, summary);
             }
             return self.check_snapshots(&backup).await;
         }
+
         let node = self.forest.select_working_node("restore the backup").await?;
         let (mut request, files) = self.restore_request(restore, &backup).await;
 
@@ -91,6 +94,7 @@ impl Executor<'_> {
             }
             return Err(error);
         }
+
         if self.keeps_holding_stream(restore, &backup)
             && let Some(held) = backup.snapshots.iter().find(|snapshot| snapshot.stream.name == HELD)
         {
@@ -100,6 +104,7 @@ impl Executor<'_> {
                 format_count(held.stream.messages, "message")
             ));
         }
+
         for stream in &plan.streams {
             let name = sanitize::line(&stream.name);
             let contents = describe_contents(stream, &backup);
@@ -124,6 +129,7 @@ impl Executor<'_> {
             }
             summary.notes.extend(remarks(stream));
         }
+
         let has_bucket = self.document.spec.backup.as_ref().is_some_and(|backup| backup.to.is_some());
         if restore.takes_safety_backup
             && !self.inputs.replaced_streams.is_empty()
@@ -135,6 +141,7 @@ impl Executor<'_> {
             let next = "take a backup into another directory with --to, and then add --no-safety-backup";
             return Err(CliError::new(Reason::BackupTargetMissing, message).with_next(next));
         }
+
         self.results.tasks.restored.streams = plan.streams;
         Ok(())
     }
@@ -167,6 +174,7 @@ impl Executor<'_> {
         if restore.closed_ports != ClosedPorts::None {
             self.apply_settings(&SettingsChange::default(), progress).await?;
         }
+
         let node = self.forest.select_working_node("restore the backup").await?;
         let (planned, files) = self.restore_request(restore, &backup).await;
         let request = rpc::Restore {
@@ -188,8 +196,9 @@ impl Executor<'_> {
 
         // The safety backup of a later attempt lacks the streams that an earlier one has deleted.
         let is_later_attempt = restore.is_resumed || self.inputs.takes_over_restore;
-        let saved = is_later_attempt.then(|| self.describe_safety_backups(restore)).flatten();
+        let saved = if is_later_attempt { self.describe_safety_backups(restore) } else { None };
         let undo = saved.or_else(|| report.safety_backup.as_ref().map(|id| self.describe_undo(id)));
+
         let streams = &report.streams;
         let lines = &mut self.results.tasks.lines;
         let count = pluralize(streams.len(), "stream");
@@ -206,14 +215,16 @@ impl Executor<'_> {
         }
         lines.extend(streams.iter().flat_map(remarks).map(|remark| format!("note:     {remark}")));
         lines.extend(undo.map(|text| format!("undo:     {text}")));
+
         let probes = self.forest.probe_all().await;
         // The servers tend to place the streams that are restored together on the same nodes.
         if streams.iter().filter(|stream| stream.replicas < probes.len()).count() > 1 {
             lines.push(format!("next:     to spread the streams, run `morpheus stream rebalance {forest}`"));
         }
-        lines.extend(probes.iter().filter(|probe| probe.health.is_err()).map(|probe| {
-            format!("warning:  {} does not respond; run `morpheus doctor {forest}`", probe.target.node)
-        }));
+        for probe in probes.iter().filter(|probe| probe.health.is_err()) {
+            let silent = &probe.target.node;
+            lines.push(format!("warning:  {silent} does not respond; run `morpheus doctor {forest}`"));
+        }
         self.results.tasks.restored = report;
 
         // A forest that was planted for the restore has already taken an empty scheduled backup, which would count
@@ -225,8 +236,10 @@ impl Executor<'_> {
         {
             let request = rpc::BackUp { streams: Vec::new(), full: false, ends_restore: true };
             let result = self.forest.call(&node, request, &mut self.cx.ui.progress()).await;
-            let result = result
-                .and_then(|new| new.backup.incompleteness().map_or(Ok(new.backup.id), |err| Err(err.into())));
+            let result = result.and_then(|new| match new.backup.incompleteness() {
+                Some(fault) => Err(fault.into()),
+                None => Ok(new.backup.id),
+            });
             lines.push(match result {
                 Ok(id) => format!("note:     took backup {id} of the restored streams"),
                 Err(err) => format!(
@@ -279,6 +292,7 @@ impl Executor<'_> {
         if !restore.overwrite {
             return None;
         }
+
         let repository = BackupLocation::target(self.share(), &self.document.forest).ok()?.repository;
         let trust = BackupTrust::of(&self.document);
         let is_own = |id: &BackupId| {
@@ -288,6 +302,10 @@ impl Executor<'_> {
         };
         let recent = repository.ids().ok()?.into_iter().take(MAX_CHECKED_MANIFESTS);
         let ids = recent.filter(is_own).map(|id| id.to_string()).collect::<Vec<_>>();
+        if ids.is_empty() {
+            return None;
+        }
+
         if let [id] = ids.as_slice() {
             // It may belong to an earlier restore of the same backup.
             return Some(format!(
@@ -299,7 +317,7 @@ impl Executor<'_> {
 
         let ids = ids.join(", ");
         let undo = self.describe_undo("ID");
-        (!ids.is_empty()).then_some(format!(
+        Some(format!(
             "streams that this backup replaces were saved in {ids} (named by the time in UTC); \
              only the earliest since this restore began has them all; with its ID, {undo}"
         ))
@@ -420,9 +438,16 @@ impl Executor<'_> {
             restore.identity.iter().map(|path| format!("--identity {}", quote(&path.to_string_lossy()))),
         );
         words.extend(restore.signer.iter().map(|key| format!("--signer {key}")));
-        words.extend(restore.accept_revoked.then(|| "--accept-revoked".to_owned()));
-        words.extend(restore.overwrite.then(|| "--overwrite".to_owned()));
-        words.extend((!restore.takes_safety_backup).then(|| "--no-safety-backup".to_owned()));
+
+        if restore.accept_revoked {
+            words.push("--accept-revoked".to_owned());
+        }
+        if restore.overwrite {
+            words.push("--overwrite".to_owned());
+        }
+        if !restore.takes_safety_backup {
+            words.push("--no-safety-backup".to_owned());
+        }
         words.join(" ")
     }
 

@@ -53,6 +53,7 @@ impl Executor<'_> {
             members::write_spec(document, &machines);
             Ok(())
         };
+
         self.resolve_fork(reading)?;
         let mut revoked = self.document.clone();
         revoked.revoke(node);
@@ -69,6 +70,7 @@ impl Executor<'_> {
         self.commit_revocation(node).await?;
         self.begin_urgent_task(&task, summary, DocumentDestination::Share, revoke)?;
         self.commit_own_copy().await?;
+
         let result = self.remove_revoked(node, share_access, progress).await;
         progress.clear();
         self.end_urgent_task(result).await
@@ -145,13 +147,16 @@ impl Executor<'_> {
     ) -> Result<(), CliError> {
         self.share().clean_registry(&self.document.forest)?;
         self.publish_status()?;
+
         let mut members = self.forest.present_members(&self.document)?;
         let mut gaps = self.await_self_reports(&members, "applying the revocation", progress, |_| None).await;
         members.retain(|member| !gaps.contains_key(member));
         let Some(helper) = members.first() else {
+            require_no_gaps(&gaps)?;
             let message = "no other node is left to remove the peer";
-            return require_no_gaps(&gaps).and(Err(CliError::new(Reason::RevocationUnfinished, message)));
+            return Err(CliError::new(Reason::RevocationUnfinished, message));
         };
+
         for member in &members {
             if self.runs_nimsforest() && !self.forest.query(member, SelfReport).await?.are_routes_protected {
                 let advice = format!(
@@ -160,6 +165,7 @@ impl Executor<'_> {
                 self.results.tasks.lines.push(advice);
             }
         }
+
         if let Err(error) = self.remove_foreign_voters(node, helper, progress).await {
             // The removal may have needed a member that was silent before, or that has died since.
             gaps.extend(
@@ -170,9 +176,11 @@ impl Executor<'_> {
                 Ok(()) => error,
             });
         }
+
         let admitted: Vec<NodeId> = self.document.admitted_nodes().cloned().collect();
         let find_gap = |report: &SelfReportOutput| lockout_gap(report, &admitted);
         gaps.extend(self.await_self_reports(&members, "verifying the lockout", progress, find_gap).await);
+
         // The provider needs the machine in order to try again.
         share_access?;
         self.forest.provider.machines.discard_machine(&self.forest.record, node).await?;

@@ -43,7 +43,9 @@ impl Executor<'_> {
         let (first, others) = roll.nodes.split_at(roll.nodes.len().min(1));
         // A reload interrupts nothing, so once it has worked on one node, the others reload together.
         let is_reload = roll.change == NodeChange::ServerConfig { is_reload: true };
-        for batch in first.chunks(1).chain(others.chunks(if is_reload { usize::MAX } else { 1 })) {
+        let batch_size = if is_reload { usize::MAX } else { 1 };
+
+        for batch in first.chunks(1).chain(others.chunks(batch_size)) {
             let turns = try_join_all(batch.iter().map(|node| NodeTurn::begin(self, roll, node))).await?;
             if let NodeChange::ServerConfig { .. } = roll.change {
                 self.sign(|document| {
@@ -53,6 +55,7 @@ impl Executor<'_> {
                 })
                 .await?;
             }
+
             for turn in turns {
                 // A deployment fails on the node that NimsForest has moved to, which the error names.
                 if !matches!(roll.change, NodeChange::EngineFiles(_)) {
@@ -66,6 +69,7 @@ impl Executor<'_> {
                     self.check_turns(&mut unchecked, progress).await?;
                 }
             }
+
             // The assignments of a server configuration show its progress, and the last node ends the operation.
             if unchecked.is_empty()
                 && !matches!(roll.change, NodeChange::ServerConfig { .. })
@@ -77,6 +81,7 @@ impl Executor<'_> {
                 .await?;
             }
         }
+
         self.check_turns(&mut unchecked, progress).await
     }
 
@@ -113,6 +118,7 @@ impl Executor<'_> {
     ) -> Result<(), CliError> {
         let absent = self.forest.nodes.absent.len();
         let size = self.forest.nodes.targets.len() + absent;
+
         // A rollback must not wait for the nodes that the change may have broken, but it respects all others.
         let mut others = self.forest.probed_members();
         others.retain(|other| !roll.is_rollback || other == node || !roll.nodes.contains(other));

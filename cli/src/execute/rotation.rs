@@ -30,6 +30,7 @@ impl Executor<'_> {
         let version = self.document.version();
         let members = self.forest.present_members(&self.document)?;
         let timeout = self.options.timeout.unwrap_or(APPLY_TIMEOUT);
+
         let watch = NodeProgressWatch::default();
         let check = async |node: &NodeId| {
             let report = self.forest.report_following(node, &self.document).await?;
@@ -38,6 +39,7 @@ impl Executor<'_> {
         };
         let wait = MemberWait { members: &members, timeout };
         let gaps = wait.until_each(Absence::Unexpected, "switching to the new CA", progress, check).await;
+
         for node in members.iter().filter(|node| !gaps.contains_key(*node)) {
             progress.finish(node.as_str(), "rotated");
             self.report_node(node, NodeResultStatus::Pass);
@@ -52,6 +54,7 @@ impl Executor<'_> {
             self.report_node(node, NodeResultStatus::Unreachable);
             self.results.tasks.lines.push(format!("{node} does not respond, and switches when it is back"));
         }
+
         if self.document.is_ca_used_by_clients() {
             let bundle = self.write_ca_bundle()?;
             self.results.tasks.lines.push(format!(

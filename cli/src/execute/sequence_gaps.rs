@@ -61,9 +61,9 @@ fn query_if_suspect(stream: &InventoryStream) -> Option<CloseSequenceGap> {
         .filter(|consumer| consumer.progress.is_some_and(|progress| progress.is_beyond(last_seq)));
     let consumers: Vec<_> = ahead.map(|consumer| consumer.name.clone()).collect();
     let is_unfinished = stream.settings.as_ref()?.subjects.contains(&filler_subject(&stream.name));
-    (is_unfinished || !consumers.is_empty()).then(|| CloseSequenceGap {
-        stream: stream.name.clone(),
-        consumers,
-        dry_run: true,
-    })
+    if !is_unfinished && consumers.is_empty() {
+        return None;
+    }
+
+    Some(CloseSequenceGap { stream: stream.name.clone(), consumers, dry_run: true })
 }

@@ -37,13 +37,16 @@ pub(crate) fn read(
     let engine = document.and_then(|document| document.spec.engine.kind).or(spec.engine.kind);
     let first_option = spec.server.0.keys().next().map(|name| format!("server.{name}"));
     let ignored_key = first_option.as_deref().or(spec.jetstream.key_ignored_by_embedded_server());
-    if let Some(key) = ignored_key.filter(|_| engine == Some(EngineKind::Nimsforest)) {
+    if let Some(key) = ignored_key
+        && engine == Some(EngineKind::Nimsforest)
+    {
         let message = format!(
             "{key} cannot be applied, because NimsForest's embedded server reads no configuration; nothing was \
              changed"
         );
         return Err(CliError::new(Reason::NotSupported, message).with_next("remove the key"));
     }
+
     let stored = document.map(ForestDocument::variables).unwrap_or_default();
     let mut secrets = BTreeMap::new();
     for name in spec.server.secret_names() {
@@ -51,11 +54,15 @@ pub(crate) fn read(
             Some(&value) => Some(value.clone()),
             None => guard.read_variable(name)?,
         };
-        secrets.extend(value.map(|value| (name.to_owned(), value)));
+        if let Some(value) = value {
+            secrets.insert(name.to_owned(), value);
+        }
     }
+
     let config = ServerConfig { jetstream: spec.jetstream, options: spec.server.clone(), secrets };
     let options = config.resolve().map_err(|err| invalid_options_error(&err))?;
     options.check_consistency().map_err(|err| invalid_options_error(&err))?;
+
     let digests = document.map(ForestDocument::store_encryption_digests).unwrap_or_default();
     if digests.into_iter().any(|digest| Some(digest) != options.encryption_digest()) {
         let message = format!(
@@ -76,36 +83,54 @@ fn invalid_options_error(err: &InvalidServerOptions) -> CliError {
     }
 }
 
-/// Checks `config` with the nats-server `binary` that a new forest will run. Returns `false` if that is not possible,
-/// because the binary is not on this machine or is for another architecture or operating system.
+/// The result of a check of the server options that has found no fault.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LocalValidation {
+    /// The server accepts the options, or there are none.
+    Passed,
+    /// The binary gave no verdict, for example because it is not on this machine or is for another platform.
+    Unavailable,
+}
+
+/// Checks `config` with the nats-server `binary` that a new forest will run.
 ///
 /// # Errors
 /// Fails with `server_options` if the server rejects the options.
-pub(crate) async fn validate_locally(config: &ServerConfig, binary: Option<&Path>) -> Result<bool, CliError> {
+pub(crate) async fn validate_locally(
+    config: &ServerConfig,
+    binary: Option<&Path>,
+) -> Result<LocalValidation, CliError> {
     if config.options.is_empty() {
-        return Ok(true);
+        return Ok(LocalValidation::Passed);
     }
-    let Some(binary) = binary.filter(|_| platform::is_linux()) else { return Ok(false) };
+    let Some(binary) = binary else { return Ok(LocalValidation::Unavailable) };
+    if !platform::is_linux() {
+        return Ok(LocalValidation::Unavailable);
+    }
+
     let options = config.resolve().map_err(|err| invalid_options_error(&err))?;
     let io_error = |err| CliError::local_io("write a file in", &std::env::temp_dir(), &err);
     let file = tempfile::NamedTempFile::with_suffix(".conf").map_err(io_error)?;
     for server in [ConfiguredServer::Engine, ConfiguredServer::Ingress] {
         let text = options.for_server(server).to_config_file();
         std::fs::write(file.path(), &text).map_err(io_error)?;
+
         let mut command = Command::new(binary);
         command.args(["-t", "-c"]).arg(file.path()).env_clear().stdin(Stdio::null()).kill_on_drop(true);
         let Ok(Ok(output)) = tokio::time::timeout(CONFIG_CHECK_TIMEOUT, command.output()).await else {
-            return Ok(false);
+            return Ok(LocalValidation::Unavailable);
         };
         if !output.status.success() {
             let errors = String::from_utf8_lossy(&output.stderr);
-            let Some(errors) = errors.strip_prefix("nats-server: ") else { return Ok(false) };
+            let Some(errors) = errors.strip_prefix("nats-server: ") else {
+                return Ok(LocalValidation::Unavailable);
+            };
             let cause = describe_rejection(errors, &text, config.secrets.values());
             let message = format!("nats-server rejects the server options: {cause}; nothing was changed");
             return Err(CliError::new(Reason::ServerOptions, message));
         }
     }
-    Ok(true)
+    Ok(LocalValidation::Passed)
 }
 
 #[cfg(test)]

@@ -33,10 +33,12 @@ impl Executor<'_> {
         let Self { forest, document, .. } = self;
         let SettingsChange { changes_ports, changes_local_users, changes_accounts, .. } = *settings;
         let revoked = settings.revoked_user.as_deref();
+
         // A node that is cut off from a built-in share would keep granting access.
         if revoked.is_some() && document.share.is_some() {
             self.offer_document(&forest.record.members).await;
         }
+
         let has_reloaded = |loaded: ServerConfigProgress| {
             loaded.counter >= document.counter && loaded.state == ServerConfigState::Applied
         };
@@ -49,10 +51,11 @@ impl Executor<'_> {
                 && (!changes_accounts || report.server_config.is_some_and(has_reloaded));
             if is_applied { Ok(()) } else { Err(unapplied_gap(&report).unless_slow(&watch, &report)) }
         };
+
         let members = &forest.probed_members();
         let restarts: Duration = members.iter().map(|_| RESTART_TIMEOUT_PER_NODE).sum();
         let needs_all_nodes =
-            revoked.is_some() || changes_local_users && document.spec.clients.local_users.is_some();
+            revoked.is_some() || (changes_local_users && document.spec.clients.local_users.is_some());
         let absence =
             if needs_all_nodes || changes_accounts { Absence::Unexpected } else { Absence::Tolerated };
         let wait = MemberWait { members, timeout: USER_RELOAD_TIMEOUT + restarts };
@@ -60,6 +63,7 @@ impl Executor<'_> {
         for node in members.iter().filter(|node| !gaps.contains_key(node)) {
             progress.finish_if_shown(node.as_str(), "change applied");
         }
+
         if changes_local_users {
             self.print_users_without_access(progress).await;
         }
@@ -67,14 +71,16 @@ impl Executor<'_> {
         if changes_ports {
             forest.provider.machines.reconcile(&forest.record, &[]).await?;
         }
+
         let causes = describe_gaps(&gaps);
         if gaps.values().any(MemberGap::is_pending) {
             let message = format!("timed out waiting for all nodes to apply the change: {causes}");
             return Err(CliError::new(Reason::NotHealthy, message));
         }
-        if gaps.is_empty() || !needs_all_nodes && gaps.len() < members.len() {
+        if gaps.is_empty() || (!needs_all_nodes && gaps.len() < members.len()) {
             return Ok(());
         }
+
         let nodes = node_names(gaps.keys()).join(", ");
         let message = match revoked {
             Some(user) => format!(

@@ -35,19 +35,22 @@ impl Executor<'_> {
     ) -> Result<(), CliError> {
         let former_host = self.document.share.as_ref().and_then(|share| share.host.clone());
         let mut members = self.sign_move(share_move.to.as_ref(), progress).await?;
+
         // A host whose agent is stopped is started by a later operation.
         let Some(host) = &share_move.to else { return Ok(()) };
         if self.forest.member_health(host).await.is_err() {
             return Ok(());
         }
+
         members.retain(|node| Some(node) != former_host.as_ref() && !self.excused.contains(node));
         let check = async |node: &NodeId| {
             let report = self.forest.report_following(node, &self.document).await?;
             let uses_share = report.checks[HealthCheckName::ShareMounted].status == HealthStatus::Pass;
-            uses_share.then_some(()).ok_or_else(|| MemberGap::pending(format!("it does not reach {host}")))
+            if uses_share { Ok(()) } else { Err(MemberGap::pending(format!("it does not reach {host}"))) }
         };
         let wait = MemberWait { members: &members, timeout: REACH_TIMEOUT };
         let gaps = wait.until_each(Absence::Unexpected, "switching to the new share", progress, check).await;
+
         let Some((node, _)) = gaps.iter().find(|(_, gap)| gap.is_pending()) else { return Ok(()) };
         let message = format!("the share has moved, but {node} does not reach {host}");
         let next = "allow TCP port 8223 between the nodes, and run this command again";
@@ -63,7 +66,10 @@ impl Executor<'_> {
         if self.document.share.as_ref().is_some_and(|location| location.host.is_none()) {
             self.sign_move(started.first(), progress).await?;
         }
-        self.forest.deliver_document(started).await.into_iter().next().map_or(Ok(()), Err)
+        match self.forest.deliver_document(started).await.into_iter().next() {
+            Some(error) => Err(error),
+            None => Ok(()),
+        }
     }
 
     /// Moves the share `to` its new host, if it has one, and returns the members that respond.
@@ -79,6 +85,7 @@ impl Executor<'_> {
         let reading = self.forest.read_document(SilentAgents::AskMachines).await?;
         // A proposal that cannot succeed would only take the share from those who store it.
         reading.require_majority(&self.excused)?;
+
         let current = share.unseal(reading.current.clone());
         if current.content().operations != self.document.operations
             || current.content().share != self.document.share
@@ -89,6 +96,7 @@ impl Executor<'_> {
         }
         self.document = current.content().clone();
         self.commit(current).await.map_err(CommitFailure::before_signing)?;
+
         let location = ShareLocation {
             generation: self.document.share_generation() + 1,
             host: to.cloned(),
@@ -97,12 +105,14 @@ impl Executor<'_> {
         };
         self.commit_location(location.clone(), &copies).await?;
         self.cx.lock.release();
+
         let confirmation =
             self.commit_location(ShareLocation { is_proposed: false, ..location }, &copies).await?;
         share.save_own_copy(&confirmation)?;
         if to.is_none() {
             share.replace_local_files(id, &confirmation, copies)?;
         }
+
         // The old share does not announce the move, so the members outside the majority get the document too.
         let members: Vec<NodeId> =
             self.document.admitted_nodes().filter(|node| reading.has_answer_from(node)).cloned().collect();

@@ -46,6 +46,7 @@ impl Executor<'_> {
             target.share.clone_from(&self.document.share);
         }
         target.counter = self.document.counter;
+
         self.has_record = target != self.document || plan.operations.iter().any(Operation::is_recorded);
         if self.has_record {
             // The confirmation may have taken minutes, and an earlier command may have left its document uncommitted.
@@ -57,14 +58,18 @@ impl Executor<'_> {
             if !self.has_same_members(&target) {
                 members::write_spec(&mut target, &self.forest.nodes.machines);
             }
+
             let suspends_nimsforest = plan.operations.iter().any(Operation::suspends_nimsforest);
             let record = OperationRecord { suspends_nimsforest, ..self.new_record(&plan.summary)? };
             let mut hint = self.resume_hint(&record);
             // Cancelling any other operation takes nothing back.
             let is_reversible =
                 |operation: &Operation| matches!(operation, Operation::Roll(_) | Operation::StartNodes(_));
-            hint.undo_command = hint.undo_command.filter(|_| plan.operations.iter().any(is_reversible));
+            if !plan.operations.iter().any(is_reversible) {
+                hint.undo_command = None;
+            }
             self.cx.ui.progress().set_resume_hint(hint);
+
             for (earlier, signed) in target.operations.iter_mut().zip(&self.document.operations) {
                 if earlier != signed {
                     earlier.updated_at = record.started_at;
@@ -72,14 +77,16 @@ impl Executor<'_> {
             }
             journal::begin(&mut target, record, &plan.operations);
         }
+
         let signed = self.replace_document(&target)?;
-        for name in
-            self.document.user_credentials.keys().filter(|name| !signed.user_credentials.contains_key(*name))
-        {
-            ClientCredentialStore::for_forest(id, self.cx.env)?.delete_user(name)?;
+        for name in self.document.user_credentials.keys() {
+            if !signed.user_credentials.contains_key(name) {
+                ClientCredentialStore::for_forest(id, self.cx.env)?.delete_user(name)?;
+            }
         }
         self.document = signed;
         self.publish_status()?;
+
         if !self.has_record {
             return Ok(());
         }
@@ -157,11 +164,13 @@ impl Executor<'_> {
             journal::begin(document, record.clone(), &[Operation::Task(task.clone())]);
             Ok(())
         };
+
         self.document = match destination {
             DocumentDestination::Share => self.share().update_signed(&self.document.forest, change)?,
             DocumentDestination::OwnCopy => self.share().update_own_copy(&self.document.forest, change)?,
         };
         self.has_record = true;
+
         self.cx
             .ui
             .progress()
@@ -187,21 +196,26 @@ impl Executor<'_> {
     async fn publish_successor(&mut self, change: &dyn Fn(&mut ForestDocument)) -> Result<(), CliError> {
         // A provider may have signed the keys or the machines of nodes since the last commit.
         self.commit_own_copy().await?;
+
         let signed = self.share().update_signed(&self.document.forest, |document| {
             // A command that has taken the lock over has appended its own record, which this one must not edit.
             if document.operations != self.document.operations {
                 let message = "stopped, because another command has taken the forest over";
                 return Err(CliError::new(Reason::Busy, message).or_next("run `morpheus doctor FOREST`"));
             }
+
             change(document);
             if !self.has_same_members(document) {
                 members::write_spec(document, &self.forest.nodes.machines);
             }
-            if let Some(record) = document.operations.last_mut().filter(|_| self.has_record) {
+            if self.has_record
+                && let Some(record) = document.operations.last_mut()
+            {
                 record.updated_at = Timestamp::now();
             }
             Ok(())
         })?;
+
         let has_same_status = self.has_same_members(&signed) && signed.deployment == self.document.deployment;
         self.document = signed;
         if has_same_status { Ok(()) } else { self.publish_status() }

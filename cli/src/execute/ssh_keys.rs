@@ -134,10 +134,15 @@ pub(super) async fn update_servers(
 
     let mut failures: Vec<CliError> = Vec::new();
     for (node, result) in nodes.iter().zip(results) {
-        progress
-            .finish(node.as_str(), if result.is_ok() { "ssh keys updated" } else { "ssh keys not updated" });
-        failures.extend(result.err());
+        match result {
+            Ok(()) => progress.finish(node.as_str(), "ssh keys updated"),
+            Err(error) => {
+                progress.finish(node.as_str(), "ssh keys not updated");
+                failures.push(error);
+            }
+        }
     }
+
     if !failures.is_empty() {
         let causes: Vec<_> = failures.iter().map(|failure| failure.message.as_str()).collect();
         let message = format!("some servers still have their previous ssh keys:\n  {}", causes.join("\n  "));

@@ -21,6 +21,14 @@ use crate::transport::probe::NodeProbeAddress;
 use crate::ui::pluralize;
 use crate::ui::progress::ProgressReporter;
 
+/// What has become of an order that the provider has refused.
+pub(super) enum OrderWithdrawal {
+    /// The forest has its original members again.
+    Done,
+    /// Nothing was changed, because withdrawing the order would drop other work.
+    LeftToOperator,
+}
+
 impl Executor<'_> {
     pub(super) async fn start_nodes(
         &mut self,
@@ -33,6 +41,7 @@ impl Executor<'_> {
             let message = "internal error: no machines were ordered";
             CliError::new(Reason::LocalState, message).with_next("please report it as a bug")
         })?;
+
         let created = order.create(&record, &start.nodes, progress).await?;
         if self.document.share.is_some() {
             // The forest may have had no machines when it was last located.
@@ -41,10 +50,12 @@ impl Executor<'_> {
         }
         // The provider has admitted new keys.
         provider.http().trust_forest(self.share(), &record.id);
+
         let targets: Vec<NodeProbeAddress> = created.iter().map(|awaited| awaited.target.clone()).collect();
         let criteria = self.readiness_criteria(&start.nodes).await?;
         let timeout = self.options.timeout.limit;
         let mut outcomes = self.forest.wait_until_ready(created, criteria.clone(), timeout, progress).await?;
+
         if record.status == ForestLifecycleStatus::Provisioning
             && self.document.spec.monitoring_from.is_none()
             && unhealthy_nodes_error(&outcomes).is_none()
@@ -57,6 +68,7 @@ impl Executor<'_> {
                 .wait_until_ready(awaited.collect(), criteria, timeout, &mut ProgressReporter::silent())
                 .await?;
         }
+
         self.locate().await?;
         self.excused.retain(|node| outcomes.get(node) != Some(&NodeReadinessOutcome::READY));
         for (node, outcome) in &outcomes {
@@ -66,6 +78,7 @@ impl Executor<'_> {
             // The stores need this cluster record again if all machines are reinstalled.
             self.share().copies(&record.id);
         }
+
         let Some(mut error) = unhealthy_nodes_error(&outcomes) else { return Ok(()) };
         let unreachable =
             outcomes.iter().find(|(_, outcome)| outcome.status == NodeResultStatus::Unreachable);
@@ -86,50 +99,61 @@ impl Executor<'_> {
         Err(error)
     }
 
-    /// Restores the members of the `original` document after a refused order, and ends the command's record. Returns
-    /// `false` and changes nothing if that would drop other work, which is for the operator to decide.
+    /// Restores the members of the `original` document after a refused order, and ends the command's record.
     ///
     /// This needs no login to any node, unless one of the new nodes has already registered.
-    pub(super) async fn withdraw_order(&mut self, original: &ForestDocument) -> Result<bool, CliError> {
+    pub(super) async fn withdraw_order(
+        &mut self,
+        original: &ForestDocument,
+    ) -> Result<OrderWithdrawal, CliError> {
         let old = original.membership.ids();
         let (kept, added): (Vec<NodeId>, Vec<NodeId>) =
             self.document.membership.ids().into_iter().partition(|node| old.contains(node));
-        let remaining =
-            self.document.operations.last().map(journal::remaining).transpose()?.unwrap_or_default();
+        let remaining = match self.document.operations.last() {
+            Some(record) => journal::remaining(record)?,
+            None => Vec::new(),
+        };
         let is_part_of_order = |operation: &Operation| match operation {
             Operation::StartNodes(start) => start.nodes.iter().all(|node| added.contains(node)),
             Operation::RemoveNodes(removal) => removal.successor.is_some(),
             _ => false,
         };
+
         // A server that an earlier command has ordered may still appear.
         let was_settled = original.membership.status == ForestLifecycleStatus::Active
             && original.membership.in_state(MemberState::Active) == old;
         if !was_settled || kept != old || added.is_empty() || !remaining.iter().all(is_part_of_order) {
-            return Ok(false);
+            return Ok(OrderWithdrawal::LeftToOperator);
         }
+
         self.locate().await?;
         self.forest.nodes.hosts.as_ref().map_err(Clone::clone)?;
         if added.iter().any(|node| self.forest.nodes.machines.contains_key(node)) {
-            let [growth] = remaining.as_slice() else { return Ok(false) };
+            let [growth] = remaining.as_slice() else { return Ok(OrderWithdrawal::LeftToOperator) };
             // A machine may have joined by now, so it must leave as it does in a cancellation.
             self.undo(growth, OperationOutcome::Failed).await?;
             self.sign(|document| document.spec.hetzner.clone_from(&original.spec.hetzner)).await?;
-            return Ok(true);
+            return Ok(OrderWithdrawal::Done);
         }
+
         for node in &added {
             // The node may already have an account on the share.
             self.forest.provider.machines.destroy(&self.forest.record, node).await?;
         }
         self.sign(|document| {
-            added.iter().for_each(|node| document.withdraw_member(node));
-            old.iter().for_each(|node| document.membership.set_state(node, MemberState::Active));
+            for node in &added {
+                document.withdraw_member(node);
+            }
+            for node in &old {
+                document.membership.set_state(node, MemberState::Active);
+            }
             document.spec.hetzner.clone_from(&original.spec.hetzner);
             for _ in &remaining {
                 journal::end_operation(document, OperationOutcome::Failed);
             }
         })
         .await?;
-        Ok(true)
+        Ok(OrderWithdrawal::Done)
     }
 
     /// Returns what `nodes` must see. They need not reach peers that are down, nor know those that are not registered.
@@ -146,12 +170,14 @@ impl Executor<'_> {
                 located.targets.iter().find(|target| target.node == other.node).cloned().unwrap_or(other)
             })
             .collect();
+
         let leaving = self.document.membership.in_state(MemberState::Leaving);
         let known = others.iter().map(|other| &other.node).chain(nodes);
         let staying = known.filter(|node| record.members.contains(node) && !leaving.contains(node)).count();
         let unreachable = provider.http().filter_unreachable(others).await;
         // A revoked node stays in the meta group until its lockout is resumed, which needs the others to run.
         let revoked = journal::unfinished_lockouts(&self.document);
+
         let goal = if self.document.suspends_nimsforest() {
             NimsforestGoal::Suspended
         } else {
@@ -161,7 +187,7 @@ impl Executor<'_> {
             peers: staying.saturating_sub(1),
             leaving,
             unreachable_peers: unreachable.into_iter().map(|other| other.node).chain(revoked).collect(),
-            nimsforest: (nodes.len() == record.members.len()).then_some(goal),
+            nimsforest: if nodes.len() == record.members.len() { Some(goal) } else { None },
         })
     }
 }

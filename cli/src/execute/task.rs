@@ -92,6 +92,7 @@ impl Executor<'_> {
     ) -> Result<(), CliError> {
         let forest = &self.forest;
         let machines = &forest.provider.machines;
+
         match task {
             Task::ApplyDeclarations(removed) => {
                 // What is deleted on purpose must not count against a restart of the same command.
@@ -133,11 +134,8 @@ impl Executor<'_> {
                 self.results.add_outcomes(outcomes, NodeResultStatus::Pass)?;
             }
             Task::CheckBucket => {
-                if self
-                    .check_bucket(&self.document, false)
-                    .await?
-                    .is_some_and(|permissions| !permissions.can_delete)
-                {
+                let permissions = self.check_bucket(&self.document, false).await?;
+                if permissions.is_some_and(|permissions| !permissions.can_delete) {
                     self.results.tasks.lines.push(format!(
                         "note:     the nodes cannot delete backups, so run `morpheus backup delete {} --expired` from time to time",
                         self.document.forest
@@ -230,7 +228,10 @@ impl Executor<'_> {
         let report = self.forest.call(&node, request, progress).await?;
         let problem = verification_error(&report, &self.document.forest, true);
         self.results.tasks.repairs = report.streams;
-        problem.map_or(Ok(()), Err)
+        match problem {
+            Some(error) => Err(error),
+            None => Ok(()),
+        }
     }
 }
 
@@ -275,7 +276,10 @@ impl ExecutionResults {
             next: all.next.or(other.next),
             ..all
         });
-        combined.map_or(Ok(()), Err)
+        match combined {
+            Some(error) => Err(error),
+            None => Ok(()),
+        }
     }
 }
 

@@ -205,11 +205,12 @@ impl<'a> Change<'a> {
             summary.defer_check("the version of nats-server, and whether it accepts the options, because that runs the binary");
         } else if is_unconfirmed && !config.secrets.is_empty() {
             summary.defer_check(server_options::OPTIONS_WITH_SECRETS);
-        } else if !server_options::validate_locally(
+        } else if server_options::validate_locally(
             &config.clone().with_accounts_of(&spec),
             local_engine.as_deref(),
         )
         .await?
+            == server_options::LocalValidation::Unavailable
         {
             let note = "the forest's nats-server cannot run on this machine, so only the new nodes will check `server` and the accounts";
             summary.notes.push(note.to_owned());

@@ -69,6 +69,7 @@ impl Executor<'_> {
     ) -> Result<(), OperationError> {
         let state_of =
             |reports: &[&HealthReport]| DeploymentState::of(reports, self.document.counter, roll.is_rollback);
+
         let mut restarted = Vec::new();
         loop {
             let wait = self.forest.await_reports(self.restart_timeout(), |reports| {
@@ -86,6 +87,7 @@ impl Executor<'_> {
                 }
                 Continue(state)
             });
+
             match wait.await {
                 DeploymentState::Operational(node) => {
                     progress.finish(node.as_str(), "NimsForest is operational");

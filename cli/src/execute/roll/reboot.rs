@@ -29,16 +29,18 @@ impl Executor<'_> {
         let require_new_boot = async |node: &NodeId| {
             let has_rebooted =
                 forest.member_health(node).await?.boot.is_some_and(|current| current.id != boot);
-            has_rebooted.then_some(()).ok_or_else(|| MemberGap::pending("it has not shut down yet"))
+            if has_rebooted { Ok(()) } else { Err(MemberGap::pending("it has not shut down yet")) }
         };
         if require_new_boot(node).await.is_ok() {
             return Ok(());
         }
+
         forest.call(node, rpc::PrepareReboot(self.restart_options(roll)), progress).await?;
         // The lock cannot be renewed while its share is down. No other command can sign anything on it then either.
         if self.document.share_host().is_ok_and(|host| host == node) {
             self.cx.lock.release();
         }
+
         progress.set_status(node.as_str(), "rebooting");
         // Any other error may only mean that the shutdown has ended the connection.
         let request = forest.query_machine(node, rpc::Reboot).await;
@@ -47,6 +49,7 @@ impl Executor<'_> {
         {
             return Err(error.clone());
         }
+
         let timeout = self.options.timeout.unwrap_or(BOOT_TIMEOUT);
         let check = async |node: &NodeId| {
             require_new_boot(node).await?;

@@ -122,6 +122,7 @@ impl<'a> NodeTurn<'a> {
                 }
             }
         };
+
         // An agent reports the failure of a request itself, but it loads a configuration without one.
         let may_fail_silently = matches!(self.roll.change, NodeChange::ServerConfig { .. })
             && !self.was_down()
@@ -184,6 +185,7 @@ impl<'a> NodeTurn<'a> {
         members.retain(|member| {
             member == node || self.before.as_ref().is_some_and(|before| has_route(before, member))
         });
+
         let watch = NodeProgressWatch::default();
         let result = MemberWait { members: &members, timeout }.until(ask, |responses| {
             let mut silent =
@@ -191,6 +193,7 @@ impl<'a> NodeTurn<'a> {
             let Some((_, report)) = responses.answers().find(|(id, _)| *id == node) else {
                 return responses.end_if(silent.any(|id| id == node), Err(silence_error(node)));
             };
+
             if watch.observe(report).is_some() {
                 responses.record_progress();
             }
@@ -236,8 +239,12 @@ impl<'a> NodeTurn<'a> {
         let wait = self.await_report(executor, executor.restart_timeout(), |report| {
             let loaded = report.server_config.filter(|loaded| loaded.counter >= executor.document.counter);
             let state = loaded.map(|loaded| loaded.state);
-            outdated_since = (state == Some(ServerConfigState::RestartNeeded))
-                .then(|| outdated_since.unwrap_or_else(Instant::now));
+            if state != Some(ServerConfigState::RestartNeeded) {
+                outdated_since = None;
+            } else if outdated_since.is_none() {
+                outdated_since = Some(Instant::now());
+            }
+
             let is_serving = report.checks[HealthCheckName::NatsServer].status != HealthStatus::Fail;
             if state == Some(ServerConfigState::Applied) && is_serving {
                 return Break(ServerConfigState::Applied);
@@ -297,8 +304,14 @@ impl<'a> NodeTurn<'a> {
             let restarts = report.engine.restarts;
             let starts = restarts.saturating_sub(*initial_restarts.get_or_insert(restarts));
             let is_down = process.status == HealthStatus::Fail && !process.has_reason(Reason::EngineStarting);
+
             let is_refused = REFUSAL_REASONS.into_iter().any(|reason| process.has_reason(reason));
-            refused_since = is_refused.then(|| refused_since.unwrap_or_else(Instant::now));
+            if !is_refused {
+                refused_since = None;
+            } else if refused_since.is_none() {
+                refused_since = Some(Instant::now());
+            }
+
             if (is_down && starts >= MAX_ENGINE_STARTS)
                 || refused_since.is_some_and(|since| since.elapsed() >= REFUSAL_CONFIRMATION_DELAY)
             {

@@ -26,7 +26,7 @@ use forest_core::version::{MIN_SUPPORTED_VERSION, NatsVersion};
 
 use self::instances::{InstancePeriods, ahead_in_previous_instance, find_second_writer};
 use self::latest::{BackupSelection, SkippedBackup, find_latest};
-use self::location::{BackupLocation, split_spec_reference};
+use self::location::{BackupLocation, SpecReference, split_spec_reference};
 use crate::config::{load_spec, operator_key};
 use crate::error::CliError;
 use crate::machines::backups::find_backup_share;
@@ -153,14 +153,14 @@ impl OpenedBackup {
     ) -> Result<Self, CliError> {
         let spec_reference = split_spec_reference(from);
         let (forest, from) = match spec_reference {
-            Some((file, name)) => (&file.parse::<BackupForestArg>()?, name),
+            Some(SpecReference { file, backup }) => (&file.parse::<BackupForestArg>()?, backup),
             None => (forest, from),
         };
         let BackupLocation { repository, bucket, id, is_explicit } =
             BackupLocation::resolve(forest, from, cx)?;
         let owner = match spec_reference {
             // An interrupted restore may be resumed in another directory.
-            Some((file, _)) => {
+            Some(SpecReference { file, .. }) => {
                 std::path::absolute(file).unwrap_or_else(|_| file.into()).display().to_string()
             }
             None => repository.forest().to_string(),
@@ -212,6 +212,7 @@ impl OpenedBackup {
             let error = CliError::not_found(Reason::StreamUnknown, missing, &Vec::from_iter(names));
             return Err(error.context(format!("backup {id}")));
         }
+
         let identities = load_identities(content.identity.as_deref(), cx)?;
         require_matching_key(&manifest, &identities)?;
         let selected = manifest.streams.iter().filter(|stream| is_selected(&stream.name));
@@ -221,6 +222,7 @@ impl OpenedBackup {
             Ok(UnlockedSnapshot { stream: stream.clone(), key, range_keys })
         });
         let snapshots = unlocked.collect::<Result<_, Fault>>()?;
+
         Ok(Self {
             repository,
             bucket,
@@ -407,8 +409,12 @@ fn find_damage(repository: &BackupRepository, ids: &[BackupId], trust: &BackupTr
 fn find_lost_files(repository: &BackupRepository, manifest: &BackupManifest) -> Option<Problem> {
     let id = &manifest.backup.id;
     let missing = repository.missing_files(manifest, &mut DataListings::default()).ok()?;
+    let path = missing.first()?;
     // Retention deletes a manifest before its files.
-    let path = missing.first().filter(|_| require_backup(repository, id).is_ok())?;
+    if require_backup(repository, id).is_err() {
+        return None;
+    }
+
     let message = format!("backup {id} cannot be restored in full, because {path} is missing");
     let remedy = Remedy::run(repository.forest().as_str(), RemedyAction::CreateBackup);
     Some(backup_problem(Reason::BackupCorrupt, &message, remedy))

@@ -49,6 +49,7 @@ impl LocatedForest<'_> {
             if node != reporter {
                 return Ok(None);
             }
+
             let inventory = self.query(node, ListStreams).await;
             let is_awaited = |name: &str| nodes.iter().any(|node| node.as_str() == name);
             if let Ok(inventory) = &inventory
@@ -86,6 +87,7 @@ impl LocatedForest<'_> {
                             WaitKind::Normal
                         };
                         progress.set_wait(id, kind, &format!("{phase}: {}", copies.describe(&names)));
+
                         let message = format!(
                             "these replicas are behind, and have made no progress for {} s: {names}",
                             timeout.as_secs()
@@ -101,6 +103,7 @@ impl LocatedForest<'_> {
             }
             responses.end_if(poller.borrow().has_timed_out(), result)
         };
+
         MemberWait { members: nodes, timeout: Duration::MAX }.until(ask, judge).await
     }
 }

@@ -30,13 +30,17 @@ pub(crate) async fn stream_redacted_logs(
     let mut read_secrets = || {
         match forest.provider.registry_client().read_unsealed(&forest.record.id) {
             Ok(document) => redactor.add_secrets(&document.secret_values()),
-            Err(_) if std::mem::replace(&mut has_warned, true) => {}
-            Err(err) => on_warning(&format!(
-                "warning: the logs may show the forest's secrets, which could not be read: {err}"
-            )),
+            Err(_) if has_warned => {}
+            Err(err) => {
+                has_warned = true;
+                on_warning(&format!(
+                    "warning: the logs may show the forest's secrets, which could not be read: {err}"
+                ));
+            }
         }
         Instant::now()
     };
+
     let transports = join_all(nodes.iter().map(|node| forest.access(node))).await;
     let mut journals = Vec::new();
     let mut files = Vec::new();
@@ -49,8 +53,9 @@ pub(crate) async fn stream_redacted_logs(
             Err(error) => journals.push((node, Err(error.clone()))),
         }
     }
+
     let has_raw_logs = !files.is_empty();
-    let mut read_at = (!has_raw_logs).then(&mut read_secrets);
+    let mut read_at = if has_raw_logs { None } else { Some(read_secrets()) };
     let mut on_raw_line = |line: LogLine| {
         if has_raw_logs && read_at.is_none_or(|read_at| read_at.elapsed() >= MAX_SECRETS_AGE) {
             read_at = Some(read_secrets());
@@ -58,6 +63,7 @@ pub(crate) async fn stream_redacted_logs(
         let text = redactor.redact(line.text.as_bytes()).unwrap_or(line.text);
         on_line(LogLine { text, ..line })
     };
+
     if has_raw_logs {
         return log_files::stream_files(files, query, &mut on_raw_line).await;
     }

@@ -37,6 +37,7 @@ impl DocumentReading {
         // The last of equal candidates wins.
         let candidates = || fetched.iter().chain([own]);
         let valid: Vec<DocumentSummary> = candidates().map(TrustedDocument::summary).collect();
+
         let revocations: BTreeMap<String, &FormerMember> = candidates()
             .flat_map(|candidate| candidate.content().revocations())
             .map(|revoked| (revoked.key.fingerprint(), revoked))
@@ -47,6 +48,7 @@ impl DocumentReading {
             voters.0.retain(|node| !revoked_nodes.contains(node));
             voters
         };
+
         let rank = |candidate: &&TrustedDocument| {
             let summary = candidate.summary();
             // If most members have a revocation that it lacks, it was never committed, whatever its counter.
@@ -61,6 +63,7 @@ impl DocumentReading {
             (!is_rejected, summary.counter, stored.values().filter(|held| **held == summary).count())
         };
         let current = candidates().max_by_key(rank).unwrap_or(own);
+
         let summary = current.summary();
         let mut stored = stored.clone();
         stored.retain(|node, _| !revoked_nodes.contains(node));
@@ -117,15 +120,16 @@ impl DocumentReading {
             self.has_answer_from(node)
                 || self.unverified.get(node).is_some_and(|held| held.instance == *instance)
         };
-        self.voters.most(follows).then(|| instance.clone())
+        if self.voters.most(follows) { Some(instance.clone()) } else { None }
     }
 
     /// Returns the warning for a command that only reads, if it needs one.
     pub(crate) fn staleness_note(&self) -> Option<String> {
-        let note = "no majority of the members has confirmed the signed document, so it may be outdated";
-        (!self.has_majority())
-            .then(|| note.to_owned())
-            .or(self.require_no_fork().err().map(|fork| fork.to_string()))
+        if !self.has_majority() {
+            let note = "no majority of the members has confirmed the signed document, so it may be outdated";
+            return Some(note.to_owned());
+        }
+        self.require_no_fork().err().map(|fork| fork.to_string())
     }
 
     /// Checks that a majority has answered, or all members that are not `excused`.
@@ -166,12 +170,15 @@ impl DocumentReading {
             let nodes = format_node_list(&Vec::from_iter(revoked));
             return Some(format!("version {} lacks the revocation of {nodes}", current.counter));
         }
+
         let is_in_conflict =
             |node: &&NodeId| self.confirmed.get(*node).is_some_and(|held| !held.leads_to(&current));
         let nodes: Vec<_> = self.current.content().admitted_nodes().filter(is_in_conflict).collect();
-        (!nodes.is_empty()).then(|| {
-            format!("version {} conflicts with the document on {}", current.counter, format_node_list(&nodes))
-        })
+        if nodes.is_empty() {
+            return None;
+        }
+        let nodes = format_node_list(&nodes);
+        Some(format!("version {} conflicts with the document on {nodes}", current.counter))
     }
 
     /// Fails with `document_forked` if there is a [fork](Self::fork).

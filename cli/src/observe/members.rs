@@ -142,6 +142,7 @@ impl MemberWait<'_> {
             let result = ask(&node).await;
             (node, result)
         };
+
         let mut requests: FuturesUnordered<_> =
             self.members.iter().map(|node| request(node.clone(), false)).collect();
         let mut responses = MemberResponses {
@@ -149,6 +150,7 @@ impl MemberWait<'_> {
             is_complete: self.members.is_empty(),
             has_progress: Cell::new(false),
         };
+
         loop {
             let verdict = judge(&responses);
             if responses.has_progress.take() {
@@ -160,9 +162,13 @@ impl MemberWait<'_> {
                 Break(result) | Continue(result) => return result,
             };
             let Some((node, result)) = requests.next().await else { return provisional };
+
             let now = clock.elapsed();
-            let answered_at =
-                result.is_ok().then_some(now).or_else(|| responses.latest.get(&node)?.answered_at);
+            let answered_at = if result.is_ok() {
+                Some(now)
+            } else {
+                responses.latest.get(&node).and_then(|previous| previous.answered_at)
+            };
             let silence = now.saturating_sub(answered_at.unwrap_or_default());
             responses.latest.insert(node.clone(), MemberResponse { result, answered_at, silence });
             responses.is_complete = self.members.iter().all(|member| responses.latest.contains_key(member));
@@ -207,11 +213,13 @@ fn judge_each(
             (MemberGap::Pending(kind, _), _) => Some(*kind),
             (_, Absence::Expected) => Some(WaitKind::Boot),
             (_, Absence::Tolerated) if responses.answers().next().is_some() => None,
-            _ => (!response.is_silent()).then_some(WaitKind::Normal),
+            _ if response.is_silent() => None,
+            _ => Some(WaitKind::Normal),
         });
         if wait_kind == Some(WaitKind::Progress) {
             responses.record_progress();
         }
+
         if let Some((kind, gap)) = wait_kind.zip(gap.as_ref()) {
             is_final = false;
             progress.set_status(node.as_str(), phase);
@@ -219,8 +227,11 @@ fn judge_each(
         } else {
             progress.end_wait(node.as_str());
         }
-        gaps.extend(gap.map(|gap| (node.clone(), gap)));
+        if let Some(gap) = gap {
+            gaps.insert(node.clone(), gap);
+        }
     }
+
     responses.end_if(is_final, gaps)
 }
 

@@ -33,10 +33,15 @@ impl ObservedForest {
                 Some(report) => !waits_with_empty_store(report),
                 None => drift.stopped.contains(node) || is_reached(node),
             });
+
         // If no store is left, there is nothing to protect. If all nodes are silent, this machine may be at fault.
         let emptied = missing.iter().filter(|node| drift.without_store.contains(node)).count();
         let is_undecided = survivors.is_empty() && (emptied == missing.len() || emptied == 0);
-        (!is_undecided && !self.has_quorum_without(&missing)).then(|| LostQuorum {
+        if is_undecided || self.has_quorum_without(&missing) {
+            return None;
+        }
+
+        Some(LostQuorum {
             survivors: node_names(&survivors),
             missing: node_names(&missing),
             stranded: node_names(missing.iter().filter(|node| self.is_stranded_joiner(node))),

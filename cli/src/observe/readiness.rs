@@ -30,15 +30,20 @@ impl NimsforestGoal {
         let Some(active) = reports.iter().find(|report| report.role == NimsforestRole::Active) else {
             return Some("no node that responds is active");
         };
+
         let engine = &active.checks[HealthCheckName::EngineProcess];
         let jetstream = &active.checks[HealthCheckName::NatsJetstream];
         let is_suspended = engine.has_reason(Reason::NimsforestSuspended);
         if engine.status == HealthStatus::Fail || is_suspended != (self == Self::Suspended) {
             return Some(&engine.output);
         }
+
         let awaits_scale_up =
             reports.len() == node_count && jetstream.has_reason(Reason::NimsforestUnderReplicated);
-        (awaits_scale_up || active.leader.is_none()).then_some(&jetstream.output)
+        if awaits_scale_up || active.leader.is_none() {
+            return Some(&jetstream.output);
+        }
+        None
     }
 }
 

@@ -101,10 +101,12 @@ impl ShareAudit {
                 return Ok(audit);
             }
         };
+
         audit.host = document.share_host().ok().cloned();
-        audit.notes.extend(
-            reading.staleness_note().filter(|_| !reading.has_majority() && forest.nodes.shutdown.is_none()),
-        );
+        if !reading.has_majority() && forest.nodes.shutdown.is_none() {
+            audit.notes.extend(reading.staleness_note());
+        }
+
         let is_unconfirmed = reading.is_contradicted() || may_be_replayed(reading, forest, probes);
         if is_unconfirmed && (reading.may_be_behind() || share.offered_by_unknown_signer(id).is_some()) {
             let message =
@@ -128,7 +130,9 @@ impl ShareAudit {
             audit.is_view_doubtful = true;
         } else if let Err(error) = reading.require_no_fork() {
             audit.add_error(id, &error);
-        } else if let Err(error) = share.outage().map_or_else(|| share.check_offered_document(id), Err) {
+        } else if let Some(outage) = share.outage() {
+            audit.add_error(id, &outage);
+        } else if let Err(error) = share.check_offered_document(id) {
             audit.add_error(id, &error);
         }
 
@@ -156,6 +160,7 @@ impl ShareAudit {
         if let Some(message) = verified.describe_unsigned_entries() {
             self.add(id, Reason::EntryUnsigned, &message, Reason::EntryUnsigned.remedy());
         }
+
         let mut forged = verified.tampering;
         if share
             .read_cluster_record(id)
@@ -170,6 +175,7 @@ impl ShareAudit {
             );
             self.add(id, Reason::ShareTampered, &message, Reason::ShareTampered.remedy());
         }
+
         let is_hidden = |node: &&NodeId| {
             (registry.entry(&forest.record.id, node).is_none() || registry.tombstone(id, node).is_some())
                 && is_listed_by_peers(node, reports(probes))

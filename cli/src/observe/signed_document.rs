@@ -81,6 +81,7 @@ impl LocatedForest<'_> {
         let mut stored: BTreeMap<_, _> = reports(probes)
             .filter_map(|report| Some((report.node_id.clone(), report.stored_document.clone()?)))
             .collect();
+
         // The share is read after the nodes, so that a concurrent change does not make them seem to be ahead of it.
         let own = self.read_any_document().await?;
         let mut fetched = Vec::new();
@@ -88,11 +89,13 @@ impl LocatedForest<'_> {
         if stored.values().any(|held| held.counter > own.content().counter) {
             unverified_files.extend(share.offered_by_unknown_signer(&self.record.id));
         }
+
         let mut asked: BTreeSet<NodeId> =
             probes.iter().filter(|probe| probe.is_silent()).map(|probe| probe.target.node.clone()).collect();
         if let SilentAgents::AskMachinesExcept(compromised) = silent {
             asked.insert(compromised.clone());
         }
+
         // A fetched document may list further members. No node is asked twice.
         loop {
             let reading = DocumentReading::new(&own, &fetched, &stored);
@@ -112,11 +115,13 @@ impl LocatedForest<'_> {
                 let nodes = reading.voters.0.iter().chain(self.unknown_machines());
                 wanted.extend(nodes.filter(|node| !reading.has_answer_from(node)));
             }
-            wanted.retain(|node| asked.insert((*node).clone()));
+            wanted.retain(|node| !asked.contains(*node));
             if wanted.is_empty() {
                 share.replace_own_copy(&own, &reading.current)?;
                 return Ok(reading);
             }
+
+            asked.extend(wanted.iter().copied().cloned());
             let files = join_all(wanted.iter().map(|node| self.export_document(node))).await;
             for (node, file) in wanted.into_iter().zip(files) {
                 let Some(Ok(claimed)) = file.map(TrustedDocument::from_own_copy) else { continue };
@@ -161,10 +166,13 @@ impl LocatedForest<'_> {
             let newest = newest.as_ref().map_err(Clone::clone)?;
             let request = rpc::DeliverDocument(newest.file().clone());
             let stored = self.query_machine(node, request).await?;
+            if confirms(Some(&stored), &newest.content().version()) {
+                return Ok(());
+            }
+
             let message = format!("{node} follows another signed document");
             let next = format!("run `morpheus doctor {}`", self.record.id);
-            let is_stored = confirms(Some(&stored), &newest.content().version());
-            is_stored.then_some(()).ok_or(CliError::new(Reason::DocumentForeign, message).or_next(next))
+            Err(CliError::new(Reason::DocumentForeign, message).or_next(next))
         };
         join_all(nodes.iter().map(&deliver)).await.into_iter().filter_map(Result::err).collect()
     }

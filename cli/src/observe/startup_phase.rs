@@ -49,6 +49,7 @@ pub(super) fn find_fault(response: &Result<HealthReport, NodeProbeError>) -> Opt
     match response {
         Ok(report) => describe_fault(report),
         Err(NodeProbeError::NoCertificate { is_fault: false, .. }) => None,
-        Err(error) => error.is_unauthenticated_response().then(|| error.to_string()),
+        Err(error) if error.is_unauthenticated_response() => Some(error.to_string()),
+        Err(_) => None,
     }
 }

@@ -135,6 +135,7 @@ impl StartupTracker {
             let Some(MemberResponse { result, answered_at, silence }) = responses.latest.get(id) else {
                 continue;
             };
+
             let is_healthy = result.as_ref().is_ok_and(|report| self.criteria.is_met(report));
             let description = match is_healthy && awaits_nimsforest {
                 true => "waiting for NimsForest to become operational".to_owned(),
@@ -150,6 +151,7 @@ impl StartupTracker {
                 stage.description = description;
                 stage.since = Instant::now();
             }
+
             let phase = match (is_healthy, awaits_nimsforest) {
                 (true, false) => NodeStartupPhase::Ready,
                 (true, true) => NodeStartupPhase::AwaitingNimsforest,
@@ -159,14 +161,19 @@ impl StartupTracker {
             if stage.advance(phase, routes.min(self.criteria.peers)) {
                 self.progressed_at = Instant::now();
             }
-            let exit = agent.as_mut().and_then(exit_outcome);
-            let outcome = exit.or((is_healthy && !awaits_nimsforest).then_some(NodeReadinessOutcome::READY));
+
+            let outcome = match agent.as_mut().and_then(exit_outcome) {
+                None if is_healthy && !awaits_nimsforest => Some(NodeReadinessOutcome::READY),
+                exit => exit,
+            };
             show_progress(progress, id.as_str(), stage, result, outcome.as_ref());
+
             finished += usize::from(outcome.is_some());
             has_lost_node |= answered_at.is_some() && *silence >= STARTUP_SILENCE_TIMEOUT;
             let timed_out = || stage.timeout_outcome(result);
             outcomes.insert(id.clone(), outcome.unwrap_or_else(timed_out));
         }
+
         if finished == self.nodes.len() || has_lost_node {
             Break(Ok(outcomes))
         } else {

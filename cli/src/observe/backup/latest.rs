@@ -223,6 +223,7 @@ fn require_no_hidden_predecessor(
         if !has_messages || (backup.filtered && has_had_messages) {
             continue;
         }
+
         let filled = streams.iter().filter(|stream| stream.messages > 0).map(|stream| stream.name.clone());
         let (restored, lacking): (Vec<_>, Vec<_>) = filled.partition(|name| seen.contains(name));
         // A recovery from a lost key also changes the instance, but keeps the members.
@@ -235,6 +236,7 @@ fn require_no_hidden_predecessor(
         } else {
             break;
         };
+
         let message = format!(
             "the latest backup {} {gap}, unlike backup {id} of an earlier forest of this name",
             latest.id

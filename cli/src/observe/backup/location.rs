@@ -41,7 +41,7 @@ impl BackupLocation {
         cx: &CliCommandContext<'_>,
     ) -> Result<Self, CliError> {
         let forest = &given.id;
-        if let Some((owner, id)) = parse_reference(forest, from) {
+        if let Some(ForestReference { owner, id }) = parse_reference(forest, from) {
             if owner == *forest {
                 return Self::of_forest(given, id, cx);
             }
@@ -50,11 +50,12 @@ impl BackupLocation {
         if from.starts_with(BUCKET_SCHEME) {
             return Self::at_url(given, from, cx);
         }
-        let (repository, id) = match from {
-            SHARE => (find_backup_share(forest, None, cx)?.backups(forest), None),
-            path => open_path(forest, Path::new(path))?,
-        };
-        Ok(Self { repository, bucket: None, id, is_explicit: from != SHARE })
+        if from != SHARE {
+            return open_path(forest, Path::new(from));
+        }
+
+        let repository = find_backup_share(forest, None, cx)?.backups(forest);
+        Ok(Self { repository, bucket: None, id: None, is_explicit: false })
     }
 
     /// Like [`Self::resolve`], for a command that works on the backups of the `given` forest only.
@@ -131,7 +132,9 @@ impl BackupLocation {
     fn at_url(given: &BackupForestArg, text: &str, cx: &CliCommandContext<'_>) -> Result<Self, CliError> {
         let mut url = parse_url(text)?;
         let id = url.prefix.last().and_then(|name| name.strip_suffix(".json")?.parse::<BackupId>().ok());
-        url.prefix.pop_if(|_| id.is_some());
+        if id.is_some() {
+            url.prefix.pop();
+        }
 
         // The operator's own credentials may stand in for the file's variables.
         let forest = &given.id;
@@ -214,47 +217,66 @@ fn signed_bucket(share: &RegistryClient, forest: &ForestId) -> Result<Option<Buc
     document.map_or(Ok(None), |document| document.backup_bucket())
 }
 
+/// A backup that is named by the spec file of its forest.
+#[derive(Clone, Copy)]
+pub(super) struct SpecReference<'a> {
+    pub(super) file: &'a str,
+    /// An id, or `latest`.
+    pub(super) backup: &'a str,
+}
+
 /// Splits `FILE/ID` or `FILE/latest` into the path of a spec file and the backup. `FILE` alone means the latest.
-pub(super) fn split_spec_reference(text: &str) -> Option<(&str, &str)> {
+pub(super) fn split_spec_reference(text: &str) -> Option<SpecReference<'_>> {
     if text.starts_with(BUCKET_SCHEME) {
         return None;
     }
     if is_spec_file(text) {
-        return Some((text, LATEST));
+        return Some(SpecReference { file: text, backup: LATEST });
     }
 
     let (file, name) = text.rsplit_once('/')?;
     let is_backup = name == LATEST || name.parse::<BackupId>().is_ok();
-    if is_spec_file(file) && is_backup { Some((file, name)) } else { None }
+    if is_spec_file(file) && is_backup { Some(SpecReference { file, backup: name }) } else { None }
+}
+
+/// A backup that is named by its forest.
+struct ForestReference {
+    owner: ForestId,
+    /// `None` selects the latest backup.
+    id: Option<BackupId>,
 }
 
 /// Parses `ID`, `latest`, `FOREST/ID` or `FOREST/latest`.
-fn parse_reference(forest: &ForestId, text: &str) -> Option<(ForestId, Option<BackupId>)> {
+fn parse_reference(forest: &ForestId, text: &str) -> Option<ForestReference> {
     let (owner, name) = text.split_once('/').unwrap_or((forest.as_str(), text));
     let id = if name == LATEST { None } else { Some(name.parse().ok()?) };
-    Some((owner.parse().ok()?, id))
+    Some(ForestReference { owner: owner.parse().ok()?, id })
 }
 
 /// Opens a manifest, a repository, or the directory of `--to`. Of the latter it takes the repository of `forest`, or else
 /// the only one.
-fn open_path(forest: &ForestId, given: &Path) -> Result<(BackupRepository, Option<BackupId>), CliError> {
+fn open_path(forest: &ForestId, given: &Path) -> Result<BackupLocation, CliError> {
     let unknown = || {
         let message =
             format!("{} is neither the id of a backup nor a path with backups of {forest}", given.display());
         CliError::from(Fault::new(Reason::BackupUnknown, message))
     };
+    let location = |repository, id| BackupLocation { repository, bucket: None, id, is_explicit: true };
+
     let path = given.canonicalize().map_err(|_| unknown())?;
     if path.is_file() {
         let id = path.file_stem().and_then(|stem| stem.to_str()?.parse().ok()).ok_or_else(unknown)?;
-        return Ok((path.parent().and_then(repository_at).ok_or_else(unknown)?, Some(id)));
+        return Ok(location(path.parent().and_then(repository_at).ok_or_else(unknown)?, Some(id)));
     }
+
     if let Some(repository) = repository_at(&path.join(forest.as_str())).or_else(|| repository_at(&path)) {
-        return Ok((repository, None));
+        return Ok(location(repository, None));
     }
+
     let entries = path.read_dir().map_err(|err| CliError::local_io("list", &path, &err))?;
     let mut repositories = entries.flatten().filter_map(|entry| repository_at(&entry.path()));
     match (repositories.next(), repositories.next()) {
-        (Some(only), None) => Ok((only, None)),
+        (Some(only), None) => Ok(location(only, None)),
         _ => Err(unknown()),
     }
 }
@@ -264,7 +286,10 @@ fn repository_at(path: &Path) -> Option<BackupRepository> {
     let forest: ForestId = path.file_name()?.to_str()?.parse().ok()?;
     let storage: Arc<dyn BackupStorage> = Arc::new(BackupDirectory::at(path.parent()?).ok()?);
     let repository = BackupRepository::in_directory(storage, &forest);
-    repository.ids().is_ok_and(|ids| !ids.is_empty()).then_some(repository)
+    if repository.ids().ok()?.is_empty() {
+        return None;
+    }
+    Some(repository)
 }
 
 #[cfg(test)]
@@ -275,7 +300,7 @@ mod tests {
     fn backup_reference_names_a_forest_only_if_it_ends_in_an_id_or_latest() {
         let parse = |text| {
             let reference = parse_reference(&"grove".parse().unwrap(), text);
-            reference.map(|(forest, id)| (forest.to_string(), id.is_some()))
+            reference.map(|ForestReference { owner, id }| (owner.to_string(), id.is_some()))
         };
         assert_eq!(parse("latest"), Some(("grove".to_owned(), false)));
         assert_eq!(parse("elm/20261227-071728-123"), Some(("elm".to_owned(), true)));

@@ -44,7 +44,10 @@ impl FromStr for BucketUrl {
 impl fmt::Display for BucketUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{BUCKET_SCHEME}{}", self.bucket)?;
-        self.prefix.iter().try_for_each(|name| write!(f, "/{name}"))
+        for name in &self.prefix {
+            write!(f, "/{name}")?;
+        }
+        Ok(())
     }
 }
 

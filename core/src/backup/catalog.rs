@@ -6,8 +6,8 @@
 use std::convert::Infallible;
 
 use super::{
-    BackupAuthor, BackupId, BackupManifest, BackupRepository, BackupStorage, BackupSummary, BackupTrust,
-    map_concurrently,
+    BackedUpDocument, BackupAuthor, BackupId, BackupManifest, BackupRepository, BackupStorage, BackupSummary,
+    BackupTrust, map_concurrently,
 };
 use crate::fault::Fault;
 use crate::signed_document::{DocumentRejection, OperatorPublicKey};
@@ -201,7 +201,7 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
         let mut reading = BackupReading::new(outline);
         reading.node_key = manifest.signature.as_ref().map(|signature| signature.signer().to_owned());
 
-        if let Ok(Ok(document)) = &stored {
+        if let Ok(BackedUpDocument::Trusted(document)) = &stored {
             let signer = document.file().signer();
             if signer.as_ref().is_some_and(|key| trust.operators.contains(key)) {
                 reading.revoked_keys.extend(document.content().revoked_identities().map(str::to_owned));

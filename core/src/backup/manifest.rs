@@ -70,12 +70,11 @@ impl FromStr for BackupId {
     fn from_str(text: &str) -> Result<Self, Fault> {
         let is_valid = text.split('-').map(str::len).eq([8, 6, 3])
             && text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'-');
-        is_valid.then(|| Self(text.to_owned())).ok_or_else(|| {
-            Fault::new(
-                Reason::BackupUnknown,
-                format!("`{}` is not the id of a backup", text.escape_default()),
-            )
-        })
+        if !is_valid {
+            let message = format!("`{}` is not the id of a backup", text.escape_default());
+            return Err(Fault::new(Reason::BackupUnknown, message));
+        }
+        Ok(Self(text.to_owned()))
     }
 }
 
@@ -185,11 +184,12 @@ impl BackupSummary {
     #[must_use]
     pub fn damage_warning(&self) -> Option<String> {
         let streams = format_name_list(&self.recopied);
-        (!streams.is_empty()).then(|| {
-            format!(
-                "earlier backups of {streams} have missing or damaged files, which this backup does not need"
-            )
-        })
+        if streams.is_empty() {
+            return None;
+        }
+        Some(format!(
+            "earlier backups of {streams} have missing or damaged files, which this backup does not need"
+        ))
     }
 
     /// Returns the error that names the streams that could not be copied, if there are any.

@@ -44,7 +44,7 @@ pub use repository::{BackupRepository, DataListings, WritableRepository};
 pub use s3::S3Storage;
 pub use schedule::LatestBackups;
 pub use storage::{BackupStorage, RangeReader, StoredFileInfo, WritableBackupStorage, map_concurrently};
-pub use trust::{BackupAuthor, BackupTrust, VerifiedBackup};
+pub use trust::{BackedUpDocument, BackupAuthor, BackupTrust, VerifiedBackup};
 
 /// The directory of all forests' repositories, relative to the registry's directory.
 pub const SHARE_BACKUP_DIR: &str = "backups";

@@ -85,15 +85,25 @@ impl WritableRepository {
             return Err(Fault::new(Reason::BackupStorage, message)
                 .with_remedy("if the endpoint contains the bucket's name, remove that name from it"));
         }
-        Ok(StoragePermissions { can_delete: is_permitted(self.remove_file(&marker))? })
+
+        let removal = tolerate_denial(self.remove_file(&marker))?;
+        Ok(StoragePermissions { can_delete: removal == Removal::Done })
     }
 }
 
-/// Returns `false` instead of the error if a removal was denied.
-fn is_permitted(removal: Result<(), Fault>) -> Result<bool, Fault> {
-    match removal {
-        Err(err) if err.reason == Reason::BackupDenied => Ok(false),
-        result => result.map(|()| true),
+/// The outcome of a removal from a storage that may forbid deleting.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Removal {
+    Done,
+    Denied,
+}
+
+/// Turns the denial of a removal into an outcome. Any other failure stays an error.
+fn tolerate_denial(result: Result<(), Fault>) -> Result<Removal, Fault> {
+    match result {
+        Ok(()) => Ok(Removal::Done),
+        Err(err) if err.reason == Reason::BackupDenied => Ok(Removal::Denied),
+        Err(err) => Err(err),
     }
 }
 
@@ -106,7 +116,7 @@ impl<'a> PendingBackup<'a> {
         let pending = Self::hold(repository, id, label)?;
         pending.require_no_other_writer(&ProcessIdentity::current(label))?;
         // A file server refuses to delete files that a dead machine had open, which must not prevent a new backup.
-        if let Err(err) = is_permitted(repository.remove_unused_data(Some(&pending.id))) {
+        if let Err(err) = tolerate_denial(repository.remove_unused_data(Some(&pending.id))) {
             tracing::warn!(%err, "failed to remove unused backup data");
         }
         Ok(pending)
@@ -173,8 +183,10 @@ impl<'a> PendingBackup<'a> {
         let own_marker = self.id.marker_path();
         let now =
             self.info(&own_marker).map_err(|err| repository.io_error("read", &own_marker, &err))?.modified;
+
         let mut others = repository.unfinished_ids()?;
         others.retain(|id| *id != self.id);
+
         let check = |other: &BackupId| {
             let marker = other.marker_path();
             let age = match self.info(&marker) {
@@ -182,20 +194,30 @@ impl<'a> PendingBackup<'a> {
                 Err(err) if err.kind() == io::ErrorKind::NotFound => return Ok(()),
                 Err(err) => return Err(repository.io_error("read", &marker, &err)),
             };
-            let writer =
-                match (age < MARKER_TTL).then(|| repository.read_json::<Option<ProcessIdentity>>(&marker)) {
-                    None | Some(Ok(None)) => None,
-                    Some(Ok(Some(writer))) if writer.pid != 0 => {
-                        (!writer.has_exited(process)).then(|| writer.to_string())
-                    }
-                    Some(_) => Some("another backup".to_owned()),
-                };
-            match writer {
-                Some(writer) => Err(Fault::new(Reason::BackupRunning, format!("{writer} is in progress"))),
-                None => is_permitted(repository.remove_file(&marker)).map(drop),
+
+            if age < MARKER_TTL
+                && let Some(writer) = self.running_writer(&marker, process)
+            {
+                return Err(Fault::new(Reason::BackupRunning, format!("{writer} is in progress")));
             }
+            tolerate_denial(repository.remove_file(&marker)).map(drop)
         };
         map_concurrently(&others, check).map(drop)
+    }
+
+    /// Describes the writer of `marker`, unless it has released the marker or is known to have exited.
+    fn running_writer(&self, marker: &str, own_process: &ProcessIdentity) -> Option<String> {
+        match self.repository.read_json::<Option<ProcessIdentity>>(marker) {
+            Ok(None) => None,
+            Ok(Some(writer)) if writer.pid != 0 => {
+                if writer.has_exited(own_process) {
+                    None
+                } else {
+                    Some(writer.to_string())
+                }
+            }
+            _ => Some("another backup".to_owned()),
+        }
     }
 
     fn require_present(&self, path: &str, digest: FileDigest) -> Result<(), Fault> {
@@ -254,12 +276,14 @@ impl<'a> PendingBackup<'a> {
         let Ok(damaged) = map_concurrently(&files.collect::<Vec<_>>(), |((path, digest), turn)| {
             // The digest gives a file the same turn for as long as it is reused, whatever happens to the others.
             let check = if read_back == ReadBack::All || digest.sha256.0[0] % READ_BACK_TURNS == *turn {
-                let _alone = (digest.bytes > MAX_CONCURRENT_FILE_BYTES).then(|| large_read.lock());
+                let is_large = digest.bytes > MAX_CONCURRENT_FILE_BYTES;
+                let _alone = if is_large { Some(large_read.lock()) } else { None };
                 self.repository.copy_checked(path, *digest, io::sink())
             } else {
                 self.require_present(path, *digest)
             };
-            Ok::<_, Infallible>(check.is_err().then(|| path.clone()))
+            let damaged_path = if check.is_err() { Some(path.clone()) } else { None };
+            Ok::<_, Infallible>(damaged_path)
         });
         damaged.into_iter().flatten().collect()
     }
@@ -302,17 +326,22 @@ impl<'a> PendingBackup<'a> {
         let marker = self.id.marker_path();
         self.info(&marker).map_err(|err| self.commit_error(&err))?;
         repository.check_header(&self.id, manifest)?;
+
         let files: Vec<_> = manifest.files().collect();
         map_concurrently(&files, |(path, digest)| self.require_present(path, *digest))?;
         repository.author_of(manifest, trust)?;
+
         // Failed attempts to copy a stream leave files behind.
-        is_permitted(repository.remove_data(&self.id, &files.into_iter().map(|(path, _)| path).collect()))?;
+        let used_files: BTreeSet<String> = files.into_iter().map(|(path, _)| path).collect();
+        tolerate_denial(repository.remove_data(&self.id, &used_files))?;
+
         let content = serde_json::to_vec(manifest).map_err(|err| self.commit_error(&err.into()))?;
         if content.len() as u64 > MAX_MANIFEST_BYTES {
             return Err(
                 self.commit_error(&io::Error::other("the backup has too many streams for one manifest"))
             );
         }
+
         self.stop_heartbeat();
         let [marker, path] = [marker, self.id.manifest_path()].map(|path| repository.storage_path(&path));
         let result =
@@ -339,7 +368,8 @@ impl Drop for PendingBackup<'_> {
             let _ = self.repository.remove_data(&self.id, &BTreeSet::new());
         }
         let marker = self.id.marker_path();
-        if is_permitted(self.repository.remove_file(&marker)) == Ok(false) && !self.may_be_committed {
+        let removal = tolerate_denial(self.repository.remove_file(&marker));
+        if removal == Ok(Removal::Denied) && !self.may_be_committed {
             let _ = self
                 .repository
                 .storage

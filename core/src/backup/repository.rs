@@ -183,6 +183,7 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
         }
         let manifest = parsed?;
         self.check_header(id, &manifest)?;
+
         // A restore releases the key of every entry, so a node must not be able to list a stream's whole history.
         let mut names = BTreeSet::new();
         let is_consistent = |stream: &BackedUpStream| {
@@ -190,12 +191,15 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
                 && stream.ranges().iter().all(|range| range.copied_by <= *id)
                 && stream.split.as_ref().is_none_or(|split| split.holds_exactly(stream.messages))
         };
-        if !manifest.streams.iter().all(|stream| names.insert(&stream.name) && is_consistent(stream)) {
-            let path = self.display_path(&id.manifest_path());
-            return Err(Fault::backup_corrupt(
-                &path,
-                "it lists a stream twice, a file of a later backup, or ranges that do not add up",
-            ));
+        for stream in &manifest.streams {
+            let is_repeated = !names.insert(&stream.name);
+            if is_repeated || !is_consistent(stream) {
+                let path = self.display_path(&id.manifest_path());
+                return Err(Fault::backup_corrupt(
+                    &path,
+                    "it lists a stream twice, a file of a later backup, or ranges that do not add up",
+                ));
+            }
         }
         Ok(manifest)
     }

@@ -120,6 +120,7 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
         }
         finished.extend(self.ids()?);
         candidates.retain(|id| !finished.contains(id));
+
         let mut used_files = BTreeSet::new();
         for id in &finished {
             if candidates.is_empty() {
@@ -132,7 +133,11 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
                 Err(_) => candidates.retain(|candidate| candidate > id),
             }
         }
-        candidates.iter().try_for_each(|id| self.remove_data(id, &used_files))
+
+        for id in &candidates {
+            self.remove_data(id, &used_files)?;
+        }
+        Ok(())
     }
 
     /// Removes the files that backup `id` wrote, except for `used_files`.

@@ -108,6 +108,7 @@ impl S3Storage {
         let failure = |err: &(dyn std::error::Error + 'static)| {
             Fault::new(Reason::BackupStorage, format!("cannot use {url}: {}", format_chain(err)))
         };
+
         let server = endpoint.as_deref().map(Url::parse).transpose().map_err(|err| failure(&err))?;
         let is_loopback = server.as_ref().is_some_and(http::has_loopback_host);
         let is_plain_http = server.as_ref().is_some_and(|server| server.scheme() == "http");
@@ -116,6 +117,7 @@ impl S3Storage {
             .connect_timeout(CONNECT_TIMEOUT)
             .timeout(REQUEST_TIMEOUT)
             .build();
+
         let mut builder = AmazonS3Builder::new()
             .with_http_connector(OwnClient(client.map_err(|err| failure(&err))?))
             .with_retry(RETRY)
@@ -132,6 +134,7 @@ impl S3Storage {
             builder = builder.with_token(token.expose());
         }
         let store = builder.build().map_err(|err| failure(&err))?;
+
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
         let runtime = runtime.map_err(|err| failure(&err))?;
         let runtime = Arc::new(RequestRuntime { handle: runtime.handle().clone(), runtime: Some(runtime) });

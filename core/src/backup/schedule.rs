@@ -199,7 +199,8 @@ fn last_before_loss(
                 restored_from.insert(name.clone(), restored.clone());
             } else if stream.last_seq > *newest_seqs.entry(name.clone()).or_insert(stream.last_seq) {
                 // A stream that was empty anyway has lost nothing.
-                found.entry(name.clone()).or_insert_with(|| (stream.messages > 0).then(|| older.id.clone()));
+                let last_backup = || if stream.messages > 0 { Some(older.id.clone()) } else { None };
+                found.entry(name.clone()).or_insert_with(last_backup);
             }
         }
     }

@@ -493,8 +493,8 @@ fn recovery_key_unseals_the_variables_in_a_backup_but_not_the_root_key() {
     document.env.insert("TOKEN".to_owned(), "sealed-canary".into());
     document.spec.backup.get_or_insert_default().recipients.push(recovery_key.recipient().to_string());
     let pending = PendingBackup::begin(&repository, id(1), "test").unwrap();
-    let stored =
-        repository.read_document(&write_files_as(&pending, 1, 1, &document), &TRUST).unwrap().unwrap();
+    let verdict = repository.read_document(&write_files_as(&pending, 1, 1, &document), &TRUST).unwrap();
+    let BackedUpDocument::Trusted(stored) = verdict else { panic!("the document was rejected") };
 
     assert!(!stored.file().render().contains("sealed-canary"));
     assert!(stored.clone().unseal(&BackupIdentity::generate()).content().is_sealed());

@@ -23,6 +23,15 @@ use crate::signed_document::{
     StatementAuthor, StatementKey, StatementKind, TrustedDocument,
 };
 
+/// The verdict on a backup's copy of the signed document.
+#[derive(Debug)]
+pub enum BackedUpDocument {
+    /// A trusted key has signed the copy. It is still sealed.
+    Trusted(TrustedDocument),
+    /// The copy must be ignored for this reason.
+    Rejected(DocumentRejection),
+}
+
 /// What a reader knows about a forest from other sources than the backup that it judges. The default accepts nothing.
 #[derive(Debug, Clone, Default)]
 pub struct BackupTrust {
@@ -128,7 +137,10 @@ impl BackupManifest {
                 StatementAuthor::Revoked(node) => (node, BackupAuthor::Revoked),
                 StatementAuthor::Operator => return None,
             };
-        (node.as_str() == self.backup.node_id).then_some(author)
+        if node.as_str() != self.backup.node_id {
+            return None;
+        }
+        Some(author)
     }
 }
 
@@ -160,15 +172,15 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
     pub(super) fn author_in_own_document(
         &self,
         manifest: &BackupManifest,
-        stored: &Result<Result<TrustedDocument, DocumentRejection>, Fault>,
+        stored: &Result<BackedUpDocument, Fault>,
     ) -> Result<BackupAuthor, Fault> {
         let id = &manifest.backup.id;
         match stored {
-            Ok(Ok(document)) if manifest.author_in(document.content()) == Some(BackupAuthor::Member) => {
-                Ok(BackupAuthor::FormerMember)
-            }
-            Ok(Ok(_)) => Err(self.forged(id)),
-            Ok(Err(rejection)) => Err(self.untrusted_document(id, rejection)),
+            Ok(BackedUpDocument::Trusted(document)) => match manifest.author_in(document.content()) {
+                Some(BackupAuthor::Member) => Ok(BackupAuthor::FormerMember),
+                _ => Err(self.forged(id)),
+            },
+            Ok(BackedUpDocument::Rejected(rejection)) => Err(self.untrusted_document(id, rejection)),
             Err(err) if err.reason == Reason::BackupCorrupt => {
                 Err(self.untrusted(id, &format!("its signature cannot be verified: {err}")))
             }
@@ -187,12 +199,12 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
     /// Reads a backup's copy of the signed document, which is sealed.
     ///
     /// # Errors
-    /// Fails if the file is unreadable or differs from its digest. The inner error says why it is not trusted.
+    /// Fails if the file is unreadable or differs from its digest.
     pub fn read_document(
         &self,
         manifest: &BackupManifest,
         trust: &BackupTrust,
-    ) -> Result<Result<TrustedDocument, DocumentRejection>, Fault> {
+    ) -> Result<BackedUpDocument, Fault> {
         self.read_document_signed_by(manifest, &|key| trust.operators.contains(key))
     }
 
@@ -200,19 +212,22 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
         &self,
         manifest: &BackupManifest,
         is_trusted: &dyn Fn(&OperatorPublicKey) -> bool,
-    ) -> Result<Result<TrustedDocument, DocumentRejection>, Fault> {
+    ) -> Result<BackedUpDocument, Fault> {
         if manifest.document.bytes > MAX_DOCUMENT_BYTES {
-            return Ok(Err(DocumentRejection::Unreadable));
+            return Ok(BackedUpDocument::Rejected(DocumentRejection::Unreadable));
         }
         let mut text = Vec::new();
         self.copy_checked(&manifest.backup.id.document_path(), manifest.document, &mut text)?;
         let Ok(file) = SignedForestDocument::parse(&text) else {
-            return Ok(Err(DocumentRejection::Unreadable));
+            return Ok(BackedUpDocument::Rejected(DocumentRejection::Unreadable));
         };
 
         let keys = Vec::from_iter(file.signer().filter(is_trusted));
         let pins = OperatorPins { keys, instance: Some(manifest.backup.instance.clone()), min_counter: 0 };
-        Ok(file.verify(self.forest(), &pins, None))
+        Ok(match file.verify(self.forest(), &pins, None) {
+            Ok(document) => BackedUpDocument::Trusted(document),
+            Err(rejection) => BackedUpDocument::Rejected(rejection),
+        })
     }
 
     /// Returns the key that has signed the document in backup `id`, if the backup is valid for whoever trusts that key.
@@ -221,7 +236,8 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
         let manifest = self.unverified_manifest(id).ok()?;
         let stored = self.read_document_signed_by(&manifest, &|_| true);
         self.author_in_own_document(&manifest, &stored).ok()?;
-        stored.ok()?.ok()?.file().signer()
+        let Ok(BackedUpDocument::Trusted(document)) = stored else { return None };
+        document.file().signer()
     }
 
     /// Reads a backup for the schedule or for retention, for which a manifest that was put back after its backup was

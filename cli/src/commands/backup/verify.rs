@@ -5,7 +5,9 @@ use std::io;
 use std::path::PathBuf;
 
 use clap::Args;
-use forest_core::backup::{BackedUpStream, BackupRepository, BackupSummary, SnapshotFileKind};
+use forest_core::backup::{
+    BackedUpDocument, BackedUpStream, BackupRepository, BackupSummary, SnapshotFileKind,
+};
 use forest_core::error::ReportedError;
 use forest_core::fault::Fault;
 use forest_core::platform::{self, OperatingSystem};
@@ -117,9 +119,9 @@ fn compare_checksums(repository: &BackupRepository, stream: &BackedUpStream) -> 
 fn check_document(backup: &OpenedBackup) -> Result<Option<OperatorPublicKey>, CliError> {
     let OpenedBackup { repository, manifest, trust, .. } = backup;
     match repository.read_document(manifest, trust)? {
-        Ok(sealed) => backup.unseal(sealed).map(|_| None),
-        Err(DocumentRejection::UnknownSigner(key)) => Ok(Some(key)),
-        Err(rejection) => {
+        BackedUpDocument::Trusted(sealed) => backup.unseal(sealed).map(|_| None),
+        BackedUpDocument::Rejected(DocumentRejection::UnknownSigner(key)) => Ok(Some(key)),
+        BackedUpDocument::Rejected(rejection) => {
             let path = repository.display_path(&manifest.backup.id.document_path());
             Err(Fault::backup_corrupt(&path, rejection).into())
         }

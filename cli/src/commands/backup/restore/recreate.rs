@@ -7,6 +7,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use forest_core::backup::BackedUpDocument;
 use forest_core::binary::EngineKind;
 use forest_core::binary_location::BinaryLocation;
 use forest_core::reason::Reason;
@@ -212,18 +213,21 @@ pub(super) fn read_unsealed_document(
     cx: &CliCommandContext<'_>,
 ) -> Result<ForestDocument, CliError> {
     let summary = &backup.manifest.backup;
-    let sealed = backup.repository.read_document(&backup.manifest, &backup.trust)?.map_err(|rejection| {
-        let advice = match rejection {
-            DocumentRejection::UnknownSigner(_) => {
-                "if you know from another source that this key was an operator's, pass it with --signer, or list it \
-                 under `operators` in a spec file that you pass as the forest"
-            }
-            _ => "the backup may be forged, so use another one",
-        };
-        let message =
-            format!("cannot trust the spec in backup {}, because {rejection}", summary.id);
-            CliError::new(Reason::BackupUntrusted, message).with_next(advice)
-    })?;
+    let sealed = match backup.repository.read_document(&backup.manifest, &backup.trust)? {
+        BackedUpDocument::Trusted(sealed) => sealed,
+        BackedUpDocument::Rejected(rejection) => {
+            let advice = match rejection {
+                DocumentRejection::UnknownSigner(_) => {
+                    "if you know from another source that this key was an operator's, pass it with --signer, \
+                     or list it under `operators` in a spec file that you pass as the forest"
+                }
+                _ => "the backup may be forged, so use another one",
+            };
+            let message = format!("cannot trust the spec in backup {}, because {rejection}", summary.id);
+            return Err(CliError::new(Reason::BackupUntrusted, message).with_next(advice));
+        }
+    };
+
     // Beside a recovery key, the operator key may still unseal the root CA.
     let own_key = operator_key::load(cx.config_path, cx.env)?;
     backup.unseal(own_key.iter().fold(sealed, |document, key| document.unseal(key)))

@@ -19,7 +19,10 @@ impl SharedClusterRecord {
     /// Returns the bootstrap peer (the forest's second node) while it is forming the meta group with the founder.
     #[must_use]
     pub fn bootstrap_peer(&self) -> Option<&str> {
-        self.join_slots.first().filter(|_| self.is_pair_bootstrap).map(|slot| slot.node.as_str())
+        if !self.is_pair_bootstrap {
+            return None;
+        }
+        self.join_slots.first().map(|slot| slot.node.as_str())
     }
 
     /// Returns whether the founder has neither a second node (bootstrap peer) nor a witness to form the meta group with

@@ -84,10 +84,12 @@ impl ClusterRecordDocument {
         if slots.iter().any(|slot| slot.node == node.as_str()) {
             return None;
         }
-        may_join(expected_voters, &slots).then(|| {
-            slots.push(ClusterJoinSlot { node: node.to_string(), expected_voters, is_granted: false });
-            self.with_join_slots(slots)
-        })
+        if !may_join(expected_voters, &slots) {
+            return None;
+        }
+
+        slots.push(ClusterJoinSlot { node: node.to_string(), expected_voters, is_granted: false });
+        Some(self.with_join_slots(slots))
     }
 
     /// Like [`Self::acquire_join_slot`], on behalf of a `node` that has not asked for a slot.
@@ -104,7 +106,10 @@ impl ClusterRecordDocument {
         let mut slots = self.record.as_ref()?.join_slots.clone();
         let previous_len = slots.len();
         slots.retain(|slot| !(slot.is_granted && nodes.contains(&slot.node)));
-        (slots.len() < previous_len).then(|| self.with_join_slots(slots))
+        if slots.len() == previous_len {
+            return None;
+        }
+        Some(self.with_join_slots(slots))
     }
 
     /// Releases the join slot (permit to join the meta group) of `node`. Returns `None` if it has none.
@@ -113,7 +118,10 @@ impl ClusterRecordDocument {
         let mut slots = self.record.as_ref()?.join_slots.clone();
         let previous_len = slots.len();
         slots.retain(|slot| slot.node != node.as_str());
-        (slots.len() < previous_len).then(|| self.with_join_slots(slots))
+        if slots.len() == previous_len {
+            return None;
+        }
+        Some(self.with_join_slots(slots))
     }
 
     pub(super) fn with_join_slots(&self, slots: Vec<ClusterJoinSlot>) -> Self {

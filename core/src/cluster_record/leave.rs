@@ -90,7 +90,10 @@ impl ClusterRecordDocument {
     #[must_use]
     pub fn advance_leave(&self, node: &NodeId, stage: NodeLeaveStage) -> Option<Self> {
         let leaving = self.leave_record_of(node.as_str())?;
-        (leaving.stage < stage).then(|| self.with_leave_record(Some(&LeavingNode { stage, ..leaving })))?
+        if leaving.stage >= stage {
+            return None;
+        }
+        self.with_leave_record(Some(&LeavingNode { stage, ..leaving }))
     }
 
     /// Records that the leaving node's witness `name` has been peer-removed and stopped. Returns `None` if that node
@@ -98,8 +101,10 @@ impl ClusterRecordDocument {
     #[must_use]
     pub fn clear_leaving_witness(&self, name: &str) -> Option<Self> {
         let leaving = self.record()?.leaving.clone()?;
-        let has_witness = leaving.witness.as_ref().is_some_and(|assignment| assignment.name == name);
-        has_witness.then(|| self.with_leave_record(Some(&LeavingNode { witness: None, ..leaving })))?
+        if leaving.witness.as_ref()?.name != name {
+            return None;
+        }
+        self.with_leave_record(Some(&LeavingNode { witness: None, ..leaving }))
     }
 
     /// Cancels the leave of `node`. Returns `None` if it is not leaving, or if it has reached the stage at which its
@@ -107,7 +112,10 @@ impl ClusterRecordDocument {
     #[must_use]
     pub fn cancel_leave(&self, node: &NodeId) -> Option<Self> {
         let leaving = self.leave_record_of(node.as_str())?;
-        (leaving.stage == NodeLeaveStage::Moving).then(|| self.with_leave_record(None))?
+        if leaving.stage != NodeLeaveStage::Moving {
+            return None;
+        }
+        self.with_leave_record(None)
     }
 
     /// Records that `node` has left the forest, and clears its join slot and witness assignment. If it was the founder,

@@ -24,6 +24,14 @@ const MEMBERSHIP_CHANGE_WEIGHT: u64 = 1000;
 /// nodes.
 const MAX_ADOPTED_WITNESS_EPOCH: u64 = 1000;
 
+/// The place of a record among its versions, which are compared in the order of the fields.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct RecordVersion {
+    /// The number of revocations that the writer can have known.
+    revocations: u64,
+    counter: u64,
+}
+
 /// The reason why the cluster record on the share must be written again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClusterRecordProblem {
@@ -55,15 +63,16 @@ impl VerifiedClusterRecord {
     /// dropped its copy could bootstrap the forest again.
     #[must_use]
     pub fn from_own_copy(copy: &ClusterRecordDocument, document: &ForestDocument) -> Option<Self> {
-        document
-            .is_signed_for_forest(StatementKind::ClusterRecord, &copy.content(), &copy.signature()?)
-            .then(|| Self::following(copy, document, None))
+        if !document.is_signed_for_forest(StatementKind::ClusterRecord, &copy.content(), &copy.signature()?) {
+            return None;
+        }
+        Some(Self::following(copy, document, None))
     }
 
     /// Returns the version to keep for [`Self::from_own_copy`], if there is one.
     #[must_use]
     pub fn signed(&self) -> Option<&ClusterRecordDocument> {
-        self.signed.record().map(|_| &self.signed)
+        if self.signed.record().is_some() { Some(&self.signed) } else { None }
     }
 
     /// Signs `changed` as the successor of this record.
@@ -74,7 +83,7 @@ impl VerifiedClusterRecord {
         document: &ForestDocument,
         key: StatementKey<'_>,
     ) -> ClusterRecordDocument {
-        let (revocations, previous) = self.signed.version(document);
+        let RecordVersion { revocations, counter: previous } = self.signed.version(document);
         let is_after_revocation = revocations < count_revocations(document);
         let previous = if is_after_revocation { previous.min(MAX_ADOPTED_COUNTER) } else { previous };
         let counter = match (self.record.record(), changed.record()) {
@@ -116,7 +125,7 @@ impl VerifiedClusterRecord {
         document: &ForestDocument,
         id: impl FnOnce() -> Option<String>,
     ) -> Self {
-        if self.signed.version(document).0 < count_revocations(document)
+        if self.signed.version(document).revocations < count_revocations(document)
             && let Some(record) = &mut self.record.record
             && let Some(id) = id()
         {
@@ -137,12 +146,12 @@ impl VerifiedClusterRecord {
             _ => signed.clone(),
         };
         let needs_signature = !signed.has_current_signature(document);
-        Self {
-            record,
-            problem: problem.or(needs_signature.then_some(ClusterRecordProblem::NeedsSignature)),
-            signed: signed.clone(),
-            first_instance: document.first_instance.clone(),
-        }
+        let problem = match problem {
+            None if needs_signature => Some(ClusterRecordProblem::NeedsSignature),
+            problem => problem,
+        };
+
+        Self { record, problem, signed: signed.clone(), first_instance: document.first_instance.clone() }
     }
 }
 
@@ -166,10 +175,12 @@ impl ClusterRecordDocument {
         let reject = |problem| {
             VerifiedClusterRecord::following(known.unwrap_or(&Self::empty()), document, Some(problem))
         };
+
         let Some(record) = self.record() else { return reject(ClusterRecordProblem::Missing) };
         if known == Some(self) {
             return accept();
         }
+
         match self.author(document) {
             None => reject(ClusterRecordProblem::Forged),
             Some(StatementAuthor::Member(_) | StatementAuthor::Operator) => {
@@ -212,17 +223,19 @@ impl ClusterRecordDocument {
         document.claimed_author(&self.signature()?)
     }
 
-    /// Returns the number of revocations that the writer can have known, and the counter.
-    fn version(&self, document: &ForestDocument) -> (u64, u64) {
+    fn version(&self, document: &ForestDocument) -> RecordVersion {
         let is_revoked = matches!(self.claimed_author(document), Some(StatementAuthor::Revoked(_)));
         let possible = count_revocations(document).saturating_sub(is_revoked.into());
         let claimed = self.json.get(REVOCATIONS_KEY).and_then(Value::as_u64).unwrap_or_default();
-        (claimed.min(possible), self.signature().map_or(0, |signature| signature.counter))
+        RecordVersion {
+            revocations: claimed.min(possible),
+            counter: self.signature().map_or(0, |signature| signature.counter),
+        }
     }
 
     fn has_current_signature(&self, document: &ForestDocument) -> bool {
         matches!(self.claimed_author(document), Some(StatementAuthor::Member(_) | StatementAuthor::Operator))
-            && self.version(document).0 == count_revocations(document)
+            && self.version(document).revocations == count_revocations(document)
     }
 
     /// Returns the record without what an untrusted signer could have used to stop or block a node. A node that really

@@ -125,6 +125,7 @@ fn find_cause(state: &ForestState<'_>, causes: &[Problem], problem: &Problem) ->
     if depth(problem) == Depth::Root {
         return None;
     }
+
     let is_partition =
         |cause: &Problem| depth(cause) == Depth::LostLink && depth(problem) == Depth::Consequence;
     let any_outage = || causes.iter().position(|cause| is_outage(state, cause) || is_partition(cause));
@@ -137,8 +138,12 @@ fn find_cause(state: &ForestState<'_>, causes: &[Problem], problem: &Problem) ->
             takes_out && cause.concerns(suspect) || is_partition(cause) && cause.suspects.contains(suspect)
         };
         let is_down = state.nodes.iter().any(|node| node.name == suspect && state.is_down(node));
-        causes.iter().position(impairs).or_else(|| any_outage().filter(|_| is_down))
+        match causes.iter().position(impairs) {
+            None if is_down => any_outage(),
+            index => index,
+        }
     };
+
     // If a working node is among the suspects, the problem would outlast the outage.
     let of_suspects: Vec<_> = problem.suspects.iter().map(cause_on).collect::<Option<_>>()?;
     of_suspects.first().copied().or_else(any_outage)

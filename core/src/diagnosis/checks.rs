@@ -26,17 +26,19 @@ fn root_of(report: &HealthReport, name: HealthCheckName) -> HealthCheckName {
     let fails = |name| checks[name].status == HealthStatus::Fail;
     let has_fault =
         |name| checks[name].status != HealthStatus::Pass && !checks[name].has_reason(Reason::Starting);
+
     let cause = match name {
         EngineProcess if fails(name) && is_normal_at_startup(checks[name].known_reason()) => {
-            match report.step {
+            let awaited = match report.step {
                 AgentStep::Reconciling(ReconcileStepName::Share) => Some(ShareMounted),
                 AgentStep::Reconciling(ReconcileStepName::Registry | ReconcileStepName::Secrets) => {
                     Some(RegistryEntry)
                 }
                 AgentStep::Reconciling(ReconcileStepName::Firewall) => Some(FirewallRules),
-                _ => checks[name].has_reason(Reason::EngineWaitsForRegistry).then_some(RegistryEntry),
-            }
-            .filter(|cause| has_fault(*cause))
+                _ if checks[name].has_reason(Reason::EngineWaitsForRegistry) => Some(RegistryEntry),
+                _ => None,
+            };
+            awaited.filter(|cause| has_fault(*cause))
         }
         EngineProcess => None,
         _ if checks[name].has_reason(Reason::Starting) && fails(EngineProcess) => Some(EngineProcess),
@@ -111,7 +113,11 @@ fn hidden_gate_problem(state: &ForestState<'_>, report: &HealthReport) -> Option
     let remedy = Remedy::for_reason(state.forest, reason, reason.remedy());
     let effect = effect_of(NatsJetstream, Some(reason));
     let is_hidden = !report.checks[NatsJetstream].has_reason(reason);
-    (report.gate == Some(GateState::Failed) && is_hidden).then(|| Problem {
+    if report.gate != Some(GateState::Failed) || !is_hidden {
+        return None;
+    }
+
+    Some(Problem {
         nodes: vec![report.node_id.to_string()],
         ..Problem::new(ProblemSubject::NodeCheck, reason, "a change has damaged replicas", effect, remedy)
     })
@@ -128,6 +134,7 @@ fn check_problem(state: &ForestState<'_>, report: &HealthReport, root: &RootChec
             message: sanitize::line(if cause.is_empty() { name.as_str() } else { cause }),
         }
     };
+
     let check = &report.checks[root.name];
     let subject = match root.name {
         ShareMounted => ProblemSubject::Share,
@@ -145,6 +152,7 @@ fn check_problem(state: &ForestState<'_>, report: &HealthReport, root: &RootChec
     };
     let effect =
         if root.is_fatal { &describe_outage(state) } else { effect_of(root.name, check.known_reason()) };
+
     let Symptom { reason, nodes, message } = observe(root.name);
     let mut problem = Problem {
         nodes,
@@ -152,7 +160,9 @@ fn check_problem(state: &ForestState<'_>, report: &HealthReport, root: &RootChec
         suspects: suspects(state, report, root.name),
         ..Problem::new(subject, reason, &message, effect, remedy)
     };
-    root.consequences.iter().for_each(|name| problem.add_symptom(observe(*name)));
+    for name in &root.consequences {
+        problem.add_symptom(observe(*name));
+    }
     if root.is_fatal { problem.failing() } else { problem }
 }
 

@@ -37,6 +37,7 @@ fn find_prior_step(state: &ForestState<'_>, problem: &Problem) -> Option<String>
     let impact = problem.remedy.impact();
     let action = problem.remedy.action();
     let can_start_node = state.nodes.iter().any(|node| node.machine == MachineState::Startable);
+
     let needs_quorum = match action {
         _ if state.halt.is_some() || problem.has_reason(Reason::QuorumLost) => false,
         // A restart of the last survivor can make a rescue impossible.
@@ -51,6 +52,7 @@ fn find_prior_step(state: &ForestState<'_>, problem: &Problem) -> Option<String>
         action,
         Some(RemedyAction::Restart(_) | RemedyAction::Verify { .. } | RemedyAction::Grow { .. })
     );
+
     let step = if impact == RemedyImpact::Removes && state.is_view_doubtful {
         "remove nothing until the share and the nodes agree again"
     } else if impact == RemedyImpact::Removes && state.provider.is_none() {
@@ -66,9 +68,11 @@ fn find_prior_step(state: &ForestState<'_>, problem: &Problem) -> Option<String>
         "start the stopped nodes first, because they may have the data that is unavailable"
     } else if needs_quorum && !state.has_quorum() {
         "restore the quorum first"
-    } else {
-        let down = state.down_members().find(|node| needs_all_nodes && !problem.concerns(node.name))?;
+    } else if needs_all_nodes {
+        let down = state.down_members().find(|node| !problem.concerns(node.name))?;
         return Some(format!("bring {} back first", down.name));
+    } else {
+        return None;
     };
     Some(step.to_owned())
 }

@@ -120,6 +120,7 @@ pub fn diagnose(state: &ForestState<'_>) -> Diagnosis {
     let (mut notices, of_streams): (Vec<_>, Vec<_>) = of_streams
         .map(|problem| stream_problem(state, problem))
         .partition(|problem| problem.status == HealthStatus::Pass);
+
     // Of two problems with one reason, the earlier one supplies the wording.
     let found = match &state.halt {
         Some(halt) => vec![halt.clone()],
@@ -134,7 +135,9 @@ pub fn diagnose(state: &ForestState<'_>) -> Diagnosis {
         ]
         .concat(),
     };
-    let (mut expected, mut problems) = operations::separate_expected(state, causes::group(state, found));
+
+    let operations::SeparatedProblems { mut expected, others: mut problems } =
+        operations::separate_expected(state, causes::group(state, found));
     for problem in &mut problems {
         waiting::adjust(state, problem);
         feasibility::adjust(state, problem);
@@ -152,18 +155,24 @@ pub fn diagnose(state: &ForestState<'_>) -> Diagnosis {
         }
         None => state.reports().all(|report| report.jetstream.is_none()),
     };
+
     // A running command accounts for an outage, which is then missing from the problems.
-    let during_command = state.streams.filter(|_| state.is_command_running);
+    let during_command = if state.is_command_running { state.streams } else { None };
     let stream_summary = summarize_streams(state);
     let has_outage =
         !state.has_quorum() || during_command.is_some() && stream_summary != ALL_STREAMS_AVAILABLE;
+
     let is_forest_sound = problems.iter().all(Problem::is_of_workload);
+    let status = if !state.has_quorum() || state.reports().next().is_none() {
+        HealthStatus::Fail
+    } else if is_forest_sound {
+        HealthStatus::Pass
+    } else {
+        HealthStatus::Warn
+    };
+
     Diagnosis {
-        status: match is_forest_sound {
-            _ if !state.has_quorum() || state.reports().next().is_none() => HealthStatus::Fail,
-            true => HealthStatus::Pass,
-            false => HealthStatus::Warn,
-        },
+        status,
         settling_time: settling_time(state, &problems, are_streams_known),
         node_summary: summarize_nodes(state),
         stream_summary,
@@ -230,12 +239,14 @@ fn urgency(state: &ForestState<'_>, problem: &Problem) -> Urgency {
 fn settling_time(state: &ForestState<'_>, problems: &[Problem], are_streams_known: bool) -> Duration {
     let is_lasting =
         |problem: &Problem| problem.age_seconds(state.now).is_some_and(|age| age >= LASTING_PROBLEM_SECONDS);
-    let is_outcome_open = match state.has_quorum() {
-        true => !are_streams_known,
-        false if state.lost_quorum.as_ref().is_some_and(|lost| !lost.unread.is_empty()) => true,
+    let is_outcome_open = if state.has_quorum() {
+        !are_streams_known
+    } else {
+        let has_unread_nodes = state.lost_quorum.as_ref().is_some_and(|lost| !lost.unread.is_empty());
         // The survivors name a leader and list their routes for some seconds after the others have died.
-        false => state.reports().any(|report| report.leader.is_some()),
+        has_unread_nodes || state.reports().any(|report| report.leader.is_some())
     };
+
     // A partition keeps the streams unknown for as long as it lasts.
     let of_forest = || problems.iter().filter(|problem| !problem.is_of_workload());
     let has_lasting_cause = of_forest().next().is_some()

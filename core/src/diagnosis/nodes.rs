@@ -51,13 +51,16 @@ fn node_problem(state: &ForestState<'_>, node: &NodeState<'_>) -> Problem {
         _ if is_down => (Reason::AgentUnreachable, "the node is unreachable"),
         _ => (Reason::AgentUnreachable, "the agent is unreachable, but the NATS server is still running"),
     };
-    let effect = match is_down {
-        true => describe_outage(state),
-        false => "the node may not follow changes, or restart its server after a crash".to_owned(),
+    let effect = if is_down {
+        describe_outage(state)
+    } else {
+        "the node may not follow changes, or restart its server after a crash".to_owned()
     };
+
     // An agent that has restarted knows only a part of the outage, so the longest time counts.
     let seconds = state.sightings(node.name).filter_map(|peer| peer.unreachable_seconds).max();
     let age = seconds.and_then(|seconds| seconds.try_into().ok()).map(SignedDuration::from_secs);
+
     let nodes = vec![node.name.to_owned()];
     let mut problem = Problem {
         nodes: nodes.clone(),
@@ -101,6 +104,7 @@ fn remedy(state: &ForestState<'_>, node: &NodeState<'_>) -> Remedy {
     let is_in_cloud = state.provider == Some(MachineProviderKind::Hetzner);
     // Only a cloud's API can start a machine that does not respond.
     let may_be_startable = !state.is_reported_silent(node.name) || is_in_cloud;
+
     match &node.machine {
         MachineState::Startable | MachineState::KeyLost => repair(state),
         MachineState::Uninspected if may_be_startable => repair(state),

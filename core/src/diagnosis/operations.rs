@@ -43,10 +43,12 @@ pub(super) fn find(state: &ForestState<'_>) -> Vec<Problem> {
     if state.is_command_running || state.document.is_none_or(ForestDocument::is_sealed) {
         return Vec::new();
     }
+
     let mut remedy = repair(state);
     if remedy.action() != Some(&RemedyAction::Cancel) {
         remedy = remedy.followed_by(" to resume it");
     }
+
     let mut interrupted = unfinished(state).map(|record| {
         let message = describe_operation(record, false);
         let problem = unfinished_change(Reason::OperationInterrupted, &message, remedy.clone());
@@ -55,7 +57,9 @@ pub(super) fn find(state: &ForestState<'_>) -> Vec<Problem> {
     let Some(mut first) = interrupted.next() else {
         return state.members().filter_map(|member| member_problem(state, member)).collect();
     };
-    interrupted.for_each(|later| first.explain(later));
+    for later in interrupted {
+        first.explain(later);
+    }
     vec![first]
 }
 
@@ -76,17 +80,21 @@ fn member_problem(state: &ForestState<'_>, member: &Member) -> Option<Problem> {
     Some(unfinished_change(Reason::MembershipUnfinished, &format!("{name} {problem}"), remedy))
 }
 
+/// A forest's problems, divided by whether a running command accounts for them.
+pub(super) struct SeparatedProblems {
+    pub(super) expected: Vec<Problem>,
+    pub(super) others: Vec<Problem>,
+}
+
 /// Returns the states that a running command accounts for, and the other `problems`. The states that an interrupted
 /// command accounts for become its symptoms.
-pub(super) fn separate_expected(
-    state: &ForestState<'_>,
-    problems: Vec<Problem>,
-) -> (Vec<Problem>, Vec<Problem>) {
+pub(super) fn separate_expected(state: &ForestState<'_>, problems: Vec<Problem>) -> SeparatedProblems {
     if !state.is_command_running
         && problems.iter().all(|problem| problem.subject != ProblemSubject::Operation)
     {
-        return (Vec::new(), problems);
+        return SeparatedProblems { expected: Vec::new(), others: problems };
     }
+
     let (mut expected, mut others): (Vec<_>, Vec<_>) =
         problems.into_iter().partition(|problem| is_caused_by_change(state, problem));
     if let Some(operation) = others.iter_mut().find(|problem| problem.subject == ProblemSubject::Operation) {
@@ -101,12 +109,17 @@ pub(super) fn separate_expected(
                 _ => is_repair(remedy) && remedy.command.iter().any(|command| command.precondition.is_some()),
             }
         });
-        if let Some(remedy) = conditional.filter(|_| is_repair(&operation.remedy)) {
+        if let Some(remedy) = conditional
+            && is_repair(&operation.remedy)
+        {
             operation.remedy = remedy.clone();
         }
-        expected.drain(..).for_each(|symptom| operation.explain(symptom));
+
+        for symptom in expected.drain(..) {
+            operation.explain(symptom);
+        }
     }
-    (expected, others)
+    SeparatedProblems { expected, others }
 }
 
 fn is_caused_by_change(state: &ForestState<'_>, problem: &Problem) -> bool {

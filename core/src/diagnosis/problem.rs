@@ -157,8 +157,10 @@ impl Problem {
 
     /// Makes `other` and its symptoms into symptoms of this problem.
     pub(super) fn explain(&mut self, other: Self) {
-        let own = Symptom { reason: other.reason, nodes: other.nodes, message: other.message };
-        [own].into_iter().chain(other.symptoms).for_each(|symptom| self.add_symptom(symptom));
+        self.add_symptom(Symptom { reason: other.reason, nodes: other.nodes, message: other.message });
+        for symptom in other.symptoms {
+            self.add_symptom(symptom);
+        }
     }
 
     pub(super) fn add_symptom(&mut self, symptom: Symptom) {

@@ -93,6 +93,7 @@ pub(super) fn combine(state: &ForestState<'_>, problems: Vec<Problem>) -> Vec<Pr
     {
         return problems;
     }
+
     // A node that is created again with an empty store has no vote.
     let starts_voter = |problem: &&Problem| {
         let mut emptied = state.nodes.iter().filter(|node| node.machine == MachineState::WithoutStore);
@@ -108,6 +109,7 @@ pub(super) fn combine(state: &ForestState<'_>, problems: Vec<Problem>) -> Vec<Pr
         }
         _ => start.or_else(|| missing.first().map(|problem| problem.remedy.clone())),
     };
+
     let mut nodes: Vec<_> = missing.iter().flat_map(|problem| problem.nodes.clone()).collect();
     let mut message = match nodes.len() {
         0 => "the forest has no quorum without these nodes".to_owned(),
@@ -119,6 +121,7 @@ pub(super) fn combine(state: &ForestState<'_>, problems: Vec<Problem>) -> Vec<Pr
         super::problem::add_names(&mut nodes, &lost.missing);
         message.push_str(&lost.with_hosts(&state.hosts).caution());
     }
+
     let remedy = remedy.unwrap_or_else(|| state.usual_remedy(Reason::QuorumLost));
     let mut combined = Problem {
         nodes,
@@ -126,6 +129,8 @@ pub(super) fn combine(state: &ForestState<'_>, problems: Vec<Problem>) -> Vec<Pr
         ..Problem::new(ProblemSubject::Forest, Reason::QuorumLost, &message, &describe_outage(state), remedy)
             .failing()
     };
-    missing.into_iter().for_each(|problem| combined.explain(problem));
+    for problem in missing {
+        combined.explain(problem);
+    }
     [vec![combined], others].concat()
 }

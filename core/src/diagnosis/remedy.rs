@@ -6,6 +6,12 @@ use serde::Serialize;
 use crate::reason::Reason;
 use crate::suggested_command::{fill_placeholder, find_commands, quote_if_needed};
 
+/// An argument of a command that the operator must replace.
+struct Placeholder {
+    name: &'static str,
+    meaning: &'static str,
+}
+
 /// A command of morpheus that cures a problem.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RemedyAction {
@@ -81,6 +87,7 @@ impl RemedyAction {
         let optional = |is_given: bool, words: &[&str]| line(if is_given { words } else { &[] });
         let repeated =
             |flag: &str, values: &[String]| values.iter().flat_map(|value| line(&[flag, value])).collect();
+
         let (command, options): (&[&str], Vec<String>) = match self {
             Self::Repair { .. } => (&["node", "repair", forest], Vec::new()),
             Self::Cancel => (&["node", "repair", forest, "--cancel"], Vec::new()),
@@ -106,16 +113,16 @@ impl RemedyAction {
             Self::Acknowledge => (&["doctor", forest, "--acknowledge"], Vec::new()),
             Self::Sign => (&["auth", "operator", "sign", forest], Vec::new()),
         };
+
         [line(command), options, optional(self.accepts_data_loss(), &[ACCEPT_DATA_LOSS])].concat()
     }
 
-    /// Returns the argument that the operator must replace, with its meaning.
-    fn placeholder(&self) -> Option<(&'static str, &'static str)> {
+    fn placeholder(&self) -> Option<Placeholder> {
         match self {
             Self::Replace { needs_machine: true, .. } | Self::Grow { needs_machine: true, .. } => {
-                Some((MACHINE, "a new machine"))
+                Some(Placeholder { name: MACHINE, meaning: "a new machine" })
             }
-            Self::Apply => Some((SPEC_FILE, "the forest's spec")),
+            Self::Apply => Some(Placeholder { name: SPEC_FILE, meaning: "the forest's spec" }),
             _ => None,
         }
     }
@@ -195,12 +202,13 @@ impl Remedy {
     pub fn run(forest: &str, action: RemedyAction) -> Self {
         let arguments = action.arguments(forest);
         let words: Vec<_> = arguments.iter().map(|argument| quote_if_needed(argument)).collect();
-        let explanation = action.placeholder().map(|(name, meaning)| format!(", where {name} is {meaning}"));
+        let explanation =
+            action.placeholder().map(|Placeholder { name, meaning }| format!(", where {name} is {meaning}"));
         Self {
             next: format!("run `morpheus {}`{}", words.join(" "), explanation.unwrap_or_default()),
             command: Some(RemedyCommand {
                 arguments,
-                placeholder: action.placeholder().map(|(name, _)| name),
+                placeholder: action.placeholder().map(|placeholder| placeholder.name),
                 precondition: None,
                 destructive: action.accepts_data_loss() || action == RemedyAction::FinishTeardown,
                 action,

@@ -58,10 +58,10 @@ impl StreamProblem {
     /// Describes the problem like [`Self::describe`], preceded by the nodes that cause it.
     #[must_use]
     pub fn describe_with_nodes(&self) -> String {
-        match self.nodes.is_empty() {
-            true => self.describe(),
-            false => format!("{}: {}", self.nodes.join(", "), self.describe()),
+        if self.nodes.is_empty() {
+            return self.describe();
         }
+        format!("{}: {}", self.nodes.join(", "), self.describe())
     }
 
     /// Returns whether the stream, or the consumer as `STREAM > CONSUMER`, is named as having this problem. A stream shares
@@ -86,6 +86,7 @@ impl StreamProblem {
             Some(Reason::StreamMissing) => ("declared stream", format!("{is} missing")),
             Some(Reason::DeclaredConsumerMissing) => ("declared consumer", format!("{is} missing")),
             Some(Reason::DeclarationDrift) => ("declared object", format!("{is} different from the spec")),
+
             Some(Reason::StreamOffline) => ("stream", format!("{is} offline")),
             Some(Reason::StreamLeaderless) => ("stream", format!("{has} no leader")),
             Some(Reason::StreamFull) => ("stream", format!("{is} full")),
@@ -104,6 +105,7 @@ impl StreamProblem {
             Some(Reason::StreamUnreadable) => ("stream", format!("{is} in an unknown state")),
             Some(Reason::ConsumerMissing) => ("stream", format!("{is} missing a required consumer")),
             Some(Reason::MirrorAhead) => ("mirror", format!("{is} ahead of the origin")),
+
             Some(Reason::ConsumerAhead) => ("consumer", format!("{is} ahead of the stream")),
             Some(Reason::ConsumerReplicaDown) => ("consumer", format!("{has} a replica that is not running")),
             Some(Reason::ConsumerUnavailable) => ("consumer", format!("{is} offline or leaderless")),
@@ -114,6 +116,7 @@ impl StreamProblem {
             Some(Reason::MqttConsumerOrphaned) => {
                 ("consumer", format!("{is} left over from a clean MQTT session"))
             }
+
             Some(Reason::LimitReached) => ("limit", format!("{has} been reached")),
             Some(Reason::AccountFull) => ("account", format!("{is} full")),
             Some(Reason::AccountNearlyFull) => ("account", format!("{is} more than 85 % full")),
@@ -185,6 +188,7 @@ impl StreamProblem {
             Some(key) => apply_after(&format!("{setting} under {key} in the spec")),
             None => manual(&format!("{setting} with `nats {edit}`")),
         };
+
         let Some(reason) = self.reason.known() else { return manual("run `morpheus stream list FOREST`") };
         let first = self.names.first().map(String::as_str);
         match reason {
@@ -192,6 +196,7 @@ impl StreamProblem {
             _ if first.is_none() => {
                 manual("run `morpheus doctor FOREST` as an operator, who may see the streams")
             }
+
             _ if facts.drifted && facts.fixed => {
                 apply_after(&format!("make the spec agree with `morpheus export {forest} --streams`"))
             }
@@ -200,6 +205,7 @@ impl StreamProblem {
                 None => run(RemedyAction::Apply),
             },
             _ if facts.drifted => run(RemedyAction::Apply),
+
             Reason::StreamUnderReplicated if facts.missing_nodes > 0 => {
                 run(RemedyAction::Grow { nodes: facts.missing_nodes, needs_machine })
             }
@@ -209,6 +215,7 @@ impl StreamProblem {
             Reason::StreamNotFaultTolerant => {
                 change("set num_replicas to 3", "stream edit STREAM --replicas 3")
             }
+
             Reason::StreamFull => change("raise max_bytes", "stream edit STREAM --max-bytes SIZE"),
             Reason::LimitReached => match (facts.limit.as_deref(), &facts.spec_key) {
                 (Some(limit), Some(key)) => apply_after(&format!("raise {limit} under {key} in the spec")),
@@ -230,6 +237,7 @@ impl StreamProblem {
             Reason::StoreFull | Reason::StoreNearlyFull if facts.spec_key.is_some() => apply_after(
                 "in the spec, raise jetstream.max_file_store or max_memory_store, or lower the limits of these streams",
             ),
+
             Reason::OriginMissing if facts.spec_key.is_some() && facts.fixed => {
                 apply_after("declare the origin").followed_by(
                     "; if the origin's name is wrong, correct it, rename the mirror and run \
@@ -249,9 +257,11 @@ impl StreamProblem {
             Reason::StreamSourceStalled if facts.replicated => manual(
                 "run `nats stream cluster step-down STREAM`, after which a work queue may repeat finished jobs",
             ),
-            Reason::StreamSourceStalled => {
-                run(RemedyAction::Restart(self.nodes.first().filter(|_| self.nodes.len() == 1).cloned()))
-            }
+            Reason::StreamSourceStalled => match self.nodes.as_slice() {
+                [node] => run(RemedyAction::Restart(Some(node.clone()))),
+                _ => run(RemedyAction::Restart(None)),
+            },
+
             // A repair copies the majority, which is not intact.
             Reason::StreamDiverged if facts.fixed => run(RemedyAction::Verify { repair: false }).followed_by(
                 ", and keep every node, because one replica may have the only copy of some messages",
@@ -270,6 +280,7 @@ impl StreamProblem {
                 Some(HUMUS) => run(RemedyAction::Restart(None)),
                 _ => manual("apply the spec once without clients.mqtt and once with it"),
             },
+
             // A server has given its reason for not loading the object.
             _ if Self::NOT_RUNNING_REASONS.contains(&reason) && self.detail.is_some() => {
                 manual(Reason::ConsumerReplicaDown.remedy())

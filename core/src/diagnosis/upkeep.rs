@@ -22,6 +22,7 @@ pub(super) fn find(state: &ForestState<'_>) -> Vec<Problem> {
     let usual = |subject, reason, message: Option<String>, effect| {
         Some(Problem::new(subject, reason, &message?, effect, state.usual_remedy(reason)))
     };
+
     let lost = backup
         .as_ref()
         .and_then(|backup| Some(format!("the backup of {} has disappeared", backup.lost.as_ref()?)));
@@ -30,6 +31,7 @@ pub(super) fn find(state: &ForestState<'_>) -> Vec<Problem> {
     });
     let unverified = ScheduledVerificationReport::newest(state.reports())
         .and_then(ScheduledVerificationReport::describe_error);
+
     let problems = [
         backup.as_ref().and_then(|backup| find_failing_backups(state, backup)),
         usual(ProblemSubject::Backups, Reason::BackupLost, lost, Problem::BACKUP_EFFECT),
@@ -80,6 +82,7 @@ fn find_failing_backups(state: &ForestState<'_>, backup: &BackupHealthReport) ->
         }
         None => return None,
     };
+
     let late = backup
         .last_good_age_seconds
         .and_then(|age| age.checked_sub(backup.interval_seconds)?.try_into().ok());
@@ -99,19 +102,24 @@ pub(super) fn find_clock_skew(state: &ForestState<'_>) -> Vec<Problem> {
         let skew = ClockSkew::between(latest.parse().ok()?, state.now)?;
         // The checks of an agent that is stuck are old by its own clock too.
         let is_stale = report.checks[HealthCheckName::EngineProcess].has_reason(Reason::Stale);
-        (!is_stale && !(-MAX_CLOCK_BEHIND_SECS..0).contains(&skew.0.as_secs()))
-            .then(|| (report.node_id.to_string(), skew))
+        if is_stale || (-MAX_CLOCK_BEHIND_SECS..0).contains(&skew.0.as_secs()) {
+            return None;
+        }
+        Some((report.node_id.to_string(), skew))
     };
     let (nodes, skews): (Vec<_>, Vec<_>) = state.reports().filter_map(measure).unzip();
     let Some(&skew) = skews.first() else { return Vec::new() };
+
     let observer = state.observer;
     let is_observer_wrong = skews.len() > 1
         && skews.len() == state.reports().filter(|report| report.node_id.as_str() != observer).count()
         && skews.iter().all(|other| (other.0 - skew.0).as_secs().abs() <= MAX_CLOCK_BEHIND_SECS);
-    let (nodes, message) = match is_observer_wrong {
-        true => (Vec::new(), format!("{observer}'s clock is {} the clocks of all nodes", ClockSkew(-skew.0))),
-        false => (nodes, format!("the clock is {skew} {observer}'s")),
+    let (nodes, message) = if is_observer_wrong {
+        (Vec::new(), format!("{observer}'s clock is {} the clocks of all nodes", ClockSkew(-skew.0)))
+    } else {
+        (nodes, format!("the clock is {skew} {observer}'s"))
     };
+
     let breaks_tls = state
         .reports()
         .any(|report| report.checks[HealthCheckName::PeersReachable].has_reason(Reason::ClockSkew));
@@ -120,6 +128,7 @@ pub(super) fn find_clock_skew(state: &ForestState<'_>) -> Vec<Problem> {
     } else {
         "TLS certificates may be rejected"
     };
+
     let remedy = state.usual_remedy(Reason::ClockSkew);
     let problem = Problem {
         nodes,
@@ -155,11 +164,13 @@ fn find_skew(
     value: impl Fn(&HealthReport) -> Option<String>,
 ) -> Option<Problem> {
     let values = Vec::from_iter(state.reports().filter_map(value).collect::<BTreeSet<_>>());
+    if values.len() <= 1 {
+        return None;
+    }
+
     let message = format!("the nodes run different {subject}: {}", values.join(", "));
     let effect = "features of the newer version may work on only some nodes";
-    (values.len() > 1).then(|| {
-        Problem::new(ProblemSubject::Forest, Reason::VersionSkew, &message, effect, state.instruct(next))
-    })
+    Some(Problem::new(ProblemSubject::Forest, Reason::VersionSkew, &message, effect, state.instruct(next)))
 }
 
 /// Reports the members that present the prepared root, because they joined after the key of the current one was lost.
@@ -168,6 +179,10 @@ fn find_early_root(state: &ForestState<'_>) -> Option<Problem> {
     let uses_next_root =
         |node: &&_| document.intermediate_of(node).is_some_and(|(_, root)| *root != document.root);
     let nodes: Vec<_> = document.admitted_nodes().filter(uses_next_root).map(ToString::to_string).collect();
+    if nodes.is_empty() {
+        return None;
+    }
+
     let problem = Problem::new(
         ProblemSubject::Forest,
         Reason::RotationUnfinished,
@@ -175,5 +190,5 @@ fn find_early_root(state: &ForestState<'_>) -> Option<Problem> {
         "clients without the new ca.pem reject the node",
         state.usual_remedy(Reason::RotationUnfinished),
     );
-    (!nodes.is_empty()).then_some(Problem { nodes, ..problem })
+    Some(Problem { nodes, ..problem })
 }

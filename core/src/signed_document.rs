@@ -286,6 +286,7 @@ impl ForestDocument {
         let exposed = |variables: &BTreeMap<String, Secret>| -> Value {
             variables.iter().map(|(name, value)| (name.as_str(), value.expose())).collect()
         };
+
         let known = [
             ("forest", json!(self.forest)),
             ("instance", json!(self.instance)),
@@ -315,6 +316,7 @@ impl ForestDocument {
             ("engine_files", json!(self.engine_files)),
             ("dropped_secrets", json!(self.dropped_secrets)),
         ];
+
         known
             .into_iter()
             .map(|(key, value)| (key.to_owned(), value))
@@ -335,7 +337,8 @@ impl ForestDocument {
         };
         let variable = |(name, value): (&String, &Value)| Some((name.clone(), Secret::from(value.as_str()?)));
         let variables = |json: Value| json.as_object()?.iter().map(variable).collect::<Option<_>>();
-        Some(Self {
+
+        let document = Self {
             forest: take("forest")?.as_str()?.parse().ok()?,
             instance: take("instance")?.as_str()?.to_owned(),
             counter: take("counter")?.as_u64()?,
@@ -367,8 +370,12 @@ impl ForestDocument {
             dropped_secrets: serde_json::from_value(take("dropped_secrets").unwrap_or(json!({}))).ok()?,
             unknown_keys: json,
             is_sealed: false,
-        })
-        .filter(Self::has_valid_users)
+        };
+
+        if !document.has_valid_users() {
+            return None;
+        }
+        Some(document)
     }
 }
 
@@ -498,6 +505,7 @@ impl SignedForestDocument {
         if self.0.keys().any(|key| !FILE_KEYS.contains(&key.as_str())) {
             return Err(DocumentRejection::NotSigned);
         }
+
         // Nodes read the same file many times, and its signature was checked when it was first accepted.
         let unchanged = accepted.filter(|accepted| accepted.file == *self);
         let document = match unchanged {
@@ -505,12 +513,14 @@ impl SignedForestDocument {
             None if self.is_signed_by(&signer) => TrustedDocument::from_own_copy(self.clone())?,
             None => return Err(DocumentRejection::NotSigned),
         };
+
         let content = &document.content;
         let accepted = accepted.map(TrustedDocument::content);
         let instance = pins.instance.as_ref().or(accepted.map(|accepted| &accepted.instance));
         if content.forest != *forest || instance.is_some_and(|instance| *instance != content.instance) {
             return Err(DocumentRejection::OtherForest);
         }
+
         let replaced =
             accepted.filter(|accepted| accepted.instance == content.instance && unchanged.is_none());
         let known = replaced.map_or(0, |replaced| replaced.counter);
@@ -520,6 +530,7 @@ impl SignedForestDocument {
                 known: known.max(pins.min_counter),
             });
         }
+
         let mut revocations = replaced.into_iter().flat_map(ForestDocument::revocations);
         match revocations.find(|revoked| !content.revokes(&revoked.key)) {
             Some(dropped) => Err(DocumentRejection::DropsRevocation(dropped.id.clone())),

@@ -106,9 +106,15 @@ impl ForestDocument {
     /// because only a tombstone keeps it from admitting itself again.
     #[must_use]
     pub fn current_key(&self, node: &str) -> Option<&NodePublicKey> {
-        let former = self.former_members.iter().rev().filter(|_| self.open_key.is_some());
-        let mut keys = self.admitted().chain(former.map(|former| (&former.id, &former.key)));
-        keys.find(|(id, _)| id.as_str() == node).map(|(_, key)| key)
+        if let Some((_, key)) = self.admitted().find(|(id, _)| id.as_str() == node) {
+            return Some(key);
+        }
+
+        let is_open = self.open_key.is_some();
+        if !is_open {
+            return None;
+        }
+        self.former_members.iter().rfind(|former| former.id.as_str() == node).map(|former| &former.key)
     }
 
     /// Returns whether `node` may bootstrap the meta group if it finds no cluster record. In a closed forest at most one
@@ -145,6 +151,7 @@ impl ForestDocument {
         if self.admits(node, key) {
             return Ok(());
         }
+
         if let Some(revoked) =
             self.former_members.iter().find(|former| former.is_revoked && former.key.overlaps(key))
         {
@@ -156,6 +163,7 @@ impl ForestDocument {
         if !self.roots().any(RootCa::has_key) {
             return Err(AdmissionError::NoRootKey);
         }
+
         if self.admitted().next().is_none() && self.former_members.is_empty() {
             self.founder = Some(node.clone());
         }
@@ -168,8 +176,12 @@ impl ForestDocument {
                 ..Member::new(node.clone(), MemberState::Active, None)
             }),
         }
+
         let forest = self.forest.clone();
-        Ok(self.roots_mut().try_for_each(|root| root.certify(&forest, node, key))?)
+        for root in self.roots_mut() {
+            root.certify(&forest, node, key)?;
+        }
+        Ok(())
     }
 
     /// Makes the key of `node` a former member's. The node stays listed until it is [removed](Self::remove_member).
@@ -207,7 +219,9 @@ impl ForestDocument {
     /// Records that a disk outside the forest may still have the key of an intermediate CA. A prepared root has certified
     /// that key too.
     pub fn record_unwiped_disk(&mut self) {
-        self.roots_mut().for_each(|root| root.is_exposed = true);
+        for root in self.roots_mut() {
+            root.is_exposed = true;
+        }
     }
 
     /// Generates the [next root](Self::next_root) with an intermediate for every member, in place of any prepared one.
@@ -216,7 +230,9 @@ impl ForestDocument {
     /// Fails if no randomness is available.
     pub fn prepare_next_root(&mut self, now: Timestamp) -> Result<(), CertificateError> {
         let mut root = RootCa::generate(&self.forest, now)?;
-        self.admitted().try_for_each(|(node, key)| root.certify(&self.forest, node, key))?;
+        for (node, key) in self.admitted() {
+            root.certify(&self.forest, node, key)?;
+        }
         self.next_root = Some(root);
         Ok(())
     }
@@ -232,7 +248,9 @@ impl ForestDocument {
         }
         self.root = lost.root.clone();
         self.next_root.clone_from(&lost.next_root);
-        self.roots_mut().for_each(|root| root.intermediates.clear());
+        for root in self.roots_mut() {
+            root.intermediates.clear();
+        }
         Ok(())
     }
 

@@ -40,7 +40,10 @@ impl FromStr for OperatorPublicKey {
 
     fn from_str(text: &str) -> Result<Self, InvalidOperatorKey> {
         let is_valid = text.starts_with('O') && nkeys::from_public_key(text).is_ok();
-        is_valid.then(|| Self(text.to_owned())).ok_or(InvalidOperatorKey::Public)
+        if !is_valid {
+            return Err(InvalidOperatorKey::Public);
+        }
+        Ok(Self(text.to_owned()))
     }
 }
 

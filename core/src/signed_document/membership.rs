@@ -122,7 +122,9 @@ impl Membership {
     #[must_use]
     pub fn without_keys(&self) -> Self {
         let mut membership = self.clone();
-        membership.members.iter_mut().for_each(|member| member.key = None);
+        for member in &mut membership.members {
+            member.key = None;
+        }
         membership
     }
 

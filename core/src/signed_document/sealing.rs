@@ -129,22 +129,32 @@ impl TrustedDocument {
     /// the document stays sealed if the node that sent it has changed anything.
     #[must_use]
     pub fn with_exported_secrets(self, text: &Secret) -> Self {
-        let unseal = || {
-            let Value::Object(secrets) = self.open_envelope("secrets", text)? else { return None };
-            let public = ForestDocument { is_sealed: false, ..self.content().clone() };
-            if secrets.is_empty() {
-                return Some(public);
-            }
-            let mut json = self.file.part("public")?.as_object()?.clone();
-            json.extend(secrets);
-            let content = ForestDocument::from_json(json)?;
-            // Verification has seen only the public part, so the secrets must not contradict it.
-            (content.without_secrets() == public.without_secrets()).then_some(content)
-        };
-        match self.content.is_sealed.then(unseal).flatten() {
+        if !self.content.is_sealed {
+            return self;
+        }
+        match self.content_with_secrets(text) {
             Some(content) => Self { content: Arc::new(content), ..self },
             None => self,
         }
+    }
+
+    /// Returns the unsealed content, or `None` if `text` is not the secret part of this document.
+    fn content_with_secrets(&self, text: &Secret) -> Option<ForestDocument> {
+        let Value::Object(secrets) = self.open_envelope("secrets", text)? else { return None };
+        let public = ForestDocument { is_sealed: false, ..self.content().clone() };
+        if secrets.is_empty() {
+            return Some(public);
+        }
+
+        let mut json = self.file.part("public")?.as_object()?.clone();
+        json.extend(secrets);
+        let content = ForestDocument::from_json(json)?;
+
+        // Verification has seen only the public part, so the secrets must not contradict it.
+        if content.without_secrets() != public.without_secrets() {
+            return None;
+        }
+        Some(content)
     }
 
     fn decrypt_secrets(&self, key: &dyn UnsealingKey) -> Option<Secret> {
@@ -162,7 +172,10 @@ impl TrustedDocument {
         let envelope: Envelope = serde_json::from_str(text.expose()).ok()?;
         let is_signed = *self.file.part(part)?.get("sha256")? == digest(text.expose());
         let belongs_here = envelope.public_sha256 == digest(&canonical_json(self.file.part("public")?));
-        (is_signed && belongs_here).then_some(envelope.content)
+        if !is_signed || !belongs_here {
+            return None;
+        }
+        Some(envelope.content)
     }
 }
 

@@ -26,10 +26,14 @@ impl ForestDocument {
         for (name, _) in self.spec.users().into_iter().filter(|(_, (_, user))| user.has_generated_key()) {
             document.user_credentials.entry(name.clone()).or_insert_with(|| placeholder.clone());
         }
+
         // The options enter the spec after their rollout, and a spec with options is stored again among the secrets.
-        if let Some(target) = self.server_rollout.target.as_ref().filter(|_| self.spec.server.0.is_empty()) {
+        if let Some(target) = &self.server_rollout.target
+            && self.spec.server.0.is_empty()
+        {
             document.spec.server.clone_from(&target.options);
         }
+
         document.operations.retain(|record| record.outcome.is_none());
         document.unknown_keys.insert("planned_operations".to_owned(), operations);
         check_size_within(format!("{:#}", json!({"document": document.seal()})).as_bytes(), USABLE_PERCENT)

@@ -99,7 +99,11 @@ impl ForestDocument {
         content: &Value,
         signature: &StatementSignature,
     ) -> Option<StatementAuthor> {
-        self.claimed_author(signature).filter(|_| self.is_signed_for_forest(kind, content, signature))
+        let author = self.claimed_author(signature)?;
+        if !self.is_signed_for_forest(kind, content, signature) {
+            return None;
+        }
+        Some(author)
     }
 
     /// Returns whether `signature` is valid for `content` and this forest. Its key may be any key at all.
@@ -122,11 +126,10 @@ impl ForestDocument {
         match self.former_members.iter().find(|former| former.key.identity() == signer) {
             Some(former) if former.is_revoked => Some(StatementAuthor::Revoked(former.id.clone())),
             Some(former) => Some(StatementAuthor::FormerMember(former.id.clone())),
-            None => self
-                .operators
-                .iter()
-                .any(|key| key.to_string() == signer)
-                .then_some(StatementAuthor::Operator),
+            None if self.operators.iter().any(|key| key.to_string() == signer) => {
+                Some(StatementAuthor::Operator)
+            }
+            None => None,
         }
     }
 

@@ -49,10 +49,7 @@ impl ExternalNatsUser {
     /// because a subscription to `_INBOX.>` would also receive the replies to other clients.
     #[must_use]
     pub fn inbox(&self) -> InboxPrefix {
-        match self.spec.is_limited() {
-            true => InboxPrefix::of_user(&self.name),
-            false => InboxPrefix::shared(),
-        }
+        if self.spec.is_limited() { InboxPrefix::of_user(&self.name) } else { InboxPrefix::shared() }
     }
 
     /// Returns the subjects that the user may use, or `None` if it is not limited.
@@ -216,8 +213,16 @@ impl ForestDocument {
     /// Returns whether every user has credentials, and keys of its own, because a server identifies a user by its key.
     pub(super) fn has_valid_users(&self) -> bool {
         let users = self.clients().users;
+        if !self.spec.users().into_keys().eq(self.user_credentials.keys()) {
+            return false;
+        }
+
         let mut keys = BTreeSet::new();
-        self.spec.users().into_keys().eq(self.user_credentials.keys())
-            && users.iter().flat_map(ExternalNatsUser::keys).all(|key| keys.insert(key.as_str()))
+        for key in users.iter().flat_map(ExternalNatsUser::keys) {
+            if !keys.insert(key.as_str()) {
+                return false;
+            }
+        }
+        true
     }
 }

@@ -246,11 +246,14 @@ fn parse_sharing(fields: &[Field], field: &ConfigField<'_>) -> Result<FieldValue
     if SHARING_KINDS.iter().filter(|kind| values.get(kind).is_some()).count() != 1 {
         return Err(field.problem("needs either `stream` or `service`", "write one item for each"));
     }
+
     // The server takes an empty list to mean that every account may import.
-    match field.get("accounts").filter(|_| values.get("accounts").is_none()) {
-        Some(accounts) => Err(accounts.problem("is empty", "list the accounts, or remove the export")),
-        None => Ok(values),
+    if let Some(accounts) = field.get("accounts")
+        && values.get("accounts").is_none()
+    {
+        return Err(accounts.problem("is empty", "list the accounts, or remove the export"));
     }
+    Ok(values)
 }
 
 fn unused_account_limits() -> FieldValues {
@@ -349,9 +352,13 @@ impl ForestSpec {
     /// account is the only one and needs no options.
     #[must_use]
     pub fn account_options(&self) -> Option<Map<String, Value>> {
+        let is_plain = self.default_account.server_options() == AccountSpec::default().server_options();
+        if is_plain && self.accounts.is_empty() {
+            return None;
+        }
+
         let options =
             self.all_accounts().map(|(name, account)| (name.to_owned(), account.server_options().into()));
-        let is_plain = self.default_account.server_options() == AccountSpec::default().server_options();
-        (!is_plain || !self.accounts.is_empty()).then(|| options.collect())
+        Some(options.collect())
     }
 }

@@ -76,6 +76,7 @@ impl BackupSpec {
         if let Some(every) = self.every {
             every.check_range(&section.at("every"))?;
         }
+
         // These two stay text, so that an agent that does not know a later kind of key or URL fails only its backups.
         self.recipients = section.check("recipients", |field| {
             Ok(field.parse::<BackupRecipient>("use the public key that age-keygen prints")?.to_string())
@@ -95,6 +96,7 @@ impl BackupSpec {
             check_secret_reference(&section.require("access_key_id")?)?;
             check_secret_reference(&section.require("secret_access_key")?)?;
         }
+
         // Without an interval, the section would look like a schedule and do nothing.
         if self.keep.is_some() || (self.recipients.is_empty() && self.to.is_none()) {
             section.require("every")?;

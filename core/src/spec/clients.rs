@@ -179,6 +179,7 @@ impl ClientsSpec {
         self.hostnames = section.check("hostnames", parse_host)?;
         self.from = networks::parse(section, "from")?;
         section.check("local_users", check_unix_user)?;
+
         for (_, path) in section.at("certificate").pairs()? {
             // A later error would print the "path".
             if path.text()?.contains("-----BEGIN") {
@@ -186,13 +187,17 @@ impl ClientsSpec {
                 return Err(path.problem("contains PEM text", remedy));
             }
         }
-        if let Some(field) = section.get("certificate").filter(|_| self.hostnames.is_empty()) {
+        if let Some(field) = section.get("certificate")
+            && self.hostnames.is_empty()
+        {
             return Err(field.problem("needs `clients.hostnames`", "list the names that clients connect to"));
         }
+
         if self.websocket_no_tls && self.websocket == ListenerSetting::Disabled {
             let remedy = "add a port, as in `websocket: 8080`";
             return Err(section.problem_at("websocket_no_tls", "needs `clients.websocket`", remedy));
         }
+
         let mut used_ports = NODE_PORTS.to_vec();
         for (protocol, port) in self.listeners() {
             if port < MIN_UNPRIVILEGED_PORT && !WEB_PORTS.contains(&port) {

@@ -40,7 +40,9 @@ impl ForestSpec {
         let [before, after] = [self, next].map(|spec| {
             let mut spec = spec.clone();
             for account in spec.accounts_mut() {
-                StreamKind::ALL.into_iter().for_each(|kind| account.declarations_mut(kind).clear());
+                for kind in StreamKind::ALL {
+                    account.declarations_mut(kind).clear();
+                }
             }
             json!(spec)
         });
@@ -52,6 +54,7 @@ fn compare(path: &[&str], before: Option<&Value>, after: Option<&Value>) -> Vec<
     if before == after {
         return Vec::new();
     }
+
     let difference =
         |kind| SpecDifference { key: path.join("."), kind, before: before.cloned(), after: after.cloned() };
     let values = || before.into_iter().chain(after);
@@ -59,12 +62,14 @@ fn compare(path: &[&str], before: Option<&Value>, after: Option<&Value>) -> Vec<
     let account = match path {
         ["users", _] | ["accounts", _, "users", _] => return vec![difference(SpecDifferenceKind::User)],
         ["ports", _] if values().count() == 1 => return vec![difference(SpecDifferenceKind::Port)],
-        ["accounts", _] => (values().count() == 1).then(|| difference(SpecDifferenceKind::Account)),
+        ["accounts", _] if values().count() == 1 => Some(difference(SpecDifferenceKind::Account)),
+        ["accounts", _] => None,
         _ if keys.is_empty() || !values().all(Value::is_object) => {
             return vec![difference(SpecDifferenceKind::Setting)];
         }
         _ => None,
     };
+
     let compare_key = |key: &String| {
         let path = [path, &[key.as_str()]].concat();
         compare(&path, before.and_then(|map| map.get(key)), after.and_then(|map| map.get(key)))

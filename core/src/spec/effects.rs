@@ -155,17 +155,19 @@ pub(super) fn replicas(_: FieldUpdate<'_>) -> UpdateEffect {
 }
 
 pub(super) fn discard(update: FieldUpdate<'_>) -> UpdateEffect {
-    match update.new == "new" || update.tightens() {
-        true => InterruptsClients("messages are refused once the limit is reached"),
-        false => LosesMessages(LossRisk::Displacement),
+    if update.new == "new" || update.tightens() {
+        InterruptsClients("messages are refused once the limit is reached")
+    } else {
+        LosesMessages(LossRisk::Displacement)
     }
 }
 
 pub(super) fn duplicate_window(update: FieldUpdate<'_>) -> UpdateEffect {
-    match update.new.as_u64() < update.old.as_u64() {
-        true => InterruptsClients("a message that is sent again after that time is stored twice"),
-        false => ActsLater("message IDs that are already forgotten return at the server's next start")
-            .when(!update.old.is_null()),
+    if update.new.as_u64() < update.old.as_u64() {
+        InterruptsClients("a message that is sent again after that time is stored twice")
+    } else {
+        ActsLater("message IDs that are already forgotten return at the server's next start")
+            .when(!update.old.is_null())
     }
 }
 
@@ -178,10 +180,11 @@ pub(super) fn message_ttl(update: FieldUpdate<'_>) -> UpdateEffect {
 }
 
 pub(super) fn delete_markers(update: FieldUpdate<'_>) -> UpdateEffect {
-    match update.new.is_null() {
-        true => LosesMessages(LossRisk::PermanentMessages),
+    if update.new.is_null() {
+        LosesMessages(LossRisk::PermanentMessages)
+    } else {
         // Markers turn on `allow_msg_ttl`.
-        false => LosesMessages(LossRisk::StoredTtl).when(update.old.is_null()),
+        LosesMessages(LossRisk::StoredTtl).when(update.old.is_null())
     }
 }
 
@@ -193,10 +196,8 @@ pub(super) fn consumer_limits(update: FieldUpdate<'_>) -> UpdateEffect {
 }
 
 pub(super) fn sources(update: FieldUpdate<'_>) -> UpdateEffect {
-    match items(update.new).any(|new| items(update.old).all(|old| old != new)) {
-        true => LosesMessages(LossRisk::Displacement),
-        false => shares(update),
-    }
+    let adds_source = items(update.new).any(|new| items(update.old).all(|old| old != new));
+    if adds_source { LosesMessages(LossRisk::Displacement) } else { shares(update) }
 }
 
 pub(super) fn mirror(update: FieldUpdate<'_>) -> UpdateEffect {
@@ -226,9 +227,10 @@ pub(super) fn ack_wait(update: FieldUpdate<'_>) -> UpdateEffect {
 }
 
 pub(super) fn max_deliver(update: FieldUpdate<'_>) -> UpdateEffect {
-    match update.tightens() {
-        true => LosesMessages(LossRisk::Deliveries),
-        false => ActsLater("messages that have reached the old limit are not delivered again"),
+    if update.tightens() {
+        LosesMessages(LossRisk::Deliveries)
+    } else {
+        ActsLater("messages that have reached the old limit are not delivered again")
     }
 }
 
@@ -248,9 +250,10 @@ pub(super) fn sampling(update: FieldUpdate<'_>) -> UpdateEffect {
 }
 
 pub(super) fn priority_policy(update: FieldUpdate<'_>) -> UpdateEffect {
-    match update.old == "pinned_client" {
-        true => InterruptsClients("pull requests get nothing until the old priority_timeout has passed"),
-        false => changes_protocol(update),
+    if update.old == "pinned_client" {
+        InterruptsClients("pull requests get nothing until the old priority_timeout has passed")
+    } else {
+        changes_protocol(update)
     }
 }
 

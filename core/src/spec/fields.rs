@@ -244,30 +244,33 @@ impl FieldKind {
         Ok(match self {
             Self::Text | Self::Flag | Self::Choice(_) | Self::Integer(..) | Self::Limit => field.decode()?,
             Self::Subject => field.parse::<NatsSubject>("")?.as_str().into(),
-            Self::Size => parse_bytes(field.text()?)
-                .ok_or_else(|| {
-                    field.problem("is not a valid size", "use a whole number with a unit, such as 512MiB")
-                })?
-                .into(),
-            Self::Duration => parse_nanos(field.text()?)
-                .ok_or_else(|| {
-                    field.problem("is not a valid duration", "use a number with a unit, such as 30s or 7d")
-                })?
-                .into(),
+            Self::Size => {
+                let remedy = "use a whole number with a unit, such as 512MiB";
+                let bytes = parse_bytes(field.text()?);
+                bytes.ok_or_else(|| field.problem("is not a valid size", remedy))?.into()
+            }
+            Self::Duration => {
+                let remedy = "use a number with a unit, such as 30s or 7d";
+                let nanos = parse_nanos(field.text()?);
+                nanos.ok_or_else(|| field.problem("is not a valid duration", remedy))?.into()
+            }
             Self::AgentInterval => {
                 field.parse::<Interval>("use a duration such as 26h, or `never`")?.to_string().into()
             }
             Self::Time => {
                 field.parse::<Timestamp>("use a time such as 2026-01-31T12:00:00Z")?.to_string().into()
             }
+
             Self::Metadata => {
-                let parse_entry =
-                    |(key, value): (&str, ConfigField<'_>)| match is_reserved_metadata(key) {
-                        true => Err(value
-                            .problem("has a key that the servers or the agents maintain", "remove that key")),
-                        false => Ok((key.to_owned(), Value::from(value.text()?))),
-                    };
-                field.pairs()?.into_iter().map(parse_entry).collect::<Result<Map<_, _>, _>>()?.into()
+                let mut metadata = Map::new();
+                for (key, value) in field.pairs()? {
+                    if is_reserved_metadata(key) {
+                        let message = "has a key that the servers or the agents maintain";
+                        return Err(value.problem(message, "remove that key"));
+                    }
+                    metadata.insert(key.to_owned(), Value::from(value.text()?));
+                }
+                metadata.into()
             }
             Self::Section(fields) => parse_section(fields, field)?,
             Self::List(item) => {
@@ -298,7 +301,9 @@ impl FieldKind {
             Self::Section(fields) => FieldValues::read_from(fields, value).0.into(),
             Self::List(item) => value.as_array()?.iter().filter_map(|value| item.to_spec(value)).collect(),
         };
-        (value != json!({}) && value != json!([])).then_some(value)
+
+        let is_empty = value == json!({}) || value == json!([]);
+        if is_empty { None } else { Some(value) }
     }
 
     fn to_api(self, value: &Value) -> Value {

@@ -34,6 +34,7 @@ impl FromStr for MachineSpec {
 
     fn from_str(text: &str) -> Result<Self, InvalidMachineSpec> {
         let invalid = |cause| InvalidMachineSpec { text: text.escape_default().to_string(), cause };
+
         let mut parts = text.split(',');
         let destination = parts.next().unwrap_or_default();
         if destination.is_empty() || destination.starts_with('-') || destination.contains(char::is_whitespace)
@@ -45,11 +46,13 @@ impl FromStr for MachineSpec {
                 "it is an option without a destination; in YAML, put the whole entry in quotes",
             ));
         }
+
         // ssh may pass the user and the host to a shell, as a part of the operator's `ProxyCommand` or `Match exec`.
         let is_plain = |character: char| character.is_alphanumeric() || r"._-+@:[]%/\".contains(character);
         if !destination.chars().all(is_plain) || destination.contains("@-") {
             return Err(invalid("it has a character that is not allowed in an SSH destination"));
         }
+
         let mut spec = Self { destination: destination.to_owned(), ..Self::default() };
         for option in parts {
             match option.split_once('=') {

@@ -249,19 +249,21 @@ impl ForestSpec {
         Self::parse_with_positions(text).map(|(spec, _)| spec)
     }
 
-    /// Like [`Self::parse`], but also returns the YAML document, which has the position of each key.
+    /// Like [`Self::parse`], but also returns the YAML tree, which has the position of each key.
     ///
     /// # Errors
     /// Fails like [`Self::parse`].
     pub fn parse_with_positions(text: &str) -> Result<(Self, raw::YamlNode), ConfigProblem> {
-        let document = raw::parse_with_limit(text, MAX_YAML_NODES)?;
+        let tree = raw::parse_with_limit(text, MAX_YAML_NODES)?;
         let schema = Self::key_schema();
-        let root = schema.check(&document)?;
+        let root = schema.check(&tree)?;
         root.check_names::<AccountName>("accounts")?;
+
         // serde loses the key path of an error in a flattened struct, so the accounts are decoded on their own first.
         let default_account = AccountSpec::read(&root)?;
         let accounts = named_sections(&root.at("accounts"), AccountSpec::read)?;
         let mut spec = Self { default_account, accounts, ..root.decode()? };
+
         if spec.name.as_str().len() > MAX_FOREST_NAME_LEN {
             let remedy = format!("use at most {MAX_FOREST_NAME_LEN} characters");
             return Err(root.problem_at("name", "is too long", remedy));
@@ -276,9 +278,10 @@ impl ForestSpec {
             backup.validate(&root.at("backup"))?;
         }
         monitoring::validate(&spec, &root)?;
+
         spec.provider = spec.provider.or(spec.implied_provider());
         validate::check_combinations(&spec, &root)?;
-        Ok((spec, document))
+        Ok((spec, tree))
     }
 
     /// Returns the keys under `operators`.
@@ -288,8 +291,13 @@ impl ForestSpec {
     }
 
     fn implied_provider(&self) -> Option<MachineProviderKind> {
-        let ssh = (!self.machines.is_empty()).then_some(MachineProviderKind::Ssh);
-        ssh.or((!is_default(&self.hetzner)).then_some(MachineProviderKind::Hetzner))
+        if !self.machines.is_empty() {
+            Some(MachineProviderKind::Ssh)
+        } else if !is_default(&self.hetzner) {
+            Some(MachineProviderKind::Hetzner)
+        } else {
+            None
+        }
     }
 
     /// Returns the number of nodes that the spec asks for, or `None` if it leaves the number open.

@@ -54,7 +54,7 @@ impl NotifySpec {
             webhook: self.url.as_deref().and_then(resolve),
             heartbeat: self.heartbeat_url.as_deref().and_then(resolve),
         };
-        (!is_default(&urls)).then_some(urls)
+        if is_default(&urls) { None } else { Some(urls) }
     }
 
     /// Returns the scheme, host and port of `url`, which are not secret, or `None` unless it is an HTTP or HTTPS URL.
@@ -110,8 +110,13 @@ pub(super) fn validate(spec: &ForestSpec, root: &ConfigField<'_>) -> Result<(), 
             );
         }
     }
-    let every = spec.verify.every.filter(|every| every.duration().is_some());
-    every.map_or(Ok(()), |every| every.check_range(&root.at("verify.every")))
+
+    if let Some(every) = spec.verify.every
+        && every.duration().is_some()
+    {
+        every.check_range(&root.at("verify.every"))?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

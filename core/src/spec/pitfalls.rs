@@ -12,6 +12,7 @@ impl DeclaredStream<'_> {
         let has = |key: &str| !config[key].is_null();
         let has_schedules = has("allow_msg_schedules");
         let has_markers = has("subject_delete_marker_ttl");
+
         let is_unfiltered = |consumer: &FieldValues| {
             consumer.get("filter_subject").or(consumer.get("filter_subjects")).is_none()
         };
@@ -26,6 +27,7 @@ impl DeclaredStream<'_> {
                 .filter_map(|origin| origin["name"].as_str());
             names.filter_map(|name| spec.account(self.account)?.streams.get(name)?.values.get(key)).collect()
         };
+
         let pitfalls = [
             (
                 has_schedules && config["retention"] == "interest",
@@ -72,6 +74,7 @@ impl DeclaredStream<'_> {
                 "the priority groups of a consumer share one pinned client",
             ),
         ];
-        pitfalls.into_iter().filter_map(|(applies, text)| applies.then_some(text))
+
+        pitfalls.into_iter().filter(|(applies, _)| *applies).map(|(_, text)| text)
     }
 }

@@ -531,6 +531,7 @@ impl StreamSpec {
     fn parse(kind: StreamKind, table: &ConfigField<'_>) -> Result<Self, ConfigProblem> {
         let values = FieldValues::parse(kind.fields(), table)?;
         let config = values.to_api(kind.fields());
+
         // The values omit a flag that is `false`, so only the file shows whether it is stated.
         for (cause, flag, implied) in IMPLIED_FLAGS {
             if let Some(field) = table.get(flag)
@@ -543,6 +544,7 @@ impl StreamSpec {
                 ));
             }
         }
+
         // The standalone server of a rehearsal would keep it (findings/nats-server-drops-the-duplicate-window-of-a-mirror.sh).
         if let Some(field) = table.get("duplicate_window")
             && config["duplicate_window"].is_number()
@@ -552,12 +554,14 @@ impl StreamSpec {
                 field.problem("would be overridden, because a mirror in a cluster has none", "remove it")
             );
         }
+
         if let Some(field) = table.get("num_replicas")
             && config["persist_mode"] == "async"
             && config["num_replicas"] != 1
         {
             return Err(field.problem("must be 1 with `persist_mode: async`", "remove one of the two keys"));
         }
+
         table.check_names::<ConsumerName>("consumers")?;
         let consumers =
             named_sections(&table.at("consumers"), |table| FieldValues::parse(CONSUMER_FIELDS, table))?;
@@ -602,9 +606,10 @@ impl FromStr for ConsumerName {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let is_forbidden = |c: char| c.is_whitespace() || c.is_control() || ".*>/\\".contains(c);
         let is_valid = (1..=MAX_NAME_LEN).contains(&text.len()) && !text.contains(is_forbidden);
-        is_valid
-            .then(|| Self(text.to_owned()))
-            .ok_or(InvalidSpecValue("a name must have no spaces and none of . * > / \\"))
+        if !is_valid {
+            return Err(InvalidSpecValue("a name must have no spaces and none of . * > / \\"));
+        }
+        Ok(Self(text.to_owned()))
     }
 }
 
@@ -625,8 +630,9 @@ impl FromStr for BucketName {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
         let is_valid = (1..=MAX_NAME_LEN).contains(&text.len()) && text.bytes().all(is_allowed);
-        is_valid
-            .then(|| Self(text.to_owned()))
-            .ok_or(InvalidSpecValue("a bucket name must consist of letters, digits, - and _"))
+        if !is_valid {
+            return Err(InvalidSpecValue("a bucket name must consist of letters, digits, - and _"));
+        }
+        Ok(Self(text.to_owned()))
     }
 }

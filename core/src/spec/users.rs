@@ -143,30 +143,32 @@ impl UserSpec {
         SubjectRules::validate::<SubscriptionSubject>(&section.at("subscribe"))?;
         section.check_names::<BucketName>("kv")?;
         section.check_names::<BucketName>("objects")?;
+
         let grant = GRANT_KEYS.into_iter().find_map(|key| section.get(key));
-        if let Some(field) =
-            section.get("system").filter(|_| self.system && (grant.is_some() || self.unrestricted))
+        if let Some(field) = section.get("system")
+            && self.system
+            && (grant.is_some() || self.unrestricted)
         {
             return Err(field.problem(
                 "cannot be combined with other permissions",
                 "use one user for monitoring and another for the application",
             ));
         }
-        if let Some(field) = grant.filter(|_| self.unrestricted) {
+        if let Some(field) = grant
+            && self.unrestricted
+        {
             return Err(
                 field.problem("has no effect on an unrestricted user", "remove it, or remove `unrestricted`")
             );
         }
+
         if let Some(field) = section.get("protocols")
             && !self.protocols.iter().all(|protocol| self.may_use(*protocol))
         {
-            return Err(match self.system {
-                true => {
-                    field.problem("names one that a system user cannot use", "keep only nats and websocket")
-                }
-                false => {
-                    field.problem("names MQTT, which cannot use an NKey", "give the user a `password` too")
-                }
+            return Err(if self.system {
+                field.problem("names one that a system user cannot use", "keep only nats and websocket")
+            } else {
+                field.problem("names MQTT, which cannot use an NKey", "give the user a `password` too")
             });
         }
         Ok(())

@@ -48,13 +48,14 @@ fn check_users(spec: &ForestSpec, root: &ConfigField<'_>) -> Result<(), ConfigPr
                     "rename one of them",
                 ));
             }
-            if !user.keys.iter().all(|key| keys.insert(key.as_str())) {
-                return Err(root.problem_at(
-                    &format!("{key}.keys"),
-                    "repeats a key",
-                    "give each user its own keys",
-                ));
+
+            for user_key in &user.keys {
+                if !keys.insert(user_key.as_str()) {
+                    let remedy = "give each user its own keys";
+                    return Err(root.problem_at(&format!("{key}.keys"), "repeats a key", remedy));
+                }
             }
+
             if user.system && account != DEFAULT_ACCOUNT {
                 return Err(root.problem_at(
                     &key,
@@ -79,6 +80,7 @@ fn check_streams(spec: &ForestSpec, root: &ConfigField<'_>) -> Result<(), Config
                 "keep only one of them",
             ));
         }
+
         for subject in stream.subjects() {
             let mut others = stored.iter();
             if let Some((_, theirs, other)) = others
@@ -107,7 +109,6 @@ fn check_limits(spec: &ForestSpec, root: &ConfigField<'_>) -> Result<(), ConfigP
         for stream in spec.declared_streams().filter(|stream| stream.account == name) {
             let config = stream.spec.values.to_api(stream.kind.fields());
             let bytes = config["max_bytes"].as_u64().unwrap_or_default();
-
             let replicas =
                 config["num_replicas"].as_u64().unwrap_or(stream.spec.default_replicas(nodes) as u64);
             let total = if config["storage"] == "memory" { "max_mem" } else { "max_file" };
@@ -117,15 +118,16 @@ fn check_limits(spec: &ForestSpec, root: &ConfigField<'_>) -> Result<(), ConfigP
                 let sum = needed.entry(key).or_default();
                 *sum = sum.saturating_add(amount);
             }
+
             let highest = needed.entry("max_consumers").or_default();
             *highest = (stream.spec.consumers.len() as u64).max(*highest);
         }
+
         if let Some((key, amount)) =
             needed.into_iter().find(|(key, amount)| limits[key].as_u64().is_some_and(|limit| limit < *amount))
         {
             let amount = match key {
                 "max_file" | "max_mem" => format!("{} in all replicas", format_bytes(amount)),
-
                 _ => amount.to_string(),
             };
             let message = format!("is below the {amount} that the account declares");
@@ -143,19 +145,26 @@ fn check_limits(spec: &ForestSpec, root: &ConfigField<'_>) -> Result<(), ConfigP
 fn check_sharing(spec: &ForestSpec, root: &ConfigField<'_>) -> Result<(), ConfigProblem> {
     for (name, account) in spec.all_accounts() {
         let find_other = |other: &str, key: &str| {
-            spec.account(other).filter(|_| other != name).ok_or_else(|| {
-                let others: Vec<_> =
-                    spec.all_accounts().map(|(other, _)| other).filter(|other| *other != name).collect();
-                let remedy = match others.is_empty() {
-                    true => "add it under `accounts`".to_owned(),
-                    false => format!("the other accounts are {}", others.join(", ")),
-                };
-                root.problem_at(&account_key(name, key), format!("names the account {other}"), remedy)
-            })
+            if let Some(found) = spec.account(other)
+                && other != name
+            {
+                return Ok(found);
+            }
+
+            let others: Vec<_> =
+                spec.all_accounts().map(|(other, _)| other).filter(|other| *other != name).collect();
+            let remedy = if others.is_empty() {
+                "add it under `accounts`".to_owned()
+            } else {
+                format!("the other accounts are {}", others.join(", "))
+            };
+            Err(root.problem_at(&account_key(name, key), format!("names the account {other}"), remedy))
         };
+
         for importer in account.exports.iter().flat_map(|export| export.texts("accounts")) {
             find_other(importer, "exports")?;
         }
+
         for kind in SHARING_KINDS {
             for origin in account.imports.iter().filter_map(|import| import.get(kind)) {
                 let [exporter, subject] =
@@ -188,6 +197,7 @@ fn check_machines(spec: &ForestSpec, root: &ConfigField<'_>) -> Result<(), Confi
             return Err(root.problem_at(key, format!("applies only to the provider {name}"), remedy));
         }
     }
+
     let machines = spec.machines.len();
     if machines > usize::from(MAX_NODES) {
         return Err(root.problem_at("machines", "has too many items", format!("list at most {MAX_NODES}")));
@@ -231,6 +241,7 @@ fn check_engine(spec: &ForestSpec, root: &ConfigField<'_>) -> Result<(), ConfigP
             "keep only one of them",
         ));
     }
+
     if engine.kind != Some(EngineKind::Nimsforest) {
         if let Some(BinaryLocation::Url(_)) = engine.binary {
             let remedy = "set `kind: nimsforest`, or select a release of nats-server with engine.version";
@@ -243,6 +254,7 @@ fn check_engine(spec: &ForestSpec, root: &ConfigField<'_>) -> Result<(), ConfigP
             None => Ok(()),
         };
     }
+
     if engine.version.is_some() {
         return Err(root.problem_at(
             "engine.version",

@@ -92,7 +92,10 @@ impl SubjectRules {
     /// Checks that the subjects of a list or a mapping have the syntax of `S`.
     pub(super) fn validate<S: FromStr<Err: Display>>(field: &ConfigField<'_>) -> Result<(), ConfigProblem> {
         let lists = [field.list().unwrap_or_default(), field.at("allow").list()?, field.at("deny").list()?];
-        lists.iter().flatten().try_for_each(|subject| subject.parse::<S>("").map(drop))
+        for subject in lists.iter().flatten() {
+            subject.parse::<S>("")?;
+        }
+        Ok(())
     }
 }
 
@@ -106,7 +109,9 @@ impl FromStr for SubscriptionSubject {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         // A queue group has the syntax of a subject, and may have wildcards too.
-        text.splitn(2, ' ').try_for_each(|part| part.parse::<NatsSubject>().map(drop))?;
+        for part in text.splitn(2, ' ') {
+            part.parse::<NatsSubject>()?;
+        }
         Ok(Self(text.to_owned()))
     }
 }
@@ -186,20 +191,28 @@ impl UserSpec {
     /// Returns the subjects of a user whose replies arrive below `inbox`, or `None` if it is not limited.
     #[must_use]
     pub fn subject_permissions(&self, inbox: &InboxPrefix) -> Option<SubjectPermissions> {
+        if !self.is_limited() {
+            return None;
+        }
+
         let mut permissions =
             SubjectPermissions { publish: self.publish.clone(), subscribe: self.subscribe.clone() };
         permissions.subscribe.allow.push(inbox.wildcard());
-        let granted = (self.respond.iter().map(InboxPrefix::wildcard))
-            .chain(self.respond.first().map(|_| IMPORTED_REQUEST_REPLIES.to_owned()))
-            .chain(self.consume.iter().flat_map(consumer_subjects))
-            .chain(self.kv.iter().flat_map(|(bucket, access)| kv_subjects(bucket, *access)))
-            .chain(self.objects.iter().flat_map(|(store, access)| object_store_subjects(store, *access)));
+
+        let mut granted: Vec<String> = self.respond.iter().map(InboxPrefix::wildcard).collect();
+        if !self.respond.is_empty() {
+            granted.push(IMPORTED_REQUEST_REPLIES.to_owned());
+        }
+        granted.extend(self.consume.iter().flat_map(consumer_subjects));
+        granted.extend(self.kv.iter().flat_map(|(bucket, access)| kv_subjects(bucket, *access)));
+        granted.extend(self.objects.iter().flat_map(|(store, access)| object_store_subjects(store, *access)));
+
         for subject in granted {
             if !permissions.publish.allow.contains(&subject) {
                 permissions.publish.allow.push(subject);
             }
         }
-        self.is_limited().then_some(permissions)
+        Some(permissions)
     }
 }
 

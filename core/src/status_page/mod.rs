@@ -82,7 +82,7 @@ impl StatusPage<'_> {
             ("x-content-type-options", "nosniff".to_owned()),
             ("referrer-policy", "no-referrer".to_owned()),
         ];
-        (headers, self.render_document(&nonce).into_string())
+        (headers, self.render_html(&nonce).into_string())
     }
 
     fn reports(&self) -> impl Iterator<Item = &HealthReport> {
@@ -98,7 +98,7 @@ impl StatusPage<'_> {
         votes.into_iter().max_by_key(|(_, count)| *count).map(|(leader, _)| leader)
     }
 
-    fn render_document(&self, nonce: &str) -> Markup {
+    fn render_html(&self, nonce: &str) -> Markup {
         let rows = NodeRow::for_page(self);
         let (server_name, extra_style) = match &self.server {
             StatusPageServer::Agent(node) => (*node, ""),
@@ -107,6 +107,7 @@ impl StatusPage<'_> {
         let is_stopped = self.reports().next().is_none()
             && matches!(self.server, StatusPageServer::Morpheus { is_stopped: true, .. });
         let title = if is_stopped { "stopped".to_owned() } else { self.diagnosis.headline() };
+
         html! {
             (DOCTYPE)
             html lang="en" {

@@ -67,6 +67,8 @@ impl<'a> NodeRow<'a> {
     }
 
     fn render(&self, messages: MessageRenderer<'_>) -> Markup {
+        let load_report = if self.tone == StatusTone::Fail { None } else { self.report };
+
         html! {
             details .node .(self.tone.class()) id={ "node-" (self.name) } {
                 summary {
@@ -75,7 +77,7 @@ impl<'a> NodeRow<'a> {
                         b { (self.name) @if let Some(host) = self.host { " (" (host) ")" } } " " (self.tone.render_badge(self.state))
                         small { (role_labels(self.report, self.is_leader).join(", ")) }
                     }
-                    @if let Some(report) = self.report.filter(|_| self.tone != StatusTone::Fail) { (render_load(report)) }
+                    @if let Some(report) = load_report { (render_load(report)) }
                     @if let Some(problem) = &self.problem { span .problem { (messages.render_from(self.name, problem)) } }
                 }
                 div .inspector {
@@ -151,7 +153,11 @@ fn render_load(report: &HealthReport) -> Markup {
 
 /// Renders the peak CPU load of each minute. The scale goes up to the busiest minute, and at least to one full core.
 fn render_cpu_chart(minutes: &[u16]) -> Option<Markup> {
-    let peak = minutes.iter().copied().max().filter(|_| minutes.len() > 1)?;
+    if minutes.len() < 2 {
+        return None;
+    }
+
+    let peak = minutes.iter().copied().max()?;
     let scale = peak.max(100);
     let points: Vec<_> =
         minutes.iter().enumerate().map(|(minute, load)| format!("{minute},{}", scale - load)).collect();

@@ -28,11 +28,13 @@ pub(super) fn render_section(rows: &[NodeRow<'_>]) -> Markup {
     if rows.len() < 2 {
         return html! {};
     }
+
     let centres = node_centres(rows.len());
     let label_ends =
         rows.iter().zip(&centres).map(|(row, (x, _))| x + NODE_MARGIN + row.name.len() * CHARACTER_WIDTH);
     let width = label_ends.max().unwrap_or_default();
     let height = centres[rows.len() - 1].1 + NODE_MARGIN;
+
     let routes = reported_routes(rows);
     let mut up_lines = Vec::new();
     let mut down_lines = Vec::new();
@@ -42,6 +44,7 @@ pub(super) fn render_section(rows: &[NodeRow<'_>]) -> Markup {
         let lines = if is_up { &mut up_lines } else { &mut down_lines };
         lines.push(format!("M{from_x} {from_y}L{to_x} {to_y}"));
     }
+
     let summary = format!("{} of {} up", up_lines.len(), rows.len() * (rows.len() - 1) / 2);
     let slowest = rows.iter().flat_map(NodeRow::peers).filter_map(|peer| peer.rtt_ms).reduce(f64::max);
     let body = html! {

@@ -49,16 +49,29 @@ impl ConfigKeySchema {
         match json_type(field.schema) {
             _ if !field.schema.is_object() => Ok(()),
             "object" => {
-                field.entries()?.iter().try_for_each(|(key, _)| self.check_key(field, key))?;
-                field.pairs()?.iter().try_for_each(|(_, value)| self.check_field(value))?;
+                for (key, _) in field.entries()? {
+                    self.check_key(field, key)?;
+                }
+                for (_, value) in field.pairs()? {
+                    self.check_field(&value)?;
+                }
+
                 let required = field.schema["required"].as_array().into_iter().flatten();
-                required.filter_map(Value::as_str).try_for_each(|key| field.require(key).map(drop))
+                for key in required.filter_map(Value::as_str) {
+                    field.require(key)?;
+                }
+                Ok(())
             }
             "array" if field.schema["minItems"] == 1 && field.list()?.is_empty() => {
                 let remedy = field.remedy().unwrap_or("list at least one, or remove the key");
                 Err(field.problem("is empty", remedy))
             }
-            "array" => field.list()?.iter().try_for_each(|item| self.check_field(item)),
+            "array" => {
+                for item in field.list()? {
+                    self.check_field(&item)?;
+                }
+                Ok(())
+            }
             _ => field.scalar(field.text()?).map(drop),
         }
     }
@@ -69,11 +82,13 @@ impl ConfigKeySchema {
         if !is_section(section.schema) || section.schema["properties"].get(name).is_some() || is_version {
             return Ok(());
         }
+
         let valid_keys: Vec<_> = properties(section.schema).map(|(name, _)| name.as_str()).collect();
         let listing = format!("valid keys: {}", valid_keys.join(", "));
         if !raw::is_plain_key(name) {
             return Err(ConfigProblem::without_key(key.position, "invalid key", listing));
         }
+
         let remedy = if let Some((_, remedy)) = self.unsupported_keys.iter().find(|(key, _)| *key == name) {
             (*remedy).to_owned()
         } else if let Some(suggestion) = closest_match(name, valid_keys.iter().copied()) {

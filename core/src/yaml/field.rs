@@ -162,10 +162,12 @@ impl<'a> ConfigField<'a> {
         // Errors show only what looks like a name. Anything else may be a misplaced secret, such as an API key with
         // dashes among variables.
         let schema = &self.schema["additionalProperties"];
-        let path = match is_section(schema) {
-            true => join(&self.path, if raw::is_plain_key(name) { name } else { NAME_PLACEHOLDER }),
-            false if env_var::is_valid_name(name) => join(&self.path, name),
-            false => self.path.clone(),
+        let path = if is_section(schema) {
+            join(&self.path, if raw::is_plain_key(name) { name } else { NAME_PLACEHOLDER })
+        } else if env_var::is_valid_name(name) {
+            join(&self.path, name)
+        } else {
+            self.path.clone()
         };
         self.nested(schema, path, node)
     }

@@ -165,7 +165,8 @@ pub(super) fn properties(schema: &Value) -> impl Iterator<Item = (&String, &Valu
 pub(super) fn json_type(schema: &Value) -> &str {
     // An optional value has the two types `[type, "null"]`.
     let types = &schema["type"];
-    types.as_str().or(types[0].as_str().filter(|_| types[1] == "null")).unwrap_or("string")
+    let name = if types[1] == "null" { &types[0] } else { types };
+    name.as_str().unwrap_or("string")
 }
 
 pub(super) fn string_constants(schema: &Value) -> Vec<&str> {

@@ -280,7 +280,7 @@ impl OperatorPins {
         OperatorSection {
             keys: self.keys.iter().map(ToString::to_string).collect(),
             instance: self.instance.clone(),
-            min_counter: (self.min_counter > 1).then_some(self.min_counter),
+            min_counter: if self.min_counter > 1 { Some(self.min_counter) } else { None },
         }
     }
 }
@@ -319,7 +319,8 @@ impl EngineSection {
     /// Sets the names of secret environment variables. An empty list is omitted.
     #[must_use]
     pub fn with_secrets(self, secrets: &[String]) -> Self {
-        Self { secrets: (!secrets.is_empty()).then(|| secrets.to_owned()), ..self }
+        let secrets = if secrets.is_empty() { None } else { Some(secrets.to_owned()) };
+        Self { secrets, ..self }
     }
 }
 

@@ -66,9 +66,10 @@ impl EngineKind {
             Self::Nimsforest if !contents.starts_with(ELF_MAGIC) => true,
             Self::Nimsforest => has_marker && memmem::find(contents, OWN_PROGRAM_MARKER).is_none(),
         };
-        is_match
-            .then_some(())
-            .ok_or_else(|| WrongEngineKindError { binary: binary.to_owned(), expected: self })
+        if !is_match {
+            return Err(WrongEngineKindError { binary: binary.to_owned(), expected: self });
+        }
+        Ok(())
     }
 }
 

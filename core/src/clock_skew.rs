@@ -20,7 +20,7 @@ impl ClockSkew {
     #[must_use]
     pub fn between(remote: Timestamp, local: Timestamp) -> Option<Self> {
         let offset = remote.duration_since(local);
-        (offset.abs() > MIN_SKEW).then_some(Self(offset))
+        if offset.abs() > MIN_SKEW { Some(Self(offset)) } else { None }
     }
 }
 

@@ -48,6 +48,7 @@ impl DataGuard {
             let read_at = Instant::now();
             let reading = read().await.map_err(|err| err.to_string());
             failed_readings = if reading.is_ok() { 0 } else { failed_readings + 1 };
+
             let (plan, may_change) = match &reading {
                 Ok(inventory) => (DataSafetyPlan::new(inventory, operation), is_unsettled(inventory)),
                 Err(cause) => (
@@ -55,14 +56,15 @@ impl DataGuard {
                     failed_readings < MAX_FAILED_READINGS,
                 ),
             };
+
             if plan.approve(false).is_ok() || !may_change || !poller.pause().await {
                 let baseline_gap = match &reading {
+                    // An operation that stops no server, such as starting a stopped forest, has no need of a baseline.
+                    _ if operation.nodes().is_empty() => None,
                     Ok(inventory) if inventory.completeness != InventoryCompleteness::Unknown => None,
                     Ok(inventory) => inventory.describe_gaps(),
                     Err(cause) => Some(cause.clone()),
                 };
-                // An operation that stops no server, such as starting a stopped forest, has no need of a baseline.
-                let baseline_gap = baseline_gap.filter(|_| !operation.nodes().is_empty());
                 return Self { plan, baseline: reading.ok(), baseline_gap, read_at };
             }
         }
@@ -87,9 +89,8 @@ impl DataGuard {
     }
 
     /// Compares the inventory that `read` returns with the one before the operation. It waits for streams and consumers
-    /// that have no leader or cannot be read, until none has recovered for 45 seconds.
-    /// A stream that could be read before and that no
-    /// reading shows afterwards counts as a regression.
+    /// that have no leader or cannot be read, until none has recovered for 45 seconds. A stream that could be read before
+    /// and that no reading shows afterwards counts as a regression.
     pub async fn compare<E: Display>(
         &self,
         read: impl AsyncFn() -> Result<StreamInventory, E>,
@@ -102,11 +103,13 @@ impl DataGuard {
         let Some(before) = self.baseline.as_ref().filter(|inventory| !inventory.streams.is_empty()) else {
             return report;
         };
+
         let mut poller = Poller::new(RECOVERY_TIMEOUT, POLL_INTERVAL);
         let mut tracker = RegressionTracker::default();
         let mut unchecked =
             self.baseline().map(|before| before.streams_to_compare(&self.plan)).unwrap_or_default();
         let mut failed_readings = 0;
+
         loop {
             let reading = read().await.map_err(|err| err.to_string());
             failed_readings = if reading.is_ok() { 0 } else { failed_readings + 1 };
@@ -115,10 +118,11 @@ impl DataGuard {
                     tracker.observe(before.regressions_in(&after, &self.plan, self.read_at.elapsed()));
                     poller.record_remaining(tracker.pending.len());
                     unchecked.retain(|stream| !after.covers(stream) || tracker.is_pending(&stream.name));
-                    after.describe_gaps().filter(|_| has_unread_data(&after))
+                    if has_unread_data(&after) { after.describe_gaps() } else { None }
                 }
                 Err(cause) => Some(cause),
             };
+
             let is_finished = gap.is_none() && tracker.pending.is_empty();
             let has_given_up = failed_readings >= MAX_FAILED_READINGS && unchecked.is_empty();
             if is_finished || has_given_up || !poller.pause().await {
@@ -128,6 +132,7 @@ impl DataGuard {
                 report.regressions.extend(pending.filter(|regression| {
                     failed_readings == 0 || regression.kind != DataRegressionKind::Unavailable
                 }));
+
                 unchecked.retain(|stream| report.regressions.iter().all(|other| other.stream != stream.name));
                 report.regressions.extend(unchecked.iter().map(|stream| DataRegression {
                     stream: stream.name.clone(),
@@ -135,6 +140,7 @@ impl DataGuard {
                     kind: DataRegressionKind::Unreadable,
                     detail: "can no longer be read".to_owned(),
                 }));
+
                 report.comparison_error = report.comparison_error.or(gap);
                 return report;
             }

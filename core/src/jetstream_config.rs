@@ -79,12 +79,15 @@ impl JetStreamSection {
     /// Such a server acknowledges messages before they are synced, and chooses its own limits.
     #[must_use]
     pub fn key_ignored_by_embedded_server(&self) -> Option<&'static str> {
-        let keys = [
-            ("jetstream.sync", self.sync == Some(JetStreamSyncPolicy::Always)),
-            ("jetstream.max_file_store", self.max_file_store.is_some()),
-            ("jetstream.max_memory_store", self.max_memory_store.is_some()),
-        ];
-        keys.into_iter().find_map(|(key, is_ignored)| is_ignored.then_some(key))
+        if self.sync == Some(JetStreamSyncPolicy::Always) {
+            Some("jetstream.sync")
+        } else if self.max_file_store.is_some() {
+            Some("jetstream.max_file_store")
+        } else if self.max_memory_store.is_some() {
+            Some("jetstream.max_memory_store")
+        } else {
+            None
+        }
     }
 }
 

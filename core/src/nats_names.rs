@@ -44,9 +44,10 @@ impl FromStr for NatsUserName {
     fn from_str(text: &str) -> Result<Self, InvalidUserField> {
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
         let is_valid = (1..=MAX_NAME_LEN).contains(&text.len()) && text.bytes().all(is_allowed);
-        is_valid
-            .then(|| Self(text.to_owned()))
-            .ok_or(InvalidUserField("a user name must be 1 to 64 letters, digits, - and _"))
+        if !is_valid {
+            return Err(InvalidUserField("a user name must be 1 to 64 letters, digits, - and _"));
+        }
+        Ok(Self(text.to_owned()))
     }
 }
 
@@ -60,10 +61,13 @@ impl FromStr for NatsSubject {
         let is_valid = text.len() <= MAX_SUBJECT_LEN && tokens.iter().all(|token| is_token(token));
         let is_wildcard_last =
             tokens.iter().position(|token| *token == ">").is_none_or(|index| index + 1 == tokens.len());
-        (is_valid && is_wildcard_last).then(|| Self(text.to_owned())).ok_or(InvalidUserField(
-            "a subject must be dot-separated tokens, such as orders.new; * matches one token, and a final > \
-             matches the rest",
-        ))
+        if !is_valid || !is_wildcard_last {
+            return Err(InvalidUserField(
+                "a subject must be dot-separated tokens, such as orders.new; * matches one token, and a \
+                 final > matches the rest",
+            ));
+        }
+        Ok(Self(text.to_owned()))
     }
 }
 
@@ -76,10 +80,13 @@ impl FromStr for InboxPrefix {
         let suffix = prefix.strip_prefix(DEFAULT_INBOX);
         let is_inbox = suffix.is_some_and(|suffix| suffix.is_empty() || suffix.starts_with(['.', '_']));
         let is_literal = prefix.parse::<NatsSubject>().is_ok() && !prefix.contains(['*', '>']);
-        (is_inbox && is_literal).then(|| Self(prefix.to_owned())).ok_or(InvalidUserField(
-            "an inbox prefix is _INBOX, _INBOX_NAME or a subject below them, without wildcards; allow other reply subjects \
-             under `publish`",
-        ))
+        if !is_inbox || !is_literal {
+            return Err(InvalidUserField(
+                "an inbox prefix is _INBOX, _INBOX_NAME or a subject below them, without wildcards; allow \
+                 other reply subjects under `publish`",
+            ));
+        }
+        Ok(Self(prefix.to_owned()))
     }
 }
 
@@ -112,7 +119,10 @@ impl FromStr for PublicNkey {
             ));
         }
         let is_valid = text.starts_with(USER_NKEY_PREFIX) && nkeys::from_public_key(text).is_ok();
-        is_valid.then(|| Self(text.to_owned())).ok_or(InvalidUserField("not a valid public user nkey"))
+        if !is_valid {
+            return Err(InvalidUserField("not a valid public user nkey"));
+        }
+        Ok(Self(text.to_owned()))
     }
 }
 

@@ -63,9 +63,10 @@ fn replace_unsafe_chars(text: &str, write: impl Fn(&mut String, char)) -> Cow<'_
     }
     let mut out = String::with_capacity(text.len() + 16);
     for c in text.chars() {
-        match is_unsafe_char(c) {
-            true => write(&mut out, c),
-            false => out.push(c),
+        if is_unsafe_char(c) {
+            write(&mut out, c);
+        } else {
+            out.push(c);
         }
     }
     out.into()

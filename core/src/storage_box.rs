@@ -27,10 +27,10 @@ pub fn main_host(host: &str) -> Option<String> {
     let (account, top_level_domain) = host.split_once(".your-storagebox.")?;
     let (main_account, number) = account.split_once("-sub")?;
     let is_word = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric());
-    [main_account, number, top_level_domain]
-        .into_iter()
-        .all(is_word)
-        .then(|| format!("{main_account}.your-storagebox.{top_level_domain}"))
+    if ![main_account, number, top_level_domain].into_iter().all(is_word) {
+        return None;
+    }
+    Some(format!("{main_account}.your-storagebox.{top_level_domain}"))
 }
 
 #[cfg(test)]

@@ -8,8 +8,9 @@ use strsim::osa_distance;
 pub fn closest_match<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let last_part = format!("/{word}");
     let distance = |known: &str| if known.ends_with(&last_part) { 0 } else { osa_distance(word, known) };
-    let closest = known.into_iter().map(|known| (distance(known), known)).min()?;
-    (closest.0 <= (word.len() / 3).clamp(1, 3)).then_some(closest.1)
+    let (edits, closest) = known.into_iter().map(|known| (distance(known), known)).min()?;
+    let max_edits = (word.len() / 3).clamp(1, 3);
+    if edits <= max_edits { Some(closest) } else { None }
 }
 
 #[cfg(test)]

@@ -116,10 +116,11 @@ pub fn fill_placeholder(text: &str, placeholder: &str, value: &str) -> String {
 pub fn adapt_to_account(text: &str, object: &str) -> String {
     let account = account_of(object);
     adapt_commands(text, |command| {
-        let line = command
-            .line
-            .strip_prefix("nats ")
-            .filter(|_| account != DEFAULT_ACCOUNT && is_plain_argument(account))?;
+        let line = command.line.strip_prefix("nats ")?;
+        if account == DEFAULT_ACCOUNT || !is_plain_argument(account) {
+            return None;
+        }
+
         let line = format!("nats --context CONTEXT {}", line.replace(&format!(" {account}/"), " "));
         Some(AdaptedCommand {
             line,
@@ -137,6 +138,7 @@ pub fn equivalent_for_unmanaged_forest(line: &str, forest: &str) -> Option<Adapt
     if !arguments.contains(&forest) {
         return None;
     }
+
     let agent =
         |command: &str, options: &[&str]| [&["forest-agent", command][..], options].concat().join(" ");
     let (command, place) = match *arguments.as_slice() {
@@ -163,6 +165,7 @@ pub fn equivalent_for_unmanaged_forest(line: &str, forest: &str) -> Option<Adapt
         ["ssh", _, node, "--", ref command @ ..] => (command.join(" "), node),
         _ => return None,
     };
+
     Some(AdaptedCommand { line: format!("sudo {command}"), remark: Some(format!("on {place}")) })
 }
 
@@ -172,8 +175,10 @@ pub fn for_node(message: &str, node: &str) -> String {
     adapt_commands(message, |command| {
         let is_for_node = command.line.starts_with("forest-agent ");
         // The daemon would end with the session.
-        (is_for_node && command.line != "forest-agent run")
-            .then(|| format!("morpheus ssh FOREST {} -- {}", quote_if_needed(node), command.line).into())
+        if !is_for_node || command.line == "forest-agent run" {
+            return None;
+        }
+        Some(format!("morpheus ssh FOREST {} -- {}", quote_if_needed(node), command.line).into())
     })
 }
 

@@ -97,7 +97,7 @@ impl NatsVersion {
         for field in binary.split(b'\t') {
             let field = field?;
             if follows_module && let Ok(version) = String::from_utf8_lossy(&field).parse::<Self>() {
-                return Ok((version != GO_PLACEHOLDER).then_some(version));
+                return Ok(if version == GO_PLACEHOLDER { None } else { Some(version) });
             }
             follows_module = field.ends_with(GO_MODULE);
         }

@@ -429,7 +429,10 @@ impl StreamOrigin {
     /// Returns the name of the origin, unless it is in another account or domain.
     #[must_use]
     pub fn local_name(&self) -> Option<&str> {
-        self.external.is_none().then_some(&self.name)
+        if self.external.is_some() {
+            return None;
+        }
+        Some(&self.name)
     }
 
     /// Returns the time at which reading starts, if one is configured.

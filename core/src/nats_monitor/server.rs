@@ -209,7 +209,10 @@ impl Routez {
         let mut routes = self.routes.iter().filter(|route| route.remote_name == name);
         let id = routes.next()?.remote_id.as_str();
         let is_valid = !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_alphanumeric());
-        (is_valid && routes.all(|route| route.remote_id == id)).then_some(id)
+        if !is_valid || routes.any(|route| route.remote_id != id) {
+            return None;
+        }
+        Some(id)
     }
 }
 

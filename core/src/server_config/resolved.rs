@@ -107,7 +107,10 @@ impl ResolvedServerOptions {
     #[must_use]
     pub fn raised_ingress_pending(&self, limit: u64) -> Option<u64> {
         let required = self.number("max_payload")?.saturating_mul(MIN_PENDING_MESSAGES);
-        (self.get("max_pending").is_none() && required > limit).then_some(required)
+        if self.get("max_pending").is_some() || required <= limit {
+            return None;
+        }
+        Some(required)
     }
 
     /// Returns these options together with `overrides`, which take precedence.
@@ -159,12 +162,18 @@ impl ResolvedServerOptions {
         if let Some(entries) = block.and_then(|block| self.get(block)?.as_object()) {
             return entries.iter().map(|(key, value)| render_entry(key, value)).collect();
         }
-        let to_line = |(name, value): (&String, &Value)| {
-            let (own_block, key) =
-                name.split_once('.').map_or((None, name.as_str()), |(own, key)| (Some(own), key));
-            (own_block == block).then(|| render_entry(key, value))
-        };
-        self.0.iter().filter_map(to_line).collect()
+
+        let mut lines = Vec::new();
+        for (name, value) in &self.0 {
+            let (own_block, key) = match name.split_once('.') {
+                Some((own_block, key)) => (Some(own_block), key),
+                None => (None, name.as_str()),
+            };
+            if own_block == block {
+                lines.push(render_entry(key, value));
+            }
+        }
+        lines
     }
 
     /// Returns a configuration file with these options and no others, for `nats-server -t`.
@@ -219,9 +228,14 @@ impl StartOnlyOptions {
     #[must_use]
     pub fn changes_to(&self, next: &Self) -> BTreeSet<String> {
         let names = self.digests.keys().chain(next.digests.keys());
-        let changed = names.filter(|name| self.digests.get(*name) != next.digests.get(*name)).cloned();
+        let mut changed: BTreeSet<String> =
+            names.filter(|name| self.digests.get(*name) != next.digests.get(*name)).cloned().collect();
+
         let loses_mapping = !self.mapped_subjects.is_subset(&next.mapped_subjects);
-        changed.chain(loses_mapping.then(|| "mappings".to_owned())).collect()
+        if loses_mapping {
+            changed.insert("mappings".to_owned());
+        }
+        changed
     }
 }
 
@@ -240,9 +254,9 @@ fn resolve_value(
             }
             Ok(resolved.into())
         }
-        Value::String(text) => match parse_number(text).filter(|_| !is_text) {
-            Some(number) => Ok(number.into()),
-            None => insert_secrets(text, secrets).map(Value::from),
+        Value::String(text) => match parse_number(text) {
+            Some(number) if !is_text => Ok(number.into()),
+            _ => insert_secrets(text, secrets).map(Value::from),
         },
         scalar if is_text => Ok(scalar.to_string().into()),
         scalar => Ok(scalar.clone()),

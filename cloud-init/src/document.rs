@@ -60,6 +60,7 @@ pub(crate) fn render(inputs: &CloudInitInputs) -> Result<Secret, CloudInitRender
             content: DoubleQuoted(text),
         }))
     };
+
     let agent = agent_yaml::render(inputs)?;
     let curl = curl::render_config(inputs);
     let script = script::render(&inputs.agent.download);
@@ -69,7 +70,10 @@ pub(crate) fn render(inputs: &CloudInitInputs) -> Result<Secret, CloudInitRender
         lines(CURL_CONFIG_PATH, "0600", curl.expose()),
         lines(SCRIPT_PATH, "0700", &script),
     ];
-    write_files.extend(inputs.node_key.as_ref().map(|key| secret(NODE_KEY_PATH, key.expose())));
+    if let Some(key) = &inputs.node_key {
+        write_files.push(secret(NODE_KEY_PATH, key.expose()));
+    }
+
     let config = CloudInitConfigDocument {
         write_files,
         ssh_keys: inputs

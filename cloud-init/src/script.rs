@@ -29,9 +29,11 @@ pub(crate) fn render(agent: &BinaryDownloadUrlAndDigest) -> String {
         ),
         None => format!("until status=$(curl --config {CURL_CONFIG_PATH}); do"),
     };
+
     let step = LOGIN_RETRY_STEP.as_secs();
     let max = MAX_LOGIN_RETRY_DELAY.as_secs();
     let sha256 = &agent.sha256;
+
     // The last line prints the node's status on the console. A node that is not healthy yet is no failure of the
     // installation, because the agent keeps trying.
     format!(

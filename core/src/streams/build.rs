@@ -93,7 +93,11 @@ impl StreamServerResponses {
             let names: BTreeSet<_> = consumers.map(|consumer| &consumer.name).collect();
             *counts.entry(account_of(stream).to_owned()).or_default() += names.len() as u64;
         }
-        (reports.is_empty() && self.unread_nodes.is_empty()).then_some(counts)
+
+        if !reports.is_empty() || !self.unread_nodes.is_empty() {
+            return None;
+        }
+        Some(counts)
     }
 
     /// Returns each stream of `inventory` whose leader was read, with that leader's report.
@@ -138,6 +142,7 @@ impl StreamServerResponses {
             };
             return ReplicationState { availability, ..ReplicationState::default() };
         }
+
         let leader_view = views.iter().find(|(node, view)| leads(node, *view));
         // A witness is not a node and is never read, so only its followers can tell that it leads. They keep naming a
         // dead leader, so it must also have a route.
@@ -147,10 +152,12 @@ impl StreamServerResponses {
         let named_witness =
             || views.iter().filter_map(|(_, view)| Some((*view)?.leader.as_str())).find(is_witness);
         let leader = leader_view.map(|(node, _)| *node).or_else(named_witness);
+
         let trusted_views = leader_view.map_or(views, std::slice::from_ref);
         let peers = || trusted_views.iter().filter_map(|(_, view)| *view).flat_map(|view| &view.replicas);
         let mut nodes: BTreeSet<&str> = trusted_views.iter().map(|(node, _)| *node).collect();
         nodes.extend(peers().map(|peer| peer.name.as_str()));
+
         let to_replica = |node: &str| {
             let peer = peers().find(|peer| peer.name == node);
             let is_listed = views.iter().any(|(name, _)| *name == node);
@@ -163,7 +170,10 @@ impl StreamServerResponses {
                 Some(peer) if !peer.is_in_sync() => ReplicaState::Behind,
                 _ => ReplicaState::Current,
             };
-            let lag = peer.filter(|_| leader_view.is_some()).map_or(0, |peer| peer.lag);
+            let lag = match peer {
+                Some(peer) if leader_view.is_some() => peer.lag,
+                _ => 0,
+            };
             InventoryReplica {
                 node_id: node.to_owned(),
                 state,
@@ -174,6 +184,7 @@ impl StreamServerResponses {
             }
         };
         let replicas: Vec<_> = nodes.into_iter().map(to_replica).collect();
+
         let running = replicas.iter().filter(|replica| replica.is_running()).count();
         let uncertain = replicas.iter().filter(|replica| self.is_uncertain(&replica.node_id)).count();
         let required = desired.unwrap_or(1);
@@ -185,12 +196,14 @@ impl StreamServerResponses {
             Some(_) if running < required => DataAvailability::Unknown,
             Some(_) => DataAvailability::Available,
         };
+
         let mut voters = views
             .iter()
             .filter_map(|(node, view)| self.servers.get(*node)?.raftz.voters(&(*view)?.raft_group));
         // After growth from two replicas to three, all three can keep a group size of two (seen with 2.12.8). A replica
         // that does not run may have been removed, and is then rightly missing.
         let is_stale = |count| count > replicas.len() || count < running;
+
         ReplicationState {
             availability,
             has_stale_voter: replicas.len() > 1 && voters.any(is_stale),
@@ -220,6 +233,7 @@ impl StreamServerResponses {
             ))
         });
         let best = ranked.first().map(|(_, report)| *report);
+
         let views: Vec<_> = ranked.iter().map(|(node, report)| (*node, report.cluster.as_ref())).collect();
         let mut replication = self.replication(&views, best.map(|best| best.config.num_replicas.max(1)));
         if let Some(StreamDetail { config, created, stream_raft_group, .. }) = best {
@@ -228,14 +242,17 @@ impl StreamServerResponses {
             replication.configured = config.replica_setting();
             replication.note_user_count(replication.configured.desired_for_stream());
         }
+
         // A stream that was scaled down to one replica has nothing left to differ from.
         let replicated = best.filter(|best| best.config.num_replicas > 1);
         let failed = replicated.map(|best| failed_replicas(&best.config.metadata)).unwrap_or_default();
         for replica in &mut replication.replicas {
             replica.contents = reports.get(replica.node_id.as_str()).map(|report| report.state.into());
-            replica.suspicion =
-                failed.contains(replica.node_id.as_str()).then_some(ReplicaSuspicion::FailedVerification);
+            if failed.contains(replica.node_id.as_str()) {
+                replica.suspicion = Some(ReplicaSuspicion::FailedVerification);
+            }
         }
+
         let mut consumers: BTreeMap<&str, ReportsByNode<'_, ConsumerInfo>> =
             assigned.iter().map(|name| (name.as_str(), BTreeMap::new())).collect();
         for (node, report) in &ranked {
@@ -243,6 +260,7 @@ impl StreamServerResponses {
                 consumers.entry(&consumer.name).or_default().insert(node, consumer);
             }
         }
+
         InventoryStream {
             name: name.to_owned(),
             replication,
@@ -272,6 +290,7 @@ impl StreamServerResponses {
             std::cmp::Reverse((leads(node, report.cluster.as_ref()), report.delivered.stream_seq))
         });
         let best = ranked.first().map(|(_, report)| *report);
+
         let views: Vec<_> = ranked.iter().map(|(node, report)| (*node, report.cluster.as_ref())).collect();
         let desired = best.zip(stream).map(|(consumer, stream)| desired_consumer_replicas(consumer, stream));
         let mut replication = self.replication(&views, desired);
@@ -279,12 +298,14 @@ impl StreamServerResponses {
             replica.deliveries =
                 reports.get(replica.node_id.as_str()).map(|report| report.delivered.consumer_seq);
         }
+
         if let Some(ConsumerInfo { config, created, .. }) = best {
             replication.created = *created;
             replication.configured = config.replica_setting();
             let stream_count = stream.map_or(1, |stream| stream.config.num_replicas);
             replication.note_user_count(replication.configured.desired_for_consumer(stream_count));
         }
+
         InventoryConsumer {
             name: name.to_owned(),
             replication,
@@ -312,6 +333,7 @@ impl StreamInventory {
             AssignedStreams::PartlyListed(listed, error) => (Some(listed), Some(error.clone())),
             AssignedStreams::Unlisted(error) => (None, Some(error.clone())),
         };
+
         let mut reports = responses.reports_by_stream();
         for (name, _) in listed.into_iter().flatten() {
             reports.entry(name.clone()).or_default();
@@ -320,20 +342,23 @@ impl StreamInventory {
             let consumers = listed.and_then(|listed| listed.get(name)).map_or(&[][..], Vec::as_slice);
             responses.stream(name, reports, consumers)
         });
+
         let stores = responses.servers.iter().map(|(node, jsz)| NodeStoreUsage {
             node_id: node.clone(),
             file: StoreUsage { used_bytes: jsz.storage, limit_bytes: jsz.config.max_storage },
             memory: StoreUsage { used_bytes: jsz.memory, limit_bytes: jsz.config.max_memory },
             tags: jsz.tags.clone(),
         });
+
+        let completeness = match listed {
+            None => InventoryCompleteness::Unknown,
+            Some(_) if responses.unread_nodes.is_empty() && listing_error.is_none() => {
+                InventoryCompleteness::Complete
+            }
+            Some(_) => InventoryCompleteness::Partial,
+        };
         Self {
-            completeness: match listed {
-                None => InventoryCompleteness::Unknown,
-                Some(_) if responses.unread_nodes.is_empty() && listing_error.is_none() => {
-                    InventoryCompleteness::Complete
-                }
-                Some(_) => InventoryCompleteness::Partial,
-            },
+            completeness,
             listing_error,
             unread_nodes: responses.unread_nodes.clone(),
             placeable_unread_nodes: responses.placeable_unread_nodes(),
@@ -350,7 +375,7 @@ impl StreamInventory {
 impl ReplicationState {
     fn note_user_count(&mut self, count: usize) {
         let is_scaled_down = self.configured.journal.is_some() && Some(count) > self.desired_replicas;
-        self.scaled_down_from = is_scaled_down.then_some(count);
+        self.scaled_down_from = if is_scaled_down { Some(count) } else { None };
     }
 }
 
@@ -419,6 +444,7 @@ fn exceeds_max_age(replica: &StreamDetail, now: Timestamp) -> bool {
 pub(super) fn stream_settings(name: &str, stream: &StreamDetail) -> StreamSettings {
     let config = &stream.config;
     let placement = config.placement.clone().unwrap_or_default();
+
     StreamSettings {
         created: stream.created.map(|created| created.to_string()),
         storage: config.storage.clone(),

@@ -70,6 +70,7 @@ impl DataSafetyReport {
         let is_unreadable = |regression: &&DataRegression| regression.kind == DataRegressionKind::Unreadable;
         let (unreadable, others): (Vec<&DataRegression>, Vec<&DataRegression>) =
             self.regressions.iter().partition(is_unreadable);
+
         let mut sentences = Vec::new();
         if !others.is_empty() {
             let details: Vec<_> = others.into_iter().map(describe).collect();
@@ -87,7 +88,8 @@ impl DataSafetyReport {
                 format_name_list(&names)
             ));
         }
-        (!sentences.is_empty()).then(|| sentences.join("; "))
+
+        if sentences.is_empty() { None } else { Some(sentences.join("; ")) }
     }
 
     /// Renders the accepted losses and any gap in the comparison. Each line starts with a newline, so that the text can
@@ -97,13 +99,15 @@ impl DataSafetyReport {
         let losses = self.plan.effects.iter().filter(|effect| effect.kind.is_loss());
         let names: Vec<_> =
             losses.map(|effect| format_subject(&effect.stream, effect.consumer.as_deref())).collect();
-        let accepted =
-            (!names.is_empty()).then(|| format!("\naccepted data loss: {}", format_name_list(&names)));
-        let gap = self
-            .comparison_error
-            .iter()
-            .map(|cause| format!("\ncould not check all streams for data loss: {cause}"));
-        accepted.into_iter().chain(gap).collect()
+
+        let mut lines = Vec::new();
+        if !names.is_empty() {
+            lines.push(format!("\naccepted data loss: {}", format_name_list(&names)));
+        }
+        if let Some(cause) = &self.comparison_error {
+            lines.push(format!("\ncould not check all streams for data loss: {cause}"));
+        }
+        lines.concat()
     }
 }
 
@@ -161,6 +165,7 @@ impl StreamInventory {
             if is_given_up(None) {
                 continue;
             }
+
             let mut add = |consumer: Option<&String>, (kind, detail): Finding| {
                 let consumer = consumer.cloned();
                 regressions.push(DataRegression { stream: stream.name.clone(), consumer, kind, detail });
@@ -177,11 +182,13 @@ impl StreamInventory {
                 add(None, finding);
                 continue;
             }
-            if let Some(finding) =
-                self.refill_in(after, stream).filter(|_| !is_announced(DataEffectKind::Refilled, None))
+
+            if let Some(finding) = self.refill_in(after, stream)
+                && !is_announced(DataEffectKind::Refilled, None)
             {
                 add(None, finding);
             }
+
             for consumer in
                 stream.consumers.iter().filter(|consumer| !is_given_up(Some(consumer.name.as_str())))
             {
@@ -196,6 +203,7 @@ impl StreamInventory {
                 }
             }
         }
+
         regressions
     }
 
@@ -226,8 +234,10 @@ impl StreamInventory {
 
 fn lost_leader(before: &ReplicationState, after: &ReplicationState) -> Option<Finding> {
     let is_down = matches!(after.availability, DataAvailability::Offline | DataAvailability::Leaderless);
-    let detail = format!("is {}", after.availability.label());
-    (before.leader.is_some() && is_down).then_some((DataRegressionKind::Unavailable, detail))
+    if before.leader.is_none() || !is_down {
+        return None;
+    }
+    Some((DataRegressionKind::Unavailable, format!("is {}", after.availability.label())))
 }
 
 fn lost_messages(stream: &InventoryStream, current: &InventoryStream) -> Option<Finding> {
@@ -235,13 +245,19 @@ fn lost_messages(stream: &InventoryStream, current: &InventoryStream) -> Option<
     current.replication.leader.as_ref()?;
     let before = stream.contents?;
     let after = current.contents?;
+
     let missing = if current.is_interest_stream() {
         count_lost_messages(stream, current)
     } else {
         min_message_count(stream, current, before, after).saturating_sub(after.messages)
     };
-    let lacking = || (missing > 0).then(|| format!("lacks {}", format_count(missing, "message")));
-    Some((DataRegressionKind::Lost, describe_rewind(stream, current).or_else(lacking)?))
+
+    let detail = match describe_rewind(stream, current) {
+        Some(rewind) => rewind,
+        None if missing > 0 => format!("lacks {}", format_count(missing, "message")),
+        None => return None,
+    };
+    Some((DataRegressionKind::Lost, detail))
 }
 
 /// Says how the stream's sequence numbers have gone back, which not even a purge can cause.
@@ -254,8 +270,11 @@ pub(super) fn describe_rewind(stream: &InventoryStream, current: &InventoryStrea
             after.last_seq, before.last_seq
         ));
     }
-    has_reused_sequences(stream, current)
-        .then(|| format!("was emptied, and new messages have taken the sequences from {}", after.first_seq))
+
+    if !has_reused_sequences(stream, current) {
+        return None;
+    }
+    Some(format!("was emptied, and new messages have taken the sequences from {}", after.first_seq))
 }
 
 /// Returns whether the stream's first message has a sequence number from before the operation, but is newer than all
@@ -289,6 +308,7 @@ fn min_message_count(
         // A mirror skips the sequences that its origin has deleted.
         return before.messages + if settings.mirror.is_some() { 0 } else { published };
     }
+
     let positions = |stream: &InventoryStream| -> Vec<_> {
         let progress = stream.consumers.iter().map(|consumer| consumer.progress);
         progress
@@ -314,21 +334,31 @@ fn missing_consumer(consumer: &InventoryConsumer, elapsed: Duration) -> Option<F
     let settings = consumer.settings.filter(|settings| !settings.is_transient())?;
     let may_have_expired =
         settings.inactive_threshold_ms.is_some_and(|ms| Duration::from_millis(ms) <= elapsed);
-    (!may_have_expired).then(|| (DataRegressionKind::Lost, "no longer exists".to_owned()))
+    if may_have_expired {
+        return None;
+    }
+    Some((DataRegressionKind::Lost, "no longer exists".to_owned()))
 }
 
 fn changed_consumer(consumer: &InventoryConsumer, current: &InventoryConsumer) -> Option<Finding> {
-    consumer.settings.filter(|settings| !settings.is_transient())?;
+    if consumer.settings?.is_transient() {
+        return None;
+    }
     if current.replication.leader.is_none() {
         return lost_leader(&consumer.replication, &current.replication);
     }
+
     let before = consumer.progress?;
     let after = current.progress?;
+    if !has_moved_back(before, after) {
+        return None;
+    }
+
     let detail = format!(
         "has moved back: it has acknowledged up to sequence {} instead of {}, and delivered up to {} instead of {}",
         after.ack_floor_seq, before.ack_floor_seq, after.delivered_seq, before.delivered_seq
     );
-    has_moved_back(before, after).then_some((DataRegressionKind::Lost, detail))
+    Some((DataRegressionKind::Lost, detail))
 }
 
 /// A leader skips messages that the consumer's filter excludes without telling its followers, so a new leader can

@@ -70,8 +70,10 @@ struct ReplicaReadings<'a> {
 impl<'a> ReplicaReadings<'a> {
     /// Returns `None` if the stream was recreated between the readings.
     fn new(earlier: &'a StreamDetail, later: &StreamDetail) -> Option<Self> {
-        let readings = Self { config: &earlier.config, earlier: earlier.state, later: later.state };
-        (earlier.created == later.created).then_some(readings)
+        if earlier.created != later.created {
+            return None;
+        }
+        Some(Self { config: &earlier.config, earlier: earlier.state, later: later.state })
     }
 
     /// Returns the most messages that this replica can have held between the readings, had it been at `newest_seq` or later.
@@ -89,6 +91,7 @@ impl<'a> ReplicaReadings<'a> {
         if !is_at_rest && other.later.last_seq <= newest_seq {
             return false;
         }
+
         // Each server applies the limits by itself, with its own clock, so an older tail is no evidence.
         let older_tail = |own: StreamState, other: StreamState| match self.config.removes_oldest_messages() {
             true => own.first_seq.saturating_sub(other.first_seq),
@@ -99,21 +102,25 @@ impl<'a> ReplicaReadings<'a> {
         if removed(self.earlier) > explained {
             return true;
         }
+
         // Rapid removals hide a gap from that test. But a key-value bucket keeps its size, and a stream at its limit
         // keeps its holes, so these can be compared. The size of a queue varies too much.
         if !self.config.has_limits_retention() || !(is_at_rest || self.later.last_seq > newest_seq) {
             return false;
         }
+
         let is_steady = |measure: fn(StreamState) -> u64| {
             [self, other].iter().all(|replica| measure(replica.earlier) == measure(replica.later))
         };
         let threshold = if is_at_rest { 1 } else { MIN_STEADY_DIFFERENCE };
         let tail = older_tail(self.earlier, other.earlier).max(older_tail(self.later, other.later));
         let fewer_messages = other.later.messages.saturating_sub(self.later.messages).saturating_sub(tail);
+
         let own_tail = older_tail(other.later, self.later);
         // A tail that only this replica still has can contain holes, unless the other replica has none at all.
         let tail_holes = if holes(other.later) == 0 && self.config.max_age <= 0 { 0 } else { own_tail };
         let more_holes = holes(self.later).saturating_sub(holes(other.later)).saturating_sub(tail_holes);
+
         (is_steady(|state| state.messages) && fewer_messages >= threshold)
             || (is_steady(holes) && more_holes >= threshold)
     }

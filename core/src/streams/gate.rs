@@ -157,6 +157,7 @@ impl<'a> GateCheck<'a> {
         if !inventory.has_read(self.node) {
             return found;
         }
+
         for before in &self.baseline.streams {
             let is_expected = |consumer, old: &ReplicationState, new: &ReplicationState| {
                 old.replica_on(self.node).is_some_and(InventoryReplica::is_running)
@@ -167,12 +168,14 @@ impl<'a> GateCheck<'a> {
             if !is_expected(None, &before.replication, &stream.replication) {
                 continue;
             }
+
             if let Some(damage) =
                 self.stopped(&stream.replication).or_else(|| self.lost_messages(before, stream))
             {
                 found.push((format_subject(&stream.name, None), damage));
                 continue;
             }
+
             for old in before.consumers.iter().filter(|consumer| consumer.has_position_to_keep()) {
                 if let Some(new) = stream.consumer(&old.name)
                     && is_expected(Some(&old.name), &old.replication, &new.replication)
@@ -183,13 +186,17 @@ impl<'a> GateCheck<'a> {
                 }
             }
         }
+
         found
     }
 
     fn stopped(&self, group: &ReplicationState) -> Option<Damage> {
         let is_stopped = group.availability == DataAvailability::Offline
             || group.replica_on(self.node).is_some_and(|own| own.state == ReplicaState::Stopped);
-        is_stopped.then(|| (DamageKind::Stopped, "is no longer running".to_owned()))
+        if !is_stopped {
+            return None;
+        }
+        Some((DamageKind::Stopped, "is no longer running".to_owned()))
     }
 
     fn lost_messages(&self, before: &InventoryStream, stream: &InventoryStream) -> Option<Damage> {
@@ -197,28 +204,42 @@ impl<'a> GateCheck<'a> {
         let replica = stream.replication.replica_on(self.node)?;
         let old = old_replica.contents?;
         let own = replica.contents?;
+
         // A restart always empties the memory. Its preparation moves a single replica, or has its loss accepted.
         let is_on_disk = !stream.uses_memory_storage();
         let first_seq = stream.settings.as_ref()?.first_seq.max(before.settings.as_ref()?.first_seq);
         let is_emptied = old.messages > 0 && (own.messages == 0 || own.first_seq > old.last_seq);
         let others = stream.replication.replicas.iter().filter(|other| other.node_id != self.node);
         let others: Vec<_> = others.filter_map(|other| other.contents).collect();
+
         let (kind, mut detail) = if stream.replication.replicas.len() == 1 {
-            let emptied = (is_emptied && first_seq > old.first_seq).then(|| "was emptied".to_owned());
-            (DamageKind::Lost, emptied.or_else(|| describe_rewind(before, stream)).filter(|_| is_on_disk)?)
+            if !is_on_disk {
+                return None;
+            }
+            if is_emptied && first_seq > old.first_seq {
+                (DamageKind::Lost, "was emptied".to_owned())
+            } else {
+                (DamageKind::Lost, describe_rewind(before, stream)?)
+            }
         } else if own.last_seq < old.last_seq {
+            if !is_on_disk || replica.state != ReplicaState::Current {
+                return None;
+            }
             let detail = format!("has gone back from sequence {} to {}", old.last_seq, own.last_seq);
-            let is_ignored = is_on_disk && replica.state == ReplicaState::Current;
-            is_ignored.then_some((DamageKind::StuckAt(own.last_seq), detail))?
+            (DamageKind::StuckAt(own.last_seq), detail)
         } else {
             // The comparison of counts excuses a missing tail if a limit removes old messages, even if it is everything.
             let keeps_old = |other: &StreamContents| other.messages > 0 && other.first_seq <= old.last_seq;
             let differs = replica.suspicion.is_some() || (is_emptied && others.iter().all(keeps_old));
             let most = others.iter().map(|other| other.messages).max()?;
+            if !differs || !needs_more_than(stream, own.messages) {
+                return None;
+            }
             let detail =
                 format!("has {}, but another replica has {most}", format_count(own.messages, "message"));
-            (differs && needs_more_than(stream, own.messages)).then_some((DamageKind::Lost, detail))?
+            (DamageKind::Lost, detail)
         };
+
         if first_seq > old.first_seq {
             detail.push_str(" (its first_seq empties it when a server starts, so remove that setting first)");
         } else if stream.exceeds_max_age && stream.settings.as_ref()?.start_drops_permanent_messages {
@@ -237,8 +258,10 @@ impl<'a> GateCheck<'a> {
     ) -> Option<Damage> {
         let is_only_copy = new.replication.nodes().eq([self.node]);
         let is_on_disk = !stream.uses_memory_storage() && !old.settings?.memory_storage;
-        (is_only_copy && is_on_disk && has_moved_back(old.progress?, new.progress?))
-            .then(|| (DamageKind::Lost, "has lost its position".to_owned()))
+        if is_only_copy && is_on_disk && has_moved_back(old.progress?, new.progress?) {
+            return Some((DamageKind::Lost, "has lost its position".to_owned()));
+        }
+        None
     }
 }
 

@@ -142,12 +142,16 @@ impl StreamHistory {
     /// the streams keep their leaders.
     #[must_use]
     pub fn messages_to_check<'a>(&self, inventory: &'a StreamInventory) -> Vec<(&'a str, u64)> {
-        let check = |stream: &'a InventoryStream| {
-            let mark = self.streams.get(&stream.name)?;
-            let current = HighWaterMark::of(stream, &BTreeMap::new())?;
-            mark.needs_message_check(&current).then_some((stream.name.as_str(), mark.last_seq))
-        };
-        inventory.streams.iter().filter_map(check).collect()
+        let mut messages = Vec::new();
+        for stream in &inventory.streams {
+            if let Some(mark) = self.streams.get(&stream.name)
+                && let Some(current) = HighWaterMark::of(stream, &BTreeMap::new())
+                && mark.needs_message_check(&current)
+            {
+                messages.push((stream.name.as_str(), mark.last_seq));
+            }
+        }
+        messages
     }
 
     /// Returns whether a stream appears to have gone back, which a later inventory must confirm.
@@ -179,11 +183,13 @@ impl StreamHistory {
             self.suspected.retain(|_, suspected| suspected.is_proven);
             return;
         }
+
         let is_acknowledged = evidence.acknowledgement > self.acknowledgement;
         if is_acknowledged {
             self.acknowledgement = evidence.acknowledgement;
             self.rollbacks.clear();
         }
+
         let mut marks = std::mem::take(&mut self.streams);
         let mut suspected = std::mem::take(&mut self.suspected);
         for stream in &inventory.streams {
@@ -212,7 +218,9 @@ impl StreamHistory {
                 // An offline stream keeps its mark, because no acknowledgement can have been meant for it.
                 (mark, current) => current.or(mark),
             };
-            self.streams.extend(mark.map(|mark| (name.clone(), mark)));
+            if let Some(mark) = mark {
+                self.streams.insert(name.clone(), mark);
+            }
         }
     }
 }
@@ -238,6 +246,7 @@ fn suspect(
         true => stream.replication.replicas.len() == 1 && mark.precedes(stream.message_times.last),
         false => mark.precedes(message_time),
     };
+
     let rollback = StreamRollback {
         node_id: stream.replication.leader.clone()?,
         from_seq: mark.last_seq,
@@ -245,5 +254,5 @@ fn suspect(
     };
     let mut suspicion = earlier.unwrap_or(SuspectedRollback { rollback, since: now, is_proven: false });
     suspicion.is_proven |= is_reused;
-    (is_behind || suspicion.is_proven).then_some(suspicion)
+    if is_behind || suspicion.is_proven { Some(suspicion) } else { None }
 }

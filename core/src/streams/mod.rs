@@ -527,8 +527,9 @@ impl InventoryStream {
     /// Returns the consumer that is furthest behind, with the number of messages that it has yet to receive or acknowledge.
     #[must_use]
     pub fn largest_consumer_lag(&self) -> Option<(&str, u64)> {
-        let lags = self.consumers.iter().filter_map(|consumer| {
-            let progress = consumer.progress.filter(|_| consumer.replication.leader.is_some())?;
+        let with_leader = self.consumers.iter().filter(|consumer| consumer.replication.leader.is_some());
+        let lags = with_leader.filter_map(|consumer| {
+            let progress = consumer.progress?;
             Some((consumer.name.as_str(), progress.undelivered.saturating_add(progress.ack_pending)))
         });
         lags.max_by_key(|(_, lag)| *lag)
@@ -656,7 +657,8 @@ impl StreamInventory {
         });
         let nodes =
             self.unread_nodes.iter().map(|node| format!("{} was not read ({})", node.node_id, node.error));
+
         let gaps: Vec<_> = listing.chain(nodes).collect();
-        (!gaps.is_empty()).then(|| gaps.join("; "))
+        if gaps.is_empty() { None } else { Some(gaps.join("; ")) }
     }
 }

@@ -162,10 +162,16 @@ impl DataSafetyPlan {
             // The consumers that the meta leader failed to list matter only if no affected server reported them.
             _ => inventory.listing_error.is_none() || operation.nodes().iter().all(is_read),
         };
-        let gaps = || inventory.describe_gaps().unwrap_or_else(|| "no server responded".to_owned());
+
         let mut effects = effects::predict(inventory, operation);
         nimsforest::add_restart_effects(inventory, operation, &mut effects);
-        Self::from_effects(effects, (!is_listed).then(gaps), operation)
+
+        let unreadable = if is_listed {
+            None
+        } else {
+            Some(inventory.describe_gaps().unwrap_or_else(|| "no server responded".to_owned()))
+        };
+        Self::from_effects(effects, unreadable, operation)
     }
 
     /// Returns the plan for a forest whose inventory could not be fetched because of `cause`.
@@ -180,7 +186,7 @@ impl DataSafetyPlan {
         operation: &ServerOperation,
     ) -> Self {
         effects.sort();
-        let unreadable = unreadable.filter(|_| !operation.nodes().is_empty());
+        let unreadable = if operation.nodes().is_empty() { None } else { unreadable };
         let requires_accept_data_loss =
             unreadable.is_some() || effects.iter().any(|effect| effect.kind.is_loss());
         Self { effects, unreadable, requires_accept_data_loss }

@@ -308,6 +308,7 @@ impl StreamProblemTracker {
         } else {
             self.started_at.get_or_insert(now);
         }
+
         let offline = sightings.iter().filter(|seen| seen.reason == Reason::StreamOffline);
         self.offline_streams = offline.map(|seen| seen.key.subject.clone()).collect();
         let leaderless = sightings.iter().filter(|seen| {
@@ -316,20 +317,24 @@ impl StreamProblemTracker {
         });
         let streams_without_leader = leaderless.clone().count() as u64;
         let streams_offline = leaderless.filter(|seen| seen.reason == Reason::StreamOffline).count() as u64;
+
         self.first_seen =
             sightings.iter().map(|seen| (seen.key.clone(), self.first_sighting(seen, inputs, now))).collect();
         let (confirmed, unconfirmed): (Vec<_>, Vec<_>) =
             sightings.iter().partition(|seen| self.first_seen[&seen.key].is_confirmed);
+
         let problems = StreamHealthReport::REASONS.into_iter().filter_map(|(reason, status)| {
             let mut group: Vec<_> = confirmed.iter().filter(|seen| seen.reason == reason).collect();
             // The remedy is for the first. Stalled streams must step down before a node restarts for the others.
             group.sort_by_key(|seen| {
                 (reason == Reason::StreamSourceStalled && !seen.facts.replicated, &seen.names)
             });
+
             let mut listed = BTreeSet::new();
             let names: Vec<_> =
                 group.iter().flat_map(|seen| &seen.names).filter(|name| listed.insert(*name)).collect();
             let nodes: BTreeSet<_> = group.iter().flat_map(|seen| &seen.nodes).collect();
+
             let first = group.first()?;
             Some(StreamProblem {
                 reason: reason.into(),
@@ -342,6 +347,7 @@ impl StreamProblemTracker {
                 since: group.iter().map(|seen| self.first_seen[&seen.key].since).min(),
             })
         });
+
         let unconfirmed_reasons: BTreeSet<_> = unconfirmed.iter().map(|seen| seen.reason).collect();
         let replicas = inventory.streams.iter().flat_map(|stream| &stream.replication.replicas);
         StreamHealthReport {
@@ -423,7 +429,8 @@ impl StreamHealthInputs<'_> {
         let stream = parts.next()?;
         let declared = self.spec?.declared_streams().find(|declared| declared.stream_name() == stream)?;
         match parts.next() {
-            Some(name) => declared.spec.consumers.contains_key(name).then(|| declared.consumer_key(name)),
+            Some(name) if declared.spec.consumers.contains_key(name) => Some(declared.consumer_key(name)),
+            Some(_) => None,
             None => Some(declared.key()),
         }
     }

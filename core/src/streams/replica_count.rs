@@ -38,7 +38,9 @@ impl ReplicaSetting {
     /// Returns the setting with `count` replicas from which the user's `desired` count can be restored.
     #[must_use]
     pub fn new(count: usize, desired: usize) -> Self {
-        Self { count, journal: (count != desired).then_some(ReplicaJournal { desired, scaled_to: count }) }
+        let journal =
+            if count == desired { None } else { Some(ReplicaJournal { desired, scaled_to: count }) };
+        Self { count, journal }
     }
 
     /// Returns the count that the user chose for a stream.

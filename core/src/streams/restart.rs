@@ -182,8 +182,12 @@ impl ReplicaCatchUpTracker {
     fn observe_group(&mut self, name: &str, group: &ReplicationState) -> Vec<String> {
         let highest = group.highest_sequence();
         // Without a leader, the most advanced replica may be missing from the inventory.
-        let previous =
-            group.leader.as_ref().and_then(|_| self.previous_sequences.insert(name.to_owned(), highest));
+        let previous = if group.leader.is_some() {
+            self.previous_sequences.insert(name.to_owned(), highest)
+        } else {
+            None
+        };
+
         let mut pending = Vec::new();
         for replica in &group.replicas {
             let key = (name.to_owned(), replica.node_id.clone());
@@ -193,6 +197,7 @@ impl ReplicaCatchUpTracker {
             if !self.is_awaited(group, replica) || self.caught_up.contains(&key) {
                 continue;
             }
+
             match describe_lag(replica, highest, previous) {
                 Some(lag) => pending.push(format!("{name} on {} ({lag})", replica.node_id)),
                 None => _ = self.caught_up.insert(key),

@@ -34,7 +34,8 @@ pub fn failed_replicas(metadata: &JetStreamMetadata) -> BTreeSet<&str> {
 /// Records in a stream's `metadata` that exactly the replicas on `nodes` failed verification.
 pub fn set_failed_replicas(metadata: &mut JetStreamMetadata, nodes: &BTreeSet<&str>) {
     let nodes: Vec<_> = nodes.iter().copied().collect();
-    metadata.set(FAILED_REPLICAS_KEY, (!nodes.is_empty()).then(|| nodes.join(",")));
+    let value = if nodes.is_empty() { None } else { Some(nodes.join(",")) };
+    metadata.set(FAILED_REPLICAS_KEY, value);
 }
 
 impl InventoryStream {

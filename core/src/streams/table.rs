@@ -81,7 +81,7 @@ impl ReplicationState {
             self.state_label().to_owned(),
             self.format_replica_count(),
             or_dash(leader.filter(|leader| leader.suspicion.is_some()).map(describe).or(self.leader.clone())),
-            or_dash((!followers.is_empty()).then(|| followers.join(", "))),
+            or_dash(if followers.is_empty() { None } else { Some(followers.join(", ")) }),
         ]
     }
 }

@@ -200,14 +200,16 @@ impl InventoryStream {
         let counts: Vec<_> =
             read.clone().map(|(replica, own)| (replica.node_id.as_str(), own.messages)).collect();
         let highest = counts.iter().map(|(_, messages)| *messages).max().unwrap_or_default();
+
         let deficits: Vec<_> = read
             .map(|(replica, own)| {
                 let is_suspect = replica.suspicion == Some(ReplicaSuspicion::MessageCount);
-                is_suspect.then(|| (highest - own.messages).max(1))
+                if is_suspect { Some((highest - own.messages).max(1)) } else { None }
             })
             .collect();
+
         let kinds = deficits.iter().flatten().map(|deficit| {
-            let versions = deficits.iter().map(|other| (*other != Some(*deficit)).then_some(0));
+            let versions = deficits.iter().map(|other| if *other == Some(*deficit) { None } else { Some(0) });
             (versions.collect(), (*deficit, None))
         });
         DivergenceTally { kinds: kinds.collect() }.judge(&counts, self.replication.replicas.len())
@@ -232,12 +234,20 @@ impl ReplicaVerification {
     }
 
     fn describe_damage(&self) -> Option<String> {
-        let missing = (self.missing > 0).then(|| format!("lacks {}", format_count(self.missing, "message")));
-        let differing =
-            (self.differing > 0).then(|| format!("differs in {}", format_count(self.differing, "message")));
-        let damage: Vec<_> = missing.into_iter().chain(differing).collect();
+        if !self.is_damaged() {
+            return None;
+        }
+
+        let mut damage = Vec::new();
+        if self.missing > 0 {
+            damage.push(format!("lacks {}", format_count(self.missing, "message")));
+        }
+        if self.differing > 0 {
+            damage.push(format!("differs in {}", format_count(self.differing, "message")));
+        }
+
         let position = self.first_bad_seq.map(|seq| format!(" from sequence {seq}")).unwrap_or_default();
-        self.is_damaged().then(|| format!("{} {}{position}", self.node_id, damage.join(" and ")))
+        Some(format!("{} {}{position}", self.node_id, damage.join(" and ")))
     }
 }
 
@@ -324,16 +334,18 @@ impl VerificationReport {
     #[must_use]
     pub fn problem(&self) -> Option<(Reason, String)> {
         let count = |outcome| {
-            let count: u64 = self.streams.iter().filter(|stream| stream.outcome == outcome).map(|_| 1).sum();
-            (count > 0).then(|| format_count(count, "stream"))
+            let count = self.streams.iter().filter(|stream| stream.outcome == outcome).count() as u64;
+            if count == 0 { None } else { Some(format_count(count, "stream")) }
         };
         if let Some(streams) = count(VerificationOutcome::Diverged) {
             return Some((Reason::StreamDiverged, format!("the replicas of {streams} differ")));
         }
-        let failed =
-            count(VerificationOutcome::Failed).map(|streams| format!("{streams} could not be verified"));
-        let unlisted =
-            self.listing_error.as_ref().map(|error| format!("the streams could not be listed ({error})"));
-        failed.or(unlisted).map(|message| (Reason::VerificationIncomplete, message))
+
+        if let Some(streams) = count(VerificationOutcome::Failed) {
+            return Some((Reason::VerificationIncomplete, format!("{streams} could not be verified")));
+        }
+
+        let error = self.listing_error.as_ref()?;
+        Some((Reason::VerificationIncomplete, format!("the streams could not be listed ({error})")))
     }
 }

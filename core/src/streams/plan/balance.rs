@@ -152,11 +152,16 @@ impl BalancePlan {
             else {
                 continue;
             };
+
             let consumers = stream.consumers.iter_mut().map(|consumer| &mut consumer.replication);
             for group in consumers.chain([&mut stream.replication]) {
                 let nodes =
                     group.replicas.iter_mut().map(|replica| &mut replica.node_id).chain(&mut group.leader);
-                nodes.filter(|node| **node == change.from).for_each(|node| node.clone_from(&change.to));
+                for node in nodes {
+                    if *node == change.from {
+                        node.clone_from(&change.to);
+                    }
+                }
             }
         }
         predicted
@@ -180,17 +185,18 @@ fn obstacle_to_any_change(
     };
     let is_unharmed =
         |consumer: &InventoryConsumer| consumer.is_transient() || is_healthy(&consumer.replication);
-    let Some(settings) =
-        stream.settings.as_ref().filter(|_| is_healthy(group) && stream.consumers.iter().all(is_unharmed))
-    else {
-        return Some("it or one of its consumers is not healthy");
+    let settings = match &stream.settings {
+        Some(settings) if is_healthy(group) && stream.consumers.iter().all(is_unharmed) => settings,
+        _ => return Some("it or one of its consumers is not healthy"),
     };
+
     let final_count = group.configured.desired_for_stream().min(inventory.stores.len());
     let is_changing = group.reconfiguring
         || group.desired_replicas != Some(group.replicas.len())
         || (group.configured.journal.is_some() && group.configured.count != final_count);
     let is_origin =
         || inventory.streams.iter().flat_map(InventoryStream::origins).any(|name| *name == stream.name);
+
     if options.nimsforest_streams.contains(&stream.name.as_str()) {
         Some("NimsForest's failover places it")
     } else if settings.restoring {

@@ -27,6 +27,12 @@ pub(super) fn predict(inventory: &StreamInventory, operation: &ServerOperation) 
     inventory.streams.iter().flat_map(|stream| planner.stream_effects(stream)).collect()
 }
 
+/// The replicas of a stream or consumer, by whether the operation affects their nodes.
+struct SplitReplicas<'a> {
+    affected: Vec<&'a InventoryReplica>,
+    others: Vec<&'a InventoryReplica>,
+}
+
 struct EffectPlanner<'a> {
     inventory: &'a StreamInventory,
     operation: &'a ServerOperation,
@@ -66,15 +72,14 @@ impl EffectPlanner<'_> {
 
     /// Splits the replicas into those on affected nodes and those on other nodes. The witness is not a node, and its
     /// replicas are about to be moved, so they do not count.
-    fn split<'r>(
-        &self,
-        group: &'r ReplicationState,
-    ) -> (Vec<&'r InventoryReplica>, Vec<&'r InventoryReplica>) {
+    fn split<'r>(&self, group: &'r ReplicationState) -> SplitReplicas<'r> {
         let is_relevant = |replica: &&InventoryReplica| {
             self.is_affected(&replica.node_id)
                 || self.inventory.node_ids().any(|node| node == replica.node_id)
         };
-        group.replicas.iter().filter(is_relevant).partition(|replica| self.is_affected(&replica.node_id))
+        let (affected, others) =
+            group.replicas.iter().filter(is_relevant).partition(|replica| self.is_affected(&replica.node_id));
+        SplitReplicas { affected, others }
     }
 
     fn stream_effects(&self, stream: &InventoryStream) -> Vec<PlannedDataEffect> {
@@ -84,12 +89,14 @@ impl EffectPlanner<'_> {
             consumer: consumer.cloned(),
             detail,
         };
+
         let in_memory = stream.uses_memory_storage();
         let has_anything =
             stream.contents.is_some_and(|contents| contents.last_seq > 0) || !stream.consumers.is_empty();
         // The meta group recreates a memory stream that has never been used.
         let must_stay_in_memory = in_memory && has_anything;
-        let obstacle = self.unmovable.get(stream.name.as_str()).filter(|_| !self.is_restart());
+
+        let obstacle = if self.is_restart() { None } else { self.unmovable.get(stream.name.as_str()) };
         let unmovable = obstacle.map(|cause| (DataEffectKind::Unmovable, (*cause).to_owned()));
         let own = match (obstacle, &stream.replication.replicas[..]) {
             (Some(cause), [only]) => {
@@ -98,6 +105,7 @@ impl EffectPlanner<'_> {
             _ => self.group_effect(stream, &stream.replication, must_stay_in_memory),
         };
         let own_kind = own.as_ref().map(|(kind, _)| *kind);
+
         if let Some((DataEffectKind::Lost, cause)) = own {
             let messages =
                 stream.contents.map(|contents| format!("{}, ", format_count(contents.messages, "message")));
@@ -112,6 +120,7 @@ impl EffectPlanner<'_> {
             let effects = unmovable.into_iter().chain([(DataEffectKind::Lost, detail)]);
             return effects.map(|effect| to_effect(None, effect)).collect();
         }
+
         let own = own.filter(|(kind, _)| unmovable.is_none() || *kind != DataEffectKind::Moved);
         let stream_effects = [
             own,
@@ -122,10 +131,12 @@ impl EffectPlanner<'_> {
         ];
         let mut effects: Vec<_> =
             stream_effects.into_iter().flatten().map(|effect| to_effect(None, effect)).collect();
+
         for consumer in &stream.consumers {
             if consumer.is_transient() {
                 continue;
             }
+
             let in_memory = in_memory || consumer.settings.is_some_and(|settings| settings.memory_storage);
             let follows_stream = |(kind, _): &GroupEffect| {
                 own_kind == Some(*kind)
@@ -133,23 +144,31 @@ impl EffectPlanner<'_> {
             };
             let effect = self
                 .deletion_by_peer_remove(consumer)
-                .or_else(|| self.group_effect(stream, &consumer.replication, in_memory))
-                .filter(|effect| !follows_stream(effect));
-            effects.extend(effect.map(|effect| to_effect(Some(&consumer.name), effect)));
+                .or_else(|| self.group_effect(stream, &consumer.replication, in_memory));
+            if let Some(effect) = effect
+                && !follows_stream(&effect)
+            {
+                effects.push(to_effect(Some(&consumer.name), effect));
+            }
         }
+
         effects
     }
 
     /// Returns the loss of the messages that only a running server exempts from `max_age`.
     fn permanent_messages(&self, stream: &InventoryStream) -> Option<GroupEffect> {
-        let (affected, _) = self.split(&stream.replication);
+        let affected = self.split(&stream.replication).affected;
         let is_lost = self.is_restart()
             && stream.exceeds_max_age
             && stream.settings.as_ref()?.start_drops_permanent_messages
             && affected.iter().any(|replica| replica.is_running());
+        if !is_lost {
+            return None;
+        }
+
         let loss =
             "a server that starts removes its messages with `Nats-TTL: never` that are older than max_age";
-        is_lost.then(|| (DataEffectKind::Lost, format!("{loss}; {PERMANENT_MESSAGES_CURE}")))
+        Some((DataEffectKind::Lost, format!("{loss}; {PERMANENT_MESSAGES_CURE}")))
     }
 
     /// Returns the loss of a consumer without a durable name. Before 2.15, a peer-remove deletes it if it has any
@@ -159,7 +178,7 @@ impl EffectPlanner<'_> {
         if self.is_restart() || is_preserved || consumer.settings?.durable {
             return None;
         }
-        let (leaving, _) = self.split(&consumer.replication);
+        let leaving = self.split(&consumer.replication).affected;
         let dead = leaving.iter().find(|replica| !self.inventory.has_read(&replica.node_id))?;
         let detail = format!(
             "it has no durable name, so nats-server before 2.15 deletes it together with {}",
@@ -174,13 +193,14 @@ impl EffectPlanner<'_> {
         group: &ReplicationState,
         in_memory: bool,
     ) -> Option<GroupEffect> {
-        match (group.replicas.is_empty(), self.is_restart()) {
-            (true, _) => self.offline_effect(),
-            _ if self.is_stop() => {
-                in_memory.then(|| (DataEffectKind::Lost, "it is only in memory".to_owned()))
-            }
-            (false, true) => self.restart_effect(stream, group, in_memory),
-            (false, false) => self.removal_effect(group),
+        if group.replicas.is_empty() {
+            self.offline_effect()
+        } else if self.is_stop() {
+            if in_memory { Some((DataEffectKind::Lost, "it is only in memory".to_owned())) } else { None }
+        } else if self.is_restart() {
+            self.restart_effect(stream, group, in_memory)
+        } else {
+            self.removal_effect(group)
         }
     }
 
@@ -194,16 +214,21 @@ impl EffectPlanner<'_> {
         };
         let nodes: Vec<&str> =
             self.operation.nodes().iter().filter(may_hold_it).map(String::as_str).collect();
+        if nodes.is_empty() {
+            return None;
+        }
+
         let place = if self.is_restart() { "in the memory of" } else { "on" };
         let detail = format!("it is offline, and its only copy may be {place} {}", nodes.join(" or "));
-        (!nodes.is_empty()).then_some((DataEffectKind::Lost, detail))
+        Some((DataEffectKind::Lost, detail))
     }
 
     fn removal_effect(&self, group: &ReplicationState) -> Option<GroupEffect> {
-        let (leaving, staying) = self.split(group);
+        let SplitReplicas { affected: leaving, others: staying } = self.split(group);
         if leaving.is_empty() {
             return None;
         }
+
         let from = join_nodes(&leaving);
         let has_target = self.new_node_count() > 0
             || self.inventory.stores.iter().any(|store| !self.is_affected(&store.node_id));
@@ -213,6 +238,7 @@ impl EffectPlanner<'_> {
         let size = group.replicas.len();
         let desired = group.desired_replicas.unwrap_or(size);
         let target = desired.min(self.final_node_count());
+
         let effect = if staying.is_empty() && (!has_target || !is_evacuated) {
             (DataEffectKind::Lost, format!("it is only on {from}, and cannot move to a running node"))
         } else if group.leader.is_none() && staying.len() + majority(size) <= size {
@@ -244,11 +270,12 @@ impl EffectPlanner<'_> {
         group: &ReplicationState,
         in_memory: bool,
     ) -> Option<GroupEffect> {
-        let (restarting, others) = self.split(group);
+        let SplitReplicas { affected: restarting, others } = self.split(group);
         let running: Vec<_> = restarting.iter().copied().filter(|replica| replica.is_running()).collect();
         if running.is_empty() {
             return None;
         }
+
         let nodes = join_nodes(&running);
         let size = group.replicas.len();
         // Servers that are down restart first, but a replica that a running server failed to load may stay stopped.
@@ -257,6 +284,7 @@ impl EffectPlanner<'_> {
         let working = restarting.iter().filter(is_back).count()
             + others.iter().filter(|replica| replica.is_running()).count();
         let keeps_majority = working > majority(size);
+
         let effect = match (in_memory, size) {
             (_, 1) if in_memory || stream.must_move_before_restart_of(&nodes) => {
                 match self.obstacle_to_move(stream, &nodes) {
@@ -292,7 +320,7 @@ impl EffectPlanner<'_> {
 
     /// Returns the effect of a diverged replica. The server copies a new replica from the leader, gaps included.
     fn divergence(&self, stream: &InventoryStream, in_memory: bool) -> Option<GroupEffect> {
-        let (affected, staying) = self.split(&stream.replication);
+        let SplitReplicas { affected, others: staying } = self.split(&stream.replication);
         let is_copied = match self.is_restart() {
             true => in_memory && !self.is_stop(),
             false => self.final_node_count() > staying.len(),
@@ -300,22 +328,29 @@ impl EffectPlanner<'_> {
         if affected.is_empty() {
             return None;
         }
-        if let Some(leader) = stream.suspect_leader().filter(|_| is_copied) {
+
+        if let Some(leader) = stream.suspect_leader()
+            && is_copied
+        {
             let detail = format!("a new replica would be copied from the diverged one on {leader}");
             return Some((DataEffectKind::Blocked, detail));
         }
+
         let suspects: Vec<_> =
             staying.iter().copied().filter(|replica| replica.suspicion.is_some()).collect();
         if self.is_restart() || suspects.is_empty() {
             return None;
         }
+
         let nodes = join_nodes(&suspects);
         // The leader changes while a replica is evacuated, and a suspect one could take over.
         if affected.iter().any(|replica| replica.is_running()) {
             return Some((DataEffectKind::Blocked, format!("the replica on {nodes} has diverged")));
         }
-        let detail = format!("only the diverged replicas on {nodes} remain");
-        (suspects.len() == staying.len()).then_some((DataEffectKind::Lost, detail))
+        if suspects.len() == staying.len() {
+            return Some((DataEffectKind::Lost, format!("only the diverged replicas on {nodes} remain")));
+        }
+        None
     }
 
     /// Returns the effect on the position that a work queue or an interest stream has in its sources.
@@ -326,11 +361,12 @@ impl EffectPlanner<'_> {
     fn source_position(&self, stream: &InventoryStream, own: Option<DataEffectKind>) -> Option<GroupEffect> {
         let settings = stream.settings.as_ref().filter(|settings| settings.retention != "limits")?;
         let contents = stream.contents?;
-        let (affected, _) = self.split(&stream.replication);
+        let affected = self.split(&stream.replication).affected;
         let is_disturbed = affected.iter().any(|replica| replica.is_running());
         if settings.sources.is_empty() || contents.messages == contents.last_seq || !is_disturbed {
             return None;
         }
+
         let is_empty = |origin: &&String| {
             let contents = self.inventory.stream(origin).and_then(|origin| origin.contents);
             contents.is_some_and(|contents| contents.messages == 0)
@@ -346,17 +382,25 @@ impl EffectPlanner<'_> {
             );
             return Some((DataEffectKind::Refilled, detail));
         }
+
         if self.is_stop() {
             // No agent sets a start time before a stop, and another replica may lead the stream afterwards.
             let may_refill = contents.messages == 0 && affected.len() > 1 && !origins.is_empty();
+            if !may_refill {
+                return None;
+            }
             let detail =
                 format!("it is empty, and may read finished messages from {} again", origins.join(", "));
-            return may_refill.then_some((DataEffectKind::Refilled, detail));
+            return Some((DataEffectKind::Refilled, detail));
         }
+
         let stays_in_place =
             stream.replication.replicas.len() == 1 && own == Some(DataEffectKind::Unavailable);
+        if stays_in_place {
+            return None;
+        }
         let detail = "its sources get an opt_start_time, so that it does not read finished messages again";
-        (!stays_in_place).then(|| (DataEffectKind::Reconfigured, detail.to_owned()))
+        Some((DataEffectKind::Reconfigured, detail.to_owned()))
     }
 }
 

@@ -11,6 +11,7 @@ impl StreamInventory {
     #[must_use]
     pub fn nimsforest_restarts(&self, operation: &ServerOperation) -> Vec<&str> {
         let Some(active) = self.nimsforest_node.as_deref() else { return Vec::new() };
+
         let is_affected = |node: &str| operation.nodes().iter().any(|affected| affected == node);
         let others = || self.node_ids().filter(|node| !is_affected(node));
         let remaining = others().count() + usize::from(matches!(operation, ServerOperation::Replace { .. }));
@@ -18,6 +19,7 @@ impl StreamInventory {
             matches!(operation, ServerOperation::Remove { .. } | ServerOperation::Replace { .. })
                 && !operation.nodes().is_empty()
                 && remaining > 0;
+
         let mut replicas = NIMSFOREST_STREAMS
             .iter()
             .filter_map(|name| self.stream(name))
@@ -26,6 +28,7 @@ impl StreamInventory {
             true => replica.node_id != active,
             false => is_affected(&replica.node_id) && self.has_read(&replica.node_id),
         });
+
         let mut nodes = vec![active];
         match operation {
             // Any node that has replicas of NimsForest's streams can become the successor.
@@ -43,6 +46,7 @@ impl StreamInventory {
             _ if is_removal && sheds_replicas => {}
             _ => nodes.clear(),
         }
+
         nodes.retain(|node| self.has_read(node));
         nodes
     }
@@ -59,6 +63,7 @@ pub(super) fn add_restart_effects(
     if nodes.is_empty() {
         return;
     }
+
     let mut inventory = inventory.clone();
     match operation {
         // The new node has joined by then, and can take memory streams.
@@ -75,6 +80,7 @@ pub(super) fn add_restart_effects(
         }
         _ => {}
     }
+
     for mut effect in effects::predict(&inventory, &ServerOperation::Restart { nodes }) {
         let is_covered = planned.iter().filter(|other| other.stream == effect.stream).any(|other| {
             let is_same_subject = other.consumer == effect.consumer;

@@ -88,7 +88,7 @@ impl<'a> SimulatedStores<'a> {
         let available = limit.saturating_sub(taken.used_bytes.max(taken.reserved_bytes));
         let fits = stream.demand.reserved_bytes <= available
             && stream.demand.used_bytes <= limit.saturating_sub(taken.used_bytes);
-        fits.then_some(available)
+        if fits { Some(available) } else { None }
     }
 
     /// Returns whether `stream` fits on `node` without making its store nearly full.
@@ -130,26 +130,33 @@ pub(super) fn find_unmovable<'a>(
         ServerOperation::Replace { .. } => members.extend([NEW_NODE]),
         ServerOperation::Remove { .. } | ServerOperation::Restart { .. } => {}
     }
+
     let mut streams: Vec<_> = inventory.streams.iter().filter_map(SimulatedStream::new).collect();
     let mut stores = SimulatedStores::new(inventory, &streams);
-    streams.retain(|stream| !is_restart || stream.must_move_before_restart());
+    if is_restart {
+        streams.retain(SimulatedStream::must_move_before_restart);
+    }
     streams.sort_by_key(|stream| Reverse(stream.demand));
+
     for source in operation.nodes().iter().map(String::as_str) {
         if !is_restart {
             members.remove(source);
         }
+
         for stream in &mut streams {
             let desired = stream.stream.replication.desired_replicas.unwrap_or(1);
             // A stream that is scaled down, or whose move has begun, needs no further node.
             if !stream.nodes.remove(source) || desired > members.len() || stream.nodes.len() >= desired {
                 continue;
             }
+
             let is_free = |node: &&str| *node != source && !stream.nodes.contains(*node);
             let free: Vec<&str> =
                 members.iter().copied().filter(is_free).filter(|node| stores.is_running(node)).collect();
             let mut allowed = free.clone();
             allowed.retain(|node| inventory.matches_placement(node, stream.placement_tags));
             let best = allowed.iter().filter_map(|node| Some((stores.room_for(stream, node)?, *node))).max();
+
             if let Some((_, target)) = best {
                 stores.adjust(stream, source, u64::saturating_sub);
                 stores.adjust(stream, target, u64::saturating_add);
@@ -163,5 +170,6 @@ pub(super) fn find_unmovable<'a>(
             }
         }
     }
+
     unmovable
 }

@@ -51,11 +51,13 @@ fn account_pressure(
     });
     let in_all_replicas =
         |stream: &InventoryStream, bytes: u64| bytes.saturating_mul(stream.replication.replicas.len() as u64);
+
     let largest = streams.clone().max_by_key(|stream| stream.contents.unwrap_or_default().bytes)?;
     let next_message = in_all_replicas(largest, average_message_bytes(largest)?);
     if (StoreUsage { used_bytes: usage.used_bytes.saturating_add(next_message), ..usage }).is_full() {
         return Some(Reason::AccountFull);
     }
+
     // Streams whose own limits fit into the account can stay close to its limit forever.
     let most_bytes = streams.map(|stream| {
         in_all_replicas(
@@ -63,8 +65,10 @@ fn account_pressure(
             stream.settings.as_ref().and_then(|settings| settings.max_bytes).unwrap_or(u64::MAX),
         )
     });
-    (usage.is_nearly_full() && most_bytes.fold(0, u64::saturating_add) >= usage.limit_bytes)
-        .then_some(Reason::AccountNearlyFull)
+    if usage.is_nearly_full() && most_bytes.fold(0, u64::saturating_add) >= usage.limit_bytes {
+        return Some(Reason::AccountNearlyFull);
+    }
+    None
 }
 
 fn average_message_bytes(stream: &InventoryStream) -> Option<u64> {
@@ -88,12 +92,16 @@ pub(super) fn full_stream(
     if room >= needed || makes_room {
         return None;
     }
+
     let fields = config.unpacked().other;
     if fields.get("discard")? != "new" || fields.get("sealed").is_some_and(|sealed| sealed == true) {
         return None;
     }
+
     let mut sighting = ProblemSighting::new(Reason::StreamFull, stream.name.clone(), Vec::new());
     sighting.key.position = Some((state.first_seq, state.last_seq));
-    sighting.detail = is_overdue.then(|| "it keeps keys that are past their age".to_owned());
+    if is_overdue {
+        sighting.detail = Some("it keeps keys that are past their age".to_owned());
+    }
     Some(sighting)
 }

@@ -23,6 +23,7 @@ pub(super) fn origin_problem(
 ) -> Option<ProblemSighting> {
     let account = inputs.spec.and_then(|spec| spec.account(account_of(&stream.name)));
     let imports = account.map_or(&[][..], |account| &account.imports);
+
     let check = |origin: &StreamOriginState| {
         let api = origin.external.as_ref().and_then(|external| external["api"].as_str());
         let exporter = api.and_then(|api| exporters(imports, format!("{api}.CONSUMER.>")).next());
@@ -31,18 +32,21 @@ pub(super) fn origin_problem(
             Some(_) => exporter.map(|account| qualify(account, &origin.name)),
         };
         let name = name_in_forest.as_ref().unwrap_or(&origin.name);
+
         let is_missing = match name_in_forest.as_ref().map(|name| inventory.stream(name)) {
             // An origin that is unavailable, or declared and missing, has a problem of its own.
-            Some(Some(origin)) => origin.replication.leader.as_ref().map(|_| false)?,
+            Some(Some(origin)) if origin.replication.leader.is_none() => return None,
             Some(None)
                 if inventory.completeness == InventoryCompleteness::Unknown
                     || inputs.spec_key(name).is_some() =>
             {
                 return None;
             }
+            Some(Some(_)) => false,
             Some(None) => true,
             None => origin.error.as_ref().is_some_and(|error| error["err_code"] == STREAM_NOT_FOUND),
         };
+
         let unimported = exporter
             .filter(|exporter| exporters(imports, "$JS.FC.>".to_owned()).all(|account| account != *exporter));
         let (reason, detail) = match &origin.error {
@@ -60,11 +64,13 @@ pub(super) fn origin_problem(
             }
             None => return None,
         };
+
         let mut sighting = ProblemSighting::new(reason, stream.name.clone(), Vec::new());
         sighting.facts.fixed = report.mirror.is_some();
         sighting.facts.missing_import_from = unimported.map(str::to_owned);
         Some(sighting.with_detail(detail))
     };
+
     // The server lists the sources in a random order.
     report
         .sources
@@ -79,6 +85,7 @@ fn exporters(imports: &[FieldValues], subjects: String) -> impl Iterator<Item = 
     imports.iter().filter_map(move |import| {
         let service = import.get("service")?;
         let local = import.get("to").unwrap_or(&service["subject"]).as_str()?;
-        service["account"].as_str().filter(|_| subjects_overlap(local, &subjects))
+        let account = service["account"].as_str()?;
+        if subjects_overlap(local, &subjects) { Some(account) } else { None }
     })
 }

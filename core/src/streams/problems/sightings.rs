@@ -61,7 +61,8 @@ impl ProblemSighting {
                 | Reason::StreamUnreadable
         );
         let names = vec![subject.clone()];
-        let key = ProblemKey { reason: (!is_availability).then_some(reason), subject, position: None };
+        let key =
+            ProblemKey { reason: if is_availability { None } else { Some(reason) }, subject, position: None };
         Self {
             key,
             reason,
@@ -119,6 +120,7 @@ pub(super) fn find_problems(
         sighting.facts = RemedyFacts { drifted: true, fixed: drift.is_refused, ..RemedyFacts::default() };
         found.push(sighting);
     }
+
     found.extend(limits::account_problems(inventory, &inputs.responses));
     let mut unscalable = BTreeSet::new();
     for (stream, report) in inputs.responses.leader_reports(inventory) {
@@ -130,12 +132,14 @@ pub(super) fn find_problems(
             unscalable.insert(stream.name.clone());
         }
     }
+
     // The notice would repeat the problem of a stream that lacks replicas, and the server refuses to replicate an async one.
     let lacking = found.iter().filter(|seen| seen.reason == Reason::StreamUnderReplicated);
     unscalable.extend(lacking.map(|seen| seen.key.subject.clone()));
     found.retain(|seen| {
         seen.reason != Reason::StreamNotFaultTolerant || !unscalable.contains(&seen.key.subject)
     });
+
     found.extend(inputs.rollbacks.iter().map(|(name, rollback)| {
         ProblemSighting::new(Reason::StreamRolledBack, name.clone(), vec![rollback.node_id.clone()])
             .with_detail(rollback.describe())
@@ -152,11 +156,13 @@ fn inventory_problems(inventory: &StreamInventory) -> Vec<ProblemSighting> {
     // NimsForest's servers have no placement tags, so a new replica could land on the witness of a smaller forest.
     let can_add_replicas = inventory.unread_nodes.is_empty()
         && (inventory.nimsforest_node.is_none() || node_count >= FAULT_TOLERANT_REPLICAS);
+
     let mut found: Vec<_> =
         inventory.stores.iter().filter_map(|store| store_problem(inventory, store)).collect();
     for stream in &inventory.streams {
         let replication = &stream.replication;
         let nodes = failed_nodes(inventory, replication);
+
         // The agents scale these streams themselves, and report `nimsforest_under_replicated` until then.
         let is_scaled_by_agents =
             inventory.nimsforest_node.is_some() && NIMSFOREST_STREAMS.contains(&stream.name.as_str());
@@ -177,16 +183,21 @@ fn inventory_problems(inventory: &StreamInventory) -> Vec<ProblemSighting> {
             DataAvailability::Unknown if replication.leader.is_none() => Some(Reason::StreamUnreadable),
             DataAvailability::Unknown | DataAvailability::Available => None,
         };
+
         let sighting = |reason, nodes| {
             let mut sighting = ProblemSighting::new(reason, stream.name.clone(), nodes).of_group(replication);
             sighting.facts.replicated = replication.replicas.len() > 1;
             sighting.facts.missing_nodes = replication.configured.count.saturating_sub(node_count);
             sighting
         };
-        found.extend(reason.map(|reason| sighting(reason, nodes)));
+        if let Some(reason) = reason {
+            found.push(sighting(reason, nodes));
+        }
+
         if stream.settings.as_ref().is_some_and(|settings| settings.restoring) {
             found.push(sighting(Reason::StreamClosed, Vec::new()));
         }
+
         let suspects: Vec<_> = stream.suspect_replicas().into_iter().map(str::to_owned).collect();
         if !suspects.is_empty() {
             let lacks_intact_majority = suspects.len() * 2 >= replication.replicas.len();
@@ -194,6 +205,7 @@ fn inventory_problems(inventory: &StreamInventory) -> Vec<ProblemSighting> {
             diverged.facts.fixed = lacks_intact_majority;
             found.push(diverged);
         }
+
         if inventory.has_stalled_origin(stream) {
             let leader = Vec::from_iter(replication.leader.clone());
             found.push(sighting(Reason::StreamSourceStalled, leader));
@@ -201,16 +213,17 @@ fn inventory_problems(inventory: &StreamInventory) -> Vec<ProblemSighting> {
         if has_few_replicas && !is_scaled_by_agents {
             found.push(sighting(Reason::StreamNotFaultTolerant, Vec::new()));
         }
+
         // The consumers of an unavailable stream are only a consequence.
         if replication.leader.is_some() {
             found.extend(mirror_problem(inventory, stream));
             for consumer in &stream.consumers {
-                let problems =
-                    [replica_problem(inventory, stream, consumer), position_problem(stream, consumer)];
-                found.extend(problems.into_iter().flatten());
+                found.extend(replica_problem(inventory, stream, consumer));
+                found.extend(position_problem(stream, consumer));
             }
         }
     }
+
     found.extend(missing_consumers(inventory));
     found
 }
@@ -248,17 +261,22 @@ fn replica_problem(
     }) {
         return None;
     }
+
     if matches!(consumer.replication.availability, DataAvailability::Offline | DataAvailability::Leaderless) {
         let nodes = failed_nodes(inventory, &consumer.replication);
         return Some(consumer_sighting(Reason::ConsumerUnavailable, stream, consumer, nodes));
     }
+
     // Where the stream's own replica is down, that of the consumer is only a consequence.
     let runs_stream =
         |node: &String| stream.replication.replica_on(node).is_some_and(InventoryReplica::is_running);
     let stopped =
         consumer.replication.replicas.iter().filter(|replica| replica.state == ReplicaState::Stopped);
     let nodes: Vec<_> = stopped.map(|replica| replica.node_id.clone()).filter(runs_stream).collect();
-    (!nodes.is_empty()).then(|| consumer_sighting(Reason::ConsumerReplicaDown, stream, consumer, nodes))
+    if nodes.is_empty() {
+        return None;
+    }
+    Some(consumer_sighting(Reason::ConsumerReplicaDown, stream, consumer, nodes))
 }
 
 fn position_problem(stream: &InventoryStream, consumer: &InventoryConsumer) -> Option<ProblemSighting> {
@@ -283,11 +301,13 @@ fn mirror_problem(inventory: &StreamInventory, stream: &InventoryStream) -> Opti
     let origin = inventory.working_origin(origin)?;
     let own = stream.contents.filter(|contents| contents.messages > 0)?.last_seq;
     let end = origin.contents?.last_seq;
-    (own > end).then(|| {
-        let mut sighting = ProblemSighting::new(Reason::MirrorAhead, stream.name.clone(), Vec::new());
-        sighting.key.position = Some((own, own));
-        sighting.with_detail(format!("it is at {own}, but {} ends at {end}", origin.name))
-    })
+    if own <= end {
+        return None;
+    }
+
+    let mut sighting = ProblemSighting::new(Reason::MirrorAhead, stream.name.clone(), Vec::new());
+    sighting.key.position = Some((own, own));
+    Some(sighting.with_detail(format!("it is at {own}, but {} ends at {end}", origin.name)))
 }
 
 /// Finds the streams that NimsForest or an MQTT server no longer reads. Both create their consumers only once, and do
@@ -307,16 +327,22 @@ fn missing_consumers(inventory: &StreamInventory) -> Vec<ProblemSighting> {
                 stream.consumers.iter().filter(|consumer| is_own(&consumer.name)).filter(may_work).count()
             }
         };
+        if working >= required {
+            return None;
+        }
+
         let nodes = Vec::from_iter(inventory.nimsforest_node.clone());
         let sighting = ProblemSighting::new(Reason::ConsumerMissing, name.to_owned(), nodes);
-        (working < required).then(|| sighting.with_detail(detail.to_owned()))
+        Some(sighting.with_detail(detail.to_owned()))
     };
+
     let is_feed = |name: &str| is_mqtt_retained_feed(MQTT_RETAINED_STREAM, name);
     let detail = "MQTT clients do not receive new retained messages";
     let check_feeds = |(account, servers): (&String, &usize)| {
         check(&qualify(account, MQTT_RETAINED_STREAM), *servers, is_feed, detail)
     };
     let mut found: Vec<_> = inventory.mqtt_servers.iter().filter_map(check_feeds).collect();
+
     if inventory.nimsforest_node.is_some() {
         found.extend(check(
             RIVER,

@@ -30,10 +30,13 @@ pub(super) fn plan<'a>(
         let to_group = |consumer, group: &'a ReplicationState| {
             let observed_leader = group.leader.as_deref()?;
             let candidates: Vec<_> = group.nodes().filter(may_lead).collect();
-            let successor = candidates.first().copied().filter(|_| !may_lead(&observed_leader));
-            let leader = successor.unwrap_or(observed_leader);
+            let leader = match candidates.first() {
+                Some(&successor) if !may_lead(&observed_leader) => successor,
+                _ => observed_leader,
+            };
             Some(LedGroup { stream: &stream.name, consumer, observed_leader, leader, candidates })
         };
+
         streams.extend(to_group(None, &stream.replication));
         // Transient consumers come and go, so counting them would change every plan.
         let lasting = stream.consumers.iter().filter(|consumer| consumer.has_position_to_keep());
@@ -41,8 +44,10 @@ pub(super) fn plan<'a>(
             lasting.filter_map(|consumer| to_group(Some(consumer.name.as_str()), &consumer.replication)),
         );
     }
+
     even_out(&mut streams);
     even_out(&mut consumers);
+
     let changed = streams.iter().chain(&consumers).filter(|group| group.leader != group.observed_leader);
     changed
         .map(|group| LeaderTransfer {
@@ -91,6 +96,10 @@ fn find_chain<'a>(
             }
         }
     }
+
     let (idlest, chain) = chains.into_iter().min_by_key(|(node, chain)| (led_by(node).len(), chain.len()))?;
-    (led_by(idlest).len() + 2 <= led_by(source).len()).then_some(chain)
+    if led_by(idlest).len() + 2 > led_by(source).len() {
+        return None;
+    }
+    Some(chain)
 }

@@ -24,8 +24,14 @@ struct NodeLoad<'a> {
     bytes: u64,
 }
 
-/// A move as (stream index, source, destination).
-type SimulatedMove<'a> = (usize, &'a str, &'a str);
+/// The move of one replica between two nodes.
+#[derive(Clone, Copy)]
+struct SimulatedMove<'a> {
+    /// The position of the stream among those of the balancer.
+    index: usize,
+    from: &'a str,
+    to: &'a str,
+}
 
 struct ReplicaBalancer<'a> {
     inventory: &'a StreamInventory,
@@ -51,7 +57,7 @@ pub(super) fn plan(
     let mut required_gain = min_gain * 2;
     while let Some(step) = balancer.next_step(required_gain) {
         required_gain = min_gain;
-        for (index, from, to) in step {
+        for SimulatedMove { index, from, to } in step {
             let stream = &mut balancer.streams[index];
             stream.nodes.remove(from);
             stream.nodes.insert(to);
@@ -96,7 +102,7 @@ impl<'a> ReplicaBalancer<'a> {
         let (index, _) = self.movable(from.node, to.node).min_by_key(|(_, stream)| {
             ((stream.nodes.len() == 1) != prefers_sole, stream.bytes().abs_diff(ideal_bytes))
         })?;
-        Some((index, from.node, to.node))
+        Some(SimulatedMove { index, from: from.node, to: to.node })
     }
 
     /// Chooses a move that lowers the larger size of two nodes by `required_gain` bytes. A smaller replica goes the other
@@ -110,7 +116,11 @@ impl<'a> ReplicaBalancer<'a> {
         let gap = from.bytes.checked_sub(to.bytes).filter(|gap| *gap >= required_gain * 2)?;
         let mut returns: Vec<_> =
             self.movable(to.node, from.node).map(|(index, stream)| (Some(index), stream.bytes())).collect();
-        returns.extend((from.replicas > to.replicas).then_some((None, 0)));
+        if from.replicas > to.replicas {
+            // The counts do not drift apart even if no replica goes the other way.
+            returns.push((None, 0));
+        }
+
         let exchanges = self.movable(from.node, to.node).flat_map(|(index, stream)| {
             returns.iter().map(move |(returned, returned_bytes)| {
                 let shifted = stream.bytes().saturating_sub(*returned_bytes);
@@ -118,9 +128,15 @@ impl<'a> ReplicaBalancer<'a> {
             })
         });
         let (gain, index, returned) = exchanges.max_by_key(|(gain, ..)| *gain)?;
-        let mut moves = vec![(index, from.node, to.node)];
-        moves.extend(returned.map(|index| (index, to.node, from.node)));
-        (gain >= required_gain).then_some(moves)
+        if gain < required_gain {
+            return None;
+        }
+
+        let mut moves = vec![SimulatedMove { index, from: from.node, to: to.node }];
+        if let Some(index) = returned {
+            moves.push(SimulatedMove { index, from: to.node, to: from.node });
+        }
+        Some(moves)
     }
 
     /// Returns the streams whose replica can move between two nodes, each with its index.
@@ -144,9 +160,10 @@ impl<'a> ReplicaBalancer<'a> {
         if allowed.peek().is_none() {
             return Some("its placement tags match no other node");
         }
-        allowed
-            .all(|node| !self.stores.has_ample_room(stream, node))
-            .then_some("no other node has room for it")
+        if allowed.all(|node| !self.stores.has_ample_room(stream, node)) {
+            return Some("no other node has room for it");
+        }
+        None
     }
 
     /// Returns the difference between the observed and the simulated replicas, so that none is copied twice.
@@ -156,9 +173,12 @@ impl<'a> ReplicaBalancer<'a> {
             let name = &stream.stream.name;
             let observed = &stream.stream.replication;
             let sources: Vec<_> = observed.nodes().filter(|node| !stream.nodes.contains(node)).collect();
-            if let Some(cause) = self.obstacle(stream).filter(|_| sources.is_empty()) {
+            if let Some(cause) = self.obstacle(stream)
+                && sources.is_empty()
+            {
                 self.left_alone.entry(name.clone()).or_insert_with(|| cause.to_owned());
             }
+
             let destinations =
                 stream.nodes.iter().copied().filter(|node| observed.replica_on(node).is_none());
             moves.extend(sources.into_iter().zip(destinations).map(|(from, to)| ReplicaMove {

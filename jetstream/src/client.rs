@@ -155,6 +155,7 @@ impl NatsClient {
         request_timeout: Duration,
     ) -> NatsResult<Self> {
         let addr = dial_address(addr);
+
         let owners = Arc::new(());
         let weak_owners = Arc::downgrade(&owners);
         let is_first = AtomicBool::new(true);
@@ -164,6 +165,7 @@ impl NatsClient {
             _ if is_first.swap(false, Ordering::Relaxed) => Duration::ZERO,
             _ => RECONNECT_DELAY,
         };
+
         let options = options
             .name(AGENT_CLIENT_NAME)
             .connection_timeout(request_timeout)
@@ -172,6 +174,7 @@ impl NatsClient {
             .ignore_discovered_servers()
             .max_reconnects(None)
             .reconnect_delay_callback(delay);
+
         // Unboxed, this large future would be part of every task that may connect, even while it is connected.
         let connecting = Box::pin(options.connect(format!("nats://{addr}")));
         match timeout(request_timeout, connecting).await {

@@ -53,14 +53,15 @@ impl PeerRemover {
         request_timeout: Duration,
     ) -> NatsResult<()> {
         let result = system::peer_remove(nats, name, request_timeout).await;
-        let refusing_leader = result
-            .as_ref()
-            .is_err_and(|err| err.is(NatsApiErrorKind::MemberChangeInProgress))
-            .then_some(leader);
+        let refusing_leader = match &result {
+            Err(err) if err.is(NatsApiErrorKind::MemberChangeInProgress) => Some(leader),
+            _ => None,
+        };
         let is_stuck = {
             let mut refusals = self.refusals.lock().unwrap_or_else(PoisonError::into_inner);
             refusals.record_and_check_stuck(refusing_leader, Instant::now(), self.stuck_timeout)
         };
+
         match result {
             Err(err) if is_stuck => {
                 let cause = match system::step_down_meta_leader(nats, request_timeout).await {
@@ -95,7 +96,9 @@ impl PeerRemoveRefusalTracker {
                 if previous_leader == leader && now.saturating_duration_since(since) < REFUSAL_TTL =>
             {
                 let is_stuck = now.saturating_duration_since(since) >= stuck_timeout;
-                self.0 = (!is_stuck).then_some((previous_leader, since));
+                if !is_stuck {
+                    self.0 = Some((previous_leader, since));
+                }
                 is_stuck
             }
             (_, refusing_leader) => {

@@ -57,11 +57,13 @@ pub async fn find_gap(
 ) -> NatsResult<Option<SequenceGap>> {
     let (nats, name) = &nats.resolve(stream).await?;
     let target = TargetStream { nats, name };
+
     // The consumers are read first, and only once. In the other order, every busy consumer would seem to be ahead.
     let read = try_join_all(consumers.iter().map(|name| retry(|| target.consumer(name)))).await?;
     // A consumer that has delivered nothing may have been told to start at a future message.
     let mut ahead: Vec<_> =
         read.into_iter().flatten().filter(|info| info.delivered.consumer_seq > 0).collect();
+
     let poller = Poller::new(LEADER_CATCH_UP_TIMEOUT, POLL_INTERVAL);
     let info = loop {
         let Some(info) = retry(|| async { if_found(target.info().await) }).await? else { return Ok(None) };
@@ -70,10 +72,12 @@ pub async fn find_gap(
             break info;
         }
     };
+
     let is_unfinished = info.config.subjects.contains(&filler_subject(name));
     if ahead.is_empty() && !is_unfinished {
         return Ok(None);
     }
+
     let last_seq = info.state.last_seq;
     Ok(Some(SequenceGap {
         stream: stream.to_owned(),
@@ -177,10 +181,13 @@ impl TargetStream<'_> {
         let subject = filler_subject(self.name);
         let update = self.nats.update_stream(self.name, |config| {
             config.subjects.retain(|other| *other != subject);
-            config.subjects.extend(journal.is_some().then_some(subject));
+            if journal.is_some() {
+                config.subjects.push(subject);
+            }
             config.metadata.set(JOURNAL_KEY, journal.clone());
         });
         update.await?;
+
         let metadata = self.info().await?.config.metadata;
         self.require(metadata.get(JOURNAL_KEY) == journal.as_deref(), "its update has not taken effect")
     }
@@ -210,9 +217,13 @@ impl TargetStream<'_> {
             self.nats.request_with_headers(&subject, headers, "".into(), API_REQUEST_TIMEOUT)
         });
         let refusal = join_all(publishes).await.into_iter().find_map(Result::err);
+
         let reached = self.info().await?.state.last_seq;
         // Another publisher makes the condition fail, but advances the stream too.
-        refusal.filter(|_| reached == start).map_or(Ok(reached), Err)
+        match refusal {
+            Some(refusal) if reached == start => Err(refusal),
+            _ => Ok(reached),
+        }
     }
 
     async fn purge_fillers(&self) -> NatsResult<()> {
@@ -220,16 +231,20 @@ impl TargetStream<'_> {
         self.nats
             .jetstream_request(&format!("STREAM.PURGE.{}", self.name), &json!({"filter": subject}))
             .await?;
+
         let query = json!({"last_by_subj": subject});
         match self.nats.jetstream_request(&format!("STREAM.MSG.GET.{}", self.name), &query).await {
             Err(err) if err.is(NatsApiErrorKind::MessageNotFound) => Ok(()),
-            result => result.and_then(|_| self.require(false, "a purge has left messages behind")),
+            Err(err) => Err(err),
+            Ok(_) => self.require(false, "a purge has left messages behind"),
         }
     }
 
     fn require(&self, condition: bool, problem: &str) -> NatsResult<()> {
-        let error = || NatsServerRequestError::new(format!("stream {}", self.name), problem);
-        condition.then_some(()).ok_or_else(error)
+        if !condition {
+            return Err(NatsServerRequestError::new(format!("stream {}", self.name), problem));
+        }
+        Ok(())
     }
 }
 

@@ -57,6 +57,7 @@ fn sources_with_start_times(info: &StreamInfo) -> Option<Vec<StreamOrigin>> {
     if info.config.has_limits_retention() && info.state.messages != 0 {
         return None;
     }
+
     let mut sources = info.config.sources.clone();
     let is_only_source = sources.len() == 1;
     for source in &mut sources {
@@ -69,7 +70,8 @@ fn sources_with_start_times(info: &StreamInfo) -> Option<Vec<StreamOrigin>> {
             source.opt_start_time = Some(last_time.to_string());
         }
     }
-    (sources != info.config.sources).then_some(sources)
+
+    if sources == info.config.sources { None } else { Some(sources) }
 }
 
 fn has_caught_up_with_sources(info: &StreamInfo) -> bool {

@@ -114,11 +114,13 @@ pub async fn fetch_meta_group_from(
     let subject = "$SYS.REQ.SERVER.PING.JSZ";
     let leader_subject = leader_id.map(|id| format!("$SYS.REQ.SERVER.{id}.JSZ"));
     let is_first_attempt = AtomicBool::new(true);
+
     // Only the leader responds to this request, so it times out if there is none.
     let request = json!({"leader_only": true}).to_string();
     let response = hedge_request(|| async {
-        let direct = leader_subject.as_deref().filter(|_| is_first_attempt.swap(false, Ordering::Relaxed));
-        if let Some(direct) = direct {
+        if let Some(direct) = leader_subject.as_deref()
+            && is_first_attempt.swap(false, Ordering::Relaxed)
+        {
             match nats.request_allowing_api_error(direct, request.clone().into(), request_timeout).await {
                 // The server has exited, and another one may lead by now.
                 Err(err) if err.cause == NatsRequestErrorCause::NoResponders => {}
@@ -128,6 +130,7 @@ pub async fn fetch_meta_group_from(
         }
         nats.try_request(subject, request.clone().into(), request_timeout).await
     });
+
     let Some(mut reply) = response.await? else { return Ok(None) };
     let data = reply.get_mut("data").map(Value::take).unwrap_or_else(|| json!({}));
     Ok(MetaGroup::from_jsz(&nats.parse_response(subject, data)?))

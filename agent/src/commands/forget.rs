@@ -525,26 +525,26 @@ impl ForgetDeadNodeCommand<'_> {
                 }
             }
             let awaits_streams = !is_settled && poller.elapsed() < STREAM_SCALE_DOWN_TIMEOUT;
-            let (unfinished, is_moving) = unfinished_moves(mover.advance(&inventory, &goals).await);
+            let unfinished = unfinished_moves(mover.advance(&inventory, &goals).await);
 
             let shown_percent = copies.percent_done();
             if copies.observe(inventory.streams.iter().filter(|stream| goals.contains_key(&stream.name))) {
                 poller.record_progress();
             }
-            if is_moving && copies.percent_done() != shown_percent {
-                let names: Vec<_> = unfinished.keys().map(String::as_str).collect();
+            if unfinished.is_pending && copies.percent_done() != shown_percent {
+                let names: Vec<_> = unfinished.causes.keys().map(String::as_str).collect();
                 print_diagnostic(&format!(
                     "rebuilding replicas: {}",
                     copies.describe(&format_name_list(&names))
                 ));
             }
 
-            let is_pending = is_moving || awaits_streams;
+            let is_pending = unfinished.is_pending || awaits_streams;
             if !is_pending || !poller.pause().await {
-                return if unfinished.is_empty() {
+                return if unfinished.causes.is_empty() {
                     Ok(scaled_down)
                 } else {
-                    Err(to_fault(format_causes(&unfinished)))
+                    Err(to_fault(format_causes(&unfinished.causes)))
                 };
             }
         }

@@ -153,15 +153,15 @@ impl PlannedRestartCoordinator {
                 poller.record_progress();
             }
 
-            let (unmoved, is_moving) = unfinished_moves(mover.advance(&inventory, &goals).await);
-            let is_pending = is_moving || !has_report_of(&inventory, node);
+            let unfinished = unfinished_moves(mover.advance(&inventory, &goals).await);
+            let is_pending = unfinished.is_pending || !has_report_of(&inventory, node);
             if !is_pending || !poller.pause().await {
-                if !unmoved.is_empty() {
+                if !unfinished.causes.is_empty() {
                     mover.roll_back().await;
                 }
-                return Ok(unmoved);
+                return Ok(unfinished.causes);
             }
-            let streams: Vec<_> = unmoved.into_keys().collect();
+            let streams: Vec<_> = unfinished.causes.into_keys().collect();
             let detail = copies.describe(&format_name_list(&streams));
             note(format!("moving memory streams and consumers off {node}: {detail}"));
         }

@@ -60,28 +60,40 @@ impl Capacity<'_> {
                     }
                     Some(_) => 0,
                 };
+
                 let mut demands: BTreeMap<_, _> = self
                     .existing
                     .iter()
                     .map(|(name, stream)| (name, demand(name, &stream.info.config)))
                     .collect();
-                demands.retain(|name, _| !plan.needs_room || !plan.deletions.contains_key(*name));
+                if plan.needs_room {
+                    demands.retain(|name, _| !plan.deletions.contains_key(*name));
+                }
+
                 let mut growing = Vec::new();
                 for step in &plan.steps {
                     let wanted = demand(&step.stream, &step.config);
                     let taken = demands.entry(&step.stream).or_default();
-                    growing.extend((wanted > *taken).then_some(step));
+                    if wanted > *taken {
+                        growing.push(step);
+                    }
                     *taken = if plan.needs_room { wanted } else { wanted.max(*taken) };
                 }
+
                 let total = demands.into_values().fold(0, u64::saturating_add);
+                if total <= limit {
+                    continue;
+                }
+
                 let amount = if storage.is_some() { format_bytes(total) } else { total.to_string() };
                 let problem =
                     format!("needs {}.{key} to be at least {amount}", account_key(account, "limits"));
-                refusals.extend(
-                    growing.iter().filter(|_| total > limit).map(|step| step.refusal(None, problem.clone())),
-                );
+                for step in growing {
+                    refusals.push(step.refusal(None, problem.clone()));
+                }
             }
         }
+
         refusals
     }
 
@@ -94,19 +106,23 @@ impl Capacity<'_> {
             let mut free = Vec::from_iter(
                 inventory.node_ids().map(|node| (node, self.free_bytes(plan, inventory, node, storage))),
             );
+
             for step in steps.iter().filter(|step| step.config.storage == storage) {
                 let present = self.existing.get(&step.stream).map(|stream| &stream.info);
                 let is_host = |node: &str| hosts(inventory, node, &step.stream);
                 let tags = step.config.placement.as_ref().map_or(&[][..], |placement| &placement.tags);
                 let replicas = self.replicas(&step.config).min(free.len());
+
                 free.sort_by_key(|&(node, bytes)| Reverse((is_host(node), bytes)));
                 let matching = free
                     .iter_mut()
                     .filter(|(node, _)| is_host(node) || inventory.matches_placement(node, tags));
                 let chosen = Vec::from_iter(matching.take(replicas));
+
                 let size = reserved(&step.config).max(present.map_or(0, |info| info.state.bytes));
                 let taken = present.map_or(0, |info| reserved(&info.config).max(info.state.bytes));
                 let needed = |node| if is_host(node) { size.saturating_sub(taken) } else { size };
+
                 if chosen.len() < replicas {
                     let problem = format!(
                         "matches {}, but the stream needs {replicas}",
@@ -118,7 +134,8 @@ impl Capacity<'_> {
                     let [needed, left] = [needed(node), *bytes].map(format_bytes);
                     let problem =
                         format!("needs {needed} of {storage} storage on {node}, which has {left} left");
-                    refusals.push(step.refusal((step.config.max_bytes > 0).then_some("max_bytes"), problem));
+                    let field = if step.config.max_bytes > 0 { Some("max_bytes") } else { None };
+                    refusals.push(step.refusal(field, problem));
                 } else {
                     for (node, bytes) in chosen {
                         *bytes -= needed(node);
@@ -126,6 +143,7 @@ impl Capacity<'_> {
                 }
             }
         }
+
         refusals
     }
 
@@ -140,6 +158,7 @@ impl Capacity<'_> {
         let Some(store) = inventory.stores.iter().find(|store| store.node_id == node) else {
             return u64::MAX;
         };
+
         let mut usage = if storage == "memory" { store.memory } else { store.file };
         let mut reservations = 0;
         for (name, stream) in self
@@ -150,13 +169,14 @@ impl Capacity<'_> {
             if plan.needs_room && plan.deletions.contains_key(name) {
                 usage.used_bytes = usage.used_bytes.saturating_sub(stream.info.state.bytes);
             } else {
-                let wanted = plan
-                    .step(name)
-                    .filter(|_| plan.needs_room)
-                    .map_or(u64::MAX, |step| reserved(&step.config));
+                let wanted = match plan.step(name) {
+                    Some(step) if plan.needs_room => reserved(&step.config),
+                    _ => u64::MAX,
+                };
                 reservations += reserved(&stream.info.config).min(wanted);
             }
         }
+
         usage.limit_bytes.saturating_sub(usage.used_bytes.max(reservations))
     }
 }

@@ -39,6 +39,7 @@ impl Defaults {
         let DeclaredStream { kind, name, spec, .. } = declared;
         let mut resumed = existing.cloned();
         let suspension = resumed.as_mut().and_then(StreamConfig::resume_limits);
+
         let mut json = resumed.map_or_else(|| new_stream(kind, name), |existing| json!(existing));
         spec.values.write_to(kind.fields(), &mut json);
         for (cause, flag, implied) in IMPLIED_FLAGS {
@@ -47,10 +48,12 @@ impl Defaults {
             }
         }
         let mut config: StreamConfig = serde_json::from_value(json).unwrap_or_default();
+
         // Only the mover knows when the limits are safe again, so the declared ones go into its journal.
         if let Some(suspension) = suspension {
             config.suspend_limits(suspension);
         }
+
         if config.mirror.is_none() {
             config.other.shift_remove("mirror_direct");
         }
@@ -61,6 +64,7 @@ impl Defaults {
         if kind == StreamKind::KeyValue {
             config.max_msgs_per_subject = config.max_msgs_per_subject.max(1);
         }
+
         if config.duplicate_window == 0 {
             config.duplicate_window = match has_origin {
                 // Whether a stream with sources gets a window depends on the server's version.
@@ -71,6 +75,7 @@ impl Defaults {
         if spec.values.get("duplicate_window").is_none() {
             config.duplicate_window = capped(config.duplicate_window, config.max_age);
         }
+
         for source in &mut config.sources {
             // The agents move the start of a source to keep it from copying messages twice.
             let mut present = existing.iter().flat_map(|existing| &existing.sources);
@@ -78,6 +83,7 @@ impl Defaults {
                 source.clone_from(present);
             }
         }
+
         let present = existing.map(StreamConfig::replica_setting);
         let default = spec.default_replicas(self.nodes);
         let is_sealed = config.other.get("sealed") == Some(&Value::Bool(true));
@@ -102,28 +108,42 @@ impl Defaults {
         let mut json =
             existing.map_or_else(|| json!({"name": name, "durable_name": name}), |existing| json!(existing));
         values.write_to(CONSUMER_FIELDS, &mut json);
+
         let is_pull = json["deliver_subject"].is_null();
         let expects_acks = json["ack_policy"] != "none";
         let limits = json!(stream.consumer_limits);
         let positive = |value: &Value| value.as_i64().filter(|number| *number > 0);
-        let max_ack_pending =
-            expects_acks.then_some(capped(DEFAULT_MAX_ACK_PENDING, self.limits.max_ack_pending));
-        let defaults = [
-            ("ack_wait", positive(&json["backoff"][0]).or(expects_acks.then_some(DEFAULT_ACK_WAIT))),
-            ("max_ack_pending", positive(&limits["max_ack_pending"]).or(max_ack_pending)),
-            ("inactive_threshold", positive(&limits["inactive_threshold"])),
-            ("max_waiting", is_pull.then_some(DEFAULT_MAX_WAITING)),
-            ("max_batch", Some(self.limits.max_request_batch).filter(|limit| is_pull && *limit > 0)),
-            (
-                "priority_timeout",
-                (json["priority_policy"] == "pinned_client").then_some(DEFAULT_PRIORITY_TIMEOUT),
-            ),
-        ];
-        for (key, default) in defaults {
-            if let Some(default) = default.filter(|_| json[key].is_null()) {
+        let first_backoff = positive(&json["backoff"][0]);
+        let is_pinned = json["priority_policy"] == "pinned_client";
+
+        let mut set_default = |key: &str, default: i64| {
+            if json[key].is_null() {
                 json[key] = default.into();
             }
+        };
+        if let Some(backoff) = first_backoff {
+            set_default("ack_wait", backoff);
+        } else if expects_acks {
+            set_default("ack_wait", DEFAULT_ACK_WAIT);
         }
+        if let Some(limit) = positive(&limits["max_ack_pending"]) {
+            set_default("max_ack_pending", limit);
+        } else if expects_acks {
+            set_default("max_ack_pending", capped(DEFAULT_MAX_ACK_PENDING, self.limits.max_ack_pending));
+        }
+        if let Some(threshold) = positive(&limits["inactive_threshold"]) {
+            set_default("inactive_threshold", threshold);
+        }
+        if is_pull {
+            set_default("max_waiting", DEFAULT_MAX_WAITING);
+            if self.limits.max_request_batch > 0 {
+                set_default("max_batch", self.limits.max_request_batch);
+            }
+        }
+        if is_pinned {
+            set_default("priority_timeout", DEFAULT_PRIORITY_TIMEOUT);
+        }
+
         let mut config: ConsumerConfig = serde_json::from_value(json).unwrap_or_default();
         let desired = config.num_replicas;
         // The server demands the stream's present count, unless the stream has limits retention.
@@ -144,12 +164,15 @@ impl Defaults {
         let replicas = values.0.shift_remove(REPLICAS_FIELD).unwrap_or_default();
         let default_replicas =
             StreamSpec { values: values.clone(), ..StreamSpec::default() }.default_replicas(self.nodes);
+
         let mut values = without_defaults(values, |values| {
             let spec = &StreamSpec { values: values.clone(), ..StreamSpec::default() };
             let declared = DeclaredStream { account: "", kind, name, spec };
             stream_values(kind, &self.stream_config(declared, Some(config)))
         });
-        values.0.extend((replicas != default_replicas).then(|| (REPLICAS_FIELD.to_owned(), replicas)));
+        if replicas != default_replicas {
+            values.0.insert(REPLICAS_FIELD.to_owned(), replicas);
+        }
         values
     }
 
@@ -184,7 +207,7 @@ pub(crate) fn describe_config_differences(before: &StreamConfig, after: &StreamC
     let values = [before, after].map(|config| stream_values(StreamKind::Stream, config));
     let describe = |field: &Field| {
         let [from, to] = values.each_ref().map(|values| field.format(values));
-        (from != to).then(|| format!("{}: {from} → {to}", field.name))
+        if from == to { None } else { Some(format!("{}: {from} → {to}", field.name)) }
     };
     StreamKind::Stream.fields().iter().filter_map(describe).collect()
 }

@@ -22,40 +22,51 @@ pub fn find_drift(
 ) -> Vec<DeclarationDrift> {
     let declared: BTreeMap<_, _> =
         spec.declared_streams().map(|stream| (stream.stream_name(), stream)).collect();
-    let Some(server) = responses.servers.values().next().filter(|_| !declared.is_empty()) else {
+    if declared.is_empty() {
+        return Vec::new();
+    }
+    let Some(server) = responses.servers.values().next() else {
         return Vec::new();
     };
+
     let reports = responses.reports_by_stream();
     let nodes = inventory.node_ids().count();
     let mut matching = BTreeSet::new();
-    let existing = responses.leader_reports(inventory).filter_map(|(stream, report)| {
+    let mut existing = BTreeMap::new();
+    for (stream, report) in responses.leader_reports(inventory) {
         let declaration = declared.get(&stream.name);
         let names = declaration.into_iter().flat_map(|declaration| declaration.spec.consumers.keys());
-        let mut consumers = BTreeMap::new();
-        for consumer in names.filter_map(|name| stream.consumer(name)) {
-            let host = reports.get(&stream.name)?.get(consumer.replication.leader.as_deref()?)?;
-            let config =
-                host.consumer_detail.iter().find(|info| info.name == consumer.name)?.config.unpacked();
-            consumers.insert(consumer.name.clone(), ConsumerInfo { config, ..ConsumerInfo::default() });
-        }
+        let consumers: Option<BTreeMap<_, _>> = names
+            .filter_map(|name| stream.consumer(name))
+            .map(|consumer| {
+                let host = reports.get(&stream.name)?.get(consumer.replication.leader.as_deref()?)?;
+                let config =
+                    host.consumer_detail.iter().find(|info| info.name == consumer.name)?.config.unpacked();
+                Some((consumer.name.clone(), ConsumerInfo { config, ..ConsumerInfo::default() }))
+            })
+            .collect();
+        let Some(consumers) = consumers else { continue };
         if report.config.metadata.get(RESTORING_KEY).is_some() {
-            return None;
+            continue;
         }
+
         let with_config = |config| StreamInfo { config, ..StreamInfo::default() };
         if let Some(declaration) = declaration {
             // An unpacked stream takes many kilobytes, so only those that differ are kept for the plan.
             let unpacked = ExistingStream { info: with_config(report.config.unpacked()), consumers };
             let defaults = defaults_for(spec, declaration.account, nodes, server.limits);
             if !is_as_declared(*declaration, &unpacked, defaults) {
-                return Some((stream.name.clone(), unpacked));
+                existing.insert(stream.name.clone(), unpacked);
+                continue;
             }
             matching.insert(stream.name.clone());
         }
+
         // Only the subjects and the origins of the other streams matter.
         let info = with_config(report.config.clone());
-        Some((stream.name.clone(), ExistingStream { info, consumers: BTreeMap::new() }))
-    });
-    let existing: BTreeMap<_, _> = existing.collect();
+        existing.insert(stream.name.clone(), ExistingStream { info, consumers: BTreeMap::new() });
+    }
+
     let names = inventory.streams.iter().map(|stream| stream.name.clone());
     let skipped = names.filter(|name| !existing.contains_key(name)).chain(matching).collect();
     let request = PlanDeclarations {
@@ -65,6 +76,7 @@ pub fn find_drift(
         nodes,
     };
     let plan = plan(&request, &existing, skipped, server.limits);
+
     let mut found = Vec::new();
     for step in &plan.steps {
         let replicas = step.config.replica_setting();
@@ -76,9 +88,15 @@ pub fn find_drift(
             }
             _ => Reason::DeclarationDrift,
         });
-        found.extend(reason.map(|reason| plan.drift(reason, step.stream.clone(), &step.key)));
+        if let Some(reason) = reason {
+            found.push(plan.drift(reason, step.stream.clone(), &step.key));
+        }
+
         // The consumers of a missing stream are only a consequence.
-        for (name, (action, _)) in step.consumers.iter().filter(|_| reason != Some(Reason::StreamMissing)) {
+        if reason == Some(Reason::StreamMissing) {
+            continue;
+        }
+        for (name, (action, _)) in &step.consumers {
             let reason = match action {
                 DeclarationAction::Create => Reason::DeclaredConsumerMissing,
                 _ => Reason::DeclarationDrift,
@@ -86,6 +104,7 @@ pub fn find_drift(
             found.push(plan.drift(reason, format!("{} > {name}", step.stream), &step.consumer_key(name)));
         }
     }
+
     found
 }
 
@@ -99,13 +118,13 @@ impl DeclarationSteps {
 
     fn drift(&self, reason: Reason, name: String, key: &str) -> DeclarationDrift {
         let refusal = self.refusal_of(key);
-        let fields =
-            (reason == Reason::DeclarationDrift).then(|| Vec::from_iter(self.changed_fields(key)).join(", "));
-        DeclarationDrift {
-            name,
-            reason,
-            detail: refusal.map(ToString::to_string).or(fields),
-            is_refused: refusal.is_some(),
-        }
+        let detail = match refusal {
+            Some(refusal) => Some(refusal.to_string()),
+            None if reason == Reason::DeclarationDrift => {
+                Some(Vec::from_iter(self.changed_fields(key)).join(", "))
+            }
+            None => None,
+        };
+        DeclarationDrift { name, reason, detail, is_refused: refusal.is_some() }
     }
 }

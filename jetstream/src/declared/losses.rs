@@ -7,7 +7,7 @@ use forest_core::streams::format_count;
 use forest_core::subjects::all_covered;
 
 use super::plan::{DeclarationSteps, ExistingStream, ExistingStreams, StreamStep};
-use super::promotion::await_equality;
+use super::promotion::{MirrorEquality, await_equality};
 use super::trimming::{describe_trimming, sum_over_subjects};
 use crate::client::NatsClient;
 use crate::error::NatsResult;
@@ -47,20 +47,26 @@ impl ChangedStream<'_> {
                 format!("a restart removes the messages with `Nats-TTL: never` that are older than max_age, and {found}")
             }),
             LossRisk::IdleConsumer => self.examine_idle_consumers(consumer).await?,
-            LossRisk::Deliveries => consumer.and_then(|name| {
-                let state = &present.consumers[name];
-                let is_single = step.consumers[name].1.other["max_deliver"] == 1;
-                let count = if is_single { state.num_ack_pending } else { state.num_redelivered };
-                (count > 0).then(|| format!("it gives up on up to {}", format_count(count, "unacknowledged message")))
-            }),
+            LossRisk::Deliveries => consumer.and_then(|name| self.examine_deliveries(name)),
             LossRisk::Payloads => Some("an acknowledgement removes a message whose payload was not delivered".to_owned()),
             LossRisk::Promotion => self.examine_promotion().await?,
         })
     }
 
+    fn examine_deliveries(&self, consumer: &str) -> Option<String> {
+        let state = &self.present.consumers[consumer];
+        let is_single = self.step.consumers[consumer].1.other["max_deliver"] == 1;
+        let count = if is_single { state.num_ack_pending } else { state.num_redelivered };
+        if count == 0 {
+            return None;
+        }
+        Some(format!("it gives up on up to {}", format_count(count, "unacknowledged message")))
+    }
+
     fn examine_displacement(&self) -> Option<String> {
         let config = &self.step.config;
         let info = &self.present.info;
+
         // The next message is assumed to be of average size.
         let mut bytes = info.state.bytes + info.state.bytes.checked_div(info.state.messages)?;
         let mut messages = info.state.messages + 1;
@@ -77,16 +83,20 @@ impl ChangedStream<'_> {
             messages = messages.saturating_add(origin.map_or(u64::MAX, |origin| origin.info.state.messages));
             bytes = bytes.saturating_add(origin.map_or(u64::MAX, |origin| origin.info.state.bytes));
         }
+
         let exceeds = |amount: u64, limit: i64| limit > 0 && amount > limit.unsigned_abs();
         let is_full = exceeds(messages, config.max_msgs) || exceeds(bytes, config.max_bytes);
-        let protects_subjects = [&info.config, config]
+        let [protected_subjects, protects_subjects] = [&info.config, config]
             .map(|config| config.other.get("discard_new_per_subject").is_some_and(|flag| flag == true));
         let replaces_subjects = config.max_msgs_per_subject > 0
-            && !protects_subjects[1]
-            && (protects_subjects[0] || !added.is_empty());
-        (is_full && config.other["discard"] == "old" || replaces_subjects).then(|| {
-            "it can reach a limit at once, and new or copied messages then replace the oldest".to_owned()
-        })
+            && !protects_subjects
+            && (protected_subjects || !added.is_empty());
+        if is_full && config.other["discard"] == "old" || replaces_subjects {
+            return Some(
+                "it can reach a limit at once, and new or copied messages then replace the oldest".to_owned(),
+            );
+        }
+        None
     }
 
     /// Counts the messages that lose a consumer, and that no other consumer is known to need.
@@ -100,6 +110,7 @@ impl ChangedStream<'_> {
                 .is_some_and(|config| all_covered(subjects, &config.selected_subjects()))
         };
         let consumers = || present.consumers.values();
+
         let at_risk = |subject: &str, count: u64| {
             let (staying, leaving): (Vec<_>, Vec<_>) = consumers()
                 .filter(|consumer| matches(&consumer.config, subject))
@@ -116,23 +127,25 @@ impl ChangedStream<'_> {
             let is_unaffected = present.info.config.has_interest_retention()
                 && !staying.is_empty()
                 && leaving.iter().all(|consumer| consumer.backlog() + consumer.num_redelivered == 0);
+
             if is_unread || is_unaffected || has_successor && !step.creates_consumers_last {
                 0
             } else {
                 count
             }
         };
+
         let intact = consumers().filter(|consumer| {
             consumer.config.is_declarable() && keeps(consumer, &consumer.config.selected_subjects())
         });
         let unneeded = state.messages.saturating_sub(intact.map(ConsumerInfo::backlog).max().unwrap_or(0));
         let dropped = sum_over_subjects(self.nats, &step.stream, at_risk).await?.min(unneeded);
-        Ok((dropped > 0).then(|| {
-            format!(
-                "interest retention removes up to {dropped} of {}",
-                format_count(state.messages, "message")
-            )
-        }))
+        if dropped == 0 {
+            return Ok(None);
+        }
+
+        let total = format_count(state.messages, "message");
+        Ok(Some(format!("interest retention removes up to {dropped} of {total}")))
     }
 
     async fn examine_idle_consumers(&self, consumer: Option<&str>) -> Finding {
@@ -141,6 +154,7 @@ impl ChangedStream<'_> {
         if consumer.is_some() {
             return Ok(Some(format!("a consumer {loss}")));
         }
+
         // A declared consumer gets the threshold at once, and has a risk of its own.
         let inherits = |consumer: &ConsumerInfo| {
             self.step.config_after(consumer).is_some_and(|config| config.inactive_threshold == 0)
@@ -149,10 +163,14 @@ impl ChangedStream<'_> {
         let (nats, stream) = self.nats.resolve(&self.step.stream).await?;
         let mut names: Vec<String> = nats.fetch_all_pages(&format!("CONSUMER.NAMES.{stream}")).await?;
         names.retain(|name| self.present.consumers.get(name).is_none_or(inherits));
+        if names.is_empty() {
+            return Ok(None);
+        }
+
         let list = names.join(", ");
-        Ok((!names.is_empty()).then(|| {
-            format!("the consumers of applications ({list}) inherit the limit at a restore, and one {loss}")
-        }))
+        Ok(Some(format!(
+            "the consumers of applications ({list}) inherit the limit at a restore, and one {loss}"
+        )))
     }
 
     async fn examine_promotion(&self) -> Finding {
@@ -168,8 +186,12 @@ impl ChangedStream<'_> {
             true => Some(&[][..]),
             false => self.plan.step(&name).map(|origin| &origin.config.subjects[..]),
         };
-        let doubt = await_equality(self.nats, self.step, origin, planned_subjects).await?;
-        Ok(doubt.map(|doubt| format!("the mirror may lack messages, because {doubt}")))
+        match await_equality(self.nats, self.step, origin, planned_subjects).await? {
+            MirrorEquality::Shown => Ok(None),
+            MirrorEquality::InDoubt(doubt) => {
+                Ok(Some(format!("the mirror may lack messages, because {doubt}")))
+            }
+        }
     }
 
     /// Looks for a stored message with a header line that starts with `prefix`. The configuration cannot rule one out,

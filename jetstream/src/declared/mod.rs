@@ -50,6 +50,7 @@ pub use drift::find_drift;
 use losses::ChangedStream;
 use operation::{Operation, Operations, Phase, Request};
 use plan::{DeclarationSteps, ExistingStream, ExistingStreams, defaults_for};
+use promotion::MirrorEquality;
 pub use reachability::await_streams;
 pub use rehearsal::RehearsalClients;
 
@@ -63,6 +64,13 @@ const MAX_ROUNDS: usize = 5;
 const READ_TIMEOUT: Duration = Duration::from_secs(15);
 /// Pause after a failure, in which a server can load a new account or elect a leader.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// One reading of the streams of all accounts, by qualified name.
+struct StreamReading {
+    existing: ExistingStreams,
+    /// The wanted streams that exist, but could not be read together with their wanted consumers.
+    unavailable: BTreeSet<String>,
+}
 
 /// The declarable streams of a forest.
 #[derive(Debug)]
@@ -116,6 +124,7 @@ impl DeclaredStreams {
         let mut failures = Vec::new();
         let mut fewest_changes = usize::MAX;
         let mut last_round = MAX_ROUNDS;
+
         for round in 0.. {
             let (plan, existing) = self.plan_steps(&request.planned, rehearsal.take()).await?;
             // Busy servers may finish only a part of many changes in each round.
@@ -123,21 +132,27 @@ impl DeclaredStreams {
                 fewest_changes = plan.changes.len();
                 last_round = round + MAX_ROUNDS;
             }
+
             let effects = DataSafetyPlan::with_effects(plan.effects.clone());
-            if !plan.refusals.is_empty() && round == 0 {
-                return Ok(plan.refusals);
-            } else if !plan.refusals.is_empty() {
+            if !plan.refusals.is_empty() {
+                if round == 0 {
+                    return Ok(plan.refusals);
+                }
                 failures.extend(plan.refusals.iter().map(ToString::to_string));
                 break;
-            } else if plan.changes.is_empty() {
-                return require_available(&plan.unavailable).map(|()| Vec::new());
-            } else if !request.accepted.covers_losses_of(&effects) {
+            }
+            if plan.changes.is_empty() {
+                require_available(&plan.unavailable)?;
+                return Ok(Vec::new());
+            }
+            if !request.accepted.covers_losses_of(&effects) {
                 let message = format!(
                     "the change would now have effects that the plan did not show: {}",
                     effects.render()
                 );
                 return Err(Fault::new(Reason::DataAtRisk, message));
-            } else if round == last_round {
+            }
+            if round == last_round {
                 if failures.is_empty() {
                     failures.extend(
                         plan.changes
@@ -147,10 +162,12 @@ impl DeclaredStreams {
                 }
                 break;
             }
+
             failures = self.run(&plan, &existing, is_cancelled).await;
             if is_cancelled() {
                 return Err(Fault::new(Reason::Interrupted, "the change of the streams was cancelled"));
             }
+
             let resized = plan.steps.iter().filter(|step| step.changes_replicas);
             let goal = ReplicaGoal::with_count(ReplicaCountGoal::AtMost(request.planned.nodes));
             let goals: BTreeMap<_, _> = resized.map(|step| (step.stream.clone(), goal.clone())).collect();
@@ -160,10 +177,12 @@ impl DeclaredStreams {
                     .await
                     .map_err(|err| failure(format!("failed to scale {err}")))?;
             }
+
             if !failures.is_empty() {
                 Poller::without_timeout(RETRY_INTERVAL).pause().await;
             }
         }
+
         Err(failure(failures.join(", ")))
     }
 
@@ -181,17 +200,27 @@ impl DeclaredStreams {
                 && !excluded.contains(&stream)
         };
         for account in spec.accounts_mut() {
-            StreamKind::ALL.into_iter().for_each(|kind| account.declarations_mut(kind).clear());
+            for kind in StreamKind::ALL {
+                account.declarations_mut(kind).clear();
+            }
         }
-        let (existing, unavailable) = self.read(is_exported, |_| Vec::new()).await?;
+
+        let StreamReading { existing, unavailable } = self.read(is_exported, |_| Vec::new()).await?;
         require_available(&unavailable)?;
+
         for (stream, ExistingStream { info, mut consumers }) in existing {
             let (account, name) = split_qualified(&stream);
             let defaults = defaults_for(&spec, account, request.nodes, self.limits);
-            let Some(account) = spec.account_mut(account).filter(|_| is_exported(&stream)) else { continue };
+            let Some(account) = spec.account_mut(account) else { continue };
+            if !is_exported(&stream) {
+                continue;
+            }
+
             consumers.retain(|_, consumer| consumer.config.is_declarable());
-            let (kind, name) =
-                classify(name, &info).filter(|_| consumers.is_empty()).unwrap_or((StreamKind::Stream, name));
+            let (kind, name) = match classify(name, &info) {
+                Some(bucket) if consumers.is_empty() => bucket,
+                _ => (StreamKind::Stream, name),
+            };
             let declare = |(name, consumer): (String, ConsumerInfo)| {
                 (name, defaults.declare_consumer(&consumer.config, &info.config))
             };
@@ -199,6 +228,7 @@ impl DeclaredStreams {
             let values = defaults.declare_stream(kind, name, &info.config);
             account.declarations_mut(kind).insert(name.to_owned(), StreamSpec { values, consumers });
         }
+
         Ok(spec)
     }
 
@@ -207,11 +237,12 @@ impl DeclaredStreams {
         request: &PlanDeclarations,
         rehearsal: Option<impl Future<Output = Result<(S, RehearsalClients), Fault>>>,
     ) -> Result<(DeclarationSteps, ExistingStreams), Fault> {
-        let (existing, unavailable) = self.read_declared(request).await?;
+        let StreamReading { existing, unavailable } = self.read_declared(request).await?;
         let mut plan = plan::plan(request, &existing, unavailable, self.limits);
         if plan.steps.is_empty() {
             return Ok((plan, existing));
         }
+
         self.check_capacity(&mut plan, &Capacity { request, existing: &existing }).await;
         if request.pending.engine {
             plan.warnings.insert(
@@ -221,12 +252,12 @@ impl DeclaredStreams {
             match rehearsal.await {
                 Ok((_server, clients)) => clients.rehearse(&mut plan, &existing).await,
                 Err(fault) => {
-                    _ = plan
-                        .warnings
+                    plan.warnings
                         .insert(format!("it was not checked that nats-server accepts the streams: {fault}"));
                 }
             }
         }
+
         if plan.refusals.is_empty() {
             self.examine_risks(&mut plan, &existing).await?;
         }
@@ -277,6 +308,7 @@ impl DeclaredStreams {
         });
         let findings: Result<Vec<_>, Fault> =
             findings.buffered(MAX_CONCURRENT_EXAMINATIONS).try_collect().await;
+
         for (index, key, loss) in findings? {
             let step = &mut plan.steps[index];
             let label = if loss.is_some() {
@@ -287,9 +319,12 @@ impl DeclaredStreams {
             for change in &step.risks[&key] {
                 let _ = write!(plan.changes[*change].detail, " ({label})");
             }
+
             let Some(detail) = loss else { continue };
             // An operator who accepts this loss does not want to wait for the origin.
-            step.promoted_from.take_if(|_| key.0 == LossRisk::Promotion);
+            if key.0 == LossRisk::Promotion {
+                step.promoted_from = None;
+            }
             let stream = step.stream.clone();
             plan.predict(DataEffectKind::Lost, &stream, key.1.as_deref(), detail);
         }
@@ -297,15 +332,13 @@ impl DeclaredStreams {
     }
 
     /// Like [`Self::read`], for the streams that `request` declares or removes.
-    async fn read_declared(
-        &self,
-        request: &PlanDeclarations,
-    ) -> Result<(ExistingStreams, BTreeSet<String>), Fault> {
+    async fn read_declared(&self, request: &PlanDeclarations) -> Result<StreamReading, Fault> {
         let mut wanted: BTreeMap<String, Vec<&str>> = BTreeMap::new();
         for declared in request.spec.declared_streams() {
             wanted
                 .insert(declared.stream_name(), declared.spec.consumers.keys().map(String::as_str).collect());
         }
+
         let mut removed_accounts = BTreeSet::new();
         for removal in &request.removed {
             match removal {
@@ -316,6 +349,7 @@ impl DeclaredStreams {
                 }
             }
         }
+
         let is_wanted =
             |stream: &str| wanted.contains_key(stream) || removed_accounts.contains(account_of(stream));
         self.read(is_wanted, |stream| wanted.get(stream).cloned().unwrap_or_default()).await
@@ -323,25 +357,27 @@ impl DeclaredStreams {
 
     /// Reads the streams of all accounts by qualified name, and the consumers of those that `is_wanted` selects. A list
     /// omits whatever has no leader, so the wanted streams and their `wanted_consumers` are checked against the names.
-    /// Those that stay missing are returned as the second value.
+    /// Those that stay missing are returned as unavailable.
     async fn read<'a>(
         &self,
         is_wanted: impl Fn(&str) -> bool,
         wanted_consumers: impl Fn(&str) -> Vec<&'a str>,
-    ) -> Result<(ExistingStreams, BTreeSet<String>), Fault> {
+    ) -> Result<StreamReading, Fault> {
         let read_consumers = async |stream: &str| {
             let (nats, name) = self.nats.resolve(stream).await?;
             let listed: Vec<ConsumerInfo> = nats.fetch_all_pages(&format!("CONSUMER.LIST.{name}")).await?;
             let consumers: BTreeMap<_, _> =
                 listed.into_iter().map(|consumer| (consumer.name.clone(), consumer)).collect();
+
             let mut unlisted = wanted_consumers(stream);
             unlisted.retain(|name| !consumers.contains_key(*name));
             if !unlisted.is_empty() {
                 let names: Vec<String> = nats.fetch_all_pages(&format!("CONSUMER.NAMES.{name}")).await?;
                 unlisted.retain(|name| names.iter().any(|existing| existing == name));
             }
-            Ok::<_, NatsServerRequestError>(unlisted.is_empty().then_some(consumers))
+            Ok::<_, NatsServerRequestError>(if unlisted.is_empty() { Some(consumers) } else { None })
         };
+
         let read_all = async || {
             let mut missing: BTreeSet<_> =
                 self.nats.stream_names().await?.into_iter().filter(|name| is_wanted(name)).collect();
@@ -351,6 +387,7 @@ impl DeclaredStreams {
                 let listed: Vec<StreamInfo> = nats.fetch_all_pages("STREAM.LIST").await?;
                 infos.extend(listed.into_iter().map(|info| (qualify(account, &info.config.name), info)));
             }
+
             let reads = stream::iter(infos).map(async |(stream, info)| {
                 let consumers =
                     if is_wanted(&stream) { read_consumers(&stream).await? } else { Some(BTreeMap::new()) };
@@ -361,12 +398,13 @@ impl DeclaredStreams {
             let streams: Vec<_> = reads.buffer_unordered(MAX_CONCURRENT_STREAMS).try_collect().await?;
             let existing: BTreeMap<_, _> = streams.into_iter().flatten().collect();
             missing.retain(|name| !existing.contains_key(name));
-            Ok::<_, NatsServerRequestError>((existing, missing))
+            Ok::<_, NatsServerRequestError>(StreamReading { existing, unavailable: missing })
         };
+
         let poller = Poller::new(READ_TIMEOUT, RETRY_INTERVAL);
         loop {
             let result = read_all().await;
-            if result.as_ref().is_ok_and(|(_, missing)| missing.is_empty()) || !poller.pause().await {
+            if result.as_ref().is_ok_and(|reading| reading.unavailable.is_empty()) || !poller.pause().await {
                 return result.map_err(|err| failure(format!("failed to read the streams: {err}")));
             }
         }
@@ -391,9 +429,11 @@ impl DeclaredStreams {
             } else if phase == Phase::ReleaseSubjects && !failures.is_empty() {
                 continue;
             }
+
             current_depth = depth;
             must_finish |= !is_cancelled()
                 && matches!(phase, Phase::MakeRoom | Phase::MakeRoomForConsumers | Phase::ReleaseSubjects);
+
             let wanted = batch.iter().take_while(|_| must_finish || !is_cancelled());
             let pending = stream::iter(wanted.filter(|operation| !failures.contains_key(&operation.stream)));
             let results = pending.map(async |operation| {
@@ -403,6 +443,7 @@ impl DeclaredStreams {
             let results: Vec<_> = results.buffer_unordered(MAX_CONCURRENT_STREAMS).collect().await;
             failures.extend(results.into_iter().flatten());
         }
+
         failures.into_values().collect()
     }
 
@@ -413,9 +454,11 @@ impl DeclaredStreams {
     ) -> NatsResult<()> {
         match request {
             Request::UpdateStream(config) => {
-                if let Some(step) = plan.step(stream).filter(|_| config.mirror.is_none())
+                if let Some(step) = plan.step(stream)
+                    && config.mirror.is_none()
                     && let Some(origin) = &step.promoted_from
-                    && let Some(doubt) = promotion::await_equality(&self.nats, step, origin, None).await?
+                    && let MirrorEquality::InDoubt(doubt) =
+                        promotion::await_equality(&self.nats, step, origin, None).await?
                 {
                     return Err(NatsServerRequestError::new("the promotion", doubt));
                 }
@@ -445,7 +488,7 @@ fn classify<'a>(name: &'a str, info: &StreamInfo) -> Option<(StreamKind, &'a str
             name.strip_prefix(&kind.stream_name("")).filter(|bucket| bucket.parse::<BucketName>().is_ok())?;
         let is_plain =
             info.config.subjects == kind.default_subjects(bucket) && info.config.sources.is_empty();
-        is_plain.then_some((kind, bucket))
+        if is_plain { Some((kind, bucket)) } else { None }
     })
 }
 

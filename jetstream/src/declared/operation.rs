@@ -100,10 +100,12 @@ impl Operations {
             }
             StreamConfig { subjects, ..config.clone() }
         };
+
         for (stream, key) in &plan.deletions {
             let order =
                 if plan.needs_room { (0, Phase::MakeRoom) } else { (usize::MAX, Phase::DeleteStreams) };
             operations.add(order, stream, key, Request::DeleteStream);
+
             let present = &existing[stream].info.config;
             // A mirror that takes the place of its origin can catch up only once that is fenced.
             let is_succeeded = plan.steps.iter().any(|step| {
@@ -112,14 +114,18 @@ impl Operations {
             });
             let is_released =
                 |subject: &str| is_succeeded || find_holder(stream, subject, wanted()).is_some();
-            if let Some(subjects) = release_subjects(present, &[], is_released).filter(|_| !plan.needs_room) {
+            if let Some(subjects) = release_subjects(present, &[], is_released)
+                && !plan.needs_room
+            {
                 let request = Request::UpdateStream(with_subjects(stream, present, subjects));
                 operations.add((0, Phase::ReleaseSubjects), stream, key, request);
             }
         }
+
         for step @ StreamStep { stream, key, config, .. } in &plan.steps {
             let depth = depth_of(plan, step, MAX_DEPTH);
             let mut add = |order, request| operations.add(order, stream, key, request);
+
             let needs_update = if let Some(present) = existing.get(stream) {
                 let mut loosened = loosen(step, present, plan.needs_room);
                 // A consumer cannot deliver to a subject that its stream still has.
@@ -134,6 +140,7 @@ impl Operations {
                 if let Some(subjects) = release_subjects(&loosened, &config.subjects, is_delivered_to) {
                     loosened = with_subjects(stream, &loosened, subjects);
                 }
+
                 let is_loosened = loosened != present.info.config;
                 let is_wanted = |subject: &str| find_holder(stream, subject, wanted()).is_some();
                 if let Some(subjects) = release_subjects(&loosened, &config.subjects, is_wanted) {
@@ -159,6 +166,7 @@ impl Operations {
                 add((depth, Phase::CreateStreams), Request::CreateStream(first));
                 must_wait
             };
+
             if needs_update {
                 add(
                     (depth, Phase::UpdateStreams),
@@ -167,6 +175,7 @@ impl Operations {
             }
             operations.add_consumers(step, depth);
         }
+
         operations
     }
 
@@ -210,7 +219,11 @@ pub(super) fn find_holder<'a>(
 }
 
 fn depth_of(plan: &DeclarationSteps, step: &StreamStep, limit: usize) -> usize {
-    let origins = step.config.origins().chain(&step.promoted_from).filter(|_| limit > 0);
+    if limit == 0 {
+        return 0;
+    }
+
+    let origins = step.config.origins().chain(&step.promoted_from);
     let depths = origins.map(|origin| {
         1 + step
             .local_name(origin)
@@ -263,7 +276,11 @@ fn release_subjects(
 ) -> Option<Vec<String>> {
     let (released, mut subjects): (Vec<_>, Vec<_>) =
         config.subjects.iter().cloned().partition(|subject| is_released(subject));
+    if released.is_empty() {
+        return None;
+    }
+
     subjects
         .extend(kept.iter().filter(|part| released.iter().any(|whole| subject_covers(whole, part))).cloned());
-    (!released.is_empty()).then_some(subjects)
+    Some(subjects)
 }

@@ -78,7 +78,8 @@ impl StreamStep {
     /// Returns the configuration that an existing `consumer` has afterwards, or `None` if it is deleted.
     pub(super) fn config_after<'a>(&'a self, consumer: &'a ConsumerInfo) -> Option<&'a ConsumerConfig> {
         match self.consumers.get(&consumer.name) {
-            Some((action, config)) => (*action != DeclarationAction::Delete).then_some(config),
+            Some((DeclarationAction::Delete, _)) => None,
+            Some((_, config)) => Some(config),
             None => Some(&consumer.config),
         }
     }
@@ -137,11 +138,14 @@ pub(super) fn plan(
                 }
             }
             RemovedDeclaration::Stream { key, stream: name } => {
-                existing.get(name).into_iter().for_each(|stream| plan.delete_stream(key, name, stream));
+                if let Some(stream) = existing.get(name) {
+                    plan.delete_stream(key, name, stream);
+                }
             }
             RemovedDeclaration::Consumer { .. } => {}
         }
     }
+
     let declared: BTreeMap<_, _> =
         request.spec.declared_streams().map(|stream| (stream.stream_name(), stream)).collect();
     for (name, stream) in declared.iter().filter(|(name, _)| !unavailable.contains(*name)) {
@@ -152,6 +156,7 @@ pub(super) fn plan(
         if step.is_empty() {
             continue;
         }
+
         let limit = request
             .spec
             .account(stream.account)
@@ -159,6 +164,7 @@ pub(super) fn plan(
         // The filters of a work queue's consumers must not overlap.
         step.creates_consumers_last = step.config.is_work_queue()
             || limit.is_some_and(|limit| step.peak_consumers(existing.get(name)) > limit);
+
         let count = |action| step.consumers.values().filter(|(own, _)| *own == action).count() as u64;
         let remaining = step.peak_consumers(existing.get(name)) - count(DeclarationAction::Delete);
         if count(DeclarationAction::Create) > 0 && limit.is_some_and(|limit| remaining > limit) {
@@ -168,12 +174,14 @@ pub(super) fn plan(
                 format!("would have {remaining} consumers, which exceeds the account's max_consumers"),
             );
         }
+
         // The spec's own rules keep the declared streams apart.
         plan.check_overlap(&step, existing, |other| !declared.contains_key(other));
         plan.check_consumers(&step, *stream, existing.get(name), request.nodes);
         plan.check_copies(&step, existing);
         plan.steps.push(step);
     }
+
     plan.predict_drained_queues(existing);
     plan.predict_uncopied_messages(existing);
     DeclarationSteps { unavailable, ..plan }
@@ -269,18 +277,21 @@ impl DeclarationSteps {
             config: defaults.stream_config(declared, present),
             ..StreamStep::default()
         };
+
         let Some(present) = present else {
             let replicas = step.config.replica_setting();
-            let shortfall = replicas.journal.map(|_| " until the forest has more nodes").unwrap_or_default();
+            let shortfall = if replicas.journal.is_some() { " until the forest has more nodes" } else { "" };
             let replicas = format_count(replicas.count as u64, "replica");
             let detail = format!("{}, with {replicas}{shortfall}", format_values(&declared.spec.values));
             self.describe(DeclarationAction::Create, &step.key, detail);
             return StreamStep { action: Some(DeclarationAction::Create), ..step };
         };
+
         if present.metadata.get(RESTORING_KEY).is_some() {
             self.refuse(&step.key, None, "is being restored; finish the restore first");
             return step;
         }
+
         let [mut before, mut after] =
             [present, &step.config].map(|config| stream_values(declared.kind, config));
         // The journal has the lower count as soon as a scale-down is requested, even if the mover then refuses it.
@@ -288,6 +299,7 @@ impl DeclarationSteps {
         if replicas.count > replicas.desired_for_stream() {
             before.0.insert(REPLICAS_FIELD.to_owned(), replicas.count.into());
         }
+
         let mut fields = declared.kind.fields().to_vec();
         // A bucket cannot declare its subjects, but stops working if a client changes them.
         if declared.kind != StreamKind::Stream {
@@ -299,6 +311,7 @@ impl DeclarationSteps {
         if !self.compare_fields(&mut step, None, &fields, [&before, &after]) {
             return step;
         }
+
         for source in &step.config.sources {
             let namesakes: Vec<_> =
                 present.sources.iter().filter(|other| other.name == source.name).collect();
@@ -312,9 +325,10 @@ impl DeclarationSteps {
                 self.predict(DataEffectKind::Refilled, &step.stream, None, detail);
             }
         }
+
         step.action = Some(DeclarationAction::Update);
-        step.promoted_from = present.mirror.clone().filter(|_| step.config.mirror.is_none());
-        if step.promoted_from.is_some() {
+        if present.mirror.is_some() && step.config.mirror.is_none() {
+            step.promoted_from.clone_from(&present.mirror);
             self.warnings.insert("a promoted mirror cannot become a mirror again".to_owned());
         }
         step
@@ -337,10 +351,12 @@ impl DeclarationSteps {
                 step.consumers.insert(name.clone(), (DeclarationAction::Create, config));
                 continue;
             };
+
             let [before, after] = [present, &config].map(|config| consumer_values(config, &step.config));
             if !self.compare_fields(step, Some(name), CONSUMER_FIELDS, [&before, &after]) {
                 continue;
             }
+
             // A rehearsal has no subscribers.
             if state.is_some_and(|state| state.push_bound)
                 && before.get("deliver_subject") != after.get("deliver_subject")
@@ -351,6 +367,7 @@ impl DeclarationSteps {
                     "cannot change while a client is subscribed to it",
                 );
             }
+
             let [old, new] = [present, &config].map(ConsumerConfig::selected_subjects);
             if step.config.is_work_queue() && !(all_covered(&old, &new) && all_covered(&new, &old)) {
                 step.recreated.insert(name.clone());
@@ -380,6 +397,7 @@ impl DeclarationSteps {
                 if step.config.has_interest_retention() {
                     step.risks.entry((LossRisk::Interest, None)).or_default();
                 }
+
                 // A position says nothing if the stream has removed all that the consumer has finished.
                 let has_only_backlog = step.config.is_work_queue()
                     || step.config.has_interest_retention() && existing.consumers.len() == 1;
@@ -388,6 +406,7 @@ impl DeclarationSteps {
                         format!("its position at sequence {} is deleted", consumer.ack_floor.stream_seq);
                     self.predict(DataEffectKind::Lost, stream, Some(name), detail);
                 }
+
                 step.consumers.insert(name.clone(), (DeclarationAction::Delete, consumer.config.clone()));
             }
         }
@@ -405,6 +424,7 @@ impl DeclarationSteps {
         if values[0] == values[1] {
             return false;
         }
+
         let key = consumer.map_or_else(|| step.key.clone(), |name| step.consumer_key(name));
         let objects = values.map(|values| values.to_api(fields));
         for field in fields.iter().filter(|field| values[0].get(field.name) != values[1].get(field.name)) {
@@ -425,11 +445,13 @@ impl DeclarationSteps {
                 }
                 UpdateEffect::LosesMessages(risk) => {
                     // The interest in a message depends on all consumers together.
-                    let consumer = consumer.filter(|_| risk != LossRisk::Interest).map(str::to_owned);
+                    let consumer =
+                        if risk == LossRisk::Interest { None } else { consumer.map(str::to_owned) };
                     step.risks.entry((risk, consumer)).or_default().push(self.changes.len());
                     detail = format!("{from} → {to}");
                 }
             }
+
             step.changes_replicas |= field.name == REPLICAS_FIELD;
             let field = Some(field.name.to_owned());
             self.changes.push(DeclarationChange {
@@ -439,6 +461,7 @@ impl DeclarationSteps {
                 detail,
             });
         }
+
         true
     }
 
@@ -489,10 +512,12 @@ impl DeclarationSteps {
                 format!("is below its {} durable consumers", consumers.len()),
             );
         }
+
         let replicas = step.config.replica_setting().desired_for_stream().min(nodes);
         if replicas > 1 && step.config.subjects == [">"] {
             self.refuse(&step.key, Some(REPLICAS_FIELD), "must be 1 with the subject >");
         }
+
         let changes_retention =
             present.is_some_and(|present| present.info.config.retention != step.config.retention);
         // When a stream is scaled, the mover adjusts the consumers of applications.
@@ -534,13 +559,16 @@ impl DeclarationSteps {
                             })
                     })
                 });
+
             let readers = origin.consumers.values().filter(|consumer| consumer.config.is_declarable());
             let dropped = origin
                 .info
                 .state
                 .messages
                 .saturating_sub(readers.map(ConsumerInfo::backlog).max().unwrap_or(0));
-            if let Some((copy, _)) = stopping.filter(|_| dropped > 0) {
+            if let Some((copy, _)) = stopping
+                && dropped > 0
+            {
                 let detail =
                     format!("it drops up to {} that {copy} has not copied", format_count(dropped, "message"));
                 self.predict(DataEffectKind::Lost, name, None, detail);
@@ -553,7 +581,7 @@ impl DeclarationSteps {
         for (name, queue) in existing.iter().filter(|(_, stream)| stream.info.config.is_work_queue()) {
             let step = self.step(name);
             let changes_workers = step.is_some_and(|step| !step.consumers.is_empty());
-            let old_copy = changes_workers.then(|| find_copy(name, existing)).flatten();
+            let old_copy = if changes_workers { find_copy(name, existing) } else { None };
             let is_new_copy = |copy: &&StreamStep| {
                 let present = existing.get(&copy.stream).map(|present| &present.info.config);
                 copies(&copy.stream, &copy.config, name)
@@ -562,6 +590,7 @@ impl DeclarationSteps {
             let Some(copy) = old_copy.or(self.steps.iter().find(is_new_copy).map(|copy| &copy.stream)) else {
                 continue;
             };
+
             let is_intact = |worker: &&ConsumerInfo| {
                 let after = step.map_or(Some(&worker.config), |step| step.config_after(worker));
                 after

@@ -19,8 +19,14 @@ use crate::error::{NatsApiErrorKind, NatsResult};
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Waits until the mirror of `step` ends at the same sequence number as its fenced `origin`. Returns why that was not shown,
-/// or `None` if it was.
+/// Whether a mirror has every message of its origin.
+pub(super) enum MirrorEquality {
+    Shown,
+    /// It could not be shown, for this reason.
+    InDoubt(String),
+}
+
+/// Waits until the mirror of `step` ends at the same sequence number as its fenced `origin`.
 ///
 /// `planned_subjects` are those that the same plan has yet to give to the origin. It may then still be growing, so the mirror
 /// only has to reach its present end.
@@ -29,49 +35,57 @@ pub(super) async fn await_equality(
     step: &StreamStep,
     origin: &StreamOrigin,
     planned_subjects: Option<&[String]>,
-) -> NatsResult<Option<String>> {
+) -> NatsResult<MirrorEquality> {
     let (account, _) = nats.resolve(&step.stream).await?;
     let api = origin.external.as_ref().and_then(|external| external["api"].as_str()).unwrap_or("$JS.API");
     let subject = format!("{api}.STREAM.INFO.{}", origin.name);
+
     let poller = Poller::new(CATCH_UP_TIMEOUT, POLL_INTERVAL);
     let mut first_seen_end = None;
     loop {
         let mirror = nats.stream_info(&step.stream).await?.state;
-        let StreamInfo { config, state, .. } = match account
-            .request(&subject, "".into(), API_REQUEST_TIMEOUT)
-            .await
-        {
+        let response = account.request(&subject, "".into(), API_REQUEST_TIMEOUT).await;
+        let StreamInfo { config, state, .. } = match response {
             Ok(response) => account.parse_response(&subject, response)?,
-            Err(err) => return Ok(Some(format!("its origin cannot be read at {subject} ({})", err.cause))),
+            Err(err) => {
+                let doubt = format!("its origin cannot be read at {subject} ({})", err.cause);
+                return Ok(MirrorEquality::InDoubt(doubt));
+            }
         };
+
         // The origin's first message shows on which subjects it has been receiving, and whether it is the copied stream.
         let request = json!({"seq": state.first_seq.max(1), "next_by_subj": ">"});
         let copy = match nats.stream_request("STREAM.MSG.GET", &step.stream, None, &request).await {
             Err(err) if err.is(NatsApiErrorKind::MessageNotFound) => json!({}),
             response => response?["message"].take(),
         };
+
         let used =
             Vec::from_iter(step.config.subjects.iter().map(String::as_str).chain(copy["subject"].as_str()));
         let mut open = planned_subjects.unwrap_or(&config.subjects).iter();
         if let Some(subject) = open.find(|open| used.iter().any(|used| subjects_overlap(open, used))) {
-            return Ok(Some(format!(
+            return Ok(MirrorEquality::InDoubt(format!(
                 "its origin still stores {subject}, so first give that stream an unused subject"
             )));
         } else if config.origins().next().is_some() {
-            return Ok(Some("its origin still copies other streams".to_owned()));
+            return Ok(MirrorEquality::InDoubt("its origin still copies other streams".to_owned()));
         } else if copy["seq"] == state.first_seq
             && copy["time"].as_str().and_then(|time| time.parse().ok()) != state.first_ts
         {
-            return Ok(Some(format!("its origin has another message at sequence {}", state.first_seq)));
+            return Ok(MirrorEquality::InDoubt(format!(
+                "its origin has another message at sequence {}",
+                state.first_seq
+            )));
         }
+
         let first_seen_end = *first_seen_end.get_or_insert(state.last_seq);
         let required = if planned_subjects.is_some() { first_seen_end } else { state.last_seq };
         let has_caught_up = (required..=state.last_seq).contains(&mirror.last_seq);
         // The mirror's own retention or filter may have left messages out.
         if has_caught_up && mirror.messages + (state.last_seq - mirror.last_seq) >= state.messages {
-            return Ok(None);
+            return Ok(MirrorEquality::Shown);
         } else if !poller.pause().await {
-            return Ok(Some(format!(
+            return Ok(MirrorEquality::InDoubt(format!(
                 "it has {} up to sequence {}, and its origin {} up to {}",
                 mirror.messages, mirror.last_seq, state.messages, state.last_seq
             )));

@@ -26,8 +26,11 @@ impl RehearsalClients {
         let operations = Operations::new(plan, existing);
         let mut unchecked = BTreeMap::new();
         for (name, stream) in involved_streams(plan, existing) {
-            unchecked.extend(self.recreate(name, stream).await.err().map(|cause| (name, cause)));
+            if let Err(cause) = self.recreate(name, stream).await {
+                unchecked.insert(name, cause);
+            }
         }
+
         for batch in operations.0.values() {
             let checked = batch.iter().filter(|operation| !unchecked.contains_key(&operation.stream));
             let results = stream::iter(checked).map(async |operation| (operation, self.run(operation).await));
@@ -46,6 +49,7 @@ impl RehearsalClients {
                 }
             }
         }
+
         if !unchecked.is_empty() {
             let streams =
                 Vec::from_iter(unchecked.iter().map(|(stream, cause)| format!("{stream} ({cause})")));

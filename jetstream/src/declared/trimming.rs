@@ -44,8 +44,12 @@ pub(super) async fn describe_trimming(
         }
         _ => (key, "up to ", state.messages),
     };
+    if count == 0 {
+        return Ok(None);
+    }
+
     let total = format_count(state.messages, "message");
-    Ok((count > 0).then(|| format!("the new limit on {subject} removes {precision}{count} of {total}")))
+    Ok(Some(format!("the new limit on {subject} removes {precision}{count} of {total}")))
 }
 
 /// Adds up what `select` returns for each subject of `stream` and its number of messages.

@@ -164,11 +164,13 @@ async fn announce_claims(
     table: ClaimTable,
 ) {
     let Ok(mut messages) = nats.client().subscribe(CLAIM_SUBJECT).await else { return };
+
     let mover = rand::random();
     let mut timer = interval(ANNOUNCE_INTERVAL);
     timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut last_round_at = Instant::now();
     let mut is_dropped = false;
+
     while !is_dropped {
         let announcements = tokio::select! {
             change = wanted.changed() => {
@@ -182,6 +184,7 @@ async fn announce_claims(
                 Vec::from_iter(ClaimAnnouncement::parse(&message).and_then(|heard| table.hear(heard)))
             }
         };
+
         let publish = async {
             for announcement in &announcements {
                 let payload = serde_json::to_vec(announcement).ok()?;

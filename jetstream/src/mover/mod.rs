@@ -71,15 +71,24 @@ pub enum MoveStatus {
     Failed(String),
 }
 
-/// Returns the streams that have not reached their goals, each with the cause, and whether any of them is still pending.
+/// The streams that have not reached their goals.
+#[derive(Debug)]
+pub struct UnfinishedMoves {
+    /// Why each move is unfinished, by stream name.
+    pub causes: BTreeMap<String, String>,
+    /// Whether any of the moves is still pending, and has not failed.
+    pub is_pending: bool,
+}
+
+/// Returns the moves among `statuses` that are pending or have failed.
 #[must_use]
-pub fn unfinished_moves(statuses: BTreeMap<String, MoveStatus>) -> (BTreeMap<String, String>, bool) {
+pub fn unfinished_moves(statuses: BTreeMap<String, MoveStatus>) -> UnfinishedMoves {
     let is_pending = statuses.values().any(|status| matches!(status, MoveStatus::Pending(_)));
     let causes = statuses.into_iter().filter_map(|(stream, status)| match status {
         MoveStatus::Pending(cause) | MoveStatus::Failed(cause) => Some((stream, cause)),
         MoveStatus::Reached => None,
     });
-    (causes.collect(), is_pending)
+    UnfinishedMoves { causes: causes.collect(), is_pending }
 }
 
 /// The streams that did not reach their goals, each with the cause.
@@ -173,9 +182,9 @@ impl ReplicaMover {
             })?;
             let statuses = self.advance(&inventory, goals).await;
             progress(&inventory, &statuses);
-            let (unfinished, is_pending) = unfinished_moves(statuses);
+            let UnfinishedMoves { causes, is_pending } = unfinished_moves(statuses);
             if !is_pending {
-                return if unfinished.is_empty() { Ok(()) } else { Err(MoveError(unfinished)) };
+                return if causes.is_empty() { Ok(()) } else { Err(MoveError(causes)) };
             }
             poller.pause().await;
         }
@@ -215,6 +224,7 @@ impl ReplicaMover {
         if self.moves.values().any(StreamMoveTracker::awaits_source_pin) {
             requests.retain(|(_, request)| !matches!(request, MoveRequest::EvacuateServer(_)));
         }
+
         // A mirror or a source reconnects when it changes, which must not happen while its origin has limits retention.
         let suspending =
             requests.iter().filter(|(_, request)| matches!(request, MoveRequest::WithoutInterest(_)));
@@ -225,18 +235,23 @@ impl ReplicaMover {
                     .retain(|(name, _)| plan::copies_of(inventory, origin).all(|copy| copy.name != *name));
             }
         }
+
         let mut preparation = Ok(());
         if requests.iter().any(|(_, request)| request.changes_replicas()) {
             preparation = self.choose_meta_leader().await;
         }
+
         let sender = MoveRequestSender::new(&self.nats, self.options.system.as_ref(), &*self.observer);
         let deadline = Instant::now() + ROUND_TIMEOUT;
         let mut jobs = Vec::new();
         for (name, request) in requests {
             let (sender, preparation, claims) = (&sender, preparation.clone(), &self.claims);
             jobs.push(async move {
-                let stream =
-                    inventory.stream(&name).filter(|_| Instant::now() < deadline && claims.holds(&name))?;
+                let stream = inventory.stream(&name)?;
+                if Instant::now() >= deadline || !claims.holds(&name) {
+                    return None;
+                }
+
                 let result = match preparation {
                     Ok(()) => sender.send(stream, &request).await,
                     failure => failure,
@@ -245,6 +260,7 @@ impl ReplicaMover {
             });
         }
         let results: Vec<_> = stream::iter(jobs).buffer_unordered(MAX_CONCURRENT_STREAMS).collect().await;
+
         for (name, request, result) in results.into_iter().flatten() {
             tracing::info!(
                 stream = name,
@@ -258,7 +274,9 @@ impl ReplicaMover {
     }
 
     async fn choose_meta_leader(&mut self) -> NatsResult<()> {
-        if let Some(system) = self.options.system.as_ref().filter(|_| !self.has_suitable_meta_leader) {
+        if let Some(system) = &self.options.system
+            && !self.has_suitable_meta_leader
+        {
             system::transfer_meta_leader_to_oldest_server(system).await?;
             self.has_suitable_meta_leader = true;
         }

@@ -181,6 +181,7 @@ impl<'a> MoveRequestSender<'a> {
                 if matches!(**request, MoveRequest::Move { .. }) {
                     self.wait_until_reconfigured(name).await;
                 }
+
                 let result = Box::pin(self.send(stream, request)).await;
                 result.and(self.resume_interest(name).await)
             }

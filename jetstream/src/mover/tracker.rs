@@ -95,6 +95,7 @@ impl StreamMoveTracker {
         let (first, previous) = self.readings.take().unwrap_or_else(|| (stream.clone(), stream.clone()));
         self.note_changes(&first, &previous, stream);
         self.note_traffic(stream, inventory);
+
         let step = next_step(&MoveInputs {
             goal: &self.goal,
             stream,
@@ -114,6 +115,7 @@ impl StreamMoveTracker {
             unchanged_for: self.unchanged_since.elapsed(),
         });
         self.readings = Some((first, stream.clone()));
+
         match step {
             _ if !is_claimed => self.wait("another agent is moving it".to_owned()),
             MoveStep::Done => {
@@ -170,7 +172,11 @@ impl StreamMoveTracker {
         if self.refused_since.is_none() {
             self.wait(request.to_string());
         }
-        (!is_early && !matches!(self.status, MoveStatus::Failed(_))).then_some(request)
+
+        if is_early || matches!(self.status, MoveStatus::Failed(_)) {
+            return None;
+        }
+        Some(request)
     }
 
     /// Takes the `result` of a request.

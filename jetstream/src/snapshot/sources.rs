@@ -73,9 +73,9 @@ pub(super) async fn read_source_progress(
     let may_lack_headers = !info.config.has_limits_retention() || info.state.messages != info.state.last_seq;
     let sources = info.config.sources.iter().enumerate();
     let reads = sources.map(async |(index, source)| {
-        let recorded_seq = match source.local_name().filter(|_| may_lack_headers) {
-            Some(origin) => wait_until_caught_up(nats, stream, origin).await,
-            None => None,
+        let recorded_seq = match source.local_name() {
+            Some(origin) if may_lack_headers => wait_until_caught_up(nats, stream, origin).await,
+            _ => None,
         };
         (index, SourceProgress { recorded_seq, ..Default::default() })
     });

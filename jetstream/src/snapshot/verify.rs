@@ -78,6 +78,7 @@ async fn verify_snapshot(
     if let Some(problem) = too_old.or_else(|| check_max_payload(record, max_payload_bytes)) {
         return Err(SnapshotError::Mismatch(format!("it {problem}")));
     }
+
     let restore = async |record: &StreamBackupRecord| {
         let config = StreamConfig { placement: None, ..record.config.clone() };
         let step = StreamRestoreStep::new(record, config, 1, max_payload_bytes);
@@ -94,6 +95,7 @@ async fn verify_snapshot(
         restorer.nats.delete_stream(&record.name).await?;
         restore(&lasting).await?;
     }
+
     // The server takes store files over as they are, and their checksums have been verified on the way.
     if record.format == SnapshotFormat::Archive {
         let meter = TransferMeter::start(
@@ -105,6 +107,7 @@ async fn verify_snapshot(
         let stored = FrameReader::new(SnapshotFile(restorer.source.open(&record.name)?));
         let served = SnapshotFile(download_snapshot(restorer.nats, &record.name, scratch_dir).await?);
         let equal_messages = compare_messages(stored, FrameReader::new(served), meter).await?;
+
         // A snapshot that has more messages than its stream's limits allow is trimmed after the restore.
         let info = restorer.nats.stream_info(&record.name).await?;
         let counted = info.state.messages;
@@ -114,6 +117,7 @@ async fn verify_snapshot(
             )));
         }
     }
+
     Ok(restored.messages)
 }
 

@@ -98,7 +98,8 @@ pub async fn verify_streams(
     let inventory = observer.inventory().await;
     let inventory = inventory.map_err(|err| Fault::new(Reason::AgentUnreachable, err.to_string()))?;
     let is_listed = inventory.completeness != InventoryCompleteness::Unknown;
-    let listing_error = inventory.listing_error.clone().filter(|_| !is_listed);
+    let listing_error = if is_listed { None } else { inventory.listing_error.clone() };
+
     let names: BTreeSet<String> = match options.streams {
         [] => inventory.streams.iter().map(|stream| stream.name.clone()).collect(),
         selected => selected.iter().cloned().collect(),
@@ -109,10 +110,13 @@ pub async fn verify_streams(
             format!("stream `{}` not found", name.escape_default()),
         ));
     }
+
     let progress =
         VerificationProgress { print: progress, prefix: String::new(), printed_at: Instant::now() };
-    let throttle = Throttle { working_since: options.is_throttled.then(Instant::now) };
+    let working_since = if options.is_throttled { Some(Instant::now()) } else { None };
+    let throttle = Throttle { working_since };
     let mut verifier = StreamVerifier { nats, observer, inventory, progress, throttle };
+
     let mut streams = Vec::new();
     for (number, name) in (1..).zip(&names) {
         verifier.progress.prefix =
@@ -163,6 +167,15 @@ impl Throttle {
     }
 }
 
+/// How much of a stream was compared.
+enum Coverage {
+    Complete,
+    /// Some or all of it was left out on purpose, for this reason.
+    Skipped(String),
+    /// Some or all of it could not be compared, for this reason.
+    Failed(String),
+}
+
 struct StreamVerifier {
     nats: NatsClient,
     observer: Arc<dyn ClusterObserver>,
@@ -182,6 +195,7 @@ impl StreamVerifier {
         if !options.repair || result.outcome != VerificationOutcome::Diverged {
             return result;
         }
+
         let repair = async {
             let assigned = self.stream(name)?.replication.replicas.len();
             let plan = ReplicaRepairPlan::new(&result.replicas, assigned, options.accept_data_loss)?;
@@ -191,6 +205,7 @@ impl StreamVerifier {
             result.detail = Some(format!("not repaired: {err}"));
             return result;
         }
+
         let second = self.verify(name).await;
         match second.outcome {
             VerificationOutcome::Identical | VerificationOutcome::Skipped => StreamVerification {
@@ -212,16 +227,26 @@ impl StreamVerifier {
             detail: None,
             replicas: Vec::new(),
         };
-        let limitation = match self.examine(name, &mut result.replicas).await {
-            Ok(limitation) => limitation,
+
+        let coverage = match self.examine(name, &mut result.replicas).await {
+            Ok(coverage) => coverage,
             Err(StreamVerifyError::Request(err)) if err.is(NatsApiErrorKind::StreamNotFound) => {
-                Some((VerificationOutcome::Skipped, StreamVerifyError::Deleted.to_string()))
+                Coverage::Skipped(StreamVerifyError::Deleted.to_string())
             }
-            Err(err @ StreamVerifyError::Deleted) => Some((VerificationOutcome::Skipped, err.to_string())),
-            Err(err) => Some((VerificationOutcome::Failed, err.to_string())),
+            Err(err @ StreamVerifyError::Deleted) => Coverage::Skipped(err.to_string()),
+            Err(err) => Coverage::Failed(err.to_string()),
         };
-        if let Some((outcome, detail)) = limitation {
-            (result.outcome, result.detail) = (outcome, Some(detail));
+
+        match coverage {
+            Coverage::Complete => {}
+            Coverage::Skipped(detail) => {
+                result.outcome = VerificationOutcome::Skipped;
+                result.detail = Some(detail);
+            }
+            Coverage::Failed(detail) => {
+                result.outcome = VerificationOutcome::Failed;
+                result.detail = Some(detail);
+            }
         }
         if has_damage(&result.replicas) {
             result.outcome = VerificationOutcome::Diverged;
@@ -229,29 +254,31 @@ impl StreamVerifier {
         result
     }
 
-    /// Compares as much of the stream as possible and stores the findings in `replicas`. If that is not everything,
-    /// returns the outcome that applies unless the replicas differ, with its explanation.
+    /// Compares as much of the stream as possible and stores the findings in `replicas`.
     async fn examine(
         &mut self,
         name: &str,
         replicas: &mut Vec<ReplicaVerification>,
-    ) -> Result<Option<(VerificationOutcome, String)>, StreamVerifyError> {
-        let skipped = |reason: &str| Ok(Some((VerificationOutcome::Skipped, reason.to_owned())));
+    ) -> Result<Coverage, StreamVerifyError> {
+        let skipped = |reason: &str| Ok(Coverage::Skipped(reason.to_owned()));
         let replication = &self.stream(name)?.replication;
         // After a peer removal, a stream can have one replica although more are configured.
         let is_alone = replication.leader.is_some() && replication.replicas.len() == 1;
         if is_alone || replication.desired_replicas == Some(1) {
             return skipped("it has only one replica");
         }
+
         // Every request would only time out. The inventory may be old, so it is renewed before giving up.
         if self.check_leaders(name).is_err() {
             self.inventory = self.observer.inventory().await?;
             self.check_leaders(name)?;
         }
+
         let info = self.wait_for_replicas(name).await?;
         let stream = self.stream(name)?.clone();
         let is_readable = info.config.has_limits_retention();
         *replicas = if is_readable { self.compare(&stream, &info).await? } else { Vec::new() };
+
         // The inventory finds unequal counts by itself, and a replica that was not compared keeps its record.
         let mut failed = failed_replicas(&info.config.metadata);
         let unread = stream.replication.replicas.iter().filter(|replica| replica.contents.is_none());
@@ -262,6 +289,7 @@ impl StreamVerifier {
         if failed != failed_replicas(&info.config.metadata) {
             self.record_failed_replicas(name, &failed).await?;
         }
+
         if !has_damage(replicas) {
             let counted = self.confirm_counts(name).await?;
             // A replica can miscount although it delivers every message. The agents report that, so it counts too.
@@ -269,16 +297,17 @@ impl StreamVerifier {
                 *replicas = counted;
             }
         }
+
         if !unread.is_empty() {
             let detail = format!("no replica is running on {}", unread.join(", "));
-            return Ok(Some((VerificationOutcome::Failed, detail)));
+            return Ok(Coverage::Failed(detail));
         }
         if !has_damage(replicas) && self.stream(name)?.keeps_short_replica_since(&stream) {
             let detail = "a replica seems to lack unread messages; pause the publishers and try again";
-            return Ok(Some((VerificationOutcome::Failed, detail.to_owned())));
+            return Ok(Coverage::Failed(detail.to_owned()));
         }
         match is_readable {
-            true => Ok(None),
+            true => Ok(Coverage::Complete),
             false => skipped("only message counts were compared, because reading would consume its messages"),
         }
     }
@@ -327,12 +356,14 @@ impl StreamVerifier {
             let mut comparison = ReplicaComparison::default();
             let remaining = scanned_seq + 1..=last_seq;
             scanned_seq = self.scan(name, &mut replicas, remaining, &mut comparison).await?;
+
             for delay in CONFIRMATION_DELAYS {
                 let Some(disputed) = comparison.disputed_sequences() else { break };
                 self.progress.announce("reading the disputed messages again");
                 Poller::without_timeout(delay).pause().await;
                 self.inventory = self.observer.inventory().await?;
                 self.wait_for_replicas(name).await?;
+
                 // Each server applies the limits by itself, and a replica with a gap has room for older messages.
                 let retained_seq = match info.config.removes_oldest_messages() {
                     true => self.stream(name)?.majority_first_seq(),
@@ -346,6 +377,7 @@ impl StreamVerifier {
             }
             tally.add(comparison);
         }
+
         Ok(tally.judge(&replicas, stream.replication.replicas.len()))
     }
 
@@ -364,6 +396,7 @@ impl StreamVerifier {
         let (mut next_seq, last_seq) = sequences.into_inner();
         let nodes: Vec<_> = replicas.iter().map(|(node, _)| *node).collect();
         let mut fruitless_attempts = 0;
+
         loop {
             let first_seq = next_seq;
             let (nats, name) = self.nats.resolve(name).await?;
@@ -375,6 +408,7 @@ impl StreamVerifier {
                     return Err(err);
                 }
             };
+
             let progress = &mut self.progress;
             let throttle = &mut self.throttle;
             let pass = async {
@@ -386,6 +420,7 @@ impl StreamVerifier {
                         let Some(seq) = readers.iter().filter_map(ReplicaReader::next_seq).min() else {
                             return Ok(last_seq);
                         };
+
                         digests.clear();
                         digests.extend(readers.iter_mut().map(|reader| reader.take(seq)));
                         for ((_, count), digest) in replicas.iter_mut().zip(&digests) {
@@ -395,6 +430,7 @@ impl StreamVerifier {
                         if comparison.is_full() {
                             return Ok(seq);
                         }
+
                         next_seq = seq + 1;
                         if !readers.iter().all(ReplicaReader::is_ready) {
                             progress.update(&format!("at sequence {seq} of {last_seq}"));
@@ -404,6 +440,7 @@ impl StreamVerifier {
             };
             let result: NatsResult<u64> = pass.await;
             consumers.delete().await;
+
             fruitless_attempts = if next_seq == first_seq { fruitless_attempts + 1 } else { 0 };
             match result {
                 Err(err) if fruitless_attempts < MAX_FRUITLESS_ATTEMPTS => {

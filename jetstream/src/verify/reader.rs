@@ -67,15 +67,18 @@ impl<'a> TemporaryConsumers<'a> {
         if !config.has_limits_retention() {
             return Err(self.nats.request_error(&subject, "the stream's retention policy has changed"));
         }
+
         let poller = Poller::new(PLACEMENT_TIMEOUT, RETRY_INTERVAL);
         while let Some(awaited) = nodes.iter().find(|node| !self.placed.contains_key(**node)) {
             let cause = format!("the server placed no consumer on {awaited}");
             poller.pause_or(self.nats.request_error(&subject, cause)).await?;
+
             let name = format!("forest-verify-{:016x}", rand::random::<u64>());
             let request =
                 json!({"stream_name": stream, "config": consumer_config(&name, first_seq, &config)});
             let response = self.nats.jetstream_request(&format!("{subject}.{name}"), &request).await;
             let response = response.and_then(|info| self.nats.parse_response::<ConsumerInfo>(&subject, info));
+
             match response.as_ref().ok().and_then(|info| Some(info.cluster.as_ref()?.leader.as_str())) {
                 Some(node) if nodes.contains(&node) && !self.placed.contains_key(node) => {
                     self.placed.insert(node.to_owned(), name);
@@ -88,6 +91,7 @@ impl<'a> TemporaryConsumers<'a> {
                 return Err(err);
             }
         }
+
         let mut readers = Vec::new();
         for node in nodes {
             readers.push(ReplicaReader::new(self.nats, stream, &self.placed[*node], node).await?);
@@ -208,6 +212,7 @@ impl ReplicaReader {
         let client = self.nats.client();
         let sent = client.publish_with_reply(self.pull_subject.clone(), reply.clone(), request.into()).await;
         sent.map_err(NatsRequestErrorCause::other)?;
+
         let mut messages = 0;
         let mut bytes = 0;
         // The server sends no status after a batch that uses up its bytes exactly.
@@ -216,6 +221,7 @@ impl ReplicaReader {
             let message = next
                 .map_err(|_| NatsRequestErrorCause::TimedOut(DELIVERY_TIMEOUT))?
                 .ok_or("the connection was closed")?;
+
             if let Some(ack_subject) = &message.reply {
                 let (seq, consumer_seq) = parse_sequences(ack_subject, &self.consumer)
                     .ok_or("a delivery has no sequence numbers")?;
@@ -223,6 +229,7 @@ impl ReplicaReader {
                 if consumer_seq != self.received {
                     return Err("a delivery was lost in transit".into());
                 }
+
                 self.is_exhausted = seq >= last_seq;
                 if seq <= last_seq {
                     self.digests.push_back((seq, digest(&message)));

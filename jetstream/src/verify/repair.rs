@@ -25,9 +25,11 @@ impl StreamVerifier {
         if let Some(cause) = find_obstacle_to_growth(&self.inventory) {
             return Err(MoveError([(name.to_owned(), cause)].into()).into());
         }
+
         let discarded: Vec<_> = plan.discarded.iter().copied().collect();
         self.progress.announce(&format!("rebuilding the replica on {}", discarded.join(", ")));
         self.record_failed_replicas(name, &plan.discarded).await?;
+
         let group = &self.stream(name)?.replication;
         let intact_leader = group.leader.as_deref().filter(|leader| plan.sources.contains(leader));
         let source =
@@ -36,6 +38,7 @@ impl StreamVerifier {
             .avoiding(discarded)
             .led_by(source);
         let complete = ReplicaGoal::with_count(ReplicaCountGoal::AtMost(group.configured.count));
+
         // One mover holds the stream throughout, so that no agent scales it up in between.
         let mut mover =
             ReplicaMover::new(self.nats.clone(), Arc::clone(&self.observer), ReplicaMoverOptions::default());
@@ -45,6 +48,7 @@ impl StreamVerifier {
             .until(|| self.record_failed_replicas(name, &no_nodes))
             .await?;
         self.reach(&mut mover, name, complete).await?;
+
         self.inventory = self.observer.inventory().await?;
         Ok(())
     }

@@ -133,21 +133,25 @@ impl MoveInputs<'_> {
         if is_interest_suspended(self.stream) && group.leader.is_some() {
             return send(MoveRequest::ResumeInterest);
         }
+
         self.ensure_steady()?;
         if self.goal.awaits_server_removal {
             // The meta leader is about to build a new replica.
             self.ensure_sources_pinned()?;
             return self.ensure_consumers_survive_peer_remove();
         }
+
         self.ensure_second_replica_complete()?;
         if let Some(leader) = self.goal.leader.as_deref().filter(|node| group.replica_on(node).is_some()) {
             self.ensure_led_by(leader)?;
         }
+
         let count = group.configured.count;
         let target = target_count(group, self.goal.count);
         let may_grow = self.goal.avoid.is_empty() && self.goal.count != ReplicaCountGoal::Unchanged;
         let avoided = group.replicas.iter().find(|replica| self.is_avoided(&replica.node_id));
         let lacks_leader = self.goal.leader.is_some() && self.goal.leader != group.leader;
+
         if count > target || (target == 1 && lacks_leader && avoided.is_none()) {
             return self.shrink_to(target.min(group.replicas.len()));
         }
@@ -157,6 +161,7 @@ impl MoveInputs<'_> {
             self.ensure_unchanged_for(MISSING_REPLICA_DELAY)?;
             return self.shrink_to(group.replicas.len());
         }
+
         if let Some(replica) = avoided {
             return self.replace(replica);
         }
@@ -169,11 +174,13 @@ impl MoveInputs<'_> {
         if group.configured != stream_setting(group, self.goal.count, count) {
             return self.scale(count, Vec::new());
         }
+
         self.ensure_copied()?;
         // Any update makes each replica take its voters from the assignment. See `quirks::keeps_stale_voters`.
         if group.has_stale_voter {
             return self.scale(count, Vec::new());
         }
+
         self.ensure_schedules_released()?;
         self.ensure_consumers_finished()?;
         self.ensure_limits_resumed()
@@ -267,6 +274,7 @@ impl MoveInputs<'_> {
         if count == 1 && group.replicas.len() > 1 {
             self.ensure_sources_idle()?;
         }
+
         let migrates = self.protocol() == ReplicaProtocol::Migrating;
         let avoided: Vec<_> = group.nodes().filter(|node| self.is_avoided(node)).map(str::to_owned).collect();
         if let Some(server) = self.server_to_evacuate() {
@@ -274,6 +282,7 @@ impl MoveInputs<'_> {
             self.ensure_sources_pinned()?;
             return send(MoveRequest::EvacuateServer(server.to_owned()));
         }
+
         if (2..group.replicas.len()).contains(&count) {
             self.ensure_one_protocol()?;
         }
@@ -281,12 +290,19 @@ impl MoveInputs<'_> {
         if count > 1 {
             self.ensure_copied()?;
         }
+
         // Before 2.15, a consumer forgets its unacknowledged messages if it loses all of its replicas.
-        match group.leader.as_deref().filter(|_| !migrates && count < group.replicas.len()) {
-            Some(leader) if count == 1 => self.ensure_consumers_led_by(leader)?,
-            Some(_) => self.ensure_consumers_spread(|_| true)?,
-            None => {}
+        if let Some(leader) = group.leader.as_deref()
+            && !migrates
+            && count < group.replicas.len()
+        {
+            if count == 1 {
+                self.ensure_consumers_led_by(leader)?;
+            } else {
+                self.ensure_consumers_spread(|_| true)?;
+            }
         }
+
         self.ensure_consumers_ready_for(count)?;
         self.scale(count, if migrates && count > 1 { avoided } else { Vec::new() })
     }
@@ -325,10 +341,14 @@ impl MoveInputs<'_> {
         if count < target || self.group().replicas.len() > 1 {
             self.ensure_one_protocol()?;
         }
+
         // The second of two replicas on a dead node would stop the stream.
-        if let Some(node) = self.inventory.placeable_unread_nodes.first().filter(|_| count == 2) {
+        if let Some(node) = self.inventory.placeable_unread_nodes.first()
+            && count == 2
+        {
             return Err(MoveStep::Blocked(format!("{node} does not respond")));
         }
+
         self.ensure_fit_to_copy()?;
         self.ensure_consumers_ready_for(count)?;
         let setting = stream_setting(self.group(), self.goal.count, count);
@@ -363,6 +383,7 @@ impl MoveInputs<'_> {
         if group.replicas.len() == 1 {
             self.ensure_sources_idle()?;
         }
+
         let from = replica.node_id.clone();
         let protocol = self.protocol();
         let is_free = |server: &&str| group.replica_on(server).is_none();
@@ -370,12 +391,14 @@ impl MoveInputs<'_> {
         let unwanted: Vec<_> =
             self.goal.avoid.iter().map(String::as_str).chain(unread).filter(is_free).collect();
         let has_free_node = self.inventory.node_ids().filter(is_free).any(|node| !unwanted.contains(&node));
+
         // Before 2.15, `STREAM.MOVE` takes the consumers off the old server before the messages are copied, and an interest
         // stream then drops the rest. Scaling and a peer-remove do not (measured with 2.12.8).
         let move_loses_messages =
             self.stream.has_interest_retention() && protocol != ReplicaProtocol::Migrating;
         // `STREAM.MOVE` never finishes between 2.12.8 and 2.15.1.
         let can_move = self.has_system_account && protocol != ReplicaProtocol::Mixed && !move_loses_messages;
+
         if let Some(destination) = &self.goal.destination {
             self.ensure_one_protocol()?;
             if move_loses_messages {
@@ -389,16 +412,19 @@ impl MoveInputs<'_> {
             };
             return self.move_replica(from, tags);
         }
+
         if self.inventory.node_ids().all(|node| node != from) && replica.state == ReplicaState::Unreachable {
             // A 2.12 meta leader that has no replica itself keeps that of a removed server if it finds no replacement.
             self.ensure_consumers_survive_peer_remove()?;
             return send(MoveRequest::PeerRemove(from));
         }
+
         if self.goal.leader.is_some() && self.stream.suspect_leader().is_some() && replica.suspicion.is_some()
         {
             // A repair may keep the replicas with fewer messages. They count as suspect until the other one is gone.
             return self.shrink_to(1);
         }
+
         if group.replicas.len() > 1 {
             self.ensure_one_protocol()?;
         }
@@ -409,18 +435,21 @@ impl MoveInputs<'_> {
             self.ensure_fit_to_copy()?;
             return self.add_replica(MoveRequest::EvacuateReplica(from));
         }
+
         // A move left a memory stream with one replica without a leader for 21 s, and scaling for 3 s (2.12.8, busy).
         let prefers_scaling =
             may_land_anywhere && group.replicas.len() == 1 && self.stream.has_memory_state();
         if has_free_node && can_move && !prefers_scaling && self.goal.leader.is_none() {
             return self.move_replica(from, excluding(unwanted.into_iter()));
         }
+
         if may_land_anywhere && group.replicas.len() > 1 && !self.would_lose_consumer_with(&from) {
             self.ensure_leader_stays()?;
             self.ensure_fit_to_copy()?;
             self.ensure_consumers_survive_peer_remove()?;
             return self.add_replica(MoveRequest::PeerRemove(from));
         }
+
         // Only the leader's replica is certain to stay in a scale-down.
         self.shrink_to(1)
     }
@@ -552,8 +581,12 @@ impl MoveInputs<'_> {
     ) -> Condition {
         // Only a leader knows which followers are current, and a witness may not have been read.
         let has_leader_view = group.leader.as_ref().is_some_and(|leader| self.inventory.has_read(leader));
+        if !has_leader_view {
+            return Ok(());
+        }
+
         for replica in group.replicas.iter().filter(|replica| is_selected(&replica.node_id)) {
-            if let Some(lag) = group.describe_lag(replica, previous).filter(|_| has_leader_view) {
+            if let Some(lag) = group.describe_lag(replica, previous) {
                 return Err(MoveStep::Wait(format!(
                     "{subject} has not caught up on {}: {lag}",
                     replica.node_id

@@ -22,15 +22,23 @@ use forest_core::subjects::subjects_overlap;
 /// Maximum number of deliveries for which the start of a consumer is searched. Each takes eight bytes.
 const MAX_TRACED_DELIVERIES: u64 = 100_000;
 
-/// Returns the consumers that are meant to outlive their clients, and the names of those that exist but do not respond.
-/// Both are sorted by name. Nothing shows whether an unavailable consumer is durable.
+/// The consumers of a stream that a backup has to consider. Both lists are sorted by name.
+#[derive(Default)]
+pub(super) struct LastingConsumers {
+    pub(super) consumers: Vec<ConsumerInfo>,
+    /// The names of those that exist but do not respond. Nothing shows whether they are durable.
+    pub(super) unavailable: Vec<String>,
+}
+
+/// Returns the consumers that are meant to outlive their clients.
 pub(super) async fn list_lasting_consumers(
     nats: &NatsClient,
     stream: &str,
-) -> Result<(Vec<ConsumerInfo>, Vec<String>), NatsServerRequestError> {
+) -> Result<LastingConsumers, NatsServerRequestError> {
     let names = list_names(nats, stream).await?;
     let requests = futures::stream::iter(&names).map(|name| read_if_lasting(nats, stream, name));
     let results: Vec<_> = requests.buffered(MAX_CONCURRENT_INFO_REQUESTS).collect().await;
+
     let mut consumers = Vec::new();
     let mut unavailable = Vec::new();
     for (name, result) in names.iter().zip(results) {
@@ -39,12 +47,13 @@ pub(super) async fn list_lasting_consumers(
             Err(_) => unavailable.push(name.clone()),
         }
     }
+
     if !unavailable.is_empty() {
         // Only the meta leader can tell a deleted consumer from one that its server has failed to load.
         let remaining = list_names(nats, stream).await?;
         unavailable.retain(|name| remaining.contains(name));
     }
-    Ok((consumers, unavailable))
+    Ok(LastingConsumers { consumers, unavailable })
 }
 
 async fn list_names(nats: &NatsClient, stream: &str) -> Result<Vec<String>, NatsServerRequestError> {
@@ -96,14 +105,18 @@ impl<'a> ConsumerPositionTracker<'a> {
     ) -> Self {
         let config = &listed.config;
         let filters = config.filters().collect();
+
         // A work queue keeps a message that has exhausted `max_deliver` below the ack floor, where a restore would
         // take it for acknowledged. It holds no acknowledged message that could be repeated.
         let may_have_dead_letters = stream_config.is_work_queue() && listed.num_redelivered > 0;
         let rewound_to = if may_have_dead_letters {
             Some(ConsumerPosition { stream_seq: 0, ..listed.ack_floor })
+        } else if listed.num_ack_pending > 0 {
+            Some(listed.ack_floor)
         } else {
-            (listed.num_ack_pending > 0).then_some(listed.ack_floor)
+            None
         };
+
         // The ack floor stays at 0 until the first acknowledgement, wherever the consumer has started. It cannot have
         // started more messages ago than it has made deliveries.
         let policy = config.deliver_policy.as_deref();
@@ -111,6 +124,7 @@ impl<'a> ConsumerPositionTracker<'a> {
             && matches!(policy, Some("new" | "last" | "by_start_sequence" | "by_start_time"))
             && listed.delivered.consumer_seq <= MAX_TRACED_DELIVERIES
             && !sees_deleted_messages;
+
         Self {
             listed,
             filters,
@@ -118,7 +132,7 @@ impl<'a> ConsumerPositionTracker<'a> {
             passed_messages: 0,
             retains_messages: !stream_config.has_limits_retention(),
             undelivered_messages: 0,
-            newest_passed: searches_start.then(VecDeque::new),
+            newest_passed: if searches_start { Some(VecDeque::new()) } else { None },
         }
     }
 
@@ -180,6 +194,7 @@ impl<'a> ConsumerPositionTracker<'a> {
             last_delivered_seq: listed.delivered.stream_seq,
             ..Default::default()
         };
+
         // The replica on the stream's leader may lag behind the consumer's own leader.
         let is_current = |state: &StoredConsumerState| {
             state.delivered.stream_seq >= listed.delivered.stream_seq
@@ -195,6 +210,7 @@ impl<'a> ConsumerPositionTracker<'a> {
         }
         record.state.truncate(last_seq);
         record.unacknowledged += record.state.pending.len() as u64;
+
         let starts_at_end =
             matches!(listed.config.deliver_policy.as_deref(), Some("new" | "last" | "last_per_subject"));
         if starts_at_end && record.state.delivered == ConsumerPosition::default() {

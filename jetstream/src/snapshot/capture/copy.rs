@@ -135,10 +135,14 @@ pub(super) async fn copy_stream(
         last_time_nanos: 0,
         copies_blocks,
         scan: MessageScan::default(),
-        subjects: (overwrites_subjects(live.config()) && !copies_blocks)
-            .then(|| CopiedSubjects::new(live.config())),
+        subjects: if overwrites_subjects(live.config()) && !copies_blocks {
+            Some(CopiedSubjects::new(live.config()))
+        } else {
+            None
+        },
         consumers: live.consumers.iter().map(track).collect(),
     };
+
     sink.start_file(SnapshotFileKind::Archive)?;
     let frames = FrameWriter::<ArchiveFiles<'_>>::new(SnapshotFile(sink), DEFAULT_FRAME_BYTES);
     match method {
@@ -203,6 +207,7 @@ impl StreamCopy<'_> {
                 }
             }
         }
+
         reader.flush_kept(&mut writer.frames).await?;
         reader.finish().await?;
         self.complete(writer).await
@@ -239,6 +244,7 @@ impl StreamCopy<'_> {
     ) -> Result<(), SnapshotError> {
         let download = SnapshotDownload::start(self.nats, &self.live.name, true).await?;
         self.record_start(download.state);
+
         let start = self.record.contents;
         let mut contents = start;
         let live = self.live;
@@ -256,6 +262,7 @@ impl StreamCopy<'_> {
             },
         )
         .await?;
+
         let end = self.read_end_state().await?;
         let removed = count_removed(start, &end.info.state);
         // Blocks include deleted messages, so they do not show which keys the snapshot has.
@@ -266,6 +273,7 @@ impl StreamCopy<'_> {
         {
             return Err(SnapshotError::BrokenOff("the snapshot lacks a message block".to_owned()));
         }
+
         self.record.contents = StreamContents { last_seq: start.last_seq.max(files.last_seq), ..contents };
         self.record.required_messages = contents.messages.saturating_sub(removed);
         self.record_end(&end, files.consumer_states);
@@ -284,6 +292,7 @@ impl StreamCopy<'_> {
                 TtlHeaders { has_duration: total.has_ttl_duration, has_never: total.has_ttl_never };
             self.scan.largest_message_bytes = total.largest_message_bytes;
         }
+
         let missed = start.messages.saturating_sub(self.copied.messages);
         let is_point_in_time =
             self.copied.messages == start.messages && self.copied.last_seq <= start.last_seq;
@@ -294,6 +303,7 @@ impl StreamCopy<'_> {
             }
             self.append_missing_keys(&mut writer).await?;
         }
+
         let end = self.read_end_state().await?;
         if self.ranges.as_ref().is_some_and(|ranges| ranges.stream_created_at != end.info.created) {
             return Err(SnapshotError::BrokenOff("the stream was created again".to_owned()));
@@ -304,6 +314,7 @@ impl StreamCopy<'_> {
                 start.messages
             )));
         }
+
         self.record.required_messages = self.copied.messages;
         if !is_point_in_time {
             let last_seq = start.last_seq.max(self.copied.last_seq);
@@ -313,6 +324,7 @@ impl StreamCopy<'_> {
                 self.record.required_messages = subjects.count();
             }
         }
+
         self.record_end(&end, BTreeMap::new());
         if self.ranges.is_some() {
             start_file(&mut writer, SnapshotFileKind::End).await?;
@@ -340,7 +352,10 @@ impl StreamCopy<'_> {
                     return Err(invalid_subject_error(&format!("a subject that is listed as {key:?}")));
                 }
             }
-            while let Some(subjects) = self.subjects.as_mut().filter(|_| !missing.is_empty()) {
+
+            while !missing.is_empty()
+                && let Some(subjects) = &mut self.subjects
+            {
                 missing.retain(|(subject, live_messages)| subjects.may_lack_value(subject, *live_messages));
                 let mut passed = fetch_newest_values(&fetcher, &mut missing).await?;
                 let held = passed.split_off(&(self.copied.last_seq + 1));
@@ -352,6 +367,7 @@ impl StreamCopy<'_> {
                         "the server left out a message that still exists".to_owned(),
                     ));
                 }
+
                 let last_seq = held.keys().next_back().copied().unwrap_or_default();
                 self.copy_up_to(last_seq, held, writer).await?;
             }
@@ -406,6 +422,7 @@ impl StreamCopy<'_> {
             bytes: bytes as u64,
             largest_message_bytes: (message.headers.len() + message.payload.len()) as u64,
         };
+
         if self.copied.messages == 0 {
             self.copied.first_seq = message.seq;
         }
@@ -413,6 +430,7 @@ impl StreamCopy<'_> {
         self.copied.bytes += bytes as u64;
         self.copied.last_seq = message.seq;
         self.last_time_nanos = message.time_nanos;
+
         self.record.ttl_headers.observe(message);
         let source_header =
             if self.record.sources.is_empty() { None } else { find_source_header(message.headers) };
@@ -423,8 +441,12 @@ impl StreamCopy<'_> {
         for consumer in &mut self.consumers {
             consumer.observe(message);
         }
+
         self.meter.advance(bytes);
-        self.ranges.as_mut().map_or(MessagePlace::CurrentFile, |ranges| ranges.place(single))
+        match &mut self.ranges {
+            Some(ranges) => ranges.place(single),
+            None => MessagePlace::CurrentFile,
+        }
     }
 
     /// Records `state` as the one at which the copy starts.
@@ -453,9 +475,11 @@ impl StreamCopy<'_> {
         let last_copied_at =
             Timestamp::from_nanosecond(self.last_time_nanos.into()).ok().filter(is_known_time);
         record.last_message_at = record.last_message_at.max(last_copied_at);
-        record.first_message_at =
-            record.first_message_at.or(last_copied_at.filter(|_| record.contents.messages > 0));
+        if record.contents.messages > 0 {
+            record.first_message_at = record.first_message_at.or(last_copied_at);
+        }
         record.largest_message_bytes = self.scan.largest_message_bytes;
+
         let mut sources = std::mem::take(&mut record.sources);
         for (index, source) in &mut sources {
             source.newest_message = self.scan.newest_message(record, &record.config.sources[*index]);
@@ -463,16 +487,18 @@ impl StreamCopy<'_> {
             source.recorded_seq = source.recorded_seq.map(|seq| seq.max(newest_seq));
         }
         record.sources = sources;
+
         let last_seq = record.contents.last_seq;
         let consumers = self.consumers.iter();
         record.consumers = consumers
             .map(|consumer| consumer.to_record(exact_states.remove(&consumer.listed.name), last_seq))
             .collect();
+
         if !record.config.has_limits_retention() {
             // A restored stream drops the messages that none of its consumers needs any longer.
             let needed = if self.copies_blocks {
                 let undelivered = end.consumers.iter().map(|consumer| consumer.num_pending).max();
-                undelivered.filter(|_| end.fingerprint() == record.fingerprint)
+                if end.fingerprint() == record.fingerprint { undelivered } else { None }
             } else {
                 self.consumers.iter().map(|consumer| consumer.undelivered_messages).max()
             };

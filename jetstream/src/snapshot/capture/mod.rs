@@ -89,12 +89,14 @@ pub async fn list_backup_candidates(
         .await
         .map_err(|err| Fault::new(Reason::SnapshotFailed, format!("failed to list the streams: {err}")))?;
     names.retain(|name| !excluded.contains(&name.as_str()) && name != BOOTSTRAP_STREAM);
+
     let requests = futures::stream::iter(names).map(async |name| {
         let info = poller.until(|| fetch_info_if_exists(nats, &name)).await;
         (name, info.ok().flatten().unwrap_or_default())
     });
     let infos: BTreeMap<String, StreamInfo> =
         requests.buffer_unordered(MAX_CONCURRENT_INFO_REQUESTS).collect().await;
+
     let facts = infos.iter().map(|(name, info)| {
         (
             name.clone(),
@@ -105,6 +107,7 @@ pub async fn list_backup_candidates(
     // A stream that did not respond may turn out to read from any other.
     let (unknown, known): (Vec<_>, Vec<_>) =
         order_origins_first(&facts).into_iter().rev().partition(|(_, record)| record.config.name.is_empty());
+
     let candidate = |name: &str| BackupCandidate { name: name.to_owned(), bytes: infos[name].state.bytes };
     let mut groups = vec![unknown.into_iter().map(|(name, _)| candidate(name)).collect()];
     let mut group = Vec::new();
@@ -126,7 +129,10 @@ pub async fn list_backup_candidates(
 pub async fn stream_fingerprint(nats: &NatsClient, stream: &str) -> Option<String> {
     let (nats, name) = nats.resolve(stream).await.ok()?;
     let live = LiveStream::read(&nats, name, true).await.ok()??;
-    live.unavailable_consumers.is_empty().then(|| live.fingerprint())
+    if !live.unavailable_consumers.is_empty() {
+        return None;
+    }
+    Some(live.fingerprint())
 }
 
 /// Writes a snapshot of `stream` and its lasting consumers to `sink`. The record names consumers that stay unavailable.
@@ -230,12 +236,18 @@ impl LiveStream {
         let version = info.config.metadata.get("_nats.ver").and_then(|version| version.parse().ok());
         let leader_version =
             version.ok_or_else(|| nats.request_error(&subject, "the response has no server version"))?;
-        let (consumers, unavailable_consumers) = if with_consumers {
+        let lasting = if with_consumers {
             consumers::list_lasting_consumers(nats, name).await?
         } else {
-            Default::default()
+            consumers::LastingConsumers::default()
         };
-        Ok(Some(Self { name: name.to_owned(), info, leader_version, consumers, unavailable_consumers }))
+        Ok(Some(Self {
+            name: name.to_owned(),
+            info,
+            leader_version,
+            consumers: lasting.consumers,
+            unavailable_consumers: lasting.unavailable,
+        }))
     }
 
     /// Reads the stream until it and its consumers respond, or the time is up.
@@ -286,11 +298,12 @@ impl LiveStream {
 
     fn reason_to_skip(&self) -> Option<String> {
         let is_unsupported = self.config().storage == "memory" && self.format() == SnapshotFormat::StoreFiles;
-        is_unsupported.then(|| {
-            format!(
-                "nats-server {} cannot back up a memory stream; this needs 2.15 or later",
-                self.leader_version
-            )
-        })
+        if !is_unsupported {
+            return None;
+        }
+        Some(format!(
+            "nats-server {} cannot back up a memory stream; this needs 2.15 or later",
+            self.leader_version
+        ))
     }
 }

@@ -92,20 +92,20 @@ pub(super) async fn write_preamble(
     record: &StreamBackupRecord,
 ) -> Result<(), SnapshotError> {
     writer.write(MAGIC).await?;
-    write_document(writer, "state.json", &record.api_state()).await?;
+    write_json(writer, "state.json", &record.api_state()).await?;
     for consumer in &record.consumers {
-        let document = json!({"config": consumer.config, "state": consumer.state});
-        write_document(writer, &format!("consumers/{}", consumer.name), &document).await?;
+        let content = json!({"config": consumer.config, "state": consumer.state});
+        write_json(writer, &format!("consumers/{}", consumer.name), &content).await?;
     }
     Ok(())
 }
 
-async fn write_document(
+async fn write_json(
     writer: &mut FrameWriter<impl ChunkSink>,
     name: &str,
-    document: &Value,
+    content: &Value,
 ) -> Result<(), SnapshotError> {
-    let text = document.to_string();
+    let text = content.to_string();
     let entry = SnapshotMessage { subject: name.as_bytes(), payload: text.as_bytes(), ..Default::default() };
     write_entry(writer, &entry).await
 }

@@ -168,6 +168,7 @@ impl<S: ChunkSource> FrameReader<S> {
         if !self.fill_input(FRAME_HEADER_BYTES).await? {
             return if self.input.is_empty() { Ok(false) } else { Err(TRUNCATED) };
         }
+
         let kind = self.input[0];
         let length = FRAME_HEADER_BYTES + ((&self.input[..]).get_u32_le() >> 8) as usize;
         if !self.fill_input(length).await? {
@@ -177,6 +178,7 @@ impl<S: ChunkSource> FrameReader<S> {
         if kind >= FIRST_SKIPPABLE_FRAME {
             return Ok(true);
         }
+
         let body = encoded.get(FRAME_HEADER_BYTES + CHECKSUM_BYTES..).ok_or(INVALID_FRAME)?;
         let start = self.content.len();
         match kind {

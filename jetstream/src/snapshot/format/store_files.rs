@@ -77,6 +77,7 @@ pub(crate) async fn copy_messages(
 ) -> Result<CopiedStoreFiles, SnapshotError> {
     let mut copied = CopiedStoreFiles::default();
     write_config(writer, "", stream, &json!(config)).await?;
+
     while let Some(file) = peek_file_header(&mut reader).await? {
         let padded_bytes = file.bytes.next_multiple_of(TAR_BLOCK_BYTES);
         if file.path.starts_with(CONSUMER_DIR) || ["meta.inf", "meta.sum"].contains(&file.path.as_str()) {
@@ -92,6 +93,7 @@ pub(crate) async fn copy_messages(
             reader.skip(padded_bytes);
             continue;
         }
+
         reader.keep(file.header_bytes, writer).await?;
         if file.path == "errors.txt" {
             // The status of the server's closing message can miss this failure.
@@ -99,6 +101,7 @@ pub(crate) async fn copy_messages(
                 String::from_utf8_lossy(reader.peek(file.bytes).await?).into(),
             ));
         }
+
         let mut offset = 0;
         let block_index = file.path.strip_prefix("msgs/").and_then(|name| name.strip_suffix(".blk"));
         let block_hasher = block_index.map(|index| keyed_hasher(&format!("{stream}-{index}")));
@@ -111,6 +114,7 @@ pub(crate) async fn copy_messages(
             }
             let record = reader.peek(length).await?;
             let message = parse_record(record).ok_or(INVALID_RECORD)?;
+
             copied.last_seq = copied.last_seq.max(message.seq & !(ERASED | TOMBSTONE));
             if message.seq != 0 && message.seq & (ERASED | TOMBSTONE) == 0 {
                 if !record.ends_with(&record_checksum(hasher, &message).to_le_bytes()) {
@@ -118,11 +122,13 @@ pub(crate) async fn copy_messages(
                 }
                 on_message(&message);
             }
+
             reader.keep(length, writer).await?;
             offset += length;
         }
         reader.keep(padded_bytes - offset, writer).await?;
     }
+
     reader.flush_kept(writer).await?;
     reader.finish().await?;
     Ok(copied)
@@ -147,6 +153,7 @@ async fn peek_file_header(
         if block.iter().all(|byte| *byte == 0) {
             return Ok(None);
         }
+
         header_bytes += TAR_BLOCK_BYTES;
         let header = tar::Header::from_byte_slice(block);
         let bytes =
@@ -158,6 +165,7 @@ async fn peek_file_header(
                 long_path.unwrap_or_else(|| String::from_utf8_lossy(&header.path_bytes()).into_owned());
             return Ok(Some(TarFileHeader { path, header_bytes, bytes }));
         }
+
         let extension = &reader.peek(header_bytes + bytes).await?[header_bytes..];
         let path = match kind {
             tar::EntryType::GNULongName => extension.strip_suffix(&[0]),

@@ -34,10 +34,12 @@ impl AccountLimits {
     ) -> Vec<String> {
         let exceeds = |value: u64, limit: i64| limit > 0 && value > limit.unsigned_abs();
         let mut violations = Vec::new();
+
         let count = (restored.len() + kept.len()) as u64;
         if !restored.is_empty() && exceeds(count, self.max_streams) {
             violations.push(format!("{count} streams exceed max_streams"));
         }
+
         for (storage, key, limit) in
             [("file", "max_file", self.max_storage), ("memory", "max_mem", self.max_memory)]
         {
@@ -53,12 +55,12 @@ impl AccountLimits {
                 violations.push(format!("{} in all replicas exceed {key}", format_bytes(total)));
             } else if storage == "file" {
                 let peak = peak_file_bytes(restored, kept);
-                violations.extend(
-                    exceeds(peak, limit)
-                        .then(|| format!("{} during the restore exceed {key}", format_bytes(peak))),
-                );
+                if exceeds(peak, limit) {
+                    violations.push(format!("{} during the restore exceed {key}", format_bytes(peak)));
+                }
             }
         }
+
         for stream in restored {
             let (size_key, size_limit) = match stream.is_in_memory() {
                 true => ("mem_max_stream_bytes", self.memory_max_stream_bytes),
@@ -74,9 +76,12 @@ impl AccountLimits {
                 ("max_consumers", exceeds(stream.consumers.len() as u64, self.max_consumers)),
                 ("max_ack_pending", exceeds(pending.max().unwrap_or_default(), self.max_ack_pending)),
             ] {
-                violations.extend(is_broken.then(|| format!("stream {} violates {key}", stream.name)));
+                if is_broken {
+                    violations.push(format!("stream {} violates {key}", stream.name));
+                }
             }
         }
+
         violations
     }
 }
@@ -84,11 +89,12 @@ impl AccountLimits {
 /// Returns the most that the server counts while it unpacks the `restored` streams in turn. It adds the size of a stream's
 /// files to all reservations, including that stream's own (`RestoreStream` in its source).
 fn peak_file_bytes(restored: &[&StreamBackupRecord], kept: &[&InventoryStream]) -> u64 {
-    let reservations = kept.iter().filter_map(|stream| {
-        let settings = stream.settings.as_ref().filter(|_| !stream.uses_memory_storage())?;
+    let reservations = kept.iter().filter(|stream| !stream.uses_memory_storage()).filter_map(|stream| {
+        let settings = stream.settings.as_ref()?;
         Some(settings.max_bytes? * stream.replication.replicas.len() as u64)
     });
     let mut reserved: u64 = reservations.sum();
+
     let mut peak = 0;
     for stream in restored.iter().filter(|stream| !stream.is_in_memory()) {
         if stream.format == SnapshotFormat::StoreFiles {

@@ -55,12 +55,14 @@ pub(crate) fn plan_restores(
         for (index, progress) in &stream.sources {
             plan_source(&mut plan, *index, progress, target);
         }
+
         let unsatisfiable =
             plan.config.placement.take_if(|placement| !is_placement_satisfiable(placement, target));
         if let Some(placement) = unsatisfiable {
             let change = format!("placement {} was removed, because no node matches it", json!(placement));
             plan.config_changes.push(change);
         }
+
         let limit = plan.config.max_msg_size;
         if limit > 0 {
             let origin_limits = stream
@@ -74,6 +76,7 @@ pub(crate) fn plan_restores(
             }
             max_msg_sizes.insert(name, plan.config.max_msg_size);
         }
+
         if stream.largest_message_bytes > target.max_payload_bytes {
             plan.warnings.push(format!(
                 "its largest message has {} bytes; clients can read it, but the forest's max_payload is too low \
@@ -83,6 +86,7 @@ pub(crate) fn plan_restores(
         }
         plans.push(plan);
     }
+
     plans
 }
 
@@ -133,6 +137,7 @@ fn plan_source(
     let last_sourced = progress.recorded_seq.or(progress.newest_message.map(|message| message.origin_seq));
     let Some(last_seq) = last_sourced.map(|seq| seq.min(progress.origin_last_seq)) else { return };
     let next_seq = last_seq.saturating_add(1);
+
     // An older server finds the position by itself. Setting `opt_start_seq` needlessly would make it refill an emptied
     // work queue at each restart.
     if target.restarts_sourcing && next_seq > configured_start.max(1) {
@@ -142,6 +147,7 @@ fn plan_source(
             "source {origin} now starts at opt_start_seq {next_seq}, so that its messages are not copied twice"
         ));
     }
+
     if let Some(message) = progress.newest_message
         && !message.identifies_origin
         && message.precedes_consumed_messages

@@ -99,26 +99,31 @@ pub(super) async fn wait_for_replicas(
     let mut pending = records.to_vec();
     let mut best_progress = (0, 0);
     let mut progressed_at = Instant::now();
+
     while !pending.is_empty() {
         let inventory = observer.inventory().await;
         let mut shortfalls = StreamFailures::new();
         let mut replicated_seqs = 0;
-        pending.retain(|record| {
+        for record in std::mem::take(&mut pending) {
             let stream = inventory.as_ref().ok().and_then(|inventory| inventory.stream(&record.name));
             let shortfall = match stream {
                 Some(stream) => find_shortfall(record, stream),
                 None => Some("the forest does not list it".to_owned()),
             };
-            let Some(shortfall) = shortfall else { return false };
+            let Some(shortfall) = shortfall else { continue };
+
             for replica in stream.into_iter().flat_map(|stream| &stream.replication.replicas) {
                 replicated_seqs +=
                     u128::from(replica.contents.unwrap_or_default().last_seq.min(record.contents.last_seq));
             }
-            let error =
-                inventory.as_ref().err().map_or(SnapshotError::Mismatch(shortfall), |err| err.clone().into());
+            let error = match &inventory {
+                Ok(_) => SnapshotError::Mismatch(shortfall),
+                Err(err) => err.clone().into(),
+            };
             shortfalls.insert(record.name.clone(), error);
-            true
-        });
+            pending.push(record);
+        }
+
         let progress = (records.len() - pending.len(), replicated_seqs);
         if progress > best_progress {
             best_progress = progress;
@@ -129,6 +134,7 @@ pub(super) async fn wait_for_replicas(
             return shortfalls;
         }
     }
+
     StreamFailures::new()
 }
 
@@ -140,6 +146,7 @@ fn find_shortfall(record: &StreamBackupRecord, stream: &InventoryStream) -> Opti
     if stream.replication.replicas.len() < record.config.num_replicas {
         return Some("it does not have its replicas".to_owned());
     }
+
     let leader = stream.contents.unwrap_or_default();
     let backlog = stream.largest_consumer_lag().map_or(0, |(_, lag)| lag);
     for replica in &stream.replication.replicas {
@@ -161,6 +168,7 @@ fn find_shortfall(record: &StreamBackupRecord, stream: &InventoryStream) -> Opti
             ));
         }
     }
+
     record.consumers.iter().filter(|consumer| !is_managed_by_server(consumer)).find_map(|expected| {
         // Its existence has been confirmed, so a consumer that is absent now has expired or been deleted.
         let consumer = stream.consumers.iter().find(|consumer| consumer.name == expected.name)?;
@@ -169,6 +177,7 @@ fn find_shortfall(record: &StreamBackupRecord, stream: &InventoryStream) -> Opti
         if is_scaling || consumer.replication.availability != DataAvailability::Available {
             return Some(format!("consumer {} does not have its replicas", consumer.name));
         }
+
         let mut replicas = consumer.replication.replicas.iter();
         let behind =
             replicas.find(|replica| replica.deliveries < Some(expected.state.delivered.consumer_seq))?;

@@ -86,18 +86,21 @@ pub async fn prepare_restore(
 ) -> Result<PreparedRestore, Fault> {
     let refusal =
         |cause: String| Fault::new(Reason::RestoreRefused, format!("failed to plan the restore: {cause}"));
+
     let mut names = nats.stream_names().await.map_err(|err| refusal(err.to_string()))?;
     names.retain(|name| records.iter().any(|record| record.name == *name));
     let reads = futures::stream::iter(&names).map(|name| read_existing_config(&nats, name));
     let configs: Vec<_> = reads.buffered(MAX_CONCURRENT_STREAMS).collect().await;
     let existing: BTreeMap<_, _> =
         names.into_iter().zip(configs).filter_map(|(name, config)| Some((name, config?))).collect();
+
     let inventory = observer.inventory().await.map_err(|err| refusal(err.to_string()))?;
     if inventory.completeness == InventoryCompleteness::Unknown
         || inventory.unread_nodes.iter().any(|node| node.may_be_running)
     {
         return Err(refusal(inventory.describe_gaps().unwrap_or_default()));
     }
+
     let server = nats.client().server_info();
     let version = server.version.parse::<NatsVersion>();
     let version =
@@ -108,6 +111,7 @@ pub async fn prepare_restore(
         restarts_sourcing: restarts_sourcing_after_restore(version),
         max_payload_bytes: server.max_payload as u64,
     };
+
     let limits = varz.jetstream.limits;
     let mut accounts = BTreeMap::new();
     for account in
@@ -120,6 +124,7 @@ pub async fn prepare_restore(
         let limits = serde_json::from_value(info["limits"].take()).map_err(|err| refusal(err.to_string()))?;
         accounts.insert(account.to_owned(), limits);
     }
+
     let down_nodes = inventory.unread_nodes.iter().map(|node| node.node_id.clone()).collect();
     let destination = RestoreDestination {
         target,
@@ -131,6 +136,7 @@ pub async fn prepare_restore(
         is_resumed,
         now: Timestamp::now(),
     };
+
     let (mut plan, steps) = plan_backup_restore(records, &destination, overwrite);
     if plan.blockers.is_empty() {
         displaced::add_counts(&mut plan, &nats, records, &destination.inventory).await;
@@ -233,24 +239,27 @@ impl PreparedRestore {
         cancel: &CancellationToken,
     ) -> Result<RestoreReport, Fault> {
         self.require_no_blockers()?;
+
         let cancel = &cancel.child_token();
         let restorer =
             StreamRestorer { nats: &self.nats, observer: Some(&self.observer), source, progress, cancel };
+
         let mut restored = BTreeMap::new();
         let mut deleted = Vec::new();
         for batch in self.batches(source) {
             let work = self.restore_batch(&restorer, &batch, &mut deleted, &mut restored);
             let result = self.cancel_on_outage(Box::pin(work), cancel).await;
             deleted.retain(|name| !restored.contains_key(name));
-            result.map_err(|mut fault| {
+            if let Err(mut fault) = result {
                 if !deleted.is_empty() {
                     fault.message +=
                         &format!("; deleted and not restored yet: {}", format_name_list(&deleted));
                 }
-                fault
-            })?;
+                return Err(fault);
+            }
         }
         self.cancel_on_outage(Box::pin(self.read_back(&mut restored)), cancel).await?;
+
         let mut streams = self.plan.streams.clone();
         for stream in &mut streams {
             let Some(RestoredStream { contents, has_pinned_sources }) = restored.remove(&stream.name) else {
@@ -269,6 +278,7 @@ impl PreparedRestore {
             stream.messages = contents.messages;
             stream.bytes = contents.bytes;
         }
+
         Ok(RestoreReport { streams, safety_backup: None })
     }
 

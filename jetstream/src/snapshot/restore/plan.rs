@@ -70,12 +70,14 @@ impl StreamRestoreStep {
         let replicas = setting.count.min(setting.desired_for_stream()).min(node_count).max(1);
         let mut restored =
             with_replica_count(StreamBackupRecord { config, format, ..record.clone() }, replicas);
+
         let consumers = restored.consumers.iter_mut().map(|consumer| &mut consumer.config.metadata);
         for metadata in consumers.chain([&mut restored.config.metadata]) {
             // A server adds these to its responses to describe itself.
             metadata.set("_nats.ver", None);
             metadata.set("_nats.level", None);
         }
+
         if record.is_in_memory() && format != record.format {
             "file".clone_into(&mut restored.config.storage);
             restored.contents.bytes += record.contents.messages * FILE_RECORD_EXTRA_BYTES;
@@ -84,12 +86,14 @@ impl StreamRestoreStep {
                 restored.config.max_bytes = restored.config.max_bytes.max(needed);
             }
         }
+
         // The storage cannot be changed back afterwards without losing the position at the next restart.
-        for consumer in &mut restored.consumers {
-            if format == SnapshotFormat::StoreFiles {
+        if format == SnapshotFormat::StoreFiles {
+            for consumer in &mut restored.consumers {
                 consumer.config.mem_storage = false;
             }
         }
+
         mark_restored(&mut restored.config, &record.fingerprint);
         Self { stored_format: record.format, restored, delete_first: Vec::new() }
     }
@@ -108,6 +112,7 @@ pub(crate) fn plan_backup_restore(
         .values()
         .map(|record| (record.name.clone(), planner.with_origin_sequences(record)))
         .collect();
+
     let target = &destination.target;
     let mut space = StoreSpaceLedger::new(&destination.inventory);
     let mut deleted = BTreeSet::new();
@@ -121,6 +126,7 @@ pub(crate) fn plan_backup_restore(
         for reader in planner.records.values() {
             acknowledge_sourced_messages(&mut step.restored, reader);
         }
+
         let planned = planner.describe(record, &step.restored, adjusted);
         if planned.action != StreamRestoreAction::Keep {
             step.delete_first = planner.streams_in_the_way(record);
@@ -128,15 +134,23 @@ pub(crate) fn plan_backup_restore(
             for stream in step.delete_first.iter().filter_map(|name| destination.inventory.stream(name)) {
                 space.release(stream);
             }
-            let obstacle = find_obstacle_to_growth(&destination.inventory).filter(|_| planned.replicas > 1);
-            let obstacle = obstacle.map(|cause| format!("cannot be replicated, because {cause}"));
-            let blockers =
-                planner.find_blockers(record).into_iter().chain(space.claim(&step.restored)).chain(obstacle);
-            plan.blockers.extend(blockers.map(|blocker| format!("stream {} {blocker}", record.name)));
+
+            let mut blockers = planner.find_blockers(record);
+            blockers.extend(space.claim(&step.restored));
+            if planned.replicas > 1
+                && let Some(cause) = find_obstacle_to_growth(&destination.inventory)
+            {
+                blockers.push(format!("cannot be replicated, because {cause}"));
+            }
+            for blocker in blockers {
+                plan.blockers.push(format!("stream {} {blocker}", record.name));
+            }
         }
+
         plan.streams.push(planned);
         steps.push(step);
     }
+
     plan.blockers.extend(planner.check_account_limits(&steps));
     (plan, steps)
 }
@@ -279,6 +293,7 @@ impl BackupRestorePlanner<'_> {
                 "belongs to the account {account}, which the forest lacks; add it to the spec, or select other streams with --stream"
             )];
         }
+
         let mut blockers = Vec::new();
         let unrestored_readers =
             self.readers_of(record).into_iter().filter(|reader| !self.records.contains_key(reader));
@@ -303,10 +318,12 @@ impl BackupRestorePlanner<'_> {
                 ));
             }
         }
+
         for other in self.overlapping_with(record).into_iter().filter(|other| !self.is_written(other)) {
             blockers
                 .push(format!("has subjects that overlap with those of {other}; change or delete {other}"));
         }
+
         blockers.extend(check_server_version(record, self.destination.version));
         blockers.extend(check_server_limits(record, self.destination.limits));
         blockers.extend(check_max_payload(record, self.destination.target.max_payload_bytes));
@@ -336,6 +353,7 @@ impl BackupRestorePlanner<'_> {
             config_changes: adjusted.config_changes,
             warnings: adjusted.warnings,
         };
+
         let desired = record.config.num_replicas.min(record.config.replica_setting().desired_for_stream());
         if planned.replicas < desired {
             planned.config_changes.push(format!(
@@ -355,6 +373,7 @@ impl BackupRestorePlanner<'_> {
                     .push(format!("consumer {} gets file storage, which keeps its position", consumer.name));
             }
         }
+
         planned.warnings.extend(self.warn_about_contents(restored));
         if planned.action == StreamRestoreAction::Keep {
             let live = self.destination.inventory.stream(&record.name).and_then(|stream| stream.contents);
@@ -375,11 +394,12 @@ impl BackupRestorePlanner<'_> {
         record: &StreamBackupRecord,
         restored: &StreamBackupRecord,
     ) -> Vec<String> {
+        let Some(live) = self.destination.existing.get(&record.name) else { return Vec::new() };
         // The configuration of an unavailable stream is empty.
-        let live = self.destination.existing.get(&record.name).filter(|live| !live.name.is_empty());
-        let Some(live) = live.filter(|_| self.action(record) == StreamRestoreAction::Replace) else {
+        if live.name.is_empty() || self.action(record) != StreamRestoreAction::Replace {
             return Vec::new();
-        };
+        }
+
         let mut differences = describe_config_differences(live, &restored.config);
         let live_consumers =
             self.destination.inventory.stream(&record.name).into_iter().flat_map(|live| &live.consumers);
@@ -407,6 +427,7 @@ impl BackupRestorePlanner<'_> {
                 "consumer {name} is not restored, because it did not respond during the backup"
             ));
         }
+
         if restored.has_aged_messages(now) {
             warnings
                 .push("messages that have reached its max_age since the backup expire at once".to_owned());
@@ -417,6 +438,7 @@ impl BackupRestorePlanner<'_> {
                  max_age; {PERMANENT_MESSAGES_CURE}"
             ));
         }
+
         let window = SignedDuration::from_nanos(restored.config.duplicate_window);
         let has_recent_message =
             restored.last_message_at.is_some_and(|time| now.duration_since(time) < window);
@@ -434,6 +456,7 @@ impl BackupRestorePlanner<'_> {
                 "{reader} reads from it and is not restored, so it may skip or repeat messages"
             ));
         }
+
         for origin in record.local_origins() {
             match self.last_seq_of(&origin) {
                 None => warnings.push(format!("its origin {origin} is neither in the forest nor restored")),
@@ -446,6 +469,7 @@ impl BackupRestorePlanner<'_> {
                 Some(_) => {}
             }
         }
+
         let has_removed_messages = record.contents.messages < record.contents.last_seq;
         let uncertain = record.sources.iter().filter(|(_, source)| {
             source.recorded_seq.is_none()
@@ -465,20 +489,21 @@ impl BackupRestorePlanner<'_> {
 
 /// Returns the settings of `record` that a server with `limits` would reject, as sentences without their subject.
 fn check_server_limits(record: &StreamBackupRecord, limits: JetStreamServerLimits) -> Vec<String> {
-    let excessive = |value: i64, limit: i64| (limit > 0 && value > limit).then_some(value);
+    let exceeds = |value: i64, limit: i64| limit > 0 && value > limit;
     let mut blockers = Vec::new();
-    if let Some(nanos) = excessive(record.config.duplicate_window, limits.max_duplicate_window) {
+    if exceeds(record.config.duplicate_window, limits.max_duplicate_window) {
         blockers.push(format!(
             "has a duplicate window of {:#}; raise server.jetstream.limits.duplicate_window in the spec",
-            SignedDuration::from_nanos(nanos)
+            SignedDuration::from_nanos(record.config.duplicate_window)
         ));
     }
+
     for consumer in &record.consumers {
         for (setting, value, option, limit) in [
             ("max_ack_pending", consumer.config.max_ack_pending, "max_ack_pending", limits.max_ack_pending),
             ("max_batch", consumer.config.max_batch, "max_request_batch", limits.max_request_batch),
         ] {
-            if let Some(value) = excessive(value, limit) {
+            if exceeds(value, limit) {
                 blockers.push(format!(
                     "has the consumer {} with {setting} {value}; raise server.jetstream.limits.{option} in the spec",
                     consumer.name
@@ -492,21 +517,26 @@ fn check_server_limits(record: &StreamBackupRecord, limits: JetStreamServerLimit
 /// Returns the reason why a server with `max_payload_bytes` cannot restore `record`, as a sentence without its subject.
 pub(crate) fn check_max_payload(record: &StreamBackupRecord, max_payload_bytes: u64) -> Option<String> {
     let is_archive = select_format(record, max_payload_bytes) == SnapshotFormat::Archive;
-    (is_archive && record.largest_message_bytes > max_payload_bytes).then(|| {
-        format!(
-            "has a message of {} bytes, but the forest's max_payload is {}; raise max_payload",
-            record.largest_message_bytes,
-            format_bytes(max_payload_bytes)
-        )
-    })
+    if !is_archive || record.largest_message_bytes <= max_payload_bytes {
+        return None;
+    }
+    Some(format!(
+        "has a message of {} bytes, but the forest's max_payload is {}; raise max_payload",
+        record.largest_message_bytes,
+        format_bytes(max_payload_bytes)
+    ))
 }
 
 /// Returns the reason why a server of `version` cannot restore `record`, as a sentence without its subject.
 pub(crate) fn check_server_version(record: &StreamBackupRecord, version: NatsVersion) -> Option<String> {
     let writer: NatsVersion = record.server_version.parse().ok()?;
-    (version < writer && !version.has_same_minor(writer)).then(|| {
-        format!("was backed up by nats-server {writer} and cannot be restored by {version}; upgrade to {} or later", writer.minor())
-    })
+    if version >= writer || version.has_same_minor(writer) {
+        return None;
+    }
+    Some(format!(
+        "was backed up by nats-server {writer} and cannot be restored by {version}; upgrade to {} or later",
+        writer.minor()
+    ))
 }
 
 /// Gives the stream in `record` `count` replicas, and its consumers at most as many. The journals keep the user's counts.

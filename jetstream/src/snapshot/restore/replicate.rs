@@ -35,11 +35,13 @@ pub(super) async fn add_replicas(
     };
     let total_bytes = records.iter().map(|record| record.contents.bytes).sum();
     let mut meter = TransferMeter::start(progress, &label, TransferStage::Replicating, total_bytes);
+
     let mut mover = ReplicaMover::new(nats.clone(), Arc::clone(observer), ReplicaMoverOptions::default());
     let goal = |record: &StreamBackupRecord| {
         ReplicaGoal::with_count(ReplicaCountGoal::AtMost(record.config.num_replicas))
     };
     let goals: ReplicaGoals = records.iter().map(|record| (record.name.clone(), goal(record))).collect();
+
     let mut new_leaders = ReplicaGoals::new();
     let growth = mover.reach(&goals, |inventory, _| {
         let mut copied_bytes = 0;
@@ -49,7 +51,9 @@ pub(super) async fn add_replicas(
             };
             let copies = group.followers().map(|replica| replica.contents.unwrap_or_default().bytes);
             copied_bytes += copies.min().unwrap_or_default();
-            if let Some(follower) = group.followers().next().filter(|_| needs_new_leader(&record.config)) {
+            if let Some(follower) = group.followers().next()
+                && needs_new_leader(&record.config)
+            {
                 new_leaders.insert(record.name.clone(), goal(record).led_by(&follower.node_id));
             }
         }
@@ -59,6 +63,7 @@ pub(super) async fn add_replicas(
     if result.is_ok() && !new_leaders.is_empty() {
         result = mover.reach(&new_leaders, |_, _| {}).await;
     }
+
     // The mover takes all of its streams back if one fails.
     let Err(error) = result else { return StreamFailures::new() };
     goals.into_keys().map(|name| (name, error.clone().into())).collect()

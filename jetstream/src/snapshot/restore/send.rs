@@ -47,6 +47,7 @@ pub(crate) async fn send_snapshot(
     let mut reader = FrameReader::new(SnapshotFile(source.open(&restored.name)?));
     let may_sync_messages = restored.format == SnapshotFormat::Archive && !restored.is_in_memory();
     let mut frames = FrameWriter::new(sink, DEFAULT_FRAME_BYTES);
+
     if stored_format == SnapshotFormat::StoreFiles {
         store_files::copy_messages(
             unqualified(&restored.name),
@@ -59,6 +60,7 @@ pub(crate) async fn send_snapshot(
         store_files::write_consumers_and_end(&mut frames, restored).await?;
         return frames.finish().await.map(drop);
     }
+
     archive::skip_preamble(&mut reader).await?;
     let mut writer = SnapshotWriter::start(frames, restored).await?;
     for count in 1.. {
@@ -70,6 +72,7 @@ pub(crate) async fn send_snapshot(
             writer.frames.flush().await?;
         }
     }
+
     reader.finish().await?;
     writer.finish(restored).await.map(drop)
 }

@@ -87,10 +87,14 @@ impl StreamRestorer<'_> {
     ) -> Vec<Result<StreamContents, SnapshotError>> {
         let mut attempts: Vec<_> = steps.iter().map(|step| RestoreAttempt::new(step)).collect();
         self.run(attempts.iter_mut().collect()).await;
+
         for _ in 1..MAX_ATTEMPTS {
             let mut repeated = Vec::new();
-            for attempt in attempts.iter_mut().filter(|_| !self.cancel.is_cancelled()) {
-                if let Some(err) = attempt.result.as_ref().err().filter(|err| is_transient(err)) {
+            for attempt in &mut attempts {
+                if !self.cancel.is_cancelled()
+                    && let Err(err) = &attempt.result
+                    && is_transient(err)
+                {
                     tracing::warn!(stream = attempt.sent.name, "repeating the restore: {err}");
                     *attempt = RestoreAttempt::new(attempt.step);
                     repeated.push(attempt);
@@ -98,6 +102,7 @@ impl StreamRestorer<'_> {
             }
             self.run(repeated).await;
         }
+
         attempts.into_iter().map(|attempt| attempt.result).collect()
     }
 

@@ -483,7 +483,8 @@ fn serialize_error<S: Serializer>(error: &Option<CliError>, serializer: S) -> Re
 
 /// Returns this machine's operator key, and tells the operator if it had to be created.
 pub(super) async fn ensure_key(cx: &CliCommandContext<'_>) -> Result<OperatorKey, CliError> {
-    let (key, created_in) = operator_key::load_or_create(cx.config_path, cx.env).await?;
+    let operator_key::LoadedKey { key, created_in } =
+        operator_key::load_or_create(cx.config_path, cx.env).await?;
     if let Some(path) = created_in {
         cx.ui.print_info(&format!("created an operator key in {}; keep a copy of this file", path.display()));
     }

@@ -147,8 +147,8 @@ fn set(path: &Path, key: &str, value: Option<&str>, env: &EnvironmentVariables) 
         Some(value) => value.into(),
         None => prompt_for_value(key, key, "as an argument")?,
     };
-    if let Some((problem, remedy)) = config::find_disallowed_variable(input.expose()) {
-        return Err(CliError::usage(format!("{key}: {problem}")).with_next(remedy));
+    if let Some(error) = config::find_disallowed_variable(input.expose()) {
+        return Err(CliError::usage(format!("{key}: {}", error.problem)).with_next(error.remedy));
     }
 
     let old_text = config::read_config_file(path)?;

@@ -14,9 +14,13 @@ pub fn set(text: &str, name: &str, value: &str) -> Option<String> {
         Some((line, column)) => replace_scalar(text, line, column, value)?,
         None => insert_key(text, root.as_ref(), name, value)?,
     };
+
     let is_verified =
         raw::parse(&edited).is_ok_and(|root| root.find(name).and_then(YamlNode::text) == Some(value));
-    is_verified.then_some(edited)
+    if !is_verified {
+        return None;
+    }
+    Some(edited)
 }
 
 /// Formats a double-quoted scalar, which has the same syntax in YAML and JSON.
@@ -65,8 +69,12 @@ fn insert_key(text: &str, root: Option<&YamlNode>, name: &str, value: &str) -> O
         .find(|depth| root.is_some_and(|root| is_nonempty_mapping(root, &parts[..*depth])))
         .unwrap_or(0);
     let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
-    let empty_section =
-        root.and_then(|root| empty_key(root, &parts[..=depth])).filter(|_| depth + 1 < parts.len());
+
+    let is_section = depth + 1 < parts.len();
+    let empty_section = match root {
+        Some(root) if is_section => empty_key(root, &parts[..=depth]),
+        _ => None,
+    };
     let (insert_line, indent) = match (empty_section, depth) {
         (Some(key), _) => {
             depth += 1;
@@ -76,6 +84,8 @@ fn insert_key(text: &str, root: Option<&YamlNode>, name: &str, value: &str) -> O
         // New keys go before the mapping's first one.
         (None, _) => zero_based(root?.find(&parts[..depth].join("."))?.entries().first()?.0.position)?,
     };
+
+    // A mapping written as `{a: b}` gets the key on the same line.
     if let ([key], Some(line)) = (&parts[depth..], lines.get_mut(insert_line))
         && let Some((start, _)) = line.char_indices().nth(indent)
         && line[..start].trim_end().ends_with('{')
@@ -83,6 +93,7 @@ fn insert_key(text: &str, root: Option<&YamlNode>, name: &str, value: &str) -> O
         line.insert_str(start, &format!("{key}: {}, ", quoted(value)));
         return Some(lines.join("\n") + "\n");
     }
+
     let mut added = Vec::new();
     for (level, part) in parts[depth..].iter().enumerate() {
         let space = " ".repeat(indent + 2 * level);
@@ -106,7 +117,10 @@ fn empty_key<'a>(root: &'a YamlNode, path: &[&str]) -> Option<&'a YamlKey> {
     let (name, parents) = path.split_last()?;
     let parent = parents.iter().try_fold(root, |node, part| node.find(part))?;
     let (key, value) = parent.entries().iter().find(|(key, _)| key.name == *name)?;
-    matches!(value.kind, YamlValue::Empty).then_some(key)
+    match value.kind {
+        YamlValue::Empty => Some(key),
+        _ => None,
+    }
 }
 
 /// Returns the zero-based line and column of `position`.

@@ -11,6 +11,15 @@ use crate::host::environment::{
     CREDENTIAL_VARIABLES, EnvironmentVariables, OPERATOR_KEY_VARIABLE, is_reserved,
 };
 
+/// Why a `${NAME}` cannot be expanded, and what to do about it.
+#[derive(Debug, PartialEq, Eq)]
+pub struct ExpansionError {
+    /// What is wrong. It never contains the variable's value.
+    pub problem: String,
+    /// The next step for the operator.
+    pub remedy: String,
+}
+
 /// Decodes a value or a section, with every `${NAME}` in it expanded.
 pub(super) fn decode<T: DeserializeOwned>(
     field: &ConfigField<'_>,
@@ -25,31 +34,32 @@ pub(super) fn decode<T: DeserializeOwned>(
             let remedy = "use it only in `registry.password` or under `secrets`";
             return Err(field.problem(format!("the variable {name} holds a secret"), remedy));
         }
-        expand(text, env).map_err(|(problem, remedy)| field.problem(problem, remedy))
+        expand(text, env).map_err(|error| field.problem(error.problem, error.remedy))
     })
 }
 
-/// Expands every `${NAME}` in `text`. An error holds the problem and the remedy.
-pub(super) fn expand(text: &str, env: &EnvironmentVariables) -> Result<String, (String, String)> {
+/// Expands every `${NAME}` in `text`.
+pub(super) fn expand(text: &str, env: &EnvironmentVariables) -> Result<String, ExpansionError> {
     let mut rest = text;
     let mut out = String::new();
     while let Some((before, remainder)) = rest.split_once("${") {
         let name = remainder.split_once('}').filter(|(name, _)| is_valid_name(name));
         let Some((name, after)) = name else {
-            return Err((
-                "`${` is not followed by a valid variable name and `}`".to_owned(),
-                "use the form ${NAME}".to_owned(),
-            ));
+            return Err(ExpansionError {
+                problem: "`${` is not followed by a valid variable name and `}`".to_owned(),
+                remedy: "use the form ${NAME}".to_owned(),
+            });
         };
         if !is_reserved(name) {
             return Err(disallowed_variable_problem(name));
         }
         let Some(value) = env.get(name) else {
-            return Err((
-                format!("the variable {name} is not set"),
-                format!("export {name}=…, or put the value in the file"),
-            ));
+            return Err(ExpansionError {
+                problem: format!("the variable {name} is not set"),
+                remedy: format!("export {name}=…, or put the value in the file"),
+            });
         };
+
         out.push_str(before);
         out.push_str(value);
         rest = after;
@@ -60,7 +70,7 @@ pub(super) fn expand(text: &str, env: &EnvironmentVariables) -> Result<String, (
 
 /// Returns the problem and the remedy for the first disallowed `${NAME}` variable in a configuration value, if there is
 /// one.
-pub fn find_disallowed_variable(text: &str) -> Option<(String, String)> {
+pub fn find_disallowed_variable(text: &str) -> Option<ExpansionError> {
     referenced_variables(text).find(|name| !is_reserved(name)).map(disallowed_variable_problem)
 }
 
@@ -70,12 +80,13 @@ pub(super) fn referenced_variables(text: &str) -> impl Iterator<Item = &str> {
     names.filter(|name| is_valid_name(name))
 }
 
-fn disallowed_variable_problem(name: &str) -> (String, String) {
+fn disallowed_variable_problem(name: &str) -> ExpansionError {
     let problem = format!(
         "the variable {name} is not allowed: only STORAGEBOX_PASSWORD, HETZNER_API_TOKEN, HCLOUD_TOKEN and \
          names that start with MORPHEUS_ are expanded"
     );
-    (problem, format!("export the variable as MORPHEUS_{name}, and use ${{MORPHEUS_{name}}}"))
+    let remedy = format!("export the variable as MORPHEUS_{name}, and use ${{MORPHEUS_{name}}}");
+    ExpansionError { problem, remedy }
 }
 
 fn is_credential(name: &str) -> bool {
@@ -107,11 +118,12 @@ mod tests {
             "expansion must not be recursive"
         );
         assert_eq!(expand("$A $ {A}", &env), Ok("$A $ {A}".to_owned()));
-        assert!(expand("${MORPHEUS_C}", &env).unwrap_err().0.contains("MORPHEUS_C is not set"));
+        assert!(expand("${MORPHEUS_C}", &env).unwrap_err().problem.contains("MORPHEUS_C is not set"));
         assert!(expand("${A", &env).is_err() && expand("${}", &env).is_err());
-        let (problem, remedy) = expand("${AWS_SECRET}", &env).unwrap_err();
-        assert!(problem.contains("AWS_SECRET is not allowed") && remedy.contains("${MORPHEUS_AWS_SECRET}"));
-        assert_eq!(find_disallowed_variable("${MORPHEUS_A}${AWS_SECRET}"), Some((problem, remedy)));
+        let error = expand("${AWS_SECRET}", &env).unwrap_err();
+        assert!(error.problem.contains("AWS_SECRET is not allowed"));
+        assert!(error.remedy.contains("${MORPHEUS_AWS_SECRET}"));
+        assert_eq!(find_disallowed_variable("${MORPHEUS_A}${AWS_SECRET}"), Some(error));
         assert_eq!(find_disallowed_variable("${STORAGEBOX_PASSWORD}${HETZNER_API_TOKEN}$"), None);
         assert!(is_reference("${A_1}") && !is_reference("a${A}") && !is_reference("${A}${B}"));
     }

@@ -131,7 +131,10 @@ fn list_ignored(original: &YamlNode, remaining: &YamlNode) -> Vec<String> {
 /// disabled providers.
 fn remove_placeholders(node: &mut YamlNode) {
     if let YamlValue::Map(entries) = &mut node.kind {
-        entries.iter_mut().for_each(|(_, value)| remove_placeholders(value));
+        for (_, value) in &mut *entries {
+            remove_placeholders(value);
+        }
+
         let is_choice = |key: &YamlKey| matches!(key.name.as_str(), "provider" | "type");
         entries.retain(|(key, value)| match &value.kind {
             YamlValue::Text(text) => !(text.is_empty() || is_choice(key) && text == "none"),
@@ -197,7 +200,8 @@ fn insert_if_absent(node: &mut YamlNode, path: &str, value: YamlNode) {
 /// at the same path.
 fn fill_in_registry_url(root: &mut YamlNode) {
     let is_storage_box = root.find("registry.type").and_then(YamlNode::text) == Some("storagebox");
-    if let Some(node) = root.find("registry.storagebox_host").filter(|_| is_storage_box)
+    if is_storage_box
+        && let Some(node) = root.find("registry.storagebox_host")
         && let Some(host) = node.text()
     {
         let kind = YamlValue::Text(format!("https://{host}/morpheus/registry.json"));

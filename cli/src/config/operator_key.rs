@@ -67,24 +67,34 @@ pub fn generate() -> Result<OperatorKey, CliError> {
     })
 }
 
-/// Returns the operator key. If there is none, it is created in the configuration file, whose path is then returned too.
+/// The result of [`load_or_create`].
+pub struct LoadedKey {
+    /// The operator key of this machine.
+    pub key: OperatorKey,
+    /// The configuration file to which the key was just written, or `None` if the key already existed.
+    pub created_in: Option<PathBuf>,
+}
+
+/// Returns the operator key. If there is none, it is created in the configuration file.
 ///
 /// # Errors
 /// Fails like [`load`], and if the key cannot be stored.
 pub async fn load_or_create(
     config_path: Option<&Path>,
     env: &EnvironmentVariables,
-) -> Result<(OperatorKey, Option<PathBuf>), CliError> {
+) -> Result<LoadedKey, CliError> {
     if let Some(key) = load(config_path, env)? {
-        return Ok((key, None));
+        return Ok(LoadedKey { key, created_in: None });
     }
+
     // Without the lock, two first plants would each store a key, and one of the keys would be lost.
     let state_dir = env.state_dir()?;
     atomic_file::create_private_dir(&state_dir)?;
     let lock_path = state_dir.join("operator-key.lock");
     let _lock = acquire_lock(&lock_path).await?;
+
     let result = match load(config_path, env)? {
-        Some(key) => Ok((key, None)),
+        Some(key) => Ok(LoadedKey { key, created_in: None }),
         None => create(config_path, env).map_err(|err| {
             let message = format!("failed to store a new operator key: {}", err.message);
             let next = format!(
@@ -94,6 +104,7 @@ pub async fn load_or_create(
             CliError::new(err.reason, message).with_next(next)
         }),
     };
+
     // A leftover lock file is harmless.
     let _ = std::fs::remove_file(&lock_path);
     result
@@ -115,23 +126,21 @@ async fn acquire_lock(path: &Path) -> Result<SingleInstanceLock, CliError> {
     }
 }
 
-fn create(
-    config_path: Option<&Path>,
-    env: &EnvironmentVariables,
-) -> Result<(OperatorKey, Option<PathBuf>), CliError> {
+fn create(config_path: Option<&Path>, env: &EnvironmentVariables) -> Result<LoadedKey, CliError> {
     let search = locate_config(config_path, env);
     let path = search.path.unwrap_or(search.path_for_new_file);
     // A symbolic link is kept, and the file behind it is changed.
     let resolved = path.canonicalize().or_else(|_| std::path::absolute(&path));
     let path = resolved.map_err(|err| CliError::local_io("resolve", &path, &err))?;
     let text = if path.exists() { read_config_file(&path)? } else { String::new() };
+
     let key = generate()?;
     let edited = Secret::from(edit::set(&text, CONFIG_KEY, key.seed().expose()).ok_or_else(|| {
         let message = format!("the YAML layout of {} cannot be edited automatically", path.display());
         CliError::new(Reason::ConfigInvalid, message)
     })?);
     atomic_file::replace_in_private_dir(&path, edited.expose())?;
-    Ok((key, Some(path)))
+    Ok(LoadedKey { key, created_in: Some(path) })
 }
 
 #[cfg(test)]
@@ -151,9 +160,9 @@ mod tests {
             if let Some(text) = existing {
                 atomic_file::replace(&path, text).unwrap();
             }
-            let (key, created_in) = load_or_create(Some(&path), &env).await.unwrap();
+            let LoadedKey { key, created_in } = load_or_create(Some(&path), &env).await.unwrap();
             assert_eq!(created_in.unwrap().metadata().unwrap().permissions().mode() & 0o777, 0o600);
-            let (again, created_in) = load_or_create(Some(&path), &env).await.unwrap();
+            let LoadedKey { key: again, created_in } = load_or_create(Some(&path), &env).await.unwrap();
             assert_eq!((again.public_key(), created_in), (key.public_key(), None));
             assert_eq!(crate::config::load_api_token(&path, &env).unwrap(), existing.map(|_| "t0".into()));
         }

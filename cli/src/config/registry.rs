@@ -61,19 +61,29 @@ pub struct SmbShare {
     pub password: Secret,
 }
 
-/// Returns the access details of the Storage Box: the registry's WebDAV location, its credentials, and the SMB share
-/// for the nodes. Returns `None` if the registry is not on a Storage Box.
+/// How the CLI and the nodes reach a Storage Box.
+#[derive(Debug)]
+pub struct StorageBoxConfig {
+    /// The registry's WebDAV location, which the CLI uses.
+    pub location: WebDavRegistryUrl,
+    /// The login for `location`.
+    pub credentials: WebDavCredentials,
+    /// The same directory as the nodes mount it.
+    pub share: SmbShare,
+}
+
+/// Returns the access details of the Storage Box, or `None` if the registry is not on one.
 pub fn load_storage_box(
     path: &Path,
     env: &EnvironmentVariables,
-) -> Result<Option<(WebDavRegistryUrl, WebDavCredentials, SmbShare)>, ConfigError> {
+) -> Result<Option<StorageBoxConfig>, ConfigError> {
     load_with(path, |text| parse_storage_box(text, env))
 }
 
 pub(super) fn parse_storage_box(
     text: &str,
     env: &EnvironmentVariables,
-) -> Result<Option<(WebDavRegistryUrl, WebDavCredentials, SmbShare)>, ConfigProblem> {
+) -> Result<Option<StorageBoxConfig>, ConfigProblem> {
     let Some(RegistryConfig::Storagebox(location, credentials)) = parse(text, env)? else {
         return Ok(None);
     };
@@ -83,7 +93,7 @@ pub(super) fn parse_storage_box(
         username: credentials.username.clone(),
         password: credentials.password.clone(),
     };
-    Ok(Some((location, credentials, share)))
+    Ok(Some(StorageBoxConfig { location, credentials, share }))
 }
 
 /// Builds the SMB mount source of a Hetzner Storage Box. The main account's share is named `backup`, and a subaccount's

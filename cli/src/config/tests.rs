@@ -164,7 +164,7 @@ fn storage_box_smb_mount_path_names_the_same_directory_as_the_configured_webdav_
         let text = format!("registry: {{ type: storagebox, password: x, {registry} }}");
         let storage_box =
             registry::parse_storage_box(&text, &EnvironmentVariables::default()).unwrap().unwrap();
-        storage_box.2.source
+        storage_box.share.source
     };
     assert_eq!(
         source("url: \"https://u1.example.org/morpheus/registry.json\", username: u1"),

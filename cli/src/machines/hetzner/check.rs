@@ -63,7 +63,7 @@ fn check_config(checks: &mut SetupCheckCollector<'_>) {
     let machine = load_machine_config(&path, checks.env).map_err(CliError::from);
     checks.record("config", "machine", machine.map(|machine| describe_machine_config(&machine)));
     let storage = registry::load_storage_box(&path, checks.env).map_err(CliError::from).and_then(|storage| {
-        let (location, _, share) = storage.ok_or_else(|| {
+        let registry::StorageBoxConfig { location, share, .. } = storage.ok_or_else(|| {
             let message = "registry.type is not storagebox; cloud forests need a share that both the CLI \
                            and the nodes can reach";
             CliError::new(Reason::ConfigInvalid, message)
@@ -101,6 +101,7 @@ async fn check_network(checks: &mut SetupCheckCollector<'_>) {
 async fn check_ssh(checks: &mut SetupCheckCollector<'_>) {
     let binary = find_ssh_binary(checks.env).map(|path| path.display().to_string());
     checks.record("ssh", "binary", binary);
+
     let machine = checks
         .find_config_file()
         .ok()
@@ -110,6 +111,7 @@ async fn check_ssh(checks: &mut SetupCheckCollector<'_>) {
         key.ok_or_else(|| CliError::with_remedy(Reason::SshNoKey, "no SSH public key found"))
     });
     checks.record("ssh", "key", key.as_ref().map(|key| key.name.clone()).map_err(Clone::clone));
+
     if machine.key_path.is_some() && ssh::private_key_path(&machine).is_none() {
         let detail = "the private key is not next to the public key, so ssh must find it elsewhere, such as \
                       in ssh-agent";
@@ -120,6 +122,7 @@ async fn check_ssh(checks: &mut SetupCheckCollector<'_>) {
     {
         checks.record("ssh", "private key", Err(error));
     }
+
     let (Ok(key), Ok(provider)) = (key, HetznerProvider::open(checks.config_path, checks.env)) else {
         return;
     };
@@ -138,10 +141,10 @@ async fn check_ssh(checks: &mut SetupCheckCollector<'_>) {
 async fn record_access_settings_check(checks: &mut SetupCheckCollector<'_>, fix: bool) {
     let env = checks.env;
     let Ok(path) = checks.find_config_file() else { return };
-    let Ok(Some((_, credentials, _))) = registry::load_storage_box(&path, env) else { return };
+    let Ok(Some(storage)) = registry::load_storage_box(&path, env) else { return };
     let Ok(token) = load_api_token(&path, env) else { return };
     let Ok(api) = StorageBoxClient::new(env, token) else { return };
-    match with_check_timeout(check_access_settings(&api, &credentials.username, fix)).await {
+    match with_check_timeout(check_access_settings(&api, &storage.credentials.username, fix)).await {
         Ok(Some(disabled)) => {
             let detail = "WebDAV, SMB and external reachability are enabled".to_owned();
             checks.record("storage", "access settings", require_access(&disabled).map(|()| detail));

@@ -9,7 +9,7 @@ use super::accounts::StorageBoxSubaccountManager;
 use super::api::storage::StorageBoxClient;
 use super::api::types::CloudServer;
 use super::api::{HetznerApiCredentials, HetznerClient, HetznerErrorCode, credentials};
-use crate::config::registry::{SmbShare, load_storage_box};
+use crate::config::registry::{SmbShare, StorageBoxConfig, load_storage_box};
 use crate::config::{
     CliConfig, CloudMachineConfig, EngineBinarySelectionConfig, RegistryConfig, load_api_token,
     load_machine_config, locate_config,
@@ -57,7 +57,8 @@ impl HetznerProvider {
         let config_path = locate_config(config_path, env).require_path()?;
         let config = CliConfig::load(&config_path, env)?;
         let machine = load_machine_config(&config_path, env)?;
-        let Some((location, credentials, share)) = load_storage_box(&config_path, env)? else {
+        let Some(StorageBoxConfig { location, credentials, share }) = load_storage_box(&config_path, env)?
+        else {
             let message = format!(
                 "{}: cloud forests need a share that both the CLI and the nodes can reach",
                 config_path.display()
@@ -66,6 +67,7 @@ impl HetznerProvider {
                         username and password";
             return Err(CliError::new(Reason::ConfigInvalid, message).with_next(next));
         };
+
         Ok(Self {
             machine,
             engine: config.engine,

@@ -84,10 +84,13 @@ impl SshProvider {
     ) -> Result<Self, CliError> {
         let path = locate_config(config_path, env).path;
         let config = path.as_ref().map(|path| CliConfig::load(path, env)).transpose()?.unwrap_or_default();
+
         let mut node_access = NodeRegistryAccessMethod::BuiltIn;
-        if let Some(path) = path.filter(|_| !registry_client.is_built_in()) {
-            if let Some((_, _, share)) = load_storage_box(&path, env)? {
-                node_access = NodeRegistryAccessMethod::SmbShare(share);
+        if let Some(path) = path
+            && !registry_client.is_built_in()
+        {
+            if let Some(storage) = load_storage_box(&path, env)? {
+                node_access = NodeRegistryAccessMethod::SmbShare(storage.share);
             } else if let Some(RegistryConfig::Directory(file)) = load(&path, env)? {
                 node_access = NodeRegistryAccessMethod::MountedPath(file);
             }

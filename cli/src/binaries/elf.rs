@@ -81,16 +81,19 @@ pub(crate) fn parse_requirements(bytes: &[u8]) -> Result<BinaryPlatformRequireme
     if kind != ET_EXEC && kind != ET_DYN {
         return Err(ElfError::NotElf("the ELF type is an object file or a core dump".to_owned()));
     }
+
     let architecture = match header.e_machine(endian) {
         EM_X86_64 => CpuArchitecture::X86,
         EM_AARCH64 => CpuArchitecture::Arm,
         other => return Err(ElfError::UnsupportedMachine(other)),
     };
+
     for segment in header.program_headers(endian, bytes)? {
         if segment.interpreter(endian, bytes)? == Some(ANDROID_INTERPRETER) {
             return Err(ElfError::Android);
         }
     }
+
     let sections = header.sections(endian, bytes)?;
     let mut glibc = None;
     for section in sections.iter() {

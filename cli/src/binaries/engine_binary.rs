@@ -152,6 +152,7 @@ impl StandbyServerRequirement {
                 None => rejected.push(format!(" (the version of {} is unknown)", path.display())),
             }
         }
+
         let message = format!(
             "NimsForest needs nats-server {} for {architecture} as its standby server, but none is in \
              PATH{}",

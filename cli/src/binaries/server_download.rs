@@ -67,6 +67,7 @@ impl NatsServerDownloader<'_> {
         let Some(cache) = self.directory() else {
             return Err(not_found);
         };
+
         let path = cache.join(format!("nats-server-{version}-{architecture}"));
         if path.is_file() {
             match require_usable(&path, &path.display().to_string(), architecture).await {
@@ -76,6 +77,7 @@ impl NatsServerDownloader<'_> {
                 }
             }
         }
+
         let release = NatsServerReleaseArchive::new(self.env.get(BASE_URL_VARIABLE), version, architecture)
             .map_err(|err| download_failure(&err, &not_found))?;
         let url = release.url();
@@ -99,6 +101,7 @@ impl NatsServerDownloader<'_> {
             .await;
         progress.finish(&label, if result.is_ok() { "checksum verified" } else { "failed" });
         let binary = result.map_err(|err| download_failure(&err, &not_found))?;
+
         atomic_file::create_private_dir(&cache)?;
         // The check may execute the binary, so it needs a file, but not yet under the name that later runs look for.
         let staging =
@@ -111,6 +114,7 @@ impl NatsServerDownloader<'_> {
             let next = format!("check the mirror in {BASE_URL_VARIABLE}, if you set one");
             CliError::new(error.reason, message).with_next(next)
         })?;
+
         std::fs::rename(&staged, &path).map_err(|err| CliError::local_io("write", &path, &err))?;
         Ok(NatsServerDownloadOutcome::Cached(path))
     }

@@ -94,6 +94,7 @@ impl NodeBinarySet {
         };
         let agent = BinaryWithSource::from_file(NodeBinaryKind::Agent, &agent, &platform).await?;
         agent.warn_if_unoptimized(&platform, downloader.ui);
+
         let engine_kind = match (args.named_engine(), args.engine_version) {
             (Some((kind, _)), _) => kind,
             (None, Some(_)) => EngineKind::NatsServer,
@@ -101,10 +102,12 @@ impl NodeBinarySet {
         };
         engine_binary::require_standby_applies(args, engine_kind)?;
         let engine = find_engine(engine_kind, args, config, &platform, downloader).await?;
+
         let mut witness = None;
         if engine_kind == EngineKind::Nimsforest {
             witness = Some(find_standby_server(args, &engine.bytes, &platform, downloader).await?);
         }
+
         let binaries = NodeBinaries {
             architecture: platform.architecture.name().to_owned(),
             agent: agent.artifact.clone(),
@@ -137,7 +140,8 @@ impl NodeBinarySet {
         let engine = &self.binaries.engine;
         match self.sources.iter().find(|binary| binary.artifact == *engine).map(|binary| &binary.source) {
             Some(BinarySource::File(path)) => Some(path.clone()),
-            _ => cache.contains(engine).then(|| cache.path(engine)),
+            _ if cache.contains(engine) => Some(cache.path(engine)),
+            _ => None,
         }
     }
 
@@ -293,6 +297,7 @@ async fn find_engine(
     let role = NodeBinaryKind::Engine(kind);
     let architecture = platform.architecture.name();
     let NatsServerDownloader { env, ui, .. } = downloader;
+
     let outcome = match (&role.named_in(args), &config.binary) {
         (None, _) if let Some(version) = args.engine_version => {
             engine_binary::find_or_download_release(version, architecture, downloader).await?

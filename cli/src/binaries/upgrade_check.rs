@@ -118,8 +118,8 @@ impl PreUpgradeForestState {
     ) -> Result<(), CliError> {
         // Assume that an unreachable node ran no newer version than the others.
         let newest = self.store_versions.values().max();
-        if let Some(node) =
-            self.unknown_store_nodes.first().filter(|_| newest.is_none_or(|newest| new_version < *newest))
+        if let Some(node) = self.unknown_store_nodes.first()
+            && newest.is_none_or(|newest| new_version < *newest)
         {
             let message = format!(
                 "cannot determine which nats-server version wrote the store of {node}, and an older version \
@@ -128,24 +128,24 @@ impl PreUpgradeForestState {
             let next = "retry once `morpheus status FOREST` shows the node as healthy";
             return Err(CliError::new(Reason::AgentUnreachable, message).or_next(next));
         }
+
         for (node, newest) in &self.store_versions {
             if new_version >= *newest {
                 continue;
             }
-            let level = new_version.api_level();
-            let streams = match streams {
-                _ if !downgrade => {
-                    let cause = "an older server may be unable to read the store";
-                    let next = "pass --downgrade to check the streams and continue if they are compatible";
-                    return Err(downgrade_error(node, *newest, new_version, cause).with_next(next));
-                }
-                None => {
-                    let cause = "failed to list the streams to check their compatibility";
-                    let next = "see `morpheus stream list FOREST`";
-                    return Err(downgrade_error(node, *newest, new_version, cause).with_next(next));
-                }
-                Some(streams) => streams.streams_above_api_level(level),
+
+            if !downgrade {
+                let cause = "an older server may be unable to read the store";
+                let next = "pass --downgrade to check the streams and continue if they are compatible";
+                return Err(downgrade_error(node, *newest, new_version, cause).with_next(next));
+            }
+
+            let Some(streams) = streams else {
+                let cause = "failed to list the streams to check their compatibility";
+                let next = "see `morpheus stream list FOREST`";
+                return Err(downgrade_error(node, *newest, new_version, cause).with_next(next));
             };
+            let streams = streams.streams_above_api_level(new_version.api_level());
             if !streams.is_empty() {
                 let cause = format!(
                     "these streams use features that the older server does not support: {}",

@@ -61,10 +61,12 @@ pub(crate) fn render_leaf_config(
         format!("{comment}\nmax_payload: {bytes}\nmax_pending: {}\n\n", bytes.max(DEFAULT_MAX_PENDING))
     });
     let limits = limits.unwrap_or_default();
+
     let urls = json!(urls);
     let seed = json!(seed.expose());
     let ca_file =
         ca_file.map(|path| format!("ca_file: {}, ", json!(path.to_string_lossy()))).unwrap_or_default();
+
     format!(
         r#"# Written by morpheus, which overwrites changes. This file contains a user's secret key.
 

@@ -50,8 +50,10 @@ impl LocatedForest<'_> {
         if clients.users.is_empty() {
             return Ok(Default::default());
         }
+
         // Update the CA even if no node responds, because the old certificate may no longer be valid.
         keyring.write_cas(&document)?;
+
         let endpoints = self.wait_for_endpoints(&clients.hostnames).await?;
         let urls = endpoints.nats_urls().join(",");
         let ca_file = keyring.trusted_ca_path(&clients);
@@ -60,6 +62,7 @@ impl LocatedForest<'_> {
             .resolve()
             .ok()
             .and_then(|options| options.number("max_payload"));
+
         let mut contexts = Vec::new();
         for user in users {
             keyring.write_protocol_files(user, &clients, &endpoints, max_payload)?;

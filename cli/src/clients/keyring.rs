@@ -234,17 +234,23 @@ impl ClientCredentialStore {
 
     /// Deletes a user's nkey seed and the files derived from it. The CA stays, because other users may have no seed here.
     pub(crate) fn delete_user(&self, name: &NatsUserName) -> Result<(), CliError> {
-        let context = Some(self.context_path(&self.context_name(name)))
-            .filter(|path| has_description(path, &self.description(name)));
-        [self.mqtt_password_path(name), self.leaf_config_path(name), self.seed_path(name)]
-            .into_iter()
-            .chain(context)
-            .try_for_each(|path| remove_file_if_exists(&path))
+        let context = self.context_path(&self.context_name(name));
+        let is_own_context = has_description(&context, &self.description(name));
+
+        for path in [self.mqtt_password_path(name), self.leaf_config_path(name), self.seed_path(name)] {
+            remove_file_if_exists(&path)?;
+        }
+        if is_own_context {
+            remove_file_if_exists(&context)?;
+        }
+        Ok(())
     }
 
     /// Deletes the CA, and the nkey seeds and `nats` CLI contexts of all users.
     pub(crate) fn delete_all(&self) -> Result<(), CliError> {
-        self.users().iter().try_for_each(|name| self.delete_user(name))?;
+        for name in &self.users() {
+            self.delete_user(name)?;
+        }
         atomic_file::remove_dir_if_exists(&self.dir)
     }
 

@@ -39,6 +39,7 @@ pub(crate) fn load_supplied_certificate(
     current: Option<&ForestDocument>,
 ) -> Result<Option<SuppliedCertificate>, CliError> {
     let Some(files) = &desired.certificate else { return Ok(None) };
+
     let is_described_alike = |document: &&ForestDocument| {
         let clients = &document.spec.clients;
         let has_same_name =
@@ -50,16 +51,22 @@ pub(crate) fn load_supplied_certificate(
     if stored.is_some() && !has_local_files(files) {
         return Ok(stored.cloned());
     }
+
     let chain = read_certificates(&files.cert_file)?;
     let key = read_file(&files.key_file)?;
-    let ca = files.ca_file.as_deref().map(read_certificates).transpose()?;
-    let ca = ca.or_else(|| is_self_signed(&chain).then(|| chain.clone()));
+    let ca = match &files.ca_file {
+        Some(path) => Some(read_certificates(path)?),
+        None if is_self_signed(&chain) => Some(chain.clone()),
+        None => None,
+    };
+
     // The expiry of the certificate in use must not block unrelated changes.
     if stored.is_some_and(|stored| stored.chain == chain && stored.key == key && stored.ca == ca) {
         return Ok(stored.cloned());
     }
-    let (not_before, not_after) =
-        verify(&chain, &key, ca.as_deref(), &desired.hostnames).map_err(|problem| {
+
+    let ValidityPeriod { not_before, not_after } = verify(&chain, &key, ca.as_deref(), &desired.hostnames)
+        .map_err(|problem| {
             let path = files.cert_file.display();
             let error = CliError::usage(format!(
                 "clients.certificate: cannot use {path}: {problem}; nothing was changed"
@@ -166,13 +173,19 @@ impl CertificateProblem {
     }
 }
 
-/// Verifies a certificate for each of `hosts`, and returns the times at which its validity starts and ends.
+/// The times at which a certificate's validity starts and ends.
+struct ValidityPeriod {
+    not_before: Option<Timestamp>,
+    not_after: Timestamp,
+}
+
+/// Verifies a certificate for each of `hosts`, and returns when it is valid.
 fn verify(
     chain: &str,
     key: &Secret,
     ca: Option<&str>,
     hosts: &[String],
-) -> Result<(Option<Timestamp>, Timestamp), CertificateProblem> {
+) -> Result<ValidityPeriod, CertificateProblem> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let chain = parse_pem(chain);
     let (certificate, intermediates) = chain.split_first().ok_or(CertificateProblem::NoCertificate)?;
@@ -204,6 +217,7 @@ fn verify(
     for host in hosts {
         verify_at(host, UnixTime::now()).map_err(|cause| explain_rejection(host, cause))?;
     }
+
     // rustls reveals each end of the validity period only in the error for a time beyond it.
     let limit_towards = |since_epoch| match verify_at(hosts.first()?, UnixTime::since_unix_epoch(since_epoch))
     {
@@ -213,7 +227,10 @@ fn verify(
         )) => Timestamp::UNIX_EPOCH.checked_add(Duration::from_secs(limit.as_secs())).ok(),
         _ => None,
     };
-    Ok((limit_towards(Duration::ZERO), limit_towards(Duration::MAX).unwrap_or(Timestamp::MAX)))
+    Ok(ValidityPeriod {
+        not_before: limit_towards(Duration::ZERO),
+        not_after: limit_towards(Duration::MAX).unwrap_or(Timestamp::MAX),
+    })
 }
 
 fn explain_rejection(host: &str, cause: rustls::Error) -> CertificateProblem {

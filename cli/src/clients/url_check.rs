@@ -124,8 +124,13 @@ fn ingress_urls(document: &ForestDocument, probes: &[NodeProbeResult]) -> Vec<Cl
     let tls = TlsConnector::from(Arc::new(client_tls_config(document)));
     let allowed_sources = clients.from.as_ref().and_then(|from| AllowedSources::parse("clients.from", from));
     let nodes = probes.iter().map(|probe| (probe.target.ip, probe.report()));
+    let endpoints = client_endpoints(&clients.hostnames, nodes);
+
     // The ingress servers stop shortly after the last user has been removed.
-    let endpoints = client_endpoints(&clients.hostnames, nodes).filter(|_| !clients.users.is_empty());
+    if clients.users.is_empty() {
+        return Vec::new();
+    }
+
     let mut urls = Vec::new();
     for (host, nats_port) in endpoints.unwrap_or_default().0 {
         let listeners = clients.listeners.iter().map(|(protocol, port)| (Some(*protocol), *port));

@@ -1,4 +1,4 @@
-//! A snapshot of the process environment, which is taken once in `main`.
+//! A copy of the process environment, which is made once in `main`.
 
 use std::collections::HashMap;
 use std::path::PathBuf;

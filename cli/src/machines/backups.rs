@@ -30,6 +30,7 @@ pub(crate) fn find_backup_share(
     cx: &CliCommandContext<'_>,
 ) -> Result<RegistryClient, CliError> {
     cx.ui.set_forest(forest.as_str());
+
     let mut local_share = None;
     if let Some(local) = open_local_provider(cx.config_path, cx.env)? {
         let repository = local.registry_client.backups(forest);
@@ -45,6 +46,7 @@ pub(crate) fn find_backup_share(
         }
         local_share = Some(local.registry_client);
     }
+
     let Some(client) = share_of(forest, cx)? else {
         return local_share.ok_or_else(|| {
             let message = "no share is configured";
@@ -52,6 +54,7 @@ pub(crate) fn find_backup_share(
             CliError::new(Reason::BackupUnknown, message).with_next(next)
         });
     };
+
     if let Some(local) = local_share
         && !local.backups(forest).ids()?.is_empty()
         && client.backups(forest).ids()?.is_empty()
@@ -83,13 +86,14 @@ pub(crate) async fn find_server_for_snapshots(
                 .path(binaries.witness.as_ref().unwrap_or(&binaries.engine)),
         )
     });
-    let configured =
-        engine.binary_path().map(PathBuf::from).filter(|_| engine.kind != Some(EngineKind::Nimsforest));
-    for path in own.into_iter().chain(configured).chain(candidate_paths(
-        "nats-server",
-        std::env::consts::ARCH,
-        cx.env,
-    )) {
+
+    let configured = match engine.kind {
+        Some(EngineKind::Nimsforest) => None,
+        _ => engine.binary_path().map(PathBuf::from),
+    };
+    let installed = candidate_paths("nats-server", std::env::consts::ARCH, cx.env);
+
+    for path in own.into_iter().chain(configured).chain(installed) {
         if query_binary_version(&path)
             .await
             .is_some_and(|found| found >= version || found.has_same_minor(version))
@@ -97,6 +101,7 @@ pub(crate) async fn find_server_for_snapshots(
             return Ok(path);
         }
     }
+
     let message = format!("the backup needs nats-server {} or newer", version.minor());
     let next = "put it in PATH, or pass --engine-binary";
     let not_found = CliError::new(Reason::BinaryMissing, message).with_next(next);

@@ -36,17 +36,22 @@ pub(crate) struct BinarySelection<'a> {
     pub(crate) downloader: NatsServerDownloader<'a>,
 }
 
+/// The binaries that the nodes of an order get.
+pub(crate) struct SelectedBinaries {
+    pub(crate) files: NodeBinarySet,
+    /// The path of the engine, if it is a file on this machine.
+    pub(crate) local_engine: Option<PathBuf>,
+}
+
 impl BinarySelection<'_> {
-    /// Returns the binaries, and the path of the engine if it is a file on this machine.
+    /// Selects the binaries.
     ///
     /// # Errors
     /// Fails with `binary_missing` if no copy of a signed file is left, or says why a binary is unsuitable.
-    pub(crate) async fn select(
-        &self,
-        registry: &Registry,
-    ) -> Result<(NodeBinarySet, Option<PathBuf>), CliError> {
+    pub(crate) async fn select(&self, registry: &Registry) -> Result<SelectedBinaries, CliError> {
         let Self { record, args, .. } = *self;
         let cache = ArtifactCache::of(record, self.downloader.env)?;
+
         let is_planted = record.status != ForestLifecycleStatus::Provisioning;
         let names_all =
             args.agent_binary.is_some() && (args.named_engine().is_some() || args.engine_version.is_some());
@@ -57,10 +62,12 @@ impl BinarySelection<'_> {
             }
             None => NodeBinarySet::find(args, self.config, self.platform.clone(), self.downloader).await?,
         };
+
         let engine = set.local_engine(&cache);
         if args.has_unconfirmed_servers {
-            return Ok((set, engine));
+            return Ok(SelectedBinaries { files: set, local_engine: engine });
         }
+
         let is_other_engine =
             record.binaries.as_ref().is_none_or(|signed| signed.engine != set.binaries.engine);
         match (&engine, set.binaries.engine_kind, &args.standby_binary) {
@@ -72,7 +79,7 @@ impl BinarySelection<'_> {
             }
             _ => {}
         }
-        Ok((set, engine))
+        Ok(SelectedBinaries { files: set, local_engine: engine })
     }
 
     async fn select_signed(

@@ -23,15 +23,21 @@ impl MonthlyCost {
         let Self { servers, storage_boxes, monthly, currency } = self;
         let boxes = if *storage_boxes == 1 { "Storage Box" } else { "Storage Boxes" };
         let mut parts: Vec<String> = Vec::new();
-        parts.extend((*servers > 0).then(|| pluralize(*servers, "server")));
-        parts.extend((*storage_boxes > 0).then(|| format!("{storage_boxes} {boxes}")));
-        (!parts.is_empty()).then(|| {
-            format!(
-                "cost:     {monthly:.2} {currency} per month for {} managed by morpheus, excluding tax, \
-                 traffic and IPv4 addresses",
-                parts.join(" and ")
-            )
-        })
+        if *servers > 0 {
+            parts.push(pluralize(*servers, "server"));
+        }
+        if *storage_boxes > 0 {
+            parts.push(format!("{storage_boxes} {boxes}"));
+        }
+        if parts.is_empty() {
+            return None;
+        }
+
+        Some(format!(
+            "cost:     {monthly:.2} {currency} per month for {} managed by morpheus, excluding tax, \
+             traffic and IPv4 addresses",
+            parts.join(" and ")
+        ))
     }
 }
 

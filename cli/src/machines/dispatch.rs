@@ -119,17 +119,15 @@ pub(crate) async fn check_setup(
     let is_selected = |area| selected_area.is_none_or(|selected_area| selected_area == area);
     let path = locate_config(config_path, env).path;
     let config = path.as_ref().and_then(|path| config::CliConfig::load(path, env).ok());
-    let engine = config.as_ref().map(|config| &config.engine);
-    if let Some(binary) = engine
-        .and_then(EngineBinarySelectionConfig::binary_path)
-        .filter(|_| is_selected(SetupCheckArea::Config))
-    {
-        let supported = crate::binaries::upgrade_check::require_supported_file(binary);
-        checks.record("config", "engine.binary", supported.map(|()| binary.display().to_string()));
-    }
+
     if is_selected(SetupCheckArea::Config) {
+        if let Some(binary) = config.as_ref().and_then(|config| config.engine.binary_path()) {
+            let supported = crate::binaries::upgrade_check::require_supported_file(binary);
+            checks.record("config", "engine.binary", supported.map(|()| binary.display().to_string()));
+        }
         checks.check_agent_binaries();
     }
+
     let has_api_token = || {
         env.get("HCLOUD_TOKEN").or(env.get("HETZNER_API_TOKEN")).is_some()
             || config.is_some()
@@ -141,6 +139,7 @@ pub(crate) async fn check_setup(
         let message = "--fix applies only to the part `storage` of a configuration for Hetzner Cloud";
         return Err(CliError::usage(message).with_next("omit it"));
     }
+
     if is_cloud {
         hetzner::check::check_setup(&mut checks, is_selected, fix).await;
     } else {
@@ -179,6 +178,7 @@ pub(crate) async fn open_forest(
     cx.ui.set_forest(name);
     let mut known_names = Vec::new();
     let id = name.parse::<ForestId>().ok();
+
     if let Some(mut local) = open_local_provider(cx.config_path, cx.env)? {
         let registry = cx.read_and_lock(&mut local.registry_client, id.as_ref()).await?;
         if let Some(id) = &id
@@ -194,6 +194,7 @@ pub(crate) async fn open_forest(
         }
         known_names.extend(registry.forest_names());
     }
+
     known_names.extend(built_in_forests(cx.env).iter().map(ToString::to_string));
     if let Some(mut registry_client) = open_share_of(id.as_ref(), cx).await? {
         let mut registry = cx.read_and_lock(&mut registry_client, id.as_ref()).await?;
@@ -204,6 +205,7 @@ pub(crate) async fn open_forest(
         {
             registry = registry_client.read(id)?;
         }
+
         if let Some(id) = &id
             && let Some(record) = ForestRecord::read(&registry_client, &registry, id)?
         {
@@ -225,6 +227,7 @@ pub(crate) async fn open_forest(
             provider.http().trust_forest(provider.registry_client(), id);
             return Ok((OpenedForest { provider, registry, record }, None));
         }
+
         if id.is_some_and(|id| registry_client.read_signed(&id).is_ok()) {
             let message = format!(
                 "forest {name} has a signed document, but is not in the registry; if it has running nodes, \
@@ -236,6 +239,7 @@ pub(crate) async fn open_forest(
         }
         known_names.extend(registry.forest_names());
     }
+
     let error = CliError::not_found(Reason::ForestUnknown, name, &known_names);
     let advice = "if another device has planted it over ssh, pass its spec file in place of the name once";
     Err(error.with_next(advice))
@@ -292,6 +296,7 @@ pub(crate) async fn try_open_from_machines(
     cx.ui.set_forest(name);
     let Ok(id) = name.parse::<ForestId>() else { return Ok(None) };
     let read = |client: &RegistryClient| client.read(&id).unwrap_or_else(|_| Registry::empty());
+
     if let Some(local) = open_local_provider(cx.config_path, cx.env)?
         && !local.nodes_with_directory(&id).is_empty()
     {
@@ -303,10 +308,12 @@ pub(crate) async fn try_open_from_machines(
             return Ok(Some(OpenedForest { provider: local.into(), registry, record }));
         }
     }
+
     let Some(registry_client) = share_of(&id, cx)? else { return Ok(None) };
     follow_new_operators(&registry_client, &id, cx).await?;
     cx.lock_at_start(&registry_client, &id).await?;
     let registry = read(&registry_client);
+
     if let Ok(document) = registry_client.read_signed(&id)
         && let nodes = ssh::nodes_in_inventory(&document)?
         && !nodes.is_empty()
@@ -324,6 +331,7 @@ pub(crate) async fn try_open_from_machines(
             record,
         }));
     }
+
     let cloud = HetznerProvider::open(cx.config_path, cx.env).ok().filter(|cloud| cloud.api().is_ok());
     if let Some(cloud) = cloud
         && let Some(record) = cloud.record_from_servers(&registry, &id).await?
@@ -433,9 +441,12 @@ pub(crate) fn find_forest(
     cx: &CliCommandContext<'_>,
 ) -> Result<Option<ForestListing>, CliError> {
     let find = |registry: &Registry| {
-        (registry.forest(id).is_some() || !registry.entries(id).is_empty())
-            .then(|| summarize_forest(registry, id))
+        if registry.forest(id).is_none() && registry.entries(id).is_empty() {
+            return None;
+        }
+        Some(summarize_forest(registry, id))
     };
+
     if let Some(local) = open_local_provider(cx.config_path, cx.env)?
         && let Some(forest) = find(&local.registry_client.read_unverified()?)
     {
@@ -505,7 +516,9 @@ fn sole_forest(env: &EnvironmentVariables) -> Option<String> {
         locate_config(None, env).path.filter(|path| path.exists()).map(|path| registry::load(&path, env));
     let mut names = local_forest_names(env).ok()?;
     names.extend(built_in_forests(env).iter().map(ToString::to_string));
-    (matches!(configured_registry, None | Some(Ok(None))) && names.len() == 1).then(|| names.remove(0))
+
+    let has_no_registry = matches!(configured_registry, None | Some(Ok(None)));
+    if has_no_registry && names.len() == 1 { names.pop() } else { None }
 }
 
 /// Returns the names of the local forests.
@@ -604,11 +617,13 @@ pub(crate) async fn find_on_machines(spec: &ForestSpec, cx: &CliCommandContext<'
     if spec.machines.is_empty() {
         return Ok(());
     }
+
     cx.ssh.prefer_accounts_of(&spec.machines, cx.env)?;
     let is_available = open_share_of(Some(id), cx).await?.is_none_or(|share| share.outage().is_none());
     if is_available && matches!(find_forest(id, cx), Ok(Some(_))) {
         return Ok(());
     }
+
     let Some(DiscoveredForest { document, copies, has_majority }) = discover(spec, cx).await? else {
         return Ok(());
     };
@@ -620,6 +635,7 @@ pub(crate) async fn find_on_machines(spec: &ForestSpec, cx: &CliCommandContext<'
             CliError::new(Reason::ConfigInvalid, message).with_next(next)
         })?,
     };
+
     // A known forest is replaced only by its successor on the same machines, after a recovery or a new plant.
     let is_superseded = |known: &ForestDocument| {
         let machines = &known.spec.machines;
@@ -647,6 +663,7 @@ pub(crate) async fn find_on_machines(spec: &ForestSpec, cx: &CliCommandContext<'
         }
         None => share.save_own_copy(&document)?,
     }
+
     share.import_copies(id, copies);
     Ok(())
 }

@@ -87,7 +87,10 @@ impl StorageBoxSubaccountManager {
         }
         home.extend(dir_segments.iter().cloned());
         let home = home.join("/");
-        Ok((!home.is_empty()).then(|| Self::new(api, candidate, home)))
+        if home.is_empty() {
+            return Ok(None);
+        }
+        Ok(Some(Self::new(api, candidate, home)))
     }
 
     /// Returns the subaccount manager for the directory `home_dir` of a Storage Box.

@@ -107,6 +107,7 @@ impl CloudServerCreation<'_> {
         let mut failed_attempts = SoldOutOffersAndTakenNames::default();
         let mut confirmed_types = BTreeSet::new();
         let mut deadline = Instant::now() + timeout;
+
         loop {
             let steps = plan::next_steps(self.desired, self.offers.len(), &inventory, &failed_attempts)?;
             if steps.is_empty() {
@@ -114,10 +115,12 @@ impl CloudServerCreation<'_> {
                     |node: &NodeId| inventory.servers.iter().find(|server| server.name == node.as_str());
                 return Ok(self.desired.nodes.iter().filter_map(server_for).cloned().collect());
             }
+
             let remaining = deadline.saturating_duration_since(Instant::now());
             if remaining.is_zero() {
                 return Err(timeout_error(&self.desired.forest_labels, timeout));
             }
+
             // A type that the forest already has needs no confirmation.
             confirmed_types.extend(inventory.servers.iter().map(|server| server.server_type.name.clone()));
             let mut ordered = new_servers(&steps).map(|(_, offer)| &self.offers[offer]);
@@ -129,10 +132,12 @@ impl CloudServerCreation<'_> {
                 // The time that the operator takes to answer does not count.
                 deadline = Instant::now() + remaining;
             }
+
             let membership = (self.check_membership)()?;
             if membership != NewNodesConcurrentRemovalStatus::AllMembers {
                 return Err(removed_concurrently_error(&self.desired.forest_labels, &membership));
             }
+
             for (node, offer) in new_servers(&steps) {
                 let HetznerServerOffer { server_type, location, .. } = &self.offers[offer];
                 progress.set_status(node.as_str(), &format!("creating a {server_type} server in {location}"));
@@ -228,6 +233,7 @@ impl CloudServerCreation<'_> {
                 Err(err) => failure = failure.or(Some(err)),
             }
         }
+
         let finished =
             self.api.wait_for_actions(actions.iter().map(|(action, _)| action.clone()), remaining).await?;
         for (action, server) in actions {
@@ -244,7 +250,11 @@ impl CloudServerCreation<'_> {
                 None => failure = failure.or(Some(err)),
             }
         }
-        failure.map_or(Ok(()), Err)
+
+        match failure {
+            Some(err) => Err(err),
+            None => Ok(()),
+        }
     }
 
     async fn run_step(
@@ -255,6 +265,7 @@ impl CloudServerCreation<'_> {
     ) -> Result<PendingHetznerCreationActions, HetznerApiError> {
         let forest_labels = &self.desired.forest_labels;
         let mut server = None;
+
         let actions = match step {
             ServerCreationStep::UploadSshKey(key) => {
                 self.api.create_ssh_key(&key.name, &key.text, &to_labels(&[MANAGED_BY_LABEL])).await?;
@@ -290,6 +301,7 @@ impl CloudServerCreation<'_> {
                     networks: Vec::from_iter(self.network),
                     start_after_create: true,
                 };
+
                 let created = self.api.create_server(&request).await?;
                 server = Some((created.server.id, *offer));
                 created.actions().cloned().collect()

@@ -43,10 +43,12 @@ pub async fn destroy_resources(
         if steps.is_empty() {
             return Ok(());
         }
+
         let remaining = timeout.saturating_sub(poller.elapsed());
         if remaining.is_zero() {
             return Err(timeout_error(forest_labels, timeout));
         }
+
         let results =
             join_all(steps.iter().map(|step| run_destroy_step(api, forest_labels, *step, poller))).await;
         let mut actions = Vec::new();
@@ -59,6 +61,7 @@ pub async fn destroy_resources(
                 Err(err) => failure = failure.or(Some(err)),
             }
         }
+
         let finished = api.wait_for_actions(actions, remaining).await?;
         failure = failure.or_else(|| finished.values().find_map(HetznerAction::failure));
         if let Some(err) = failure {

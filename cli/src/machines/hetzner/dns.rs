@@ -42,7 +42,10 @@ fn name_in_zone<'a>(hostname: &'a str, zone: &str, sets: &[DnsRecordSet]) -> Opt
         "NS" => set.name != "@" && format!(".{name}").ends_with(&format!(".{}", set.name)),
         _ => false,
     };
-    (!sets.iter().any(leads_elsewhere)).then_some(name)
+    if sets.iter().any(leads_elsewhere) {
+        return None;
+    }
+    Some(name)
 }
 
 fn address_sets<'a>(sets: &'a [DnsRecordSet], name: &'a str) -> impl Iterator<Item = &'a DnsRecordSet> {
@@ -76,7 +79,7 @@ impl DesiredRecords {
             changes.push(DnsChange::Add(DnsRecordSet {
                 name: name.to_owned(),
                 kind: kind.to_owned(),
-                ttl: existing.is_none().then_some(TTL_SECONDS),
+                ttl: if existing.is_none() { Some(TTL_SECONDS) } else { None },
                 records: missing
                     .map(|ip| DnsRecord { value: ip.to_string(), comment: self.comment.clone() })
                     .collect(),
@@ -151,6 +154,7 @@ impl HetznerProvider {
         let api = self.api()?;
         let comment = DesiredRecords::none(record).comment;
         let mut managed = ManagedHostnames::default();
+
         let zones = api.primary_zones().await?;
         for zone in
             zones.iter().filter(|zone| hostnames.iter().any(|hostname| hostname.ends_with(&zone.name)))
@@ -159,6 +163,7 @@ impl HetznerProvider {
             for hostname in hostnames {
                 let Some(name) = name_in_zone(hostname, &zone.name, &sets) else { continue };
                 managed.names.push(hostname.clone());
+
                 for set in address_sets(&sets, name) {
                     let foreign = set.records.iter().filter(|record| record.comment != comment);
                     managed.notes.extend(foreign.map(|record| {
@@ -167,13 +172,14 @@ impl HetznerProvider {
                             record.value
                         )
                     }));
+
                     let ttl = set.ttl.unwrap_or(zone.ttl);
-                    managed.notes.extend((ttl > TTL_SECONDS).then(|| {
-                        format!(
+                    if ttl > TTL_SECONDS {
+                        managed.notes.push(format!(
                             "each removal of a node waits {ttl} s, the TTL of the {} records of {hostname}",
                             set.kind
-                        )
-                    }));
+                        ));
+                    }
                 }
             }
         }

@@ -72,11 +72,11 @@ impl CloudFirewallPolicy {
     pub fn rules(&self, servers: &[CloudServer]) -> Vec<FirewallRule> {
         let peers = server_networks(servers.iter());
         let any = BTreeSet::from(["0.0.0.0/0".to_owned(), "::/0".to_owned()]);
-        let peers_and = |networks: &[String]| match networks == [ANY_NETWORK] {
-            true => any.clone(),
-            false => &parse_networks(networks.iter()) | &peers,
+        let peers_and = |networks: &[String]| {
+            if networks == [ANY_NETWORK] { any.clone() } else { &parse_networks(networks.iter()) | &peers }
         };
         let clients = self.client_networks.as_deref().map_or_else(|| any.clone(), peers_and);
+
         let mut allowed = vec![
             ("tcp", Some(22_u16), "ssh", any.clone()),
             ("tcp", Some(6222), "NATS cluster routes", peers.clone()),
@@ -98,6 +98,7 @@ impl CloudFirewallPolicy {
                 peers_and(&application.from),
             ));
         }
+
         let mut rules = Vec::new();
         for (protocol, port, description, sources) in allowed {
             let sources = Vec::from_iter(sources);

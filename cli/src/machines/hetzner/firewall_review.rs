@@ -27,6 +27,7 @@ impl HetznerProvider {
         document: &ForestDocument,
     ) -> Result<FirewallReview, CliError> {
         forest.nodes.hosts.as_ref().map_err(Clone::clone)?;
+
         let record = &forest.record;
         let labels = record.forest_labels();
         let firewalls = tokio::time::timeout(READ_TIMEOUT, self.api()?.firewalls(&labels.forest_selector()))
@@ -37,6 +38,7 @@ impl HetznerProvider {
         let Some(firewall) = firewalls.iter().find(|firewall| labels.matches(&firewall.labels)) else {
             return Ok(FirewallReview::default());
         };
+
         let servers = self.located_servers.borrow();
         let rules = CloudFirewallPolicy::of(document).updated_rules(&servers, &firewall.rules);
         // Whether such a server is admitted depends on whether the plan deletes it.
@@ -52,6 +54,7 @@ impl HetznerProvider {
         if record.binaries.as_ref().is_some_and(|binaries| binaries.engine_kind == EngineKind::Nimsforest) {
             ports.extend(EPHEMERAL_PORTS);
         }
+
         let describe = |rule: &FirewallRule| {
             let (port, source) = find_exposure(rule, &rules, &ports)?;
             Some(format!(
@@ -110,10 +113,13 @@ fn find_exposure(rule: &FirewallRule, rules: &[FirewallRule], ports: &BTreeSet<u
 
 /// Returns the ports of an inbound TCP rule. Anything but a number or a range, such as `any`, counts as all ports.
 fn inbound_tcp_ports(rule: &FirewallRule) -> Option<RangeInclusive<u16>> {
+    if rule.direction != "in" || rule.protocol != "tcp" {
+        return None;
+    }
+
     let text = rule.port.as_deref().unwrap_or_default();
     let (first, last) = text.split_once('-').unwrap_or((text, text));
-    let ports = first.parse().unwrap_or(u16::MIN)..=last.parse().unwrap_or(u16::MAX);
-    (rule.direction == "in" && rule.protocol == "tcp").then_some(ports)
+    Some(first.parse().unwrap_or(u16::MIN)..=last.parse().unwrap_or(u16::MAX))
 }
 
 #[cfg(test)]

@@ -135,14 +135,17 @@ impl HetznerProvider {
             );
             CliError::new(Reason::NotSupported, message)
         })?;
+
         // Create no account for a node that is unreachable or would refuse `remount`.
         forest.call(node, CheckState::default(), progress).await?;
+
         progress.set_status(node.as_str(), "creating a Storage Box subaccount");
         let previous = accounts.list_node_accounts(&forest_labels).await?;
         let passwords = PendingSubaccountPasswords::new(&self.env, &forest_labels)?;
         let password = passwords.load_or_generate(node, SubaccountDelivery::Rotation)?;
         let ShareAccount { id, share, .. } =
             accounts.ensure_node_account(&forest_labels, node, &password).await?;
+
         let request = Remount {
             source: share.source.clone(),
             username: share.username.clone(),
@@ -153,6 +156,7 @@ impl HetznerProvider {
         // If this fails, the remount may still have happened, so the new account is kept.
         let RemountOutput { replaced, .. } =
             retry_until_active(&self.env, node.as_str(), progress, remount).await?;
+
         // If an earlier attempt has already remounted, only the server's label still names the old account.
         let server = self.api()?.server_by_name(node.as_str()).await?;
         let labelled = server.and_then(|server| server.labels.get(ACCOUNT_LABEL)?.parse::<u64>().ok());
@@ -164,19 +168,22 @@ impl HetznerProvider {
                     || is_past_assignment_window(account))
         };
         accounts.delete_accounts(previous.iter().filter(is_old).map(|account| account.id).collect()).await?;
+
         let servers = self.list_servers(&forest.record).await?;
         if let Some(mut server) = servers.into_iter().find(|server| server.name == node.as_str()) {
             server.labels.insert(ACCOUNT_LABEL.to_owned(), id.to_string());
             self.api()?.set_labels(server.id, &server.labels).await?;
         }
         passwords.delete(node, SubaccountDelivery::Rotation)?;
+
         let had_own_account = previous.iter().any(|account| account.username.as_ref() == Some(&replaced));
-        let warning = match had_own_account || replaced.is_empty() || replaced == share.username {
-            true => String::new(),
-            false => format!(
+        let warning = if had_own_account || replaced.is_empty() || replaced == share.username {
+            String::new()
+        } else {
+            format!(
                 "; the node also knew the password of {}, so change that password",
                 sanitize::line(&replaced)
-            ),
+            )
         };
         progress.finish(node.as_str(), &format!("share mounted as {}{warning}", share.username));
         Ok(())

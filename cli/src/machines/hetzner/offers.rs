@@ -20,9 +20,10 @@ use crate::config::{DEFAULT_IMAGE, DEFAULT_LOCATION};
 use crate::error::CliError;
 use crate::sanitize;
 
-/// Minimum cores and GB of memory if no Hetzner server type is configured. The cheapest type that meets them is
-/// preferred.
-const MIN_CORES_AND_MEMORY_GB: (u32, f64) = (2, 4.0);
+/// Minimum cores if no Hetzner server type is configured. The cheapest type with enough cores and memory is preferred.
+const MIN_CORES: u32 = 2;
+/// Minimum memory if no Hetzner server type is configured.
+const MIN_MEMORY_GB: f64 = 4.0;
 /// Number of the cheapest Hetzner server types to try if none is configured. It exceeds the size of a family.
 const MAX_DEFAULT_TYPES: usize = 8;
 /// Factor by which an offer may exceed the price of the planned one before the operator must agree to it.
@@ -78,13 +79,15 @@ impl HetznerServerCatalogue {
     /// Returns a warning if the OS image of `offer` is deprecated.
     pub fn image_warning(&self, offer: &HetznerServerOffer) -> Option<String> {
         let image = self.images.iter().find(|image| image.id == offer.image_id)?;
-        (image.deprecated.is_some() || image.deprecation.is_some()).then(|| {
-            format!(
-                "Hetzner has deprecated the image {}, and no node can be created from it once it is removed; \
-                 name a newer one with hetzner.image in the spec, and for new forests in config.yaml",
-                image.name.as_deref().unwrap_or_default()
-            )
-        })
+        if image.deprecated.is_none() && image.deprecation.is_none() {
+            return None;
+        }
+
+        Some(format!(
+            "Hetzner has deprecated the image {}, and no node can be created from it once it is removed; \
+             name a newer one with hetzner.image in the spec, and for new forests in config.yaml",
+            image.name.as_deref().unwrap_or_default()
+        ))
     }
 
     /// Returns the network zone of a location, or an empty string if it is unknown.
@@ -234,17 +237,30 @@ impl<'a> OfferRequest<'a> {
         }
     }
 
-    /// Returns the API's name of the architecture, and the cores and GB of memory, that stand in for the preferred type.
-    fn required_hardware(&self, catalogue: &'a HetznerServerCatalogue) -> (&'a str, (u32, f64)) {
+    /// Returns the hardware that stands in for the preferred type.
+    fn required_hardware(&self, catalogue: &'a HetznerServerCatalogue) -> RequiredHardware<'a> {
         // A server still describes its type after the catalogue has dropped it.
         let listed = self.preferred_type().and_then(|name| catalogue.find_type(name));
         if let Some(model) = listed.or(self.model_server().map(|server| &server.server_type)) {
-            return (&model.architecture, (model.cores, model.memory));
+            return RequiredHardware {
+                architecture: &model.architecture,
+                cores: model.cores,
+                memory_gb: model.memory,
+            };
         }
 
         let is_arm = self.architecture == Some(CpuArchitecture::Arm.name());
-        (if is_arm { "arm" } else { "x86" }, MIN_CORES_AND_MEMORY_GB)
+        let architecture = if is_arm { "arm" } else { "x86" };
+        RequiredHardware { architecture, cores: MIN_CORES, memory_gb: MIN_MEMORY_GB }
     }
+}
+
+/// The least that an adequate server type has.
+struct RequiredHardware<'a> {
+    /// The API's name of the architecture.
+    architecture: &'a str,
+    cores: u32,
+    memory_gb: f64,
 }
 
 /// Returns the pairs of Hetzner server type and location that suit `request`, best first. The list is never empty.
@@ -260,7 +276,8 @@ pub fn rank_offers(
     let spec = request.spec;
     let location = request.preferred_location();
     let locations = catalogue.locations_near(location)?;
-    let (architecture, size) = request.required_hardware(catalogue);
+    let hardware = request.required_hardware(catalogue);
+    let architecture = hardware.architecture;
     let image = find_image_id(spec, catalogue, architecture)?;
 
     let offers_of = |names: &[&str]| {
@@ -275,7 +292,7 @@ pub fn rank_offers(
         offers
     };
 
-    let adequate = cheapest_types(catalogue, location, architecture, size, now);
+    let adequate = cheapest_types(catalogue, location, &hardware, now);
     let adequate: Vec<&str> = adequate.iter().map(|server_type| server_type.name.as_str()).collect();
     let preferred = request.preferred_type().or(adequate.first().copied());
     let mut names: Vec<&str> = spec.server_type_fallback.iter().map(String::as_str).collect();
@@ -292,9 +309,14 @@ pub fn rank_offers(
     }
 
     // The sorts are stable, so the preferred location stays first among equal prices.
-    let tier = |offer: &HetznerServerOffer| match Some(offer.server_type.as_str()) == preferred {
-        true => u8::from(offer.location != location),
-        false => 2,
+    let tier = |offer: &HetznerServerOffer| -> u8 {
+        if Some(offer.server_type.as_str()) != preferred {
+            2
+        } else if offer.location != location {
+            1
+        } else {
+            0
+        }
     };
     offers.sort_by(|one, other| {
         tier(one).cmp(&tier(other)).then(one.monthly_price().total_cmp(&other.monthly_price()))
@@ -307,17 +329,17 @@ pub fn rank_offers(
     Ok(offers)
 }
 
-/// Returns the cheapest server types in `location` that have this architecture and at least these cores and GB of
-/// memory, cheapest first.
+/// Returns the cheapest server types in `location` that have the required `hardware`, cheapest first.
 fn cheapest_types<'a>(
     catalogue: &'a HetznerServerCatalogue,
     location: &str,
-    architecture: &str,
-    (cores, memory): (u32, f64),
+    hardware: &RequiredHardware<'_>,
     now: Timestamp,
 ) -> Vec<&'a HetznerServerType> {
     let is_adequate = |server_type: &&HetznerServerType| {
-        server_type.architecture == architecture && server_type.cores >= cores && server_type.memory >= memory
+        server_type.architecture == hardware.architecture
+            && server_type.cores >= hardware.cores
+            && server_type.memory >= hardware.memory_gb
     };
     let with_price = |server_type: &'a HetznerServerType| {
         Some((offer_in_location(server_type, location, 0, now)?.monthly_price(), server_type))
@@ -345,7 +367,11 @@ fn offer_in_location(
         Some(availability) => !is_retired(availability.deprecation.as_ref(), now),
         None => server_type.locations.is_empty(),
     };
-    is_orderable.then(|| HetznerServerOffer {
+    if !is_orderable {
+        return None;
+    }
+
+    Some(HetznerServerOffer {
         server_type: server_type.name.clone(),
         location: location_name.to_owned(),
         architecture: server_type.architecture.clone(),

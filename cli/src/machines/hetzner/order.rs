@@ -64,6 +64,7 @@ impl MachineOrder for HetznerOrder<'_> {
         for artifact in record.artifacts() {
             cache.stage(artifact, &provider.artifact_store, progress).await?;
         }
+
         let share = &provider.registry_client;
         let document = share.read_signed(&record.id)?;
         let inputs = CloudInitDataInputs {
@@ -72,6 +73,7 @@ impl MachineOrder for HetznerOrder<'_> {
             binaries,
             launch_options: &record.launch_options,
         };
+
         let mut keys = BTreeMap::new();
         for node in nodes {
             let key = generate_node_key()?;
@@ -80,11 +82,13 @@ impl MachineOrder for HetznerOrder<'_> {
             inputs.render(node, &provider.share, &provider.location, host_key, key.to_secret())?;
             keys.insert(node.clone(), key);
         }
+
         let accounts = preflight.accounts.as_ref();
         let previous_accounts = match accounts {
             Some(accounts) => accounts.list_node_accounts(&record.forest_labels()).await?,
             None => Vec::new(),
         };
+
         let forest_labels = record.forest_labels();
         let user_data =
             CloudInitDataBuilder { provider, inputs, keys: &keys, accounts, forest_labels: &forest_labels };
@@ -99,6 +103,7 @@ impl MachineOrder for HetznerOrder<'_> {
                 progress,
             )
             .await?;
+
         let creation = CloudServerCreation {
             api: provider.api()?,
             desired: &DesiredCloudResources {
@@ -115,6 +120,8 @@ impl MachineOrder for HetznerOrder<'_> {
             check_membership: &|| NewNodesConcurrentRemovalStatus::read(share, record, nodes),
         };
         let result = creation.run(SERVER_CREATE_TIMEOUT, progress).await;
+
+        // The cleanup also follows a failed creation, so the error is returned only after it.
         let is_torn_down = result.as_ref().is_err_and(|failure| failure.reason == Reason::TornDown);
         if let Some(accounts) = accounts {
             let wanted_nodes = if is_torn_down { &[] } else { nodes };
@@ -129,6 +136,7 @@ impl MachineOrder for HetznerOrder<'_> {
                 Ok(None)
             })?;
         }
+
         let servers = result?;
         provider.admit_late_servers(record, &servers, &keys).await?;
         provider.start_agents(record, nodes).await?;

@@ -20,7 +20,7 @@ use crate::binaries::server_download::NatsServerDownloader;
 use crate::binaries::set::{NodeBinarySet, TargetPlatform};
 use crate::config::EngineKind;
 use crate::error::CliError;
-use crate::machines::binary_selection::BinarySelection;
+use crate::machines::binary_selection::{BinarySelection, SelectedBinaries};
 use crate::record::artifacts;
 use crate::record::{ForestLifecycleStatus, ForestRecord};
 use crate::sanitize;
@@ -107,6 +107,7 @@ impl HetznerProvider {
             );
             CliError::new(Reason::ConfigInvalid, message)
         })?;
+
         let selection = BinarySelection {
             machines: self,
             record,
@@ -116,7 +117,8 @@ impl HetznerProvider {
             prefers_named: false,
             downloader,
         };
-        let (files, local_engine) = selection.select(registry).await?;
+        let SelectedBinaries { files, local_engine } = selection.select(registry).await?;
+
         let total_nodes = record.members.len();
         let listed_nodes =
             ForestRecord::from_registry(registry, &record.id).map_or(0, |copy| copy.members.len());
@@ -128,11 +130,13 @@ impl HetznerProvider {
                 require_access(&accounts.storage_box().access_settings.disabled_names())?;
             }
         }
-        let account_warning = accounts.is_none().then(|| self.shared_account_warning());
+
+        let account_warning = if accounts.is_none() { Some(self.shared_account_warning()) } else { None };
         let notes = connection_limit_warning(registry, total_nodes.saturating_sub(listed_nodes))
             .into_iter()
             .chain(nimsforest_note(files.binaries.engine_kind, total_nodes));
         let notes = notes.chain(account_warning).chain(servers.notes.clone()).collect();
+
         Ok(HetznerPreflightResult {
             servers,
             files,
@@ -182,24 +186,28 @@ fn has_architecture(offer: &HetznerServerOffer, architecture: &str) -> bool {
 
 /// Returns a note on how NimsForest behaves in a forest of `total_nodes` nodes, if there is more than one.
 fn nimsforest_note(kind: EngineKind, total_nodes: usize) -> Option<String> {
-    (kind == EngineKind::Nimsforest && total_nodes > 1).then(|| {
-        format!(
-            "NimsForest runs on one of the {total_nodes} nodes at a time, and the others run a standby nats-server. \
-             NimsForest supports neither passwords nor TLS on routes, so traffic between nodes is \
-             unencrypted and protected only by the firewall"
-        )
-    })
+    if kind != EngineKind::Nimsforest || total_nodes <= 1 {
+        return None;
+    }
+
+    Some(format!(
+        "NimsForest runs on one of the {total_nodes} nodes at a time, and the others run a standby nats-server. \
+         NimsForest supports neither passwords nor TLS on routes, so traffic between nodes is \
+         unencrypted and protected only by the firewall"
+    ))
 }
 
 fn connection_limit_warning(registry: &Registry, new_nodes: usize) -> Option<String> {
     let planned = artifacts::share_connection_count(registry) + new_nodes;
     // The CLI needs one connection too.
-    (planned + 1 > MAX_SHARE_CONNECTIONS).then(|| {
-        format!(
-            "{} will each hold a connection to the share, but a Storage Box accepts only about \
-             {MAX_SHARE_CONNECTIONS} concurrent connections per account, including the CLI's; ask Hetzner for a \
-             higher limit, or spread forests over several accounts",
-            pluralize(planned, "node")
-        )
-    })
+    if planned < MAX_SHARE_CONNECTIONS {
+        return None;
+    }
+
+    Some(format!(
+        "{} will each hold a connection to the share, but a Storage Box accepts only about \
+         {MAX_SHARE_CONNECTIONS} concurrent connections per account, including the CLI's; ask Hetzner for a \
+         higher limit, or spread forests over several accounts",
+        pluralize(planned, "node")
+    ))
 }

@@ -80,6 +80,7 @@ impl Machines for HetznerProvider {
         let servers = self.list_servers(record).await;
         let forest_labels = record.forest_labels();
         let hosts = servers.as_deref().map(|servers| node_hosts(servers, &forest_labels, has_ipv6()));
+
         let mut targets = Vec::new();
         let mut absent = Vec::new();
         let entries = registry.entries(&record.id);
@@ -96,21 +97,26 @@ impl Machines for HetznerProvider {
                 (_, host) => absent.push(absent_node(node, host.ok())),
             }
         }
+
         let listed_servers = servers.as_deref().unwrap_or_default();
         match &servers {
             Ok(servers) => self.located_servers.borrow_mut().clone_from(servers),
             Err(err) => tracing::info!(%err, "failed to list the forest's servers from the Hetzner API"),
         }
+
         let hosts = hosts.map_err(Clone::clone);
         let mut result = NodeDiscoveryResult { targets, absent, hosts, ..NodeDiscoveryResult::default() };
         for server in listed_servers {
             if record.members.iter().all(|node| node.as_str() != server.name) {
                 result.orphans.push(OrphanedResource { kind: "server", id: server.name.clone() });
             }
+
             // A server that was renamed in the console keeps its label, and a teardown would still delete it.
             let node = server.name.parse::<NodeId>().ok();
-            result.public_addresses.extend(node.clone().map(|node| (node, server.addresses())));
-            result.private_addresses.extend(node.clone().map(|node| (node, server.private_addresses())));
+            if let Some(node) = &node {
+                result.public_addresses.insert(node.clone(), server.addresses());
+                result.private_addresses.insert(node.clone(), server.private_addresses());
+            }
             if server.protection.delete {
                 result.protected.extend(node.clone().or_else(|| server.labels.get("node")?.parse().ok()));
             }
@@ -288,7 +294,13 @@ impl Machines for HetznerProvider {
     async fn cost(&self) -> Option<MonthlyCost> {
         // The cost is optional, so do not wait long for an unresponsive API.
         let cost = tokio::time::timeout(COST_QUERY_TIMEOUT, self.fetch_cost()).await.ok()?;
-        cost.inspect_err(|err| tracing::info!(%err, "failed to fetch the project's cost")).ok()
+        match cost {
+            Ok(cost) => Some(cost),
+            Err(err) => {
+                tracing::info!(%err, "failed to fetch the project's cost");
+                None
+            }
+        }
     }
 
     async fn end_share_access(

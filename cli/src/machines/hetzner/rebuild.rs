@@ -130,6 +130,7 @@ impl HetznerProvider {
             if self.has_store(record, &server).await? {
                 continue;
             }
+
             progress.set_status(node.as_str(), "rebuilding the server, which holds no store");
             // Label first. If the response to the rebuild is lost, the account that the machine uses must not look
             // unused, and ssh must accept the machine whether or not it was rebuilt.
@@ -137,10 +138,12 @@ impl HetznerProvider {
             labels.extend(inputs.labels.clone());
             labels.remove(NODE_KEY_LABEL);
             api.set_labels(server.id, &labels).await?;
+
             // If the rebuild does not happen, the next repair asks the machine for its key or rebuilds it.
             user_data_source.admit(&[&node])?;
             let action = api.rebuild_server(server.id, image, &inputs.text).await?;
             api.wait_for_success([action], REBUILD_TIMEOUT).await?;
+
             labels.retain(|name, _| !is_host_key_label(name) || inputs.labels.contains_key(name));
             api.set_labels(server.id, &labels).await?;
         }

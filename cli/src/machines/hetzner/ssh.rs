@@ -60,6 +60,7 @@ impl CloudSshClient {
             CliError::new(Reason::SshFailed, format!("cannot log in to {}: {cause}", server.name))
         };
         let host = server_host(server, has_ipv6()).ok_or_else(|| refused("the server has no address"))?;
+
         let keys = published_host_keys(&server.labels);
         if keys.is_empty() {
             let next = format!(
@@ -69,9 +70,11 @@ impl CloudSshClient {
             );
             return Err(refused("the server has lost the label with its SSH host key").with_next(next));
         }
+
         let known_hosts = known_hosts_dir(forest_labels, env)?.join(server.id.to_string());
         let entries: Vec<String> = keys.iter().map(|key| format!("* {key}\n")).collect();
         atomic_file::replace_in_private_dir(&known_hosts, &entries.concat())?;
+
         let known_hosts_option = format!("UserKnownHostsFile={}", quote_option_path(&known_hosts));
         let options = SSH_OPTIONS.into_iter().chain([known_hosts_option.as_str()]);
         let mut args: Vec<String> = options.flat_map(|option| ["-o", option]).map(str::to_owned).collect();
@@ -107,7 +110,10 @@ fn known_hosts_dir(
 pub fn private_key_path(machine: &CloudMachineConfig) -> Option<PathBuf> {
     let public = machine.key_path.as_ref()?;
     let private = public.with_extension("");
-    (private != *public && private.exists()).then_some(private)
+    if private == *public || !private.exists() {
+        return None;
+    }
+    Some(private)
 }
 
 #[cfg(test)]

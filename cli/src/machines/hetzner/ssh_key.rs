@@ -62,17 +62,20 @@ pub(super) async fn find_private_key_problem(
     if private == public || !private.exists() {
         return None;
     }
+
     let mut keygen = Command::new("ssh-keygen");
     let loaded =
         keygen.args(["-y", "-P", "", "-f"]).arg(&private).stdin(Stdio::null()).output().await.ok()?;
     if loaded.status.success() {
         return None;
     }
+
     let key_data = key.text.split_whitespace().nth(1)?;
     let listed = Command::new("ssh-add").arg("-L").stdin(Stdio::null()).output().await;
     if listed.is_ok_and(|listed| String::from_utf8_lossy(&listed.stdout).contains(key_data)) {
         return None;
     }
+
     let stderr = String::from_utf8_lossy(&loaded.stderr);
     let cause = match stderr.lines().next_back().unwrap_or_default() {
         line if line.contains("passphrase") => "has a passphrase".to_owned(),

@@ -67,6 +67,7 @@ fn next_step(
         return order_cheapest(types, desired.location, currency, now);
     };
     require_unlocked(storage_box)?;
+
     let missing = storage_box.access_settings.disabled_names();
     Ok(match (&storage_box.username, &storage_box.server) {
         (None, _) | (_, None) => StorageBoxSetupStep::Wait(storage_box.id),
@@ -74,7 +75,7 @@ fn next_step(
             let prompt = format!("enable {} on the Storage Box {}?", missing.join(", "), storage_box.name);
             StorageBoxSetupStep::EnableAccess {
                 id: storage_box.id,
-                prompt: (!is_managed(&storage_box.labels)).then_some(prompt),
+                prompt: if is_managed(&storage_box.labels) { None } else { Some(prompt) },
             }
         }
         _ if is_managed(&storage_box.labels) && !storage_box.protection.delete => {
@@ -150,6 +151,7 @@ pub async fn ensure_storage_box(
 ) -> Result<StorageBox, CliError> {
     let mut progress = ui.progress();
     let poller = Poller::without_timeout(api.poll_interval());
+
     loop {
         let (boxes, types) = futures::try_join!(api.list_boxes(), api.list_box_types())?;
         match next_step(&desired, &boxes, &types, currency, Timestamp::now())? {
@@ -159,6 +161,7 @@ pub async fn ensure_storage_box(
                     "order",
                 )?;
                 before_order()?;
+
                 progress.set_status(DEFAULT_BOX_NAME, "ordering the Storage Box");
                 let password = generate_password();
                 let labels = to_labels(&[MANAGED_BY_LABEL]);

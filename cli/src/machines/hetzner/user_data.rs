@@ -52,6 +52,7 @@ impl CloudInitDataInputs<'_> {
         })?;
         let url = location.url(&format!("{SHARE_BIN_DIR}/{file}"));
         let agent = BinaryDownloadUrlAndDigest { url, sha256 };
+
         let download_from_share = |binary: &ShareArtifactRef| binary.to_download(&mounted_bin_dir());
         let data = CloudInitInputs {
             forest: self.forest.clone(),

@@ -41,9 +41,11 @@ pub fn spawn_agent(
     let log = OpenOptions::new().create(true).append(true).mode(0o600).open(&path);
     let log = log.map_err(|err| CliError::local_io("open", &path, &err))?;
     let stderr_log = log.try_clone().map_err(|err| CliError::local_io("open", &path, &err))?;
+
     let to_error =
         |err| CliError::new(Reason::AgentStart, format!("failed to start {}: {err}", node.agent().display()));
     let mut command = Command::new(std::env::current_exe().map_err(to_error)?);
+
     // Variables intended for morpheus or for the engines must not leak into the agent's environment.
     let mut reserved = env.reserved_names();
     reserved.extend(bucket_credential_variables().map(str::to_owned));
@@ -52,6 +54,7 @@ pub fn spawn_agent(
     {
         command.env_remove(name);
     }
+
     command
         .arg(DETACH_SUBCOMMAND)
         .arg(node.agent())

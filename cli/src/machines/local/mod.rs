@@ -157,6 +157,7 @@ impl LocalForestProvider {
     ) -> Result<Vec<NodeAwaitingReadiness>, CliError> {
         let stopped: Vec<&NodeId> =
             nodes.iter().filter(|node| !self.is_agent_running(&record.id, node)).collect();
+
         let cache = ArtifactCache::of(record, &self.env)?;
         for node in nodes {
             node::link_binaries(
@@ -166,6 +167,7 @@ impl LocalForestProvider {
                 !stopped.contains(&node),
             )?;
         }
+
         let mut keys = Vec::new();
         for node in stopped.iter().copied() {
             let dir = self.layout.node(&record.id, node);
@@ -177,10 +179,12 @@ impl LocalForestProvider {
             }
             keys.push((node.clone(), node::ensure_key(&dir)?));
         }
+
         let document = self.registry_client.admit(&record.id, &keys)?;
         for node in &stopped {
             node::write_node_config(&self.layout, record, node, &document.pins(), &cache)?;
         }
+
         // A sealed document has only the names in the launch options.
         let variables: Vec<String> =
             document.env.keys().chain(&record.launch_options.secrets).cloned().collect();

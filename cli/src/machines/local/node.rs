@@ -63,6 +63,7 @@ fn render_agent_yaml(
     let ip = probe_target(record, node)?.ip;
     let dir = layout.node(forest, node);
     let listen = |port: u16| Some((ip, port).into());
+
     let binaries = record.binaries.as_ref().ok_or_else(|| unsigned_binaries_error(record))?;
     let engine = EngineSection {
         binary: Some(dir.binary(NodeBinaryKind::Engine(binaries.engine_kind))),
@@ -74,6 +75,7 @@ fn render_agent_yaml(
         data_dir: Some(dir.data()),
         ..EngineSection::new(binaries.engine_kind)
     };
+
     let config = AgentYaml {
         address: Some(ip),
         registry: Some(layout.registry()),
@@ -91,6 +93,7 @@ fn render_agent_yaml(
         node_info: Some(dir.node_info()),
         ..AgentYaml::new(forest.clone(), node.clone()).with_operator(pins)
     };
+
     let text = config.to_yaml().map_err(|err| {
         let message = format!("failed to render agent.yaml for {node}: {err}");
         CliError::new(Reason::LocalState, message)

@@ -32,8 +32,13 @@ pub async fn wait_until_free(ip: Ipv4Addr, is_nimsforest: bool) -> Result<(), Cl
 /// # Errors
 /// Returns a [`CliError`] that names the port and what may be using it.
 pub fn check_free(ip: Ipv4Addr, is_nimsforest: bool) -> Result<(), CliError> {
-    NODE_PORTS.iter().try_for_each(|port| try_bind(SocketAddr::from((ip, *port))))?;
-    if is_nimsforest { try_bind((Ipv4Addr::UNSPECIFIED, 8222).into()) } else { Ok(()) }
+    for port in NODE_PORTS {
+        try_bind(SocketAddr::from((ip, port)))?;
+    }
+    if is_nimsforest {
+        try_bind((Ipv4Addr::UNSPECIFIED, 8222).into())?;
+    }
+    Ok(())
 }
 
 fn try_bind(address: SocketAddr) -> Result<(), CliError> {
@@ -65,7 +70,11 @@ pub fn networks_in_use() -> BTreeSet<LoopbackNetwork> {
 fn parse_listen_address(line: &str) -> Option<Ipv4Addr> {
     let mut fields = line.split_ascii_whitespace().skip(1);
     let (ip, _) = fields.next()?.split_once(':')?;
-    (fields.nth(1)? == "0A").then_some(())?;
+    let is_listening = fields.nth(1)? == "0A";
+    if !is_listening {
+        return None;
+    }
+
     // The kernel prints the network-order bytes as one native-endian integer.
     Some(Ipv4Addr::from(u32::from_str_radix(ip, 16).ok()?.to_ne_bytes()))
 }

@@ -26,7 +26,7 @@ use crate::host::atomic_file;
 use crate::host::environment::EnvironmentVariables;
 use crate::machines::NodeAwaitingReadiness;
 use crate::machines::NodeOutcome;
-use crate::machines::binary_selection::BinarySelection;
+use crate::machines::binary_selection::{BinarySelection, SelectedBinaries};
 use crate::machines::discovery::OrphanedResource;
 use crate::machines::discovery::{LocatedForest, NodeDiscoveryResult};
 use crate::machines::shutdown::ForestShutdown;
@@ -76,6 +76,7 @@ impl Machines for LocalForestProvider {
         let orphans = orphaned_directories
             .map(|id| OrphanedResource { kind: "directory", id: id.to_string() })
             .collect();
+
         // A node that has left counts as gone even if its agent is still running.
         let has_left = |node: &NodeId| {
             registry.tombstone(&record.id, node).is_some()
@@ -89,6 +90,7 @@ impl Machines for LocalForestProvider {
                 Some((node.clone(), ProviderReportedAddress::from_provider(record.address(node)?.into())))
             })
             .collect();
+
         let is_any_running = !hosts.is_empty();
         NodeDiscoveryResult {
             targets: record.members.iter().filter_map(|node| probe_target(record, node).ok()).collect(),
@@ -161,7 +163,8 @@ impl Machines for LocalForestProvider {
             prefers_named: record.status == ForestLifecycleStatus::Provisioning,
             downloader,
         };
-        let (files, local_engine) = selection.select(registry).await?;
+        let SelectedBinaries { files, local_engine } = selection.select(registry).await?;
+
         let is_nimsforest = files.binaries.engine_kind == EngineKind::Nimsforest;
         if is_nimsforest && record.members.len() > 1 {
             let message = "a local NimsForest forest can have only one node, because NimsForest binds \
@@ -169,11 +172,12 @@ impl Machines for LocalForestProvider {
             let next = "plant `small`, or use nats-server with --engine-binary";
             return Err(CliError::new(Reason::NotSupported, message).with_next(next));
         }
+
         let is_other_agent =
             record.binaries.as_ref().is_some_and(|signed| signed.agent != files.binaries.agent);
         for node in nodes {
             probe_target(record, node)?;
-            if let Some(agent) = args.agent_binary.as_ref().filter(|_| is_other_agent) {
+            if is_other_agent && let Some(agent) = &args.agent_binary {
                 let mut command = Command::new(resolve_file(agent, "--agent-binary")?);
                 command.arg(messages::SUBCOMMAND);
                 let request = CheckState { state_dir: Some(self.layout.node(&record.id, node).state()) };
@@ -187,10 +191,12 @@ impl Machines for LocalForestProvider {
                 .await?;
             }
         }
+
         let stopped = nodes.iter().filter(|node| !self.has_running_process(&record.id, node));
         for ip in stopped.filter_map(|node| record.address(node)) {
             ports::wait_until_free(ip, is_nimsforest).await?;
         }
+
         let quote = MachineQuote {
             binaries: files.binaries.clone(),
             location: "localhost".to_owned(),

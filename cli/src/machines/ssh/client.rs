@@ -123,14 +123,20 @@ impl SshClient {
     /// Returns the destination under which the spec lists the machine that the inventory has as `recorded`.
     fn listed_destination(&self, recorded: &str) -> Option<String> {
         let listed = self.with_cache(|cache| find_machine(cache.listed.iter(), recorded).cloned())?;
-        (self.machine_at(&listed)?.destination == recorded).then_some(listed)
+        if self.machine_at(&listed)?.destination != recorded {
+            return None;
+        }
+        Some(listed)
     }
 
     /// Returns an `item` of the spec's `machines` with the inventory's account, or `None` if it is not a known machine.
     pub(super) fn with_recorded_account(&self, item: &str) -> Option<String> {
         let listed = item.parse::<MachineSpec>().ok()?.destination;
         let recorded = self.machine_at(&listed)?.destination;
-        (self.listed_destination(&recorded)? == listed).then(|| item.replacen(&listed, &recorded, 1))
+        if self.listed_destination(&recorded)? != listed {
+            return None;
+        }
+        Some(item.replacen(&listed, &recorded, 1))
     }
 
     /// Returns the settings that the operator's SSH configuration has for `destination`.
@@ -160,7 +166,10 @@ impl SshClient {
                 settings.resolve(reached.or(machine.reached_at)).await?
             }
         };
-        (!address.is_loopback()).then_some(address)
+        if address.is_loopback() {
+            return None;
+        }
+        Some(address)
     }
 
     /// Records the address that `node` has registered, where its machine is looked for if its own address fails.
@@ -279,15 +288,23 @@ impl SshClient {
             Ok(connection) => return Ok(connection),
             Err(error) => error,
         };
+
         let failed_address = match machine.moved_to {
             Some(address) => Some(address),
             None => self.settings(&machine.destination).await.resolve(machine.reached_at).await,
         };
         let was_own_address = failed_address.is_some_and(|address| machine.addresses.contains(&address));
         let registered = self.with_cache(|cache| cache.registered_addresses.get(node).copied());
-        let registered = registered.filter(|_| was_own_address && registered != failed_address);
-        let configured = machine.moved_to.map(|_| None);
-        for moved_to in registered.map(Some).into_iter().chain(configured) {
+
+        let mut alternatives = Vec::new();
+        if was_own_address && registered.is_some() && registered != failed_address {
+            alternatives.push(registered);
+        }
+        if machine.moved_to.is_some() {
+            // The machine may be back at the address that ssh is configured with.
+            alternatives.push(None);
+        }
+        for moved_to in alternatives {
             if let Ok(connection) = self.connect_with_any_account(&machine.destination, moved_to).await {
                 return Ok(connection);
             }

@@ -108,6 +108,7 @@ impl SshConnection {
             dir: dir.map_err(|err| CliError::local_io("create a directory in", temp_dir, &err))?,
             forwarded_ports: tokio::sync::Mutex::default(),
         };
+
         let mut master = connection.start_master().map_err(|err| connection.spawn_error(&err))?;
         let mut stdout = Vec::new();
         let login = async {
@@ -127,6 +128,7 @@ impl SshConnection {
                 return Err(connection.login_error(&cause, &stdout));
             }
         };
+
         connection.reached_at = parse_reached_address(&connection.master_stderr());
         connection.master = Mutex::new(Some(master));
         Ok(connection)
@@ -210,7 +212,8 @@ impl SshConnection {
 
     /// Returns a command that opens the login user's shell, or runs the command of `session` as root.
     pub(super) fn session_command(&self, session: NodeSession<'_>) -> Command {
-        let line = (!session.command.is_empty()).then(|| unmarked_root_command_line(session.command));
+        let line =
+            if session.command.is_empty() { None } else { Some(unmarked_root_command_line(session.command)) };
         self.shared_command(&[], &session.ssh_options(), line.as_deref())
     }
 

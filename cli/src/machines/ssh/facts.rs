@@ -178,6 +178,7 @@ fn parse_facts(destination: &str, text: &str, registry_dir: &Path) -> Result<Mac
     let (facts, config) = text.split_once("\n\n").unwrap_or((text, ""));
     let values =
         |key: &'static str| facts.lines().filter_map(move |line| line.strip_prefix(key)?.strip_prefix(' '));
+
     if values("init").next().is_none() {
         return Err(unsupported("the machine does not run systemd, which forest-agent requires"));
     }
@@ -185,6 +186,7 @@ fn parse_facts(destination: &str, text: &str, registry_dir: &Path) -> Result<Mac
         let cause = format!("the registry directory {} does not exist", registry_dir.display());
         return Err(unsupported(&cause).with_next("mount the shared directory at that path"));
     }
+
     let parse_address = |value: &str| {
         let (interface, address) = value.split_once(' ')?;
         // The local end of a point-to-point link has no prefix length.
@@ -194,12 +196,13 @@ fn parse_facts(destination: &str, text: &str, registry_dir: &Path) -> Result<Mac
     };
     let mut addresses: Vec<AssignedAddress> = values("address").filter_map(parse_address).collect();
     addresses.sort_by_key(|assigned| !assigned.has_default_route);
+
     Ok(MachineFacts {
         architecture: sanitize::line(values("architecture").next().unwrap_or_default()),
         boot_id: values("boot_id").collect(),
         has_mounted_share: values("share").next().is_some(),
         addresses,
-        config: (!config.trim().is_empty()).then(|| parse_config(destination, config)).transpose()?,
+        config: if config.trim().is_empty() { None } else { Some(parse_config(destination, config)?) },
     })
 }
 

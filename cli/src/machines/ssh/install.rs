@@ -243,7 +243,7 @@ impl SshProvider {
             NodeRegistryAccessMethod::MountedPath(path) => (None, Some(path.clone())),
             NodeRegistryAccessMethod::BuiltIn => (None, None),
         };
-        let built_in_share = self.registry_client.is_built_in().then_some(true);
+        let built_in_share = if self.registry_client.is_built_in() { Some(true) } else { None };
         let node = AgentYaml::new(record.id.clone(), node.clone());
         Ok(AgentYaml { address: machine.peer_address.ip(), share, built_in_share, registry, ..node }
             .with_binaries(engine, witness))

@@ -87,17 +87,20 @@ pub(super) fn select_peer_addresses(
         let uplinks = machines[index].assigned.iter().filter(|assigned| assigned.has_default_route);
         uplinks.map(|assigned| assigned.address.addr()).find(|ip| is_shared(index, *ip))
     };
+
     // A forest's first machine cannot be compared with another, but must stay reachable when the forest grows.
     let is_alone = machines.len() == 1 && running.is_empty();
     let needs_common_network = is_any_pinned
         || is_alone && machines[0].has(HYPERVISOR_NAT_ADDRESS)
         || machines.iter().any(|machine| machine.current != PeerAddress::Auto)
         || (0..machines.len()).any(|index| shared_uplink_address(index).is_some());
+
     let select = |(index, machine): (usize, &MachineAddresses<'_>)| {
         if let Some(ip) = machine.fixed() {
             let is_taken = running.contains(&ip) || others(index).any(|other| other.fixed() == Some(ip));
             return if is_taken { Err(conflict_error(machine.destination, ip)) } else { Ok(machine.current) };
         }
+
         let is_isolated = |interface: &str| {
             let mut addresses = machine.assigned.iter().filter(|assigned| assigned.interface == interface);
             HOST_INTERNAL_INTERFACES.iter().any(|prefix| interface.starts_with(prefix))
@@ -116,6 +119,7 @@ pub(super) fn select_peer_addresses(
         let usable = machine.assigned.iter().filter(|assigned| {
             needs_common_network && !is_isolated(&assigned.interface) && is_common(assigned.address)
         });
+
         // Every machine orders the networks in the same way, so all select the same one.
         let best = usable.min_by_key(|assigned| (!assigned.has_default_route, assigned.address.trunc()));
         match (best, shared_uplink_address(index)) {

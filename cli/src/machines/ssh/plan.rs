@@ -93,12 +93,18 @@ pub(super) fn identify_node(
         let known: Vec<String> = members.iter().map(ToString::to_string).collect();
         return Err(CliError::not_found(Reason::NodeUnknown, name, &known));
     }
+
     let only_member = |is_match: &dyn Fn(&NodeId) -> bool| {
         let mut matches = members.iter().filter(|node| is_match(node));
-        matches.next().filter(|_| matches.next().is_none()).cloned()
+        let first = matches.next()?;
+        if matches.next().is_some() {
+            return None;
+        }
+        Some(first.clone())
     };
     let has_machine_id = |machine: &SshMachine| !machine_id.is_empty() && machine.machine_id == machine_id;
     let has_destination = |machine: &SshMachine| machine.destination == spec.destination;
+
     let node = only_member(&|node| owner.is_some_and(|owner| owner.is(forest, node)));
     node.or_else(|| only_member(&|node| machines.get(node).is_some_and(has_machine_id)))
         .or_else(|| only_member(&|node| machines.get(node).is_some_and(has_destination)))

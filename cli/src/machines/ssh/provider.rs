@@ -177,10 +177,12 @@ impl Machines for SshProvider {
             }
             inventory => inventory?.machines,
         };
+
         if !options.force && self.registry_client.outage().is_some() {
             let checks = machines.iter().map(|(node, machine)| self.require_no_other_node(node, machine));
             join_all(checks).await.into_iter().collect::<Result<(), _>>()?;
         }
+
         let entries = registry.entries(&record.id);
         let hosts = self.locate_machines(registry, record, &machines).await;
         let mut forced = format!("morpheus teardown {} --force", record.id);
@@ -189,15 +191,6 @@ impl Machines for SshProvider {
         }
         let abandon = format!("if the machine is permanently down, run `{forced}` to abandon it");
 
-        let untracked = entries.iter().filter_map(|entry| {
-            let node: NodeId = entry.id.parse().ok().filter(|node| !machines.contains_key(node))?;
-            if options.force {
-                warn_machine_unknown(&node);
-                return None;
-            }
-            let error = not_in_inventory_error(&node).with_fallback(&abandon);
-            Some((node, entry.ip.clone(), Err(error)))
-        });
         let uninstall_node = async |(node, machine): (&NodeId, &SshMachine)| {
             let outcome = match self.uninstall(node, machine, options.delete_data).await {
                 Err(error) if error.reason == Reason::SshFailed && options.force => {
@@ -211,9 +204,23 @@ impl Machines for SshProvider {
             };
             (node.clone(), hosts.get(node).map(|host| host.ip().to_string()).unwrap_or_default(), outcome)
         };
+
         progress.set_status(record.id.as_str(), "uninstalling forest-agent from the machines");
-        let outcomes = join_all(machines.iter().map(uninstall_node)).await;
-        let node_outcomes: Vec<NodeOutcome> = outcomes.into_iter().chain(untracked).collect();
+        let mut node_outcomes: Vec<NodeOutcome> = join_all(machines.iter().map(uninstall_node)).await;
+
+        for entry in &entries {
+            let Ok(node) = entry.id.parse::<NodeId>() else { continue };
+            if machines.contains_key(&node) {
+                continue;
+            }
+            if options.force {
+                warn_machine_unknown(&node);
+            } else {
+                let error = not_in_inventory_error(&node).with_fallback(&abandon);
+                node_outcomes.push((node, entry.ip.clone(), Err(error)));
+            }
+        }
+
         let is_done = node_outcomes.iter().all(|(_, _, outcome)| outcome.is_ok());
         progress.finish(record.id.as_str(), if is_done { "removed" } else { "forest not fully removed" });
         Ok(node_outcomes)
@@ -301,19 +308,21 @@ impl SshProvider {
         let ssh_addresses = join_all(machines.values().map(|machine| self.ssh.direct_address(machine))).await;
         let locate = |((node, machine), ssh_address): ((&NodeId, &SshMachine), &Option<IpAddr>)| {
             let is_unique = ssh_addresses.iter().filter(|other| *other == ssh_address).count() == 1;
-            let direct_ip = ssh_address.filter(|_| is_unique);
+            let direct_ip = if is_unique { *ssh_address } else { None };
             let registered = NodeProbeAddress::from_entries(&entries, node).map(|target| target.ip);
             // Other code takes a loopback address to mean that the node runs on this machine.
             let registered = registered.filter(|ip| !ip.is_loopback());
             if let Some(address) = registered {
                 self.ssh.set_registered_address(node, address);
             }
+
             let forwarder = SshNodePortForwarder {
                 client: self.ssh.clone(),
                 node: node.clone(),
                 machine: machine.clone(),
             };
             self.http.set_tunnel(node, Arc::new(forwarder), direct_ip);
+
             let ip =
                 direct_ip.or(machine.peer_address.ip()).or(registered).or(machine.addresses.first().copied());
             (node.clone(), ProviderReportedAddress::from_provider(ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into())))

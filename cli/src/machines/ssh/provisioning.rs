@@ -27,7 +27,7 @@ use crate::binaries::server_download::NatsServerDownloader;
 use crate::binaries::set::{NodeBinarySet, TargetPlatform};
 use crate::error::CliError;
 use crate::machines::NodeAwaitingReadiness;
-use crate::machines::binary_selection::BinarySelection;
+use crate::machines::binary_selection::{BinarySelection, SelectedBinaries};
 use crate::machines::plant_preview::{PlannedMachineInstall, PlannedStoreUse, placeholder_operator_section};
 use crate::machines::{
     MachineDrift, MachineOrder, MachineQuote, Machines, silent_machine_advice, unwiped_disk_note,
@@ -76,16 +76,19 @@ impl MachineOrder for SshOrder<'_> {
         let binaries = &self.files.binaries;
         let cache = ArtifactCache::of(record, &provider.env)?;
         self.files.store(&cache)?;
+
         let operator = provider.registry_client.read_signed(&record.id)?.pins().to_section();
-        let install = async |(node, plan): &(NodeId, Result<MachinePlan, CliError>)| {
+        let install = async |(node, plan): &(NodeId, Result<MachinePlan, CliError>)| -> Result<_, CliError> {
             let plan = plan.as_ref().map_err(Clone::clone)?;
             let config = provider.render_config(record, (node, plan), binaries, operator.clone())?;
             if plan.is_running {
-                return plan.write_config(&config).await.map(|()| None);
+                plan.write_config(&config).await?;
+                return Ok(None);
             }
             provider.prepare_machine(record, plan, &cache).await?;
             Ok(Some((node.clone(), provider.install(plan, &config, &binaries.agent).await?)))
         };
+
         for node in nodes {
             progress.set_status(node.as_str(), "installing the agent");
         }
@@ -93,6 +96,7 @@ impl MachineOrder for SshOrder<'_> {
         let results = join_all(self.plans.iter().filter(|(node, _)| nodes.contains(node)).map(install)).await;
         let keys: Vec<_> = results.iter().flatten().flatten().cloned().collect();
         let admitted = self.plans.iter().filter(|(node, _)| keys.iter().any(|(other, _)| other == node));
+
         // One signature records both, because the next one must wait until this is committed.
         provider.registry_client.update_signed(&record.id, |document| {
             deployment::require_same_forest(document, record)?;
@@ -105,12 +109,17 @@ impl MachineOrder for SshOrder<'_> {
                     .insert(node.clone(), SshMachine { is_installed: true, ..plan.machine.clone() });
             }
             deployment::set(document, &inventory);
+
             // The disk that had a member's earlier key was not wiped by morpheus.
             if keys.iter().any(|(node, key)| document.key_of(node).is_some_and(|earlier| earlier != key)) {
                 document.record_unwiped_disk();
             }
-            keys.iter().try_for_each(|(node, key)| admit_machine(document, node, key))
+            for (node, key) in &keys {
+                admit_machine(document, node, key)?;
+            }
+            Ok(())
         })?;
+
         let started = join_all(admitted.flat_map(|(_, plan)| plan).map(MachinePlan::start_agent)).await;
         let mut errors: Vec<CliError> = results.into_iter().filter_map(Result::err).collect();
         errors.extend(started.into_iter().filter_map(Result::err));
@@ -118,6 +127,7 @@ impl MachineOrder for SshOrder<'_> {
             let messages: Vec<&str> = errors.iter().map(|error| error.message.as_str()).collect();
             return Err(CliError { message: messages.join("\n"), ..first.clone() });
         }
+
         let listed = provider.list(&provider.registry_client.read(&record.id)?, record).await;
         listed.hosts?;
         let targets = listed.targets.into_iter().filter(|target| nodes.contains(&target.node));
@@ -135,8 +145,8 @@ impl SshProvider {
         args: &NodeBinaryAndMachineArgs,
         downloader: NatsServerDownloader<'_>,
     ) -> Result<SshOrder<'_>, CliError> {
-        let existing =
-            Some(record).filter(|record| record.binaries.is_some() || registry.forest(&record.id).is_some());
+        let exists = record.binaries.is_some() || registry.forest(&record.id).is_some();
+        let existing = if exists { Some(record) } else { None };
         let names_node = |item: &String| item.parse::<MachineSpec>().is_ok_and(|spec| spec.node.is_some());
         let is_repair =
             nodes.iter().any(|node| !record.is_pending(node)) || args.machines.iter().any(names_node);
@@ -147,6 +157,7 @@ impl SshProvider {
             ),
             None => (BTreeMap::new(), BTreeMap::new()),
         };
+
         let new_nodes =
             nodes.iter().filter(|node| record.is_pending(node) && !machines.contains_key(*node)).count();
         let scope =
@@ -155,6 +166,7 @@ impl SshProvider {
         let survey = self.survey(&scope).await?;
         // With `StrictHostKeyChecking accept-new`, a host key is known only after the first login.
         self.require_no_revoked_machine(record, args).await?;
+
         let architecture =
             survey.architecture(record.binaries.as_ref().map(|signed| signed.architecture.as_str()))?;
         let selection = BinarySelection {
@@ -167,7 +179,8 @@ impl SshProvider {
             prefers_named: is_repair || record.status == ForestLifecycleStatus::Provisioning,
             downloader,
         };
-        let (files, local_engine) = selection.select(registry).await?;
+        let SelectedBinaries { files, local_engine } = selection.select(registry).await?;
+
         let plans = survey.assign(nodes);
         let usable = plans.iter().filter_map(|(node, plan)| Some((node, plan.as_ref().ok()?)));
         let installs = usable.map(|planned| self.describe_install(record, planned, &files.binaries));
@@ -196,6 +209,7 @@ impl SshProvider {
             SurveyScope { record: Some(record), is_repair: true, new_nodes: 0, named, running: &running };
         let survey = self.survey(&scope).await?;
         let machines = self.load_inventory(record)?.machines;
+
         let mut drift = MachineDrift::default();
         for (node, plan) in record.present_members().filter_map(|node| survey.members.get_key_value(node)) {
             match plan {
@@ -231,9 +245,14 @@ impl SshProvider {
         let document = self.registry_client.read_signed(&record.id);
         let operator =
             document.map_or_else(|_| placeholder_operator_section(), |document| document.pins().to_section());
+
         // An installed agent.yaml is not shown, because the operator may have put secrets into it.
-        let agent_yaml =
-            plan.facts.config.is_none().then(|| self.render_config(record, (node, plan), binaries, operator));
+        let agent_yaml = if plan.facts.config.is_none() {
+            Some(self.render_config(record, (node, plan), binaries, operator)?)
+        } else {
+            None
+        };
+
         Ok(PlannedMachineInstall {
             node_id: node.clone(),
             destination: plan.machine.destination.clone(),
@@ -245,7 +264,7 @@ impl SshProvider {
                 .or_else(|| predict_auto_address(&plan.facts.addresses))
                 .map(|ip| ip.to_string()),
             store: plan.store,
-            agent_yaml: agent_yaml.transpose()?,
+            agent_yaml,
         })
     }
 
@@ -336,9 +355,12 @@ impl MachinePlan {
             _ => None,
         };
         let moved = self.machine.moved_to.map(|ip| format!("{destination} has moved to {ip}"));
-        let earlier_disk = (self.machine.is_installed && self.facts.config.is_none())
-            .then(|| unwiped_disk_note(forest, &format!("the earlier disk of the node on {destination}")));
-        address.into_iter().chain(store).chain(moved).chain(earlier_disk).collect()
+
+        let mut notes: Vec<String> = address.into_iter().chain(store).chain(moved).collect();
+        if self.machine.is_installed && self.facts.config.is_none() {
+            notes.push(unwiped_disk_note(forest, &format!("the earlier disk of the node on {destination}")));
+        }
+        notes
     }
 }
 

@@ -92,14 +92,17 @@ impl SshProvider {
         if revoked.is_empty() || args.accept_revoked_machine {
             return Ok(());
         }
+
         // A forest that is being recreated has no share yet.
         let mut members = self.load_inventory(record).unwrap_or_default().machines;
         members.retain(|node, _| record.is_signed_member(node.as_str()));
+
         for item in &args.machines {
             let destination = item.parse::<MachineSpec>()?.destination;
             if members.values().any(|machine| machine.destination == destination) {
                 continue;
             }
+
             let host_keys = self.ssh.settings(&destination).await.host_keys().await;
             for machine in &revoked {
                 let evidence =
@@ -110,6 +113,7 @@ impl SshProvider {
                     } else {
                         "has the host key"
                     };
+
                 let message = format!(
                     "{destination} {evidence} of the revoked node {}, and would get the forest's secrets; \
                      nothing was changed",

@@ -34,8 +34,12 @@ impl SshAliasTarget {
     /// which is the case if it differs between the `own` settings and ssh's `defaults`.
     fn overrides(&self, own: &SshHostSettings, defaults: &SshHostSettings) -> Vec<String> {
         let mut overrides = vec![format!("HostName={}", self.host_name.replace('%', "%%"))];
-        overrides.extend((own.port == defaults.port).then(|| format!("Port={}", self.port)));
-        overrides.extend((own.user == defaults.user).then(|| format!("User={}", self.user)));
+        if own.port == defaults.port {
+            overrides.push(format!("Port={}", self.port));
+        }
+        if own.user == defaults.user {
+            overrides.push(format!("User={}", self.user));
+        }
         overrides
     }
 }
@@ -110,20 +114,25 @@ impl SshHostSettings {
             (None, None | Some("22")) => host_name.clone(),
             (None, Some(port)) => format!("[{host_name}]:{port}"),
         };
+
         let timeout = value("connecttimeout").and_then(|seconds| seconds.parse().ok());
         let timeout: u32 = timeout.unwrap_or(DEFAULT_CONNECT_TIMEOUT_SECONDS);
         let known = NEWER_OPTIONS.into_iter().filter(|(key, _)| value(key).is_some());
         let overrides = known.map(|(key, value)| format!("{key}={value}"));
+
         let is_proxied = value("proxyjump").or(value("proxycommand")).is_some_and(|proxy| proxy != "none");
         let named_host = without_user(destination);
         let is_alias = !is_proxied && !named_host.eq_ignore_ascii_case(&host_name);
-        let alias_target = value("port").zip(value("user")).filter(|_| is_alias).and_then(|(port, user)| {
-            Some(SshAliasTarget {
-                host_name: host_name.clone(),
-                port: port.parse().ok()?,
-                user: user.to_owned(),
-            })
-        });
+        let alias_target = if is_alias
+            && let Some(port) = value("port")
+            && let Some(user) = value("user")
+            && let Ok(port) = port.parse()
+        {
+            Some(SshAliasTarget { host_name: host_name.clone(), port, user: user.to_owned() })
+        } else {
+            None
+        };
+
         let file_lists = ["userknownhostsfile", "globalknownhostsfile"].into_iter().filter_map(value);
         Self {
             host_name,
@@ -193,13 +202,14 @@ pub(super) fn without_user(destination: &str) -> &str {
 
 /// Splits `user@host:port` or `user@[address]:port`, which ssh does not accept, into a destination and its port.
 pub(super) fn split_port(destination: &str) -> (String, Option<&str>) {
-    let has_port = |(host, port): &(&str, &str)| {
-        port.parse::<u16>().is_ok() && (host.ends_with(']') || !host.contains(':'))
-    };
-    match destination.rsplit_once(':').filter(has_port).filter(|_| !destination.starts_with("ssh://")) {
-        Some((host, port)) => (host.replace(['[', ']'], ""), Some(port)),
-        None => (destination.to_owned(), None),
+    if !destination.starts_with("ssh://")
+        && let Some((host, port)) = destination.rsplit_once(':')
+        && port.parse::<u16>().is_ok()
+        && (host.ends_with(']') || !host.contains(':'))
+    {
+        return (host.replace(['[', ']'], ""), Some(port));
     }
+    (destination.to_owned(), None)
 }
 
 #[cfg(test)]

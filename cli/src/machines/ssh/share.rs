@@ -108,6 +108,7 @@ pub(crate) async fn discover(
         let pins = OperatorPins { keys: vec![document.signer()?], ..OperatorPins::default() };
         Some((document.verify(forest, &pins, None).ok()?, copies))
     };
+
     let mut keys = spec.operator_keys();
     keys.extend(own_copies(forest, cx).own_key()?.map(|key| key.public_key().clone()));
     let is_majority = |count: usize| count * 2 > spec.machines.len();
@@ -124,9 +125,10 @@ pub(crate) async fn discover(
                 .map(|(other, _)| other.content())
                 .filter(|other| other.instance == content.instance && other.operators.contains(&signer));
             // A single node could replay an earlier forest of this name, so it counts only if no majority answers.
-            match is_majority(agreeing.count()) {
-                true => keys.contains(&signer) || spec.operators.is_empty(),
-                false => keys.contains(&signer) && answers.is_empty() && !is_majority(found.len()),
+            if is_majority(agreeing.count()) {
+                keys.contains(&signer) || spec.operators.is_empty()
+            } else {
+                keys.contains(&signer) && answers.is_empty() && !is_majority(found.len())
             }
         };
         if let Some(newest) =
@@ -136,6 +138,7 @@ pub(crate) async fn discover(
             return Ok(Some(DiscoveredForest { document, copies, has_majority: is_majority(found.len()) }));
         }
     }
+
     if found.is_empty() {
         return Ok(None);
     }

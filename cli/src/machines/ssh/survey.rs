@@ -107,9 +107,13 @@ impl SshProvider {
                 machines.iter().filter_map(|(node, machine)| Some((node.clone(), find_spec(machine)?))),
             );
         }
-        let is_concerned = |node: &&NodeId| match record.pending.contains(node) {
-            true => machines.contains_key(*node) || named.contains_key(*node),
-            false => scope.is_repair,
+
+        let is_concerned = |node: &&NodeId| {
+            if record.pending.contains(node) {
+                machines.contains_key(*node) || named.contains_key(*node)
+            } else {
+                scope.is_repair
+            }
         };
         let plan = async |node: &NodeId| {
             let is_running = scope.running.contains_key(node);
@@ -121,6 +125,7 @@ impl SshProvider {
         if let Some(error) = named.keys().find_map(|node| plans.get(node)?.as_ref().err()) {
             return Err(error.clone());
         }
+
         // A node that has a machine must never be given an unused one.
         for node in machines.keys() {
             let message = format!("another command changed {node} in the meantime");
@@ -168,6 +173,7 @@ impl SshProvider {
             }
             (None, None) => return Err(not_in_inventory_error(node)),
         };
+
         let facts = self.gather_facts(&connection).await?;
         let config = facts.config.as_ref();
         if let Some(other) = config.filter(|config| !config.owner.is(&record.id, node)) {
@@ -179,6 +185,7 @@ impl SshProvider {
             );
             return Err(CliError::new(Reason::IdConflict, message).with_next(next));
         }
+
         let is_other_machine =
             recorded.is_none_or(|recorded| recorded.machine_id != connection.identity.machine_id);
         let is_other_destination = recorded.is_some_and(|recorded| recorded.destination != *destination);
@@ -191,6 +198,7 @@ impl SshProvider {
         // Health was queried at the recorded destination, which says nothing about an agent at a new one.
         let is_running =
             is_running || is_other_destination && config.is_some() && connection.is_agent_active().await?;
+
         let requested_dir = spec.and_then(|spec| spec.data_dir.clone());
         let data_dir = match config.map(InstalledAgentConfig::data_dir) {
             Some(installed) if requested_dir.is_some() && requested_dir != installed => {
@@ -201,6 +209,7 @@ impl SshProvider {
             Some(installed) => installed,
             None => requested_dir.or_else(|| recorded?.data_dir.clone()),
         };
+
         let recorded_address = recorded.map(|recorded| recorded.peer_address).unwrap_or_default();
         let machine = SshMachine {
             destination: destination.clone(),
@@ -209,6 +218,7 @@ impl SshProvider {
             is_installed: recorded.is_none_or(|recorded| recorded.is_installed),
             ..describe_machine(&connection, &facts).await
         };
+
         let store = match (is_running, machine.is_installed) {
             (true, _) => PlannedStoreUse::Reuse,
             (false, true) => {
@@ -262,9 +272,11 @@ impl SshProvider {
                 spec.destination
             )));
         }
+
         let login = self.ssh.connect(&spec.destination).await;
         let connection = login.map_err(|error| explain_failed_login(record, &spec.destination, error))?;
         let facts = self.gather_facts(&connection).await?;
+
         if let Some(config) = &facts.config {
             return Err(installed_node_error(record, &spec.destination, &config.owner));
         }
@@ -278,6 +290,7 @@ impl SshProvider {
                         the configuration";
             return Err(CliError::new(Reason::NotSupported, message).with_next(next));
         }
+
         let machine = SshMachine {
             peer_address: spec.address.map_or(PeerAddress::Auto, PeerAddress::Configured),
             data_dir: spec.data_dir.clone(),
@@ -378,6 +391,7 @@ async fn check_member_machine(
         data_dir,
         &connection.read_store(data_dir).await?,
     )?;
+
     // A reinstall loses a custom `engine.data_dir` with agent.yaml, and may mount the volume elsewhere.
     if store == PlannedStoreUse::Create
         && !has_config
@@ -443,6 +457,7 @@ impl MachineSurvey {
         let settled = running.iter().filter(|(node, _)| is_settled(node));
         let settled: Vec<IpAddr> = settled.filter_map(|(_, ip)| *ip).collect();
         let is_any_pinned = recorded.values().any(|machine| machine.peer_address != PeerAddress::Auto);
+
         let plans = self.members.values_mut().flatten().chain(&mut self.unused);
         let plans: Vec<&mut MachinePlan> = plans.filter(|plan| is_undecided(plan)).collect();
         let machines: Vec<MachineAddresses<'_>> = plans
@@ -453,6 +468,7 @@ impl MachineSurvey {
                 current: plan.machine.peer_address,
             })
             .collect();
+
         let addresses = select_peer_addresses(&machines, &settled, is_any_pinned)?;
         for (plan, address) in plans.into_iter().zip(addresses) {
             // An agent that has run with `auto` here keeps doing so.

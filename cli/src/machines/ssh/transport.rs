@@ -82,10 +82,14 @@ impl SshConnection {
         let mut stdout = child.stdout.take()?.take(MAX_DOWNLOAD_BYTES);
         let mut printed = Vec::new();
         tokio::time::timeout(DOWNLOAD_TIMEOUT, stdout.read_to_end(&mut printed)).await.ok()?.ok()?;
+
         let printed = String::from_utf8_lossy(&printed);
         let bytes = base64::engine::general_purpose::STANDARD
             .decode(command_output(&printed)?.lines().next()?)
             .ok()?;
-        artifact.matches(&bytes).then_some(bytes)
+        if !artifact.matches(&bytes) {
+            return None;
+        }
+        Some(bytes)
     }
 }

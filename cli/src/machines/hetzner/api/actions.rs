@@ -15,16 +15,18 @@ const MAX_ACTIONS_PER_POLL: usize = 25;
 impl HetznerAction {
     /// Returns the error if the asynchronous Hetzner action has failed.
     pub fn failure(&self) -> Option<HetznerApiError> {
-        (self.status == HetznerActionStatus::Error).then(|| {
-            let (code, message) = match &self.error {
-                Some(error) => (HetznerErrorCode::from_api_code(&error.code), error.describe()),
-                None => (
-                    HetznerErrorCode::Other("unknown".to_owned()),
-                    "the API reported no cause for the failure".to_owned(),
-                ),
-            };
-            HetznerApiError::ActionFailed { command: self.command.clone(), code, message }
-        })
+        if self.status != HetznerActionStatus::Error {
+            return None;
+        }
+
+        let (code, message) = match &self.error {
+            Some(error) => (HetznerErrorCode::from_api_code(&error.code), error.describe()),
+            None => (
+                HetznerErrorCode::Other("unknown".to_owned()),
+                "the API reported no cause for the failure".to_owned(),
+            ),
+        };
+        Some(HetznerApiError::ActionFailed { command: self.command.clone(), code, message })
     }
 }
 
@@ -44,6 +46,7 @@ impl HetznerClient {
         let min_interval = self.transport.timing.poll_interval;
         let poller = Poller::new(timeout, min_interval);
         let mut has_polled = false;
+
         loop {
             let is_running = |action: &&HetznerAction| action.status == HetznerActionStatus::Running;
             let pending_ids: Vec<String> =
@@ -51,6 +54,7 @@ impl HetznerClient {
             if pending_ids.is_empty() {
                 return Ok(actions_by_id);
             }
+
             // A process that was paused right at the start must still ask once.
             if !poller.with_interval(min_interval.max(poller.elapsed() / 20)).pause().await && has_polled {
                 let commands: Vec<&str> =
@@ -60,6 +64,7 @@ impl HetznerClient {
                     waited: timeout,
                 });
             }
+
             has_polled = true;
             for ids in pending_ids.chunks(MAX_ACTIONS_PER_POLL) {
                 let query: Vec<(&'static str, &str)> = ids.iter().map(|id| ("id", id.as_str())).collect();

@@ -75,6 +75,7 @@ impl HetznerApiCredentials {
                 format!("invalid {variable} {escaped}: {problem}; the default is {default_endpoint}"),
             )
         };
+
         let url = Url::parse(endpoint).map_err(|_| invalid("the endpoint is not a valid URL"))?;
         if !url.username().is_empty() || url.password().is_some() || url.query().is_some() {
             // The URL is not displayed because these parts may contain a secret.
@@ -82,13 +83,17 @@ impl HetznerApiCredentials {
             let next = "remove the credentials or query";
             return Err(CliError::new(Reason::ConfigInvalid, message).with_next(next));
         }
-        url.host().ok_or_else(|| invalid("the endpoint URL has no host"))?;
+        if url.host().is_none() {
+            return Err(invalid("the endpoint URL has no host"));
+        }
+
         let is_loopback = has_loopback_host(&url);
         match url.scheme() {
             "https" => {}
             "http" if is_loopback => {}
             _ => return Err(invalid("the endpoint would receive the API token unencrypted")),
         }
+
         if !is_valid_token(&token) {
             let message = "the Hetzner Cloud API token is empty or contains whitespace or invalid characters";
             return Err(CliError::new(Reason::HetznerUnauthorized, message).with_next("copy it again"));

@@ -88,10 +88,12 @@ impl HetznerHttpTransport {
         let url = format!("{}{}", self.credentials.endpoint, api_request.path);
         let url =
             Url::parse_with_params(&url, &api_request.query).map_err(|err| invalid(&err.to_string()))?;
+
         // Acquiring cannot fail because the semaphore is never closed.
         let _permit = self.concurrency_limit.acquire().await.ok();
         let delay = self.rate_limiter().reserve(Instant::now());
         tokio::time::sleep(delay).await;
+
         let started_at = Instant::now();
         let mut request = self.client.request(api_request.method.clone(), url);
         request = request.bearer_auth(self.credentials.token.expose());
@@ -99,6 +101,7 @@ impl HetznerHttpTransport {
             request = request.json(body);
         }
         let response = request.send().await.map_err(|err| self.no_response(api_request, &err))?;
+
         self.rate_limiter().update(response.headers());
         let status = response.status();
         tracing::debug!("{request_line}: {} in {} ms", status.as_u16(), started_at.elapsed().as_millis());
@@ -106,12 +109,14 @@ impl HetznerHttpTransport {
             BodyReadError::Transport(err) => self.no_response(api_request, &err),
             BodyReadError::TooLarge { .. } => invalid(&err.to_string()),
         })?;
-        match status.is_success() {
-            true if body.is_empty() => Ok(Value::Null),
-            true => serde_json::from_slice(&body)
-                .map_err(|err| invalid(&format!("the response body is not JSON: {err}"))),
-            false => Err(HetznerApiError::from_response(request_line, status.as_u16(), &body)),
+
+        if !status.is_success() {
+            return Err(HetznerApiError::from_response(request_line, status.as_u16(), &body));
         }
+        if body.is_empty() {
+            return Ok(Value::Null);
+        }
+        serde_json::from_slice(&body).map_err(|err| invalid(&format!("the response body is not JSON: {err}")))
     }
 
     fn rate_limiter(&self) -> std::sync::MutexGuard<'_, HetznerRateLimiter> {

@@ -109,7 +109,11 @@ impl SshShareChannel {
     /// Returns this machine's document if it places the share on a node.
     fn hosted_document(&self) -> Option<ForestDocument> {
         let document = self.copies.read_sealed_copy(&self.forest)?.content().clone();
-        document.share.as_ref()?.host.is_some().then_some(document)
+        let has_host = document.share.as_ref()?.host.is_some();
+        if !has_host {
+            return None;
+        }
+        Some(document)
     }
 
     async fn attempt(
@@ -119,9 +123,12 @@ impl SshShareChannel {
     ) -> Result<FileReply, ShareFailure> {
         let is_write = !operation.is_read_only();
         state.has_published |= matches!(operation, FileOperation::Publish { .. });
-        let position = overview_operations(&self.forest)
-            .position(|other| other == *operation)
-            .filter(|_| !state.has_published);
+        let position = if state.has_published {
+            None
+        } else {
+            overview_operations(&self.forest).position(|other| other == *operation)
+        };
+
         loop {
             let Some(document) = self.hosted_document() else { return self.execute_locally(operation) };
             if state.location != document.share {
@@ -131,15 +138,20 @@ impl SshShareChannel {
                     ..ChannelState::default()
                 };
             }
+
             if let Some(Outage { since, cause, is_certain }) = &state.outage
                 && since.elapsed() < OUTAGE_TTL
                 && (*is_certain || !is_write)
             {
                 return Err(cause.clone());
             }
-            state
-                .overview
-                .take_if(|old| old.read_at.elapsed() > OVERVIEW_TTL || old.own_version != document.version());
+
+            if let Some(old) = &state.overview
+                && (old.read_at.elapsed() > OVERVIEW_TTL || old.own_version != document.version())
+            {
+                state.overview = None;
+            }
+
             match (position, &state.overview, &mut state.session) {
                 (Some(position), Some(overview), _) => {
                     let missing = Err(ShareFailure::no_host("the host has sent an incomplete overview"));
@@ -149,9 +161,13 @@ impl SshShareChannel {
                     let result = session
                         .request(&ShareRequest::File(document.share_generation(), operation.clone()))
                         .await;
-                    state.session.take_if(|_| result.as_ref().is_err_and(ends_session));
+                    if result.as_ref().is_err_and(ends_session) {
+                        state.session = None;
+                    }
                     // What follows the taking of a lock or a lease must be read afresh.
-                    state.overview.take_if(|_| !matches!(operation, FileOperation::List(_)));
+                    if !matches!(operation, FileOperation::List(_)) {
+                        state.overview = None;
+                    }
                     return result;
                 }
                 _ => self.find_host(state, &document, is_write).await,
@@ -179,8 +195,11 @@ impl SshShareChannel {
         });
         let ask = |(node, machine), session| self.ask(node, machine, session, document.share_generation());
         let is_host = |node: &NodeId| host.as_ref().is_ok_and(|(host, _)| *host == node);
-        let mut answers: FuturesUnordered<_> =
-            host.iter().map(|host| ask(*host, state.session.take())).collect();
+
+        let mut answers = FuturesUnordered::new();
+        if let Ok(host) = &host {
+            answers.push(ask(*host, state.session.take()));
+        }
         let mut first = None;
         if state.is_confirmed {
             first = tokio::time::timeout(STRAGGLER_TIMEOUT, answers.next()).await.ok().flatten();
@@ -188,6 +207,7 @@ impl SshShareChannel {
         // These start only when they are first polled.
         answers.extend(machines.iter().filter(|(node, _)| !is_host(node)).map(|other| ask(other, None)));
         let mut answers = futures::stream::iter(first).chain(answers);
+
         let mut cause = host.clone().err();
         let mut served = None;
         let mut member_copies = Vec::new();
@@ -207,9 +227,13 @@ impl SshShareChannel {
                     if self.hosted_document().is_none_or(|newest| newest.share != document.share) {
                         return;
                     }
+
                     member_copies.push(copies);
-                    agreeing_peers += usize::from(!is_host(node));
-                    cause = cause.or(is_host(node).then(|| ShareFailure::no_host(refusal.message)));
+                    if !is_host(node) {
+                        agreeing_peers += 1;
+                    } else if cause.is_none() {
+                        cause = Some(ShareFailure::no_host(refusal.message));
+                    }
                 }
                 Err(failure) if is_host(node) => {
                     cause = Some(ShareFailure::no_host(format!(
@@ -218,6 +242,7 @@ impl SshShareChannel {
                 }
                 _ => {}
             }
+
             // A majority stores every move, so one member of any other majority would know of it.
             let is_confirmed = state.is_confirmed || (agreeing_peers + 1) * 2 > machines.len();
             if served.is_some() && is_confirmed || cause.is_some() && agreeing_peers > 0 {
@@ -227,6 +252,7 @@ impl SshShareChannel {
                 timeout = STRAGGLER_TIMEOUT;
             }
         }
+
         self.found_no_member.store(served.is_none() && member_copies.is_empty(), Ordering::Relaxed);
         if let Some((session, replies)) = served {
             state.overview =
@@ -236,9 +262,11 @@ impl SshShareChannel {
             state.is_confirmed = true;
             return;
         }
+
         for copies in member_copies {
             self.copies.import_copies(&self.forest, copies);
         }
+
         let is_certain = cause.is_some();
         let late = || match &host {
             Ok((host, _)) => ShareFailure::no_host(format!("{host} keeps the share, and does not respond")),

@@ -92,6 +92,7 @@ pub fn read_variables(
         variables.retain(|(existing, _)| existing != name);
         variables.push((name.to_owned(), value));
     };
+
     if let Some(path) = file {
         let text = read_private_file(path)?;
         let line_error = |(line, cause)| CliError::usage(format!("{}: line {line}: {cause}", path.display()));
@@ -100,6 +101,7 @@ pub fn read_variables(
             set(name, value.into());
         }
     }
+
     for name in names {
         match env_var::name_error(name) {
             Some(cause) if env_var::is_valid_name(name) => {
@@ -112,6 +114,7 @@ pub fn read_variables(
             }
             None => {}
         }
+
         let value = guard.read_variable(name)?.ok_or_else(|| {
             let message = format!("environment variable {name} is not set");
             let next = format!("run `export {name}=…` first");
@@ -143,12 +146,14 @@ fn read_engine_files(paths: &[PathBuf]) -> Result<EngineFiles, CliError> {
         let absolute = std::path::absolute(path).map_err(|err| CliError::local_io("resolve", path, &err))?;
         files.push((normalize(&absolute), read_engine_file(path)?));
     }
+
     let Some((forest_yaml, text)) = files.iter().find(|(path, _)| path.ends_with(FOREST_YAML)).cloned()
     else {
         let message =
             "one of the files must be forest.yaml, because NimsForest locates all other files relative to it";
         return if files.is_empty() { Ok(EngineFiles::default()) } else { Err(CliError::usage(message)) };
     };
+
     let mut levels_up = 0;
     for reference in find_file_references(&text) {
         let path = normalize(&forest_yaml.with_file_name(&reference));
@@ -160,9 +165,11 @@ fn read_engine_files(paths: &[PathBuf]) -> Result<EngineFiles, CliError> {
         levels_up =
             levels_up.max(reference.components().filter(|part| *part == Component::ParentDir).count());
     }
+
     let mut parents = forest_yaml.ancestors().skip(1 + levels_up);
     let base =
         parents.find(|dir| files.iter().all(|(path, _)| path.starts_with(dir))).unwrap_or(Path::new("/"));
+
     let mut engine_files = BTreeMap::new();
     for (path, text) in files {
         let relative_path = path.strip_prefix(base).ok().and_then(Path::to_str);

@@ -29,10 +29,10 @@ impl LoopbackNetwork {
 
     /// Returns the `127.x.y` loopback network that contains `address`, or `None` if it is outside the available range.
     pub fn containing(address: Ipv4Addr) -> Option<Self> {
-        let [127, x, y, _] = address.octets() else {
-            return None;
-        };
-        (x > 0).then_some(Self(x, y))
+        match address.octets() {
+            [127, x, y, _] if x > 0 => Some(Self(x, y)),
+            _ => None,
+        }
     }
 
     /// Returns a loopback network that is not `taken`, searching from a position derived from `seed`. Returns `None` if

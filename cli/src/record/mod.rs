@@ -200,6 +200,7 @@ impl ForestRecord {
         if !deployment::is_planted(document) {
             return Ok(self.clone());
         }
+
         let membership = &document.membership;
         let is_listed = |node: &NodeId| {
             !self.tombstoned.contains(node)
@@ -219,6 +220,7 @@ impl ForestRecord {
             hetzner: document.spec.hetzner.clone(),
             ..self.clone()
         };
+
         // Another operator may have signed these names, and must not choose a path on this machine.
         if !is_safe_file_name(&record.provisioning_id) || !record.artifacts().all(ShareArtifactRef::is_valid)
         {

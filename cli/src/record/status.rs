@@ -28,9 +28,13 @@ impl ForestRecord {
                 *member = id;
             }
         }
+
         let record = Self::deserialize(Value::Object(stored)).ok()?;
         // The ID becomes part of paths and commands.
-        is_safe_file_name(&record.provisioning_id).then_some(record)
+        if !is_safe_file_name(&record.provisioning_id) {
+            return None;
+        }
+        Some(record)
     }
 
     /// Returns the registry's copies of all forests that morpheus has planted.

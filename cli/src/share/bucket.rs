@@ -33,6 +33,7 @@ pub(crate) fn operator_access(
         Some(BucketAccess { endpoint, region, credentials, .. }) => (endpoint, region, Some(credentials)),
         None => (None, None, None),
     };
+
     let setting = |names: [&str; 2]| {
         names.iter().find_map(|name| env.get(name)).map(|text| text.trim_end_matches('/').to_owned())
     };
@@ -50,6 +51,7 @@ pub(crate) fn operator_access(
                     S3 also AWS_ENDPOINT_URL and AWS_REGION";
         CliError::usage(message).with_next(next)
     })?;
+
     Ok(BucketAccess {
         url,
         endpoint: setting(["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"]).or(endpoint),

@@ -209,11 +209,15 @@ impl OperationLock {
         if self.is_never_needed() {
             return None;
         }
+
         let renewal = self.renewal.lock().unwrap_or_else(PoisonError::into_inner);
-        renewal
-            .as_ref()
-            .is_none_or(|held| held.forest != *forest || held.generation != share_generation(share, forest))
-            .then(|| LockHolder::current(self.command(), &self.user))
+        if let Some(held) = renewal.as_ref()
+            && held.forest == *forest
+            && held.generation == share_generation(share, forest)
+        {
+            return None;
+        }
+        Some(LockHolder::current(self.command(), &self.user))
     }
 
     /// Renews `file` on a thread of its own, because the command's thread may block, for example at a prompt.

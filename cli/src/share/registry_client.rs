@@ -195,7 +195,11 @@ impl RegistryClient {
         dirs::create_dir_all(webdav)?;
         // Check conformance first, so that nothing is stored on a server that could lose updates.
         webdav.verify_exclusion()?;
-        subdirectories.iter().chain(&[RECORD_DIR]).try_for_each(|dir| self.ensure_directory(dir))
+
+        for dir in subdirectories {
+            self.ensure_directory(dir)?;
+        }
+        self.ensure_directory(RECORD_DIR)
     }
 
     fn ensure_directory(&self, path: &str) -> Result<(), CliError> {
@@ -242,7 +246,10 @@ impl RegistryClient {
             written = change(repaired.as_ref().unwrap_or(current))?.or(repaired);
             Ok(written.clone())
         })?;
-        written.inspect(|registry| self.cache_registry(registry));
+
+        if let Some(registry) = &written {
+            self.cache_registry(registry);
+        }
         Ok(())
     }
 
@@ -298,6 +305,7 @@ pub fn run_trial_update(backend: &dyn RegistryBackend) -> Result<(), CliError> {
     let files = SharedDocumentPaths { last_good: format!("{file}.good"), file };
     let options = DocumentUpdateOptions { create_missing: true, files, intent: None };
     let timeouts = RegistryTimeouts { overall: TRIAL_LEASE_TIMEOUT, ..RegistryTimeouts::default() };
+
     let result = ["first", "second"].into_iter().try_for_each(|status| {
         run_update(backend, &timeouts, &options, &mut |registry: &Registry| {
             let forest = ForestId::from_str("check").map_err(|err| CliError::usage(err.to_string()))?;
@@ -306,6 +314,7 @@ pub fn run_trial_update(backend: &dyn RegistryBackend) -> Result<(), CliError> {
             Ok(edit_forest(registry, &forest, SystemClock.now(), edit))
         })
     });
+
     for path in [&options.files.file, &options.files.last_good] {
         if let Err(err) = ignore_not_found(backend.remove(path)) {
             tracing::warn!(err = format_error_chain(&err), "failed to delete a scratch file from the share");

@@ -177,6 +177,7 @@ impl LockFile {
                 result => return result.map(|()| last_holder).map_err(CliError::from),
             }
         }
+
         let message = format!("the operation lock of forest {} keeps changing", self.forest);
         Err(CliError::new(Reason::Busy, message).with_next("run this command again"))
     }
@@ -247,7 +248,8 @@ pub(crate) fn describe_lock_holder(
             .filter(|holder| !has_exited(holder))
             .map(|holder| holder.to_string()),
         // The holder has just renewed it.
-        Err(err) => (err.kind == RegistryBackendErrorKind::NotFound).then(|| "another command".to_owned()),
+        Err(err) if err.kind == RegistryBackendErrorKind::NotFound => Some("another command".to_owned()),
+        Err(_) => None,
     };
     unexpired_files(share.backend(), forest).ok()?.iter().find_map(describe)
 }

@@ -51,9 +51,13 @@ impl RegistryClient {
         error: CliError,
     ) -> Result<D, CliError> {
         let is_outage = self.offline_cause.is_some() || is_built_in_outage(&error);
-        let text = self.read_cache(file).filter(|_| is_outage);
-        text.and_then(|text| D::parse(text.as_bytes()).ok())
-            .ok_or_else(|| self.offline_cause.clone().unwrap_or(error))
+        if let Some(text) = self.read_cache(file)
+            && is_outage
+            && let Ok(cached) = D::parse(text.as_bytes())
+        {
+            return Ok(cached);
+        }
+        Err(self.offline_cause.clone().unwrap_or(error))
     }
 
     /// Returns the newest files of `forest` that this machine can read, as the first content of another share.
@@ -81,12 +85,17 @@ impl RegistryClient {
     }
 
     pub(super) fn cache_registry(&self, registry: &Registry) {
-        self.cache(&self.files.file, (!registry.forest_names().is_empty()).then(|| registry.render()));
+        let text = if registry.forest_names().is_empty() { None } else { Some(registry.render()) };
+        self.cache(&self.files.file, text);
     }
 
     /// Replaces or deletes the copy of `file`. A command does not fail for lack of a cache.
     pub(super) fn cache(&self, file: &str, text: Option<String>) {
-        let Some(path) = self.cache_path(file).filter(|_| self.read_cache(file) != text) else { return };
+        let Some(path) = self.cache_path(file) else { return };
+        if self.read_cache(file) == text {
+            return;
+        }
+
         let result = match text {
             Some(text) => atomic_file::replace_in_private_dir(&path, &text),
             None => std::fs::remove_file(&path).map_err(|err| CliError::local_io("remove", &path, &err)),
@@ -98,7 +107,8 @@ impl RegistryClient {
 
     fn read_cache(&self, file: &str) -> Option<String> {
         let text = std::fs::read_to_string(self.cache_path(file)?).ok()?;
-        format_version::check_json(text.as_bytes()).is_ok().then_some(text)
+        format_version::check_json(text.as_bytes()).ok()?;
+        Some(text)
     }
 
     fn cache_path(&self, file: &str) -> Option<PathBuf> {

@@ -167,9 +167,13 @@ impl RegistryClient {
         if keys.iter().all(|(node, key)| current.admits(node, key)) {
             return Ok(current);
         }
+
         self.require_unsealed(&current)?;
         self.update_signed(forest, |document| {
-            keys.iter().try_for_each(|(node, key)| admit_machine(document, node, key))
+            for (node, key) in keys {
+                admit_machine(document, node, key)?;
+            }
+            Ok(())
         })
     }
 
@@ -246,7 +250,11 @@ impl RegistryClient {
         discovered: Option<SignedForestDocument>,
     ) -> Result<ForestDocument, CliError> {
         let pins = OperatorPins { keys: vec![key.clone()], instance: confirmed_instance, min_counter: 0 };
-        let offered = discovered.map_or_else(|| self.read_offered(forest), |file| Ok(Ok(file)))?;
+        let offered = match discovered {
+            Some(file) => Ok(file),
+            None => self.read_offered(forest)?,
+        };
+
         let verified = offered.and_then(|file| {
             let pins = OperatorPins {
                 instance: Some(file.verify(forest, &pins, None)?.content().instance.clone()),
@@ -266,6 +274,7 @@ impl RegistryClient {
             let message = format!("cannot trust the signed document of {forest}, because {rejection}");
             CliError::new(rejection.reason(), message).with_next(advice)
         })?;
+
         require_closed(verified.content())?;
         self.save_own_copy(&verified)?;
         Ok(self.unseal(verified).content().clone())
@@ -333,7 +342,11 @@ impl RegistryClient {
     ) -> Option<TrustedDocument> {
         let mut pins = OperatorPins { min_counter: 0, ..known.pins() };
         pins.keys.extend(self.own_key().ok().flatten().map(|key| key.public_key().clone()));
-        file.verify(&known.forest, &pins, None).ok().filter(|_| known.open_key.is_none())
+        let document = file.verify(&known.forest, &pins, None).ok()?;
+        if known.open_key.is_some() {
+            return None;
+        }
+        Some(document)
     }
 
     /// Makes the `current` document of the members this machine's copy, even if the `previous` one has a higher counter.
@@ -379,14 +392,17 @@ impl RegistryClient {
     ) -> Result<ForestDocument, CliError> {
         let files = signed_document::document_paths(forest);
         self.ensure_directory(RECORD_DIR)?;
+
         // The copy is read first, so that a concurrent change on this machine does not look like a replay.
         let copy = self.read_own_copy_of_instance(forest, instance);
         let offered = self.read_offered(forest)?;
+
         // A change that must fail does so before anything on the share is discarded.
         let mut published = decide(self.newest(forest, offered.clone(), instance)?)?;
         if let Some(copy) = &copy {
             self.warn_if_tampered(&offered, copy);
         }
+
         // The update would restore a damaged file from the share's backup copy, which any node can have written.
         if offered.is_err() {
             self.discard(&files.file)?;
@@ -394,6 +410,7 @@ impl RegistryClient {
         if offered.is_err() || self.backend.read(&files.last_good).is_err() {
             self.discard(&files.last_good)?;
         }
+
         let options = DocumentUpdateOptions { files, create_missing: true, intent: None };
         let empty = SignedForestDocument::empty();
         let timeouts = RegistryTimeouts::default();
@@ -401,8 +418,12 @@ impl RegistryClient {
             if shared != offered.as_ref().unwrap_or(&empty) && shared != published.file() {
                 published = decide(self.newest(forest, Ok(shared.clone()), instance)?)?;
             }
-            Ok((shared != published.file()).then(|| published.file().clone()))
+            if shared == published.file() {
+                return Ok(None);
+            }
+            Ok(Some(published.file().clone()))
         })?;
+
         self.save_own_copy(&published)?;
         Ok(self.unseal(published).content().clone())
     }
@@ -468,8 +489,12 @@ impl RegistryClient {
     ) -> Result<VerifiedOrRejected, CliError> {
         let copy = self.read_own_copy_of_instance(forest, instance);
         let verified = self.verify(forest, offered, copy.as_ref(), instance)?;
-        let copy = copy.filter(|_| verified != Err(DocumentRejection::UnknownFormat));
-        Ok(verified.or_else(|rejection| copy.ok_or(rejection)).map(|newest| self.unseal(newest)))
+        let newest = match verified {
+            Ok(document) => Ok(document),
+            Err(DocumentRejection::UnknownFormat) => Err(DocumentRejection::UnknownFormat),
+            Err(rejection) => copy.ok_or(rejection),
+        };
+        Ok(newest.map(|newest| self.unseal(newest)))
     }
 
     /// Returns `document` with its secrets if this machine can read them, and otherwise as it is.
@@ -641,6 +666,7 @@ impl RegistryClient {
         if let Some(env) = &self.operator.env {
             super::revoked_keys::remember(new, env)?;
         }
+
         // Another command may have stored a newer document since this one read the share.
         let is_current = |copy: TrustedDocument| {
             copy.file() == document.file()
@@ -648,10 +674,11 @@ impl RegistryClient {
                     && copy.content().counter > new.counter
                     && superseded.is_none_or(|superseded| superseded.file() != copy.file())
         };
-        let path = self.own_copy_path(&new.forest).filter(|_| {
-            new.open_key.is_none() && !self.read_sealed_copy(&new.forest).is_some_and(is_current)
-        });
-        let Some(path) = path else { return Ok(()) };
+        let Some(path) = self.own_copy_path(&new.forest) else { return Ok(()) };
+        if new.open_key.is_some() || self.read_sealed_copy(&new.forest).is_some_and(is_current) {
+            return Ok(());
+        }
+
         if let Some(env) = &self.operator.env {
             super::known_operators::remember(new, env)?;
         }
@@ -671,7 +698,10 @@ fn verify_open(forest: &ForestId, file: &SignedForestDocument) -> Option<Trusted
     let document = file.verify(forest, &pins, None).ok()?;
     let ForestDocument { open_key, deployment, .. } = document.content();
     let is_open = pins.keys.contains(open_key.as_ref()?.public_key());
-    (is_open && deployment.is_empty()).then_some(document)
+    if !is_open || !deployment.is_empty() {
+        return None;
+    }
+    Some(document)
 }
 
 /// Returns whether an operator has retired or revoked the key of `node`, and has admitted no other.

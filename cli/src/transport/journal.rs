@@ -44,12 +44,15 @@ pub(crate) async fn stream_journals(
             Err(error) => return Err(error),
         }
     }
+
+    // The channel closes only when every sender is gone, including this one.
     drop(sender);
     while let Some(line) = lines.recv().await {
         if !on_line(line)? {
             return Ok(());
         }
     }
+
     failures.extend(readers.join_all().await.into_iter().flatten());
     if failures.is_empty() {
         return Ok(());
@@ -60,13 +63,20 @@ pub(crate) async fn stream_journals(
 
 /// Returns the `journalctl` command line. The agent's journal also contains the output of its child processes.
 pub(super) fn journalctl_args(query: LogQuery) -> Vec<String> {
-    let since = query.from.map(|from| format!("--since=@{}", from.as_second()));
-    let tail = query.tail.map(|tail| tail.to_string());
-    let default_lines = since.is_none().then(|| DEFAULT_TAIL_LINES.to_owned());
-    let lines = tail.or(default_lines).map(|lines| format!("--lines={lines}"));
     let fixed = ["journalctl", "--unit=forest-agent", "--output=json", "--no-pager", "--quiet"];
-    let follow = query.follow.then_some("--follow");
-    fixed.into_iter().chain(follow).map(str::to_owned).chain(since).chain(lines).collect()
+    let mut args = Vec::from(fixed.map(str::to_owned));
+    if query.follow {
+        args.push("--follow".to_owned());
+    }
+    if let Some(from) = query.from {
+        args.push(format!("--since=@{}", from.as_second()));
+    }
+    if let Some(tail) = query.tail {
+        args.push(format!("--lines={tail}"));
+    } else if query.from.is_none() {
+        args.push(format!("--lines={DEFAULT_TAIL_LINES}"));
+    }
+    args
 }
 
 /// Parses a line of `journalctl --output=json`.
@@ -98,6 +108,7 @@ async fn stream_node_journal(
     let (Some(stdout), Some(stderr)) = (child.stdout.take(), child.stderr.take()) else {
         return Err(io::Error::other("failed to capture the output of ssh"));
     };
+
     let mut stderr_text = String::new();
     let read_stderr = async {
         // Stderr only adds detail to the error, so a read failure is ignored.
@@ -113,14 +124,13 @@ async fn stream_node_journal(
         }
     };
     futures::join!(read_stdout, read_stderr);
+
     let status = child.wait().await?;
-    match status.success() {
-        true => Ok(()),
-        false => Err(io::Error::other(format!(
-            "ssh {destination} failed with {status}: {}",
-            sanitize::line(stderr_text.trim())
-        ))),
+    if !status.success() {
+        let cause = sanitize::line(stderr_text.trim());
+        return Err(io::Error::other(format!("ssh {destination} failed with {status}: {cause}")));
     }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -61,16 +61,22 @@ pub(crate) async fn stream_files(
     loop {
         let mut lines = logs.read_new_lines();
         lines.retain(|line| query.from.is_none() || line.time >= query.from);
-        if std::mem::take(&mut is_first) {
-            // When following, show only a few past lines as context.
-            let default_tail = (query.follow && query.from.is_none()).then_some(DEFAULT_TAIL_LINES);
-            lines = keep_newest(lines, query.tail.or(default_tail));
+        if is_first {
+            is_first = false;
+            let tail = match query.tail {
+                // When following, show only a few past lines as context.
+                None if query.follow && query.from.is_none() => Some(DEFAULT_TAIL_LINES),
+                tail => tail,
+            };
+            lines = keep_newest(lines, tail);
         }
+
         for line in lines {
             if !on_line(line)? {
                 return Ok(());
             }
         }
+
         if !query.follow {
             return Ok(());
         }

@@ -193,16 +193,25 @@ impl NodeProbeResult {
             Some(varz) => varz.port,
             None => {
                 let report = self.report()?;
-                let is_serving = report.checks[HealthCheckName::NatsServer].status != HealthStatus::Fail;
-                report.remote_client_port.filter(|_| is_serving)?
+                if report.checks[HealthCheckName::NatsServer].status == HealthStatus::Fail {
+                    return None;
+                }
+                report.remote_client_port?
             }
         };
-        (port != 0).then(|| SocketAddr::new(self.target.ip, port))
+
+        if port == 0 {
+            return None;
+        }
+        Some(SocketAddr::new(self.target.ip, port))
     }
 
     /// Returns the engine's `/varz` response if it did not cross a network.
     pub fn authenticated_varz(&self) -> Option<&Varz> {
-        self.varz.as_ref().ok().filter(|_| self.target.ip.is_loopback())
+        if !self.target.ip.is_loopback() {
+            return None;
+        }
+        self.varz.as_ref().ok()
     }
 
     /// Returns the engine's load according to an authenticated response, if one has it.
@@ -298,11 +307,13 @@ async fn explain_tls_failure(
     if !url.starts_with("https:") || kind == RequestFailureKind::Refused {
         return error;
     }
+
     match http.get_unauthenticated::<AgentIdentity>(target, "livez").await {
         Ok(identity) if identity.node_id == target.node => {}
         Err(unreachable) if is_key_unknown => return unreachable,
         _ => return error,
     }
+
     // An agent without a certificate closes the connection, whereas rustls names a certificate that it rejects.
     if !is_key_unknown
         && !matches!(kind, RequestFailureKind::Certificate(_))
@@ -312,6 +323,7 @@ async fn explain_tls_failure(
         let problem = describe_cause(&report);
         return NodeProbeError::NoCertificate { problem, is_fault: describe_fault(&report).is_some() };
     }
+
     let is_other_key = kind == RequestFailureKind::Certificate(CertificateRejection::OtherKey);
     let cause = if is_other_key { "the signed document lists another key for this node" } else { cause };
     NodeProbeError::TlsRejected { url: url.clone(), cause: cause.to_owned() }

@@ -78,6 +78,7 @@ pub(crate) async fn run_agent(
     let start_error = |err: io::Error| {
         CliError::new(Reason::AgentStart, format!("failed to run forest-agent for {label}: {err}"))
     };
+
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     let mut child = command.spawn().map_err(start_error)?;
     let (Some(input), Some(output), Some(stderr)) =
@@ -86,13 +87,16 @@ pub(crate) async fn run_agent(
         return Err(start_error(io::ErrorKind::BrokenPipe.into()));
     };
     let input = File::from(input.into_owned_fd().map_err(start_error)?);
+
     // The pipes are closed at the end of this block, which makes an agent that is still at work clean up and exit.
     let exchange = async move {
         let mut output = BufReader::new(output);
         skip_to_greeting(&mut output).await?;
+
         // Another thread writes, because reading a repository blocks, and the agent reports progress meanwhile.
         let (requested_files, queue) = mpsc::sync_channel(MAX_REQUESTED_FILES);
         std::thread::Builder::new().spawn(move || send_request_and_files(&input, &request, queue))?;
+
         let mut transfer_label = String::new();
         let result =
             receive_messages(label, output, files, &requested_files, &mut transfer_label, progress).await;
@@ -101,12 +105,14 @@ pub(crate) async fn run_agent(
         }
         result
     };
+
     let read_diagnostics = async move {
         let mut bytes = Vec::new();
         // The part that could be read is still useful.
         let _ = stderr.take(MAX_NOISE_BYTES).read_to_end(&mut bytes).await;
         bytes
     };
+
     let (result, diagnostics) = futures::join!(exchange, read_diagnostics);
     let status = child.wait().await.map_err(start_error)?;
     result.map_err(|failure| match failure {
@@ -119,6 +125,7 @@ pub(crate) async fn run_agent(
             if status.code() == Some(SSH_FAILED_EXIT_CODE) {
                 return CliError::new(Reason::SshFailed, format!("{label}: {cause}"));
             }
+
             let message = format!("{label}: forest-agent exited without a result for {name} ({cause})");
             CliError::new(Reason::AgentUnreachable, message).or_next("run the command again")
         }
@@ -187,6 +194,7 @@ async fn receive_messages(
     let mut file: Option<Box<dyn Write + Send>> = None;
     let mut readable_files: Option<BTreeMap<String, FileDigest>> = None;
     let mut note_bytes = 0;
+
     while note_bytes < MAX_NOTE_BYTES {
         let mut line = Vec::new();
         (&mut output).take(rpc::MAX_MESSAGE_BYTES).read_until(b'\n', &mut line).await?;
@@ -199,6 +207,7 @@ async fn receive_messages(
                 .with_next(rpc::OVERSIZED_REMEDY)
                 .into());
         }
+
         match RpcMessage::parse(&line)? {
             RpcMessage::Note(note) => {
                 note_bytes += line.len();

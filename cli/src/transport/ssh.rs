@@ -50,11 +50,15 @@ impl SshCommandBuilder {
 
     /// Returns an ssh command that runs `remote_args` on `destination`. `extra_options` holds additional ssh options.
     pub fn command(&self, destination: &str, extra_options: &[&str], remote_args: &[&str]) -> Command {
+        let mut command = Command::new(&self.binary);
+        for option in SSH_OPTIONS {
+            command.args(["-o", option]);
+        }
         // A remote command must not open the user's configured port forwards. A tunnel has no remote command and needs
         // forwarding.
-        let forwards = (!remote_args.is_empty()).then_some("ClearAllForwardings=yes");
-        let mut command = Command::new(&self.binary);
-        command.args(SSH_OPTIONS.into_iter().chain(forwards).flat_map(|option| ["-o", option]));
+        if !remote_args.is_empty() {
+            command.args(["-o", "ClearAllForwardings=yes"]);
+        }
         command.args(&self.provider_args).args(extra_options).args(["--", destination]);
         command.args(remote_args.iter().map(|arg| shell_quote::quote(arg)));
         command.stdin(Stdio::null()).kill_on_drop(true);

@@ -120,12 +120,14 @@ impl NodeProbeHttpClient {
         if self.simulated_agents.is_some() {
             return Err(NodeProbeError::refused());
         }
+
         let Some(tunnel) = self.find_tunnel(&target.node) else {
             return match self.prepare_direct_request(target, port, path).await {
                 Err(error) => Err(explain_tls_failure(self, target, error).await),
                 request => request,
             };
         };
+
         let route = {
             let mut cached = tunnel.route.lock().await;
             match cached.clone().filter(|route| route.target == *target && Instant::now() < route.expires_at)
@@ -134,6 +136,7 @@ impl NodeProbeHttpClient {
                 None => cached.insert(self.select_route(&tunnel, target).await).clone(),
             }
         };
+
         match route.failure {
             // The engine's port may respond although the agent is down.
             Some(failure) if port == target.health_port => Err(failure),
@@ -149,6 +152,7 @@ impl NodeProbeHttpClient {
             expires_at: Instant::now() + if failure.is_some() { FAILED_ROUTE_TTL } else { WORKING_ROUTE_TTL },
             failure,
         };
+
         let mut direct_failure = None;
         if self.may_be_direct(target) {
             let request = self.prepare_direct_request(target, target.health_port, "health").await;
@@ -157,15 +161,18 @@ impl NodeProbeHttpClient {
                 Err(failure) => direct_failure = Some(failure),
             }
         }
+
         let request = tunnel.prepare_request(target.health_port, "health").await;
         let Err(tunnel_failure) = check_responding_node(request, target).await else {
             return selected(false, None);
         };
+
         // A host reveals that it prohibits forwarding only when the first connection is made.
         let tunnel_refusal = tunnel.prepare_request(target.health_port, "health").await.err();
         if let Some(failure) = &mut direct_failure {
             *failure = explain_tls_failure(self, target, failure.clone()).await;
         }
+
         match (direct_failure, tunnel_refusal) {
             (None | Some(NodeProbeError::DifferentNode { .. }), refusal) => {
                 selected(false, Some(refusal.unwrap_or(tunnel_failure)))

@@ -334,6 +334,7 @@ impl WebDavBackend {
             FileReplacePrecondition::Any => return Ok(None),
             FileReplacePrecondition::Tag(tag) => HttpCacheValidators::from_tag(tag),
         };
+
         let condition = base.precondition();
         let may_check_conditions = self.if_match_support.get() != Some(&false);
         if base == HttpCacheValidators::default()
@@ -341,14 +342,16 @@ impl WebDavBackend {
         {
             return Ok(condition);
         }
+
         // The server may not check the condition itself, and some support only `If-Match` (Apache 2.4.72). The next
         // best option is to compare the state immediately before the write.
         let head = || self.fetch(RegistryBackendOp::Publish, "HEAD", publish.target);
         // HEAD has no side effects, so a transient failure can be retried.
         let current = HttpCacheValidators::from_response(&head().or_else(|_| head())?);
         if current.is_same_version(&base) {
-            return Ok(condition.filter(|_| may_check_conditions));
+            return Ok(if may_check_conditions { condition } else { None });
         }
+
         let problem = "the file has changed since it was read";
         Err(self.error(
             RegistryBackendOp::Publish,
@@ -372,9 +375,11 @@ impl WebDavBackend {
             let problem = "the directory contains another client's files";
             Err(self.error(RegistryBackendOp::Rmdir, path, RegistryBackendErrorKind::NotEmpty, problem))
         };
+
         if !should_remove(&list(path)?) {
             return not_empty_error();
         }
+
         let private_name = format!("{TRASH_PREFIX}{:032x}", rand::random::<u128>());
         let move_result = self.rename_dir(RegistryBackendOp::Rmdir, path, &private_name);
         // List the private name regardless of the response, because the move may have succeeded anyway.
@@ -382,6 +387,7 @@ impl WebDavBackend {
             (Ok(names), _) => names,
             (Err(_), Err(err)) | (Err(err), Ok(())) => return Err(err),
         };
+
         if !should_remove(&names) {
             if let Err(err) = self.rename_dir(RegistryBackendOp::Rmdir, &private_name, path) {
                 // A third client has taken the name. The displaced owner will find its directory gone and start over,
@@ -392,6 +398,7 @@ impl WebDavBackend {
             }
             return not_empty_error();
         }
+
         self.delete_private_dir(&private_name);
         Ok(())
     }

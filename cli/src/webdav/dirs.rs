@@ -31,7 +31,10 @@ fn create_with_parents(backend: &WebDavBackend, dir: &Url) -> Result<(), Registr
 
 fn parent_url(dir: &Url) -> Option<Url> {
     let parent = dir.join("..").ok()?;
-    (parent != *dir).then_some(parent)
+    if parent == *dir {
+        return None;
+    }
+    Some(parent)
 }
 
 #[cfg(test)]

@@ -20,16 +20,17 @@ impl HttpCacheValidators {
     /// Encodes `ETag` and `Last-Modified` as the version tag that a registry update carries from read to commit. A
     /// newline separates them because header values cannot contain one.
     pub(super) fn to_tag(&self) -> FileVersionTag {
+        if *self == Self::default() {
+            return FileVersionTag(None);
+        }
+
         let text = |part: &Option<String>| part.clone().unwrap_or_default();
-        FileVersionTag(
-            (*self != Self::default())
-                .then(|| format!("{}\n{}", text(&self.etag), text(&self.last_modified))),
-        )
+        FileVersionTag(Some(format!("{}\n{}", text(&self.etag), text(&self.last_modified))))
     }
 
     pub(super) fn from_tag(tag: &FileVersionTag) -> Self {
         let (etag, modified) = tag.0.as_deref().and_then(|text| text.split_once('\n')).unwrap_or_default();
-        let part = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+        let part = |text: &str| if text.is_empty() { None } else { Some(text.to_owned()) };
         Self { etag: part(etag), last_modified: part(modified) }
     }
 

@@ -78,6 +78,7 @@ fn parse_entries(xml: &[u8], base: &Url) -> Result<Vec<WebDavListingEntry>, WebD
     let text = std::str::from_utf8(xml).map_err(|err| xml_error(&err))?;
     let mut reader = NsReader::from_str(text);
     let depth = decoded_segments(base).len() + 1;
+
     let mut entries = Vec::new();
     let mut current = WebDavListingEntry::default();
     let mut content = String::new();
@@ -90,6 +91,7 @@ fn parse_entries(xml: &[u8], base: &Url) -> Result<Vec<WebDavListingEntry>, WebD
             Event::End(_) => nesting.saturating_sub(1),
             _ => nesting,
         };
+
         match &event {
             // Limit the parsing cost, because each name is resolved against all enclosing namespaces.
             Event::Start(start) | Event::Empty(start)
@@ -150,7 +152,10 @@ fn resolve_href(base: &Url, href: &str) -> Url {
 /// Returns the local name of an element in the `DAV:` namespace.
 fn dav_element_name<'n>(reader: &NsReader<&[u8]>, name: QName<'n>) -> Option<&'n str> {
     let (namespace, local) = reader.resolver().resolve_element(name);
-    matches!(namespace, ResolveResult::Bound(space) if space.as_ref() == "DAV:").then(|| local.into_inner())
+    match namespace {
+        ResolveResult::Bound(space) if space.as_ref() == "DAV:" => Some(local.into_inner()),
+        _ => None,
+    }
 }
 
 fn parse_http_date(text: &str) -> Option<Timestamp> {

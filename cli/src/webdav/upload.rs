@@ -106,11 +106,13 @@ impl WebDavArtifactStore {
             counter.fetch_add(chunk.len() as u64, Ordering::Relaxed);
             Ok::<_, std::io::Error>(chunk)
         });
+
         let request = self
             .request(Method::PUT, path)
             .timeout(BASE_UPLOAD_TIMEOUT + Duration::from_secs(length / MIN_UPLOAD_BYTES_PER_SEC))
             .header(CONTENT_LENGTH, length)
             .body(Body::wrap_stream(stream::iter(chunks)));
+
         let response_future = request.send();
         tokio::pin!(response_future);
         let response = loop {
@@ -119,6 +121,7 @@ impl WebDavArtifactStore {
                 () = tokio::time::sleep(PROGRESS_INTERVAL) => on_progress(sent.load(Ordering::Relaxed)),
             }
         };
+
         if !response.status().is_success() {
             return Err(self.status_error("PUT", path, response.status()));
         }

@@ -6,8 +6,16 @@ use super::backend::{
 use super::document::SharedDocumentPaths;
 use super::lease::{HeldRegistryWriteLease, RegistryUpdateContext};
 
-/// Replaces a shared document and its last good copy, and reads it back (update steps 4 and 5). Returns `false` if the
-/// lease was lost or another writer replaced the document.
+/// How a commit ended. Unless it is `Committed`, the updater starts over.
+pub(super) enum CommitOutcome {
+    Committed,
+    /// The lease was broken, or its hold time is over.
+    LeaseLost,
+    /// Another writer has replaced the document.
+    Conflict,
+}
+
+/// Replaces a shared document and its last good copy, and reads it back (update steps 4 and 5).
 ///
 /// A holder that dies while replacing a file may leave that file missing, so the valid one of the document and its last
 /// good copy is replaced last. When restoring from the copy (`is_restore`), the document is therefore written first.
@@ -18,18 +26,20 @@ pub(super) fn commit_document(
     bytes: &[u8],
     base: &FileReplacePrecondition,
     is_restore: bool,
-) -> BackendResult<bool> {
+) -> BackendResult<CommitOutcome> {
     if !lease.is_held()? {
-        return Ok(false);
+        return Ok(CommitOutcome::LeaseLost);
     }
+
     let staged_copy = lease.staged_copy_path();
     let staged_document = lease.staged_document_path();
     // Stage both files before publishing either, so that a full disk is detected before anything is replaced.
     for staged in [&staged_copy, &staged_document] {
         if ignore_not_found(cx.backend.stage(staged, bytes))?.is_none() {
-            return Ok(false);
+            return Ok(CommitOutcome::LeaseLost);
         }
     }
+
     let mut order = [
         (&staged_copy, &files.last_good, &FileReplacePrecondition::Any),
         (&staged_document, &files.file, base),
@@ -39,23 +49,27 @@ pub(super) fn commit_document(
     }
     for (staged, target, base) in order {
         if !lease.is_within_hold_time() {
-            return Ok(false);
+            return Ok(CommitOutcome::LeaseLost);
         }
         let publish = ReplaceFileRequest { staged, target, bytes, base };
         match publish_with_retry(cx, lease, &publish) {
             Ok(()) => {}
-            Err(err) if err.kind == RegistryBackendErrorKind::Changed => return Ok(false),
+            Err(err) if err.kind == RegistryBackendErrorKind::Changed => return Ok(CommitOutcome::Conflict),
             Err(err) if err.kind == RegistryBackendErrorKind::NotFound => {
                 let is_lease_lost = ignore_not_found(cx.backend.read(staged))?.is_none();
-                return if is_lease_lost { Ok(false) } else { Err(err) };
+                return if is_lease_lost { Ok(CommitOutcome::LeaseLost) } else { Err(err) };
             }
             Err(err)
                 if err.kind == RegistryBackendErrorKind::Ambiguous && has_content(cx, target, bytes)? => {}
             Err(err) => return Err(err),
         }
     }
+
     cx.backend.sync(&files.file)?;
-    has_content(cx, &files.file, bytes)
+    if !has_content(cx, &files.file, bytes)? {
+        return Ok(CommitOutcome::Conflict);
+    }
+    Ok(CommitOutcome::Committed)
 }
 
 /// Publishes a staged file, retrying transient errors until the registry lease's hold time expires. A server may refuse

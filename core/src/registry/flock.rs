@@ -109,42 +109,80 @@ impl RegistryUpdateQueue {
         if start < *self.bypass_until.lock().unwrap_or_else(PoisonError::into_inner) {
             return None;
         }
-        let deadline = start + timeouts.queue_wait;
-        let open = || {
-            if let Some(dir) = self.local.parent() {
-                DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-            }
-            open_lock_file(&self.local)
-        };
-        let bypass = || {
-            let until = clock.boottime() + timeouts.queue_bypass;
-            *self.bypass_until.lock().unwrap_or_else(PoisonError::into_inner) = until;
-        };
-        let bypass_after_error = |err: &io::Error| {
-            tracing::warn!(%err, "failed to lock the registry queue, bypassing it");
-            bypass();
-        };
-        let mut lock = |opened: io::Result<File>, max_interval: Duration| -> Option<LockedFile> {
-            let mut file = opened.inspect_err(bypass_after_error).ok()?;
-            let mut backoff = Backoff::new(timeouts.retry_min, max_interval);
-            while !try_lock(&file).inspect_err(bypass_after_error).ok()? {
-                if should_stop() {
-                    return None;
-                }
-                if clock.boottime() >= deadline {
-                    let holder = read_holder(&mut file);
-                    tracing::warn!(holder, "timed out waiting in the registry queue, bypassing it");
-                    bypass();
-                    return None;
-                }
-                backoff.wait(clock);
-            }
-            write_holder(&mut file, label);
-            Some(LockedFile(file))
-        };
-        let local = lock(open(), timeouts.retry_max.min(MAX_LOCAL_POLL_INTERVAL))?;
-        let share = lock(share(), timeouts.retry_max)?;
+
+        let mut wait =
+            QueueWait { clock, timeouts, label, should_stop, deadline: start + timeouts.queue_wait };
+        let local_interval = timeouts.retry_max.min(MAX_LOCAL_POLL_INTERVAL);
+        let local = self.lock_or_bypass(|| self.open_local(), local_interval, &mut wait)?;
+        let share = self.lock_or_bypass(share, timeouts.retry_max, &mut wait)?;
         Some(RegistryLeaseQueueHeadGuard { _share: share, _local: local })
+    }
+
+    fn open_local(&self) -> io::Result<File> {
+        if let Some(dir) = self.local.parent() {
+            DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+        }
+        open_lock_file(&self.local)
+    }
+
+    /// Locks one of the queue's two files. After a timeout or an error, updates bypass the queue for a while.
+    fn lock_or_bypass(
+        &self,
+        open: impl FnOnce() -> io::Result<File>,
+        max_interval: Duration,
+        wait: &mut QueueWait<'_>,
+    ) -> Option<LockedFile> {
+        match open().and_then(|file| wait.poll_lock(file, max_interval)) {
+            Ok(LockWaitOutcome::Acquired(file)) => return Some(file),
+            Ok(LockWaitOutcome::Cancelled) => return None,
+            Ok(LockWaitOutcome::TimedOut { holder }) => {
+                tracing::warn!(holder, "timed out waiting in the registry queue, bypassing it");
+            }
+            Err(err) => tracing::warn!(%err, "failed to lock the registry queue, bypassing it"),
+        }
+
+        let until = wait.clock.boottime() + wait.timeouts.queue_bypass;
+        *self.bypass_until.lock().unwrap_or_else(PoisonError::into_inner) = until;
+        None
+    }
+}
+
+/// One updater's wait for the queue's two locks.
+struct QueueWait<'a> {
+    clock: &'a dyn Clock,
+    timeouts: &'a RegistryTimeouts,
+    /// The updater's name, which it writes into each file that it locks.
+    label: &'a str,
+    should_stop: &'a mut dyn FnMut() -> bool,
+    /// The deadline for both locks together, as time since boot.
+    deadline: Duration,
+}
+
+enum LockWaitOutcome {
+    Acquired(LockedFile),
+    TimedOut {
+        holder: String,
+    },
+    /// The updater no longer needs the lock.
+    Cancelled,
+}
+
+impl QueueWait<'_> {
+    /// Polls the lock on `file`, at intervals that grow up to `max_interval`.
+    fn poll_lock(&mut self, mut file: File, max_interval: Duration) -> io::Result<LockWaitOutcome> {
+        let mut backoff = Backoff::new(self.timeouts.retry_min, max_interval);
+        while !try_lock(&file)? {
+            if (self.should_stop)() {
+                return Ok(LockWaitOutcome::Cancelled);
+            }
+            if self.clock.boottime() >= self.deadline {
+                return Ok(LockWaitOutcome::TimedOut { holder: read_holder(&mut file) });
+            }
+            backoff.wait(self.clock);
+        }
+
+        write_holder(&mut file, self.label);
+        Ok(LockWaitOutcome::Acquired(LockedFile(file)))
     }
 }
 
@@ -214,9 +252,11 @@ impl SingleInstanceLock {
         let file_id =
             |path: &Path| std::fs::metadata(path).map(|metadata| (metadata.dev(), metadata.ino())).ok();
         let lock = file_id(path)?;
+
         let descriptors =
             crate::platform::proc::path(&format!("{pid}/fd")).and_then(std::fs::read_dir).ok()?;
-        descriptors.flatten().any(|fd| file_id(&fd.path()) == Some(lock)).then_some(pid)
+        let has_lock_open = descriptors.flatten().any(|fd| file_id(&fd.path()) == Some(lock));
+        if has_lock_open { Some(pid) } else { None }
     }
 
     /// Returns the single-instance lock that this process held before its exec, if standard input is the lock file.
@@ -283,7 +323,11 @@ fn duplicate_if_same_file(fd: impl AsFd, path: &Path) -> io::Result<Option<File>
         (_, Err(err)) if err.kind() == io::ErrorKind::NotFound => return Ok(None),
         (Err(err), _) | (_, Err(err)) => return Err(err),
     };
-    Ok(((fd_metadata.dev(), fd_metadata.ino()) == (path_metadata.dev(), path_metadata.ino())).then_some(file))
+
+    if fd_metadata.dev() != path_metadata.dev() || fd_metadata.ino() != path_metadata.ino() {
+        return Ok(None);
+    }
+    Ok(Some(file))
 }
 
 #[cfg(test)]

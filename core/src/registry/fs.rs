@@ -150,8 +150,10 @@ impl FsRegistryBackend {
                 other => other,
             };
         }
+
         // A holder that has lost the lease no longer has its staged file, and must not move anything.
         rustix::fs::statat(&self.dir, staged, AtFlags::SYMLINK_NOFOLLOW)?;
+
         let old = Self::replaced_file_name(staged, target);
         let target_existed = match self.rename_new(target, &old) {
             Ok(()) => true,
@@ -163,6 +165,7 @@ impl FsRegistryBackend {
             }
         };
         let result = self.rename_new(staged, target);
+
         // On failure, move the old file back unless another document has taken its place.
         let is_old_obsolete = match result {
             Ok(()) => true,

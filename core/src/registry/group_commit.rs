@@ -88,10 +88,10 @@ impl<D: SharedDocument> ProcessedRegistryChangeBatch<D> {
             let is_own = matches!(own, QueuedRegistryChangeState::Submitted(own) if own == name);
             name.starts_with(INTENT_PREFIX) && name.ends_with(&suffix) && !is_own
         };
-        let (pending, other_files) =
+        let (pending, other_files): (Vec<String>, _) =
             cx.backend.list("").unwrap_or_default().into_iter().partition(is_pending);
+
         let mut batch = Self { doc: None, intent_files: Vec::new(), other_files };
-        let pending: Vec<String> = pending;
         for name in pending.into_iter().take(MAX_INTENTS_PER_COMMIT) {
             if !lease.has_spare_time() {
                 break;
@@ -106,6 +106,7 @@ impl<D: SharedDocument> ProcessedRegistryChangeBatch<D> {
                 batch.intent_files.push(name);
             }
         }
+
         // Discard the intents if they make the document too large, so that they cannot fail the holder's own update.
         if batch.doc.as_ref().is_some_and(|doc| check_size(doc.render().as_bytes()).is_err()) {
             batch.doc = None;

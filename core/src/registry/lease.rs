@@ -129,9 +129,11 @@ pub fn overdue_lease_holder(backend: &dyn RegistryBackend, clock: &dyn Clock) ->
     let name = backend.list(LEASE_DIR).ok()?.into_iter().max_by_key(|name| is_nonce(name))?;
     let path = format!("{LEASE_DIR}/{name}");
     let age = clock.now().duration_since(backend.modified(&path).ok()?).unsigned_abs();
-    let read_holder =
-        || backend.read(&path).map(|(bytes, _)| RegistryLeaseHolder::parse(&bytes)).unwrap_or_default();
-    (age > RegistryTimeouts::default().lease_hold).then(read_holder)
+    if age <= RegistryTimeouts::default().lease_hold {
+        return None;
+    }
+
+    Some(backend.read(&path).map(|(bytes, _)| RegistryLeaseHolder::parse(&bytes)).unwrap_or_default())
 }
 
 /// A registry lease that this process holds, unless another updater has broken it since.

@@ -237,6 +237,7 @@ pub fn read<D: SharedDocument>(
     let deadline = clock.boottime() + timeouts.torn_read;
     let mut backoff = Backoff::new(timeouts.retry_min, timeouts.retry_max);
     let mut were_both_missing = false;
+
     loop {
         let mut are_both_missing = false;
         let (err, is_retryable) = match parse_content::<D>(backend, files, backend.read(&files.file)) {
@@ -254,6 +255,7 @@ pub fn read<D: SharedDocument>(
             },
             Err(err) => classify_error(err),
         };
+
         if !is_retryable || clock.boottime() >= deadline {
             return Err(err);
         }

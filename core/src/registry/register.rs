@@ -121,16 +121,15 @@ impl RegistrationIntent {
         let NodeRegistration { forest, node, .. } = &self.registration;
         let change = register(registry, &self.registration).ok()?;
         let Some(signature) = &self.signature else { return change.registry };
+
         let expected =
             if self.replaces.is_some() { RegistryEntryAction::Update } else { RegistryEntryAction::Add };
         let is_as_signed =
             change.action == expected && self.registration.signature_in(registry) == self.replaces;
-        Some(change.registry.filter(|_| is_as_signed)?.with_metadata(
-            forest,
-            node,
-            SIGNATURE_KEY,
-            signature.to_string(),
-        ))
+        if !is_as_signed {
+            return None;
+        }
+        Some(change.registry?.with_metadata(forest, node, SIGNATURE_KEY, signature.to_string()))
     }
 }
 
@@ -331,6 +330,7 @@ fn build_entry(existing: Option<&Map<String, Value>>, registration: &NodeRegistr
     let ip = registration.address.to_string();
     let (family, other_family) =
         if registration.address.ip().is_ipv6() { ("ipv6", "ipv4") } else { ("ipv4", "ipv6") };
+
     // Keep an address of the other family if another program wrote it. Drop it if it is the node's previous `ip`.
     if entry.get(other_family).is_some_and(|value| Some(value) == entry.get("ip")) {
         entry.shift_remove(other_family);
@@ -347,6 +347,7 @@ fn build_entry(existing: Option<&Map<String, Value>>, registration: &NodeRegistr
     if entry.get("created_at").is_none_or(Value::is_null) {
         entry.insert("created_at".to_owned(), rfc3339(registration.now).into());
     }
+
     let metadata = ensure_object(&mut entry, "metadata");
     metadata.insert("instance".to_owned(), registration.instance.as_str().into());
     metadata.shift_remove(CLONE_ADDRESS_KEY);
@@ -361,6 +362,7 @@ fn build_entry(existing: Option<&Map<String, Value>>, registration: &NodeRegistr
         Some(addresses) => metadata.insert(source_addresses::ADDRESSES_KEY.to_owned(), addresses.into()),
         None => metadata.shift_remove(source_addresses::ADDRESSES_KEY),
     };
+
     let NodePorts { cluster, monitor, health } = registration.ports;
     for (key, port, default) in [
         ("cluster_port", cluster, CLUSTER_PORT),

@@ -31,6 +31,7 @@ impl Registry {
     pub fn repaired_from(&self, copy: &Self) -> Option<Self> {
         let loss = self.detect_loss(copy)?;
         let mut next = self.clone();
+
         let other_keys = copy.root().iter().filter(|(key, _)| !["forests", "nodes"].contains(&key.as_str()));
         for (key, value) in other_keys {
             let slot = next.root_mut().entry(key.clone()).or_insert(Value::Null);
@@ -38,12 +39,14 @@ impl Registry {
                 *slot = value.clone();
             }
         }
+
         let names: BTreeSet<&String> =
             copy.section("forests").chain(copy.section("nodes")).map(|(name, _)| name).collect();
         for forest in names {
             next.repair_forest(copy, forest, loss);
         }
-        (next != *self).then_some(next)
+
+        if next == *self { None } else { Some(next) }
     }
 
     fn detect_loss(&self, copy: &Self) -> Option<RegistryDataLoss> {
@@ -52,12 +55,14 @@ impl Registry {
                 && registry.section("nodes").all(|(_, list)| list.as_array().is_none_or(Vec::is_empty))
         };
         match (DocumentRevision::from_json(self.root()), DocumentRevision::from_json(copy.root())) {
-            (Some(current), Some(cached)) => current.is_before(&cached).then_some(RegistryDataLoss::Rollback),
-            (Some(_), None) => None,
-            (None, _) if is_blank(self) => (!is_blank(copy)).then_some(RegistryDataLoss::Everything),
+            (Some(current), Some(cached)) if current.is_before(&cached) => Some(RegistryDataLoss::Rollback),
+            (Some(_), _) => None,
+            (None, _) if is_blank(self) && is_blank(copy) => None,
+            (None, _) if is_blank(self) => Some(RegistryDataLoss::Everything),
             (None, Some(_)) => Some(RegistryDataLoss::DroppedKeys),
             // The copy was written by the Go tool, which counts no revisions but always writes `forests`.
-            (None, None) => (!self.root().contains_key("forests")).then_some(RegistryDataLoss::DroppedKeys),
+            (None, None) if self.root().contains_key("forests") => None,
+            (None, None) => Some(RegistryDataLoss::DroppedKeys),
         }
     }
 
@@ -80,6 +85,7 @@ impl Registry {
         if let Some(record) = record {
             ensure_object(self.root_mut(), "forests").insert(forest.to_owned(), Value::Object(record));
         }
+
         let list = |registry: &Self| {
             registry
                 .root()
@@ -101,6 +107,7 @@ impl Registry {
                 .filter(|entry| !contains(&nodes, entry) && !removed_ids.contains(entry_id(entry)));
             nodes.extend(missing.collect::<Vec<_>>());
         }
+
         if !nodes.is_empty() || !list(self).is_empty() {
             ensure_object(self.root_mut(), "nodes").insert(forest.to_owned(), Value::Array(nodes));
         }

@@ -33,7 +33,7 @@ pub(super) fn format_addresses(own: NodeAddress, others: &[NodeAddress]) -> Opti
     // Sort the addresses, so that the entry changes only when the set changes.
     let others: BTreeSet<_> = addresses[1..].iter().copied().collect();
     let texts: Vec<_> = [own].into_iter().chain(others).map(|address| address.to_string()).collect();
-    (texts.len() > 1).then(|| texts.join(","))
+    if texts.len() > 1 { Some(texts.join(",")) } else { None }
 }
 
 fn limit_addresses(own: NodeAddress, others: impl IntoIterator<Item = NodeAddress>) -> Vec<NodeAddress> {

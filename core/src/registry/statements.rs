@@ -149,7 +149,11 @@ impl Registry {
 
     pub(super) fn signed_tombstone(&self, forest: &ForestId, node: &NodeId) -> Option<SignedTombstone> {
         let json = self.forest(forest)?.get(TOMBSTONES_KEY)?.get(node.as_str())?;
-        SignedTombstone::deserialize(json).ok().filter(|_| json.to_string().len() <= MAX_TOMBSTONE_BYTES)
+        let tombstone = SignedTombstone::deserialize(json).ok()?;
+        if json.to_string().len() > MAX_TOMBSTONE_BYTES {
+            return None;
+        }
+        Some(tombstone)
     }
 
     pub(super) fn set_tombstone(&mut self, forest: &ForestId, node: &NodeId, tombstone: &SignedTombstone) {

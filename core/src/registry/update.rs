@@ -19,7 +19,7 @@ use super::backend::{
 };
 use super::cleanup::remove_leftovers;
 use super::clock::Clock;
-use super::commit::commit_document;
+use super::commit::{CommitOutcome, commit_document};
 use super::document::{CorruptDocumentError, SharedDocument, SharedDocumentPaths, check_size};
 use super::fs::{REPLACED_PREFIX, temp_file_suffix};
 use super::group_commit::{ProcessedRegistryChangeBatch, QueuedRegistryChangeState};
@@ -288,8 +288,12 @@ impl<D: SharedDocument, E: std::error::Error + 'static> SharedDocumentUpdateInPr
         else {
             return None;
         };
+
         let is_intact = self.repair(&doc).is_ok_and(|repaired| repaired.is_none());
-        is_intact.then(|| (self.change)(&doc))
+        if !is_intact {
+            return None;
+        }
+        Some((self.change)(&doc))
     }
 
     /// Reads, changes and commits the shared document while holding the lease (update steps 3 to 5).
@@ -307,6 +311,7 @@ impl<D: SharedDocument, E: std::error::Error + 'static> SharedDocumentUpdateInPr
                 }
                 SharedDocumentParseOutcome::Invalid(invalid) => invalid,
             };
+
         let is_missing = content == RawDocumentContent::Missing;
         let base =
             if is_missing { FileReplacePrecondition::Absent } else { FileReplacePrecondition::Tag(tag) };
@@ -321,15 +326,18 @@ impl<D: SharedDocument, E: std::error::Error + 'static> SharedDocumentUpdateInPr
                 Err(DocumentUpdateError::Missing(MissingDocument { file, empty: !is_missing, copy: false }))
             };
         }
+
         let copy = match copy {
             LastGoodDocumentCopy::Valid(doc) => Some(doc),
             LastGoodDocumentCopy::Invalid | LastGoodDocumentCopy::Missing => self.cached.cloned(),
         };
         let RegistryTimeouts { stale_after, torn_read, overall, .. } = *self.cx.timeouts;
-        if !std::mem::replace(&mut self.saw_corruption, true) {
+        if !self.saw_corruption {
+            self.saw_corruption = true;
             // Confirming corruption is not part of waiting for the lease, so extend the deadline once.
             self.cx.deadline = self.cx.clock.boottime() + stale_after + overall;
         }
+
         let age = CorruptFileTimer::observe(&mut self.corruption_timer, &content, self.cx.clock.boottime());
         match copy {
             Some(doc) if age >= stale_after || is_missing && self.was_replace_interrupted()? => {
@@ -389,6 +397,7 @@ impl<D: SharedDocument, E: std::error::Error + 'static> SharedDocumentUpdateInPr
             start,
         );
         self.listing = Some(std::mem::take(&mut batch.other_files));
+
         let next = (self.change)(batch.doc.as_ref().unwrap_or(start)).map_err(DocumentUpdateError::Change)?;
         let has_own_change = next.is_some() || repaired.is_some();
         if repaired.is_some() {
@@ -397,6 +406,7 @@ impl<D: SharedDocument, E: std::error::Error + 'static> SharedDocumentUpdateInPr
                 "restoring data that a shared file has lost from its backup copy"
             );
         }
+
         let attempt = match next.or_else(|| batch.doc.take()).or(repaired) {
             None => DocumentUpdateAttemptOutcome::Done(DocumentUpdateOutcome::Unchanged),
             Some(next) => self.commit(lease, &next.with_next_revision(current), base, None)?,
@@ -404,15 +414,18 @@ impl<D: SharedDocument, E: std::error::Error + 'static> SharedDocumentUpdateInPr
         if matches!(attempt, DocumentUpdateAttemptOutcome::Done(_)) {
             batch.remove_files(self.cx.backend);
         }
-        Ok(if has_own_change || matches!(attempt, DocumentUpdateAttemptOutcome::Retry) {
-            attempt
-        } else if self.has_submitted_intent {
+
+        if has_own_change || matches!(attempt, DocumentUpdateAttemptOutcome::Retry) {
+            return Ok(attempt);
+        }
+        if self.has_submitted_intent {
             // An earlier holder applied the intent after the last poll, and may have died before it synced.
             self.cx.backend.sync(&self.options.files.file)?;
-            DocumentUpdateAttemptOutcome::Done(DocumentUpdateOutcome::Committed { restored: None })
-        } else {
-            DocumentUpdateAttemptOutcome::Done(DocumentUpdateOutcome::Unchanged)
-        })
+            return Ok(DocumentUpdateAttemptOutcome::Done(DocumentUpdateOutcome::Committed {
+                restored: None,
+            }));
+        }
+        Ok(DocumentUpdateAttemptOutcome::Done(DocumentUpdateOutcome::Unchanged))
     }
 
     /// Quarantines the corrupt shared document and commits the last good copy, with the change applied unless it fails.
@@ -443,6 +456,7 @@ impl<D: SharedDocument, E: std::error::Error + 'static> SharedDocumentUpdateInPr
             ?quarantined,
             "restoring a corrupt or missing shared file from its last good copy"
         );
+
         let restored = Some(RegistryRestoreDetails { quarantined });
         match (self.change)(last_good) {
             Ok(Some(next)) => Ok(self.commit(lease, &next.with_next_revision(last_good), &base, restored)?),
@@ -469,11 +483,12 @@ impl<D: SharedDocument, E: std::error::Error + 'static> SharedDocumentUpdateInPr
             kind: RegistryBackendErrorKind::TooLarge,
             source: cause.into(),
         })?;
-        let committed = commit_document(&self.cx, lease, files, text.as_bytes(), base, restored.is_some())?;
-        Ok(if committed {
-            DocumentUpdateAttemptOutcome::Done(DocumentUpdateOutcome::Committed { restored })
-        } else {
-            DocumentUpdateAttemptOutcome::Retry
-        })
+
+        match commit_document(&self.cx, lease, files, text.as_bytes(), base, restored.is_some())? {
+            CommitOutcome::Committed => {
+                Ok(DocumentUpdateAttemptOutcome::Done(DocumentUpdateOutcome::Committed { restored }))
+            }
+            CommitOutcome::LeaseLost | CommitOutcome::Conflict => Ok(DocumentUpdateAttemptOutcome::Retry),
+        }
     }
 }

@@ -47,12 +47,14 @@ impl VerifiedRegistry {
     /// of the share may add nodes there, so they are no sign of an attack.
     #[must_use]
     pub fn describe_unsigned_entries(&self) -> Option<String> {
-        (!self.nodes_without_agent.is_empty()).then(|| {
-            let nodes = self.nodes_without_agent.join(", ");
-            format!(
-                "the registry lists {nodes} without a signature; a node needs an agent to join the forest"
-            )
-        })
+        if self.nodes_without_agent.is_empty() {
+            return None;
+        }
+
+        let nodes = self.nodes_without_agent.join(", ");
+        Some(format!(
+            "the registry lists {nodes} without a signature; a node needs an agent to join the forest"
+        ))
     }
 
     /// Returns whether the file should be replaced with [`Self::repaired`].
@@ -64,7 +66,10 @@ impl VerifiedRegistry {
     /// Returns the content that the file should have, or `None` if it needs no repair.
     #[must_use]
     pub fn repaired(&self) -> Option<Registry> {
-        self.needs_repair().then(|| self.to_file(self.registry.clone()))
+        if !self.needs_repair() {
+            return None;
+        }
+        Some(self.to_file(self.registry.clone()))
     }
 
     /// Returns the content to write after [`Self::registry`] has been changed to `changed`.
@@ -135,11 +140,13 @@ impl Registry {
     #[must_use]
     pub fn without_former_members(&self, document: &ForestDocument) -> Option<Self> {
         let is_former = |entry: &Value| is_former_member(document, entry["id"].as_str().unwrap_or_default());
-        self.entry_values(&document.forest).any(is_former).then(|| {
-            let mut next = self.clone();
-            next.nodes_mut(&document.forest).retain(|entry| !is_former(entry));
-            next
-        })
+        if !self.entry_values(&document.forest).any(is_former) {
+            return None;
+        }
+
+        let mut next = self.clone();
+        next.nodes_mut(&document.forest).retain(|entry| !is_former(entry));
+        Some(next)
     }
 }
 
@@ -192,6 +199,7 @@ impl RegistryVerifier<'_> {
         let document = self.document;
         let forest = &document.forest;
         let known: Vec<&Value> = self.known.iter().flat_map(|known| known.entry_values(forest)).collect();
+
         let mut checked_ids = Vec::new();
         for json in self.file.entry_values(forest) {
             let entry = RegistryNodeEntry::from_json(forest.as_str(), json);
@@ -203,15 +211,25 @@ impl RegistryVerifier<'_> {
                 self.collect_plain_entry(json, entry);
                 continue;
             }
+
             let may_be_valid = is_member(document, &entry.id)
                 && checked_ids.iter().filter(|id| **id == entry.id).count() < MAX_ENTRIES_PER_NODE;
-            let author = entry.signature().filter(|_| may_be_valid).and_then(|signature| {
-                checked_ids.push(entry.id.clone());
-                if known.contains(&json) {
-                    return document.claimed_author(&signature);
+            let author = match entry.signature() {
+                Some(signature) if may_be_valid => {
+                    checked_ids.push(entry.id.clone());
+                    if known.contains(&json) {
+                        document.claimed_author(&signature)
+                    } else {
+                        document.statement_author(
+                            StatementKind::RegistryEntry,
+                            &entry.signed_content(),
+                            &signature,
+                        )
+                    }
                 }
-                document.statement_author(StatementKind::RegistryEntry, &entry.signed_content(), &signature)
-            });
+                _ => None,
+            };
+
             match author {
                 Some(_) if names_current_key(document, &entry) => {
                     self.offer(AcceptedEntry {
@@ -230,6 +248,7 @@ impl RegistryVerifier<'_> {
                 }
             }
         }
+
         for json in known {
             let entry = RegistryNodeEntry::from_json(forest.as_str(), json);
             let is_current = match entry.signature().and_then(|signature| document.claimed_author(&signature))

@@ -175,24 +175,31 @@ impl<'a> RegistryLeaseWaiter<'a> {
             Some(prepared) => prepared,
             None => self.prepare()?,
         };
+
         prepared.requested_at = cx.clock.boottime();
         let result = cx.backend.move_dir(&prepared.dir(), LEASE_DIR, &prepared.nonce);
         let Err(err) = result else {
             return Ok(Some(prepared.into_lease(cx)));
         };
+
         // The rename may have succeeded despite the error, which only a listing can show.
         let kind = err.kind;
         let is_acquired = cx.backend.list(LEASE_DIR).is_ok_and(|files| files.contains(&prepared.nonce));
         if is_acquired {
             return Ok(Some(prepared.into_lease(cx)));
         }
+
         // The directory was writable a moment ago, so a denial is probably transient: on an SMB server, a reader in
         // either directory blocks the rename.
         let now = cx.clock.boottime();
-        self.denied_since =
-            (kind == RegistryBackendErrorKind::Denied).then(|| self.denied_since.unwrap_or(now));
+        if kind == RegistryBackendErrorKind::Denied {
+            self.denied_since.get_or_insert(now);
+        } else {
+            self.denied_since = None;
+        }
         let is_transient_denial =
             self.denied_since.is_some_and(|since| now < since + cx.timeouts.lease_hold / 2);
+
         match kind {
             // The prepared lease was cleaned up, or was acquired and broken unnoticed. The next attempt prepares a new
             // one.

@@ -110,12 +110,13 @@ async fn preview(
     let empty = || (<Registry as SharedDocument>::empty(), Vec::new());
     let (file, bytes) = match &dir {
         None => empty(),
-        Some(dir) => match registrar.read(dir).await?.0 {
+        Some(dir) => match registrar.read(dir).await?.file {
             Ok(snapshot) => (snapshot.doc, snapshot.bytes),
             Err(DocumentReadError::Missing(_)) if settings.share.is_none() => empty(),
             Err(err) => return Err(to_command_error(steps::read_fault(settings, &err))),
         },
     };
+
     let accepted = SignedDocumentStore::new(registrar.clone())
         .preview(dir.as_deref())
         .await
@@ -124,7 +125,8 @@ async fn preview(
     let before = &view.registry;
     let (addresses, address_explanation) =
         NodeAddressSelectionStep::one_shot(settings, Some(before)).resolve(Some(before))?;
-    let (mut change, _) = registrar.plan(before, &addresses).await?;
+    let mut change = registrar.plan(before, &addresses).await?;
+
     let mut diff = String::new();
     if let Some(changed) = change.registry {
         let signed = changed.with_signed_entry(
@@ -139,7 +141,12 @@ async fn preview(
         let path = settings.registry.display().to_string();
         diff = diff::unified(&path, &String::from_utf8_lossy(&bytes), &after.render());
     }
-    let note = bytes.is_empty().then(|| "the registry does not exist yet and would be created".to_owned());
+
+    let note = if bytes.is_empty() {
+        Some("the registry does not exist yet and would be created".to_owned())
+    } else {
+        None
+    };
     Ok(RegisterNodeOutput { action: change.action, entry: change.entry, diff, address_explanation, note })
 }
 

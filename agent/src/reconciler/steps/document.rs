@@ -165,7 +165,7 @@ impl SignedDocumentStore {
     /// Reads the registry without verifying it, because every client of an open forest's share could sign it anyway.
     async fn read_registry(&self, dir: &OpenedShare) -> Result<Registry, Fault> {
         let settings = &self.registrar.settings;
-        match self.registrar.read(dir).await?.0 {
+        match self.registrar.read(dir).await?.file {
             Ok(snapshot) => Ok(snapshot.doc),
             // On a share the CLI creates the registry, so a missing one there means that the directory is wrong.
             Err(DocumentReadError::Missing(_)) if settings.share.is_none() => Ok(Registry::empty()),
@@ -181,15 +181,19 @@ impl SignedDocumentStore {
     ) -> Result<OpenForestChange, Fault> {
         let settings = &self.registrar.settings;
         let tombstone = signed_tombstone(settings, registry, &settings.node);
-        if let Some(removed_at) = tombstone.as_ref().filter(|_| !self.is_rejoining) {
+        if let Some(removed_at) = &tombstone
+            && !self.is_rejoining
+        {
             return Err(removed_fault(settings, removed_at));
         }
+
         // A node may have rejoined since the last pass read the registry.
         departed.retain(|node| signed_tombstone(settings, registry, node).is_some());
         let replaced_key = match &comparison.accepted {
             Some(accepted) => self.key_to_replace(registry, accepted).await?,
             None => None,
         };
+
         let entries = registry.entries(&settings.forest);
         Ok(OpenForestChange {
             key: comparison.key.public_key().clone(),
@@ -269,9 +273,12 @@ impl SignedDocumentStore {
                 true => Some(DocumentRejection::Missing),
                 false => trust::accept(&settings, &accepted.key, Some(&accepted), shared).err(),
             };
-            Ok(should_restore(&settings, &accepted, rejection.as_ref())
-                .then(|| accepted.document.file().clone()))
+            if !should_restore(&settings, &accepted, rejection.as_ref()) {
+                return Ok(None);
+            }
+            Ok(Some(accepted.document.file().clone()))
         };
+
         let options = DocumentUpdateOptions { files, create_missing: true, intent: None };
         let outcome = self.registrar.update_file(dir, options, cached, change).await?;
         Ok(matches!(outcome, DocumentUpdateOutcome::Committed { .. }))
@@ -332,7 +339,10 @@ impl DocumentComparison {
     }
 
     fn ignored_change(&self, settings: &AgentSettings) -> Option<Fault> {
-        let rejection = self.rejection.as_ref().filter(|_| !self.may_sign)?;
+        if self.may_sign {
+            return None;
+        }
+        let rejection = self.rejection.as_ref()?;
         Some(rejection_fault(settings, rejection))
     }
 
@@ -395,9 +405,8 @@ fn should_restore(
 
 /// Returns the time at which `node` was removed, unless that tombstone has no signature.
 fn signed_tombstone(settings: &AgentSettings, registry: &Registry, node: &NodeId) -> Option<String> {
-    registry
-        .tombstone(&settings.forest, node)
-        .filter(|_| registry.has_signed_tombstone(&settings.forest, node))
+    let removed_at = registry.tombstone(&settings.forest, node)?;
+    if registry.has_signed_tombstone(&settings.forest, node) { Some(removed_at) } else { None }
 }
 
 fn pending(message: &str) -> ReconcileStepSyncStatus {
@@ -451,6 +460,7 @@ impl ReconcileStep for SignedDocumentStore {
             Ok(None) => return Ok(pending("the node has no key yet")).into(),
             Err(fault) => return Err(fault).into(),
         };
+
         if let (Some(known), Some(previous)) = (&known, &share.document)
             && !known.is_open()
             && known.content().version() != previous.content().version()
@@ -459,6 +469,7 @@ impl ReconcileStep for SignedDocumentStore {
             let status = ReconcileStepSyncStatus::InSync("a new signed document was delivered".to_owned());
             return self.publish(&share, Some(known.clone()), Ok(status));
         }
+
         let Some(dir) = &share.dir else {
             let fault = Fault::new(Reason::SecretsMissing, "the share directory is not available yet");
             return self.publish(&share, known, Err(fault));
@@ -467,6 +478,7 @@ impl ReconcileStep for SignedDocumentStore {
             Ok(offered) => self.compare(key, known, offered),
             Err(fault) => return self.publish(&share, known, Err(fault)),
         };
+
         let settings = &self.registrar.settings;
         let mut accepted = comparison.accepted.clone();
         if let Some(accepted) = &mut accepted {
@@ -509,7 +521,11 @@ impl ReconcileStep for SignedDocumentStore {
     async fn preflight(self, share: ObservedShare, _: bool) -> Result<(), Fault> {
         let settings = &self.registrar.settings;
         let is_new = share.document.is_none() && settings.operator.keys.is_empty();
-        let Some(dir) = share.dir.filter(|_| is_new) else { return Ok(()) };
+        if !is_new {
+            return Ok(());
+        }
+        let Some(dir) = share.dir else { return Ok(()) };
+
         let comparison = self.compare(node_key::generate()?, None, self.registrar.read_signed(&dir).await?);
         comparison.ignored_change(settings).map_or(Ok(()), Err)
     }

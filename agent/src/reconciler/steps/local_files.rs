@@ -24,56 +24,72 @@ pub struct NodeInfoFileReconcileStep {
     node: NodeId,
 }
 
+/// The text that must be written to `node-info.json`.
+struct PendingNodeInfo {
+    text: String,
+    /// Why the existing file is unusable, if it is.
+    parse_error: Option<NodeInfoFileError>,
+}
+
 impl NodeInfoFileReconcileStep {
     /// Creates the reconcile step that maintains the `node-info.json` file at `path`.
     pub fn new(path: PathBuf, forest: ForestId, node: NodeId) -> Self {
         Self { path, forest, node }
     }
 
-    /// Returns the text to write to `node-info.json`, with the parse error if the existing file is unusable. Returns
-    /// `None` if the file is in sync.
-    fn pending_content(&self) -> Result<Option<(String, Option<NodeInfoFileError>)>, Fault> {
-        let fresh = |parse_error| Ok(Some((node_info::render_new(&self.forest, &self.node), parse_error)));
-        match std::fs::read(&self.path) {
-            Ok(bytes) => {
-                match node_info::render_updated(&String::from_utf8_lossy(&bytes), &self.forest, &self.node) {
-                    Ok(updated) => Ok(updated.map(|text| (text, None))),
-                    Err(err) => fresh(Some(err)),
-                }
+    /// Returns `None` if the file is in sync.
+    fn pending_content(&self) -> Result<Option<PendingNodeInfo>, Fault> {
+        let new_file = |parse_error| PendingNodeInfo {
+            text: node_info::render_new(&self.forest, &self.node),
+            parse_error,
+        };
+
+        let bytes = match std::fs::read(&self.path) {
+            Ok(bytes) => bytes,
+            Err(err) if err.kind() == io::ErrorKind::NotFound => return Ok(Some(new_file(None))),
+            Err(err) => {
+                let message = format!("failed to read {}: {err}", self.path.display());
+                return Err(Fault::new(Reason::NodeInfoWrite, message));
             }
-            Err(err) if err.kind() == io::ErrorKind::NotFound => fresh(None),
-            Err(err) => Err(Fault::new(
-                Reason::NodeInfoWrite,
-                format!("failed to read {}: {err}", self.path.display()),
-            )),
+        };
+
+        match node_info::render_updated(&String::from_utf8_lossy(&bytes), &self.forest, &self.node) {
+            Ok(None) => Ok(None),
+            Ok(Some(text)) => Ok(Some(PendingNodeInfo { text, parse_error: None })),
+            Err(err) => Ok(Some(new_file(Some(err)))),
         }
     }
 
     fn compare(&self) -> Result<ReconcileStepSyncStatus, Fault> {
         let path = self.path.display();
-        let message = match self.pending_content()? {
-            None => return Ok(ReconcileStepSyncStatus::InSync(path.to_string())),
-            Some((_, Some(err))) => format!("{path} is invalid and must be rewritten: {err}"),
-            Some((_, None)) => format!("{path} is missing or does not identify this node as {}", self.node),
+        let Some(pending) = self.pending_content()? else {
+            return Ok(ReconcileStepSyncStatus::InSync(path.to_string()));
+        };
+
+        let message = match pending.parse_error {
+            Some(err) => format!("{path} is invalid and must be rewritten: {err}"),
+            None => format!("{path} is missing or does not identify this node as {}", self.node),
         };
         Ok(ReconcileStepSyncStatus::Drifted(Fault::new(Reason::NodeInfoWrite, message)))
     }
 
     fn write(&self) -> Result<String, Fault> {
-        let Some((text, parse_error)) = self.pending_content()? else {
+        let Some(PendingNodeInfo { text, parse_error }) = self.pending_content()? else {
             return Ok("node-info.json is up to date".to_owned());
         };
+
         let parent = self.path.parent().unwrap_or(Path::new("/"));
         std::fs::create_dir_all(parent).map_err(|err| {
             Fault::new(Reason::NodeInfoWrite, format!("failed to create {}: {err}", parent.display()))
         })?;
         write_atomic(&self.path, text.as_bytes(), 0o644)
             .map_err(|err| Fault::new(Reason::NodeInfoWrite, format_chain(&err)))?;
+
         let path = self.path.display();
-        Ok(parse_error.map_or_else(
-            || format!("wrote {path}"),
-            |err| format!("rewrote {path} because it was invalid: {err}"),
-        ))
+        match parse_error {
+            Some(err) => Ok(format!("rewrote {path} because it was invalid: {err}")),
+            None => Ok(format!("wrote {path}")),
+        }
     }
 }
 
@@ -91,9 +107,11 @@ impl ReconcileStep for NodeInfoFileReconcileStep {
     }
 
     async fn preflight(self, (): (), is_drifted: bool) -> Result<(), Fault> {
-        let parent = self.path.parent().filter(|_| is_drifted).map(Path::to_owned);
-        run_blocking(move || parent.map_or(Ok(()), |dir| ensure_dir_creatable(&dir, Reason::NodeInfoWrite)))
-            .await
+        run_blocking(move || match self.path.parent() {
+            Some(dir) if is_drifted => ensure_dir_creatable(dir, Reason::NodeInfoWrite),
+            _ => Ok(()),
+        })
+        .await
     }
 }
 
@@ -179,8 +197,10 @@ impl ReconcileStep for DataDirReconcileStep {
     }
 
     async fn preflight(self, _: bool, is_drifted: bool) -> Result<(), Fault> {
-        let path = is_drifted.then_some(self.path);
-        run_blocking(move || path.map_or(Ok(()), |dir| ensure_dir_creatable(&dir, Reason::DataDir))).await
+        if !is_drifted {
+            return Ok(());
+        }
+        run_blocking(move || ensure_dir_creatable(&self.path, Reason::DataDir)).await
     }
 }
 

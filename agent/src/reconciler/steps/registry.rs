@@ -37,7 +37,7 @@ use crate::node::{
 use crate::reconciler::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 use crate::servers::engine::store::downgrade_guard;
 use duplicate_id::DuplicateNodeIdDetector;
-use verified::{VerifiedShareState, no_document_fault};
+use verified::{ShareVerifier, VerifiedShareState, no_document_fault};
 
 mod conflicts;
 mod duplicate_id;
@@ -75,6 +75,19 @@ pub struct AppliedNodeRegistration {
     pub entry: Value,
     /// Description of any repair that was made to the registry.
     pub repair: Option<String>,
+}
+
+/// What one read of the registry's directory found. Nothing in it has been verified.
+pub struct RegistryRead {
+    pub file: Result<DocumentSnapshot<Registry>, DocumentReadError>,
+    /// The names of the corrupt copies that were moved aside.
+    pub quarantined: Vec<String>,
+}
+
+enum RegistrationAttempt {
+    Registered(AppliedNodeRegistration),
+    /// These entries conflict with this node's, so their nodes must be probed first.
+    NeedsProbe(Vec<RegistryNodeEntry>),
 }
 
 impl NodeRegistrar {
@@ -120,19 +133,15 @@ impl NodeRegistrar {
     /// Reads the registry without verifying it, and lists the quarantined corrupt copies next to it.
     ///
     /// # Errors
-    /// Fails with `registry_hung` on a timeout, or if the directory cannot be opened. Read errors are in the inner
-    /// result.
-    pub async fn read(
-        &self,
-        dir: &OpenedShare,
-    ) -> Result<(Result<DocumentSnapshot<Registry>, DocumentReadError>, Vec<String>), Fault> {
+    /// Fails with `registry_hung` on a timeout, or if the directory cannot be opened. Read errors are in
+    /// [`RegistryRead::file`].
+    pub async fn read(&self, dir: &OpenedShare) -> Result<RegistryRead, Fault> {
         let backend = self.backend(dir)?;
         let files = self.files();
         let timeouts = self.timeouts.clone();
-        let read = move || {
-            let snapshot = registry::read::<Registry>(&*backend, &SystemClock, &timeouts, &files);
-            let corrupt_copies = registry::list_quarantined(&*backend, &files).unwrap_or_default();
-            (snapshot, corrupt_copies)
+        let read = move || RegistryRead {
+            file: registry::read(&*backend, &SystemClock, &timeouts, &files),
+            quarantined: registry::list_quarantined(&*backend, &files).unwrap_or_default(),
         };
         self.run_read(&self.settings.registry.to_string_lossy(), read).await
     }
@@ -145,12 +154,12 @@ impl NodeRegistrar {
         &self,
         registry: &Registry,
         addresses: &NodeAddresses,
-    ) -> Result<(ComputedNodeRegistration, NodeLivenessResults), Fault> {
+    ) -> Result<ComputedNodeRegistration, Fault> {
         let mut probes = NodeLivenessResults::default();
         for _ in 0..MAX_PROBE_ROUNDS {
             match register(registry, &self.registration(addresses, probes.clone())) {
                 Err(RegistrationError::NeedsProbe(entries)) => self.probe_entries(entries, &mut probes).await,
-                result => return Ok((result.map_err(|err| registration_fault(&err))?, probes)),
+                result => return result.map_err(|err| registration_fault(&err)),
             }
         }
         Err(probe_limit_fault())
@@ -170,9 +179,9 @@ impl NodeRegistrar {
         let mut probes = NodeLivenessResults::default();
         let mut unresponsive = Vec::new();
         for _ in 0..MAX_PROBE_ROUNDS {
-            match self.try_register(dir, self.registration(addresses, probes.clone()), cached.clone()).await?
-            {
-                Ok(registered) => {
+            let registration = self.registration(addresses, probes.clone());
+            match self.try_register(dir, registration, cached.clone()).await? {
+                RegistrationAttempt::Registered(registered) => {
                     self.duplicate_detector().record_overwritten(
                         unresponsive,
                         &addresses.address.to_string(),
@@ -180,7 +189,7 @@ impl NodeRegistrar {
                     );
                     return Ok(registered);
                 }
-                Err(entries) => {
+                RegistrationAttempt::NeedsProbe(entries) => {
                     let same_id = entries.iter().filter(|entry| entry.id == self.settings.node.as_str());
                     unresponsive.extend(same_id.map(|entry| entry.ip.clone()));
                     self.probe_entries(entries, &mut probes).await;
@@ -224,68 +233,36 @@ impl NodeRegistrar {
         self.update_file(dir, options, None, change).await
     }
 
-    /// Makes one attempt to write this node's registry entry. The inner `Err` lists conflicting entries that must be
-    /// probed first.
+    /// Makes one attempt to write this node's registry entry.
     async fn try_register(
         &self,
         dir: &OpenedShare,
         registration: NodeRegistration,
         cached: Option<Arc<Registry>>,
-    ) -> Result<Result<AppliedNodeRegistration, Vec<RegistryNodeEntry>>, Fault> {
-        let mut verifier = self.verifier(dir).await?;
+    ) -> Result<RegistrationAttempt, Fault> {
+        let verifier = self.verifier(dir).await?;
         verifier.require_writable()?;
-        let backend = self.backend(dir)?;
-        let timeouts = self.timeouts.clone();
-        let files = self.files();
-        let settings = Arc::clone(&self.settings);
-        let owner = ProcessIdentity::current(&format!("forest-agent {}", self.settings.node));
+
+        let job = RegistrationJob {
+            backend: self.backend(dir)?,
+            timeouts: self.timeouts.clone(),
+            files: self.files(),
+            settings: Arc::clone(&self.settings),
+            owner: ProcessIdentity::current(&format!("forest-agent {}", self.settings.node)),
+            verifier,
+            registration,
+            cached,
+        };
         let operation = format!("updating {}", self.settings.registry.display());
         // The update has its own timeout, and handling corrupt content takes additional time.
-        let job_timeout = 2 * timeouts.overall + 4 * timeouts.stale_after;
-        let job = move || {
-            let mut action = RegistryEntryAction::None;
-            let mut latest = Registry::empty();
-            let create_missing = settings.share.is_none()
-                || (cached.is_some() && is_forest_directory(&*backend, &settings, &timeouts));
-            let options =
-                DocumentUpdateOptions { create_missing, files, intent: verifier.intent(&registration) };
-            let change = |file: &Registry| {
-                let view = verifier.verify_registry(file);
-                let change = register(&view.registry, &registration)?;
-                // Keep the earlier action if a retry finds nothing to do, because the change was then made by or for
-                // this update.
-                if change.action != RegistryEntryAction::None || action == RegistryEntryAction::None {
-                    action = change.action;
-                }
-                // Verification may have found a newer document.
-                let next = verifier
-                    .sign_registry(&view, change.registry)
-                    .filter(|_| verifier.require_writable().is_ok());
-                latest = next.clone().unwrap_or(view.registry);
-                Ok(next)
-            };
-            let cached = cached.as_deref();
-            let outcome = registry::update_with_cache(
-                &*backend,
-                &SystemClock,
-                &owner,
-                &timeouts,
-                &options,
-                cached,
-                change,
-            )?;
-            let latest = verifier.remember_registry(&latest);
-            let entry = latest.entry_json(&settings.forest, &settings.node).cloned().unwrap_or_default();
-            let was_repaired =
-                action == RegistryEntryAction::None && outcome != DocumentUpdateOutcome::Unchanged;
-            let repair = repair_summary(&outcome).or_else(|| {
-                was_repaired.then(|| "restored lost registry data from this node's cache".to_owned())
-            });
-            Ok(AppliedNodeRegistration { action, entry, repair })
-        };
-        match self.update_worker.run(&operation, job_timeout, job).await.map_err(|err| hung_fault(&err))? {
-            Ok(registered) => Ok(Ok(registered)),
-            Err(DocumentUpdateError::Change(RegistrationError::NeedsProbe(entries))) => Ok(Err(entries)),
+        let job_timeout = 2 * self.timeouts.overall + 4 * self.timeouts.stale_after;
+        let finished = self.update_worker.run(&operation, job_timeout, move || job.run()).await;
+
+        match finished.map_err(|err| hung_fault(&err))? {
+            Ok(registered) => Ok(RegistrationAttempt::Registered(registered)),
+            Err(DocumentUpdateError::Change(RegistrationError::NeedsProbe(entries))) => {
+                Ok(RegistrationAttempt::NeedsProbe(entries))
+            }
             Err(DocumentUpdateError::Change(err)) => Err(registration_fault(&err)),
             Err(err) => Err(Fault::new(err.reason().unwrap_or(Reason::RegistryWrite), format_chain(&err))),
         }
@@ -309,6 +286,97 @@ impl NodeRegistrar {
             accepted_downgrade: version_record.and_then(|record| record.accepted),
             now: Timestamp::now(),
             probes,
+        }
+    }
+}
+
+/// The part of a registration that blocks on the share, and therefore runs on a worker thread.
+struct RegistrationJob {
+    settings: Arc<AgentSettings>,
+    cached: Option<Arc<Registry>>,
+    backend: Box<dyn RegistryBackend>,
+    timeouts: RegistryTimeouts,
+    files: SharedDocumentPaths,
+    verifier: ShareVerifier,
+    registration: NodeRegistration,
+    owner: ProcessIdentity,
+}
+
+/// What a registration has computed so far. An update computes its change again each time that it reads the file.
+struct RegistrationProgress {
+    action: RegistryEntryAction,
+    /// The registry as the latest computation would leave it.
+    latest: Registry,
+}
+
+impl RegistrationJob {
+    fn run(mut self) -> Result<AppliedNodeRegistration, DocumentUpdateError<RegistrationError>> {
+        let options = DocumentUpdateOptions {
+            create_missing: self.may_create_registry(),
+            files: self.files,
+            intent: self.verifier.intent(&self.registration),
+        };
+
+        let mut progress =
+            RegistrationProgress { action: RegistryEntryAction::None, latest: Registry::empty() };
+        let outcome = registry::update_with_cache(
+            &*self.backend,
+            &SystemClock,
+            &self.owner,
+            &self.timeouts,
+            &options,
+            self.cached.as_deref(),
+            |file: &Registry| progress.compute_change(file, &self.registration, &mut self.verifier),
+        )?;
+
+        let RegistrationProgress { action, latest } = progress;
+        let latest = self.verifier.remember_registry(&latest);
+        let entry =
+            latest.entry_json(&self.settings.forest, &self.settings.node).cloned().unwrap_or_default();
+
+        let was_repaired = action == RegistryEntryAction::None && outcome != DocumentUpdateOutcome::Unchanged;
+        let repair = match repair_summary(&outcome) {
+            None if was_repaired => Some("restored lost registry data from this node's cache".to_owned()),
+            summary => summary,
+        };
+        Ok(AppliedNodeRegistration { action, entry, repair })
+    }
+
+    /// On a share the CLI creates the registry, so a missing one there may mean that the directory is wrong.
+    fn may_create_registry(&self) -> bool {
+        if self.settings.share.is_none() {
+            return true;
+        }
+        self.cached.is_some() && is_forest_directory(&*self.backend, &self.settings, &self.timeouts)
+    }
+}
+
+impl RegistrationProgress {
+    /// Returns `file` with this node's signed entry, or `None` if nothing is to be written.
+    fn compute_change(
+        &mut self,
+        file: &Registry,
+        registration: &NodeRegistration,
+        verifier: &mut ShareVerifier,
+    ) -> Result<Option<Registry>, RegistrationError> {
+        let view = verifier.verify_registry(file);
+        let change = register(&view.registry, registration)?;
+
+        // Keep the earlier action if a retry finds nothing to do, because the change was then made by or for this update.
+        if change.action != RegistryEntryAction::None {
+            self.action = change.action;
+        }
+
+        match verifier.sign_registry(&view, change.registry) {
+            // Verification may have found a newer signed document, which no longer lets this node write.
+            Some(next) if verifier.require_writable().is_ok() => {
+                self.latest = next.clone();
+                Ok(Some(next))
+            }
+            _ => {
+                self.latest = view.registry;
+                Ok(None)
+            }
         }
     }
 }
@@ -383,6 +451,8 @@ impl ReconcileStep for RegistryEntryReconcileStep {
             ))
             .into();
         };
+
+        // The verifier is created before the read. Otherwise a concurrent change would make the file look like a replay.
         let verifier = match &share.document {
             Some(document) => {
                 registrar.follow(document);
@@ -390,24 +460,25 @@ impl ReconcileStep for RegistryEntryReconcileStep {
             }
             None => Err(no_document_fault()),
         };
-        let (snapshot, corrupt_copies) = match registrar.read(dir).await {
+        let RegistryRead { file, quarantined } = match registrar.read(dir).await {
             Ok(read_result) => read_result,
             Err(fault) => return Err(fault).into(),
         };
-        let mut updates = vec![ObservedStateUpdate::QuarantinedFiles(corrupt_copies)];
-        let snapshot = match snapshot {
-            Ok(snapshot) => snapshot,
+        let mut updates = vec![ObservedStateUpdate::QuarantinedFiles(quarantined)];
+        let file = match file {
+            Ok(file) => file.doc,
             Err(err) => {
                 let result = check_from_read_error(&registrar.settings, &err, share.secrets.is_some());
                 return ReconcileStepCheckOutcome::new(result, updates);
             }
         };
+
         // This restores what is not signed, such as the records of the forests.
-        let repaired = cache.registry_with_own_entry().and_then(|cached| snapshot.doc.repaired_from(&cached));
+        let repaired = cache.registry_with_own_entry().and_then(|cached| file.repaired_from(&cached));
         let has_lost_keys = repaired.is_some();
         let verify = move || {
             let mut verifier = verifier?;
-            let mut view = verifier.verify_registry(&repaired.unwrap_or(snapshot.doc));
+            let mut view = verifier.verify_registry(&repaired.unwrap_or(file));
             view.has_lost_data |= has_lost_keys;
             view.registry = verifier.remember_registry(&view.registry);
             Ok((view, verifier))
@@ -416,12 +487,13 @@ impl ReconcileStep for RegistryEntryReconcileStep {
             Ok(Ok(verified)) => verified,
             Ok(Err(fault)) | Err(fault) => return ReconcileStepCheckOutcome::new(Err(fault), updates),
         };
+
         let settings = &registrar.settings;
         let registry = &view.registry;
         cache.update(registry.clone());
-        let tombstone = registry.tombstone(&settings.forest, &settings.node);
         // A former member without a signed tombstone is back as soon as it is admitted again.
-        let tombstone = tombstone.filter(|_| registry.has_signed_tombstone(&settings.forest, &settings.node));
+        let is_signed = registry.has_signed_tombstone(&settings.forest, &settings.node);
+        let tombstone = if is_signed { registry.tombstone(&settings.forest, &settings.node) } else { None };
         let removed_at = cache.removal_time(tombstone.clone()).await;
         let tampering = tampering_fault(settings, &view);
         // The plain entries of an open forest stay in the file, so they are reported for exactly as long as they exist.
@@ -436,6 +508,7 @@ impl ReconcileStep for RegistryEntryReconcileStep {
             ObservedStateUpdate::Removed(removed_at.clone()),
             ObservedStateUpdate::Tampering(registrar.track_tampering(tampering.clone())),
         ]);
+
         let identity = verifier.document.key.public_key().identity();
         let result = match removed_at {
             Some(since) => Err(removal_marker::removed_fault(settings, &since)),
@@ -450,6 +523,7 @@ impl ReconcileStep for RegistryEntryReconcileStep {
             (status @ ReconcileStepSyncStatus::InSync(_), None) => Ok(status),
             (status, _) => verifier.require_writable().map(|()| status),
         });
+
         ReconcileStepCheckOutcome::new(result, updates).with_persist(move || {
             cache.persist(view.registry.render().as_bytes(), tombstone.as_deref());
             Ok(Vec::new())
@@ -485,11 +559,13 @@ impl ReconcileStep for RegistryEntryReconcileStep {
 }
 
 fn tampering_fault(settings: &AgentSettings, view: &VerifiedRegistry) -> Option<Fault> {
-    (!view.tampering.is_empty()).then(|| {
-        let path = settings.registry.display();
-        let message = format!("ignored what no member has signed in {path}: {}", view.tampering.join(", "));
-        Fault::new(Reason::ShareTampered, message)
-    })
+    if view.tampering.is_empty() {
+        return None;
+    }
+
+    let path = settings.registry.display();
+    let message = format!("ignored what no member has signed in {path}: {}", view.tampering.join(", "));
+    Some(Fault::new(Reason::ShareTampered, message))
 }
 
 fn repair_fault(settings: &AgentSettings, view: &VerifiedRegistry) -> Fault {
@@ -514,11 +590,11 @@ async fn check_entry(
     let settings = &registrar.settings;
     let step_check = match registrar.plan(registry, addresses).await {
         // Bootstrap first, because other nodes that see an entry assume that the cluster record exists.
-        Ok((change, _)) if change.action == RegistryEntryAction::Add && !is_bootstrapped => {
+        Ok(change) if change.action == RegistryEntryAction::Add && !is_bootstrapped => {
             let message = "waiting for the cluster record before registering this node";
             return Err(Fault::new(Reason::SecretsMissing, message));
         }
-        Ok((mut change, _)) => {
+        Ok(mut change) => {
             let signature =
                 registry.entry(&settings.forest, &settings.node).and_then(|entry| entry.signature());
             if change.action == RegistryEntryAction::None
@@ -542,6 +618,7 @@ async fn check_entry(
         }
         Err(fault) => return Err(fault),
     };
+
     if matches!(step_check, ReconcileStepSyncStatus::InSync(_))
         && settings.share.is_some()
         && registry.forest(&settings.forest).is_none()

@@ -62,7 +62,7 @@ impl RegistryCache {
         let cached = std::fs::read(&path).ok().and_then(|bytes| Registry::parse(&bytes).ok());
         Self {
             registry: path,
-            published_copy: settings.has_built_in_share.then(|| settings.registry.clone()),
+            published_copy: if settings.has_built_in_share { Some(settings.registry.clone()) } else { None },
             marker: RemovalMarker::new(settings),
             forest: settings.forest.clone(),
             node: settings.node.clone(),
@@ -119,7 +119,8 @@ impl RegistryCache {
         if has_changed && Registry::parse(text).is_ok() {
             let write_error = write_atomic(&self.registry, text, 0o600).err().map(|err| format_chain(&err));
             let mut state = self.state();
-            if let Some(write_error) = write_error.as_ref().filter(|_| state.last_write_error != write_error)
+            if state.last_write_error != write_error
+                && let Some(write_error) = &write_error
             {
                 tracing::warn!(
                     "failed to cache the registry, so the node cannot boot without the share: {write_error}"
@@ -127,12 +128,14 @@ impl RegistryCache {
             }
             state.last_write_error = write_error;
         }
+
         if let Some(path) = &self.published_copy
             && !std::fs::read(path).is_ok_and(|on_disk| on_disk == text)
             && let Err(err) = create_parent_dirs(path).and_then(|()| write_atomic(path, text, 0o444))
         {
             tracing::warn!("failed to write the read-only copy of the registry: {}", format_chain(&err));
         }
+
         if let (Some(since), None) = (removed_at, self.marker.removed_at())
             && let Err(fault) = self.marker.record(since)
         {

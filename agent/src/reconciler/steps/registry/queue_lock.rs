@@ -43,7 +43,7 @@ fn machine_lock_dir(locks: &Path) -> Option<PathBuf> {
         }
         Err(_) => rustix::fs::access(locks, Access::WRITE_OK | Access::EXEC_OK).is_ok(),
     };
-    is_usable.then_some(dir)
+    if is_usable { Some(dir) } else { None }
 }
 
 #[cfg(test)]

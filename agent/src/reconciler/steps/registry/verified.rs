@@ -92,7 +92,10 @@ impl ShareVerifier {
         let registry = changed.unwrap_or_else(|| view.registry.clone());
         let signed =
             registry.with_signed_entry(&view.registry, self.document.content(), node, key, Timestamp::now());
-        (signed != view.registry || view.needs_repair()).then(|| view.to_file(signed))
+        if signed == view.registry && !view.needs_repair() {
+            return None;
+        }
+        Some(view.to_file(signed))
     }
 
     /// Returns the intent with which the lease holder can add or update this node's entry.
@@ -120,8 +123,11 @@ impl ShareVerifier {
     /// Reads the signed document again, and returns whether it has changed. A node is admitted before it signs anything,
     /// so a document that is read after a file knows every honest signer.
     fn refresh_document(&mut self) -> bool {
-        let newer = self.registrar.newer_document(&*self.backend, &self.document);
-        newer.map(|newer| self.document = newer).is_some()
+        let Some(newer) = self.registrar.newer_document(&*self.backend, &self.document) else {
+            return false;
+        };
+        self.document = newer;
+        true
     }
 }
 
@@ -190,7 +196,7 @@ impl NodeRegistrar {
     /// Fails if the registry cannot be read, or if the node has no signed document.
     pub async fn read_verified(&self, dir: &OpenedShare) -> Result<Registry, Fault> {
         let mut verifier = self.verifier(dir).await?;
-        let file = self.read(dir).await?.0.map_err(|err| read_fault(&self.settings, &err))?.doc;
+        let file = self.read(dir).await?.file.map_err(|err| read_fault(&self.settings, &err))?.doc;
         self.run_read(&self.files().file, move || verifier.verify_registry(&file).registry).await
     }
 }

@@ -37,17 +37,22 @@ impl ObservedCluster {
         self.join_slot_tracker = self.join_slot_tracker.updated(holders, probe.finished_at);
         self.api_failures = if probe.is_api_unreachable() { self.api_failures.saturating_add(1) } else { 0 };
         self.has_all_routes = probe.peers.iter().all(|peer| peer.has_route);
-        let has_foreign_routes = !probe.view.foreign_routes.servers.is_empty();
-        self.foreign_routes_since =
-            has_foreign_routes.then(|| self.foreign_routes_since.unwrap_or(probe.finished_at));
+
+        if probe.view.foreign_routes.servers.is_empty() {
+            self.foreign_routes_since = None;
+        } else {
+            self.foreign_routes_since.get_or_insert(probe.finished_at);
+        }
+
         if probe.view.reported_leader.is_some() {
             self.last_pid_with_leader = probe.pid;
         }
-        self.leaderless_since = probe.pid.filter(|_| self.last_pid_with_leader != probe.pid).map(|pid| {
-            self.leaderless_since
-                .filter(|(known_pid, _)| *known_pid == pid)
-                .unwrap_or((pid, probe.finished_at))
-        });
+        if self.last_pid_with_leader == probe.pid {
+            self.leaderless_since = None;
+        } else if self.leaderless_since.map(|(pid, _)| pid) != probe.pid {
+            self.leaderless_since = probe.pid.map(|pid| (pid, probe.finished_at));
+        }
+
         let mut view = probe.view.clone();
         // Listing the known names is costly in a large forest.
         if view.meta_group.as_ref().is_some_and(MetaGroup::has_unnamed_member) {

@@ -60,7 +60,10 @@ impl AcceptedDocument {
     /// Returns the summary that counts towards a majority. A document that a restart would forget must not count.
     #[must_use]
     pub fn stored_summary(&self) -> Option<DocumentSummary> {
-        (self.is_cached && !self.is_open()).then(|| self.document.summary())
+        if !self.is_cached || self.is_open() {
+            return None;
+        }
+        Some(self.document.summary())
     }
 
     #[must_use]

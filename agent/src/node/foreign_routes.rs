@@ -48,6 +48,7 @@ impl ForeignRoutes {
         // A client of the share can hide a member's entry, which must not make that member look like an intruder.
         let admitted = share.document.iter().flat_map(|document| document.content().admitted_nodes());
         members.extend(admitted.map(ToString::to_string));
+
         let own = network.addresses.iter().map(|own| (&own.address, &own.source_addresses[..]));
         let others = peers.peers.iter().map(|peer| (&peer.address, &peer.source_addresses[..]));
         let addresses = own.chain(others).flat_map(|(main, sources)| sources.iter().chain([main]));
@@ -58,6 +59,7 @@ impl ForeignRoutes {
         let is_removed = |name: &str| {
             name.parse().is_ok_and(|node| snapshot.registry.tombstone(&settings.forest, &node).is_some())
         };
+
         let mut found = Self { complete_for, ..Self::default() };
         for route in routes {
             let has_member_name = possible_hosts(&route.remote_name).any(|node| members.contains(node));
@@ -73,6 +75,7 @@ impl ForeignRoutes {
                     !has_member_name && !possible_hosts(&route.remote_name).any(is_removed);
             }
         }
+
         found.servers.sort();
         found.servers.dedup();
         found
@@ -82,11 +85,13 @@ impl ForeignRoutes {
     pub fn fault(&self, age: Duration) -> Option<Fault> {
         let grace_period =
             if self.has_unknown_name { UNKNOWN_SERVER_GRACE_PERIOD } else { STALE_ROUTE_GRACE_PERIOD };
-        (!self.servers.is_empty() && age >= grace_period).then(|| {
-            let summary = "this node has a route to a server that is not a member of the forest";
-            Fault::new(Reason::RouteToNonMember, format!("{summary}: {}", format_name_list(&self.servers)))
-                .with_public_message(summary)
-        })
+        if self.servers.is_empty() || age < grace_period {
+            return None;
+        }
+
+        let summary = "this node has a route to a server that is not a member of the forest";
+        let message = format!("{summary}: {}", format_name_list(&self.servers));
+        Some(Fault::new(Reason::RouteToNonMember, message).with_public_message(summary))
     }
 }
 

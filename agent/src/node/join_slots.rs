@@ -30,14 +30,12 @@ impl ClusterJoinSlotTracker {
         let track = |(node, is_reachable): (String, bool)| {
             let previous = self.0.get(&node);
             let first_observed = previous.map_or(now, |slot| slot.first_observed);
-            let unreachable = previous.and_then(|slot| slot.unreachable_since).unwrap_or(now);
-            (
-                node,
-                ClusterJoinSlotTimes {
-                    first_observed,
-                    unreachable_since: (!is_reachable).then_some(unreachable),
-                },
-            )
+            let unreachable_since = if is_reachable {
+                None
+            } else {
+                Some(previous.and_then(|slot| slot.unreachable_since).unwrap_or(now))
+            };
+            (node, ClusterJoinSlotTimes { first_observed, unreachable_since })
         };
         Self(Arc::new(holders.map(track).collect()))
     }

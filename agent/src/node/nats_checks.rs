@@ -13,8 +13,15 @@ use forest_jetstream::liveness::{LivenessProbeResult, PortProbeResult};
 use crate::fault::Fault;
 use crate::node::HealthCheckMeasurement;
 
-/// The measured value and the message of a check that passes, or the fault with which it fails.
-pub type NatsHealthCheckResult = Result<(HealthCheckMeasurement, String), Fault>;
+/// What a check that passes reports.
+#[derive(Debug)]
+pub struct PassedNatsCheck {
+    pub value: HealthCheckMeasurement,
+    /// The message for the operator.
+    pub message: String,
+}
+
+pub type NatsHealthCheckResult = Result<PassedNatsCheck, Fault>;
 
 /// Computes `nats:server`: whether the expected server responds on its monitoring and client ports. The value is the
 /// round-trip time in milliseconds.
@@ -26,6 +33,7 @@ pub fn check_server(probe: &EngineProbeResult) -> NatsHealthCheckResult {
         (Err(err), _) | (_, Err(err)) => return Err(Fault::new(Reason::NatsUnreachable, err.to_string())),
         (Ok(health), Ok(varz)) => (health, varz),
     };
+
     let wrong_server = |port: &str, name: &str| {
         let text = format!("the server on the {port} port is `{name}`, expected `{}`", probe.node);
         Err(Fault::new(Reason::NatsWrongServer, text))
@@ -40,13 +48,16 @@ pub fn check_server(probe: &EngineProbeResult) -> NatsHealthCheckResult {
         let text = "the server rejects clients until it has caught up with its peers";
         return Err(Fault::new(Reason::NatsUnhealthy, text));
     }
+
     match &probe.round_trip {
         Err(err) => Err(Fault::new(Reason::NatsNoRoundTrip, err.to_string())),
         Ok(trip) if trip.server_name != probe.node.as_str() => wrong_server("client", &trip.server_name),
         Ok(trip) => {
             let micros = u32::try_from(trip.rtt.as_micros()).unwrap_or(u32::MAX);
-            let text = format!("nats-server {} is responding on port {}", varz.version, varz.port);
-            Ok((HealthCheckMeasurement::Millis(f64::from(micros) / 1000.0), text))
+            Ok(PassedNatsCheck {
+                value: HealthCheckMeasurement::Millis(f64::from(micros) / 1000.0),
+                message: format!("nats-server {} is responding on port {}", varz.version, varz.port),
+            })
         }
     }
 }
@@ -80,16 +91,20 @@ pub fn check_jetstream(probe: &EngineProbeResult) -> NatsHealthCheckResult {
     if jsz.meta_cluster.as_ref().is_some_and(|meta| meta.leader.is_empty()) {
         return Err(Fault::new(Reason::JetstreamNoLeader, "the meta group has no leader"));
     }
-    probe.api.as_ref().map_err(api_fault)?;
+    if let Err(err) = &probe.api {
+        return Err(api_fault(err));
+    }
+
+    let usage = format_usage(jsz);
     match &jsz.meta_cluster {
-        None => {
-            Ok((HealthCheckMeasurement::Absent, format!("standalone, no meta group; {}", format_usage(jsz))))
-        }
-        Some(meta) => {
-            let text =
-                format!("meta leader {}, {} members; {}", meta.leader, meta.cluster_size, format_usage(jsz));
-            Ok((HealthCheckMeasurement::Count(meta.cluster_size), text))
-        }
+        None => Ok(PassedNatsCheck {
+            value: HealthCheckMeasurement::Absent,
+            message: format!("standalone, no meta group; {usage}"),
+        }),
+        Some(meta) => Ok(PassedNatsCheck {
+            value: HealthCheckMeasurement::Count(meta.cluster_size),
+            message: format!("meta leader {}, {} members; {usage}", meta.leader, meta.cluster_size),
+        }),
     }
 }
 
@@ -161,7 +176,8 @@ impl EngineProbeResult {
     /// Returns the liveness signals that the watchdog evaluates to detect a hung server.
     pub fn liveness(&self) -> LivenessProbeResult {
         let is_serving = self.healthz.as_ref().is_ok_and(|health| !health.is_starting());
-        let jetstream_available = is_serving.then(|| self.jsz.as_ref().is_ok_and(|jsz| !jsz.disabled));
+        let has_jetstream = self.jsz.as_ref().is_ok_and(|jsz| !jsz.disabled);
+        let jetstream_available = if is_serving { Some(has_jetstream) } else { None };
         LivenessProbeResult { port_status: self.port_status, jetstream_available }
     }
 }
@@ -210,8 +226,8 @@ pub(crate) mod tests {
 
     #[test]
     fn healthy_standalone_server_passes_the_server_and_jetstream_health_checks() {
-        assert_eq!(check_server(&healthy_probe()).unwrap().0, HealthCheckMeasurement::Millis(1.5));
-        let (members, message) = check_jetstream(&healthy_probe()).unwrap();
+        assert_eq!(check_server(&healthy_probe()).unwrap().value, HealthCheckMeasurement::Millis(1.5));
+        let PassedNatsCheck { value: members, message } = check_jetstream(&healthy_probe()).unwrap();
         assert_eq!(members, HealthCheckMeasurement::Absent);
         assert!(message.starts_with("standalone"));
     }
@@ -226,7 +242,7 @@ pub(crate) mod tests {
                 replicas: Vec::new(),
             });
         });
-        assert_eq!(check_jetstream(&probe).unwrap().0, HealthCheckMeasurement::Count(3));
+        assert_eq!(check_jetstream(&probe).unwrap().value, HealthCheckMeasurement::Count(3));
     }
 
     #[test]

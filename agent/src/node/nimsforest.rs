@@ -77,9 +77,13 @@ impl ObservedNimsforest {
     /// Returns the node that runs NimsForest or ran it last, or `None` if the forest has another engine.
     #[must_use]
     pub fn active_node(&self, settings: &AgentSettings, share: &ObservedShare) -> Option<String> {
+        if !EngineProperties::of(settings).has_standby_server {
+            return None;
+        }
+
         let holder = self.failover_status.0.borrow().lease_holder.clone();
         let founder = || share.cluster_record().map(|record| record.founder.clone());
-        holder.or_else(founder).filter(|_| EngineProperties::of(settings).has_standby_server)
+        holder.or_else(founder)
     }
 
     /// Returns whether this node should run the standby server, because another node runs NimsForest.

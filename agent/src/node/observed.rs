@@ -174,7 +174,8 @@ impl ObservedNodeState {
     pub fn applied_document(&self) -> Option<SignedDocumentVersion> {
         let version = self.share.admitted().filter(|document| document.is_cached)?.content().version();
         let applied = [&self.network.certificates_document, &self.network.firewall_document];
-        applied.iter().all(|applied| applied.as_ref() == Some(&version)).then_some(version)
+        let is_applied = applied.iter().all(|applied| applied.as_ref() == Some(&version));
+        if is_applied { Some(version) } else { None }
     }
 
     /// Returns the non-members to which a server has a route. An empty list means that every server has listed its routes
@@ -186,7 +187,10 @@ impl ObservedNodeState {
         let is_current = routes.complete_for.is_some()
             && routes.complete_for == self.applied_document()
             && view.responding_pid == self.engine.pid();
-        (is_current || !routes.servers.is_empty()).then(|| routes.servers.clone())
+        if !is_current && routes.servers.is_empty() {
+            return None;
+        }
+        Some(routes.servers.clone())
     }
 
     /// Returns the progress of all of this node's servers in applying the signed server configuration.

@@ -106,7 +106,10 @@ impl ObservedShare {
     /// Records the time in this node's `tombstone`. A node that an operator has removed needs none.
     pub fn set_removed_at(&mut self, tombstone: Option<Arc<str>>) {
         let is_retired = self.document.as_ref().is_some_and(AcceptedDocument::is_removed_by_operator);
-        self.removed_at = tombstone.or_else(|| is_retired.then(|| REMOVED_BY_OPERATOR.into()));
+        self.removed_at = match tombstone {
+            None if is_retired => Some(REMOVED_BY_OPERATOR.into()),
+            tombstone => tombstone,
+        };
     }
 
     fn derive_secrets(&mut self) {
@@ -290,12 +293,13 @@ pub struct SecretsSnapshot {
 
 impl SecretsSnapshot {
     fn new(accepted: &AcceptedDocument, record: &ClusterRecordSnapshot) -> Self {
-        let authorized = (!accepted.is_open()).then(|| accepted.content());
+        let authorized = if accepted.is_open() { None } else { Some(accepted.content()) };
         let accounts = match authorized {
             _ if !record.record.record().is_some_and(|record| record.has_named_accounts) => BTreeMap::new(),
             Some(content) => content.server_accounts(),
             None => [(DEFAULT_ACCOUNT.to_owned(), AccountSpec::default().server_options())].into(),
         };
+
         Self {
             accounts,
             key: accepted.key.clone(),

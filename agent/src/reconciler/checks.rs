@@ -70,6 +70,7 @@ fn check_engine_process(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
     let status = inputs.engine;
     let pid =
         status.pid().map_or(HealthCheckMeasurement::Absent, |pid| HealthCheckMeasurement::Count(pid.into()));
+
     if let Some(result) = nimsforest::check_not_ready(inputs) {
         return result;
     }
@@ -78,6 +79,7 @@ fn check_engine_process(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
         let result = HealthCheckResult::from_fault(severity, &fault, pid, inputs.now);
         return if is_pending_fault(inputs, &fault) { result.in_progress() } else { result };
     }
+
     match status.pid() {
         Some(pid) => {
             let detail =
@@ -118,33 +120,39 @@ fn engine_process_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
         let message = "the engine is still running after SIGTERM";
         return Some(Fault::new(Reason::EngineIgnoresTerm, message));
     }
-    if status.pid().is_some() {
-        let log_warning = configured_engine(inputs.settings).find_warning(&status.run_log.lines);
-        // The engine keeps running, but the steps that it depends on may have failed since it started.
-        let steps = [
-            ReconcileStepName::Address,
-            ReconcileStepName::NodeInfo,
-            ReconcileStepName::DataDir,
-            ReconcileStepName::Binaries,
-            ReconcileStepName::Engine,
-        ];
-        let dependency_fault = || steps.into_iter().find_map(|step| failed_step_fault(inputs, step));
-        let warning = || {
-            let nimsforest = &inputs.observed.nimsforest;
-            first_by_severity([
-                inputs.observed.panic.clone(),
-                log_flood_fault(status),
-                nimsforest.runs.unrecognized_version_fault(),
-                log_warning,
-                nimsforest::no_failover_fault(inputs),
-                nimsforest.webhook_fault.as_ref().and_then(|fault| fault.borrow().clone()),
-            ])
-        };
-        return hang_fault(inputs)
-            .or_else(|| inputs.log_error.cloned())
-            .or_else(dependency_fault)
-            .or_else(warning);
-    }
+    if status.pid().is_some() { running_engine_fault(inputs) } else { stopped_engine_fault(inputs) }
+}
+
+fn running_engine_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
+    let status = inputs.engine;
+    let log_warning = configured_engine(inputs.settings).find_warning(&status.run_log.lines);
+
+    // The engine keeps running, but the steps that it depends on may have failed since it started.
+    let steps = [
+        ReconcileStepName::Address,
+        ReconcileStepName::NodeInfo,
+        ReconcileStepName::DataDir,
+        ReconcileStepName::Binaries,
+        ReconcileStepName::Engine,
+    ];
+    let dependency_fault = || steps.into_iter().find_map(|step| failed_step_fault(inputs, step));
+    let warning = || {
+        let nimsforest = &inputs.observed.nimsforest;
+        first_by_severity([
+            inputs.observed.panic.clone(),
+            log_flood_fault(status),
+            nimsforest.runs.unrecognized_version_fault(),
+            log_warning,
+            nimsforest::no_failover_fault(inputs),
+            nimsforest.webhook_fault.as_ref().and_then(|fault| fault.borrow().clone()),
+        ])
+    };
+
+    hang_fault(inputs).or_else(|| inputs.log_error.cloned()).or_else(dependency_fault).or_else(warning)
+}
+
+/// Returns why the engine is not running.
+fn stopped_engine_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
     if let Some(fault) = admission_fault(inputs) {
         return Some(fault);
     }
@@ -154,7 +162,7 @@ fn engine_process_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
     if let Some(fault) = &inputs.observed.full_disk {
         return Some(fault.clone());
     }
-    if let ChildProcessPhase::Stopping { reason } = &status.phase {
+    if let ChildProcessPhase::Stopping { reason } = &inputs.engine.phase {
         return Some(match reason {
             Some(reason) => {
                 Fault::new(Reason::EngineStopped, format!("the engine is being stopped: {reason}"))
@@ -162,6 +170,7 @@ fn engine_process_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
             None => Fault::new(Reason::EngineStarting, "the engine is being restarted"),
         });
     }
+
     let fault_from_step = |step| step_fault(inputs, step);
     fault_from_step(ReconcileStepName::DataDir)
         .or_else(|| fault_from_step(ReconcileStepName::Binaries))
@@ -204,7 +213,10 @@ fn admission_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
         DocumentForeign,
     ];
     let fault = failed_step_fault(inputs, ReconcileStepName::Document)?;
-    (inputs.observed.share.admitted().is_none() && reasons.contains(&fault.reason)).then_some(fault)
+    if inputs.observed.share.admitted().is_some() || !reasons.contains(&fault.reason) {
+        return None;
+    }
+    Some(fault)
 }
 
 /// Returns the fault of a hung engine. If something prevents its restart, that is reported instead.
@@ -241,9 +253,11 @@ fn failed_step_fault(inputs: &HealthCheckInputs<'_>, step: ReconcileStepName) ->
 fn check_nats_server(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
     let base_result = check_from_probe(inputs, check_server);
     let base_result = nimsforest::check_monitor_port(inputs, &base_result).unwrap_or(base_result);
-    let Some(probe) = inputs.probe.filter(|_| base_result.status == HealthStatus::Pass) else {
+    if base_result.status != HealthStatus::Pass {
         return base_result;
-    };
+    }
+    let Some(probe) = inputs.probe else { return base_result };
+
     let observed_value = base_result.observed_value;
     let warn = |fault: &Fault| HealthCheckResult::warn(fault, observed_value, probe.finished_at);
     if let Some(cause) = &probe.proxy_error {
@@ -253,6 +267,7 @@ fn check_nats_server(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
     if let Some(fault) = lasting_step_fault(inputs, ReconcileStepName::Certificates) {
         return HealthCheckResult::warn(&fault, observed_value, inputs.now);
     }
+
     let ingress_fault = match inputs.observed.ingress.pid {
         // The ingress server keeps serving while it reloads, as it does whenever a node joins.
         Some(_) => lasting_step_fault(inputs, ReconcileStepName::Ingress),
@@ -285,11 +300,13 @@ fn check_nats_jetstream(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
         let fault = Fault::new(Reason::EngineStarting, "the engine has started but has not been probed yet");
         return HealthCheckResult::warn(&fault, HealthCheckMeasurement::Absent, inputs.now).in_progress();
     }
+
     let mut base_result = check_from_probe(inputs, check_jetstream);
     // Only two health checks may fail. The exception is startup, when all checks fail until they have run.
     if base_result.reason != Some(Reason::Starting) {
         base_result.status = base_result.status.min(HealthStatus::Warn);
     }
+
     let fault = match base_result.reason {
         // Without a leader, a fault that keeps the witness from running is the more direct cause.
         Some(Reason::JetstreamNoLeader) => witness_fault(inputs)
@@ -302,16 +319,22 @@ fn check_nats_jetstream(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
             not_member_fault(inputs),
             lagging_members_fault(&inputs.observed.cluster.view),
             witness_fault(inputs),
-            nimsforest::held_messages_fault(&inputs.observed.nimsforest, inputs.now)
-                .filter(|_| !inputs.observed.share.suspends_nimsforest()),
+            if inputs.observed.share.suspends_nimsforest() {
+                None
+            } else {
+                nimsforest::held_messages_fault(&inputs.observed.nimsforest, inputs.now)
+            },
         ]),
         Some(_) => None,
     };
+
     // Use the leader's member count, because a stale follower may still count removed members.
-    let group =
-        inputs.observed.cluster.view.meta_group.as_ref().filter(|_| base_result.status != HealthStatus::Fail);
-    let members = group.and_then(|group| u64::try_from(group.members.len()).ok());
+    let members = match &inputs.observed.cluster.view.meta_group {
+        Some(group) if base_result.status != HealthStatus::Fail => u64::try_from(group.members.len()).ok(),
+        _ => None,
+    };
     let observed_value = members.map_or(base_result.observed_value, HealthCheckMeasurement::Count);
+
     let Some(fault) = fault else { return HealthCheckResult { observed_value, ..base_result } };
     let mut result =
         HealthCheckResult::warn(&fault, observed_value, base_result.checked_at.unwrap_or(inputs.now));
@@ -325,14 +348,12 @@ fn check_nats_jetstream(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
 fn quorum_lost_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
     let view = &inputs.observed.cluster.view;
     let probe = inputs.probe?;
-    let leaderless_for = inputs
-        .observed
-        .cluster
-        .leaderless_since
-        .map(|(_, since)| inputs.now.saturating_duration_since(since));
-    if leaderless_for.is_some_and(|leaderless_for| leaderless_for < STARTUP_ELECTION_TIMEOUT) {
+    if let Some((_, since)) = inputs.observed.cluster.leaderless_since
+        && inputs.now.saturating_duration_since(since) < STARTUP_ELECTION_TIMEOUT
+    {
         return None;
     }
+
     let reachable: Vec<&str> =
         probe.peers.iter().filter(|peer| peer.reachable).map(|peer| peer.node.as_str()).collect();
     let own_id = inputs.settings.node.as_str();
@@ -343,13 +364,15 @@ fn quorum_lost_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
     };
     let reachable_count = 1 + reachable.len() + usize::from(is_witness_reachable);
     let voters = MetaVoters::of_reported_size(reachable_count, view.meta_group_size);
-    (voters.total > 0 && !voters.has_quorum()).then(|| {
-        let message = format!(
-            "no quorum: only {reachable_count} of {} meta group members are reachable",
-            view.meta_group_size
-        );
-        Fault::new(Reason::QuorumLost, message).mark_public()
-    })
+    if voters.total == 0 || voters.has_quorum() {
+        return None;
+    }
+
+    let message = format!(
+        "no quorum: only {reachable_count} of {} meta group members are reachable",
+        view.meta_group_size
+    );
+    Some(Fault::new(Reason::QuorumLost, message).mark_public())
 }
 
 /// Returns a fault if the server appears healthy but is not a member of the meta group. A leader does not readmit a
@@ -360,20 +383,24 @@ fn not_member_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
     let is_member = group.members.iter().any(|member| member.name == own_id)
         && !inputs.observed.cluster.view.is_unannounced;
     // Only a generated configuration guarantees that the server is named after the node.
-    (EngineProperties::of(inputs.settings).reads_generated_config && !is_member).then(|| {
-        let message = format!("this node is not yet a member of the meta group led by {}", group.leader);
-        Fault::new(Reason::NotMember, message).mark_public()
-    })
+    if !EngineProperties::of(inputs.settings).reads_generated_config || is_member {
+        return None;
+    }
+
+    let message = format!("this node is not yet a member of the meta group led by {}", group.leader);
+    Some(Fault::new(Reason::NotMember, message).mark_public())
 }
 
 /// Returns a fault if the meta leader reports members as not current, which is the first reliable sign of a dead node.
 fn lagging_members_fault(view: &ProbedClusterState) -> Option<Fault> {
     let group = view.meta_group.as_ref()?;
     let lagging = members_not_current(view).join(", ");
-    (!lagging.is_empty()).then(|| {
-        let message = format!("meta leader {} reports these members as not current: {lagging}", group.leader);
-        Fault::new(Reason::MemberNotCurrent, message).mark_public()
-    })
+    if lagging.is_empty() {
+        return None;
+    }
+
+    let message = format!("meta leader {} reports these members as not current: {lagging}", group.leader);
+    Some(Fault::new(Reason::MemberNotCurrent, message).mark_public())
 }
 
 fn members_not_current(view: &ProbedClusterState) -> Vec<String> {
@@ -392,19 +419,25 @@ fn witness_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
     if inputs.witness.pid().is_some() {
         return fault_from_step.filter(|fault| fault.reason == Reason::StreamOnWitness);
     }
+
     let should_run = inputs.machine.is_in_sync(ReconcileStepName::Witness);
     if let Some(SpawnError { kind: SpawnErrorKind::Rejected(reason), message }) = &inputs.witness.spawn_error
     {
         return Some(Fault::new(*reason, format!("cannot start witness {}: {message}", assignment.name)));
     }
-    let down_fault = || {
-        let exit = inputs.witness.last_exit.as_ref();
-        let detail = exit.map_or(String::new(), |exit| format!(" (exited at {})", exit.time));
-        Fault::new(Reason::WitnessDown, format!("witness {} is not running{detail}", assignment.name))
-    };
-    fault_from_step
-        .filter(|fault| fault.reason != Reason::WitnessDown)
-        .or_else(|| should_run.then(down_fault))
+
+    if let Some(fault) = fault_from_step
+        && fault.reason != Reason::WitnessDown
+    {
+        return Some(fault);
+    }
+    if !should_run {
+        return None;
+    }
+
+    let exit = inputs.witness.last_exit.as_ref();
+    let detail = exit.map_or(String::new(), |exit| format!(" (exited at {})", exit.time));
+    Some(Fault::new(Reason::WitnessDown, format!("witness {} is not running{detail}", assignment.name)))
 }
 
 fn witness_assignment(share: &ObservedShare) -> Option<&QuorumWitnessAssignment> {
@@ -418,7 +451,7 @@ fn check_from_probe(
     let engine_probe = inputs.probe.and_then(|probe| Some((probe.engine.as_ref()?, probe.finished_at)));
     match engine_probe {
         Some((engine, at)) => match evaluate(engine) {
-            Ok((value, message)) => HealthCheckResult::pass(value, message, at),
+            Ok(passed) => HealthCheckResult::pass(passed.value, passed.message, at),
             Err(fault) => HealthCheckResult::fail(&fault, HealthCheckMeasurement::Absent, at),
         },
         None if inputs.engine.pid().is_none() => {
@@ -436,6 +469,7 @@ fn check_peers(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
     let peers = &probe.peers;
     let reachable = peers.iter().filter(|peer| peer.reachable).count();
     let observed_value = HealthCheckMeasurement::Count(u64::try_from(reachable).unwrap_or(u64::MAX));
+
     let list = |predicate: fn(&crate::node::PeerReachabilityResult) -> bool| {
         let names: Vec<_> =
             peers.iter().filter(|peer| predicate(peer)).map(|peer| peer.node.as_str()).collect();
@@ -448,6 +482,7 @@ fn check_peers(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
     let warn = |reason, message| {
         HealthCheckResult::warn(&Fault::new(reason, message).mark_public(), observed_value, probe.finished_at)
     };
+
     let describe_skew = |peer: &crate::node::PeerReachabilityResult| {
         Some(format!("no route to {}, whose clock is {} this node's", peer.node, peer.clock_skew?))
     };
@@ -455,6 +490,7 @@ fn check_peers(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
     let foreign_route_fault = inputs.observed.cluster.foreign_routes_since.and_then(|since| {
         probe.view.foreign_routes.fault(probe.finished_at.saturating_duration_since(since))
     });
+
     let result = if let Some(fault) = foreign_route_fault {
         HealthCheckResult::warn(&fault, observed_value, probe.finished_at)
     } else if !skewed.is_empty() {
@@ -498,7 +534,10 @@ fn source_mismatch_fault(peers: &[crate::node::PeerReachabilityResult]) -> Optio
 /// Describes the registry entries of this forest that are not used as peers.
 fn describe_ignored_entries(share: &ObservedShare) -> Option<String> {
     let ignored = &share.peers().skipped;
-    (ignored.count > 0).then(|| format!("some registry entries are ignored: {ignored}"))
+    if ignored.count == 0 {
+        return None;
+    }
+    Some(format!("some registry entries are ignored: {ignored}"))
 }
 
 fn check_registry(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
@@ -509,6 +548,7 @@ fn check_registry(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
         return HealthCheckResult::starting();
     };
     let at = record.checked_at.unwrap_or(inputs.now);
+
     if let Some(fault) = admission_fault(inputs) {
         return HealthCheckResult::warn(&fault, observed_value, at);
     }
@@ -518,6 +558,7 @@ fn check_registry(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
     if let Some(fault) = ignored_document.or(inputs.observed.share.tampering.as_ref()) {
         return HealthCheckResult::warn(fault, observed_value, at);
     }
+
     match &record.state {
         ReconcileStepState::Unknown => HealthCheckResult::starting(),
         ReconcileStepState::InSync(detail) => match failed_step_fault(inputs, ReconcileStepName::Document)
@@ -581,8 +622,9 @@ fn check_share(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
         // The registry check covers a plain directory. There is no share that could fail.
         return HealthCheckResult::pass(HealthCheckMeasurement::Absent, "no share configured", inputs.now);
     }
+
     let step = ReconcileStepName::Share;
-    let latency = inputs.observed.share.latency.filter(|_| inputs.machine.is_in_sync(step));
+    let latency = if inputs.machine.is_in_sync(step) { inputs.observed.share.latency } else { None };
     check_from_step(
         inputs,
         step,

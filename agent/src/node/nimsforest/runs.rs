@@ -71,7 +71,10 @@ impl NimsforestRunHistory {
     /// restarted because of a partial start.
     pub fn serving_pid(&self) -> Option<u32> {
         let run = self.current.as_ref()?;
-        (run.startup.operational && self.partial_start_to_retry().is_none()).then_some(run.pid)
+        if !run.startup.operational || self.partial_start_to_retry().is_some() {
+            return None;
+        }
+        Some(run.pid)
     }
 
     /// Returns how the start has ended, or `None` while a process is starting or a retry is likely to help.
@@ -88,7 +91,10 @@ impl NimsforestRunHistory {
 
     /// Returns the log line that reports a partial start, if the current process should be restarted because of it.
     pub fn partial_start_to_retry(&self) -> Option<&str> {
-        self.startup()?.runtime_failure.as_deref().filter(|_| self.partial_starts < MAX_PARTIAL_START_RETRIES)
+        if self.partial_starts >= MAX_PARTIAL_START_RETRIES {
+            return None;
+        }
+        self.startup()?.runtime_failure.as_deref()
     }
 
     /// Ends the retries if the current run is a partial start. A previous agent may have given the process work, which
@@ -193,14 +199,17 @@ impl NimsforestRunHistory {
     /// running.
     pub fn not_ready_fault(&self, now: Instant) -> Option<Fault> {
         let run = self.current.as_ref()?;
-        let cause = run.not_ready_cause().or_else(|| {
-            let is_stable = run
-                .ready_since
-                .is_some_and(|since| now.saturating_duration_since(since) >= CRASH_LOOP_READY_DELAY);
-            (self.failures >= CRASH_LOOP_THRESHOLD && !is_stable).then(|| {
+        let is_stable = run
+            .ready_since
+            .is_some_and(|since| now.saturating_duration_since(since) >= CRASH_LOOP_READY_DELAY);
+        let cause = match run.not_ready_cause() {
+            Some(cause) => cause,
+            None if self.failures >= CRASH_LOOP_THRESHOLD && !is_stable => {
                 format!("NimsForest must stay up longer after {} consecutive failed runs", self.failures)
-            })
-        })?;
+            }
+            None => return None,
+        };
+
         let fault = Fault::new(
             Reason::NimsforestNotReady,
             format!("NimsForest (pid {}) is not ready: {cause}", run.pid),

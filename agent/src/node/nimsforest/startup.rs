@@ -36,14 +36,19 @@ impl NimsforestStartupState {
         if adopted && !log.covers_start {
             return Self { operational: true, ..Self::default() };
         }
+
         let operational_at = log.lines.iter().position(|line| line.raw.contains(OPERATIONAL_PATTERN));
         let lines = &log.lines[..operational_at.unwrap_or(log.lines.len())];
         let line = |marker: &str| lines.iter().find(|line| line.raw.contains(marker));
         // After an error, whatever listens on the address is another program.
         let address = |marker: &str, error: &str| {
-            let (_, address) = line(marker).filter(|_| line(error).is_none())?.raw.split_once(marker)?;
+            if line(error).is_some() {
+                return None;
+            }
+            let (_, address) = line(marker)?.raw.split_once(marker)?;
             parse_go_listen_address(address.trim())
         };
+
         Self {
             operational: operational_at.is_some(),
             api_address: address(API_ADDRESS_PATTERN, API_ERROR_PREFIX),

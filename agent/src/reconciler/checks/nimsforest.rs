@@ -23,18 +23,23 @@ const HELD_MESSAGE_AGE_THRESHOLD: Duration = Duration::from_secs(60);
 pub(super) fn check_not_ready(inputs: &HealthCheckInputs<'_>) -> Option<HealthCheckResult> {
     let observed = inputs.observed;
     let now = inputs.now;
-    let pid = inputs
-        .engine
-        .pid()
-        .filter(|_| observed.nimsforest.is_active_node(inputs.settings, &observed.share))?;
+    let pid = inputs.engine.pid()?;
+    if !observed.nimsforest.is_active_node(inputs.settings, &observed.share) {
+        return None;
+    }
+
     let observed_value = HealthCheckMeasurement::Count(pid.into());
     if observed.nimsforest.runs.pid() == Some(pid) {
         // A failure of the part configured in `forest.yaml` is reported as a separate warning.
         let runtime_failed =
             observed.nimsforest.runs.startup().is_some_and(|startup| startup.runtime_failure.is_some());
-        let fault = observed.nimsforest.runs.not_ready_fault(now).filter(|_| !runtime_failed)?;
+        if runtime_failed {
+            return None;
+        }
+        let fault = observed.nimsforest.runs.not_ready_fault(now)?;
         return Some(HealthCheckResult::fail(&fault, observed_value, now).in_progress());
     }
+
     if is_suspended(inputs, pid) {
         let fault =
             Fault::new(Reason::NimsforestSuspended, "NimsForest is stopped while its streams are changed");
@@ -45,6 +50,7 @@ pub(super) fn check_not_ready(inputs: &HealthCheckInputs<'_>) -> Option<HealthCh
     if let Some(fault) = engine_fault.or_else(|| repeated_failure_fault(&inputs.observed.nimsforest)) {
         return Some(HealthCheckResult::fail(&fault, observed_value, now));
     }
+
     let last_exit_note = observed
         .nimsforest
         .runs
@@ -75,31 +81,32 @@ pub(super) fn check_monitor_port(
     let is_running = inputs.observed.nimsforest.runs.pid().is_some()
         && inputs.observed.nimsforest.runs.pid() == inputs.engine.pid();
     let is_unreachable = base_result.reason == Some(Reason::NatsUnreachable);
-    (is_running && is_unreachable && port != NIMSFOREST_MONITOR_PORT).then(|| {
-        let message = format!(
-            "NimsForest always uses monitoring port {NIMSFOREST_MONITOR_PORT}, but listen.monitor is {port}"
-        );
-        let fault =
-            Fault::new(Reason::NatsUnreachable, message).with_remedy("remove listen.monitor from agent.yaml");
-        HealthCheckResult::fail(
-            &fault,
-            base_result.observed_value,
-            base_result.checked_at.unwrap_or(inputs.now),
-        )
-    })
+    if !is_running || !is_unreachable || port == NIMSFOREST_MONITOR_PORT {
+        return None;
+    }
+
+    let message = format!(
+        "NimsForest always uses monitoring port {NIMSFOREST_MONITOR_PORT}, but listen.monitor is {port}"
+    );
+    let fault =
+        Fault::new(Reason::NatsUnreachable, message).with_remedy("remove listen.monitor from agent.yaml");
+    let checked_at = base_result.checked_at.unwrap_or(inputs.now);
+    Some(HealthCheckResult::fail(&fault, base_result.observed_value, checked_at))
 }
 
 /// Returns a fault on the standby node of a two-node forest whose peer is unreachable. There is no automatic failover
 /// with two nodes, because a dead peer cannot be distinguished from a network partition.
 pub(super) fn no_failover_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
     let unreachable_peer = inputs.probe?.peers.iter().find(|peer| !peer.reachable)?;
-    is_two_node_standby(inputs).then(|| {
-        let message = format!(
-            "active NimsForest node {} is unreachable, and a two-node forest has no automatic failover",
-            unreachable_peer.node
-        );
-        Fault::new(Reason::NimsforestNoFailover, message).mark_public()
-    })
+    if !is_two_node_standby(inputs) {
+        return None;
+    }
+
+    let message = format!(
+        "active NimsForest node {} is unreachable, and a two-node forest has no automatic failover",
+        unreachable_peer.node
+    );
+    Some(Fault::new(Reason::NimsforestNoFailover, message).mark_public())
 }
 
 /// Returns whether this node is the standby in a two-node forest.
@@ -111,30 +118,38 @@ pub(super) fn is_two_node_standby(inputs: &HealthCheckInputs<'_>) -> bool {
 /// Returns a fault on the active node if streams have a single replica and would be lost with the node that holds it.
 pub(super) fn under_replicated_fault(nimsforest: &ObservedNimsforest) -> Option<Fault> {
     let under_replicated = nimsforest.failover_status.under_replicated();
+    if under_replicated.is_empty() {
+        return None;
+    }
+
     let descriptions: Vec<_> =
         under_replicated.iter().map(|(stream, node)| format!("{stream} on {node}")).collect();
-    (!descriptions.is_empty()).then(|| {
-        let message = format!(
-            "streams with only one replica: {}; they scale back up to three once three nodes are available",
-            descriptions.join(", ")
-        );
-        Fault::new(Reason::NimsforestUnderReplicated, message)
-            .with_public_message("some streams have only one replica")
-    })
+    let message = format!(
+        "streams with only one replica: {}; they scale back up to three once three nodes are available",
+        descriptions.join(", ")
+    );
+    let fault = Fault::new(Reason::NimsforestUnderReplicated, message);
+    Some(fault.with_public_message("some streams have only one replica"))
 }
 
 /// Returns a fault if a message has waited for NimsForest unusually long.
 pub(super) fn held_messages_fault(nimsforest: &ObservedNimsforest, now: Instant) -> Option<Fault> {
     let age = now.saturating_duration_since(nimsforest.relay.oldest_held_at()?);
-    (age >= HELD_MESSAGE_AGE_THRESHOLD).then(|| {
-        let message = format!("a message has waited for NimsForest for {} s", age.as_secs());
-        Fault::new(Reason::NimsforestMessagesHeld, message).mark_public()
-    })
+    if age < HELD_MESSAGE_AGE_THRESHOLD {
+        return None;
+    }
+
+    let message = format!("a message has waited for NimsForest for {} s", age.as_secs());
+    Some(Fault::new(Reason::NimsforestMessagesHeld, message).mark_public())
 }
 
 fn repeated_failure_fault(nimsforest: &ObservedNimsforest) -> Option<Fault> {
     let runs = &nimsforest.runs;
-    let (_, fault) = runs.last_exit.as_ref().filter(|_| runs.failures >= REPEATED_FAILURE_THRESHOLD)?;
+    if runs.failures < REPEATED_FAILURE_THRESHOLD {
+        return None;
+    }
+    let (_, fault) = runs.last_exit.as_ref()?;
+
     let message = format!(
         "NimsForest failed {} times in a row and restarts with backoff; a standby nats-server runs \
          in the meantime; {}",

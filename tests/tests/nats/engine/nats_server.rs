@@ -66,10 +66,11 @@ async fn nats_server_with_the_generated_config_passes_server_and_jetstream_healt
     check_config(&ChildCommand::new(&server), &write_config(&fixture, &fixture.store())).await.unwrap();
     let mut running = start(&server, &fixture);
     let observed = probe_until(&mut probe(), &target, is_healthy).await;
-    assert!(matches!(check_server(&observed), Ok((HealthCheckMeasurement::Millis(rtt), _)) if rtt > 0.0));
-    let (members, message) = check_jetstream(&observed).unwrap();
-    assert_eq!(members, HealthCheckMeasurement::Absent);
-    assert!(message.contains("standalone") && message.contains("of 64 MiB on disk"));
+    let round_trip = check_server(&observed).unwrap().value;
+    assert!(matches!(round_trip, HealthCheckMeasurement::Millis(rtt) if rtt > 0.0));
+    let jetstream = check_jetstream(&observed).unwrap();
+    assert_eq!(jetstream.value, HealthCheckMeasurement::Absent);
+    assert!(jetstream.message.contains("standalone") && jetstream.message.contains("of 64 MiB on disk"));
     assert!(fixture.store().join("jetstream").is_dir());
     assert!(running.is_running());
 }

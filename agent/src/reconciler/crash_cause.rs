@@ -30,16 +30,15 @@ impl LastEngineCrashCause {
             self.0 = Some((fault.clone(), now));
             return fault;
         }
-        let is_fresh = |(_, last_applied): &&mut (Fault, Instant)| {
-            now.saturating_duration_since(*last_applied) < CAUSE_TTL
-        };
-        match self.0.as_mut().filter(is_fresh).filter(|_| is_crash_loop) {
-            Some((cause, last_applied)) => {
-                *last_applied = now;
-                cause.clone()
-            }
-            None => fault,
+
+        if is_crash_loop
+            && let Some((cause, last_applied)) = &mut self.0
+            && now.saturating_duration_since(*last_applied) < CAUSE_TTL
+        {
+            *last_applied = now;
+            return cause.clone();
         }
+        fault
     }
 }
 

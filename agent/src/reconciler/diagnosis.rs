@@ -47,7 +47,8 @@ impl EngineExitDiagnoser {
         } else if status.phase != ChildProcessPhase::Starting {
             // A starting process is being replaced, or its exit was already diagnosed. One that cannot be restarted
             // enters backoff instead.
-            self.jobs.spawn_blocking(move || DiagnosisJobResult::Diagnosed(diagnose(program, &status)));
+            self.jobs
+                .spawn_blocking(move || DiagnosisJobResult::Diagnosed(explain_downtime(program, &status)));
         }
     }
 
@@ -80,11 +81,12 @@ impl EngineExitDiagnoser {
 
 /// Returns why the engine is not running, based on its spawn error, exit status and log tail. Returns `None` unless it
 /// is waiting to start after an exit or a failed spawn.
-fn diagnose(program: &dyn Engine, status: &ChildProcessStatus) -> Option<Fault> {
+fn explain_downtime(program: &dyn Engine, status: &ChildProcessStatus) -> Option<Fault> {
     let is_waiting = matches!(status.phase, ChildProcessPhase::Backoff | ChildProcessPhase::Starting);
     if !is_waiting || (status.last_exit.is_none() && status.spawn_error.is_none()) {
         return None;
     }
+
     if let Some(SpawnError { kind: SpawnErrorKind::Rejected(reason), message }) = &status.spawn_error {
         return Some(Fault::new(*reason, message.clone()));
     }
@@ -96,6 +98,7 @@ fn diagnose(program: &dyn Engine, status: &ChildProcessStatus) -> Option<Fault> 
                 .mark_public(),
         );
     }
+
     let port_owner =
         find_address_in_use(&status.log_tail).and_then(|address| ports::find_owner(address.ip, address.port));
     let spawn_failure = status.spawn_error.as_ref().map(|err| {
@@ -114,6 +117,7 @@ fn diagnose(program: &dyn Engine, status: &ChildProcessStatus) -> Option<Fault> 
         spawn_failure,
         port_owner: port_owner.as_ref(),
     });
+
     if status.crash_loop && fault.reason == Reason::EngineExited {
         let message = format!("the engine is crash-looping and restarts with backoff; {}", fault.message);
         let public = fault.public_message();

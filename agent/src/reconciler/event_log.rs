@@ -39,6 +39,7 @@ pub async fn run_event_writer(
     let path = state_dir.join(FILE_NAME);
     let mut last_written = AgentEventLog::default();
     let mut last_write_failed = false;
+
     loop {
         let is_stopping = tokio::select! {
             changed = snapshots.wait_for(|snapshot| snapshot.events != last_written) => changed.is_err(),
@@ -47,6 +48,7 @@ pub async fn run_event_writer(
         if !is_stopping {
             stop.run_until_cancelled(sleep(WRITE_DEBOUNCE_DELAY)).await;
         }
+
         let events = snapshots.borrow().events.clone();
         if events != last_written {
             let result = write_events(path.clone(), &events).await;
@@ -58,6 +60,7 @@ pub async fn run_event_writer(
             last_write_failed = result.is_err();
             last_written = events;
         }
+
         if is_stopping || stop.is_cancelled() {
             return;
         }

@@ -37,10 +37,13 @@ pub(super) struct HostChangeDetector {
 impl HostChangeDetector {
     pub(super) fn new(settings: &AgentSettings) -> Self {
         let mut sources = vec![kernel_events::mount_changes(), kernel_events::network_changes()];
-        sources.extend(settings.firewall.manage.then(kernel_events::nftables_changes));
+        if settings.firewall.manage {
+            sources.push(kernel_events::nftables_changes());
+        }
         for err in sources.iter().filter_map(|source| source.as_ref().err()) {
             tracing::info!(%err, "failed to subscribe to the kernel's notifications; polling instead");
         }
+
         Self {
             files: StepInputFileWatcher {
                 paths: step_input_paths(settings).into(),

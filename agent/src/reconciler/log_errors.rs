@@ -93,8 +93,12 @@ impl StoreErrorHintTracker {
 
     /// Returns the write error that still needs confirmation at `now`, and notes the probe if one is due.
     pub(super) fn next_hint(&mut self, now: Instant) -> Option<StoreWriteErrorHint> {
+        if self.confirmed.is_some() {
+            return None;
+        }
+
         let error = self.own_write_error.recent(now).or(self.any_write_error.recent(now));
-        let LoggedStoreError { line, fault, .. } = error.filter(|_| self.confirmed.is_none())?;
+        let LoggedStoreError { line, fault, .. } = error?;
         let is_probe_due =
             self.last_probe.is_none_or(|last| now.saturating_duration_since(last) >= MIN_PROBE_INTERVAL);
         let hint =

@@ -75,6 +75,7 @@ pub async fn run(
             return;
         }
     };
+
     let mut fast_probes = 0;
     let mut previous_trigger = ClusterMembershipFingerprint::default();
     let mut peer_tracker = PeerReachabilityTracker::new(results.clone());
@@ -82,7 +83,9 @@ pub async fn run(
     // The previous responses of a healthy engine, if nothing has happened since.
     let mut baseline: Option<EngineProbeResult> = None;
     let mut unreachable_peers = UnreachablePeerCache::default();
+
     loop {
+        // Decide what to probe, and whether the previous responses still count.
         let started_at = Instant::now();
         let pid = *engine_pid.borrow_and_update();
         let has_logged = status.borrow_and_update().has_changed();
@@ -96,6 +99,8 @@ pub async fn run(
         if baseline.is_none() {
             last_full_probe = started_at;
         }
+
+        // Probe the local servers, and dial the peers meanwhile.
         let servers = server_prober.run(&settings, &state, pid, &targets, baseline.take());
         let nimsforest_probe = probe_application(&state.nimsforest.runs, pid, started_at, REQUEST_TIMEOUT);
         let probes = Box::pin(async { tokio::join!(servers, nimsforest_probe) });
@@ -107,6 +112,7 @@ pub async fn run(
         peer_tracker.set_routes(engine.as_ref().and_then(|engine| engine.routez.as_ref().ok()));
         let witness = probe_witness(&settings, &state.share, state.witness.pid, engine.as_ref(), &view);
         let witness = peer_tracker.dial_during(&settings, &state.share, started_at, witness).await;
+
         let peers = unreachable_peers.complete(peer_tracker.results());
         let latest_stream_health = stream_health.borrow_and_update().clone();
         let jetstream =
@@ -126,6 +132,8 @@ pub async fn run(
             is_server_slow: server_prober.stalls.is_slow(),
             finished_at,
         };
+
+        // The result determines how soon and how thoroughly to probe again.
         let is_engine_ok = result.is_engine_healthy()
             && result.is_jetstream_healthy()
             && state.nimsforest.is_ready_if_active(&settings, &state.share, started_at);
@@ -139,8 +147,10 @@ pub async fn run(
         let is_healthy = is_engine_ok && !is_transitioning && !result.has_connectivity_problem();
         let is_idle = state.is_idle && is_healthy;
         let is_settled = is_idle && result.is_settled(&settings, &state.share);
-        let next_baseline = result.engine.as_ref().filter(|_| is_settled).cloned();
-        gatherer.share_connections(server_prober.connections().filter(|_| is_settled));
+
+        let next_baseline = if is_settled { result.engine.clone() } else { None };
+        gatherer.share_connections(if is_settled { server_prober.connections() } else { None });
+
         let is_waiting = !is_engine_ok || trigger.involves(settings.node.as_str());
         let min_pause = min_probe_pause(targets.len(), is_waiting);
         let is_missing_peer = !is_waiting && result.has_connectivity_problem();
@@ -148,6 +158,7 @@ pub async fn run(
         if results.send(ProberReport::Finished(Box::new(result))).await.is_err() {
             return;
         }
+
         fast_probes = if is_transitioning && previous_trigger == trigger { fast_probes + 1 } else { 0 };
         previous_trigger = trigger;
         // The interval is measured from start to start, so that a probe that waited for an unreachable peer does not
@@ -161,6 +172,7 @@ pub async fn run(
         } else {
             max_delay
         };
+
         tokio::select! {
             () = tokio::time::sleep(delay.max(MIN_PROBE_INTERVAL.min(settings.poll_interval))) => baseline = next_baseline,
             () = peer_tracker.connection_lost() => {}
@@ -266,6 +278,7 @@ impl NodeServerProber {
     ) -> (Option<EngineProbeResult>, ProbedClusterState, ClientCounts) {
         let started_at = Instant::now();
         let engine = self.probe_engine(&engine_target(settings), pid, baseline).await;
+
         let founder = state.share.cluster_record().map(|record| record.founder.as_str());
         let process = engine.as_ref().zip(pid);
         let system_endpoint = state.cluster_member().system_account_endpoint(settings);
@@ -278,15 +291,18 @@ impl NodeServerProber {
         } else {
             self.leader_search = PeerLeaderSearch::default();
         }
+
         let servers =
             local_servers::probe(settings, state, &mut self.system_client, &self.monitor, engine.as_ref())
                 .await;
         self.stalls.record_probe(started_at.elapsed(), &self.monitor, settings.listen.monitor);
+
         self.announce_engine(settings.node.as_str(), &view).await;
         view.is_unannounced =
             EngineProperties::of(settings).has_system_user && self.announced_pid != view.responding_pid;
         view.briefly_behind = self.member_lag.briefly_behind(view.meta_group.as_ref(), Instant::now());
         view.foreign_routes = servers.foreign_routes;
+
         let messages = local
             .and(servers.external_messages)
             .map(|external| external.saturating_add(self.client_counter.messages));
@@ -342,6 +358,7 @@ async fn probe_witness(
 }
 
 fn engine_target(settings: &AgentSettings) -> EngineProbeAddresses {
-    let client = EngineProperties::of(settings).has_fixed_client_port.then_some(settings.listen.client);
+    let has_fixed_port = EngineProperties::of(settings).has_fixed_client_port;
+    let client = if has_fixed_port { Some(settings.listen.client) } else { None };
     EngineProbeAddresses { node: settings.node.clone(), monitor: settings.listen.monitor, client }
 }

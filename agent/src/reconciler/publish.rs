@@ -88,6 +88,7 @@ impl NodeStatusPublisher {
             check.since =
                 check.reason.map(|_| earlier.since.unwrap_or_else(|| round_to_seconds(Timestamp::now())));
         }
+
         let mut events = previous.events.clone();
         log_check_changes(&previous.checks, &checks);
         self.report_witness_fallback(inputs, &mut events);
@@ -99,11 +100,13 @@ impl NodeStatusPublisher {
                 log_and_record(&event, &mut events);
             }
         }
+
         let status = systemd::status_text(&step, &checks);
         if status != self.status_line {
             self.systemd.set_status(&status);
             self.status_line = status;
         }
+
         let engine = inputs.engine;
         let version = inputs.probe.and_then(NodeHealthProbeResult::version);
         let mut load = inputs.probe.map(NodeHealthProbeResult::load).unwrap_or_default();
@@ -111,6 +114,7 @@ impl NodeStatusPublisher {
         let mut cpu_history = previous.engine.cpu_history.clone();
         cpu_history.record(load.cpu_percent, inputs.now);
         let unreachable_since = previous.cluster.next_unreachable_since(&checks, inputs.now);
+
         let snapshot = NodeStatusSnapshot {
             last_heartbeat: inputs.now,
             boot: read_boot(previous.boot.as_ref()),
@@ -220,10 +224,14 @@ fn proxy_target(inputs: &HealthCheckInputs<'_>) -> Option<ClientProxyTarget> {
 /// Returns this node's NimsForest role. Until a newly started agent has read the leader lease, only a node that runs
 /// NimsForest is active. The founder may be a standby by then, and a restart would wait for NimsForest to return to it.
 fn nimsforest_role(inputs: &HealthCheckInputs<'_>) -> NimsforestRole {
+    if !EngineProperties::of(inputs.settings).has_standby_server {
+        return NimsforestRole::None;
+    }
+
     let observed = inputs.observed;
     let is_chosen = observed.nimsforest.failover_status.desired_role() != DesiredNimsforestRole::Unknown
         && observed.nimsforest.is_active_node(inputs.settings, &observed.share);
-    match inputs.engine.pid().filter(|_| EngineProperties::of(inputs.settings).has_standby_server) {
+    match inputs.engine.pid() {
         Some(pid) if observed.engine.is_application_process(pid) || is_chosen => NimsforestRole::Active,
         Some(_) => NimsforestRole::Standby,
         None => NimsforestRole::None,

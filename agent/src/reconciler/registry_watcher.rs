@@ -121,6 +121,7 @@ impl RegistryWatcher {
         let (notify_tx, notifications) = mpsc::channel(1);
         let (deadline_tx, poll_deadline) = watch::channel(Instant::now());
         let (stop_tx, stop_rx) = thread_mpsc::sync_channel(1);
+
         let work = move || {
             let mut last_stamp = None;
             let mut last_change = Instant::now();
@@ -133,6 +134,7 @@ impl RegistryWatcher {
                     // A full channel means that a notification is already pending.
                     let _ = notify_tx.try_send(());
                 }
+
                 interval = if last_change.elapsed() < FAST_POLL_TTL {
                     ACTIVE_STAMP_INTERVAL
                 } else {
@@ -143,6 +145,7 @@ impl RegistryWatcher {
                 }
             }
         };
+
         std::thread::Builder::new().name("registry-watch".to_owned()).spawn(work)?;
         Ok((
             Self { _stop_on_drop: Arc::new(stop_tx) },
@@ -187,6 +190,7 @@ fn run_watch_loop(
     let directories: BTreeSet<PathBuf> = parents.chain([dir]).map(Path::to_owned).collect();
     let (change_tx, changes) = thread_mpsc::channel();
     let Some(mut watched) = WatchedRegistryFiles::new(files, change_tx) else { return };
+
     let mut last_identity = None;
     let mut last_change = Instant::now();
     let mut last_poll = Instant::now();
@@ -196,21 +200,25 @@ fn run_watch_loop(
         let has_events =
             intervals.may_have_events && directories.iter().all(|path| events.subscribe_once(path));
         let dir_identity = file_identity(dir);
-        if std::mem::replace(&mut last_identity, dir_identity) != dir_identity {
+        if dir_identity != last_identity {
+            last_identity = dir_identity;
             last_change = Instant::now();
         }
+
         let is_active = last_change.elapsed() < FAST_POLL_TTL;
         if is_active || last_poll.elapsed() >= intervals.full_poll {
             watched.poll(has_events);
             last_poll = Instant::now();
         }
+
         let has_changed = changes.try_iter().count() > 0;
         let should_renotify = renotify_at.is_some_and(|renotify_at| renotify_at <= Instant::now());
         if has_changed || should_renotify {
             // A full channel means that a notification is already pending.
             let _ = notify_tx.try_send(());
-            renotify_at = has_changed.then(|| Instant::now() + MTIME_SETTLE_DELAY);
+            renotify_at = if has_changed { Some(Instant::now() + MTIME_SETTLE_DELAY) } else { None };
         }
+
         let interval = if has_events {
             renotify_at
                 .map_or(FULL_POLL_INTERVAL, |renotify_at| renotify_at.saturating_duration_since(polled_at))
@@ -222,6 +230,7 @@ fn run_watch_loop(
         if dir_identity.is_some() {
             deadline_tx.send_replace(Instant::now() + interval + MTIME_SETTLE_DELAY);
         }
+
         match wake_rx.recv_timeout(interval) {
             Ok(()) => std::thread::sleep(intervals.active.saturating_sub(polled_at.elapsed())),
             Err(RecvTimeoutError::Timeout) => {}

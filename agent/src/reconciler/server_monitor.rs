@@ -106,17 +106,20 @@ impl RunningServerMonitor {
         if self.disk_check.is_some() {
             return false;
         }
+
         let settings = Arc::clone(&self.settings);
         let now = Instant::now();
         let engine_hint = self.engine_hints.next_hint(now);
         let witness_hint = self.witness_hints.next_hint(now);
         let previous = self.last_disk_check;
         let client_address = self.client_address;
+
         self.disk_check = Some(tokio::spawn(async move {
             let check_settings = Arc::clone(&settings);
             let current = spawn_blocking(move || check_disks(&check_settings, previous.low_disk))
                 .await
                 .unwrap_or(previous);
+
             let mut confirmed = ConfirmedStoreErrors::default();
             // A line is read a moment after it was written, so the previous check counts too.
             if let Some(hint) = engine_hint
@@ -146,8 +149,11 @@ impl RunningServerMonitor {
         let (result, confirmed) = self.disk_check.as_mut()?.await.unwrap_or(fallback);
         self.disk_check = None;
         self.last_disk_check = result;
+
         let now = Instant::now();
-        if let Some(pid) = self.engine.pid().filter(|_| result.log_and_store_full) {
+        if result.log_and_store_full
+            && let Some(pid) = self.engine.pid()
+        {
             self.engine.record_write_failure(pid, now);
         }
         if let Some(hint) = confirmed.engine {
@@ -158,6 +164,7 @@ impl RunningServerMonitor {
             self.witness.record_write_failure(hint.pid, now);
             self.witness_hints.confirm(hint);
         }
+
         self.engine.record_disk_space(result.engine, now);
         self.witness.record_disk_space(result.witness, now);
         Some(result.store_inode != store_inode)
@@ -209,14 +216,15 @@ impl RunningServerMonitor {
     /// Returns the running engine's current error. It also reports a full disk that may have kept the engine from
     /// logging.
     pub(super) fn engine_error(&self) -> Option<Fault> {
-        let full_disk_fault = || {
+        if let Some(fault) = self.engine_hints.confirmed_fault() {
+            return Some(fault.clone());
+        }
+        if self.last_disk_check.log_and_store_full || self.engine.is_stuck_on_full_disk() {
             let message =
                 "the disk is full, so JetStream cannot write to its store; it recovers once space is freed";
-            let is_stuck = self.last_disk_check.log_and_store_full || self.engine.is_stuck_on_full_disk();
-            is_stuck.then(|| Fault::new(Reason::EngineStore, message).mark_public())
-        };
-        let confirmed = self.engine_hints.confirmed_fault().cloned();
-        confirmed.or_else(full_disk_fault).or_else(|| self.engine_hints.warning(Instant::now()))
+            return Some(Fault::new(Reason::EngineStore, message).mark_public());
+        }
+        self.engine_hints.warning(Instant::now())
     }
 }
 
@@ -237,15 +245,20 @@ fn check_disks(settings: &AgentSettings, was_low: Option<LowDiskReport>) -> Disk
 
 /// Measures the usage like `df`, which leaves out the blocks that are reserved for root.
 fn low_disk(dir: &Path, previous: Option<LowDiskReport>) -> Option<LowDiskReport> {
-    let stat = rustix::fs::statvfs(dir)
-        .ok()
-        .filter(|stat| stat.f_bavail.saturating_mul(stat.f_frsize) < AMPLE_FREE_BYTES)?;
+    let stat = rustix::fs::statvfs(dir).ok()?;
+    if stat.f_bavail.saturating_mul(stat.f_frsize) >= AMPLE_FREE_BYTES {
+        return None;
+    }
+
     let used = stat.f_blocks.saturating_sub(stat.f_bfree);
-    (u128::from(used) * 100 > u128::from(used.saturating_add(stat.f_bavail)) * LOW_DISK_PERCENT).then(|| {
-        LowDiskReport {
-            used_bytes: used.saturating_mul(stat.f_frsize),
-            since: previous.map_or_else(|| round_to_seconds(Timestamp::now()), |previous| previous.since),
-        }
+    let usable = used.saturating_add(stat.f_bavail);
+    if u128::from(used) * 100 <= u128::from(usable) * LOW_DISK_PERCENT {
+        return None;
+    }
+
+    Some(LowDiskReport {
+        used_bytes: used.saturating_mul(stat.f_frsize),
+        since: previous.map_or_else(|| round_to_seconds(Timestamp::now()), |previous| previous.since),
     })
 }
 

@@ -157,6 +157,7 @@ impl ReconcileStateMachine {
             ReconcileEvent::Checked(step, result) => self.handle_checked(step, result, now),
             ReconcileEvent::Applied(step, result) => self.handle_applied(step, result, now, jitter),
         };
+
         for (index, (step, record)) in self.records.iter_mut().enumerate() {
             // A check or an apply that is running may have missed the change, so the request waits for its end.
             let is_busy = record.is_applying || record.is_checking_out_of_turn || self.cursor == Some(index);
@@ -212,6 +213,7 @@ impl ReconcileStateMachine {
         };
         let record = &mut self.records[index].1;
         record.checked_at = Some(now);
+
         let mut actions = Vec::new();
         match result {
             Ok(ReconcileStepSyncStatus::InSync(detail)) => {
@@ -235,6 +237,7 @@ impl ReconcileStateMachine {
                 record.apply_failed = false;
             }
         }
+
         // A pass that has waited for a check out of turn repeats it, because the earlier steps may have changed its inputs.
         let next = if std::mem::take(&mut record.is_checking_out_of_turn) { index } else { index + 1 };
         if self.cursor == Some(index) {
@@ -256,6 +259,7 @@ impl ReconcileStateMachine {
         };
         let record = &mut self.records[index].1;
         record.is_applying = false;
+
         match result {
             Ok(outcome) => {
                 // Only a check can confirm that the step is in sync. Count this attempt, so that an apply that succeeds
@@ -281,6 +285,7 @@ impl ReconcileStateMachine {
                 return Vec::new();
             }
         }
+
         self.handle_event(ReconcileEvent::PassRequested, now, jitter)
     }
 

@@ -147,6 +147,7 @@ impl ReconcileStepRunner {
                 }
             }
         }
+
         self.require_share_read();
         self.advance(ReconcileEvent::Applied(name, result), observed);
     }
@@ -171,16 +172,19 @@ impl ReconcileStepRunner {
 
     /// Returns the cached check result of a reconcile step that reads the share, if this pass skips the share.
     fn cached_check(&self, name: ReconcileStepName) -> Option<ReconcileStepCheckOutcome> {
-        let record = self.machine.record(name).filter(|_| self.share_access == ShareAccess::Skip)?;
+        if self.share_access != ShareAccess::Skip {
+            return None;
+        }
+
+        let record = self.machine.record(name)?;
         let ReconcileStepState::InSync(detail) = &record.state else { return None };
-        matches!(
-            name,
+        match name {
             ReconcileStepName::Share
-                | ReconcileStepName::Document
-                | ReconcileStepName::Secrets
-                | ReconcileStepName::Registry
-        )
-        .then(|| Ok(ReconcileStepSyncStatus::InSync(detail.clone())).into())
+            | ReconcileStepName::Document
+            | ReconcileStepName::Secrets
+            | ReconcileStepName::Registry => Some(Ok(ReconcileStepSyncStatus::InSync(detail.clone())).into()),
+            _ => None,
+        }
     }
 }
 

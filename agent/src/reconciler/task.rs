@@ -116,6 +116,7 @@ impl Reconciler {
         let mut timers = ReconcilerTimers::normal(self.settings.poll_interval);
         self.systemd.notify_ready();
         self.stop_engine_if_removed();
+
         loop {
             self.adjust_timers(&mut timers);
             let mut skip_publish = false;
@@ -209,6 +210,7 @@ impl Reconciler {
                     }
                 },
             }
+
             if !skip_publish {
                 self.publish();
             }
@@ -288,6 +290,7 @@ impl Reconciler {
         if !is_slow && !self.schedule.activity.try_start_poll(self.settings.poll_interval, now) {
             return false;
         }
+
         let is_host_unchanged = self.is_forest_settled && self.host_changes.is_unchanged(now);
         // The watcher does not notice when a quarantined file is deleted, and a pass in progress may hang on the share.
         let is_registry_unchanged = self.observed.share.quarantined_files.is_empty()
@@ -301,6 +304,7 @@ impl Reconciler {
         } else {
             PeriodicWork::Pass(ShareAccess::Read)
         };
+
         let work = self.schedule.next_work(minimum, now);
         if work != PeriodicWork::Pass(ShareAccess::Read) {
             self.observed.share.confirmed_at = Some(now);
@@ -310,6 +314,7 @@ impl Reconciler {
             self.steps.confirm_unchanged(&self.observed);
             return false;
         };
+
         self.diagnoser.recheck_port_in_use(&self.status.engine.borrow());
         self.steps.request_pass(share_access, &self.observed);
         true
@@ -328,9 +333,11 @@ impl Reconciler {
         let addresses = self.observed.network.addresses.clone();
         let document = self.observed.share.document_version();
         let were_ports_filtered = self.observed.network.firewall_start_blocker.is_none();
+
         for update in outcome.updates {
             self.observed.apply_update(update);
         }
+
         if were_ports_filtered && self.observed.network.firewall_start_blocker.is_some() {
             // Earlier failures, such as those of ufw, are no reason to leave the ports open.
             self.steps.reset_backoff(ReconcileStepName::Firewall);
@@ -345,6 +352,7 @@ impl Reconciler {
             // The node's registry entry must be updated.
             self.steps.require_share_read();
         }
+
         // The crashes of a previous binary or configuration, or on a missing store, are no reason to back off any longer.
         let has_config_changed =
             config_counter.is_some() && self.observed.written_config_counter != config_counter;
@@ -355,6 +363,7 @@ impl Reconciler {
         if has_binary_changed || has_config_changed || has_store_returned {
             self.children.engine.retry_now();
         }
+
         self.stop_engine_if_removed();
         self.publisher.publish_observed(&self.observed);
         self.steps.record_check(name, outcome.result, &self.observed);
@@ -431,6 +440,7 @@ impl Reconciler {
             track_runs(&mut nimsforest.runs, configured_engine(&self.settings), engine, &status);
         let program = engine.last_program(&self.settings);
         let pid = status.pid();
+
         if has_changed || have_runs_changed {
             // The prober takes the process to probe from the observed state.
             self.publisher.publish_observed(&self.observed);
@@ -439,13 +449,18 @@ impl Reconciler {
         if has_changed || have_runs_changed {
             self.reconcile_now();
         }
+
         self.monitor.record_status(program, &self.status);
         self.update_hangs();
+
         // Probe results of an exited engine do not apply to the next one. The results for the peers remain valid.
-        if let Some(probe) = self.last_probe.as_mut().filter(|_| pid.is_none() || pid != previous_pid) {
+        if let Some(probe) = &mut self.last_probe
+            && (pid.is_none() || pid != previous_pid)
+        {
             probe.engine = None;
             probe.jetstream = None;
         }
+
         self.publisher.record_server_status(ReconcileStepName::Engine, &status);
         self.diagnoser.record_status(program, status);
     }
@@ -557,6 +572,7 @@ impl Reconciler {
                 self.children.detach().boxed()
             }
         };
+
         let mut heartbeat = tokio::time::interval(HEARTBEAT_INTERVAL);
         loop {
             let engine = self.status.engine.borrow_and_update().clone();
@@ -573,8 +589,9 @@ impl Reconciler {
                 probe: self.last_probe.as_ref(),
                 now: Instant::now(),
             };
-            self.publisher
-                .publish(&inputs, (mode == StopOrReloadSignal::Stop).then_some(AgentStep::Stopping));
+            let step = if mode == StopOrReloadSignal::Stop { Some(AgentStep::Stopping) } else { None };
+            self.publisher.publish(&inputs, step);
+
             tokio::select! {
                 () = &mut children_done => return mode,
                 _ = heartbeat.tick() => self.systemd.ping_watchdog(),

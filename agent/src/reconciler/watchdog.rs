@@ -220,6 +220,7 @@ impl ServerHangWatchdog {
         if !self.timeout.is_zero() && process.is_process_at_fault && process.ports.exceeds(timeout) {
             return Some(NatsServerHangKind::Unresponsive);
         }
+
         let restart_delay =
             INITIAL_RESTART_DELAY.saturating_mul(2u32.saturating_pow(self.restarts)).min(MAX_RESTART_DELAY);
         // A restart does not help while the disk has no free space.
@@ -229,6 +230,7 @@ impl ServerHangWatchdog {
                 now.saturating_duration_since(since.max(space_available_since)) >= restart_delay
             })
         };
+
         let had_jetstream = process.adopted || process.jetstream.ever_succeeded;
         let is_jetstream_down_for = |timeout| {
             had_jetstream && has_delay_elapsed(process.jetstream.since) && process.jetstream.exceeds(timeout)
@@ -240,6 +242,7 @@ impl ServerHangWatchdog {
         {
             return Some(NatsServerHangKind::JetStreamUnavailable);
         }
+
         let age = |since: Instant| Some(since.saturating_duration_since(process.first_probe?));
         let is_new_server = process.api.since.and_then(age).is_some_and(|age| age < NEW_SERVER_MAX_AGE);
         let api_timeout = if is_new_server { NEW_SERVER_API_TIMEOUT } else { API_UNREACHABLE_TIMEOUT };
@@ -249,9 +252,12 @@ impl ServerHangWatchdog {
         {
             return Some(NatsServerHangKind::ApiUnreachable);
         }
+
         let restart_may_help = self.restarts < MAX_INEFFECTIVE_RESTARTS || process.disk_was_full;
-        (restart_may_help && has_delay_elapsed(process.write_failed_at))
-            .then_some(NatsServerHangKind::StoreFailed)
+        if restart_may_help && has_delay_elapsed(process.write_failed_at) {
+            return Some(NatsServerHangKind::StoreFailed);
+        }
+        None
     }
 }
 

@@ -74,6 +74,7 @@ impl ForestActivityTracker {
         let previous_count = self.peer_stages.len();
         self.peer_stages.retain(|node, _| inputs.peers.contains(node.as_str()));
         let mut has_progressed = self.peer_stages.len() < previous_count;
+
         let previously_lost = std::mem::take(&mut self.lost_peers);
         for &node in &inputs.peers {
             let probed = peers.iter().find(|peer| peer.node == node);
@@ -88,6 +89,7 @@ impl ForestActivityTracker {
                 self.peer_stages.insert(node.to_owned(), stage);
                 has_progressed = true;
             }
+
             let is_departing = inputs
                 .leaving
                 .is_some_and(|leaving| leaving.node == node && leaving.stage > NodeLeaveStage::Moving);

@@ -77,6 +77,7 @@ impl ProblemTracker {
         let lost_peers = activity.peers_lost_for(STEADY_REPORT_DELAY, now);
         let has_lost_peer = !lost_peers.is_subset(&self.reported_lost_peers);
         self.reported_lost_peers = lost_peers;
+
         let is_changing = activity.is_changing(inputs, now);
         let mut events = Vec::new();
         for (name, check) in checks.iter() {
@@ -93,12 +94,14 @@ impl ProblemTracker {
                 }
                 continue;
             };
+
             let is_peer_loss = has_lost_peer && name == HealthCheckName::PeersReachable;
             let is_known = problem.reported == Some((check.status, reason)) && !is_peer_loss;
             if is_known || is_explained(name, reason, inputs, activity) {
                 problem.unreported_since = None;
                 continue;
             }
+
             let since = *problem.unreported_since.get_or_insert(now);
             let deadline = if is_changing {
                 since.max(activity.last_progress.unwrap_or(since)) + CHANGING_REPORT_DELAY
@@ -116,6 +119,7 @@ impl ProblemTracker {
             } else {
                 continue;
             };
+
             events.push(event(message));
             *problem = TrackedProblem { reported: Some((check.status, reason)), unreported_since: None };
         }
@@ -127,7 +131,8 @@ impl ProblemTracker {
         step: ReconcileStepName,
         status: &ChildProcessStatus,
     ) -> Option<NodeEvent> {
-        let crash = status.last_crash.as_ref().filter(|_| status.pid().is_some())?;
+        let (Some(crash), Some(_)) = (&status.last_crash, status.pid()) else { return None };
+
         let is_known = self.known_crashes.insert(step.as_str(), crash.clone()).as_ref() == Some(crash);
         let engine_problem =
             self.problems.get(&HealthCheckName::EngineProcess).and_then(|problem| problem.reported);
@@ -136,6 +141,7 @@ impl ProblemTracker {
         if is_known || is_covered {
             return None;
         }
+
         let cause = match (crash.signal, crash.code) {
             (Some(signal), _) => format!(" on signal {signal}"),
             (None, Some(code)) => format!(" with code {code}"),

@@ -97,6 +97,7 @@ impl EngineHealthProber {
     pub async fn run(&mut self, target: &EngineProbeAddresses) -> EngineProbeResult {
         let monitor_address = target.monitor;
         let healthz = self.monitor.healthz(monitor_address).await;
+
         let varz = async {
             match &healthz {
                 Ok(health) if health.is_starting() => {
@@ -117,6 +118,7 @@ impl EngineHealthProber {
             }
         };
         let (mut varz, jsz, routez, port_status) = tokio::join!(varz, jsz, routez, port_status);
+
         if let Ok(varz) = &mut varz
             && varz.port == 0
         {
@@ -129,6 +131,7 @@ impl EngineHealthProber {
             None => (Err(skipped_error()), Err(skipped_error())),
         };
         self.client_address = address.or(self.client_address);
+
         let started_alone = !has_leader
             && routez.as_ref().is_ok_and(|routez| routez.routes.is_empty())
             && self.monitor.has_never_had_meta_leader(monitor_address).await;
@@ -159,7 +162,8 @@ impl EngineHealthProber {
 
         let (_, monitor) = self.store_load.as_mut()?;
         let bytes = proc::bytes_read(pid).ok()?;
-        monitor.record(bytes, Instant::now()).then_some(bytes)
+        let is_loading = monitor.record(bytes, Instant::now());
+        if is_loading { Some(bytes) } else { None }
     }
 
     /// Finds out whether the engine's ports respond at all, after a request has failed.

@@ -43,23 +43,28 @@ pub(super) async fn probe(
     let Some(engine_routes) = engine.and_then(|engine| engine.routez.as_ref().ok()) else {
         return LocalServersProbeResult::default();
     };
+
     let witness = observed.witness.pid.and_then(|_| {
         Some(witness_assignment_for(observed.share.cluster_record()?, settings.node.as_str())?.name.clone())
     });
     let ingress = observed.ingress.pid.map(|_| ingress_server_name(&settings.node));
     let witness_id = witness.as_ref().and_then(|name| engine_routes.server_id(name));
     let ingress_id = ingress.as_ref().and_then(|name| engine_routes.server_id(name));
+
     // While the client gate is closed, a connection attempt would only delay the probe.
     let should_ask =
         engine.is_some_and(|engine| engine.round_trip.is_ok()) && witness_id.or(ingress_id).is_some();
-    let nats = match observed.cluster_member().system_account_endpoint(settings).filter(|_| should_ask) {
-        Some(sys) => client.get_or_connect(sys.address, Some(&sys.key), REQUEST_TIMEOUT).await.ok(),
-        None => None,
+    let nats = match observed.cluster_member().system_account_endpoint(settings) {
+        Some(sys) if should_ask => {
+            client.get_or_connect(sys.address, Some(&sys.key), REQUEST_TIMEOUT).await.ok()
+        }
+        _ => None,
     };
+
     let inspect_ingress = async {
-        match ingress_monitor_address(settings).filter(|_| ingress.is_some()) {
-            Some(address) => read_monitoring_port(monitor, address).await,
-            None => tokio::join!(
+        match ingress_monitor_address(settings) {
+            Some(address) if ingress.is_some() => read_monitoring_port(monitor, address).await,
+            _ => tokio::join!(
                 list_routes(nats.as_ref(), ingress_id),
                 list_connections(nats.as_ref(), ingress_id)
             ),
@@ -84,13 +89,14 @@ pub(super) async fn probe(
         witness.is_some() == witness_routes.is_some() && ingress.is_some() == ingress_routes.is_some();
     let servers = [Some(engine_routes), witness_routes.as_ref(), ingress_routes.as_ref()];
     let routes = servers.into_iter().flatten().flat_map(|routez| &routez.routes);
+    let complete_for = if is_complete { observed.applied_document() } else { None };
     LocalServersProbeResult {
         foreign_routes: ForeignRoutes::find(
             settings,
             &observed.share,
             &observed.network,
             routes,
-            observed.applied_document().filter(|_| is_complete),
+            complete_for,
         ),
         external_clients: if ingress.is_some() { ingress_clients } else { Some(0) },
         external_messages,

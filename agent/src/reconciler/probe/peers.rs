@@ -296,23 +296,28 @@ impl TrackedPeer {
             Ok(connection) => (connection, None),
             Err(err) => (None, Some(err)),
         };
+
         // Suspect a firewall only if the connection was not refused and the peer is not on loopback, because a firewall
         // drops packets silently.
         let is_dropped = error
             .as_ref()
             .is_some_and(|error| !error.is_refused() && !matches!(error, PeerConnectError::Frozen))
             && !self.node.address.ip().is_loopback();
-        let unlisted_source = match is_dropped.then(|| source_mismatch::own_entry(settings, share)).flatten()
-        {
-            Some(entry) => source_mismatch::unlisted_source_address(self.node.agent_addr(), &entry).await,
-            None => None,
+        let unlisted_source = if is_dropped && let Some(entry) = source_mismatch::own_entry(settings, share) {
+            source_mismatch::unlisted_source_address(self.node.agent_addr(), &entry).await
+        } else {
+            None
         };
+
         let lacks_tls_route = !is_joining
             && error.is_none()
             && !self.is_routed
             && EngineProperties::of(settings).secures_routes;
         let clock_skew = if lacks_tls_route { harmful_clock_skew(settings, &self.node).await } else { None };
-        self.connection = self.connection.take().filter(|_| error.is_none()).or(connection);
+
+        if error.is_some() || self.connection.is_none() {
+            self.connection = connection;
+        }
         self.has_lost_connection = false;
         self.last_dial =
             Some(PeerDialResult { finished_at: Instant::now(), error, unlisted_source, clock_skew });
@@ -362,6 +367,7 @@ impl TrackedPeer {
             None if !has_route => Some("the peer is reachable but has no route to this node".to_owned()),
             error => error.as_ref().map(ToString::to_string),
         };
+
         let last_message_at = self.traffic.as_ref().and_then(|traffic| traffic.last_message_at);
         let outage = match &dial.error {
             None => None,
@@ -369,12 +375,13 @@ impl TrackedPeer {
             Some(error) if error.is_refused() || dial.unlisted_source.is_some() => Some(PeerOutage::Server),
             Some(_) => Some(PeerOutage::Machine),
         };
+
         Some(PeerReachabilityResult {
             node: self.node.id.to_string(),
             address: self.node.address.to_string(),
             reachable,
             has_route,
-            rtt: self.rtt.filter(|_| has_route),
+            rtt: if has_route { self.rtt } else { None },
             error,
             unlisted_source: dial.unlisted_source,
             clock_skew: dial.clock_skew,

@@ -63,9 +63,10 @@ impl ClusterMembershipFingerprint {
     /// Returns whether a server is joining, leaving or catching up. Always false on a node without an engine, because
     /// its probes would only fill its peers' logs.
     pub(super) fn is_membership_changing(&self, probe: &NodeHealthProbeResult) -> bool {
-        let Some(record) = self.record.as_ref().filter(|_| probe.engine.is_some()) else {
+        let (Some(record), Some(_)) = (&self.record, &probe.engine) else {
             return false;
         };
+
         let is_joined = record.join_slots.is_empty()
             && !probe.view.is_unannounced
             && probe.peers.iter().all(|peer| peer.has_route);

@@ -23,7 +23,8 @@ pub(super) async fn unlisted_source_address(
 ) -> Option<IpAddr> {
     let identity = agent_client::fetch_identity(agent).await.ok()?;
     let source_ip = identity.caller.to_canonical();
-    (!own_entry.addresses().into_iter().map(NodeAddress::ip).any(|ip| ip == source_ip)).then_some(source_ip)
+    let is_listed = own_entry.addresses().into_iter().map(NodeAddress::ip).any(|ip| ip == source_ip);
+    if is_listed { None } else { Some(source_ip) }
 }
 
 #[cfg(test)]

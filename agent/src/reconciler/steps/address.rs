@@ -112,10 +112,10 @@ fn peer_ips(settings: &AgentSettings, registry: &Registry) -> Vec<IpAddr> {
 fn registered_address(settings: &AgentSettings, registry: Option<&Registry>) -> Option<NodeAddress> {
     let own_entry = registry?.entry(&settings.forest, &settings.node)?;
     let instance = super::instance_digest(&settings.state_dir);
-    own_entry
-        .instance()
-        .is_none_or(|entry_instance| entry_instance == instance)
-        .then(|| own_entry.address())?
+    if own_entry.instance().is_some_and(|entry_instance| entry_instance != instance) {
+        return None;
+    }
+    own_entry.address()
 }
 
 fn is_host_booting() -> bool {

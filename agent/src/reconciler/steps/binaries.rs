@@ -76,10 +76,9 @@ impl BinaryDownloadStep {
         &self,
         is_share_available: bool,
     ) -> (Result<ReconcileStepSyncStatus, Fault>, Option<FileIdentity>) {
-        let unavailable_share = self.share.as_ref().filter(|_| !is_share_available);
         let result = match self.problem() {
             None => Ok(ReconcileStepSyncStatus::InSync(self.binary.display().to_string())),
-            Some(fault) if let Some(share) = unavailable_share => {
+            Some(fault) if !is_share_available && let Some(share) = &self.share => {
                 Err(fault.with_remedy(share_unavailable_remedy(share)))
             }
             // Downloading the correct file fixes any problem with the existing one.
@@ -111,9 +110,11 @@ impl ReconcileStep for BinaryDownloadStep {
         let step = self.clone();
         let has_problem = run_blocking(move || Ok(step.problem().is_some())).await?;
         let Self { binary, download, copy_worker, .. } = self;
-        let Some(download) = download.filter(|_| has_problem) else {
-            return Ok("no binary needs to be downloaded".to_owned());
+        let download = match download {
+            Some(download) if has_problem => download,
+            _ => return Ok("no binary needs to be downloaded".to_owned()),
         };
+
         let summary = format!("downloaded {}", binary.display());
         if let Some(source) = file_path(&download.url) {
             let operation = format!("copying {}", source.display());

@@ -68,7 +68,7 @@ impl CertificatesReconcileStep {
     /// Compares the desired files with those that the running servers have loaded. Blocks, but writes nothing.
     fn compare(&self, observed: &CertificatesStepInputs) -> Result<ReconcileStepCheckOutcome, Fault> {
         let settings = &*self.settings;
-        let admitted = observed.share.admitted().filter(|_| observed.share.removed_at.is_none());
+        let admitted = if observed.share.removed_at.is_none() { observed.share.admitted() } else { None };
         let (Some(admitted), Some(addresses)) = (admitted, &observed.addresses) else {
             let detail = "no certificate is needed until the node is a member and has an address";
             return Ok(Ok(ReconcileStepSyncStatus::InSync(detail.to_owned())).into());
@@ -77,6 +77,7 @@ impl CertificatesReconcileStep {
         let (intermediate, root) = document.intermediate_of(&settings.node).ok_or_else(|| {
             Fault::new(Reason::NotAdmitted, "the signed document has no intermediate CA for this node")
         })?;
+
         let mut names =
             CertificateNames { addresses: [addresses.address.ip()].into(), hostnames: Vec::new() };
         let secrets = observed.share.secrets.as_ref();
@@ -109,12 +110,16 @@ impl CertificatesReconcileStep {
         let mut is_loaded = true;
         for (server, pid) in observed.pids {
             let is_needed = server != ConfiguredServer::Ingress || has_users || pid.is_some();
-            if let Some(tls) = ServerTlsFiles::of(settings, server).filter(|_| is_needed) {
+            if let Some(tls) = ServerTlsFiles::of(settings, server)
+                && is_needed
+            {
                 is_loaded &= pid.is_none() || tls.has_loaded(&tls.digest_of(&contents));
                 files.push(tls);
             }
         }
-        let report = (has_tls_ports || !files.is_empty()).then(|| certificate.report(root));
+
+        let is_certificate_used = has_tls_ports || !files.is_empty();
+        let report = if is_certificate_used { Some(certificate.report(root)) } else { None };
         let version = document.version();
         let mut updates = Vec::new();
         let status = if is_loaded {
@@ -130,13 +135,16 @@ impl CertificatesReconcileStep {
             );
             ReconcileStepSyncStatus::Drifted(Fault::new(Reason::EngineReloadUnconfirmed, message))
         };
+
         let chain_and_key = ObservedStateUpdate::ChainAndKey(Arc::new(contents.cert_and_key.clone()));
         let outcome = ReconcileStepCheckOutcome::new(
             Ok(status),
             vec![ObservedStateUpdate::CertificatesApplied(None), chain_and_key],
         );
         Ok(outcome.with_persist(move || {
-            files.iter().try_for_each(|tls| tls.write(&contents))?;
+            for tls in &files {
+                tls.write(&contents)?;
+            }
             // Without this file, the next agent merely issues another certificate.
             if let Err(fault) = certificate_file.write(&certificate) {
                 tracing::debug!(%fault, "failed to save the certificate");

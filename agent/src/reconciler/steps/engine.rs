@@ -146,33 +146,42 @@ impl ReconcileStep for EngineReconcileStep {
         })
         .await;
         let (restart_needed, comparison) = comparison.unwrap_or_else(|fault| (None, Err(fault)));
-        let (result, updates) = comparison.map_or_else(
-            |fault| (Err(fault), Vec::new()),
-            |(_, decision, updates)| (decision.into(), updates),
-        );
+        let (result, updates) = match comparison {
+            Ok((_, decision, updates)) => (decision.into(), updates),
+            Err(fault) => (Err(fault), Vec::new()),
+        };
+
         let is_responding =
             observed.engine.pid().is_some() && observed.cluster.view.responding_pid == observed.engine.pid();
         let is_config_loaded = is_responding && matches!(result, Ok(ReconcileStepSyncStatus::InSync(_)));
         // Report changed store options last, so that they do not hold up a reload.
-        let result = match restart_needed.filter(|_| is_config_loaded) {
-            Some(fault) => Err(fault),
-            None => result,
+        let result = match restart_needed {
+            Some(fault) if is_config_loaded => Err(fault),
+            _ => result,
         };
+
         let config_state = server_options::config_state(&result, is_responding);
         let config_progress = config_state.and_then(|state| observed.share.server_config_progress(state));
         let observed_updates = vec![ObservedStateUpdate::EngineConfig(config_progress)];
         let outcome = ReconcileStepCheckOutcome::new(result, observed_updates);
         outcome.with_persist(move || {
-            updates.into_iter().try_for_each(|update| self.persist(update))?;
+            for update in updates {
+                self.persist(update)?;
+            }
+
             // A server that reports its store has opened it, so the key in its configuration is the right one.
             let has_opened_store = is_config_loaded && store.is_some();
             let proven =
-                has_opened_store.then(|| observed.share.server_options(&self.settings).ok()).flatten();
+                if has_opened_store { observed.share.server_options(&self.settings).ok() } else { None };
             encryption::update_record(
                 &self.settings,
                 proven.and_then(|node| node.options.encryption_digest()),
             )?;
-            store.map_or(Ok(()), |store| store.persist(&self.settings)).map(|()| Vec::new())
+
+            if let Some(store) = store {
+                store.persist(&self.settings)?;
+            }
+            Ok(Vec::new())
         })
     }
 

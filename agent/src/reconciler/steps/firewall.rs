@@ -109,21 +109,27 @@ impl FirewallReconcileStep {
             Ok(comparison) => comparison,
             Err(fault) => return failed_check(fault),
         };
+
         let rule_count = ObservedStateUpdate::FirewallRules(u64::try_from(comparison.rule_count()).ok());
-        let applied = share.document_version().filter(|_| comparison.table_in_sync);
+        let applied = if comparison.table_in_sync { share.document_version() } else { None };
         let mut updates = vec![rule_count, ObservedStateUpdate::FirewallApplied(applied)];
         let local_users = policy.local_users.as_ref().and_then(|users| users.report.clone());
         // A limit that the spec no longer has is reported until its rules are gone.
-        if comparison.is_protected || local_users.is_some() {
-            updates.push(ObservedStateUpdate::LocalUsers(local_users.filter(|_| comparison.is_protected)));
+        if comparison.is_protected {
+            updates.push(ObservedStateUpdate::LocalUsers(local_users));
+        } else if local_users.is_some() {
+            updates.push(ObservedStateUpdate::LocalUsers(None));
         }
+
         if !comparison.is_in_sync() {
             let fault = Fault::new(Reason::FirewallDrifted, comparison.describe_changes(self.sync.tag()));
             // Hide the message from untrusted callers, because it contains the addresses of other nodes.
             let fault = fault.with_public_message(Reason::FirewallDrifted.meaning().trim());
-            updates.push(start_blocker((!comparison.is_protected).then_some(&fault)));
+            let blocker = if comparison.is_protected { None } else { Some(&fault) };
+            updates.push(start_blocker(blocker));
             return ReconcileStepCheckOutcome::new(Ok(ReconcileStepSyncStatus::Drifted(fault)), updates);
         }
+
         let status = format!("{} firewall rules installed as {}", comparison.rule_count(), self.sync.tag());
         let result = match comparison.ufw_fault {
             Some(fault) => Err(fault),
@@ -200,8 +206,11 @@ fn start_blocker(cause: Option<&Fault>) -> ObservedStateUpdate {
 
 /// Returns the fault that blocks the start of servers until a check has finished. One that times out reports nothing.
 pub fn initial_firewall_start_blocker(settings: &AgentSettings) -> Option<Fault> {
+    if !settings.firewall.manage {
+        return None;
+    }
     let cause = Fault::new(Reason::FirewallDrifted, "the rules have not been checked yet");
-    settings.firewall.manage.then(|| unprotected_start_fault(&cause))
+    Some(unprotected_start_fault(&cause))
 }
 
 /// Explains that no server is started because of the firewall fault `cause`, whose reason and remedy are kept.
@@ -246,8 +255,9 @@ impl ReconcileStep for FirewallReconcileStep {
     fn select_inputs(observed: &ObservedNodeState) -> Self::Inputs {
         let mut network = observed.network.clone();
         // A client that reaches a starting NimsForest directly would bypass the holding stream.
-        network.client_port =
-            network.client_port.filter(|_| observed.nimsforest.runs.serving_pid().is_some());
+        if observed.nimsforest.runs.serving_pid().is_none() {
+            network.client_port = None;
+        }
         (network, observed.share.clone())
     }
 

@@ -143,6 +143,7 @@ impl IngressServerReconcileStep {
                 "the forest has no external users, or is being recreated",
             ));
         }
+
         // Without HELD, a message that asks for no acknowledgement would vanish.
         if EngineProperties::of(&self.settings).has_standby_server
             && observed.ingress.pid.is_none()
@@ -162,6 +163,7 @@ impl IngressServerReconcileStep {
                  address is unknown",
             ));
         };
+
         listeners::omit_blocked(&self.settings, &mut clients);
         let assigned_pooling = self.state().pooling;
         let mesh = RouteMesh::new(&self.settings, addresses.address, &observed.share);
@@ -204,6 +206,7 @@ impl IngressServerReconcileStep {
                     && is_requested
                     && method == ServerConfigUpdateMethod::None
                     && spec.is_written();
+
                 if self.waits_for_turn(&method) {
                     ReconcileDecision::Waiting(ingress_fault(
                         "the external listener restart is delayed so that the preceding nodes restart theirs \
@@ -250,10 +253,15 @@ impl IngressServerReconcileStep {
     /// Records whether a restart is pending, and returns whether it must wait for other nodes.
     fn waits_for_turn(&self, method: &ServerConfigUpdateMethod) -> bool {
         let mut state = self.state();
-        let pending =
-            state.pending_restart.unwrap_or(PendingIngressRestart { since: Instant::now(), has_turn: false });
-        state.pending_restart = (*method == ServerConfigUpdateMethod::Restart).then_some(pending);
-        state.pending_restart.is_some_and(|pending| !pending.has_turn)
+        if *method != ServerConfigUpdateMethod::Restart {
+            state.pending_restart = None;
+            return false;
+        }
+
+        let pending = state
+            .pending_restart
+            .get_or_insert(PendingIngressRestart { since: Instant::now(), has_turn: false });
+        !pending.has_turn
     }
 
     /// Returns whether `spec` changes any of the operator's options that the latest process cannot reload.
@@ -276,17 +284,16 @@ impl IngressServerReconcileStep {
             let certificate = client_certificate_path(&self.settings, clients);
             let _ = timeout(GREETING_TIMEOUT, finish_handshake(connection, &certificate)).await;
         }
+
         let mut state = self.state();
-        let since = |pid| {
-            state
-                .unresponsive_since
-                .filter(|(known_pid, _)| *known_pid == pid)
-                .unwrap_or((pid, Instant::now()))
-        };
-        state.unresponsive_since = child.pid.filter(|_| !is_responding).map(since);
         if is_responding {
+            state.unresponsive_since = None;
             return Ok(());
         }
+        if state.unresponsive_since.map(|(pid, _)| pid) != child.pid {
+            state.unresponsive_since = child.pid.map(|pid| (pid, Instant::now()));
+        }
+
         let log = StateFileKind::Logs.path(&self.settings).join("ingress.log");
         let last_error = last_logged_error(&log)
             .map(|last_error| format!("; last logged error: {last_error}"))
@@ -315,6 +322,7 @@ impl IngressServerReconcileStep {
                 "waiting for the external listener to start before updating its configuration",
             ));
         }
+
         self.binary.download_if_needed(&observed.share).await?;
         let step = self.clone();
         let blocking_spec = spec.clone();
@@ -323,6 +331,7 @@ impl IngressServerReconcileStep {
         let method =
             run_blocking(move || step.update_method(&blocking_spec, &blocking_clients, &snapshot)).await?;
         validate_and_stage(&spec, &self.settings, &observed.share).await?;
+
         self.control.request_run(&spec.command);
         match (method, observed.ingress.pid) {
             (ServerConfigUpdateMethod::Reload, Some(pid)) => {
@@ -336,6 +345,7 @@ impl IngressServerReconcileStep {
             (ServerConfigUpdateMethod::RestartNow, Some(pid)) => self.restart(pid).await,
             _ => {}
         }
+
         self.state().pooling = spec.config.pooling();
         self.state().loaded_clients = Some(clients.clone());
         Ok(format!(
@@ -431,14 +441,15 @@ impl ReconcileStep for IngressServerReconcileStep {
             }
             _ => None,
         };
+
         let mut report = None;
         let result: Result<ReconcileStepSyncStatus, Fault> = match comparison {
             Ok((DesiredIngressServer::Run(_, clients), ReconcileDecision::InSync(detail))) => {
                 let probe_result = self.probe_client_port(observed.ingress, &clients).await;
                 let port = self.settings.ingress_listen().client.port();
-                report = probe_result
-                    .is_ok()
-                    .then(|| IngressServerReport { port, users_digest: clients.digest() });
+                if probe_result.is_ok() {
+                    report = Some(IngressServerReport { port, users_digest: clients.digest() });
+                }
                 probe_result.map(|()| ReconcileStepSyncStatus::InSync(detail))
             }
             Ok((DesiredIngressServer::Run(_, clients), ReconcileDecision::Waiting(fault))) => {
@@ -451,10 +462,14 @@ impl ReconcileStep for IngressServerReconcileStep {
             Ok((_, decision)) => decision.into(),
             Err(fault) => Err(fault),
         };
-        let config_progress = observed
-            .share
-            .server_config_progress(ServerConfigState::Applied)
-            .filter(|_| matches!(result, Ok(ReconcileStepSyncStatus::InSync(_))));
+
+        let config_progress = match result {
+            Ok(ReconcileStepSyncStatus::InSync(_)) => {
+                observed.share.server_config_progress(ServerConfigState::Applied)
+            }
+            _ => None,
+        };
+
         // This comes last, because a blocked port must not hold up a rollout.
         let result = match (result, blocked_listener) {
             (Ok(ReconcileStepSyncStatus::InSync(_)), Some(listener)) => {

@@ -99,12 +99,14 @@ impl NodeLeaveReconcileStep {
                 None => PendingNodeLeaveWork::Nothing("the node has left the forest"),
             };
         }
+
         let record = observed.share.cluster_record().cloned();
         let (Some(record), Some(last_read)) = (record, &observed.share.registry) else {
             return PendingNodeLeaveWork::Nothing(
                 "nothing to do: the registry or the cluster record has not been read yet",
             );
         };
+
         let nodes = observed.share.peers().node_ids();
         let is_registered = record.leaving.as_ref().is_some_and(|leaving| {
             let id = leaving.node.parse::<NodeId>();
@@ -124,9 +126,13 @@ impl NodeLeaveReconcileStep {
             group: observed.cluster.view.meta_group.as_ref(),
             is_serving: observed.engine.process.active || observed.ingress.pid.is_some(),
             is_registered,
-            has_system_access: (!EngineProperties::of(&self.settings).has_system_user)
-                .then(|| observed.system_account_endpoint(&self.settings).is_some()),
+            has_system_access: if EngineProperties::of(&self.settings).has_system_user {
+                None
+            } else {
+                Some(observed.system_account_endpoint(&self.settings).is_some())
+            },
         };
+
         let mut quorum_short_since = self.quorum_short_since.lock().unwrap_or_else(PoisonError::into_inner);
         let action =
             defer_quorum_refusal(next_leave_action(&inputs), &mut quorum_short_since, Instant::now());
@@ -147,6 +153,7 @@ impl NodeLeaveReconcileStep {
             }
             PendingNodeLeaveWork::FollowPlan(planned) => (planned.action, planned.record),
         };
+
         let node =
             record.leaving.as_ref().map_or(self.settings.node.as_str(), |leaving| leaving.node.as_str());
         match action {
@@ -233,11 +240,13 @@ impl NodeLeaveReconcileStep {
         let leader = observed.cluster.view.meta_group.as_ref().map(|group| group.leader.as_str());
         let progress =
             evacuator.run(&self.settings, observed, &self.request_file, &mut request, &remaining).await?;
+
         let summary = match progress {
             StreamEvacuationProgress::Pending(cause) => return Ok(cause),
             StreamEvacuationProgress::Failed { message, lost } if !request.force => {
                 self.update_secrets(&observed.share, move |secrets| secrets.cancel_leave(&node)).await?;
-                (request.state, request.message) = (NodeLeaveStatus::Refused, message.clone());
+                request.state = NodeLeaveStatus::Refused;
+                request.message = message.clone();
                 request.reason = Some(Reason::LeaveStreams.into());
                 request.lost = lost;
                 self.save_request(request).await?;
@@ -253,6 +262,7 @@ impl NodeLeaveReconcileStep {
             }
             StreamEvacuationProgress::Complete => "evacuation of this node is complete".to_owned(),
         };
+
         request.evacuated = true;
         self.save_request(request).await?;
         self.advance_to(NodeLeaveStage::Stopping, &observed.share).await?;
@@ -351,6 +361,7 @@ impl ReconcileStep for NodeLeaveReconcileStep {
             }
             PendingNodeLeaveWork::FollowPlan(planned) => (planned.action, planned.request, planned.record),
         };
+
         let node = self.settings.node.clone();
         match action {
             NodeLeaveAction::Nothing => Ok("no node departure needs any action".to_owned()),
@@ -385,6 +396,7 @@ impl ReconcileStep for NodeLeaveReconcileStep {
                     .get_or_connect(address, Some(&key), OPERATION_REQUEST_TIMEOUT)
                     .await
                     .map_err(to_fault)?;
+
                 let leader = observed.cluster.view.meta_group.as_ref().map_or("", |group| &group.leader);
                 self.remover
                     .remove(&client, &name, leader, OPERATION_REQUEST_TIMEOUT)

@@ -104,11 +104,13 @@ pub fn build_steps(
     let ReconcileStepDeps { timeouts, registry_cache, search_path, versions, share_socket } = deps;
     let cached = registry_cache.registry();
     let binaries = BinaryDownloadStep::new(settings);
-    let (address, binaries) = if restarts.is_some() {
+    let is_daemon = restarts.is_some();
+    let (address, binaries) = if is_daemon {
         (NodeAddressSelectionStep::new(settings, cached.as_deref()), binaries)
     } else {
         (NodeAddressSelectionStep::one_shot(settings, cached.as_deref()), binaries.assume_share_mounted())
     };
+
     let streams = restarts.as_ref().map(|restarts| restarts.streams.clone());
     let registrar = NodeRegistrar::new(Arc::clone(settings), timeouts);
     let auxiliary_binary = AuxiliaryServerBinary::new(settings, settings.auxiliary_binary());
@@ -125,6 +127,7 @@ pub fn build_steps(
     let leave = NodeLeaveReconcileStep::new(&registrar, streams);
     let firewall =
         FirewallReconcileStep::new(Arc::clone(settings), Arc::new(SystemFirewallTools::new(search_path)));
+
     let forest = settings.forest.clone();
     let node = settings.node.clone();
     let steps: OrderedSteps = vec![

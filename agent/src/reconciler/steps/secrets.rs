@@ -152,6 +152,7 @@ impl SecretsStore {
         if let Some(since) = registry.tombstone(&settings.forest, &settings.node) {
             return Err(removed_fault(settings, &since));
         }
+
         let document = verifier.document.content();
         self.require_founder(document)?;
         // The nodes of other tools sign nothing, and use no cluster record.
@@ -168,6 +169,7 @@ impl SecretsStore {
         if self.can_use_named_accounts()? {
             record = record.and_then(|record| record.with_named_accounts());
         }
+
         let planted = document.membership.in_state(MemberState::Joining);
         // A pair bootstrap relies on the generated configuration of the first two servers.
         if EngineProperties::of(settings).reads_generated_config && planted.len() >= MIN_NODES_WITHOUT_WITNESS
@@ -249,19 +251,22 @@ impl SecretsStore {
         if let Some(since) = &share.removed_at {
             return Err(removed_fault(&settings, since));
         }
+
         self.registrar.follow(share.admitted().ok_or_else(no_document_fault)?);
         let read = self.read(share_dir(&share)?).await?;
         let status = self.status(&read);
         let ClusterRecordRead { verifier, view, .. } = read;
         verifier.remember_record(&view);
+
         let forgery = view.problem.filter(|problem| *problem == ClusterRecordProblem::Forged);
         let tampering = self.registrar.track_tampering(forgery.map(|problem| self.problem_fault(problem)));
         let mut updates = vec![ObservedStateUpdate::Tampering(tampering)];
         if view.record.record().is_some() {
-            let read_at = view.problem.is_none().then(Instant::now);
+            let read_at = if view.problem.is_none() { Some(Instant::now()) } else { None };
             let snapshot = ClusterRecordSnapshot { record: view.record.clone(), read_at };
             updates.push(ObservedStateUpdate::ClusterRecord(Box::new(snapshot)));
         }
+
         Ok(ReconcileStepCheckOutcome::new(status, updates).with_persist(move || {
             if let Some(signed) = view.signed() {
                 cache_record(&settings.state_dir, signed);

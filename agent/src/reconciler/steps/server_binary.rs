@@ -24,7 +24,7 @@ impl AuxiliaryServerBinary {
     pub fn new(settings: &AgentSettings, binary: BinaryPathAndDownloadSource) -> Self {
         let BinaryPathAndDownloadSource { path, download } = binary;
         let downloader =
-            download.is_some().then(|| BinaryDownloadStep::for_binary(settings, path.clone(), download));
+            download.map(|download| BinaryDownloadStep::for_binary(settings, path.clone(), Some(download)));
         Self { path, downloader }
     }
 

@@ -135,11 +135,13 @@ impl QuorumWitnessReconcileStep {
                 ..QuorumWitnessLaunchFacts::default()
             });
         }
+
         // Check compatibility before the first start, because a running witness would keep running next to an
         // incompatible engine.
         if membership.will_bootstrap() && observed.engine.pid().is_none() && !observed.witness.active {
             self.check_version_compatible()?;
         }
+
         let spec = self.launch_spec(membership, observed, assignment)?;
         let is_requested = self.control.is_run_requested(&spec.command);
         Ok(QuorumWitnessLaunchFacts {
@@ -149,7 +151,10 @@ impl QuorumWitnessReconcileStep {
             is_other_witness: observed.witness.active
                 && !witness::store_dir(&self.settings, &assignment.name).exists(),
             is_prepared: spec.is_written() && is_requested,
-            reload_pid: observed.witness.pid.filter(|_| !spec.is_loaded() && self.is_reloadable(&spec)),
+            reload_pid: match observed.witness.pid {
+                Some(pid) if !spec.is_loaded() && self.is_reloadable(&spec) => Some(pid),
+                _ => None,
+            },
             restart_pid: self.pid_needing_restart(observed),
         })
     }
@@ -312,6 +317,7 @@ impl ReconcileStep for QuorumWitnessReconcileStep {
             self.request_stop(&fault.message);
             return Err(fault);
         }
+
         let step = self.clone();
         let snapshot = observed.clone();
         let comparison = run_blocking(move || step.compare(&snapshot)).await?;
@@ -320,6 +326,7 @@ impl ReconcileStep for QuorumWitnessReconcileStep {
             ReconcileDecision::InSync(detail) => return Ok(detail),
             ReconcileDecision::Waiting(fault) => return Err(fault),
         };
+
         let node = self.settings.node.clone();
         let Some(membership) = comparison.membership else { return Ok(self.request_stop(REMOVAL_CAUSE)) };
         match action {

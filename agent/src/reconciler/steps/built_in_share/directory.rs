@@ -76,13 +76,12 @@ impl<'a> HostedDirectory<'a> {
             disk.f_bfree * disk.f_frsize >= MIN_FREE_BYTES
                 && !disk.f_flag.contains(rustix::fs::StatVfsMountFlags::RDONLY)
         });
-        let failure = || {
-            ShareFailure::no_host(format!(
-                "{} keeps the share, and its disk is full or read-only",
-                self.settings.node
-            ))
-        };
-        is_writable.then_some(()).ok_or_else(failure)
+        if !is_writable {
+            let message =
+                format!("{} keeps the share, and its disk is full or read-only", self.settings.node);
+            return Err(ShareFailure::no_host(message));
+        }
+        Ok(())
     }
 }
 
@@ -111,8 +110,11 @@ pub(super) fn seed(
     let path = path_of(settings, generation);
     let to_fault = |err| Fault::new(Reason::RegistryWrite, format_chain(&err));
     atomic_file::create_private_dir(&path.join(RECORD_DIR)).map_err(to_fault)?;
+
     for (file, content) in document_files(&settings.forest).map(|file| path.join(file)).iter().zip(contents) {
-        if let Some(content) = content.filter(|_| !file.exists()) {
+        if let Some(content) = content
+            && !file.exists()
+        {
             atomic_file::write_atomic(file, content.as_bytes(), 0o600).map_err(to_fault)?;
         }
     }

@@ -72,6 +72,7 @@ impl BuiltInShare {
                 .document()
                 .map_or(CallerRights::Nothing, |document| CallerRights::of(&spki, document.content()))
         };
+
         let mut stream = BufReader::new(stream);
         let mut max_bytes = MAX_NON_MEMBER_LINE_BYTES;
         while !stream.fill_buf().await?.is_empty() {
@@ -84,9 +85,11 @@ impl BuiltInShare {
                     max_bytes = MAX_SHARE_LINE_BYTES;
                 }
             }
+
             let mut line = Vec::new();
             (&mut stream).take(max_bytes).read_until(b'\n', &mut line).await?;
             anyhow::ensure!(line.ends_with(b"\n"), "the request is too large");
+
             let share = self.clone();
             let rights = rights.clone();
             let serve = move || {
@@ -96,6 +99,7 @@ impl BuiltInShare {
             let (response, is_member) = worker.run("serving the share", DISK_TIMEOUT, serve).await?;
             stream.write_all(format!("{}\n", json!(response)).as_bytes()).await?;
             stream.flush().await?;
+
             // Anyone can connect, and could otherwise keep the thread busy that serves the members.
             if !is_member {
                 return Ok(stream.shutdown().await?);
@@ -116,16 +120,19 @@ impl BuiltInShare {
         let node = &self.settings.node;
         let document = self.document()?;
         let open = |generation| HostedDirectory::open(&self.settings, &document, generation);
+
         match serde_json::from_slice(line) {
-            Ok(ShareRequest::DocumentAfter(counter)) if let CallerRights::RemovalOnly(former) = rights => Ok(
-                json!(removal_document(&self.settings, &former.key).filter(|_| former.removed_in > counter)),
-            ),
+            Ok(ShareRequest::DocumentAfter(counter)) if let CallerRights::RemovalOnly(former) = rights => {
+                let removal = removal_document(&self.settings, &former.key);
+                if former.removed_in > counter { Ok(json!(removal)) } else { Ok(Value::Null) }
+            }
             _ if *rights != CallerRights::All => {
                 Err(ShareFailure::no_host(format!("{node} refuses this key, which is not a member's")))
             }
-            Ok(ShareRequest::DocumentAfter(counter)) => {
-                Ok(json!((document.content().counter > counter).then(|| document.document.file())))
+            Ok(ShareRequest::DocumentAfter(counter)) if document.content().counter > counter => {
+                Ok(json!(document.document.file()))
             }
+            Ok(ShareRequest::DocumentAfter(_)) => Ok(Value::Null),
             Ok(ShareRequest::File(generation, operation)) => {
                 Ok(json!(open(generation)?.execute(&operation)?))
             }
@@ -167,6 +174,7 @@ impl BuiltInShare {
         let stored = stored.ok_or_else(|| {
             Fault::new(Reason::DocumentOutdated, "the node has stored another signed document")
         })?;
+
         let Some(location) =
             stored.content().share.as_ref().filter(|share| share.host.as_ref() == Some(&stored.node))
         else {
@@ -176,7 +184,8 @@ impl BuiltInShare {
             // A proposal that never got a majority may have left older files under the same number.
             directory::delete_generations(&self.settings, location.generation..);
         }
-        let confirmation = (!location.is_proposed).then(|| file.render());
+
+        let confirmation = if location.is_proposed { None } else { Some(file.render()) };
         let contents = [&copies.registry, &copies.cluster_record, &confirmation].map(Option::as_ref);
         directory::seed(&self.settings, location.generation, contents)
     }

@@ -41,7 +41,10 @@ impl OpenForestChange {
         let request =
             AdmissionRequest { node: node.clone(), key: self.key.clone(), requested_at: Timestamp::now() };
         let is_new = self.known.as_ref().is_none_or(|known| self.is_newcomer(&request, known.content()));
-        serde_json::to_string(&request).ok().filter(|_| is_new)
+        if !is_new {
+            return None;
+        }
+        serde_json::to_string(&request).ok()
     }
 
     /// Returns whether the forest has never known the node. Any other must check for a rival and a tombstone itself.
@@ -73,6 +76,7 @@ impl OpenForestChange {
         if offered.as_ref().is_some_and(|offered| offered.content().open_key.is_none()) {
             return Ok(None);
         }
+
         let (base, fork) = match (offered, self.known.clone()) {
             (Some(offered), Some(known)) if offered.content().instance == known.content().instance => {
                 match offered.content().counter >= known.content().counter {
@@ -85,22 +89,26 @@ impl OpenForestChange {
             (None, None) => (first_document(settings)?, None),
         };
         let Some(open_key) = base.content().open_key.clone() else { return Ok(None) };
+
         let lost = Vec::from_iter(fork.iter().flat_map(|fork| lost_members(base.content(), fork.content())));
         // Nodes never exchange one document for another with the same counter.
         let is_tied = fork.as_ref().is_some_and(|fork| {
             fork.content().counter == base.content().counter && fork.file() != base.file()
         });
-        let unchanged = (base.file() != shared).then(|| base.file().clone());
+        let unchanged = if base.file() == shared { None } else { Some(base.file().clone()) };
         let concerns_others = !lost.is_empty() || !self.departed.is_empty() || !requests.is_empty();
         if base.content().admits(&settings.node, &self.key) && !concerns_others && !is_tied {
             return Ok(unchanged);
         }
+
         let base = base.unseal(&open_key);
         let mut document = base.content().clone();
         for (node, key) in lost {
             document.admit(node, key).map_err(signing_fault)?;
         }
-        self.departed.iter().for_each(|node| document.remove_member(node));
+        for node in &self.departed {
+            document.remove_member(node);
+        }
         self.admit(&settings.node, &mut document)?;
         for request in requests.iter().filter(|request| request.is_undisputed(requests, Timestamp::now())) {
             // A node that is left out takes the lease itself, and then reports the reason.
@@ -111,6 +119,7 @@ impl OpenForestChange {
                 return Err(signing_fault(err));
             }
         }
+
         if document == *base.content() && !is_tied {
             return Ok(unchanged);
         }

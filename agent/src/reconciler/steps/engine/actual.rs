@@ -41,9 +41,9 @@ impl EngineReconcileStep {
     fn requires_client_gate(&self, binary: &Path, observed: &ObservedClusterMember) -> Result<bool, Fault> {
         let is_responding = observed.engine.runs_generated_config(&self.settings)
             && observed.cluster.view.responding_pid == observed.engine.pid();
-        let version = match observed.cluster.view.version.filter(|_| is_responding) {
-            None => self.versions.version_of(binary, &NatsServerEngine)?,
-            running_version => running_version,
+        let version = match observed.cluster.view.version {
+            Some(running_version) if is_responding => Some(running_version),
+            _ => self.versions.version_of(binary, &NatsServerEngine)?,
         };
         Ok(version.is_some_and(needs_client_gate))
     }
@@ -61,8 +61,8 @@ impl EngineReconcileStep {
         Ok(EngineReconcileInputs {
             now: Instant::now(),
             child: observed.engine.process,
-            server_pid: responding_pid.filter(|_| runs_server),
-            version: view.version.filter(|_| responding_pid.is_some()),
+            server_pid: if runs_server { responding_pid } else { None },
+            version: if responding_pid.is_some() { view.version } else { None },
             is_api_unreachable: observed.cluster.api_failures >= API_FAILURE_THRESHOLD,
             actual: if let DesiredEngine::Run(run) = desired {
                 self.actual_state(run, observed)?
@@ -93,7 +93,8 @@ impl EngineReconcileStep {
             }
             _ => LaunchOptionsMatch::NoLaunchSpec,
         };
-        let (restart, is_restart_complete) = self.pending_restart(observed)?;
+
+        let restart = self.restart_status(observed)?;
         Ok(ObservedEngineState {
             service_user_error: spec.command.service_user().err(),
             is_config_written: spec.is_written(),
@@ -102,8 +103,8 @@ impl EngineReconcileStep {
             unreloadable_change: engine_restart_fault(settings, spec),
             start_blocker: pid
                 .and_then(|_| self.check_downgrades(run).err().or(observed.firewall_start_blocker.clone())),
-            restart,
-            is_restart_complete,
+            restart: restart.pending,
+            is_restart_complete: restart.is_request_complete,
             swap: self.swap_inputs(observed, run),
         })
     }

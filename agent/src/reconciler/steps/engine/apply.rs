@@ -29,10 +29,13 @@ use crate::servers::supervisor::ChildProcessControlRequest;
 impl EngineReconcileStep {
     pub(super) async fn run_apply(self, observed: ObservedClusterMember) -> Result<String, Fault> {
         let id_conflict = self.secrets_store.id_conflict(&observed).await;
-        if let Some(standby_binary) = self.standby_binary.as_ref().filter(|_| id_conflict.is_none()) {
+        if id_conflict.is_none()
+            && let Some(standby_binary) = &self.standby_binary
+        {
             // Ignore a failed download here, because the check below reports the missing binary.
             let _ = standby_binary.download_if_needed(&observed.share).await;
         }
+
         let step = self.clone();
         let snapshot = observed.clone();
         let (desired, decision, _) = run_blocking(move || step.compare(&snapshot, id_conflict)).await?;
@@ -41,14 +44,15 @@ impl EngineReconcileStep {
             ReconcileDecision::InSync(detail) => return Ok(detail),
             ReconcileDecision::Waiting(fault) => return Err(fault),
         };
+
         match desired {
             DesiredEngine::Stop(cause) => {
                 self.request_stop(&cause);
                 Ok(format!("stopping the engine: {cause}"))
             }
             DesiredEngine::LameDuckStop(cause) => {
-                if let Some(pid) =
-                    observed.engine.pid().filter(|_| observed.engine.runs_generated_config(&self.settings))
+                if let Some(pid) = observed.engine.pid()
+                    && observed.engine.runs_generated_config(&self.settings)
                 {
                     lame_duck::shut_down(pid, &StateFileKind::Logs.path(&self.settings).join("engine.log"))
                         .await;
@@ -146,11 +150,13 @@ impl EngineReconcileStep {
         let run = run_blocking(move || step.prepare_start(run, store)).await?;
         let spec = run.server_spec;
         validate_and_stage(&spec, &self.settings, &observed.share).await?;
+
         if let (None, Some(founder)) = (observed.engine.pid(), run.start_after) {
             wait_for_route_port(founder).await;
         }
         self.state().last_request = Some(EngineRunOrStopRequest::Run(Box::new(spec.clone())));
         self.request_run(ChildProcessControlRequest::Run(spec.command.clone()));
+
         match action {
             EngineProcessAction::KeepRunning => {
                 Ok(format!("running the engine with config {}", spec.config_path.display()))

@@ -37,14 +37,14 @@ impl EngineReconcileStep {
         &self,
         observed: &ObservedClusterMember,
     ) -> Result<Option<NatsVersion>, Fault> {
-        let Some(pid) =
-            observed.engine.pid().filter(|_| !observed.engine.runs_generated_config(&self.settings))
-        else {
+        let Some(pid) = observed.engine.pid() else { return Ok(None) };
+        if observed.engine.runs_generated_config(&self.settings) {
             return Ok(None);
-        };
+        }
         if observed.cluster.view.responding_pid == Some(pid) {
             return Ok(observed.cluster.view.version);
         }
+
         let is_starting = self.state().last_request.is_none()
             && observed.nimsforest.runs.uptime(Instant::now()) < VERSION_REPORT_TIMEOUT;
         if is_starting && self.embedded_version.version().is_none() {

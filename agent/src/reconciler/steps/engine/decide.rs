@@ -139,11 +139,13 @@ pub(super) fn decide(
     let drifted = |reason, message: &str| {
         ReconcileDecision::Pending(Fault::new(reason, message), EngineProcessAction::KeepRunning)
     };
+
     // Persist the version as early as possible, because it keeps older servers off the store.
     let mut updates = Vec::from_iter(inputs.version.map(EngineFactToPersist::Version));
-    updates.extend(
-        inputs.version.filter(|_| inputs.server_pid.is_none()).map(EngineFactToPersist::EmbeddedVersion),
-    );
+    if inputs.server_pid.is_none() {
+        updates.extend(inputs.version.map(EngineFactToPersist::EmbeddedVersion));
+    }
+
     let is_stopped = state.last_request == Some(EngineRunOrStopRequest::Stop);
     let decision = match desired {
         DesiredEngine::Stop(cause) | DesiredEngine::LameDuckStop(cause) if is_stopped => {
@@ -180,6 +182,7 @@ fn decide_run(
     let actual = &inputs.actual;
     let spec = &run.server_spec;
     let process_decision = decide_process(inputs, run, state, updates);
+
     let is_requested = state.requested_spec() == Some(spec);
     let drift = if run.releases_join_slot {
         "the engine has joined the meta group but has not released its join slot yet"
@@ -198,13 +201,12 @@ fn decide_run(
         "the join slots of nodes that have not joined must be withdrawn"
     } else {
         // Persist this again in case its file was lost.
-        updates.extend(
-            run.join_marker
-                .iter()
-                .map(|(bootstrap_id, phase)| EngineFactToPersist::JoinPhase(bootstrap_id.clone(), *phase)),
-        );
+        if let Some((bootstrap_id, phase)) = &run.join_marker {
+            updates.push(EngineFactToPersist::JoinPhase(bootstrap_id.clone(), *phase));
+        }
         return process_decision;
     };
+
     let action = if let ReconcileDecision::Pending(_, action) = process_decision {
         action
     } else {
@@ -225,18 +227,18 @@ fn decide_process(
     if actual.is_restart_complete {
         updates.push(EngineFactToPersist::RestartCompleted);
     }
-    let is_waiting = |restart: &&PendingEngineRestart| {
-        matches!(restart.action, restart_order::RollingRestartAction::Wait(_))
-    };
+
     // Never stop a process that could not be started again.
-    if let Some(restart) =
-        actual.restart.as_ref().filter(|restart| !is_waiting(restart) && actual.start_blocker.is_none())
+    if let Some(restart) = &actual.restart
+        && !matches!(restart.action, restart_order::RollingRestartAction::Wait(_))
+        && actual.start_blocker.is_none()
     {
         return ReconcileDecision::Pending(
             restart.fault.clone(),
             EngineProcessAction::Restart(restart.clone()),
         );
     }
+
     if let Some(pid) = inputs.child.pid {
         match &actual.launch_match {
             LaunchOptionsMatch::Matches(digest) => {
@@ -253,6 +255,7 @@ fn decide_process(
     if let Some(reload_decision) = inputs.server_pid.and_then(|pid| decide_reload(inputs, pid, state)) {
         return reload_decision;
     }
+
     if let (Some(pid), Some(fault)) = (inputs.child.pid, &actual.start_blocker) {
         let message = format!(
             "{}; the engine (pid {pid}) keeps running, but cannot be restarted if it stops",
@@ -267,6 +270,7 @@ fn decide_process(
     if let Some(decision) = actual.swap.and_then(|swap| swap::next_action(&swap, state.last_replacement)) {
         return decision;
     }
+
     let active_spec = run.nimsforest_spec.as_ref().unwrap_or(spec);
     let binary = active_spec.command.binary.display();
     let file = active_spec.config_path.display();

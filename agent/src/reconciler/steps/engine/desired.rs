@@ -103,6 +103,7 @@ pub(super) fn desired_engine(
         // The reconciler has stopped the engine already.
         return Ok(DesiredEngine::DoNotStart(fault.clone()));
     }
+
     if observed.share.registry.is_none() {
         let message = "the registry has not been read yet and is not cached; starting the engine now could create \
              an isolated node";
@@ -123,6 +124,7 @@ pub(super) fn desired_engine(
     if let (Some(fault), None) = (&observed.firewall_start_blocker, observed.engine.pid()) {
         return Ok(DesiredEngine::DoNotStart(fault.clone()));
     }
+
     let membership = MembershipPlanWithInputs::collect(settings, observed)?;
     let with_launch_options = |mut spec: ServerLaunchSpec| -> Result<ServerLaunchSpec, Fault> {
         let secrets = observed.share.secrets.as_ref().map(|last_read| &last_read.env);
@@ -135,6 +137,7 @@ pub(super) fn desired_engine(
         Ok(server) => server,
         Err(fault) => return Ok(DesiredEngine::DoNotStart(fault)),
     };
+
     match (&membership.plan.engine, membership.record.as_ref().zip(observed.share.node_key())) {
         (NextClusterJoinAction::Wait(wait), _) => Ok(DesiredEngine::DoNotStart(wait.to_fault())),
         (NextClusterJoinAction::AcquireJoinSlot(stale_slots), _) => Ok(DesiredEngine::AcquireJoinSlot(
@@ -152,6 +155,7 @@ pub(super) fn desired_engine(
             let join_marker = membership.plan.phase.map(|phase| (record.bootstrap_id.clone(), phase));
             let mesh = &RouteMesh::new(settings, address, &observed.share);
             let spec = member_spec(settings, server, &membership, record, address, key, mesh);
+
             // The launch options apply to the engine only, and not to a standby server.
             let is_engine = !engine.properties().has_standby_server;
             let spec = if is_engine { with_launch_options(spec)? } else { spec };
@@ -162,6 +166,7 @@ pub(super) fn desired_engine(
             } else {
                 None
             };
+
             let releases_join_slot = membership.plan.releases_join_slot;
             let run = EngineRunSpec {
                 server_spec: spec,
@@ -180,7 +185,7 @@ pub(super) fn desired_engine(
 fn leaving_since(settings: &AgentSettings, share: &ObservedShare) -> Option<String> {
     let leaving = share.cluster_record()?.leaving.as_ref()?;
     let should_stop = leaving.node == settings.node.as_str() && leaving.stage >= NodeLeaveStage::Stopping;
-    should_stop.then(|| leaving.since.clone())
+    if should_stop { Some(leaving.since.clone()) } else { None }
 }
 
 /// Returns the launch spec of a cluster member.
@@ -211,6 +216,7 @@ fn member_spec(
         key,
         tls: tls.as_ref(),
     };
+
     let engine = &settings.engine;
     let config = NatsServerConfigInputs {
         name: settings.node.as_str(),
@@ -220,6 +226,7 @@ fn member_spec(
         store_options: StoreOptionsSource::IncludeFile,
         cluster: Some(cluster),
     };
+
     let config_path = StateFileKind::EngineConfig.path(settings);
     let command = nats_server::command(binary, &config_path, &engine.data_dir)
         .run_as(engine.user.as_deref(), Some(&engine.data_dir));

@@ -60,19 +60,26 @@ impl PendingEngineRestart {
     }
 }
 
+pub(super) struct EngineRestartStatus {
+    pub(super) pending: Option<PendingEngineRestart>,
+    /// Whether a restart that the operator requested has completed.
+    pub(super) is_request_complete: bool,
+}
+
 impl EngineReconcileStep {
-    /// Returns the pending engine restart, if any, and whether an operator-requested restart has completed. Writes
-    /// nothing.
-    pub(super) fn pending_restart(
+    /// Returns whether the engine must restart, on request or because it hangs. Writes nothing.
+    pub(super) fn restart_status(
         &self,
         observed: &ObservedClusterMember,
-    ) -> Result<(Option<PendingEngineRestart>, bool), Fault> {
+    ) -> Result<EngineRestartStatus, Fault> {
         let request = RestartRequestFile::new(&self.settings).read();
         if let Some(pid) =
             observed.engine.pid().filter(|pid| request.as_ref().is_some_and(|restart| restart.engine == *pid))
         {
-            return Ok((Some(PendingEngineRestart::requested(pid)), false));
+            let pending = Some(PendingEngineRestart::requested(pid));
+            return Ok(EngineRestartStatus { pending, is_request_complete: false });
         }
+
         if let Some(hang) = observed.engine.process.current_hang() {
             let action = self.schedule_restart(observed, &hang)?;
             let hang_fault = hang.fault(self.settings.hung_after);
@@ -82,15 +89,17 @@ impl EngineReconcileStep {
                 }
                 _ => hang_fault,
             };
-            return Ok((
-                Some(PendingEngineRestart { pid: hang.pid, hang_kind: Some(hang.kind), action, fault }),
-                false,
-            ));
+            let pending =
+                Some(PendingEngineRestart { pid: hang.pid, hang_kind: Some(hang.kind), action, fault });
+            return Ok(EngineRestartStatus { pending, is_request_complete: false });
         }
+
         let is_witness_replaced = |restart: &EngineRestartRequest| {
             restart.witness.is_none() || restart.witness != observed.witness.pid
         };
-        Ok((None, observed.engine.pid().is_some() && request.as_ref().is_some_and(is_witness_replaced)))
+        let is_request_complete =
+            observed.engine.pid().is_some() && request.as_ref().is_some_and(is_witness_replaced);
+        Ok(EngineRestartStatus { pending: None, is_request_complete })
     }
 
     /// Decides when to restart a hung engine. An unresponsive engine restarts at once because it is already down. Any
@@ -170,6 +179,7 @@ impl EngineReconcileStep {
     ) -> Result<String, Fault> {
         let dir = self.settings.engine.data_dir.clone();
         run_blocking(move || test_writable(&dir)).await?;
+
         let node = self.settings.node.clone();
         let mut holds_slot = observed.share.join_slots().iter().any(|slot| slot.node == node.as_str());
         if let RollingRestartAction::AcquireSlot(stale_slots) = action {
@@ -186,19 +196,23 @@ impl EngineReconcileStep {
             }
             holds_slot = true;
         }
+
         let use_lame_duck =
             matches!(hang_kind, NatsServerHangKind::StoreFailed | NatsServerHangKind::ApiUnreachable)
                 && observed.engine.runs_generated_config(&self.settings);
         if hang_kind != NatsServerHangKind::ApiUnreachable {
             self.prepare_restart().await;
         }
-        if let Some(restarts) = self.restarts.as_ref().filter(|_| holds_slot)
+        if holds_slot
+            && let Some(restarts) = &self.restarts
             && let Err(fault) = restarts.gate.open(&DataSafetyPlan::default(), false).await
         {
             tracing::warn!(cause = fault.message, "restarting the engine although its gate is not on disk");
         }
+
         self.stop_process(pid, use_lame_duck).await;
         self.wait_until_restarted(pid, observed.cluster.view.reported_leader.is_some()).await;
+
         if holds_slot {
             // The next node restarts as soon as the slot is free.
             if let Some(restarts) = &self.restarts

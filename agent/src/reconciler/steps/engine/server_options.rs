@@ -27,9 +27,13 @@ pub(super) fn witness_restart_fault(settings: &AgentSettings) -> Option<Fault> {
 }
 
 fn restart_fault(server: &str, changes: &BTreeSet<String>) -> Option<Fault> {
+    if changes.is_empty() {
+        return None;
+    }
+
     let keys: Vec<_> = changes.iter().map(|name| format!("server.{name}")).collect();
     let message = format!("{server} needs a restart to change {}", keys.join(", "));
-    (!keys.is_empty()).then(|| Fault::new(Reason::EngineRestartNeeded, message))
+    Some(Fault::new(Reason::EngineRestartNeeded, message))
 }
 
 /// Returns the state of the engine's configuration, given the `result` of the step's check. Returns `None` unless the

@@ -25,24 +25,26 @@ impl RunningEngineStore {
     pub(super) fn observe(settings: &AgentSettings, observed: &ObservedClusterMember) -> Option<Self> {
         let view = &observed.cluster.view;
         let pid = observed.engine.pid().filter(|pid| view.responding_pid == Some(*pid))?;
+        if !observed.engine.runs_generated_config(settings) {
+            return None;
+        }
+
         let config_age = view.config_loaded_at.map(|loaded_at| Timestamp::now().duration_since(loaded_at));
         let min_uptime = config_age.and_then(|age| Duration::try_from(age).ok()).unwrap_or_default();
-        observed.engine.runs_generated_config(settings).then_some(Self {
-            pid,
-            reported: view.store?,
-            min_uptime,
-        })
+        Some(Self { pid, reported: view.store?, min_uptime })
     }
 
     /// Returns the fault to report if a restart would change the engine's options. Blocks, but writes nothing.
     pub(super) fn restart_needed_fault(self, settings: &AgentSettings) -> Option<Fault> {
         // The step `data_dir` reports a store that cannot be inspected.
         let changes = self.reported.options.changes_at_next_start(settings).ok()?;
-        (!changes.is_empty()).then(|| {
-            let message =
-                format!("the engine (pid {}) needs a restart to change {}", self.pid, changes.join(" and "));
-            Fault::new(Reason::EngineRestartNeeded, message)
-        })
+        if changes.is_empty() {
+            return None;
+        }
+
+        let message =
+            format!("the engine (pid {}) needs a restart to change {}", self.pid, changes.join(" and "));
+        Some(Fault::new(Reason::EngineRestartNeeded, message))
     }
 
     /// Writes what the next reload and the next start must know about the running engine.

@@ -67,6 +67,7 @@ pub(super) fn next_action(
     }) {
         return None;
     }
+
     let fault = |message: &str| Fault::new(Reason::NimsforestPreparingStore, message);
     if runs.pid() == Some(pid) {
         let cause = match runs.partial_start_to_retry() {
@@ -77,6 +78,7 @@ pub(super) fn next_action(
         let drift = fault(&format!("NimsForest must be restarted: {cause}"));
         return Some(ReconcileDecision::Pending(drift, EngineProcessAction::SwitchToStandby(pid, cause)));
     }
+
     let wait_with = |message: &str| ReconcileDecision::Waiting(fault(message));
     Some(match runs.next_start_at() {
         Some(retry_at) if retry_at > now => {
@@ -141,11 +143,13 @@ impl EngineReconcileStep {
             Ok(watched_subjects(&spec.command))
         })
         .await?;
+
         self.prepare_restart().await;
         // The consumers may belong to another node's NimsForest by now, which would never notice their deletion.
         if is_start_cancelled(observed) {
             return Ok(START_CANCELLED_MESSAGE.to_owned());
         }
+
         let to_fault =
             |err: NatsServerRequestError| Fault::new(Reason::NimsforestPreparingStore, err.to_string());
         let client = NatsClient::connect(self.settings.listen.client, QUICK_REQUEST_TIMEOUT)
@@ -158,10 +162,12 @@ impl EngineReconcileStep {
         let held_count = holding::set_backlog_aside(&client, self.settings.node.as_str(), &watched_subjects)
             .await
             .map_err(to_fault)?;
+
         self.transfer_meta_leadership(observed).await;
         if is_start_cancelled(observed) {
             return Ok(START_CANCELLED_MESSAGE.to_owned());
         }
+
         let cleanup_summary = match &deleted_consumers[..] {
             [] => "no stale consumers to delete".to_owned(),
             deleted_consumers => {
@@ -191,7 +197,11 @@ impl EngineReconcileStep {
         let is_founder_of_two = observed.nimsforest.failover_status.desired_role()
             == DesiredNimsforestRole::Founder
             && observed.share.peer_ids().next().is_some();
-        let Some(restarts) = self.restarts.as_ref().filter(|_| is_founder_of_two) else { return Ok(()) };
+        if !is_founder_of_two {
+            return Ok(());
+        }
+        let Some(restarts) = &self.restarts else { return Ok(()) };
+
         let contents = streams::fetch_state(client, &streams::NIMSFOREST_STREAMS).await?;
         let node = self.settings.node.as_str();
         let misplaced = contents.streams.into_iter().filter(|stream| !stream.is_only_on(node));
@@ -199,6 +209,7 @@ impl EngineReconcileStep {
         if goals.is_empty() {
             return Ok(());
         }
+
         let mut mover = None;
         let mover = restarts.streams.ensure_mover(&mut mover, ReplicaMoverOptions::default()).await?;
         let result = mover.reach(&goals, |_, _| {}).await;

@@ -82,6 +82,7 @@ pub(super) fn decide(
         pending(format!("witness {} is no longer needed", assignment.name), action)
     };
     let peer_remove = |name| QuorumWitnessAction::SendMetaRequest(WitnessStepDownOrRemoval::PeerRemove, name);
+
     match plan {
         QuorumWitnessPlan::NoChange => {
             ReconcileDecision::InSync("witness assignment not checked yet".to_owned())
@@ -154,6 +155,7 @@ fn decide_run(
 ) -> ReconcileDecision<QuorumWitnessAction> {
     let name = &assignment.name;
     let run = &actual.run_state;
+
     if let Some(fault) = &run.binary_problem {
         return ReconcileDecision::Pending(fault.clone(), QuorumWitnessAction::Run(assignment.clone()));
     }
@@ -167,6 +169,7 @@ fn decide_run(
             QuorumWitnessAction::Run(assignment.clone()),
         );
     }
+
     if let Some(pid) = run.restart_pid {
         return pending(format!("witness {name} needs a restart"), QuorumWitnessAction::Restart(pid));
     }
@@ -176,6 +179,7 @@ fn decide_run(
             QuorumWitnessAction::Reload(assignment.clone(), pid),
         );
     }
+
     if !actual.streams_on_witness.is_empty() {
         let streams = format_name_list(&actual.streams_on_witness);
         let message =
@@ -185,6 +189,7 @@ fn decide_run(
             QuorumWitnessAction::MoveReplicas(name.clone()),
         );
     }
+
     ReconcileDecision::InSync(format!("set to run witness {name}"))
 }
 

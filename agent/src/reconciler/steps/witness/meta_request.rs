@@ -42,6 +42,7 @@ impl QuorumWitnessReconcileStep {
         let send = |client: NatsClient| {
             request.send(client, name.to_owned(), cluster_state.clone(), self.remover.clone()).boxed()
         };
+
         let via = if let Some(SystemAccountEndpoint { address, key, .. }) =
             observed.system_account_endpoint(&self.settings)
         {
@@ -58,6 +59,7 @@ impl QuorumWitnessReconcileStep {
             self.admin_server.run_request(target, send).await?;
             ", through a temporary admin server"
         };
+
         Ok(match request {
             WitnessStepDownOrRemoval::StepDown => {
                 format!("asked witness {name} to step down as meta leader{via}")
@@ -99,6 +101,7 @@ impl WitnessStepDownOrRemoval {
         remover: PeerRemover,
     ) -> NatsResult<()> {
         let refusal = |cause: &str| NatsServerRequestError::new(format!("peer-remove of {name}"), cause);
+
         match self {
             // Step down only if the witness is still the leader, so that a new leader does not step down too.
             Self::StepDown => match system::fetch_meta_group(&client, STEP_DOWN_TIMEOUT).await? {

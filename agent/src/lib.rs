@@ -43,10 +43,12 @@ pub fn main(environment: &ProcessEnv) -> ExitCode {
     if let Some(code) = commands::completion::handle_request() {
         return code;
     }
+
     // This must precede any use of TLS. Unless reqwest and async-nats use the same crypto provider, rustls panics at
     // the first handshake.
     forest_core::http::install_crypto_provider();
     forest_core::umask::restrict();
+
     match cli::AgentCli::try_parse() {
         Ok(cli) => commands::run(&cli, environment),
         Err(error) => commands::print_clap_output(&error),

@@ -46,6 +46,7 @@ pub(super) fn create(
     } else {
         BackupMode::Manual { full: args.full }
     };
+
     let document = require_document(settings)?;
     let request =
         BackupRequest { progress: &|_| {}, ..backup_request(settings, &document, &args.stream, &cancel)? };
@@ -54,6 +55,7 @@ pub(super) fn create(
     if let Some(backup) = backup.as_ref().filter(|backup| !backup.scheduled) {
         record_manual_backup(settings, backup);
     }
+
     let error = backup.as_ref().and_then(|backup| Some(backup.incompleteness()?.to_reported()));
     let output = NodeBackupOutput { backup, error };
     if common.json {
@@ -67,6 +69,7 @@ pub(super) fn create(
             print(&format!("not in the backup: {stream}"));
         }
     }
+
     let Some(error) = output.error else { return Ok(ExitCode::SUCCESS) };
     print_diagnostic(&error.render());
     Ok(ExitCode::FAILURE)
@@ -166,6 +169,7 @@ pub(super) fn restore(
         let repository = open_location(settings, location)?;
         let open_file = file_opener(repository.as_ref(), caller);
         let source = &EncryptedSnapshots::new(snapshots, open_file);
+
         let nats = until_cancelled(cancel, connect(settings, Reason::RestoreRefused)).await?;
         let restore = {
             let records = source.read_records()?;
@@ -177,17 +181,20 @@ pub(super) fn restore(
             let message = format!("stream {name} was created after the restore was planned");
             return Err(Fault::new(Reason::RestoreRefused, message));
         }
+
         // The signed document protects the backup from this forest's retention, but another forest does not read it.
         let _source_marker = repository
             .as_ref()
             .filter(|source| *source.forest() != settings.forest)
             .map(|source| hold(source, settings));
         until_cancelled(cancel, restore.check(source, &send_progress)).await?;
+
         let mut safety_backup = None;
         if request.takes_safety_backup && !replaced.is_empty() {
             let backup = take_safety_backup(settings, document, &replaced, &request.backup, cancel);
             safety_backup = Some(until_cancelled(cancel, backup).await?);
         }
+
         // A scheduled backup of the half-restored forest would be of no use.
         let target = document
             .content()

@@ -51,8 +51,8 @@ fn account_for_pending_steps(
     let pending = earlier
         .iter()
         .find(|line| line.status == DryRunStepOutcome::WouldChange && line.reason == step.reason);
-    match pending.filter(|_| step.reason.is_some()) {
-        Some(line) if step.status == DryRunStepOutcome::WouldFail => {
+    match pending {
+        Some(line) if step.reason.is_some() && step.status == DryRunStepOutcome::WouldFail => {
             let detail = format!("this step can be checked only after step `{}` is applied", line.name);
             DryRunStepPrediction { status: DryRunStepOutcome::WouldChange, detail, reason: None, ..step }
         }
@@ -114,6 +114,7 @@ async fn predict_steps(
         cache.registry().map(|registry| Arc::new(RegistrySnapshot::new(settings, (*registry).clone(), None)));
     let mut observed = ObservedNodeState::default();
     observed.share.registry = registry;
+
     let agent_report = daemon_report(settings).await.ok();
     let mut lines = vec![
         prediction(
@@ -122,6 +123,7 @@ async fn predict_steps(
         ),
         prediction(DryRunStepName::StateDir, preflight::check_agent_dirs(settings)),
     ];
+
     for (name, step) in steps::for_one_shot_check(settings, environment.step_deps(cache, &versions)) {
         let line = match (name, &agent_report) {
             (ReconcileStepName::Engine, agent_report) => {
@@ -244,6 +246,7 @@ async fn predict_engine(
     {
         return Err(fault);
     }
+
     let downgrade_guard = StoreDowngradeGuard::for_engine(settings, &BinaryVersionCache::default());
     // An old binary that a pending download will replace is not a failure.
     let is_binary_in_sync = outcome_of_step(ReconcileStepName::Binaries, lines) == DryRunStepOutcome::Ok;
@@ -253,12 +256,14 @@ async fn predict_engine(
     {
         return Err(fault);
     }
+
     preflight::check_standby_server(settings)?;
     preflight::check_store(settings)?;
+
     if let Some(report) = agent_report {
-        let fatal =
-            [HealthCheckName::EngineProcess, HealthCheckName::NatsServer].map(|name| &report.checks[name]);
-        let worst = if fatal[1].status > fatal[0].status { fatal[1] } else { fatal[0] };
+        let process = &report.checks[HealthCheckName::EngineProcess];
+        let server = &report.checks[HealthCheckName::NatsServer];
+        let worst = if server.status > process.status { server } else { process };
         let status = if worst.status == HealthStatus::Fail {
             DryRunStepOutcome::WouldFail
         } else {
@@ -267,6 +272,7 @@ async fn predict_engine(
         let detail = format!("the running agent reports: {}", worst.output);
         return Ok(DryRunStepPrediction { name: name.into(), status, detail, reason: worst.reason.clone() });
     }
+
     preflight::check_ports(settings)?;
     match outcome_of_step(ReconcileStepName::Binaries, lines) {
         DryRunStepOutcome::WouldFail => {
@@ -277,9 +283,11 @@ async fn predict_engine(
         }
         DryRunStepOutcome::Ok => {}
     }
+
     let binary = settings.engine.binary.display();
     let server = match settings.standby_binary() {
-        Some(standby) => standby.download.is_none().then_some(standby.path),
+        Some(standby) if standby.download.is_some() => None,
+        Some(standby) => Some(standby.path),
         None => Some(settings.engine.binary.clone()),
     };
     if let Some(server) = server {

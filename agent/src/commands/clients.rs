@@ -94,6 +94,7 @@ async fn query_servers(
 ) -> anyhow::Result<Vec<AccountConnzResponse>> {
     let inbox = nats.client().new_inbox();
     let mut replies = nats.client().subscribe(inbox.clone()).await?;
+
     // After a reload, a server passes on only one response to each request.
     // See findings/nats-server-passes-on-one-account-ping-response-after-a-reload.sh.
     for server in servers {
@@ -105,6 +106,7 @@ async fn query_servers(
             .publish_with_reply(ACCOUNT_CONNZ_SUBJECT, inbox.clone(), request.to_string().into())
             .await?;
     }
+
     let deadline = Instant::now() + RESPONSE_TIMEOUT;
     let mut responses = Vec::new();
     while responses.len() < servers.len()
@@ -116,6 +118,7 @@ async fn query_servers(
             responses.push(response);
         }
     }
+
     anyhow::ensure!(!responses.is_empty(), "no server responded to {ACCOUNT_CONNZ_SUBJECT}");
     Ok(responses)
 }
@@ -124,15 +127,17 @@ fn merge_responses(responses: Vec<AccountConnzResponse>) -> ClientListOutput {
     let mut list = ClientListOutput::default();
     for AccountConnzResponse { server, data } in responses {
         // A node's own name can start with the prefix too, as EC2 instance ids do.
-        let ingress_node = server.name.strip_prefix(INGRESS_NAME_PREFIX).filter(|_| !server.jetstream);
+        let ingress_node =
+            if server.jetstream { None } else { server.name.strip_prefix(INGRESS_NAME_PREFIX) };
         // A server whose name is not a node id is no part of the forest.
         let Ok(node_id) = ingress_node.unwrap_or(&server.name).parse::<NodeId>() else { continue };
+
         let connections = data.connections.unwrap_or_default();
         list.total = list.total.saturating_add(data.total.max(connections.len()));
         for connection in connections {
             // An engine reports a user for anonymous clients too.
             // See findings/nats-server-names-a-user-for-anonymous-clients.sh.
-            let user = connection.authorized_user.filter(|_| ingress_node.is_some());
+            let user = if ingress_node.is_some() { connection.authorized_user } else { None };
             // A connection is listed from the moment that it is accepted, before an agent has sent its name.
             let is_silent = connection.name.is_empty()
                 && connection.lang.is_empty()
@@ -144,6 +149,7 @@ fn merge_responses(responses: Vec<AccountConnzResponse>) -> ClientListOutput {
                 list.total -= 1;
                 continue;
             }
+
             list.clients.push(ConnectedClient {
                 name: connection.mqtt_client.unwrap_or(connection.name),
                 node_id: node_id.clone(),
@@ -158,6 +164,7 @@ fn merge_responses(responses: Vec<AccountConnzResponse>) -> ClientListOutput {
             });
         }
     }
+
     list.clients.sort_by_key(|client| (Reverse(client.published_messages), client.connected_at));
     list
 }

@@ -29,7 +29,8 @@ pub fn handle_request() -> Option<ExitCode> {
     let current_dir = std::env::current_dir().ok();
     let completer = CompleteEnv::with_factory(AgentCli::command).var(COMPLETION_ENV_VAR);
     match completer.try_complete(std::env::args_os(), current_dir.as_deref()) {
-        Ok(is_handled) => is_handled.then_some(ExitCode::SUCCESS),
+        Ok(is_handled) if is_handled => Some(ExitCode::SUCCESS),
+        Ok(_) => None,
         Err(err) => {
             // If printing the error fails, there is nowhere else to report it.
             let _ = err.print();

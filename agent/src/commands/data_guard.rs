@@ -106,7 +106,9 @@ impl NodeDataGuard {
 
 /// Prints any gap in a comparison, and fails if it found a regression.
 pub(super) fn require_no_regression(report: &DataSafetyReport) -> Result<(), AgentCliCommandError> {
-    report.render().lines().filter(|line| !line.is_empty()).for_each(print_diagnostic);
+    for line in report.render().lines().filter(|line| !line.is_empty()) {
+        print_diagnostic(line);
+    }
     report
         .describe_regressions()
         .map_or(Ok(()), |message| Err(Fault::new(Reason::DataRegression, message).into()))

@@ -94,16 +94,18 @@ async fn start_rehearsal(
     let data_dir = &settings.engine.data_dir;
     let owner = EngineOwnedDir::open(data_dir).and_then(|dir| dir.owner());
     let owner = owner.map_err(|err| failure(format!("failed to open {}: {err}", data_dir.display())))?;
+
     let accounts = spec
         .all_accounts()
         .map(|(name, account)| (name.to_owned(), account.server_options()["jetstream"].take()));
     let options = TempServerOptions {
         accounts: accounts.collect(),
         limits: server_limits(settings, spec),
-        user: rustix::process::geteuid().is_root().then_some(owner),
+        user: if rustix::process::geteuid().is_root() { Some(owner) } else { None },
     };
     let binary = settings.auxiliary_binary().path;
     let server = TempNatsServer::start(&binary, &std::env::temp_dir(), options).await?;
+
     let mut clients = BTreeMap::new();
     for (account, _) in spec.all_accounts() {
         clients.insert(account.to_owned(), server.connect(account).await?);

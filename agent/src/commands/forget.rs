@@ -144,6 +144,7 @@ impl ForgetDeadNodeCommand<'_> {
         let Forget { mut nodes, accept_data_loss, rescue, compromised } = self.request.clone();
         let dir = self.registrar.open_dir().await.map_err(register::to_command_error)?;
         let (registry, record) = self.read_cluster_state(&dir).await?;
+
         // A revoked node counts as removed although it may still be in the meta group.
         nodes.retain(|node| compromised || rescue || !self.is_removed(node, &registry, &record));
         if nodes.is_empty() && !rescue {
@@ -153,6 +154,7 @@ impl ForgetDeadNodeCommand<'_> {
         for node in &nodes {
             self.check_removable(node, &registry, &record).await?;
         }
+
         if let Some(leaving) =
             record.leaving.as_ref().filter(|leaving| leaving.stage > NodeLeaveStage::Moving)
             && !self.names.contains(&leaving.node)
@@ -168,8 +170,10 @@ impl ForgetDeadNodeCommand<'_> {
             )
         });
         let listed = self.names.join(", ");
+
         // The daemon must be running, because it takes part in the removal.
         daemon_report(self.settings).await?;
+
         let voters = self.count_voters(&registry, &record).await;
         let quorum_needed = voters.rescue_quorum();
         let mut leader = rescue::wait_for_lasting_meta_leader(self.settings, &self.names).await?;
@@ -196,6 +200,7 @@ impl ForgetDeadNodeCommand<'_> {
             };
             return Err(Fault::new(Reason::QuorumLost, message).with_remedy(remedy).into());
         }
+
         let mut strays = self.find_stray_voters(&registry, &record).await?;
         let operation = ServerOperation::Remove { nodes: [self.names.clone(), strays.clone()].concat() };
         let guard = NodeDataGuard::check(self.settings, &operation).await;
@@ -203,6 +208,7 @@ impl ForgetDeadNodeCommand<'_> {
             return Ok(ControlFlow::Break(guard));
         }
         guard.approve(accept_data_loss)?;
+
         // The rescue comes first. If it fails, the node must remain a member so that the operator can bring it back.
         let rescued = leader.is_none();
         if rescued {
@@ -213,6 +219,7 @@ impl ForgetDeadNodeCommand<'_> {
         if self.takes_over_departure() {
             self.remove_stranded_witnesses(&dir).await?;
         }
+
         let mut mover = None;
         if let Err(err) = self.prepare_streams(&mut mover).await
             && !accept_data_loss
@@ -220,10 +227,12 @@ impl ForgetDeadNodeCommand<'_> {
             let message = format!("{listed} was not removed, because consumers could be reset: {err}");
             return Err(Fault::new(Reason::DataAtRisk, message).into());
         }
+
         // A stream that has lost its majority elects no leader, and so cannot be changed, until all of them are removed.
         for node in &nodes {
             self.remove(node, &dir).await?;
         }
+
         let remaining_nodes = self.read_cluster_state(&dir).await?.0.entries(&self.settings.forest).len();
         let scaled_down = self.fit_streams(&mut mover, remaining_nodes).await?;
         drop(mover);
@@ -405,6 +414,7 @@ impl ForgetDeadNodeCommand<'_> {
                 AgentCliCommandError::new(Reason::Busy, error).with_next("retry when it has finished")
             );
         }
+
         if self.request.compromised || self.is_removed(node, registry, record) {
             return Ok(());
         }
@@ -421,6 +431,7 @@ impl ForgetDeadNodeCommand<'_> {
             );
             return Err(Fault::new(Reason::NodeUnknown, message).into());
         };
+
         let Some(process) = self.find_live_process(&entry).await else { return Ok(()) };
         let message = format!("{node} is not dead: its {process} responds at {}", entry.ip);
         Err(Fault::new(Reason::NodeAlive, message).into())
@@ -435,11 +446,15 @@ impl ForgetDeadNodeCommand<'_> {
         }) {
             return Some("agent");
         }
+
         let varz = MonitoringClient::new(OPERATION_REQUEST_TIMEOUT)
             .ok()?
             .varz((ip, entry.monitor_port()).into())
             .await;
-        varz.is_ok_and(|varz| varz.server_name == entry.id).then_some("NATS server")
+        if varz.is_ok_and(|varz| varz.server_name == entry.id) {
+            return Some("NATS server");
+        }
+        None
     }
 
     /// Records that `node` is dead, and waits until the agents have removed it.
@@ -450,17 +465,22 @@ impl ForgetDeadNodeCommand<'_> {
             .update(dir, move |secrets| {
                 let now = Timestamp::now();
                 secrets.mark_dead(&dead, now).or_else(|| {
-                    let leaving = secrets.record()?.leaving.as_ref().filter(|_| takes_over)?;
+                    if !takes_over {
+                        return None;
+                    }
+                    let leaving = secrets.record()?.leaving.as_ref()?;
                     secrets.cancel_leave(&leaving.node.parse().ok()?)?.mark_dead(&dead, now)
                 })
             })
             .await?;
+
         let poller = Poller::new(REMOVAL_TIMEOUT, POLL_INTERVAL);
         loop {
             let (registry, record) = self.read_cluster_state(dir).await?;
             if self.is_removed(node, &registry, &record) {
                 return Ok(());
             }
+
             // A rescue needs the lock that this command holds.
             if EngineProperties::of(self.settings).has_system_user
                 && matches!(rescue::wait_for_meta_leader(self.settings, &self.names).await, Ok(None))
@@ -498,6 +518,7 @@ impl ForgetDeadNodeCommand<'_> {
             Fault::new(Reason::LeaveStreams, message)
                 .with_remedy("the agents keep trying; run `forest-agent streams` to check")
         };
+
         let self_managed_streams = EngineProperties::of(self.settings).self_managed_streams;
         let mut poller = Poller::new(REMOVAL_TIMEOUT, POLL_INTERVAL);
         let mut copies = CopyProgress::default();
@@ -512,6 +533,7 @@ impl ForgetDeadNodeCommand<'_> {
                     continue;
                 }
             };
+
             let mut is_settled = inventory.listing_error.is_none();
             for stream in &inventory.streams {
                 let is_too_wide = stream.replication.configured.count > nodes;
@@ -519,11 +541,14 @@ impl ForgetDeadNodeCommand<'_> {
                 if !self.can_change(stream) || self_managed_streams.contains(&stream.name.as_str()) {
                     is_settled &= stream.replication.leader.is_some() && !is_too_wide;
                 } else if is_too_wide || is_on_node || needs_resizing(stream, ReplicaCountGoal::Unchanged) {
-                    scaled_down.extend(is_too_wide.then(|| stream.name.clone()));
+                    if is_too_wide {
+                        scaled_down.insert(stream.name.clone());
+                    }
                     let goal = ReplicaGoal::with_count(ReplicaCountGoal::AtMost(nodes));
                     goals.insert(stream.name.clone(), goal.avoiding(self.names.iter().map(String::as_str)));
                 }
             }
+
             let awaits_streams = !is_settled && poller.elapsed() < STREAM_SCALE_DOWN_TIMEOUT;
             let unfinished = unfinished_moves(mover.advance(&inventory, &goals).await);
 

@@ -122,6 +122,7 @@ fn install(
         .with_context(|| format!("failed to resolve the absolute path of {}", config.display()))?;
     let units = unit::render_all(settings, executable, &config)?;
     prerequisites::prepare(settings)?;
+
     let mut outcome = SystemdInstallOutcome::Unchanged;
     for (name, text) in units {
         let path = Path::new(UNIT_DIR).join(name);
@@ -130,6 +131,7 @@ fn install(
             outcome = SystemdInstallOutcome::Started;
         }
     }
+
     if outcome != SystemdInstallOutcome::Unchanged {
         // systemd loads new units on demand. Reload only for changed ones, because a reload takes seconds during boot.
         if needs_daemon_reload()? {
@@ -139,10 +141,12 @@ fn install(
             outcome = SystemdInstallOutcome::Updated;
         }
     }
+
     systemctl(&["enable", "--quiet", "--no-reload", UNIT_NAME])?;
     // The binary, its configuration and the unit's symlink were just written by programs that do not sync. Flush them
     // so that they survive a power cut.
     rustix::fs::sync();
+
     systemctl(&["start", UNIT_NAME])?;
     if outcome == SystemdInstallOutcome::Updated {
         // A stop would also stop the engine, and a reload would keep the old unit settings. Kill only the agent, so

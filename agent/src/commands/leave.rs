@@ -80,6 +80,7 @@ fn leave(
     if let Some(request) = already_left(settings) {
         return Ok(request);
     }
+
     let in_progress = request_in_progress(settings);
     let (operation, guard) = plan(settings, in_progress.as_ref())?;
     if !(force && accept_data_loss) {
@@ -89,8 +90,11 @@ fn leave(
     if force || !guard.is_only_node() {
         guard.approve(accept_data_loss)?;
     }
+
     // Once the leave has begun, NimsForest stops even if a move fails. Until then, a failure can still prevent the loss.
-    if let Some(node) = guard.nimsforest_node_to_prepare(&operation).filter(|_| in_progress.is_none()) {
+    if let Some(node) = guard.nimsforest_node_to_prepare(&operation)
+        && in_progress.is_none()
+    {
         let request = ControlRequest::PrepareRestart { node, timeout: MEMORY_MOVE_TIMEOUT };
         if let Err(fault) = block_on(call_daemon::<()>(settings, request))? {
             if !accept_data_loss {
@@ -99,12 +103,14 @@ fn leave(
             print_diagnostic(&format!("leaving anyway: {}", fault.message));
         }
     }
+
     // A forced daemon abandons whatever it fails to move, which no plan can rule out.
     let force = force && (accept_data_loss || guard.affects_no_data());
     let (request, comparison) = block_on(leave_and_compare(settings, force, &guard))??;
     if request.state == NodeLeaveStatus::Refused {
         return Ok(request);
     }
+
     if let Some(mut comparison) = comparison {
         comparison.regressions.retain(|regression| !request.lost.contains(&regression.stream));
         require_no_regression(&comparison)?;
@@ -132,6 +138,7 @@ async fn leave_and_compare(
         has_replied.set(true);
         reply
     };
+
     let compare = async {
         let file = LeaveRequestFile::new(settings);
         let poller = Poller::without_timeout(POLL_INTERVAL);
@@ -151,6 +158,7 @@ async fn leave_and_compare(
             _ = call_daemon::<()>(settings, ControlRequest::DelayRemoval) => compare.await,
         }
     };
+
     let (reply, comparison) = tokio::join!(leave, compare_before_removal);
     Ok((reply?, comparison))
 }

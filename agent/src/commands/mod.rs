@@ -173,11 +173,13 @@ fn dispatch(cli: &AgentCli, environment: &ProcessEnv) -> CommandResult {
         AgentCliSubcommand::Uninstall { data } => uninstall::load_settings(&common.config, *data)?,
         _ => AgentSettings::load(&common.config)?,
     };
+
     // A shell lacks the variable in which the unit names the servers' user, and the firewall rules depend on that user.
     if matches!(cli.command, AgentCliSubcommand::Check) && install::has_service(&common.config) {
         settings.engine.user.get_or_insert_with(|| SERVICE_USER_NAME.to_owned());
     }
     let settings = Arc::new(environment.complete_settings(settings));
+
     // JSON is read by programs, whose users may be on another machine.
     if !common.json {
         let is_root = rustix::process::geteuid().is_root();
@@ -190,6 +192,7 @@ fn dispatch(cli: &AgentCli, environment: &ProcessEnv) -> CommandResult {
         let registry = RegistryCache::new(&settings).registry();
         output::set_suggestion_context(context.with_registry(registry.as_deref()));
     }
+
     if cli.command.needs_readable_state() {
         require_readable_state(&settings.state_dir)?;
     }

@@ -94,17 +94,24 @@ async fn apply(
 /// same.
 fn with_pins(text: &str, path: &Path, pins: &OperatorPins) -> Option<String> {
     let mut is_in_section = false;
-    let kept = text.lines().filter(|line| {
+    let mut edited = String::new();
+    for line in text.lines() {
         let is_comment = line.starts_with('#') || line.trim().is_empty();
         if !is_comment && !line.starts_with(' ') {
             is_in_section = line.starts_with("operator:");
         }
-        is_comment || !is_in_section
-    });
-    let edited =
-        kept.flat_map(|line| [line, "\n"]).collect::<String>() + &pins.to_section().to_yaml_line().ok()?;
+        if is_comment || !is_in_section {
+            edited.push_str(line);
+            edited.push('\n');
+        }
+    }
+    edited.push_str(&pins.to_section().to_yaml_line().ok()?);
+
     let expected = AgentSettings { operator: pins.clone(), ..AgentSettings::parse(text, path).ok()? };
-    (AgentSettings::parse(&edited, path).ok()? == expected).then_some(edited)
+    if AgentSettings::parse(&edited, path).ok()? != expected {
+        return None;
+    }
+    Some(edited)
 }
 
 #[cfg(test)]

@@ -145,7 +145,7 @@ impl RemountShareCommand<'_> {
             && new.username == account.username
             && new.password_file == password_file;
         let expected = AgentSettings { share: None, ..self.settings.clone() };
-        (matches_account && parsed == expected).then_some(new)
+        if matches_account && parsed == expected { Some(new) } else { None }
     }
 
     /// Checks that the new share account gives access to a registry that contains this forest. Uses a temporary

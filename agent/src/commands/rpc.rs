@@ -47,6 +47,7 @@ fn serve(config: &Path, environment: &ProcessEnv) -> Result<(), AgentCliCommandE
     // Requests that cannot change the state skip its check, so that a node with unknown state can be diagnosed.
     let unchecked = || AgentSettings::load(config);
     let settings = || checked(unchecked()?);
+
     match &request {
         Request::OpenGate(_)
         | Request::CheckGate(_)

@@ -72,6 +72,7 @@ pub(super) fn run(
     // Block signals before any other thread exists and before any slow work.
     let signals = BlockedSignals::block().map_err(|err| AgentCliCommandError::new(Reason::NoSignals, err))?;
     logging::init(&environment.log);
+
     for dir in [&settings.state_dir, &settings.runtime_dir] {
         create_trusted_dir(dir)?;
         if settings.engine.user.is_some() || settings.ingress.user.is_some() {
@@ -79,6 +80,7 @@ pub(super) fn run(
         }
     }
     witness::allow_store_traversal(settings)?;
+
     let lock = acquire_instance_lock(&StateFileKind::InstanceLock.path(settings))?;
     // Check again under the lock: another agent may have migrated the state since the first check.
     super::require_readable_state(&settings.state_dir)?;
@@ -86,11 +88,13 @@ pub(super) fn run(
         // A full disk must not keep the agent from starting.
         tracing::warn!(err = format_chain(&err), "failed to write the state directory's format version");
     }
+
     loop {
         let runtime = build_runtime().map_err(|err| AgentCliCommandError::new(Reason::NoRuntime, err))?;
         let shutdown_mode = runtime.block_on(serve(Arc::clone(settings), common, environment, &signals));
         // A thread that is blocked on the share must not delay the shutdown.
         runtime.shutdown_background();
+
         match shutdown_mode? {
             StopOrReloadSignal::Stop => {
                 sync_after_shutdown(settings);
@@ -319,6 +323,7 @@ fn start_supervisors(
         let release = proxy.release_handle();
         engine_hook = engine_hook.preceded_by(move || release.release_blocking());
     }
+
     let supervise = |name, server, hook: PreStartHook| {
         let hook = hook.followed_by(staged_config::pre_start_hook(settings, server));
         let mut limits = SupervisorLimits::default();
@@ -328,6 +333,7 @@ fn start_supervisors(
         }
         factory.supervise_with_hook(Some(hook), name, limits)
     };
+
     ChildSupervisors {
         engine: supervise("engine", ConfiguredServer::Engine, engine_hook),
         witness: supervise(
@@ -396,6 +402,7 @@ fn initial_snapshot(settings: &AgentSettings, status: &ServiceStatusSenders) -> 
         None,
         &format!("forest-agent {} started", env!("CARGO_PKG_VERSION")),
     );
+
     NodeStatusSnapshot {
         agent: AgentInstanceInfo {
             forest: settings.forest.clone(),

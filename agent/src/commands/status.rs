@@ -68,6 +68,7 @@ fn details(report: &HealthReport) -> String {
             ingress.port
         ));
     }
+
     let stream_health = report.jetstream.iter().filter_map(|usage| usage.stream_health.as_ref());
     for problem in stream_health.flat_map(|health| &health.problems) {
         let description = sanitize::line(&problem.describe_with_nodes());
@@ -80,6 +81,7 @@ fn details(report: &HealthReport) -> String {
     for note in &report.notes {
         text.push_str(&format!("\n\nnote: [{}] {}", note.reason, note.output));
     }
+
     if report.status != HealthStatus::Pass && !report.engine.log_tail.is_empty() {
         text.push_str("\n\nlast lines of the engine's log:\n");
         text.push_str(

@@ -26,7 +26,7 @@ impl AgentSuggestionContext {
         let is_system_node = config == Path::new(DEFAULT_CONFIG_PATH);
         Self {
             forest: forest.to_owned(),
-            config: (!is_system_node).then(|| config.display().to_string()),
+            config: if is_system_node { None } else { Some(config.display().to_string()) },
             needs_sudo: if is_root { is_under_sudo } else { is_system_node },
             is_unmanaged: false,
         }

@@ -72,8 +72,12 @@ pub(super) fn run(
         print_json(&output);
         return Ok(ExitCode::SUCCESS);
     }
-    output.removed.iter().for_each(|item| print(&format!("removed {item}")));
-    output.kept.iter().for_each(|item| print(&format!("kept    {item}")));
+    for item in &output.removed {
+        print(&format!("removed {item}"));
+    }
+    for item in &output.kept {
+        print(&format!("kept    {item}"));
+    }
     if !delete_data {
         print(
             "the node's data was kept: `forest-agent install` reuses it, and `forest-agent uninstall \
@@ -95,11 +99,13 @@ pub(super) fn perform(
             return Err(Fault::new(Reason::StateDir, message).mark_needs_root().into());
         }
     }
+
     let mut report = UninstallReport { config: config.to_owned(), ..UninstallReport::default() };
     remove_units(&mut report).map_err(|err| AgentCliCommandError::new(Reason::UninstallFailed, err))?;
     let log_dir = StateFileKind::Logs.path(settings);
     let had_logs = log_dir.exists();
     let _lock = block_on(stop_orphaned_children(settings, environment))??;
+
     let tools = Arc::new(SystemFirewallTools::new(environment.search_path()));
     let firewall = block_on(remove_firewall_rules(settings, tools))?;
     report.record("the firewall rules", firewall);
@@ -110,6 +116,7 @@ pub(super) fn perform(
             block_on(ShareMountStep::new(share.clone()).detach())?,
         );
     }
+
     if settings.has_built_in_share {
         report.delete(&settings.registry);
     }
@@ -122,6 +129,7 @@ pub(super) fn perform(
         let _ = remove_path(&log_dir);
     }
     report.delete_agent_files(&settings.state_dir, &StateFileScope::Secret.file_names());
+
     // The password belongs to the operator's configuration, which is kept as long as the node may return.
     if let Some(share) = &settings.share {
         if delete_data || RemovalMarker::new(settings).removed_at().is_some() {
@@ -135,12 +143,14 @@ pub(super) fn perform(
             ));
         }
     }
+
     if delete_data {
         report.delete_agent_files(&settings.engine.data_dir, DATA_DIR_FILES);
         report.delete_agent_files(&settings.state_dir, &StateFileScope::State.file_names());
         report.delete_agent_files(Path::new(HOME_PARENT_DIR), &["home"]);
         report.delete(&settings.node_info);
     }
+
     let kept_paths = [settings.engine.data_dir.as_path(), &settings.state_dir, config];
     let kept_paths =
         kept_paths.into_iter().chain(environment.executable.as_deref()).filter(|path| path.exists());
@@ -243,7 +253,9 @@ impl UninstallReport {
         let names = EngineOwnedDir::open(dir).and_then(|dir| dir.list()).unwrap_or_default();
         let entries = names.iter().map(|name| dir.join(name));
         let paths: Vec<_> = entries.filter(is_agent_file).collect();
-        paths.iter().for_each(|path| self.delete(path));
+        for path in &paths {
+            self.delete(path);
+        }
         let _ = fs::remove_dir(dir);
     }
 

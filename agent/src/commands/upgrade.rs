@@ -55,6 +55,7 @@ pub(super) fn run(
         return Err(AgentCliCommandError::new(Reason::Usage, error)
             .with_next("pass --agent URL --agent-sha256 HEX, --engine URL --engine-sha256 HEX, or both"));
     }
+
     let report = perform(settings, &common.config, environment, &request)?;
     if request.dry_run {
         // A new agent leaves the engine running.
@@ -66,6 +67,7 @@ pub(super) fn run(
         };
         return Ok(guard.print_dry_run(common.json));
     }
+
     print_output(common, &UpgradeOutput::from(&report), || {
         let version = report.release_id.as_deref().unwrap_or("(unknown version)");
         format!("{} is running forest-agent {version} and {}", report.node_id, report.describe_engine())
@@ -156,6 +158,7 @@ impl NodeBinariesUpgradeCommand<'_> {
         if let Some(engine) = engine {
             self.check_engine_compatible(engine, request).await?;
         }
+
         let mut replaced = None;
         if let Some(agent) = agent {
             replaced = self.replace_agent(agent).await?;
@@ -172,10 +175,14 @@ impl NodeBinariesUpgradeCommand<'_> {
         if needs_reload {
             self.reload_or_roll_back(replaced.as_deref()).await?;
         }
+
         let engine = engine.as_ref().map(|engine| engine.sha256);
         let finish = ControlRequest::FinishUpgrade { engine, restart: request.restart };
         let report = call_daemon(self.settings, finish).await?;
-        if let Some(executable) = self.executable.filter(|_| agent.is_some()) {
+
+        if agent.is_some()
+            && let Some(executable) = self.executable
+        {
             if let Err(err) = install::refresh_units(executable, self.config) {
                 print_warning(&format!("the agent keeps its previous systemd unit: {err:#}"));
             }
@@ -263,8 +270,9 @@ impl NodeBinariesUpgradeCommand<'_> {
         if has_digest(&target, download).await? {
             // An interrupted upgrade may have installed it.
             let was_interrupted = self.daemon_executable()? != target && backup.exists();
-            return Ok(was_interrupted.then_some(target));
+            return Ok(if was_interrupted { Some(target) } else { None });
         }
+
         let staged = self.stage_agent(download, &target).await?;
         let result = match fs::remove_file(&backup) {
             Err(err) if err.kind() != std::io::ErrorKind::NotFound => Err(err),

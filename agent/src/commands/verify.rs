@@ -30,6 +30,7 @@ pub(super) fn perform(
     if is_scheduled {
         cancel_when_input_ends(cancel.clone())?;
     }
+
     let options = VerificationOptions {
         streams: &request.streams,
         repair: request.repair,
@@ -48,6 +49,7 @@ pub(super) fn perform(
             cancel.run_until_cancelled(verify_streams(nats, observer, options, print_diagnostic)).await;
         result.unwrap_or_else(|| Err(Fault::new(Reason::Interrupted, "the verification was cancelled")))
     })??;
+
     if !is_scheduled
         && request.streams.is_empty()
         && report.problem().is_none()

@@ -24,6 +24,7 @@ pub(super) fn prepare(settings: &AgentSettings) -> anyhow::Result<()> {
         atomic_file::write_atomic(Path::new(SYSUSERS_CONFIG_PATH), SYSUSERS_CONFIG.as_bytes(), 0o644)?;
         run_tool("systemd-sysusers", &[SYSUSERS_CONFIG_PATH])?;
     }
+
     let engine = &settings.engine;
     atomic_file::create_parent_dirs(&engine.binary)?;
     atomic_file::create_parent_dirs(&settings.node_info)?;
@@ -31,6 +32,7 @@ pub(super) fn prepare(settings: &AgentSettings) -> anyhow::Result<()> {
     for dir in writable_dirs(settings) {
         atomic_file::create_private_dir(&dir)?;
     }
+
     let server = settings.standby_binary().map(|server| server.path);
     if let Some(ingress_user) = ServiceUser::lookup(Some(ingress_name))? {
         // Most forests have no external clients, so a binary in a home directory is reported only when it is needed.
@@ -40,6 +42,7 @@ pub(super) fn prepare(settings: &AgentSettings) -> anyhow::Result<()> {
             atomic_file::allow_traversal(dir)?;
         }
     }
+
     let Some(service_user) = ServiceUser::lookup(Some(name))? else { return Ok(()) };
     let required_paths = [Some(&engine.binary), server.as_ref(), Some(&engine.data_dir)];
     for dir in required_paths.into_iter().flatten().flat_map(|path| service_user.inaccessible_ancestors(path))
@@ -53,6 +56,7 @@ pub(super) fn prepare(settings: &AgentSettings) -> anyhow::Result<()> {
         }
         atomic_file::allow_traversal(&dir)?;
     }
+
     if service_user.home.starts_with(HOME_PARENT_DIR) {
         atomic_file::create_parent_dirs(&service_user.home)?;
         atomic_file::create_private_dir(&service_user.home)?;

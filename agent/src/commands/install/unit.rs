@@ -74,6 +74,7 @@ fn relax_sandbox(
         + READ_WRITE_PATHS_PREFIX.len();
     let end =
         start + unit[start..].find('\n').context("the embedded unit's ReadWritePaths line has no newline")?;
+
     let mut list = unit[start..end].to_owned();
     for path in &writable {
         let listed = list.split(' ').any(|listed| path.starts_with(listed.trim_start_matches('-')));
@@ -82,21 +83,19 @@ fn relax_sandbox(
         }
     }
     unit.replace_range(start..end, &list);
+
     let binary = settings.engine.binary.as_path();
     let all_paths: Vec<_> =
         writable.iter().map(AsRef::as_ref).chain(readable_paths.iter().copied()).chain([binary]).collect();
-    let relaxations = [
-        // Needed for a share that is mounted directly under `/`.
-        (writable.iter().any(|path| path == Path::new("/")), "ProtectSystem=strict", "ProtectSystem=full"),
-        (all_paths.iter().any(|path| is_hidden_by_protect_home(path)), "ProtectHome=yes", "ProtectHome=no"),
-        (
-            all_paths.iter().any(|path| path.starts_with("/tmp") || path.starts_with("/var/tmp")),
-            "PrivateTmp=yes",
-            "PrivateTmp=no",
-        ),
-    ];
-    for (_, strict, relaxed) in relaxations.into_iter().filter(|(needed, ..)| *needed) {
-        unit = unit.replace(strict, relaxed);
+    // Needed for a share that is mounted directly under `/`.
+    if writable.iter().any(|path| path == Path::new("/")) {
+        unit = unit.replace("ProtectSystem=strict", "ProtectSystem=full");
+    }
+    if all_paths.iter().any(|path| is_hidden_by_protect_home(path)) {
+        unit = unit.replace("ProtectHome=yes", "ProtectHome=no");
+    }
+    if all_paths.iter().any(|path| path.starts_with("/tmp") || path.starts_with("/var/tmp")) {
+        unit = unit.replace("PrivateTmp=yes", "PrivateTmp=no");
     }
     Ok(unit)
 }

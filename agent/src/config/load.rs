@@ -60,7 +60,10 @@ fn remove_key(node: &mut YamlNode, name: &str) -> bool {
     let YamlValue::Map(entries) = &mut node.kind else { return false };
     // An unknown key may itself contain a dot, as `firewall.manage` does when it is written without nesting.
     let is_literal = entries.iter().any(|(key, _)| key.name == name);
-    let (first, rest) = name.split_once('.').filter(|_| !is_literal).unwrap_or((name, ""));
+    let (first, rest) = match name.split_once('.') {
+        Some(parts) if !is_literal => parts,
+        _ => (name, ""),
+    };
     let Some(index) = entries.iter().position(|(key, _)| key.name == first) else { return false };
     if !remove_key(&mut entries[index].1, rest) {
         entries.remove(index);

@@ -78,9 +78,10 @@ impl BinaryPathAndDownloadSource {
     /// Builds a server binary's settings from the `binary` and `download` keys. Returns `None` if neither is set.
     #[must_use]
     fn from_keys(binary: Option<PathBuf>, download: Option<BinaryDownloadUrlAndDigest>) -> Option<Self> {
-        let is_configured = binary.is_some() || download.is_some();
-        is_configured
-            .then(|| Self { path: binary.unwrap_or_else(|| DEFAULT_NATS_SERVER_PATH.into()), download })
+        if binary.is_none() && download.is_none() {
+            return None;
+        }
+        Some(Self { path: binary.unwrap_or_else(|| DEFAULT_NATS_SERVER_PATH.into()), download })
     }
 }
 
@@ -88,10 +89,13 @@ impl AgentSettings {
     /// Returns the binary of the standby server, or `None` if the engine has no such server.
     #[must_use]
     pub fn standby_binary(&self) -> Option<BinaryPathAndDownloadSource> {
-        let configured = self.engine.server.clone();
+        if self.engine.kind != EngineKind::Nimsforest {
+            return None;
+        }
+
         let default =
             || BinaryPathAndDownloadSource { path: DEFAULT_NATS_SERVER_PATH.into(), download: None };
-        (self.engine.kind == EngineKind::Nimsforest).then(|| configured.unwrap_or_else(default))
+        Some(self.engine.server.clone().unwrap_or_else(default))
     }
 
     /// Returns the binary of the witness and the ingress server: that of the standby server, or else the engine's.

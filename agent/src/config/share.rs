@@ -85,8 +85,10 @@ fn parse_host(text: &str) -> Option<String> {
     if literal.contains(':') || literal.len() != text.len() {
         return literal.parse::<Ipv6Addr>().ok().map(|ip| ip.to_string());
     }
+
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
-    ((1..=253).contains(&text.len()) && text.chars().all(is_allowed)).then(|| text.to_owned())
+    let is_host_name = (1..=253).contains(&text.len()) && text.chars().all(is_allowed);
+    if is_host_name { Some(text.to_owned()) } else { None }
 }
 
 /// Validates the SMB user name. It is passed verbatim in the mount options, where the kernel cannot escape a comma.

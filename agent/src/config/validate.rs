@@ -21,6 +21,7 @@ pub(super) fn parse_settings(node: &YamlNode) -> Result<AgentSettings, ConfigPro
     let keys = AgentYaml::key_schema();
     let root = keys.check(node)?;
     value::check_by_type(&keys, &root)?;
+
     let share = root.get("share").as_ref().map(share::parse_share).transpose()?;
     let mut settings = AgentSettings {
         forest: root.at("forest_id").decode()?,
@@ -45,6 +46,7 @@ pub(super) fn parse_settings(node: &YamlNode) -> Result<AgentSettings, ConfigPro
         runtime_dir: root.at("runtime_dir").decode()?,
         node_info: root.at("node_info").decode()?,
     };
+
     // Check the cross-field rules only after each value is known to be valid.
     if settings.has_built_in_share && (settings.share.is_some() || settings.operator.keys.is_empty()) {
         let message = "needs an `operator` section, and excludes a `share` section";
@@ -54,6 +56,7 @@ pub(super) fn parse_settings(node: &YamlNode) -> Result<AgentSettings, ConfigPro
     check_paths(&root, &settings)?;
     check_standby_server(&root, &settings)?;
     check_server_is_configurable(&root, &settings)?;
+
     let server = settings.engine.server.as_ref().map(|server| &server.path);
     let binaries = [Some(&settings.engine.binary), server];
     if let Some(share) = &mut settings.share
@@ -101,19 +104,18 @@ fn check_server_is_configurable(
     root: &ConfigField<'_>,
     settings: &AgentSettings,
 ) -> Result<(), ConfigProblem> {
-    let server_key = (!settings.engine.options.is_empty()).then_some("server");
-    match settings.engine.jetstream.key_ignored_by_embedded_server().or(server_key) {
-        Some(key) if settings.engine.kind == EngineKind::Nimsforest => Err(root.problem_at(
-            key,
-            if key == "server" {
-                "NimsForest's embedded server cannot be configured"
-            } else {
-                EMBEDDED_SERVER_RESTRICTION
-            },
-            "remove the key, or set engine.kind to nats-server",
-        )),
-        _ => Ok(()),
+    if settings.engine.kind != EngineKind::Nimsforest {
+        return Ok(());
     }
+
+    let remedy = "remove the key, or set engine.kind to nats-server";
+    if let Some(key) = settings.engine.jetstream.key_ignored_by_embedded_server() {
+        return Err(root.problem_at(key, EMBEDDED_SERVER_RESTRICTION, remedy));
+    }
+    if !settings.engine.options.is_empty() {
+        return Err(root.problem_at("server", "NimsForest's embedded server cannot be configured", remedy));
+    }
+    Ok(())
 }
 
 fn parse_user(field: &ConfigField<'_>) -> Result<String, ConfigProblem> {
@@ -162,9 +164,7 @@ fn check_port_conflicts(root: &ConfigField<'_>, settings: &AgentSettings) -> Res
     let ListenAddresses { client, cluster, monitor, health } = settings.listen;
     let witness = settings.witness_listen();
     let ingress = settings.ingress_listen();
-    let ingress = (settings.ingress.client.is_some() || settings.ingress.cluster.is_some())
-        .then_some([("ingress.client", ingress.client), ("ingress.cluster", ingress.cluster)]);
-    let node_addresses = [
+    let mut addresses = vec![
         ("listen.client", client),
         ("listen.cluster", cluster),
         ("listen.monitor", monitor),
@@ -172,7 +172,10 @@ fn check_port_conflicts(root: &ConfigField<'_>, settings: &AgentSettings) -> Res
         ("witness.listen.client", witness.client),
         ("witness.listen.cluster", witness.cluster),
     ];
-    let addresses: Vec<_> = node_addresses.into_iter().chain(ingress.into_iter().flatten()).collect();
+    if settings.ingress.client.is_some() || settings.ingress.cluster.is_some() {
+        addresses.extend([("ingress.client", ingress.client), ("ingress.cluster", ingress.cluster)]);
+    }
+
     for (index, (name, address)) in addresses.iter().enumerate().rev() {
         for (other, other_address) in &addresses[..index] {
             if addresses_conflict(*address, *other_address) {
@@ -186,6 +189,7 @@ fn check_port_conflicts(root: &ConfigField<'_>, settings: &AgentSettings) -> Res
             }
         }
     }
+
     match settings.engine.kind {
         EngineKind::NatsServer => Ok(()),
         EngineKind::Nimsforest => reserved_ports::check_nimsforest_ports(root, settings, &addresses),
@@ -204,6 +208,7 @@ fn check_paths(root: &ConfigField<'_>, settings: &AgentSettings) -> Result<(), C
         ));
     }
     check_outside_data_dir(root, settings)?;
+
     let Some(ShareSettings { mountpoint, password_file, .. }) = &settings.share else {
         return Ok(());
     };
@@ -216,6 +221,7 @@ fn check_paths(root: &ConfigField<'_>, settings: &AgentSettings) -> Result<(), C
             "put it below share.mountpoint, or remove the `share` section",
         ));
     }
+
     let local_paths = [
         ("state_dir", &settings.state_dir),
         ("runtime_dir", &settings.runtime_dir),

@@ -168,7 +168,7 @@ impl EngineOwnedDir {
         Ok(Dir::read_from(&self.fd)?.filter_map(|entry| match entry {
             Ok(entry) => {
                 let name = OsStr::from_bytes(entry.file_name().to_bytes());
-                (name != "." && name != "..").then(|| Ok(name.to_owned()))
+                if name == "." || name == ".." { None } else { Some(Ok(name.to_owned())) }
             }
             Err(err) => Some(Err(err.into())),
         }))

@@ -119,9 +119,13 @@ pub fn find_in_passwd(passwd: &str, name: &str) -> Option<ServiceUser> {
     passwd.lines().find_map(|line| {
         let fields: Vec<_> = line.split(':').collect();
         let [entry_name, _, uid, gid, _, home, ..] = fields[..] else { return None };
+        if entry_name != name {
+            return None;
+        }
+
         let uid = uid.parse().ok()?;
         let gid = gid.parse().ok()?;
-        (entry_name == name).then(|| ServiceUser { name: name.to_owned(), uid, gid, home: home.into() })
+        Some(ServiceUser { name: name.to_owned(), uid, gid, home: home.into() })
     })
 }
 

@@ -43,6 +43,7 @@ pub(super) fn classify_interface(
     let mut routes = network.uplinks.iter().filter(|route| route.link == link.index);
     let has_default_route = routes.clone().next().is_some();
     let is_uplink = routes.any(|route| is_same_family(&route));
+
     match interface_kind(network, link) {
         NetworkInterfaceKind::Tunnel if has_default_route => Ok(NetworkInterfaceRank::Tunnel),
         NetworkInterfaceKind::Tunnel => Err(AddressRejectionReason::TunnelOnly("tunnel or overlay")),

@@ -65,6 +65,13 @@ pub fn list_addresses() -> io::Result<Vec<IpAddr>> {
     Ok(messages.iter().filter_map(|message| Some(parse_address(message)?.address.ip())).collect())
 }
 
+struct NetlinkResponse {
+    /// The payload of each message.
+    messages: Vec<Vec<u8>>,
+    /// It is `false` if a concurrent change interrupted the dump.
+    is_consistent: bool,
+}
+
 struct NetlinkSocket {
     socket: OwnedFd,
     sequence: u32,
@@ -83,12 +90,13 @@ impl NetlinkSocket {
     /// Requests a netlink dump, and retries if concurrent changes made it inconsistent.
     fn dump(&mut self, kind: u16, request: &[u8]) -> io::Result<Vec<Vec<u8>>> {
         for _ in 1..MAX_DUMP_ATTEMPTS {
-            if let (messages, true) = self.send_request(kind, NLM_F_DUMP, request)? {
-                return Ok(messages);
+            let response = self.send_request(kind, NLM_F_DUMP, request)?;
+            if response.is_consistent {
+                return Ok(response.messages);
             }
         }
         // The configuration keeps changing, so accept the last dump even if it is inconsistent.
-        Ok(self.send_request(kind, NLM_F_DUMP, request)?.0)
+        Ok(self.send_request(kind, NLM_F_DUMP, request)?.messages)
     }
 
     /// Returns the route that a packet to `destination` would take, or `None` if there is none.
@@ -102,12 +110,11 @@ impl NetlinkSocket {
         let length = u16::try_from(octets.len() + 4).ok()?;
         request.extend([length.to_ne_bytes(), libc::RTA_DST.to_ne_bytes()].concat());
         request.extend(octets);
-        parse_route(self.send_request(libc::RTM_GETROUTE, 0, &request).ok()?.0.first()?)
+        parse_route(self.send_request(libc::RTM_GETROUTE, 0, &request).ok()?.messages.first()?)
     }
 
-    /// Sends a netlink request and returns the payloads of the response messages. The flag is `false` if a concurrent
-    /// change interrupted the dump.
-    fn send_request(&mut self, kind: u16, flags: u16, request: &[u8]) -> io::Result<(Vec<Vec<u8>>, bool)> {
+    /// Sends a netlink request and collects the messages of its response.
+    fn send_request(&mut self, kind: u16, flags: u16, request: &[u8]) -> io::Result<NetlinkResponse> {
         self.sequence += 1;
         let length = u32::try_from(NLMSG_HEADER_BYTES + request.len()).map_err(io::Error::other)?;
         let flags = (NLM_F_REQUEST | flags).to_ne_bytes();
@@ -115,6 +122,7 @@ impl NetlinkSocket {
         let sequence = self.sequence.to_ne_bytes();
         let message = [&length[..], &kind.to_ne_bytes(), &flags, &sequence, &[0; 4], request].concat();
         rustix::net::send(&self.socket, &message, SendFlags::empty())?;
+
         let mut messages = Vec::new();
         let mut is_consistent = true;
         loop {
@@ -130,14 +138,15 @@ impl NetlinkSocket {
                 if message.sequence_number() != self.sequence {
                     continue;
                 }
+
                 is_consistent &= message.flags() & NLM_F_DUMP_INTR == 0;
                 match i32::from(message.message_type()) {
-                    libc::NLMSG_DONE => return Ok((messages, is_consistent)),
+                    libc::NLMSG_DONE => return Ok(NetlinkResponse { messages, is_consistent }),
                     libc::NLMSG_ERROR => return Err(parse_error(message.payload())),
                     _ => messages.push(message.payload().to_vec()),
                 }
                 if message.flags() & NLM_F_MULTIPART == 0 {
-                    return Ok((messages, is_consistent));
+                    return Ok(NetlinkResponse { messages, is_consistent });
                 }
             }
         }
@@ -162,6 +171,7 @@ fn parse_link(message: &[u8]) -> Option<NetworkInterface> {
         carrier: has_flag(libc::IFF_LOWER_UP),
         ..NetworkInterface::default()
     };
+
     let mut peer_in_other_namespace = false;
     for attribute in NlasIterator::new(attributes).ok()? {
         match attribute.kind_bare() {
@@ -173,8 +183,11 @@ fn parse_link(message: &[u8]) -> Option<NetworkInterface> {
             _ => {}
         }
     }
-    link.peer = link.peer.filter(|_| !peer_in_other_namespace);
-    Some(link).filter(|link| !link.name.is_empty())
+
+    if peer_in_other_namespace {
+        link.peer = None;
+    }
+    if link.name.is_empty() { None } else { Some(link) }
 }
 
 fn parse_link_kind(info: &NlaBuffer<'_>) -> Option<String> {

@@ -68,6 +68,7 @@ pub(super) fn rank_address(
     if class >= IpAddressScope::LinkLocal {
         return Err(AddressRejectionReason::Permanent(class.as_str()));
     }
+
     let link = network
         .find_link(assigned.link)
         .ok_or(AddressRejectionReason::Transient("interface no longer exists"))?;
@@ -75,6 +76,7 @@ pub(super) fn rank_address(
         return Err(AddressRejectionReason::Transient("interface is down"));
     }
     let interface_class = classify_interface(network, assigned, link)?;
+
     match assigned {
         InterfaceAddress { duplicate: true, .. } => {
             Err(AddressRejectionReason::Permanent("duplicate address"))
@@ -120,8 +122,11 @@ fn describe_others(network: &HostNetwork, selected: Option<NodeAddress>) -> Stri
         };
         format!("{} on {}{rejection}", assigned.address, link.map_or("?", |link| &link.name))
     };
+
     let mut descriptions: Vec<_> = others.iter().take(MAX_LISTED_ADDRESSES).map(describe).collect();
     let omitted = others.len() - descriptions.len();
-    descriptions.extend((omitted > 0).then(|| format!("{omitted} more")));
+    if omitted > 0 {
+        descriptions.push(format!("{omitted} more"));
+    }
     descriptions.join(", ")
 }

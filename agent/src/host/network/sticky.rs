@@ -63,9 +63,12 @@ impl StickyAddressSelector {
     ) -> Result<SelectedNodeAddress, NoUsableAddress> {
         let Some(current) = self.address else {
             let choice = select_best(network)?;
-            self.address = Some(choice.address).filter(|_| !is_booting);
+            if !is_booting {
+                self.address = Some(choice.address);
+            }
             return Ok(choice);
         };
+
         match address_status(network, current) {
             CurrentAddressStatus::Valid => {
                 self.reset_to(Some(current));

@@ -47,11 +47,11 @@ pub(super) fn mount(
 ) -> Result<(), Fault> {
     let mountpoint = &share.mountpoint;
     if let Some(existing) = current_mount(mounter, mountpoint)? {
-        if dead_mount
-            .is_none_or(|dead_mount| dead_mount.id != existing.id || dead_mount.source != existing.source)
-        {
+        let is_dead = dead_mount.is_some_and(|dead| dead.id == existing.id && dead.source == existing.source);
+        if !is_dead {
             return Ok(());
         }
+
         tracing::warn!(source = request.source, mountpoint = %mountpoint.display(), "detaching the dead share");
         mounter.detach(mountpoint).map_err(|errno| {
             let message = format!(
@@ -66,6 +66,7 @@ pub(super) fn mount(
             return Ok(());
         }
     }
+
     mounter.create_mountpoint(mountpoint).map_err(|err| {
         let message = format_chain(&err);
         Fault::new(Reason::ShareMountFailed, message)

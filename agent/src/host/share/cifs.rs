@@ -133,9 +133,12 @@ fn build_mount_data(share: &ShareSettings, address: SocketAddr, password: &str, 
         for part in value.split_inclusive(',') {
             parts.push(part);
             // The kernel reads a doubled comma as a literal comma within the value.
-            parts.extend(part.ends_with(',').then_some(","));
+            if part.ends_with(',') {
+                parts.push(",");
+            }
         }
     }
+
     parts.extend(options.iter().flat_map(|option| [",", option]));
     parts.push("\0");
     parts.concat().into()

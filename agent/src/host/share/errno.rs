@@ -27,6 +27,7 @@ pub fn mount_fault(share: &ShareSettings, address: SocketAddr, errno: Errno) -> 
     let attempt = format!("mount {source} at {mountpoint} from {address} as user {}", share.username);
     let fault =
         |reason, cause: &str| Fault::new(reason, format!("failed to {attempt}: {cause} ({})", name(errno)));
+
     match errno {
         Errno::NODEV => fault(Reason::ShareNoCifs, "the kernel does not support CIFS"),
         Errno::ACCESS | Errno::KEYREJECTED | Errno::KEYEXPIRED | Errno::KEYREVOKED | Errno::NOKEY => {

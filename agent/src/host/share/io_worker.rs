@@ -144,9 +144,11 @@ impl IoWorker {
             None => job,
         };
         let (jobs, receiver) = mpsc::sync_channel::<BlockingJob>(1);
-        let spawn_result = thread::Builder::new()
-            .name(self.name.clone())
-            .spawn(move || receiver.into_iter().for_each(|job| job()));
+        let spawn_result = thread::Builder::new().name(self.name.clone()).spawn(move || {
+            for job in receiver {
+                job();
+            }
+        });
         if let Err(source) = spawn_result {
             *lock(&self.running) = None;
             let worker = self.name.clone();

@@ -179,6 +179,7 @@ impl ShareMountStep {
             }
             ShareMountState::Failing(mount, errno) => return Err(self.manual_fix_fault(&mount, errno)),
         };
+
         self.mount(dead_mount).await?;
         self.check().await
     }
@@ -232,12 +233,14 @@ impl ShareMountStep {
     /// which is detached only once the server accepts a connection.
     async fn mount(&self, dead_mount: Option<MountinfoEntry>) -> Result<(), Fault> {
         let password = self.read_password().await?;
+
         let mut failures = Vec::new();
         for address in self.resolve_addresses().await? {
             if let Err(cause) = self.connect(address).await {
                 failures.push(cause.to_string());
                 continue;
             }
+
             let request = CifsMountArgs::new(&self.share, address, &password)?;
             let description = format!("mounting {} at {}", request.source, request.target.display());
             let dead_mount = dead_mount.clone();
@@ -250,6 +253,7 @@ impl ShareMountStep {
                 result => return result,
             }
         }
+
         Err(self.unreachable_fault(&failures))
     }
 

@@ -44,11 +44,13 @@ pub async fn request_mount(socket: &Path) -> Result<String, Fault> {
         Fault::new(Reason::ShareMountFailed, message)
             .with_remedy("check `systemctl status forest-share.service`")
     };
+
     let text = match timeout(REQUEST_TIMEOUT, exchange).await {
         Ok(Ok(text)) => text,
         Ok(Err(err)) => return Err(helper_fault(err.to_string())),
         Err(_) => return Err(helper_fault(format!("timed out after {} s", REQUEST_TIMEOUT.as_secs()))),
     };
+
     match serde_json::from_slice(&text) {
         Ok(MountHelperResponse::Mounted(description)) => Ok(description),
         Ok(MountHelperResponse::Failed { reason, message, advice, public }) => {

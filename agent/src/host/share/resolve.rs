@@ -46,6 +46,7 @@ pub async fn resolve_host(
     if let Ok(ip) = host.parse::<IpAddr>() {
         return Ok(vec![SocketAddr::new(ip, port)]);
     }
+
     let fault = |cause: &str| {
         let message = format!("failed to resolve {host} from share.source: {cause}");
         Fault::new(Reason::ShareNameNotResolved, message)
@@ -61,6 +62,7 @@ pub async fn resolve_host(
         .await
         .map_err(|err| fault(&format_chain(&err)))?
         .map_err(|err| fault(&format_chain(&err)))?;
+
     let addresses = dedup_ipv6_first(resolved);
     if addresses.is_empty() {
         return Err(fault("the lookup returned no addresses"));

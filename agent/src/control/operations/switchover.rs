@@ -10,6 +10,7 @@ use forest_jetstream::client::NatsClient;
 use tokio::time::Instant;
 
 use super::ControlOperation;
+use crate::config::AgentSettings;
 use crate::nimsforest::lease::stream::{LeaderLeaseStreamClient, NimsforestSwitchoverRequest};
 use crate::nimsforest::streams::{self, HOLDER_MANAGED_STREAMS, NimsforestStreamAndConsumerState};
 use crate::node::nimsforest::relay::NIMSFOREST_DRAIN_TIMEOUT;
@@ -32,6 +33,7 @@ impl ControlOperation {
         let Some((lease_stream, successor)) = self.wait_for_successor(search_deadline).await else {
             return false;
         };
+
         self.note(format!(
             "moving NimsForest to {successor} first; it will be unavailable for a few seconds"
         ));
@@ -48,6 +50,7 @@ impl ControlOperation {
                 poller.pause().await;
             }
         }
+
         request.withdraw().await;
         let is_still_active = self.report().role == NimsforestRole::Active;
         if is_still_active {
@@ -59,20 +62,11 @@ impl ControlOperation {
     /// Waits until `deadline` for a node that can take over NimsForest, and returns it with the lease's stream. Returns
     /// `None` at once if NimsForest does not run on this node, or cannot fail over.
     async fn wait_for_successor(&mut self, deadline: Instant) -> Option<(LeaderLeaseStreamClient, String)> {
-        let node = self.daemon.settings.node.to_string();
         loop {
-            if let Ok(nats) = NatsClient::connect(self.daemon.settings.listen.client, CONNECT_TIMEOUT).await {
-                let lease_stream = LeaderLeaseStreamClient::new(nats.clone());
-                if let Ok(current) = lease_stream.read_lease().await {
-                    let lease = current?.lease;
-                    if lease.holder != node || lease.failover_disabled {
-                        return None;
-                    }
-                    let state = streams::fetch_state(&nats, &HOLDER_MANAGED_STREAMS).await;
-                    if let Some(successor) = state.ok().and_then(|state| select_successor(&state, &node)) {
-                        return Some((lease_stream, successor));
-                    }
-                }
+            match find_successor(&self.daemon.settings).await {
+                SuccessorSearch::Found { lease_stream, node } => return Some((*lease_stream, node)),
+                SuccessorSearch::NotApplicable => return None,
+                SuccessorSearch::NotReady => {}
             }
             if !self.wait_for_snapshot(deadline).await {
                 return None;
@@ -85,6 +79,39 @@ impl ControlOperation {
     async fn has_start_ended(&self) -> bool {
         let nodes = self.daemon.forest_health.query_all_nodes().await;
         nodes.values().flatten().any(|health| health.report.nimsforest_start.is_some())
+    }
+}
+
+enum SuccessorSearch {
+    /// `node` can take over NimsForest.
+    Found { lease_stream: Box<LeaderLeaseStreamClient>, node: String },
+    /// No other node has a current replica of every NimsForest stream, or the streams do not respond.
+    NotReady,
+    /// NimsForest does not run on this node, or cannot fail over.
+    NotApplicable,
+}
+
+async fn find_successor(settings: &AgentSettings) -> SuccessorSearch {
+    let Ok(nats) = NatsClient::connect(settings.listen.client, CONNECT_TIMEOUT).await else {
+        return SuccessorSearch::NotReady;
+    };
+
+    let lease_stream = LeaderLeaseStreamClient::new(nats.clone());
+    let lease = match lease_stream.read_lease().await {
+        Ok(Some(current)) => current.lease,
+        Ok(None) => return SuccessorSearch::NotApplicable,
+        Err(_) => return SuccessorSearch::NotReady,
+    };
+    if lease.holder != settings.node.as_str() || lease.failover_disabled {
+        return SuccessorSearch::NotApplicable;
+    }
+
+    let Ok(state) = streams::fetch_state(&nats, &HOLDER_MANAGED_STREAMS).await else {
+        return SuccessorSearch::NotReady;
+    };
+    match select_successor(&state, settings.node.as_str()) {
+        Some(node) => SuccessorSearch::Found { lease_stream: Box::new(lease_stream), node },
+        None => SuccessorSearch::NotReady,
     }
 }
 

@@ -43,8 +43,11 @@ pub(crate) fn replace_in_private_dir(path: &Path, text: &str) -> Result<(), CliE
 
 /// Creates the directory at `path` and any missing parents, with mode 0700.
 pub(crate) fn create_private_dir(path: &Path) -> Result<(), CliError> {
-    let result = DirBuilder::new().recursive(true).mode(0o700).create(path);
-    result.map_err(|err| CliError::local_io("create the directory", path, &err))
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(path)
+        .map_err(|err| CliError::local_io("create the directory", path, &err))
 }
 
 /// Removes a directory recursively. A missing directory is not an error.

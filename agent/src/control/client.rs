@@ -129,11 +129,10 @@ fn no_agent_fault(settings: &AgentSettings, cause: &io::Error) -> Fault {
     let message = format!("failed to reach the agent at {}: {cause}", socket::path(settings).display());
     let is_systemd_service =
         settings.runtime_dir == Path::new(SERVICE_RUNTIME_DIR) && Path::new(SERVICE_UNIT_PATH).exists();
-    let remedy = match is_systemd_service {
-        true => {
-            "check `systemctl status forest-agent`, and run `sudo systemctl start forest-agent`".to_owned()
-        }
-        false => Reason::NoAgent.remedy().replace("FOREST", settings.forest.as_str()),
+    let remedy = if is_systemd_service {
+        "check `systemctl status forest-agent`, and run `sudo systemctl start forest-agent`".to_owned()
+    } else {
+        Reason::NoAgent.remedy().replace("FOREST", settings.forest.as_str())
     };
     Fault::new(Reason::NoAgent, message).with_remedy(remedy)
 }

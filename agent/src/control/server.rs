@@ -85,6 +85,7 @@ async fn serve_connection(stream: UnixStream, daemon: DaemonHandles) -> io::Resu
         let fault = socket::access_denied_fault(&daemon.settings);
         return connection.send(&DaemonMessage::Failed(fault.into())).await;
     }
+
     connection.send(&DaemonMessage::Hello(DaemonIdentity::new(&daemon.settings))).await?;
     let request = match connection.receive(REQUEST_TIMEOUT).await {
         Err(err) if err.kind() == io::ErrorKind::InvalidData => {
@@ -94,12 +95,14 @@ async fn serve_connection(stream: UnixStream, daemon: DaemonHandles) -> io::Resu
         }
         request => request?,
     };
+
     let description = match &request {
         // Its content can be a secret, or a plan of several megabytes.
         ControlRequest::Rpc(request) => request.name().to_owned(),
         request => format!("{request:?}"),
     };
     tracing::debug!(request = description, uid = peer, "performing a control request");
+
     // The channel keeps a command that does not read, such as a suspended one, from blocking its operation.
     let (progress_tx, mut progress_rx) = mpsc::unbounded_channel();
     let operation = async { Ok(ControlOperation::new(daemon, progress_tx).perform(request).await) };
@@ -112,6 +115,10 @@ async fn serve_connection(stream: UnixStream, daemon: DaemonHandles) -> io::Resu
         io::Result::Ok(())
     };
     let (result, ()) = tokio::try_join!(operation, send_progress)?;
-    let message = result.map_or_else(|fault| DaemonMessage::Failed(fault.into()), DaemonMessage::Reply);
+
+    let message = match result {
+        Ok(reply) => DaemonMessage::Reply(reply),
+        Err(fault) => DaemonMessage::Failed(fault.into()),
+    };
     connection.send(&message).await
 }

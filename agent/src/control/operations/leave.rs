@@ -53,7 +53,8 @@ impl ControlOperation {
             let applies =
                 self.daemon.snapshots.borrow().step_stats.succeeded(ReconcileStepName::Leave.as_str());
             if applies != seen_applies {
-                (seen_applies, advanced_at) = (applies, Instant::now());
+                seen_applies = applies;
+                advanced_at = Instant::now();
             } else if advanced_at.elapsed() >= BLOCKED_TIMEOUT {
                 let message = format!("the leave is blocked ({description}), and continues when it can");
                 return Err(Fault::new(Reason::Leaving, message).with_remedy(STATUS_REMEDY));
@@ -66,7 +67,10 @@ impl ControlOperation {
     fn recorded_leave_stage(&self) -> Option<NodeLeaveStage> {
         let observed = self.daemon.observed.borrow();
         let leaving = observed.share.cluster_record()?.leaving.as_ref()?;
-        (leaving.node == self.daemon.settings.node.as_str()).then_some(leaving.stage)
+        if leaving.node != self.daemon.settings.node.as_str() {
+            return None;
+        }
+        Some(leaving.stage)
     }
 
     fn describe_leave_stage(&self, stage: Option<NodeLeaveStage>, elapsed: Duration) -> String {

@@ -37,27 +37,31 @@ impl ControlOperation {
             return Err(Fault::new(Reason::NotSupported, message)
                 .with_remedy("use `promote` only with `engine.kind: nimsforest`"));
         }
+
         let output = |seconds| PromoteOutput { node_id: settings.node.clone(), seconds, error: () };
         let start = Instant::now();
         let report = self.report();
         if is_nimsforest_active(&report) {
             return Ok(output(None));
         }
+
         let nodes = 1 + report.checks[HealthCheckName::PeersReachable].peers.as_ref().map_or(0, Vec::len);
         if nodes < MIN_NODES_FOR_FAILOVER && report.role != NimsforestRole::Active {
             return Err(too_few_nodes_fault());
         }
+
         let catch_up_deadline = start + CATCH_UP_TIMEOUT.min(timeout);
-        let (lease_stream, holder) = loop {
+        let PromotionContext { lease_stream, other_holder } = loop {
             let fault = match check_promotable(&settings).await {
-                Ok(promotable) => break promotable,
+                Ok(context) => break context,
                 Err(fault) => fault,
             };
             if fault.reason == Reason::NotSupported || !self.wait_for_snapshot(catch_up_deadline).await {
                 return Err(fault);
             }
         };
-        if let Some(holder) = holder {
+
+        if let Some(holder) = other_holder {
             // The switchover restarts the holder's server. The `engine` step prepares the restart of this node's.
             self.prepare_restart(&holder, timeout).await.map_err(|fault| {
                 fault.with_remedy(
@@ -68,6 +72,7 @@ impl ControlOperation {
                 "waiting for {holder} to finish its work in progress and release the leader lease"
             ));
         }
+
         let mut request = NimsforestSwitchoverRequest::new(&lease_stream, settings.node.as_str());
         let mut cause = None;
         loop {
@@ -75,11 +80,13 @@ impl ControlOperation {
             if is_nimsforest_active(&report) {
                 return Ok(output(Some(start.elapsed().as_secs_f64())));
             }
+
             if report.role == NimsforestRole::Active {
                 cause = Some(report.checks[HealthCheckName::EngineProcess].output.clone());
             } else {
                 request.refresh().await;
             }
+
             if !self.wait_for_snapshot(start + timeout).await {
                 request.withdraw().await;
                 return Err(timeout_fault(&settings, &lease_stream, timeout, cause).await);
@@ -96,11 +103,16 @@ fn is_nimsforest_active(report: &HealthReport) -> bool {
     report.role == NimsforestRole::Active && check.status != HealthStatus::Fail && !is_degraded
 }
 
-/// Checks that this node can take over NimsForest. Returns the leader lease's stream, to which the promote request is
-/// written, and the other node that holds the lease, if any.
-async fn check_promotable(
-    settings: &AgentSettings,
-) -> Result<(LeaderLeaseStreamClient, Option<String>), Fault> {
+/// What a node needs in order to request the leader lease.
+struct PromotionContext {
+    /// The stream to which the promote request is written.
+    lease_stream: LeaderLeaseStreamClient,
+    /// The node that holds the lease, unless that is this node or none.
+    other_holder: Option<String>,
+}
+
+/// Checks that this node can take over NimsForest.
+async fn check_promotable(settings: &AgentSettings) -> Result<PromotionContext, Fault> {
     let local_node = settings.node.as_str();
     let to_fault = |err: NatsServerRequestError| {
         let message = format!("failed to query NimsForest's streams, which may have lost quorum: {err}");
@@ -109,16 +121,18 @@ async fn check_promotable(
     let nats = NatsClient::connect(settings.listen.client, CONNECT_TIMEOUT).await.map_err(|err| {
         Fault::new(Reason::NatsUnreachable, format!("failed to connect to this node's NATS server: {err}"))
     })?;
+
     let lease_stream = LeaderLeaseStreamClient::new(nats.clone());
     let Some(current) = lease_stream.read_lease().await.map_err(to_fault)? else {
         return Err(Fault::new(Reason::EngineStarting, "no node has started NimsForest yet"));
     };
     if current.lease.holder == local_node {
-        return Ok((lease_stream, None));
+        return Ok(PromotionContext { lease_stream, other_holder: None });
     }
     if current.lease.failover_disabled {
         return Err(too_few_nodes_fault());
     }
+
     let stream_state =
         streams::fetch_state(&nats, &streams::HOLDER_MANAGED_STREAMS).await.map_err(to_fault)?;
     let is_lagging = |stream: &&_| has_lagging_replica(stream, local_node);
@@ -128,7 +142,9 @@ async fn check_promotable(
             Fault::new(Reason::MemberNotCurrent, message).with_remedy("retry when the replica has caught up")
         );
     }
-    Ok((lease_stream, Some(current.lease.holder).filter(|holder| !holder.is_empty())))
+
+    let other_holder = Some(current.lease.holder).filter(|holder| !holder.is_empty());
+    Ok(PromotionContext { lease_stream, other_holder })
 }
 
 fn has_lagging_replica(stream: &StreamStatus, local_node: &str) -> bool {

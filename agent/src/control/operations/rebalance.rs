@@ -49,6 +49,7 @@ impl ControlOperation {
             slow_nodes: &slow_nodes,
             nimsforest_streams: if runs_nimsforest { &HOLDER_MANAGED_STREAMS } else { &[] },
         };
+
         // This is not sent, so that a run with nothing to do stays silent.
         "reading the streams".clone_into(&mut self.last_note);
         if !request.leaders_only {
@@ -58,6 +59,7 @@ impl ControlOperation {
         if request.dry_run || plan.is_empty() {
             return Ok(plan);
         }
+
         let mut mover = self.connect_mover(&plan).await?;
         let mut remaining = plan.replica_moves.clone();
         // No tag tells NimsForest's server from the witness, so a replica can land there and must then move on.
@@ -67,6 +69,8 @@ impl ControlOperation {
             let activity = format!("moving replicas ({} of {total} done)", total - remaining.len());
             self.reach_goals(&mut mover, &take_replica_goals(&mut remaining, &witnesses), &activity).await?;
         }
+
+        // Moving replicas can change leaders, so the transfers are planned again.
         plan.leader_transfers.clear();
         for _ in 0..MAX_LEADER_PASSES {
             let transfers =
@@ -177,7 +181,9 @@ fn leader_goals(transfers: &[LeaderTransfer]) -> ReplicaGoals {
     for LeaderTransfer { stream, consumer, to } in transfers.iter().cloned() {
         let goal = goals.entry(stream).or_default();
         match consumer {
-            Some(consumer) => drop(goal.consumer_leaders.insert(consumer, to)),
+            Some(consumer) => {
+                goal.consumer_leaders.insert(consumer, to);
+            }
             None => goal.leader = Some(to),
         }
     }

@@ -33,6 +33,7 @@ impl ControlOperation {
         if request.keep_store {
             self.run_blocking(cancel_leave).await?;
         }
+
         let settings = Arc::clone(&self.daemon.settings);
         let registrar = self.daemon.registrar.clone();
         let dir = registrar.open_dir().await?;
@@ -48,23 +49,27 @@ impl ControlOperation {
         if registry.tombstone(&forest, &node).is_none() && !self.has_removal_marker().await? {
             return Ok(output(if is_resumed { RejoinOutcome::Joining } else { RejoinOutcome::Member }));
         }
+
         let document = SignedDocumentStore::new(registrar.clone()).readmit(&dir).await?;
         registrar.follow(&document);
         if document.content().is_being_removed() {
             let message = format!("cannot rejoin: forest {forest} is being torn down");
             return Err(Fault::new(Reason::Removed, message).with_remedy("plant a new forest"));
         }
+
         self.acknowledge(ControlRequest::ResumeRejoin(request));
         let deadline = Instant::now() + REJOIN_TIMEOUT;
         if !request.keep_store {
             self.wait_until_left(&dir, deadline).await?;
             self.run_blocking(|settings| NodeStoreIdentityChecker::new(settings).retire_store()).await?;
         }
+
         registrar
             .apply_change(&dir, move |registry, _| {
                 Some(registry.clone().with_rejoined(&forest, &node, Timestamp::now()))
             })
             .await?;
+
         loop {
             // Check every time, because a pass that read the old registry may write the marker again.
             if self.has_removal_marker().await? {

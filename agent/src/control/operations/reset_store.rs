@@ -33,7 +33,8 @@ impl ControlOperation {
         let deadline = Instant::now() + timeout;
         match self.with_store_identity(NodeStoreIdentityChecker::check).await {
             Err(fault) if fault.reason == Reason::StoreMissing => self.accept_store_loss().await?,
-            result => drop(result?),
+            Err(fault) => return Err(fault),
+            Ok(_) => {}
         }
         // The time is kept until the loss has been reported, so a repeated request resumes an interrupted one.
         let Some(accepted_at) = self.with_store_identity(|identity| Ok(identity.loss_accepted_at())).await?

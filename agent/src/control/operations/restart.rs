@@ -41,9 +41,11 @@ impl ControlOperation {
         if let Some(fault) = self.daemon.observed.borrow().full_disk.clone() {
             return Err(fault);
         }
+
         // A newly started agent has not adopted its engine yet.
         let previous = self.wait_for_report(deadline, |report| report.engine.pid.is_some()).await;
         let mut must_be_active = previous.role == NimsforestRole::Active;
+
         if !self.is_restart_pending().await? {
             let not_running =
                 || Fault::new(Reason::EngineStarting, "cannot restart the engine: it is not running");
@@ -61,6 +63,7 @@ impl ControlOperation {
                 self.note("draining clients and restarting the engine");
             }
         }
+
         self.acknowledge(ControlRequest::AwaitHealthyEngine { timeout, must_be_active });
         self.finish_restart(timeout, must_be_active).await
     }
@@ -86,9 +89,10 @@ impl ControlOperation {
         if !is_rollback {
             restarts.gate.require_intact_peers().await?;
         }
-        let prepared = match is_rollback {
-            true => restarts.prepare_rollback(|note| self.note(note)).await,
-            false => self.prepare_restart(node.as_str(), timeout).await,
+        let prepared = if is_rollback {
+            restarts.prepare_rollback(|note| self.note(note)).await
+        } else {
+            self.prepare_restart(node.as_str(), timeout).await
         };
         match prepared {
             Err(fault) if accept_data_loss || is_rollback => {
@@ -178,22 +182,32 @@ impl ControlOperation {
         let mut healthy_since: Option<(Option<u32>, Instant)> = None;
         let mut cause = first_failing_check(&self.report())
             .map(|(_, message)| (UnhealthyEngineCauseRank::Transient, message));
+
         loop {
             // Evaluate this before building the report, because an older report could describe the previous process.
             let is_restarted = !self.is_restart_pending().await?;
             let report = self.report();
+
             let pid = report.engine.pid;
-            let since = healthy_since
-                .filter(|(healthy_pid, _)| *healthy_pid == pid)
-                .map_or_else(Instant::now, |(_, since)| since);
+            let since = match healthy_since {
+                Some((healthy_pid, since)) if healthy_pid == pid => since,
+                _ => Instant::now(),
+            };
             let has_role = !must_be_active || report.role == NimsforestRole::Active;
-            healthy_since = (is_restarted && has_role && is_engine_healthy(&report)).then_some((pid, since));
-            if healthy_since.is_some() && since.elapsed() >= stabilization_delay {
+            let is_healthy = is_restarted && has_role && is_engine_healthy(&report);
+            healthy_since = if is_healthy { Some((pid, since)) } else { None };
+            if is_healthy && since.elapsed() >= stabilization_delay {
                 self.move_leadership_to_newest().await;
                 return Ok(report);
             }
+
             let previous_rank = cause.as_ref().map(|(rank, _)| *rank);
-            cause = first_failing_check(&report).filter(|(rank, _)| Some(*rank) >= previous_rank).or(cause);
+            if let Some((rank, message)) = first_failing_check(&report)
+                && Some(rank) >= previous_rank
+            {
+                cause = Some((rank, message));
+            }
+
             // The supervisor does not count the switches between NimsForest and the standby server that precedes each start.
             pids.extend(pid);
             let starts = report.engine.restarts.saturating_sub(initial_restarts).max(pids.len() as u64 / 2);
@@ -213,6 +227,7 @@ impl ControlOperation {
                 break;
             }
         }
+
         let cause =
             cause.map_or_else(|| "the restart is still in progress".to_owned(), |(_, message)| message);
         let message = format!(
@@ -262,11 +277,14 @@ fn first_failing_check(report: &HealthReport) -> Option<(UnhealthyEngineCauseRan
     let (key, check) =
         report.checks.iter().into_iter().find(|(_, check)| check.status != HealthStatus::Pass)?;
     let expected_reasons = [Reason::Starting, Reason::EngineStarting, Reason::EngineStopped];
+    if expected_reasons.iter().any(|reason| check.has_reason(*reason)) {
+        return None;
+    }
+
     let rank = match report.engine.pid {
         _ if check.has_reason(Reason::NimsforestPreparingStore) => UnhealthyEngineCauseRank::Transient,
         None => UnhealthyEngineCauseRank::EngineExit,
         _ => UnhealthyEngineCauseRank::RunningProcess,
     };
-    (!expected_reasons.iter().any(|reason| check.has_reason(*reason)))
-        .then(|| (rank, format!("{key}: {}", check.output)))
+    Some((rank, format!("{key}: {}", check.output)))
 }

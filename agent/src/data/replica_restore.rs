@@ -145,7 +145,11 @@ impl ReplicaCountRestorer {
     fn membership_for_mqtt(&self) -> Option<RestoreMembership> {
         let is_enabled =
             self.gatherer.observed.borrow().share.secrets.as_ref()?.clients.accepts(ClientProtocol::Mqtt);
-        let snapshot = is_enabled.then(|| Arc::clone(&self.gatherer.snapshots.borrow()))?;
+        if !is_enabled {
+            return None;
+        }
+
+        let snapshot = Arc::clone(&self.gatherer.snapshots.borrow());
         self.membership(&snapshot).filter(|membership| membership.may_grow && self.rank(&snapshot) == 0)
     }
 
@@ -191,19 +195,23 @@ impl ReplicaCountRestorer {
         if self.rank(snapshot) >= RESTORING_NODES {
             return None;
         }
+
         let share = self.gatherer.observed.borrow().share.clone();
         // The consumers of a dead node's streams need their temporary counts until it has been removed.
         let leaving = share.cluster_record().and_then(|record| record.leaving.as_ref());
         if leaving.is_some_and(|leaving| leaving.stage == NodeLeaveStage::Stopped) {
             return None;
         }
+
         let engine = EngineProperties::of(&self.gatherer.settings);
         // Without the share, a node could be leaving unnoticed.
-        let may_grow = share.cluster_record().filter(|_| share.dir.is_some()).is_some_and(|record| {
-            // Only placement tags keep a new replica off the witness.
-            let is_witness_eligible = record.witness.is_some() && !engine.has_placement_tags;
-            !is_witness_eligible && record.leaving.is_none() && record.join_slots.is_empty()
-        });
+        let may_grow = share.dir.is_some()
+            && share.cluster_record().is_some_and(|record| {
+                // Only placement tags keep a new replica off the witness.
+                let is_witness_eligible = record.witness.is_some() && !engine.has_placement_tags;
+                !is_witness_eligible && record.leaving.is_none() && record.join_slots.is_empty()
+            });
+
         let members = share.document.as_ref()?.content().membership.members.iter();
         let staying = members.filter(|member| member.state != MemberState::Leaving);
         Some(RestoreMembership {
@@ -236,6 +244,7 @@ impl ReplicaCountRestorer {
                 && running.unread_nodes.iter().all(|node| !node.may_be_running);
         }
         drop(running);
+
         let mut mover: Option<ReplicaMover> = None;
         // The count that each unfinished stream had at first.
         let mut unfinished = BTreeMap::new();
@@ -253,6 +262,7 @@ impl ReplicaCountRestorer {
             if goals.is_empty() || !self.is_current(membership) {
                 return !may_have_journals(&inventory);
             }
+
             let options = ReplicaMoverOptions { is_background: true, ..ReplicaMoverOptions::default() };
             let Ok(mover) = self.gatherer.ensure_mover(&mut mover, options).await else { return false };
             let mut is_pending = false;
@@ -261,8 +271,11 @@ impl ReplicaCountRestorer {
                     MoveStatus::Pending(_) => is_pending = true,
                     MoveStatus::Reached => {
                         reported_failures.remove(&name);
-                        let from = unfinished.remove(&name).filter(|_| mover.has_changed(&name));
-                        if let Some((from, stream)) = from.zip(inventory.stream(&name)) {
+                        let from = unfinished.remove(&name);
+                        if mover.has_changed(&name)
+                            && let Some(from) = from
+                            && let Some(stream) = inventory.stream(&name)
+                        {
                             self.record_event(describe_restore(stream, from));
                         }
                     }
@@ -275,6 +288,7 @@ impl ReplicaCountRestorer {
                     MoveStatus::Failed(_) => {}
                 }
             }
+
             if !is_pending {
                 break;
             }

@@ -164,8 +164,11 @@ fn receive_files(requests: &Receiver<ChunkSender>) {
             }
             _ => return,
         };
+
         // The rest of a file whose reader was dropped is discarded.
         let _ = reader.send(chunk);
-        current = (!is_last).then_some(reader);
+        if !is_last {
+            current = Some(reader);
+        }
     }
 }

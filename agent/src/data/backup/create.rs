@@ -91,6 +91,7 @@ impl BackupRequest<'_> {
         let content = self.document.content();
         let trust = &BackupTrust::of(content);
         let repository = open_target(self.settings, content)?;
+
         let label = format!("a backup by {}", self.settings.node);
         let poller = Poller::new(OTHER_BACKUP_TIMEOUT, OTHER_BACKUP_POLL_INTERVAL);
         let pending = loop {
@@ -101,7 +102,8 @@ impl BackupRequest<'_> {
                 result => break result?,
             }
         };
-        let schedule = content.spec.backup_schedule().filter(|_| *mode == BackupMode::Scheduled);
+
+        let schedule = if *mode == BackupMode::Scheduled { content.spec.backup_schedule() } else { None };
         if *mode == BackupMode::Scheduled {
             // Another node may have finished a backup since the daemon read the manifests.
             let now = Timestamp::now();
@@ -110,12 +112,14 @@ impl BackupRequest<'_> {
                 return Ok(None);
             }
         }
+
         let recipients: Vec<_> = content.backup_recipients()?.iter().map(ToString::to_string).collect();
         let mut reusable = match mode {
             BackupMode::Manual { full: true } => Vec::new(),
             _ => pending.reusable_streams(trust, &self.settings.node, &content.instance, &recipients)?,
         };
         reusable.retain(|stream| self.streams.is_empty() || self.streams.contains(&stream.name));
+
         // A safety backup is about to be the only copy, so no later backup could repair it.
         let read_back =
             if matches!(mode, BackupMode::BeforeRestore(_)) { ReadBack::All } else { ReadBack::InTurn };
@@ -128,6 +132,7 @@ impl BackupRequest<'_> {
         };
         let manifest = self.write_files(destination).await?;
         pending.commit(&manifest, trust)?;
+
         if let Some(schedule) = schedule {
             let id = &manifest.backup.id;
             // A restore may have begun during the backup.
@@ -152,10 +157,12 @@ impl BackupRequest<'_> {
         let BackupDestination { id, create_file, mode, .. } = destination;
         let started_at = Timestamp::now();
         let recipients = self.document.content().backup_recipients()?;
+
         let nats = data::connect(self.settings, self.logins.clone(), Reason::SnapshotFailed).await?;
         let groups = self.select_streams(&nats).await?;
         let mut failed = self.find_missing_streams(&groups);
         let document = self.write_document(&id.document_path(), create_file)?;
+
         let mut recopied = Vec::new();
         let mut streams = Vec::new();
         let mut skipped = Vec::new();
@@ -166,13 +173,16 @@ impl BackupRequest<'_> {
                         name: format!("{name} > {consumer}"),
                         reason: "the consumer did not respond; its stream was copied without it".to_owned(),
                     }));
-                    recopied.extend(replaces_damaged.then_some(name));
+                    if replaces_damaged {
+                        recopied.push(name);
+                    }
                     streams.push(*stream);
                 }
                 StreamCopyOutcome::Skipped { reason } => skipped.push(OmittedStream { name, reason }),
                 StreamCopyOutcome::Failed { reason } => failed.push(OmittedStream { name, reason }),
             }
         }
+
         let backup = BackupSummary {
             id: id.clone(),
             forest_id: self.settings.forest.clone(),
@@ -195,6 +205,7 @@ impl BackupRequest<'_> {
             skipped,
             failed,
         };
+
         let recipients = recipients.iter().map(ToString::to_string).collect();
         let mut manifest = BackupManifest {
             format: MANIFEST_FORMAT,
@@ -305,11 +316,14 @@ impl BackupRequest<'_> {
             unavailable_consumers,
             replaces_damaged,
         };
-        if let Some(earlier) = earlier.filter(|_| !replaces_damaged)
+
+        if !replaces_damaged
+            && let Some(earlier) = earlier
             && snapshot::stream_fingerprint(nats, name).await.as_ref() == Some(&earlier.fingerprint)
         {
             return Ok(copied(earlier.clone(), Vec::new()));
         }
+
         let forest = &self.settings.forest;
         let target = SnapshotTarget { forest, backup: id, index, stream: name, recipients, create_file };
         let mut sink = EncryptedSnapshotSink::new(target);

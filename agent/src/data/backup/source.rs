@@ -121,8 +121,12 @@ impl SnapshotSource for EncryptedSnapshots<'_> {
 
     /// A single snapshot may have any size, and is read as it is needed.
     fn prefetch(&self, streams: &[&str]) {
-        let snapshots: Vec<_> =
-            streams.iter().filter(|_| streams.len() > 1).filter_map(|name| self.find(name)).collect();
+        let snapshots: Vec<_> = if streams.len() > 1 {
+            streams.iter().filter_map(|name| self.find(name)).collect()
+        } else {
+            Vec::new()
+        };
+
         // After one failure the others are not tried, because each could take as long as the storage's retries.
         let archives = map_concurrently(&snapshots, |snapshot| self.load_archive(snapshot));
         let names = snapshots.iter().map(|snapshot| snapshot.stream.name.clone());

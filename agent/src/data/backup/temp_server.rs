@@ -73,7 +73,9 @@ impl TempNatsServer {
             let dir = EngineOwnedDir::open(temp_dir.path())?;
             dir.create_file(CONFIG_FILE_NAME)?.write_all(render_config(&options, &password).as_bytes())?;
             let log = dir.create_file(LOG_FILE_NAME)?;
-            options.user.iter().try_for_each(|user| dir.chown_tree(*user, 0))?;
+            if let Some(user) = options.user {
+                dir.chown_tree(user, 0)?;
+            }
             Ok((temp_dir, dir, log))
         };
         let (temp_dir, dir, log) = prepare().map_err(|err| {
@@ -82,6 +84,7 @@ impl TempNatsServer {
                 format!("failed to prepare a directory in {}: {err}", parent.display()),
             )
         })?;
+
         let mut command = Command::new(binary);
         command
             .arg("-c")
@@ -93,6 +96,8 @@ impl TempNatsServer {
             command.gid(user.gid).uid(user.uid);
         }
         let child = command.spawn().map_err(|err| spawn_fault(binary, &err))?;
+
+        // The guard exists before the port is known, so that a failed wait also stops the process.
         let addr = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         let mut server = Self { child, dir, addr, password, temp_dir };
         server.addr = server.wait_until_listening().await?;

@@ -39,7 +39,11 @@ pub(super) struct BackupJobSettings {
 /// Tells the daemon of a `backup` that another process has written to the target, which it reads only every few minutes.
 pub fn record_manual_backup(settings: &AgentSettings, backup: &BackupSummary) {
     let file = AgentStateFile::<BackupHistory>::new(settings);
-    let Some(mut history) = file.read().filter(|_| backup.is_good()) else { return };
+    let Some(mut history) = file.read() else { return };
+    if !backup.is_good() {
+        return;
+    }
+
     history.note_good(backup.started_at);
     if let Err(fault) = file.write(&history) {
         tracing::warn!("{}", fault.message);
@@ -121,10 +125,13 @@ impl ScheduledJob for BackupJob<'_> {
     type Settings = BackupJobSettings;
 
     fn schedule(observed: &ObservedNodeState) -> Option<Schedule<BackupJobSettings>> {
-        let secrets = observed.share.secrets.as_ref().filter(|_| observed.share.removed_at.is_none())?;
-        let document = secrets.document.content();
+        let document = observed.share.secrets.as_ref()?.document.content();
+        if observed.share.removed_at.is_some() || document.open_key.is_some() {
+            return None;
+        }
+
         Some(Schedule {
-            every: document.spec.backup_schedule().filter(|_| document.open_key.is_none())?.every,
+            every: document.spec.backup_schedule()?.every,
             settings: BackupJobSettings {
                 instance: document.instance.clone(),
                 bucket: document.backup_bucket().ok()?,
@@ -153,6 +160,7 @@ impl ScheduledJob for BackupJob<'_> {
 
     async fn read_state(&mut self, schedule: &Schedule<BackupJobSettings>) -> Option<JobState> {
         self.latest = self.read_latest(&schedule.settings).await?;
+
         if self.latest.good > self.history.value.last_good_at() {
             self.last_error = None;
         }
@@ -165,11 +173,13 @@ impl ScheduledJob for BackupJob<'_> {
             let message = "every backup so far lacks streams".to_owned();
             self.last_error = Some(ReportedError::new(Reason::BackupIncomplete, message));
         }
+
         if let Some(time) = self.history.value.record(self.latest, schedule.settings.acknowledgement) {
             self.scheduler.record_event(format!("the backup of {time:.0} has disappeared"));
         }
         self.history.save();
         self.publish();
+
         let until_due = self.latest.time_until_due(schedule.every, Timestamp::now());
         Some(JobState {
             last_run: self.latest.attempted,
@@ -206,6 +216,7 @@ impl ScheduledJob for BackupJob<'_> {
                 }
             }
         };
+
         if let Some(warning) = output.backup.as_ref().and_then(BackupSummary::damage_warning) {
             tracing::warn!("{warning}");
             // Events are also shown to callers who may not see the names of streams.
@@ -216,12 +227,14 @@ impl ScheduledJob for BackupJob<'_> {
             scheduler.record_event(format!("took the scheduled backup {}", backup.id));
             self.taken = Some(backup);
         }
+
         let Some(error) = output.error.filter(|error| error.reason.known() != Some(Reason::BackupRunning))
         else {
             return false;
         };
         tracing::warn!(reason = error.reason.as_str(), err = %error, "a scheduled backup failed");
         scheduler.record_event(format!("a scheduled backup failed with {}", error.reason.as_str()));
+
         let message = match error.message.char_indices().nth(MAX_REPORTED_ERROR_CHARS) {
             Some((end, _)) => format!("{}... (the agent's log has the rest)", &error.message[..end]),
             None => error.message,

@@ -143,10 +143,12 @@ impl Scheduler {
         loop {
             let mut pause = (every / 4).min(MAX_DUE_POLL_INTERVAL);
             if let Some(state) = self.stop.run_until_cancelled(job.read_state(schedule)).await.flatten() {
-                if std::mem::replace(&mut last_run, state.last_run) != state.last_run {
+                if last_run != state.last_run {
+                    last_run = state.last_run;
                     waiting_since = None;
                     attempts = 0;
                 }
+
                 if !state.until_due.is_zero() {
                     pause = state.until_due.min(MAX_IDLE_POLL_INTERVAL);
                 } else if state.is_postponed {
@@ -164,6 +166,7 @@ impl Scheduler {
                     pause = Duration::ZERO;
                 }
             }
+
             tokio::select! {
                 biased;
                 () = self.wait_for(|state| J::schedule(state).as_ref() != Some(schedule)) => return,
@@ -179,13 +182,17 @@ impl Scheduler {
         if document.content().suspends_nimsforest() || document.content().closed_ports() == ClosedPorts::All {
             return None;
         }
+
         let snapshot = Arc::clone(&self.snapshots.borrow());
-        let routed = snapshot.peers().filter(|peer| peer.has_route);
-        let rank = routed.filter(|peer| peer.node.as_str() < self.settings.node.as_str()).count();
         let is_serving = [HealthCheckName::NatsServer, HealthCheckName::NatsJetstream]
             .into_iter()
             .all(|name| snapshot.checks[name].status != HealthStatus::Fail);
-        is_serving.then_some(rank)
+        if !is_serving {
+            return None;
+        }
+
+        let routed = snapshot.peers().filter(|peer| peer.has_route);
+        Some(routed.filter(|peer| peer.node.as_str() < self.settings.node.as_str()).count())
     }
 
     fn record_event(&self, message: String) {

@@ -89,7 +89,11 @@ impl ScheduledJob for VerificationJob<'_> {
     type Settings = ();
 
     fn schedule(observed: &ObservedNodeState) -> Option<Schedule<()>> {
-        let accepted = observed.share.admitted().filter(|_| observed.share.removed_at.is_none())?;
+        if observed.share.removed_at.is_some() {
+            return None;
+        }
+
+        let accepted = observed.share.admitted()?;
         let spec = if accepted.is_open() { &VerifySpec::default() } else { &accepted.content().spec.verify };
         Some(Schedule { every: spec.interval()?, settings: () })
     }
@@ -127,6 +131,7 @@ impl ScheduledJob for VerificationJob<'_> {
     async fn attempt(&mut self) -> bool {
         let scheduler = self.scheduler;
         self.publish(true);
+
         // The readers of a comparison would get in the way of a command that moves or replaces replicas.
         let cancelled =
             scheduler.wait_for(|state| state.share.is_command_running() || Self::schedule(state).is_none());
@@ -138,6 +143,7 @@ impl ScheduledJob for VerificationJob<'_> {
                 Ok(report) => report.problem(),
                 Err(err) => Some((Reason::VerificationIncomplete, format!("its process failed ({err})"))),
             };
+
             let message = match &problem {
                 None => {
                     format!("the scheduled verification of {} has passed", format_count(streams, "stream"))
@@ -146,6 +152,7 @@ impl ScheduledJob for VerificationJob<'_> {
             };
             tracing::info!("{message}");
             scheduler.record_event(message);
+
             let gap = problem.filter(|(reason, _)| *reason == Reason::VerificationIncomplete);
             // A stream may only have been electing a leader, as after the outage that has delayed the comparison.
             self.is_retrying = gap.is_some() && !self.is_retrying;
@@ -154,6 +161,7 @@ impl ScheduledJob for VerificationJob<'_> {
                 self.history.value.finished_at = Some(Timestamp::now());
             }
         }
+
         self.publish(false);
         self.is_retrying
     }

@@ -208,6 +208,7 @@ impl StreamInventoryGatherer {
             within_timeout(self.list_streams())
         );
         responses.servers.extend(witness_reports.into_iter().flatten().flatten());
+
         let listing = async {
             match names {
                 Ok((nats, names)) if self.runs_all_consumers(&nats, &names, &responses).await => {
@@ -218,6 +219,7 @@ impl StreamInventoryGatherer {
             }
         };
         let (assigned, later) = tokio::join!(listing, self.read_again_if_counts_differ(&responses));
+
         let mut inventory = StreamInventory::build(&responses, &assigned);
         // This stream exists for milliseconds, and must not be reported for having only one replica.
         inventory.streams.retain(|stream| stream.name != BOOTSTRAP_STREAM);
@@ -225,6 +227,7 @@ impl StreamInventoryGatherer {
             let observed = self.observed.borrow();
             observed.nimsforest.active_node(&self.settings, &observed.share)
         };
+
         if let Some(later) = later {
             inventory.mark_unequal_counts(&responses, &later);
         }
@@ -264,10 +267,11 @@ impl StreamInventoryGatherer {
     /// Returns the name and the report of a witness, or `None` if there is no way to it.
     async fn read_witness(&self, name: &str) -> NatsResult<Option<(String, Jsz)>> {
         let reader = self.connect_reader().await?;
-        match self.connect_system().await?.filter(|_| reader.routed.contains(name)) {
-            Some(system) => Ok(Some((name.to_owned(), reader.request_jsz(&system, name).await?))),
-            None => Ok(None),
+        let Some(system) = self.connect_system().await? else { return Ok(None) };
+        if !reader.routed.contains(name) {
+            return Ok(None);
         }
+        Ok(Some((name.to_owned(), reader.request_jsz(&system, name).await?)))
     }
 
     /// Looks up the consumers that no responding server runs, so that the leftovers of clients do not count as data.
@@ -351,6 +355,7 @@ impl StreamInventoryGatherer {
         let started_at = Instant::now();
         let reader = timeout(time_limit, self.connect_reader()).await.unwrap_or_else(|_| Err(timed_out()));
         let remaining = time_limit.saturating_sub(started_at.elapsed());
+
         let local = (self.settings.node.to_string(), None);
         let nodes = peers.iter().map(|peer| (peer.id.to_string(), Some(peer))).chain([local]);
         let down = down_peers(&self.snapshots.borrow());
@@ -368,6 +373,7 @@ impl StreamInventoryGatherer {
                 (node, result)
             });
         }
+
         let mut responses = StreamServerResponses::default();
         if let Ok(reader) = &reader {
             responses.routed_servers.clone_from(&reader.routed);
@@ -517,9 +523,10 @@ impl ClusterObserver for StreamInventoryGatherer {
     fn check_ready_for_replicas(&self) -> BoxFuture<'_, NatsResult<()>> {
         let observed = self.observed.borrow();
         // Only the failover of NimsForest drops the replica of a node that is down and will return.
-        let servers = match EngineProperties::of(&self.settings).has_standby_server {
-            true => observed.cluster.monitor_addresses(&self.settings, &observed.share),
-            false => Vec::new(),
+        let servers = if EngineProperties::of(&self.settings).has_standby_server {
+            observed.cluster.monitor_addresses(&self.settings, &observed.share)
+        } else {
+            Vec::new()
         };
         Box::pin(check_all_caught_up(servers))
     }
@@ -546,10 +553,12 @@ impl ServerStreamReader<'_> {
         if peer.is_some() && !self.routed.contains(server) {
             return Err(NatsServerRequestError::new(SUBJECT, "there is no route to its server"));
         }
+
         let mut jsz: Jsz = match &self.system {
             None => self.monitor.jsz_with_consumers(address).await?,
             Some(system) => self.request_jsz(system, server).await?,
         };
+
         // Reading `/varz` too early would hide NimsForest's random port permanently. Routes start after that port.
         if EngineProperties::of(self.settings).has_placement_tags || !self.routed.is_empty() {
             let varz = match &self.system {
@@ -559,6 +568,7 @@ impl ServerStreamReader<'_> {
             jsz.clients = varz.connection_usage();
             jsz.tags = varz.tags;
         }
+
         if jsz.streams > 0 && quirks::keeps_stale_voters(jsz.api.level) {
             for account in jsz.account_details.iter().map(|account| account.name.as_str()) {
                 let raftz = match &self.system {
@@ -648,6 +658,7 @@ async fn list_consumers(
     responses.sort_doubtful_first(&mut streams);
     let mut consumers: BTreeMap<String, Vec<String>> =
         streams.iter().map(|name| (name.clone(), Vec::new())).collect();
+
     let started_at = Instant::now();
     let mut error = None;
     let mut not_found = BTreeSet::new();
@@ -657,16 +668,22 @@ async fn list_consumers(
             error = Some(timed_out());
             break;
         }
+
         let listings: Vec<_> =
             batch.iter().map(|stream| timeout(remaining, consumer_names(nats, stream))).collect();
         for (stream, result) in batch.iter().zip(join_all(listings).await) {
             match result.unwrap_or_else(|_| Err(timed_out())) {
-                Ok(Some(names)) => drop(consumers.insert(stream.clone(), names)),
-                Ok(None) => drop(not_found.insert(stream)),
+                Ok(Some(names)) => {
+                    consumers.insert(stream.clone(), names);
+                }
+                Ok(None) => {
+                    not_found.insert(stream);
+                }
                 Err(err) => error = Some(err),
             }
         }
     }
+
     // The meta leader also denies knowing a stream that a server has failed to load, but keeps listing its name.
     if !not_found.is_empty() {
         let remaining = PHASE_TIMEOUT.saturating_sub(started_at.elapsed());
@@ -675,6 +692,7 @@ async fn list_consumers(
             Err(err) => error = Some(err),
         }
     }
+
     match error {
         Some(err) => AssignedStreams::PartlyListed(consumers, err.cause.to_string()),
         None => AssignedStreams::Listed(consumers),

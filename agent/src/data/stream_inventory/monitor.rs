@@ -213,6 +213,7 @@ pub async fn run_stream_monitor(
     let mut snapshots = gatherer.snapshots.clone();
     let mut suspects = SuspectLeaderGuard::default();
     let mut requests = gatherer.health_requests.subscribe();
+
     loop {
         let callers = gatherer.health_requests.send_replace(Vec::new());
         let indicators = StreamChangeIndicators::new(&snapshots.borrow(), &monitor);
@@ -225,18 +226,24 @@ pub async fn run_stream_monitor(
                 InventoryCompleteness::Unknown => MIN_GATHER_INTERVAL,
                 _ => pause_after(started_at.elapsed()),
             };
+
             suspects.observe(&inventory);
             let stalled = find_stalled(&inventory);
             let mut report = monitor.assess(inventory, responses).await;
             interval = monitor.interval_after(&report).saturating_sub(pause);
+
             for caller in callers {
                 // The caller may have disconnected.
                 let _ = caller.send(report.clone());
             }
-            report.problems.iter_mut().for_each(StreamProblem::abridge);
+            for problem in &mut report.problems {
+                problem.abridge();
+            }
             publish(&health, Some(report));
+
             suspects.transfer_leadership(&gatherer).await;
             restart_stalled(&gatherer, stalled).await;
+
             sleep(MIN_REQUEST_PAUSE).await;
             let _ = timeout(
                 pause.saturating_sub(MIN_REQUEST_PAUSE),
@@ -250,6 +257,7 @@ pub async fn run_stream_monitor(
             publish(&health, None);
             drop(callers);
         }
+
         let change =
             snapshots.wait_for(|snapshot| StreamChangeIndicators::new(snapshot, &monitor) != indicators);
         let is_stopping = tokio::select! {

@@ -40,7 +40,7 @@ pub(super) async fn restart_stalled(gatherer: &StreamInventoryGatherer, stalled:
 async fn replace_leader(nats: &NatsClient, stream: &str, leader: &str) -> NatsResult<()> {
     let info = nats.stream_info(stream).await?;
     let has_same_leader = info.cluster.as_ref().is_some_and(|group| group.leader == leader);
-    if let Some(successor) = safe_successor(&info).filter(|_| has_same_leader) {
+    if has_same_leader && let Some(successor) = safe_successor(&info) {
         nats.transfer_leadership(stream, None, successor).await?;
         tracing::warn!(?stream, "asked {successor} to lead a stream that has stopped reading its origins");
     }
@@ -55,7 +55,10 @@ fn safe_successor(info: &StreamInfo) -> Option<&str> {
         || (config.has_limits_retention() && state.messages != 0);
     let group = info.cluster.as_ref()?;
     let is_steady = group.desired.is_none() && group.replicas.iter().all(|peer| peer.current);
-    group.replicas.first().filter(|_| keeps_position && is_steady).map(|peer| peer.name.as_str())
+    if !keeps_position || !is_steady {
+        return None;
+    }
+    group.replicas.first().map(|peer| peer.name.as_str())
 }
 
 #[cfg(test)]

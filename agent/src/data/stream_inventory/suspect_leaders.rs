@@ -36,10 +36,10 @@ impl SuspectLeaderGuard {
     pub(super) async fn transfer_leadership(&mut self, gatherer: &StreamInventoryGatherer) {
         for (stream, successor) in std::mem::take(&mut self.transfers) {
             match gatherer.transfer_stream_leader(&stream, &successor).await {
-                Ok(true) => {
+                Ok(LeaderTransferOutcome::Requested) => {
                     tracing::warn!(?stream, "asked {successor} to take over from a suspect stream leader");
                 }
-                Ok(false) => {}
+                Ok(LeaderTransferOutcome::Postponed) => {}
                 // The other monitoring node may have been faster.
                 Err(err) => tracing::debug!(?stream, "failed to replace a suspect stream leader: {err}"),
             }
@@ -47,13 +47,27 @@ impl SuspectLeaderGuard {
     }
 }
 
+/// The result of an attempt to transfer the leadership of a stream.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LeaderTransferOutcome {
+    /// The leader was asked to step down.
+    Requested,
+    /// The transfer has to wait, because it would make the stream read its sources again.
+    Postponed,
+}
+
 impl StreamInventoryGatherer {
-    /// Returns `false` if the transfer has to wait, because it would make the stream read its sources again.
-    pub async fn transfer_stream_leader(&self, stream: &str, successor: &str) -> NatsResult<bool> {
+    /// Transfers the leadership of `stream` to `successor`, unless that has to wait.
+    pub async fn transfer_stream_leader(
+        &self,
+        stream: &str,
+        successor: &str,
+    ) -> NatsResult<LeaderTransferOutcome> {
         let nats = self.connect().await?;
         if nats.pin_source_positions(stream).await? == SourcePinOutcome::SourcesBehind {
-            return Ok(false);
+            return Ok(LeaderTransferOutcome::Postponed);
         }
-        nats.transfer_leadership(stream, None, successor).await.map(|()| true)
+        nats.transfer_leadership(stream, None, successor).await?;
+        Ok(LeaderTransferOutcome::Requested)
     }
 }

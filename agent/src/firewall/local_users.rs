@@ -56,10 +56,14 @@ impl LocalUserPolicy {
         allowed.extend(listed.into_iter().flatten().filter_map(allowed_uid_of));
 
         // A route gives access to all messages too, but the ingress server cannot work without one.
-        let rejected_routes = (listed.is_some() && !EngineProperties::of(settings).secures_routes)
-            .then(|| RejectedUsers::AllExcept(allowed.iter().copied().chain(ingress).collect()));
+        let rejected_routes = if listed.is_some() && !EngineProperties::of(settings).secures_routes {
+            Some(RejectedUsers::AllExcept(allowed.iter().copied().chain(ingress).collect()))
+        } else {
+            None
+        };
         let witness = settings.witness_listen();
         let routes = [settings.listen.cluster, witness.cluster, settings.ingress_listen().cluster];
+
         Some(Self {
             client_ports: [settings.listen.client.port(), witness.client.port()].into(),
             rejected_clients: match listed {

@@ -77,12 +77,18 @@ impl FirewallPolicy {
                 (PortAllowedSources::PeersAndNetworks(nets.clone()), vec![listen.monitor])
             }
         };
+
         // An engine that chooses its own client port listens on all addresses and requires no password. That port
         // therefore gets the same access as the configured client port.
-        let engine = engine_port.filter(|_| !EngineProperties::of(settings).has_fixed_client_port);
-        let engine = engine.map(|port| SocketAddr::new(listen.client.ip(), port));
-        let clients = [Some(listen.client), Some(witness.client), engine].into_iter().flatten();
-        let (closed, open): (Vec<SocketAddr>, _) = clients.partition(|addr| addr.ip().is_loopback());
+        let mut clients = vec![listen.client, witness.client];
+        if let Some(port) = engine_port
+            && !EngineProperties::of(settings).has_fixed_client_port
+        {
+            clients.push(SocketAddr::new(listen.client.ip(), port));
+        }
+        let (closed, open): (Vec<SocketAddr>, _) =
+            clients.into_iter().partition(|addr| addr.ip().is_loopback());
+
         let mut policy = Self {
             rules: Vec::new(),
             peers: registry
@@ -94,6 +100,7 @@ impl FirewallPolicy {
             local_users: None,
             keeps_local_user_rules: false,
         };
+
         let routes = [listen.cluster.port(), witness.cluster.port()];
         policy.add_rule(ROUTES_RULE, routes, PortAllowedSources::PeersAndNetworks(Vec::new()));
         policy.add_rule(MONITORING_RULE, monitoring_addrs.iter().map(SocketAddr::port), monitoring_sources);
@@ -174,9 +181,10 @@ impl FirewallPolicy {
     /// it cannot open a port that agent.yaml has given to one of them.
     pub fn with_application_port(mut self, application: &PortSpec) -> Self {
         let networks = application.from.iter().filter_map(|network| network.parse().ok());
-        let sources = match application.from == [ANY_NETWORK] {
-            true => PortAllowedSources::Any,
-            false => PortAllowedSources::PeersAndNetworks(networks.collect()),
+        let sources = if application.from == [ANY_NETWORK] {
+            PortAllowedSources::Any
+        } else {
+            PortAllowedSources::PeersAndNetworks(networks.collect())
         };
         self.add_rule(CLIENTS_RULE, [application.public_port()], sources);
         if application.tls_port.is_some() {

@@ -172,11 +172,14 @@ impl<'a> TableTraversal<'a> {
     fn evaluate_rule(&self, expr: &'a Value, depth: usize) -> PossibleFirewallVerdicts {
         let statements = expr.as_array().map_or(&[][..], Vec::as_slice);
         let is_only_condition = statements.iter().filter(|statement| is_condition(statement)).count() == 1;
+
+        // This becomes `None` once the outcome of a condition is unknown.
         let mut matched = Some(true);
         for statement in statements {
             let Some((kind, inner)) = kind_and_content(statement) else {
                 return PossibleFirewallVerdicts::UNKNOWN;
             };
+
             let jump = || self.evaluate_chain(inner["target"].as_str().unwrap_or_default(), depth + 1);
             let statement_matches = match kind {
                 "counter" | "log" | "comment" => Some(true),
@@ -204,6 +207,7 @@ impl<'a> TableTraversal<'a> {
                 }
                 _ => None,
             };
+
             match statement_matches {
                 Some(false) => return PossibleFirewallVerdicts::PASSED,
                 Some(true) => {}

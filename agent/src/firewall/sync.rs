@@ -13,6 +13,13 @@ use super::tools::FirewallSystemOperations;
 use super::ufw;
 use crate::fault::Fault;
 
+/// The state of ufw. The default is that of a machine without it.
+#[derive(Default)]
+struct ObservedUfw {
+    is_active: bool,
+    rules: ufw::UfwRules,
+}
+
 /// Manages the nftables table and the ufw rules that are identified by one tag.
 #[derive(Clone)]
 pub struct NftablesAndUfwRuleManager {
@@ -37,8 +44,12 @@ impl NftTableReadbackMismatch {
     /// Returns the mismatch after the nftables table `written` was written and then listed as `listed`, or `None` if
     /// the two are equal.
     fn detect(last: Option<&Self>, written: NftTable, listed: NftTable) -> Option<Self> {
+        if written == listed {
+            return None;
+        }
+
         let repeated = last.is_some_and(|last| last.written == written && last.listed == listed);
-        (written != listed).then_some(Self { written, listed, repeated })
+        Some(Self { written, listed, repeated })
     }
 
     fn confirms(&self, desired: &NftTable, actual: &NftTable) -> bool {
@@ -95,13 +106,18 @@ impl FirewallDiff {
                 };
                 let allowed = list(self.desired.peers(), &observed.peers());
                 let blocked = list(observed.peers(), &self.desired.peers());
-                changes.extend((!allowed.is_empty()).then(|| format!("the firewall would allow {allowed}")));
-                changes.extend((!blocked.is_empty()).then(|| format!("the firewall would block {blocked}")));
+                if !allowed.is_empty() {
+                    changes.push(format!("the firewall would allow {allowed}"));
+                }
+                if !blocked.is_empty() {
+                    changes.push(format!("the firewall would block {blocked}"));
+                }
                 if changes.is_empty() {
                     changes.push(format!("table {TABLE_FAMILY} {tag} has drifted; would replace its rules"));
                 }
             }
         }
+
         if !self.ufw.is_empty() {
             let add = self.ufw.add.len();
             let delete = self.ufw.delete.len();
@@ -125,9 +141,12 @@ impl NftablesAndUfwRuleManager {
     pub async fn compare(&self, policy: &FirewallPolicy) -> Result<FirewallDiff, Fault> {
         let mut desired = NftTable::from_policy(&self.tag, policy);
         let observed = self.read_table().await?;
-        if let Some(installed) = observed.as_ref().filter(|_| policy.keeps_local_user_rules) {
+        if policy.keeps_local_user_rules
+            && let Some(installed) = &observed
+        {
             desired.keep_local_user_rules(installed);
         }
+
         let mismatch = self.listing_mismatch.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let confirmed =
             |actual: &NftTable| mismatch.as_ref().is_some_and(|mismatch| mismatch.confirms(&desired, actual));
@@ -137,10 +156,13 @@ impl NftablesAndUfwRuleManager {
             || observed.as_ref().is_some_and(|table| {
                 table.filters_restricted_ports(policy) && table.rejects_same_local_users(&desired)
             });
+
         let (ufw, ufw_rules, ufw_fault) = match self.read_ufw() {
-            Ok((true, actual)) => (actual.plan(&ufw::desired_rules(policy)), actual.managed.len(), None),
+            Ok(ObservedUfw { is_active: true, rules: actual }) => {
+                (actual.plan(&ufw::desired_rules(policy)), actual.managed.len(), None)
+            }
             // An inactive ufw drops nothing. Its rules are compared again once it is active.
-            Ok((false, _)) => (ufw::UfwPlan::default(), 0, None),
+            Ok(ObservedUfw { is_active: false, .. }) => (ufw::UfwPlan::default(), 0, None),
             Err(fault) => (ufw::UfwPlan::default(), 0, Some(fault)),
         };
         Ok(FirewallDiff { desired, observed, table_in_sync, is_protected, ufw, ufw_rules, ufw_fault })
@@ -177,7 +199,7 @@ impl NftablesAndUfwRuleManager {
         if table_exists {
             self.tools.run("nft", &["-j", "-f", "-"], table::delete_transaction(&self.tag)).await?;
         }
-        let plan = self.read_ufw()?.1.plan(&BTreeSet::new());
+        let plan = self.read_ufw()?.rules.plan(&BTreeSet::new());
         for command in plan.commands(&self.tag) {
             self.ufw(&command).await?;
         }
@@ -186,7 +208,7 @@ impl NftablesAndUfwRuleManager {
 
     /// Returns whether the agent's nftables table or any of its ufw rules exists.
     pub async fn has_rules(&self) -> Result<bool, Fault> {
-        Ok(self.read_table().await?.is_some() || !self.read_ufw()?.1.managed.is_empty())
+        Ok(self.read_table().await?.is_some() || !self.read_ufw()?.rules.managed.is_empty())
     }
 
     /// Checks that no third-party nftables chain drops traffic which `policy` allows.
@@ -219,9 +241,9 @@ impl NftablesAndUfwRuleManager {
     }
 
     /// Returns whether ufw is active, and its current rules.
-    fn read_ufw(&self) -> Result<(bool, ufw::UfwRules), Fault> {
-        let actual = self.tools.read_ufw_state()?;
-        Ok(actual.map(|(active, text)| (active, ufw::UfwRules::parse(&text, &self.tag))).unwrap_or_default())
+    fn read_ufw(&self) -> Result<ObservedUfw, Fault> {
+        let Some(files) = self.tools.read_ufw_state()? else { return Ok(ObservedUfw::default()) };
+        Ok(ObservedUfw { is_active: files.enabled, rules: ufw::UfwRules::parse(&files.rules, &self.tag) })
     }
 
     async fn ufw(&self, command: &[String]) -> Result<(), Fault> {

@@ -41,16 +41,19 @@ impl NftTable {
                 "hook": hook, "prio": 0, "policy": "accept"}}),
             );
         }
+
         let from_loopback = match_expr("==", &json!({"meta": {"key": "iifname"}}), &json!("lo"));
         objects.push(rule(name, "input", "loopback", vec![from_loopback], "accept"));
         objects.extend(render_route_address(name, policy));
         if policy.restricts_outgoing_routes {
             objects.extend(render_outgoing_routes(name, policy));
         }
+
         for port_rule in &policy.rules {
             objects.extend(render_port_rule(name, port_rule));
         }
         objects.extend(policy.closed_range.iter().flat_map(|range| render_closed_range(name, range)));
+
         for (protocol, address) in METADATA_ADDRESSES {
             let metadata = vec![
                 match_expr("==", &payload(protocol, "daddr"), &json!(address)),
@@ -62,6 +65,8 @@ impl NftTable {
             // Packets from containers and virtual machines on this host are forwarded and have no local user id.
             objects.push(rule(name, "forward", "metadata service: no containers or VMs", metadata, "drop"));
         }
+
+        // These rules must end the output chain.
         objects.extend(policy.local_users.iter().flat_map(|users| render_local_users(name, users)));
         Self { name: name.to_owned(), objects: normalize_objects(objects) }
     }
@@ -97,7 +102,11 @@ impl NftTable {
                 objects.push(object.clone());
             }
         }
-        Ok(found.then(|| Self { name: name.to_owned(), objects: normalize_objects(objects) }))
+
+        if !found {
+            return Ok(None);
+        }
+        Ok(Some(Self { name: name.to_owned(), objects: normalize_objects(objects) }))
     }
 
     /// Returns the number of rules in the nftables table.
@@ -240,11 +249,14 @@ fn render_closed_range(table: &str, range: &ClosedPortRange) -> Vec<Value> {
     let in_range = || ports(json!({"range": [range.ports.start(), range.ports.end()]}));
     let has_flag = |flag: &str| match_expr("in", &payload("tcp", "flags"), &json!(flag));
     let rule = |conditions, verdict| rule(table, "input", "random client port", conditions, verdict);
-    let exceptions =
-        (!range.exceptions.is_empty()).then(|| rule(vec![ports(json!({"set": range.exceptions}))], "accept"));
-    let closing =
-        [rule(vec![in_range(), has_flag("ack")], "accept"), rule(vec![in_range(), has_flag("syn")], "drop")];
-    exceptions.into_iter().chain(closing).collect()
+
+    let mut rules = Vec::new();
+    if !range.exceptions.is_empty() {
+        rules.push(rule(vec![ports(json!({"set": range.exceptions}))], "accept"));
+    }
+    rules.push(rule(vec![in_range(), has_flag("ack")], "accept"));
+    rules.push(rule(vec![in_range(), has_flag("syn")], "drop"));
+    rules
 }
 
 fn is_local_user_rule(object: &Value) -> bool {
@@ -276,10 +288,13 @@ fn render_local_users(table: &str, policy: &LocalUserPolicy) -> Vec<Value> {
         // The destination is not tested, because the peers accept routes from any user of this machine too.
         rules.push(reject(users, vec![ports(json!({"set": policy.route_ports}))]));
     }
+
     if let Some(range) = &policy.random_range {
         // The range is closed only to new connections, because the ports of unrelated clients are in it too.
         rules.push(accept(match_expr("in", &payload("tcp", "flags"), &json!("ack"))));
-        rules.extend((!range.exceptions.is_empty()).then(|| accept(ports(json!({"set": range.exceptions})))));
+        if !range.exceptions.is_empty() {
+            rules.push(accept(ports(json!({"set": range.exceptions}))));
+        }
         rules.push(reject_clients(json!({"range": [range.ports.start(), range.ports.end()]})));
     }
     rules

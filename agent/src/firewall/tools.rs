@@ -83,6 +83,15 @@ impl From<FirewallToolError> for Fault {
     }
 }
 
+/// The contents of ufw's configuration files.
+#[derive(Debug)]
+pub struct UfwFiles {
+    /// Whether ufw is enabled.
+    pub enabled: bool,
+    /// The text of all its rules.
+    pub rules: String,
+}
+
 /// The system operations that the firewall needs.
 pub trait FirewallSystemOperations: Send + Sync {
     /// Runs `binary` with `args`, writes `input` to its stdin, and returns its stdout.
@@ -93,11 +102,11 @@ pub trait FirewallSystemOperations: Send + Sync {
         input: String,
     ) -> BoxFuture<'static, Result<String, FirewallToolError>>;
 
-    /// Returns whether ufw is enabled and the text of all its rules, or `None` if ufw was never installed.
+    /// Returns the contents of ufw's files, or `None` if ufw was never installed.
     ///
     /// # Errors
     /// Fails if ufw's files exist but cannot be read.
-    fn read_ufw_state(&self) -> Result<Option<(bool, String)>, Fault>;
+    fn read_ufw_state(&self) -> Result<Option<UfwFiles>, Fault>;
 }
 
 #[derive(Debug, Clone)]
@@ -127,21 +136,25 @@ impl FirewallSystemOperations for SystemFirewallTools {
         let Some(file) = self.find_binary(binary) else {
             return std::future::ready(Err(FirewallToolError::Missing { binary })).boxed();
         };
+
         let joined_args = args.join(" ");
         let mut command = Command::new(&file);
         command.args(args).env_clear().envs(self.path.iter().map(|path| ("PATH", path)));
         command.env("LC_ALL", "C").kill_on_drop(true);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+
         async move {
             let mut run = run_with_input(command, input).boxed();
             if binary == "ufw" {
                 let task = tokio::spawn(tokio::time::timeout(UFW_KILL_TIMEOUT, run));
                 run = async { task.await?? }.boxed();
             }
+
             let result = tokio::time::timeout(COMMAND_TIMEOUT, run).await;
             let result =
                 result.map_err(|_| FirewallToolError::TimedOut { binary, args: joined_args.clone() })?;
             let output = result.map_err(|source| FirewallToolError::Run { path: file, source })?;
+
             if output.status.success() {
                 return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
             }
@@ -154,7 +167,7 @@ impl FirewallSystemOperations for SystemFirewallTools {
         .boxed()
     }
 
-    fn read_ufw_state(&self) -> Result<Option<(bool, String)>, Fault> {
+    fn read_ufw_state(&self) -> Result<Option<UfwFiles>, Fault> {
         let Some(conf) = read_optional(Path::new(UFW_CONF_PATH))? else {
             return Ok(None);
         };
@@ -164,7 +177,7 @@ impl FirewallSystemOperations for SystemFirewallTools {
             rules.push_str(&read_optional(Path::new(file))?.unwrap_or_default());
             rules.push('\n');
         }
-        Ok(Some((enabled, rules)))
+        Ok(Some(UfwFiles { enabled, rules }))
     }
 }
 

@@ -95,7 +95,7 @@ pub fn desired_rules(policy: &FirewallPolicy) -> BTreeSet<UfwRule> {
             PortAllowedSources::PeersAndNetworks(nets) => {
                 let nets = policy.peers.iter().map(|ip| IpNet::from(*ip)).chain(nets.iter().copied());
                 // A rule for a whole IP family is read back as one for any source. The agent's table tells them apart.
-                nets.map(|net| (net.prefix_len() > 0).then_some(net)).collect()
+                nets.map(|net| if net.prefix_len() == 0 { None } else { Some(net) }).collect()
             }
         };
         rules.extend(from.into_iter().map(|from| UfwRule { ports: port_rule.ports.clone(), from }));

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::firewall::policy::tests::{registry, settings};
-use crate::firewall::tools::FirewallToolError;
+use crate::firewall::tools::{FirewallToolError, UfwFiles};
 use crate::node::{NodeAddresses, RegistrySnapshot};
 use crate::reconciler::steps::ErasedReconcileStep;
 
@@ -110,11 +110,13 @@ impl FirewallSystemOperations for FakeFirewall {
         std::future::ready(result).boxed()
     }
 
-    fn read_ufw_state(&self) -> Result<Option<(bool, String)>, Fault> {
+    fn read_ufw_state(&self) -> Result<Option<UfwFiles>, Fault> {
         if self.change(|state| state.is_ufw_unreadable) {
             return Err(Fault::new(Reason::FirewallFailed, "failed to read user.rules"));
         }
-        Ok(self.change(|state| state.ufw.as_ref().map(|(active, lines)| (*active, lines.join("\n")))))
+        Ok(self.change(|state| {
+            state.ufw.as_ref().map(|(active, lines)| UfwFiles { enabled: *active, rules: lines.join("\n") })
+        }))
     }
 }
 

@@ -35,9 +35,10 @@ impl HttpCaller {
     /// Returns the trust in a caller that asks for metrics. A monitoring host needs no protection from DNS rebinding here,
     /// because the engine's monitoring port has none either.
     pub(super) fn scraper_trust(&self, settings: &AgentSettings) -> HttpCallerTrustLevel {
-        match nats_metrics::is_monitoring_source(self.source, settings, &self.snapshot) {
-            true => HttpCallerTrustLevel::Trusted,
-            false => self.trust,
+        if nats_metrics::is_monitoring_source(self.source, settings, &self.snapshot) {
+            HttpCallerTrustLevel::Trusted
+        } else {
+            self.trust
         }
     }
 }

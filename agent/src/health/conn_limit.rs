@@ -57,9 +57,8 @@ impl<K: Copy + PartialEq> ConnLimiter<K> {
         let network_count = self.networks.get(&customer_network(ip)).copied().unwrap_or_default();
         let busiest_count = self.networks.values().copied().max().unwrap_or_default();
         let evicts_own = is_address_full || (address_count > 0 && network_count + 1 >= busiest_count);
-        let is_evictable = |other: IpAddr| match evicts_own {
-            true => other == ip,
-            false => self.networks[&customer_network(other)] == busiest_count,
+        let is_evictable = |other: IpAddr| {
+            if evicts_own { other == ip } else { self.networks[&customer_network(other)] == busiest_count }
         };
         let oldest = self.connections.iter().find(|(_, other)| is_evictable(*other));
         oldest.map(|(key, _)| *key)

@@ -64,6 +64,8 @@ pub fn build_report(
     let client_listen = snapshot.agent.client_listen;
     let background = snapshot.background.borrow().clone();
     let cluster = &snapshot.cluster;
+    let is_active = snapshot.role == NimsforestRole::Active;
+
     let report = HealthReport {
         status: checks.overall_status(),
         version: "1".to_owned(),
@@ -76,10 +78,7 @@ pub fn build_report(
         step: snapshot.step.clone(),
         engine: build_engine_report(snapshot, wall_clock),
         role: snapshot.role,
-        nimsforest_start: cluster
-            .nimsforest_start
-            .clone()
-            .filter(|_| snapshot.role == NimsforestRole::Active),
+        nimsforest_start: if is_active { cluster.nimsforest_start.clone() } else { None },
         oldest_held_message_seconds: cluster
             .oldest_held_at
             .map(|stored_at| now.saturating_duration_since(stored_at).as_secs()),
@@ -102,13 +101,14 @@ pub fn build_report(
         notifications: background.notifications,
         boot: snapshot.boot.clone(),
         certificate: snapshot.network.certificate.clone(),
-        remote_client_port: (!client_listen.ip().is_loopback()).then_some(client_listen.port()),
+        remote_client_port: if client_listen.ip().is_loopback() { None } else { Some(client_listen.port()) },
         local_users: snapshot.network.local_users.clone(),
         ingress: snapshot.network.ingress_endpoint.clone(),
         tls_ports_digest: snapshot.network.tls_ports_digest.clone(),
         notes: build_notes(snapshot),
         checks,
     };
+
     match trust {
         HttpCallerTrustLevel::Trusted => report,
         HttpCallerTrustLevel::Untrusted => strip_private_fields(report),
@@ -119,8 +119,10 @@ fn build_binaries(snapshot: &NodeStatusSnapshot) -> RunningBinaries {
     let digests = *snapshot.binaries.borrow();
     let engine = if snapshot.role == NimsforestRole::Standby || snapshot.engine.pid.is_none() {
         digests.installed_engine
+    } else if digests.engine_pid == snapshot.engine.pid {
+        digests.running_engine
     } else {
-        digests.running_engine.filter(|_| digests.engine_pid == snapshot.engine.pid)
+        None
     };
     RunningBinaries { agent: digests.agent.map(String::from), engine: engine.map(String::from) }
 }
@@ -157,7 +159,10 @@ pub fn redact_peer_report(report: HealthReport, trust: HttpCallerTrustLevel) -> 
 /// removed too, because it may be a private one that the caller did not use.
 fn strip_private_fields(mut report: HealthReport) -> HealthReport {
     // Specific advice may contain a path.
-    report.checks.iter_mut().for_each(|check| check.remedy = None);
+    for check in report.checks.iter_mut() {
+        check.remedy = None;
+    }
+
     report.release_id = None;
     report.engine.version = None;
     // The digest of a published binary identifies its version.
@@ -178,9 +183,13 @@ fn strip_private_fields(mut report: HealthReport) -> HealthReport {
     }
     report.checks[HealthCheckName::EngineProcess].observed_value = Value::Null;
     let stream_health = report.jetstream.iter_mut().filter_map(|usage| usage.stream_health.as_mut());
-    stream_health.flat_map(|health| &mut health.problems).for_each(StreamProblem::withhold_names);
+    for problem in stream_health.flat_map(|health| &mut health.problems) {
+        problem.withhold_names();
+    }
     let peers = report.checks[HealthCheckName::PeersReachable].peers.iter_mut();
-    peers.flatten().for_each(|peer| peer.address = None);
+    for peer in peers.flatten() {
+        peer.address = None;
+    }
     report
 }
 
@@ -306,7 +315,10 @@ fn days_until_expiry(snapshot: &NodeStatusSnapshot, wall_clock: Timestamp) -> Op
     let remaining = not_after.duration_since(wall_clock);
     let sixth = SignedDuration::try_from(snapshot.agent.certificate_lifetime / 6)
         .unwrap_or(CERTIFICATE_EXPIRY_THRESHOLD);
-    (remaining < CERTIFICATE_EXPIRY_THRESHOLD.min(sixth)).then(|| remaining.as_hours() / 24)
+    if remaining >= CERTIFICATE_EXPIRY_THRESHOLD.min(sixth) {
+        return None;
+    }
+    Some(remaining.as_hours() / 24)
 }
 
 /// Returns the time at which the operator's own certificate expires, once the last third of its life has begun.

@@ -123,9 +123,10 @@ async fn get_metrics(State(state): State<HealthHandlerState>, caller: HttpCaller
     let trust = caller.scraper_trust(&state.streams.settings);
     let snapshot = caller.snapshot;
     let report = build_report(&snapshot, trust, Instant::now(), Timestamp::now());
-    let problems = match is_watching(&snapshot) {
-        true => diagnose(&state_of(&snapshot, &*state.forest_cache.get().await)).problems,
-        false => Vec::new(),
+    let problems = if is_watching(&snapshot) {
+        diagnose(&state_of(&snapshot, &*state.forest_cache.get().await)).problems
+    } else {
+        Vec::new()
     };
     let own = render_metrics(&report, &snapshot, &problems);
     let headers = [(header::CONTENT_TYPE, metrics::CONTENT_TYPE)];
@@ -151,12 +152,14 @@ async fn get_targets(State(state): State<HealthHandlerState>, caller: HttpCaller
                 .with_remedy("add it to monitoring_from in the forest's spec"),
         );
     }
+
     let settings = &state.streams.settings;
     let observed = state.streams.observed.borrow();
     // After an error, Prometheus keeps the targets that it has. An incomplete list would replace them.
-    let Some(own) = observed.network.address().filter(|_| observed.share.registry.is_some()) else {
+    let (Some(own), Some(_)) = (observed.network.address(), &observed.share.registry) else {
         return StatusCode::SERVICE_UNAVAILABLE.into_response();
     };
+
     let peers = observed.share.peers();
     let nodes = peers.peers.iter().map(|peer| (peer.id.as_str(), peer.agent_addr()));
     let nodes =
@@ -209,6 +212,7 @@ async fn get_page(State(state): State<HealthHandlerState>, caller: HttpCaller) -
     };
     let redacted: BTreeMap<_, _> =
         health_by_node.iter().map(|(node, health)| (node.clone(), health.as_ref().map(redact))).collect();
+
     let forest = snapshot.agent.forest.as_str();
     let adapt = |message: &str, _: Option<&str>| fill_placeholder(message, "FOREST", forest);
     let mut forest_state = state_of(&snapshot, &redacted);
@@ -216,16 +220,18 @@ async fn get_page(State(state): State<HealthHandlerState>, caller: HttpCaller) -
     if trust == HttpCallerTrustLevel::Untrusted {
         forest_state.hosts = NodeHosts::default();
     }
+
     let mut diagnosis = diagnose(&forest_state);
     // The record of an operation names a user and a host, and its error can name anything.
-    for problem in
-        diagnosis.problems.iter_mut().filter(|problem| problem.has_reason(Reason::OperationInterrupted))
-    {
-        if trust == HttpCallerTrustLevel::Untrusted {
+    if trust == HttpCallerTrustLevel::Untrusted {
+        for problem in
+            diagnosis.problems.iter_mut().filter(|problem| problem.has_reason(Reason::OperationInterrupted))
+        {
             "a command that changes the forest was interrupted".clone_into(&mut problem.message);
             problem.symptoms.clear();
         }
     }
+
     let mut page = StatusPage {
         state: forest_state,
         diagnosis,
@@ -314,7 +320,9 @@ fn redact_events(
     mut events: Vec<AgentEventLogEntry>,
 ) -> Vec<AgentEventLogEntry> {
     if trust == HttpCallerTrustLevel::Untrusted {
-        events.iter_mut().for_each(|event| event.message.clear());
+        for event in &mut events {
+            event.message.clear();
+        }
     }
     events
 }

@@ -56,10 +56,11 @@ impl TlsAcceptorCache {
         let configs = self.current_configs()?;
         let handshake = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
         let is_agent = handshake.client_hello().alpn().into_iter().flatten().eq([SHARE_PROTOCOL]);
-        let handler = self.member_handler.as_ref().filter(|_| is_agent);
+        let handler = if is_agent { self.member_handler.as_ref() } else { None };
         let stream =
             handshake.into_stream(if handler.is_some() { configs.members } else { configs.http }).await?;
         let Some(handler) = handler else { return Ok(Some(stream)) };
+
         let certificate =
             stream.get_ref().1.peer_certificates().and_then(<[_]>::first).context("the caller has no key")?;
         let spki = Arc::from(&*ParsedCertificate::try_from(certificate)?.subject_public_key_info());

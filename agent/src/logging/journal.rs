@@ -101,7 +101,7 @@ impl Visit for EventText {
 
 impl EventText {
     fn field(&self, wanted: &str) -> Option<&String> {
-        self.fields.iter().find_map(|(name, value)| (*name == wanted).then_some(value))
+        self.fields.iter().find(|(name, _)| *name == wanted).map(|(_, value)| value)
     }
 
     fn message_with_fields(&self) -> String {

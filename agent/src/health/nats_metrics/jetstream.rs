@@ -167,6 +167,7 @@ impl JetStreamSamples {
                 ("jetstream_server_total_message_bytes", jsz.bytes),
             ],
         );
+
         let mut streams = Vec::new();
         for account in &mut jsz.account_details {
             let own = [
@@ -186,12 +187,15 @@ impl JetStreamSamples {
             );
             streams.extend(account.stream_detail.iter_mut().map(|stream| (Arc::clone(&labels), stream)));
         }
+
         // The server lists them in a random order, but the limit must cut off the same series in every scrape.
         streams.sort_by(|(a_account, a), (b_account, b)| (&a.name, a_account).cmp(&(&b.name, b_account)));
         samples.remaining = limit;
         for (labels, stream) in &mut streams {
             *labels = samples.add_stream(labels, stream, node);
         }
+
+        // The consumers come last, so that the limit cuts them off before any stream.
         for (labels, stream) in streams {
             // Each ephemeral consumer has a new name, and would leave its series behind in Prometheus.
             stream.consumer_detail.retain(|ConsumerFigures { config, .. }| {
@@ -227,6 +231,7 @@ impl JetStreamSamples {
                 ("jetstream_stream_limit_bytes", stream.config.max_bytes),
             ],
         );
+
         if let Some(OriginFigures { name, external, lag, active }) = &stream.mirror {
             let own = [
                 ("mirror_name", name.as_str()),
@@ -242,6 +247,7 @@ impl JetStreamSamples {
                 ],
             );
         }
+
         // Sources that differ only in their filters have the same labels, so they are reported as one.
         let mut sources = BTreeMap::new();
         for OriginFigures { name, external, lag, active } in &stream.sources {
@@ -264,6 +270,7 @@ impl JetStreamSamples {
                 ],
             );
         }
+
         labels
     }
 
@@ -328,7 +335,7 @@ impl JetStreamSamples {
                 {
                     write_sample(&mut text, name, &[&labels.0, &labels.1], &value);
                 }
-                (!text.is_empty()).then_some(text)
+                if text.is_empty() { None } else { Some(text) }
             });
             std::iter::once(gauge_heading(name, "A field of the server's /jsz")).chain(pieces)
         })

@@ -59,13 +59,20 @@ pub(super) async fn scrape(
     let (engine, jsz, ingress) = tokio::join!(
         async { monitor.as_ref()?.complete_varz(address).await.ok() },
         async { monitor.as_ref()?.jsz_with_consumers(address).await.ok() },
-        async { timeout(READ_TIMEOUT, has_ingress.then(|| servers.read_ingress_varz())?).await.ok()? },
+        async {
+            if !has_ingress {
+                return None;
+            }
+            timeout(READ_TIMEOUT, servers.read_ingress_varz()).await.ok()?
+        },
     );
     let is_complete = engine.is_some() && jsz.is_some() && ingress.is_some() == has_ingress;
+
     let limit =
         snapshot.authorized_spec().map_or(&MetricsSpec::default(), |spec| &spec.metrics).series_limit();
     let jetstream =
         jsz.map(|jsz| JetStreamSamples::new(jsz, snapshot.agent.node.as_str(), limit)).unwrap_or_default();
+
     let mut text = render_varz(engine.iter().chain(&ingress));
     for (name, help, value) in [
         (
@@ -116,6 +123,7 @@ fn add_varz_fields(
                 value,
             );
         };
+
         match value {
             Value::Number(number) => add(&[labels], number),
             Value::String(text) if VARZ_TEXTS.contains(&key.as_str()) => {

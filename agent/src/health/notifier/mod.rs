@@ -81,8 +81,11 @@ impl Destination {
 }
 
 fn configured_urls(observed: &ObservedNodeState) -> Option<NotifyUrls> {
-    let accepted = observed.share.admitted().filter(|accepted| !accepted.is_open())?;
-    accepted.content().notify_urls().filter(|_| observed.share.removed_at.is_none())
+    let accepted = observed.share.admitted()?;
+    if accepted.is_open() || observed.share.removed_at.is_some() {
+        return None;
+    }
+    accepted.content().notify_urls()
 }
 
 impl Notifier {
@@ -104,15 +107,21 @@ impl Notifier {
         let mut responding_nodes = Vec::new();
         let mut rounds = interval(ROUND_INTERVAL);
         rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         loop {
             let is_watching = is_watching(&self.snapshots.borrow());
             let failure = messages.last_failure.as_ref().or(heartbeats.last_failure.as_ref());
-            let report = is_watching.then(|| NotificationReport {
-                problems: ledger.value.problems.clone(),
-                responding_nodes: std::mem::take(&mut responding_nodes),
-                last_error: failure.map(|(_, message)| message.clone()),
-            });
+            let report = if is_watching {
+                Some(NotificationReport {
+                    problems: ledger.value.problems.clone(),
+                    responding_nodes: std::mem::take(&mut responding_nodes),
+                    last_error: failure.map(|(_, message)| message.clone()),
+                })
+            } else {
+                None
+            };
             self.status.send_modify(|status| status.notifications = report);
+
             rounds.tick().await;
             if configured_urls(&self.observed.borrow()).as_ref() != Some(urls) {
                 return;
@@ -122,12 +131,14 @@ impl Notifier {
                 sightings = ProblemSightings::default();
                 continue;
             };
+
             let snapshot = Arc::clone(&self.snapshots.borrow());
             let responses = responses.iter().map(|(node, report)| (node.as_str(), report.as_ref()));
             let forest = NotifierRound::new(forest_state(&snapshot, responses));
             responding_nodes = forest.state.reports().map(|report| report.node_id.to_string()).collect();
             sightings.record(forest.problems(), forest.state.is_command_running);
             ledger.value.merge(forest.state.reports().filter_map(|report| report.notifications.as_ref()));
+
             let is_sender = forest.sender() == Some(self.settings.node.as_str());
             if is_sender {
                 ledger.value.open(sightings.lasting());
@@ -136,14 +147,18 @@ impl Notifier {
                 for _ in 0..MESSAGES_PER_ROUND {
                     let delivery =
                         self.deliver(urls.webhook.as_ref(), &mut ledger.value, &sightings, &forest);
-                    if !delivery.await.is_some_and(|result| messages.record(result)) {
+                    let Some(result) = delivery.await else { break };
+                    if !messages.record(result) {
                         break;
                     }
                 }
             }
             ledger.save();
+
             if heartbeats.begin_round()
-                && let Some(url) = urls.heartbeat.as_ref().filter(|_| is_sender && forest.is_serving())
+                && let Some(url) = &urls.heartbeat
+                && is_sender
+                && forest.is_serving()
                 && heartbeats.record(webhook::send_heartbeat(url).await)
             {
                 heartbeats.rounds_to_wait = HEARTBEAT_ROUNDS;
@@ -184,8 +199,11 @@ impl Notifier {
             }
         }
         nodes.extend(join_all(queries).await);
+
         let has_majority = nodes.iter().filter(|(_, report)| report.is_some()).count() * 2 > nodes.len();
-        (has_majority || webhook::is_reachable(urls.webhook.as_ref()?).await)
-            .then(|| nodes.into_iter().collect())
+        if !has_majority && !webhook::is_reachable(urls.webhook.as_ref()?).await {
+            return None;
+        }
+        Some(nodes.into_iter().collect())
     }
 }

@@ -107,14 +107,17 @@ impl ClientAdmissionGate {
 /// Admits clients (opens the client gate) to each new server process once it has caught up. Runs until the agent exits.
 pub async fn run_client_gate(settings: Arc<AgentSettings>, mut observed: watch::Receiver<ObservedNodeState>) {
     let server_pid = |observed: &ObservedNodeState| {
-        observed.engine.pid().filter(|_| observed.engine.runs_generated_config(&settings))
+        let pid = observed.engine.pid()?;
+        if observed.engine.runs_generated_config(&settings) { Some(pid) } else { None }
     };
+
     loop {
         let result = observed
             .wait_for(|observed| server_pid(observed).is_some())
             .await
             .map(|observed| server_pid(&observed));
         let Ok(Some(pid)) = result else { return };
+
         let latest = observed.clone();
         tokio::select! {
             () = open_when_caught_up(&settings, pid, &latest) => {}
@@ -136,7 +139,8 @@ async fn open_when_caught_up(
     let gate = ClientAdmissionGate::new(settings);
     let addr = settings.listen.monitor;
     let is_standby = EngineProperties::of(settings).has_standby_server;
-    let raft_logs = is_standby.then(|| RaftLogsAtStart::list(&settings.engine.data_dir));
+    let raft_logs = if is_standby { Some(RaftLogsAtStart::list(&settings.engine.data_dir)) } else { None };
+
     let mut first_response_at = None;
     let poller = Poller::without_timeout(POLL_INTERVAL);
     loop {
@@ -146,6 +150,7 @@ async fn open_when_caught_up(
             // Without peers, no other server can be the real leader of one of its streams.
             let peer_count = observed.borrow().share.peers().peers.len();
             let must_wait = !is_open && peer_count > 0;
+
             let mut has_caught_up = must_wait
                 && monitor.check_caught_up(addr).await.is_ok()
                 && monitor.has_applied_meta_log(addr).await;
@@ -157,6 +162,7 @@ async fn open_when_caught_up(
                 // They cannot be deleted once the gate is open, so a server that was slow to respond is asked again.
                 has_caught_up = fault.reason != Reason::NatsUnreachable;
             }
+
             if !must_wait
                 || has_caught_up
                 || (since.elapsed() >= NO_QUORUM_CATCH_UP_TIMEOUT
@@ -172,7 +178,8 @@ async fn open_when_caught_up(
                 match result {
                     Ok(()) if is_open => return,
                     Ok(()) => {
-                        return tracing::info!(pid, after = ?since.elapsed(), "the server now admits clients");
+                        tracing::info!(pid, after = ?since.elapsed(), "the server now admits clients");
+                        return;
                     }
                     Err(fault) => {
                         tracing::warn!(%fault, "failed to make the server admit clients; retrying");
@@ -215,8 +222,12 @@ pub(crate) async fn varz_once_listening(
     if health.is_starting() {
         return None;
     }
+
     let varz = monitor.varz(settings.listen.monitor).await.ok()?;
-    (varz.server_name == settings.node.as_str()).then_some(varz)
+    if varz.server_name != settings.node.as_str() {
+        return None;
+    }
+    Some(varz)
 }
 
 #[cfg(test)]

@@ -190,6 +190,7 @@ impl NodeGate {
             if self.pending().as_ref() != Some(record) {
                 return Ok(());
             }
+
             let is_changing = record
                 .opened_at
                 .is_some_and(|time| Timestamp::now().duration_since(time).abs() < ABANDONED_AFTER);
@@ -198,12 +199,14 @@ impl NodeGate {
                 Some(failure) if self.acknowledgement() > failure.acknowledgement => break None,
                 _ => {}
             }
+
             let inventory = self.streams.gather_current().await;
             match check.observe(&inventory, Instant::now()) {
                 // A change in progress still needs the baseline.
-                GateVerdict::Passed => {
-                    break is_changing.then(|| GateRecord { failure: None, ..GateRecord::clone(record) });
+                GateVerdict::Passed if is_changing => {
+                    break Some(GateRecord { failure: None, ..GateRecord::clone(record) });
                 }
+                GateVerdict::Passed => break None,
                 _ if record.failure.is_some() => {
                     if let Err(err) = self.give_up_leadership(&inventory).await {
                         tracing::debug!("failed to move leadership off this node: {err}");
@@ -215,6 +218,8 @@ impl NodeGate {
                 GateVerdict::Waiting(_) => {}
             }
         };
+
+        // A record that has been replaced during the check is left alone.
         self.update(|current| if current == **record { next } else { Some(current) }).await
     }
 
@@ -225,12 +230,15 @@ impl NodeGate {
         let is_intact =
             |other: &&str| inventory.has_read(other) && failed.iter().all(|failed| failed != other);
         let successor = |group: &ReplicationState| {
+            if group.leader.as_deref() != node {
+                return None;
+            }
             let current = group
                 .followers()
                 .filter(|other| other.state == ReplicaState::Current && other.suspicion.is_none());
-            let successor = current.map(|other| other.node_id.as_str()).find(is_intact);
-            successor.filter(|_| group.leader.as_deref() == node).map(str::to_owned)
+            current.map(|other| other.node_id.as_str()).find(is_intact).map(str::to_owned)
         };
+
         let mut result = Ok(());
         for stream in &inventory.streams {
             // NimsForest's failover places its own leaders.
@@ -238,6 +246,7 @@ impl NodeGate {
             if inventory.nimsforest_node.is_some() && HOLDER_MANAGED_STREAMS.contains(&name) {
                 continue;
             }
+
             if let Some(successor) = successor(&stream.replication) {
                 result = result.and(self.streams.transfer_stream_leader(name, &successor).await.map(drop));
             }
@@ -249,9 +258,11 @@ impl NodeGate {
                 }
             }
         }
+
         let leads_meta_group = self.streams.snapshots.borrow().cluster.leader.as_deref() == node;
-        let successor = inventory.node_ids().find(is_intact).filter(|_| leads_meta_group);
-        if let Some(successor) = successor
+        let successor = inventory.node_ids().find(is_intact);
+        if leads_meta_group
+            && let Some(successor) = successor
             && let Some(system) = self.streams.connect_system().await?
         {
             system.transfer_meta_leadership(successor).await?;

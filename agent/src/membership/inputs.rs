@@ -52,6 +52,7 @@ impl MembershipPlanWithInputs {
         let marker = JoinMarkerFile::new(settings).try_read()?;
         let peer_set = observed.share.peers();
         let nodes = peer_set.node_ids();
+
         let assignment =
             record.as_ref().and_then(|record| witness_assignment_for(record, settings.node.as_str()));
         let has_store = match assignment {
@@ -62,6 +63,7 @@ impl MembershipPlanWithInputs {
             None => false,
         };
         let store = store::classify(&settings.engine.data_dir)?;
+
         let view = &observed.cluster.view;
         let mut plan = plan_membership(&MembershipPlanInputs {
             local_node: settings.node.as_str(),
@@ -79,6 +81,7 @@ impl MembershipPlanWithInputs {
                 && view.responding_pid == observed.engine.pid(),
             group: view.meta_group.as_ref(),
         });
+
         let has_peers = !peer_set.peers.is_empty();
         if plan.witness == QuorumWitnessPlan::AssignHere
             && has_peers
@@ -88,6 +91,7 @@ impl MembershipPlanWithInputs {
             // too.
             plan.witness = QuorumWitnessPlan::NoChange;
         }
+
         let founder =
             peer_set.peers.iter().find(|node| plan.bootstrap_founder.as_deref() == Some(node.id.as_str()));
         let route_peers = if plan.is_bootstrapping {

@@ -35,9 +35,11 @@ pub async fn transfer_from_older_leader(
     if !EngineProperties::of(settings).has_system_user {
         return Ok(None);
     }
+
     let nats = NatsClient::connect_as(settings.listen.client, Some(key), OPERATION_REQUEST_TIMEOUT).await?;
     let local_node = settings.node.as_str();
     let local_version = server_version(&nats, local_node).await?;
+
     let poller = Poller::new(LEADER_TRANSFER_TIMEOUT, POLL_INTERVAL);
     let mut older_leader = None;
     loop {
@@ -57,6 +59,7 @@ pub async fn transfer_from_older_leader(
             break;
         }
     }
+
     let cause = format!("timed out after {} s", LEADER_TRANSFER_TIMEOUT.as_secs());
     Err(NatsServerRequestError::new("meta leadership transfer to this node", cause))
 }

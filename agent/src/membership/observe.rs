@@ -10,7 +10,7 @@ use forest_jetstream::system::{self, MetaGroup};
 use futures::stream::{FuturesUnordered, StreamExt as _};
 
 use crate::data::witness_replicas;
-use crate::node::{EngineProbeResult, ProbedClusterState, SystemAccountEndpoint};
+use crate::node::{EngineProbeResult, PeerReportedLeader, ProbedClusterState, SystemAccountEndpoint};
 use crate::servers::engine::store::options::ReportedJetStreamStore;
 
 /// Pause between two searches of all peers for a meta leader, for each peer beyond the second.
@@ -34,18 +34,23 @@ impl PeerLeaderSearch {
         monitor: &MonitoringClient,
         peers: &[RegisteredNode],
         founder: Option<&str>,
-    ) -> Option<(String, String)> {
+    ) -> Option<PeerReportedLeader> {
         let pause = SEARCH_PAUSE_PER_PEER * u32::try_from(peers.len().saturating_sub(2)).unwrap_or(u32::MAX);
         let is_full_search_due = self.next_full_search.is_none_or(|due_at| Instant::now() >= due_at);
-        let preferred = self.last_source.as_deref().or(founder.filter(|_| !is_full_search_due));
+        let preferred = match self.last_source.as_deref() {
+            Some(source) => Some(source),
+            None if is_full_search_due => None,
+            None => founder,
+        };
         let (first, others): (Vec<_>, Vec<_>) =
             peers.iter().partition(|peer| Some(peer.id.as_str()) == preferred);
+
         let mut found = find_peer_with_leader(monitor, &first).await;
         if found.is_none() && (is_full_search_due || self.last_source.is_some()) {
             found = find_peer_with_leader(monitor, &others).await;
             self.next_full_search = Some(Instant::now() + pause);
         }
-        self.last_source = found.as_ref().map(|(peer, _)| peer.clone());
+        self.last_source = found.as_ref().map(|report| report.peer.clone());
         found
     }
 }
@@ -62,9 +67,11 @@ pub async fn observe_cluster(
     let varz = local_engine.and_then(|(probe, _)| probe.varz.as_ref().ok());
     let cluster = varz.map(|varz| varz.cluster.name.clone());
     let config_loaded_at = varz.and_then(|varz| varz.config_load_time.parse().ok());
+
     let jsz = local_engine.and_then(|(probe, _)| probe.jsz.as_ref().ok());
     let reported_leader = jsz.and_then(meta_leader_name);
     let meta_group_size = jsz.and_then(|jsz| jsz.meta_cluster.as_ref()).map_or(0, |meta| meta.cluster_size);
+
     let mut meta_group = None;
     let mut witness_replicas = Vec::new();
     match (&reported_leader, sys) {
@@ -82,6 +89,7 @@ pub async fn observe_cluster(
             };
         }
     }
+
     ProbedClusterState {
         responding_pid: local_engine.map(|(_, pid)| pid),
         version: varz.and_then(|varz| varz.version.parse().ok()),
@@ -98,13 +106,13 @@ pub async fn observe_cluster(
 
 fn meta_leader_name(jsz: &Jsz) -> Option<String> {
     let leader = &jsz.meta_cluster.as_ref()?.leader;
-    (!leader.is_empty()).then(|| leader.clone())
+    if leader.is_empty() { None } else { Some(leader.clone()) }
 }
 
 async fn find_peer_with_leader(
     monitor: &MonitoringClient,
     peers: &[&RegisteredNode],
-) -> Option<(String, String)> {
+) -> Option<PeerReportedLeader> {
     let mut queries: FuturesUnordered<_> = peers.iter().map(|peer| ask_for_leader(monitor, peer)).collect();
     while let Some(response) = queries.next().await {
         if response.is_some() {
@@ -114,12 +122,16 @@ async fn find_peer_with_leader(
     None
 }
 
-async fn ask_for_leader(monitor: &MonitoringClient, peer: &RegisteredNode) -> Option<(String, String)> {
+async fn ask_for_leader(monitor: &MonitoringClient, peer: &RegisteredNode) -> Option<PeerReportedLeader> {
     let addr = peer.monitor_addr();
     let leader = meta_leader_name(&monitor.jsz(addr).await.ok()?)?;
+
     // Check the server name, because the address may now belong to an unrelated server.
     let varz = monitor.varz(addr).await.ok()?;
-    (varz.server_name == peer.id.as_str()).then(|| (peer.id.to_string(), leader))
+    if varz.server_name != peer.id.as_str() {
+        return None;
+    }
+    Some(PeerReportedLeader { peer: peer.id.to_string(), leader })
 }
 
 /// Fetches the meta group from the leader's monitoring port, for nodes without a system account user. Returns `None` if

@@ -217,22 +217,29 @@ pub fn plan_membership(inputs: &MembershipPlanInputs<'_>) -> MembershipPlan {
             expected_voters: None,
         };
     };
+
     let engine = plan_engine(inputs, record);
     let witness = plan_witness(inputs, record, &engine);
     let phase = next_marker_phase(inputs, record, &engine);
+
     // A NimsForest node cannot always query the meta leader. It is then enough that its server follows one.
     let follows_leader =
         inputs.group.map_or(inputs.local_reports_leader, |group| group.has_current_member(inputs.local_node));
     let joined = inputs.engine_running && follows_leader;
     let slot = record.join_slots.iter().find(|slot| slot.node == inputs.local_node);
     let releases_join_slot = joined && inputs.is_fresh && slot.is_some();
+    let expected_voters = if releases_join_slot { None } else { slot.and_then(|slot| slot.expected_voters) };
+
     // A bootstrap marker that is restored later must not cut a member off from its peers.
     let is_bootstrapped = inputs.engine_running && inputs.local_reports_leader;
-    let expected_voters = slot.and_then(|slot| slot.expected_voters).filter(|_| !releases_join_slot);
-    let bootstrap_founder =
-        (is_bootstrap_peer(inputs, record) && !is_bootstrapped).then(|| record.founder.clone());
+    let bootstrap_founder = if is_bootstrap_peer(inputs, record) && !is_bootstrapped {
+        Some(record.founder.clone())
+    } else {
+        None
+    };
     let is_bootstrapping =
         bootstrap_founder.is_some() || (is_bootstrapping_founder(inputs, record) && !is_bootstrapped);
+
     MembershipPlan {
         engine,
         witness,
@@ -252,7 +259,7 @@ pub fn plan_membership(inputs: &MembershipPlanInputs<'_>) -> MembershipPlan {
 /// first start, which is two for a bootstrap peer.
 #[must_use]
 pub fn expected_voter_count(nodes: usize, is_new: bool) -> Option<usize> {
-    is_new.then_some(2 * (nodes + 4))
+    if is_new { Some(2 * (nodes + 4)) } else { None }
 }
 
 /// Returns the nodes that have not used their granted join slots in time, if this is the meta leader's node. Their slots
@@ -343,6 +350,7 @@ fn plan_engine(inputs: &MembershipPlanInputs<'_>, record: &SharedClusterRecord) 
         }
         JetStreamStoreContentKind::Empty | JetStreamStoreContentKind::Standalone => false,
     };
+
     match inputs.store {
         JetStreamStoreContentKind::Standalone => {
             NextClusterJoinAction::Wait(ClusterJoinWaitReason::StandaloneStore)
@@ -359,16 +367,35 @@ fn plan_engine(inputs: &MembershipPlanInputs<'_>, record: &SharedClusterRecord) 
             NextClusterJoinAction::Wait(ClusterJoinWaitReason::BootstrapPeer)
         }
         _ if member || is_bootstrapping_founder(inputs, record) => NextClusterJoinAction::Run,
-        _ if inputs.is_fresh && is_bootstrap_peer(inputs, record) => NextClusterJoinAction::Run,
-        _ if inputs.engine_running => competing_slot_holder(inputs, record)
-            .map_or(NextClusterJoinAction::Run, NextClusterJoinAction::YieldJoinSlot),
-        _ if inputs.peer_reports_leader && inputs.is_fresh => plan_join(inputs, record),
-        _ if record.founder == inputs.local_node => {
-            NextClusterJoinAction::Wait(ClusterJoinWaitReason::FounderStoreLost)
-        }
-        _ if may_become_bootstrap_peer(inputs, record) => NextClusterJoinAction::BecomeBootstrapPeer,
-        _ => NextClusterJoinAction::Wait(ClusterJoinWaitReason::NoMetaLeader(record.founder.clone())),
+        _ => plan_engine_of_non_member(inputs, record),
     }
+}
+
+/// Plans the engine of a node that has yet to join the meta group, and is not bootstrapping it as the founder.
+fn plan_engine_of_non_member(
+    inputs: &MembershipPlanInputs<'_>,
+    record: &SharedClusterRecord,
+) -> NextClusterJoinAction {
+    if inputs.is_fresh && is_bootstrap_peer(inputs, record) {
+        return NextClusterJoinAction::Run;
+    }
+    if inputs.engine_running {
+        return match competing_slot_holder(inputs, record) {
+            Some(holder) => NextClusterJoinAction::YieldJoinSlot(holder),
+            None => NextClusterJoinAction::Run,
+        };
+    }
+    if inputs.peer_reports_leader && inputs.is_fresh {
+        return plan_join(inputs, record);
+    }
+
+    if record.founder == inputs.local_node {
+        return NextClusterJoinAction::Wait(ClusterJoinWaitReason::FounderStoreLost);
+    }
+    if may_become_bootstrap_peer(inputs, record) {
+        return NextClusterJoinAction::BecomeBootstrapPeer;
+    }
+    NextClusterJoinAction::Wait(ClusterJoinWaitReason::NoMetaLeader(record.founder.clone()))
 }
 
 /// Returns the node that holds the join slot (the turn to join the meta group) if this node's server is still trying to
@@ -377,8 +404,10 @@ fn competing_slot_holder(inputs: &MembershipPlanInputs<'_>, record: &SharedClust
     let joining =
         marker_phase(inputs, record) == Some(MetaGroupJoinPhase::Joining) && !inputs.local_reports_leader;
     let holds_slot = record.join_slots.iter().any(|slot| slot.node == inputs.local_node);
-    let other = record.join_slots.first().filter(|_| inputs.is_fresh && joining && !holds_slot);
-    other.map(|slot| slot.node.clone())
+    if !inputs.is_fresh || !joining || holds_slot {
+        return None;
+    }
+    record.join_slots.first().map(|slot| slot.node.clone())
 }
 
 /// Plans the start of a server on an empty store when a meta leader exists, based on who holds a join slot (a turn to
@@ -409,6 +438,7 @@ fn next_marker_phase(
     if *engine != NextClusterJoinAction::Run {
         return None;
     }
+
     let desired = if inputs.engine_running && inputs.local_reports_leader {
         MetaGroupJoinPhase::Member
     } else if inputs.store == JetStreamStoreContentKind::Empty
@@ -419,7 +449,7 @@ fn next_marker_phase(
     } else {
         return None;
     };
-    (previous != Some(desired)).then_some(desired)
+    if previous == Some(desired) { None } else { Some(desired) }
 }
 
 fn plan_witness(
@@ -430,6 +460,7 @@ fn plan_witness(
     if let Some(orphan) = orphaned_witness(inputs, record) {
         return QuorumWitnessPlan::PeerRemoveOrphan(orphan);
     }
+
     let remaining = remaining_nodes(inputs.nodes, record);
     let needs_witness = remaining.len() < MIN_NODES_WITHOUT_WITNESS && remaining.contains(inputs.local_node);
     if let Some(leaving) = record.leaving.as_ref().filter(|leaving| leaving.node == inputs.local_node)
@@ -437,16 +468,19 @@ fn plan_witness(
     {
         return plan_leaving_witness(inputs, record, assignment.clone(), &remaining);
     }
+
     let Some(assignment) = record.witness.clone() else {
-        return match inputs.is_fresh {
-            true if should_fall_back_to_witness(inputs, record) => {
-                QuorumWitnessPlan::BootstrapWithWitness(record.bootstrap_peer().map(str::to_owned))
-            }
-            true if needs_witness && inputs.group.is_some() => QuorumWitnessPlan::AssignHere,
-            true => QuorumWitnessPlan::Absent,
-            false => QuorumWitnessPlan::NoChange,
+        return if !inputs.is_fresh {
+            QuorumWitnessPlan::NoChange
+        } else if should_fall_back_to_witness(inputs, record) {
+            QuorumWitnessPlan::BootstrapWithWitness(record.bootstrap_peer().map(str::to_owned))
+        } else if needs_witness && inputs.group.is_some() {
+            QuorumWitnessPlan::AssignHere
+        } else {
+            QuorumWitnessPlan::Absent
         };
     };
+
     let host_is_leaving = record
         .leaving
         .as_ref()
@@ -457,41 +491,58 @@ fn plan_witness(
     if assignment.node != inputs.local_node {
         return if inputs.is_fresh { QuorumWitnessPlan::Absent } else { QuorumWitnessPlan::NoChange };
     }
-    if let Some(group) = inputs.group.filter(|_| inputs.is_fresh) {
+
+    if inputs.is_fresh
+        && let Some(group) = inputs.group
+    {
         let is_peer_removed = assignment.retiring && !group.has_member(&assignment.name);
-        match has_enough_current_nodes(&remaining, group) {
-            true if !assignment.retiring => return QuorumWitnessPlan::MarkRetiring(assignment),
-            // A witness that is already peer-removed is useless even if the forest has shrunk again. A new one replaces
-            // it.
-            has_enough if has_enough || is_peer_removed => {
-                return plan_witness_retirement(assignment, group, inputs.witness);
-            }
-            _ => {}
+        let has_enough_nodes = has_enough_current_nodes(&remaining, group);
+        if has_enough_nodes && !assignment.retiring {
+            return QuorumWitnessPlan::MarkRetiring(assignment);
+        }
+        // A witness that is already peer-removed is useless even if the forest has shrunk again. A new one replaces it.
+        if has_enough_nodes || is_peer_removed {
+            return plan_witness_retirement(assignment, group, inputs.witness);
         }
     }
+
     if inputs.witness.running {
         return QuorumWitnessPlan::Run(assignment);
     }
-    let has_leader = inputs.peer_reports_leader || inputs.local_reports_leader;
-    let active = record.join_slots.iter().find(|slot| !inputs.stale_slot_holders.contains(&slot.node));
-    match engine {
-        NextClusterJoinAction::Wait(
-            wait @ (ClusterJoinWaitReason::StandaloneStore | ClusterJoinWaitReason::BootstrapIdMismatch),
-        ) => QuorumWitnessPlan::Wait(wait.clone()),
-        _ if inputs.witness.has_store
-            || is_bootstrapping_founder(inputs, record)
-            || is_only_node_with_its_store(inputs)
-            || (inputs.is_fresh && has_leader && active.is_none()) =>
-        {
-            QuorumWitnessPlan::Run(assignment)
-        }
-        // The meta group works without the witness, which may have been removed since the record was last read.
-        _ if has_leader && !inputs.is_fresh => QuorumWitnessPlan::NoChange,
-        _ => match active.filter(|_| has_leader) {
-            Some(slot) => QuorumWitnessPlan::Wait(ClusterJoinWaitReason::JoinSlotHeld(slot.node.clone())),
-            None => QuorumWitnessPlan::Wait(ClusterJoinWaitReason::WitnessStoreLost(assignment.name)),
-        },
+    plan_witness_start(inputs, record, engine, assignment)
+}
+
+/// Plans a witness that is assigned to this node but is not running.
+fn plan_witness_start(
+    inputs: &MembershipPlanInputs<'_>,
+    record: &SharedClusterRecord,
+    engine: &NextClusterJoinAction,
+    assignment: QuorumWitnessAssignment,
+) -> QuorumWitnessPlan {
+    if let NextClusterJoinAction::Wait(wait) = engine
+        && matches!(wait, ClusterJoinWaitReason::StandaloneStore | ClusterJoinWaitReason::BootstrapIdMismatch)
+    {
+        return QuorumWitnessPlan::Wait(wait.clone());
     }
+
+    let has_leader = inputs.peer_reports_leader || inputs.local_reports_leader;
+    let active_slot = record.join_slots.iter().find(|slot| !inputs.stale_slot_holders.contains(&slot.node));
+    if inputs.witness.has_store
+        || is_bootstrapping_founder(inputs, record)
+        || is_only_node_with_its_store(inputs)
+        || (inputs.is_fresh && has_leader && active_slot.is_none())
+    {
+        return QuorumWitnessPlan::Run(assignment);
+    }
+
+    // The meta group works without the witness, which may have been removed since the record was last read.
+    if has_leader && !inputs.is_fresh {
+        return QuorumWitnessPlan::NoChange;
+    }
+    if has_leader && let Some(slot) = active_slot {
+        return QuorumWitnessPlan::Wait(ClusterJoinWaitReason::JoinSlotHeld(slot.node.clone()));
+    }
+    QuorumWitnessPlan::Wait(ClusterJoinWaitReason::WitnessStoreLost(assignment.name))
 }
 
 /// Returns whether this is the forest's only node and still has its store, as after a reinstall that kept the data
@@ -504,11 +555,18 @@ fn is_only_node_with_its_store(inputs: &MembershipPlanInputs<'_>) -> bool {
 
 /// Returns a previous witness that the meta group still counts as a voter.
 fn orphaned_witness(inputs: &MembershipPlanInputs<'_>, record: &SharedClusterRecord) -> Option<String> {
-    let group = inputs.group.filter(|group| inputs.is_fresh && group.leader == inputs.local_node)?;
+    let group = inputs.group?;
+    if !inputs.is_fresh || group.leader != inputs.local_node {
+        return None;
+    }
+
     let recorded = |name: &str| record.witness.as_ref().is_some_and(|assignment| assignment.name == name);
     let is_leftover = |name: &str| name.starts_with("w-") && !recorded(name) && !inputs.nodes.contains(name);
     let orphan = group.members.iter().find(|member| is_leftover(&member.name) && !member.current)?;
-    has_enough_current_nodes(&remaining_nodes(inputs.nodes, record), group).then(|| orphan.name.clone())
+    if !has_enough_current_nodes(&remaining_nodes(inputs.nodes, record), group) {
+        return None;
+    }
+    Some(orphan.name.clone())
 }
 
 pub fn remaining_nodes(nodes: &BTreeSet<String>, record: &SharedClusterRecord) -> BTreeSet<String> {
@@ -553,13 +611,16 @@ fn plan_leaving_witness(
     assignment: QuorumWitnessAssignment,
     remaining: &BTreeSet<String>,
 ) -> QuorumWitnessPlan {
-    match inputs.group.filter(|_| inputs.is_fresh) {
-        Some(group) if can_remove_witness(remaining, record, group, &assignment.name) => {
-            plan_witness_retirement(assignment, group, inputs.witness)
-        }
-        _ if inputs.witness.running || inputs.witness.has_store => QuorumWitnessPlan::Run(assignment),
-        _ => QuorumWitnessPlan::NoChange,
+    if inputs.is_fresh
+        && let Some(group) = inputs.group
+        && can_remove_witness(remaining, record, group, &assignment.name)
+    {
+        return plan_witness_retirement(assignment, group, inputs.witness);
     }
+    if inputs.witness.running || inputs.witness.has_store {
+        return QuorumWitnessPlan::Run(assignment);
+    }
+    QuorumWitnessPlan::NoChange
 }
 
 /// Returns whether there are enough nodes to need no witness, and all of them are current.

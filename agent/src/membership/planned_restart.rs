@@ -262,13 +262,15 @@ fn update_memory_goal(goals: &mut ReplicaGoals, stream: &InventoryStream, node: 
         goals.insert(stream.name.clone(), ReplicaGoal::default().avoiding([node]).avoiding(witnesses));
         return;
     }
-    if let Some(goal) = goals
-        .get_mut(&stream.name)
-        .filter(|_| group.configured.count > 1 && group.configured.journal.is_none())
+
+    if let Some(goal) = goals.get_mut(&stream.name)
+        && group.configured.count > 1
+        && group.configured.journal.is_none()
     {
         // If the stream was moving, its application has since given it more replicas.
         goal.avoid.clear();
     }
+
     let mut others = group
         .replicas
         .iter()

@@ -55,16 +55,19 @@ pub fn delete_credentials(settings: &AgentSettings) -> Result<(), Fault> {
         SERVER_FILE_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
     };
     let runtime_files = std::fs::read_dir(&settings.runtime_dir).into_iter().flatten().flatten();
-    let mut paths = runtime_files
+    let paths = runtime_files
         .map(|entry| entry.path())
         .filter(holds_secrets)
         .chain([StateFileKind::EngineFiles.path(settings)]);
-    paths.try_for_each(|path| match remove_path(&path) {
-        Err(err) if err.kind() != std::io::ErrorKind::NotFound => {
-            Err(Fault::new(Reason::StateDir, format!("failed to delete {}: {err}", path.display())))
+
+    for path in paths {
+        if let Err(err) = remove_path(&path)
+            && err.kind() != std::io::ErrorKind::NotFound
+        {
+            return Err(Fault::new(Reason::StateDir, format!("failed to delete {}: {err}", path.display())));
         }
-        _ => Ok(()),
-    })
+    }
+    Ok(())
 }
 
 /// Returns the fault that a removed node reports.

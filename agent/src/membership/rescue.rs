@@ -146,6 +146,7 @@ pub async fn restore_quorum(settings: &AgentSettings, quorum_needed: usize) -> R
             OPERATION_REQUEST_TIMEOUT,
         )
         .await;
+
     let unsupported = || {
         let message =
             "this nats-server cannot restore a lost quorum, because that needs version 2.15 or newer";
@@ -159,6 +160,7 @@ pub async fn restore_quorum(settings: &AgentSettings, quorum_needed: usize) -> R
         Some(error) => return Err(to_fault(error.to_string())),
         None => {}
     }
+
     // See `findings/nats-server-accepts-a-rescue-that-it-cannot-finish.sh`.
     let remedy = "bring one of the other nodes back; a server that has had no route since it started \
                   does not hold an election";

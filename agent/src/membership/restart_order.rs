@@ -63,33 +63,44 @@ pub fn next_restart_action(inputs: &RollingRestartInputs<'_>) -> RollingRestartA
     if join_slots.iter().any(|slot| slot.node == local_node) || nodes.iter().all(|node| node == local_node) {
         return RollingRestartAction::Restart;
     }
+
     let node_index = nodes.iter().take_while(|node| node.as_str() < local_node).count();
     let timed_out = inputs.waited
         >= RESTART_WAIT_TIMEOUT + PER_NODE_STAGGER_DELAY * u32::try_from(node_index).unwrap_or(u32::MAX);
     let is_expired = |slot: &&ClusterJoinSlot| {
         inputs.stale_slot_holders.contains(&slot.node) || !nodes.contains(&slot.node)
     };
-    match join_slots.iter().find(|slot| !is_expired(slot)) {
-        _ if !is_fresh && timed_out => RollingRestartAction::Restart,
-        None if !is_fresh
+    let active_slot = join_slots.iter().find(|slot| !is_expired(slot));
+
+    if !is_fresh {
+        if timed_out {
+            return RollingRestartAction::Restart;
+        }
+        // Without the registry, only the clock keeps the nodes from restarting together.
+        if active_slot.is_none()
             && inputs.api_unreachable
             && can_restart_safely(inputs)
-            && is_in_time_slot(node_index, nodes.len(), inputs.unix_time) =>
+            && is_in_time_slot(node_index, nodes.len(), inputs.unix_time)
         {
-            RollingRestartAction::Restart
+            return RollingRestartAction::Restart;
         }
-        _ if !is_fresh => RollingRestartAction::Wait(
+        return RollingRestartAction::Wait(
             "the restart is waiting for the registry, which coordinates restarts".to_owned(),
-        ),
-        Some(slot) => RollingRestartAction::Wait(format!(
+        );
+    }
+
+    if let Some(slot) = active_slot {
+        return RollingRestartAction::Wait(format!(
             "the restart is waiting for {} to finish joining or restarting",
             slot.node
-        )),
-        _ if !timed_out && !can_restart_safely(inputs) => RollingRestartAction::Wait(
-            "the restart is waiting for missing meta group members to return".to_owned(),
-        ),
-        None => RollingRestartAction::AcquireSlot(join_slots.iter().map(|slot| slot.node.clone()).collect()),
+        ));
     }
+    if !timed_out && !can_restart_safely(inputs) {
+        return RollingRestartAction::Wait(
+            "the restart is waiting for missing meta group members to return".to_owned(),
+        );
+    }
+    RollingRestartAction::AcquireSlot(join_slots.iter().map(|slot| slot.node.clone()).collect())
 }
 
 /// Returns whether the node at `node_index` may begin a restart at `unix_time`.

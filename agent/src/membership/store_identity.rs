@@ -38,7 +38,7 @@ use verify::{NodeStoreIdentityEvidence, verify_store};
 
 mod verify;
 
-pub use verify::StoreIdentityMismatch;
+pub use verify::{StoreIdentityFiles, StoreIdentityMismatch};
 
 /// Name of the marker file in `engine.data_dir` that says which node the JetStream store belongs to.
 const STORE_MARKER_FILE: &str = "forest-store.json";
@@ -134,13 +134,12 @@ impl NodeStoreIdentityChecker {
         }
     }
 
-    /// Checks that `engine.data_dir` holds this node's store or may become it. Returns `false` if the store is
-    /// acceptable but the marker or `store.json` still has to be written.
+    /// Checks that `engine.data_dir` holds this node's store or may become it.
     ///
     /// # Errors
     /// Fails with `store_missing` or `store_mismatch` for the wrong store, and with `data_dir` if it cannot be
     /// inspected.
-    pub fn check(&self) -> Result<bool, Fault> {
+    pub fn check(&self) -> Result<StoreIdentityFiles, Fault> {
         let record = self.record_file.read();
         let store_marker = self.read_marker()?;
         let store = store::classify(&self.data_dir)?;
@@ -289,6 +288,7 @@ impl NodeStoreIdentityChecker {
              (for example, restored from a backup), delete {}",
             self.record_file.path().display()
         );
+
         match (mismatch, moved_record) {
             (StoreIdentityMismatch::Missing | StoreIdentityMismatch::Emptied, Some(record)) => {
                 let old = record.data_dir.display();

@@ -11,6 +11,15 @@ use jiff::Timestamp;
 use crate::node::ForeignRoutes;
 use crate::servers::engine::store::options::ReportedJetStreamStore;
 
+/// The meta leader according to another node's server.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PeerReportedLeader {
+    /// The node that was queried.
+    pub peer: String,
+    /// The server that it reports as the meta leader.
+    pub leader: String,
+}
+
 /// The state of the cluster as one health probe of the servers observed it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ProbedClusterState {
@@ -29,7 +38,7 @@ pub struct ProbedClusterState {
     /// Size of the meta group, as reported by the local server.
     pub meta_group_size: u64,
     /// A peer and the meta leader that it reports. Peers are queried only while the local server reports no leader.
-    pub peer_reported_leader: Option<(String, String)>,
+    pub peer_reported_leader: Option<PeerReportedLeader>,
     /// The meta group, as reported by its leader.
     pub meta_group: Option<MetaGroup>,
     /// Whether the meta leader may still lack the statistics that it needs to place a replica on the local server.

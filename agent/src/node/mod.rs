@@ -26,7 +26,7 @@ mod step_stats;
 pub use backup::{BackupHistory, ScheduledBackupStatus};
 pub use child_process::{ChildProcessName, DesiredRunSender, ObservedChildProcess, ObservedEngine};
 pub use cluster::ObservedCluster;
-pub use cluster_view::{ProbedClusterState, SystemAccountEndpoint};
+pub use cluster_view::{PeerReportedLeader, ProbedClusterState, SystemAccountEndpoint};
 pub use cpu_history::CpuHistory;
 pub use document::AcceptedDocument;
 pub use events::AgentEventLog;

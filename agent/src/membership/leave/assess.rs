@@ -36,6 +36,7 @@ pub(super) fn find_obstacle(stream: &InventoryStream, node: &str) -> Option<Stri
             "its replica on {suspect} has diverged; run `morpheus stream verify FOREST --repair`"
         ));
     }
+
     raft_groups(stream).find_map(|(consumer, group)| {
         let subject = consumer.map_or_else(|| "it".to_owned(), |name| format!("its consumer {name}"));
         match group.replicas.iter().find(|replica| replica.node_id != node && !replica.is_running()) {
@@ -43,7 +44,8 @@ pub(super) fn find_obstacle(stream: &InventoryStream, node: &str) -> Option<Stri
                 Some(format!("{subject} has a replica on {} that is not running", replica.node_id))
             }
             None if group.replicas.is_empty() => Some(format!("{subject} is offline")),
-            None => group.leader.is_none().then(|| format!("{subject} has no leader")),
+            None if group.leader.is_none() => Some(format!("{subject} has no leader")),
+            None => None,
         }
     })
 }

@@ -171,6 +171,7 @@ impl StreamEvacuator {
         if observed.engine.pid().is_none() && request.force {
             return Ok(StreamEvacuationProgress::Complete);
         }
+
         let gatherer =
             self.gatherer.clone().ok_or_else(|| leave_fault("only the daemon can evacuate a node"))?;
         let node = settings.node.as_str();
@@ -186,6 +187,7 @@ impl StreamEvacuator {
                 &format!("timed out {}", fault.message),
             ));
         }
+
         let context = EvacuationContext { settings, gatherer: &gatherer, remaining: remaining.len() };
         let poller = Poller::new(APPLY_TIMEOUT, POLL_INTERVAL);
         loop {
@@ -208,6 +210,7 @@ impl StreamEvacuator {
                     StreamEvacuationProgress::Pending(cause)
                 }
             };
+
             match progress {
                 StreamEvacuationProgress::Pending(_) if poller.pause().await => {}
                 StreamEvacuationProgress::Pending(_) => return Ok(progress),
@@ -239,12 +242,14 @@ impl StreamEvacuator {
         {
             return Err(leave_fault("waiting for NimsForest to move to another node"));
         }
+
         let unreachable =
             |err: NatsServerRequestError| leave_fault(format!("waiting for the servers ({err})"));
         NatsClient::connect(settings.listen.client, CONNECT_TIMEOUT).await.map_err(unreachable)?;
         if !engine.has_placement_tags {
             return Ok(());
         }
+
         let system = self.system_client(settings, observed).await?;
         let local = system::fetch_server_info(&system, settings.node.as_str(), OPERATION_REQUEST_TIMEOUT)
             .await
@@ -320,6 +325,7 @@ impl EvacuationAttempt {
         if let Some(progress) = self.check_obstacles(context, inventory, request.force) {
             return Ok(progress);
         }
+
         let saved = request.clone();
         let goals = self.update_pending(context, inventory, request);
         if let Err(err) = self.move_streams(context, inventory, &goals, request).await {
@@ -328,9 +334,11 @@ impl EvacuationAttempt {
         if *request != saved {
             file.save(request)?;
         }
+
         if !self.unmovable.is_empty() && (!request.force || self.pending.is_empty()) {
             return Ok(failure(inventory, node, &self.unmovable));
         }
+
         // A stream that was created just before the tag was dropped may not have been listed yet, so look twice.
         let was_idle = std::mem::replace(&mut self.was_idle, self.pending.is_empty());
         let awaited = if !self.pending.is_empty() {
@@ -361,6 +369,7 @@ impl EvacuationAttempt {
         {
             return false;
         }
+
         // The settings of a stream or consumer are unknown while its only server restarts.
         let may_have_memory_state = |stream: &InventoryStream| {
             stream.has_memory_state()
@@ -370,6 +379,7 @@ impl EvacuationAttempt {
         if !inventory.streams.iter().any(may_have_memory_state) {
             return false;
         }
+
         if inventory
             .streams
             .iter()
@@ -377,6 +387,7 @@ impl EvacuationAttempt {
         {
             return true;
         }
+
         // NimsForest's streams lose replicas only while it is stopped, so a subscriber now belongs to its next run.
         let Ok(nats) = context.gatherer.connect().await else { return true };
         !nats.consumer_info(HUMUS, DECOMPOSER).await.is_ok_and(|info| info.push_bound)
@@ -404,6 +415,7 @@ impl EvacuationAttempt {
         if self.has_passed_check {
             return None;
         }
+
         let node = context.settings.node.as_str();
         let affected = inventory
             .streams
@@ -412,6 +424,7 @@ impl EvacuationAttempt {
         let mut obstacles: BTreeMap<_, _> = affected
             .filter_map(|stream| Some((stream.name.clone(), assess::find_obstacle(stream, node)?)))
             .collect();
+
         if !obstacles.is_empty()
             && self.checking_since.get_or_insert_with(Instant::now).elapsed() < OBSTACLE_TIMEOUT
         {
@@ -423,11 +436,13 @@ impl EvacuationAttempt {
         if !obstacles.is_empty() && !force {
             return Some(failure(inventory, node, &obstacles));
         }
+
         // A forced leave still tries to move whatever has a leader, which is better than dropping it.
         obstacles.retain(|name, _| {
             inventory.stream(name).is_some_and(|stream| stream.replication.leader.is_none())
         });
-        (self.unmovable, self.has_passed_check) = (obstacles, true);
+        self.unmovable = obstacles;
+        self.has_passed_check = true;
         None
     }
 
@@ -446,6 +461,7 @@ impl EvacuationAttempt {
         let have_moves_started = !streams.iter().any(|stream| {
             fits(stream) && !context.is_self_managed(stream) && assess::is_at_rest_on(stream, node)
         });
+
         let mut previous = std::mem::take(&mut self.pending);
         let mut goals = ReplicaGoals::new();
         for stream in streams {
@@ -460,15 +476,18 @@ impl EvacuationAttempt {
                 },
                 None => continue,
             };
+
             if self.copies.observe([stream]) {
                 pending.since = Instant::now();
             }
             if !is_self_managed && (1..pending.original_count).contains(&configured.count) {
                 insert_sorted(&mut request.scaled_down, &stream.name);
             }
-            pending.is_started = match is_self_managed {
-                true => !context.is_affected(stream),
-                false => pending.is_started || fits(stream) || have_moves_started,
+
+            pending.is_started = if is_self_managed {
+                !context.is_affected(stream)
+            } else {
+                pending.is_started || fits(stream) || have_moves_started
             };
             if pending.is_started {
                 goals.insert(stream.name.clone(), context.goal(stream));
@@ -491,7 +510,9 @@ impl EvacuationAttempt {
         request: &mut NodeLeaveRequest,
     ) -> NatsResult<()> {
         let node = context.settings.node.as_str();
-        if std::mem::replace(&mut self.is_forced, request.force) != request.force {
+        // A mover keeps the options with which it was created.
+        if self.is_forced != request.force {
+            self.is_forced = request.force;
             self.mover = None;
         }
         let options = ReplicaMoverOptions {
@@ -500,6 +521,7 @@ impl EvacuationAttempt {
             ..Default::default()
         };
         let mover = context.gatherer.ensure_mover(&mut self.mover, options).await?;
+
         for (name, status) in mover.advance(inventory, goals).await {
             let Some(stream) = inventory.stream(&name) else { continue };
             match status {

@@ -221,19 +221,23 @@ fn has_enough_voters(record: &SharedClusterRecord, group: &MetaGroup, remaining:
 fn plan_peer_removal(inputs: &NodeLeaveInputs<'_>, leaving: &LeavingNode) -> NodeLeaveAction {
     let NodeLeaveInputs { local_node, record, .. } = inputs;
     let remaining = remaining_nodes(inputs.nodes, record);
-    let Some(group) = inputs.group.filter(|_| inputs.is_fresh && leaving.stage == NodeLeaveStage::Stopped)
-    else {
+    if !inputs.is_fresh || leaving.stage != NodeLeaveStage::Stopped {
+        return NodeLeaveAction::Nothing;
+    }
+    let Some(group) = inputs.group else {
         return NodeLeaveAction::Nothing;
     };
-    if !inputs
+
+    let is_responsible = inputs
         .has_system_access
-        .unwrap_or_else(|| is_removal_coordinator(local_node, record, group, &remaining))
-    {
+        .unwrap_or_else(|| is_removal_coordinator(local_node, record, group, &remaining));
+    if !is_responsible {
         return NodeLeaveAction::Nothing;
     }
     if !has_enough_voters(record, group, &remaining) {
         return NodeLeaveAction::Wait(NodeLeaveWaitReason::ReplacementWitness);
     }
+
     let leaving_witness = record.witness.as_ref().filter(|assignment| assignment.node == leaving.node);
     let names = [&leaving.node]
         .into_iter()
@@ -245,6 +249,7 @@ fn plan_peer_removal(inputs: &NodeLeaveInputs<'_>, leaving: &LeavingNode) -> Nod
             .as_ref()
             .is_some_and(|assignment| assignment.name == name && assignment.node != leaving.node)
     };
+
     let mut voters = names.filter(|name| group.has_member(name) && !is_replacement(name));
     match voters.next() {
         Some(name) => NodeLeaveAction::PeerRemove(name.clone()),

@@ -53,12 +53,16 @@ fn jetstream_store_ownership_check_detects_unmounted_foreign_and_outdated_volume
     let previous_marker = store_marker("z", "n1", 9);
     let known = store_record("a", 7, true);
     let accepted = store_record("c", 0, false);
-    let assert_result = |evidence: NodeStoreIdentityEvidence<'_>,
-                         expected: Result<bool, StoreIdentityMismatch>| {
-        assert_eq!(verify_store(&evidence), expected, "{evidence:?}");
-    };
+    let assert_result =
+        |evidence: NodeStoreIdentityEvidence<'_>,
+         expected: Result<StoreIdentityFiles, StoreIdentityMismatch>| {
+            assert_eq!(verify_store(&evidence), expected, "{evidence:?}");
+        };
     let clustered = JetStreamStoreContentKind::Clustered;
-    assert_result(member_evidence(Some(&known), Some(&own_marker), clustered), Ok(true));
+    assert_result(
+        member_evidence(Some(&known), Some(&own_marker), clustered),
+        Ok(StoreIdentityFiles::InSync),
+    );
     // The volume is unmounted. The directory under it is empty, has a store created by mistake, or has an old copy.
     let unmounted = |evidence: NodeStoreIdentityEvidence<'static>| NodeStoreIdentityEvidence {
         on_separate_volume: false,
@@ -84,15 +88,18 @@ fn jetstream_store_ownership_check_detects_unmounted_foreign_and_outdated_volume
         Err(StoreIdentityMismatch::OutdatedCopy),
     );
     // A restored snapshot of the volume, and a restored snapshot of the machine without its volume.
-    assert_result(member_evidence(Some(&known), Some(&old), clustered), Ok(true));
-    assert_result(member_evidence(Some(&store_record("a", 2, true)), Some(&own_marker), clustered), Ok(true));
+    assert_result(member_evidence(Some(&known), Some(&old), clustered), Ok(StoreIdentityFiles::InSync));
+    assert_result(
+        member_evidence(Some(&store_record("a", 2, true)), Some(&own_marker), clustered),
+        Ok(StoreIdentityFiles::InSync),
+    );
     // The whole store was deliberately moved to another file system.
     assert_result(
         NodeStoreIdentityEvidence {
             on_separate_volume: false,
             ..member_evidence(Some(&known), Some(&own_marker), clustered)
         },
-        Ok(true),
+        Ok(StoreIdentityFiles::InSync),
     );
     assert_result(
         member_evidence(Some(&known), Some(&n2_marker), clustered),
@@ -112,10 +119,10 @@ fn jetstream_store_ownership_check_detects_unmounted_foreign_and_outdated_volume
             was_member: false,
             ..member_evidence(None, Some(&own_marker), clustered)
         },
-        Ok(false),
+        Ok(StoreIdentityFiles::Pending),
     );
     // Both identity files are lost: the store is accepted only if its meta group lists this node.
-    assert_result(member_evidence(None, None, clustered), Ok(false));
+    assert_result(member_evidence(None, None, clustered), Ok(StoreIdentityFiles::Pending));
     assert_result(
         NodeStoreIdentityEvidence { listed_in_meta_group: false, ..member_evidence(None, None, clustered) },
         Err(StoreIdentityMismatch::Unrecognized),
@@ -131,14 +138,14 @@ fn jetstream_store_ownership_check_detects_unmounted_foreign_and_outdated_volume
                 was_member: false,
                 ..member_evidence(record, None, JetStreamStoreContentKind::Empty)
             },
-            Ok(false),
+            Ok(StoreIdentityFiles::Pending),
         );
         assert_result(
             NodeStoreIdentityEvidence {
                 was_member: false,
                 ..member_evidence(record, Some(&n2_marker), JetStreamStoreContentKind::Empty)
             },
-            Ok(false),
+            Ok(StoreIdentityFiles::Pending),
         );
     }
 }
@@ -181,11 +188,11 @@ fn vanished_jetstream_store_is_reported_missing_and_replaced_once_the_loss_is_ac
     for name in ["data", "state"] {
         fs::create_dir(dir.path().join(name)).unwrap();
     }
-    assert_eq!(identity.check(), Ok(false));
+    assert_eq!(identity.check(), Ok(StoreIdentityFiles::Pending));
     identity.record_start().unwrap();
-    assert_eq!(identity.check(), Ok(true));
+    assert_eq!(identity.check(), Ok(StoreIdentityFiles::InSync));
     fs::create_dir_all(data.join("jetstream/$G/streams/ORDERS")).unwrap();
-    assert_eq!(identity.check(), Ok(true));
+    assert_eq!(identity.check(), Ok(StoreIdentityFiles::InSync));
     let other = NodeStoreIdentityChecker::new(&settings(dir.path(), "n2")).check().unwrap_err();
     assert!(other.reason == Reason::StoreMismatch && other.message.contains("n1 of forest grove"), "{other}");
 
@@ -195,11 +202,11 @@ fn vanished_jetstream_store_is_reported_missing_and_replaced_once_the_loss_is_ac
         fs::create_dir_all(&data).unwrap();
     }
     identity.accept_loss().unwrap();
-    assert_eq!(identity.check(), Ok(false));
+    assert_eq!(identity.check(), Ok(StoreIdentityFiles::Pending));
     identity.record_start().unwrap();
     assert!(identity.loss_accepted_at().is_some());
     identity.mark_loss_reported().unwrap();
-    assert_eq!((identity.loss_accepted_at(), identity.check()), (None, Ok(true)));
+    assert_eq!((identity.loss_accepted_at(), identity.check()), (None, Ok(StoreIdentityFiles::InSync)));
     // The old store now counts as foreign until the operator deletes `store.json`.
     fs::remove_dir_all(&data).unwrap();
     fs::rename(&moved_dir, &data).unwrap();
@@ -207,7 +214,7 @@ fn vanished_jetstream_store_is_reported_missing_and_replaced_once_the_loss_is_ac
     assert_eq!(fault.reason, Reason::StoreMismatch);
     assert!(fault.remedy().contains(&dir.path().join("state/store.json").display().to_string()));
     identity.record_file.remove().unwrap();
-    assert_eq!(identity.check(), Ok(false));
+    assert_eq!(identity.check(), Ok(StoreIdentityFiles::Pending));
 }
 
 #[test]
@@ -243,7 +250,10 @@ fn pipe_or_huge_file_in_the_store_neither_blocks_the_agent_nor_is_read() {
             make(&data.join(file));
         }
         // A peer list of zeros would not name this node.
-        assert_eq!(NodeStoreIdentityChecker::new(&settings(dir.path(), "n1")).check(), Ok(false));
+        assert_eq!(
+            NodeStoreIdentityChecker::new(&settings(dir.path(), "n1")).check(),
+            Ok(StoreIdentityFiles::Pending)
+        );
         assert_eq!(store::format::min_writer_version(&data), Ok(None));
     }
 }

@@ -35,15 +35,27 @@ pub enum StoreIdentityMismatch {
     Unrecognized,
 }
 
-/// Returns `Ok` if the store belongs to this node or may be adopted. `Ok(false)` means that the store's identity marker
-/// file or `store.json` still has to be written.
-pub(super) fn verify_store(evidence: &NodeStoreIdentityEvidence<'_>) -> Result<bool, StoreIdentityMismatch> {
+/// The state of the two files that identify an accepted store: its marker file and `store.json`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StoreIdentityFiles {
+    /// Both exist and name the same store.
+    InSync,
+    /// At least one of them still has to be written.
+    Pending,
+}
+
+/// Returns `Ok` if the store belongs to this node or may be adopted.
+pub(super) fn verify_store(
+    evidence: &NodeStoreIdentityEvidence<'_>,
+) -> Result<StoreIdentityFiles, StoreIdentityMismatch> {
     let previous = evidence.record.filter(|record| record.starts > 0);
     let foreign = evidence
         .marker
         .filter(|marker| (marker.forest_id.as_str(), marker.node_id.as_str()) != evidence.local_ids);
-    let own_marker = evidence.marker.filter(|_| foreign.is_none());
+    let own_marker = if foreign.is_none() { evidence.marker } else { None };
     let ids_match = previous.zip(own_marker).is_some_and(|(record, marker)| record.id == marker.id);
+    let files = if ids_match { StoreIdentityFiles::InSync } else { StoreIdentityFiles::Pending };
+
     if evidence.store == JetStreamStoreContentKind::Empty {
         return match previous {
             // A member's store is never empty.
@@ -52,15 +64,17 @@ pub(super) fn verify_store(evidence: &NodeStoreIdentityEvidence<'_>) -> Result<b
             }
             None if evidence.was_member => Err(StoreIdentityMismatch::Missing),
             Some(_) if !ids_match => Err(StoreIdentityMismatch::Missing),
-            _ => Ok(ids_match),
+            _ => Ok(files),
         };
     }
+
     if let Some(marker) = foreign {
         return Err(StoreIdentityMismatch::OtherNode {
             node: marker.node_id.clone(),
             forest: marker.forest_id.clone(),
         });
     }
+
     let volume_changed =
         previous.is_some_and(|record| record.volume.is_some() != evidence.on_separate_volume);
     match (previous, own_marker) {
@@ -71,6 +85,6 @@ pub(super) fn verify_store(evidence: &NodeStoreIdentityEvidence<'_>) -> Result<b
         (Some(_), None) if volume_changed => Err(StoreIdentityMismatch::Unrecognized),
         // The marker file was lost, so only the peer list of the meta group identifies the store.
         (_, None) if !evidence.listed_in_meta_group => Err(StoreIdentityMismatch::Unrecognized),
-        _ => Ok(ids_match),
+        _ => Ok(files),
     }
 }

@@ -11,7 +11,7 @@ use super::blocking::{ensure_dir_creatable, run_blocking};
 use crate::config::AgentSettings;
 use crate::fault::{Fault, format_chain};
 use crate::host::atomic_file::{create_parent_dirs, create_private_dir, write_atomic};
-use crate::membership::store_identity::NodeStoreIdentityChecker;
+use crate::membership::store_identity::{NodeStoreIdentityChecker, StoreIdentityFiles};
 use crate::node::ObservedNodeState;
 use crate::reconciler::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 
@@ -133,7 +133,7 @@ impl DataDirReconcileStep {
         let dir_check = self.compare_directory()?;
         // Check even if the directory is missing, because one created under an empty mount point would be mistaken for
         // the store.
-        let has_marker = self.store.check()?;
+        let has_marker = self.store.check()? == StoreIdentityFiles::InSync;
         Ok(match dir_check {
             ReconcileStepSyncStatus::InSync(_) if is_engine_running && !has_marker => {
                 let message = format!("the store in {} has no identity marker yet", self.path.display());

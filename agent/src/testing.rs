@@ -23,7 +23,7 @@ pub mod engine {
 }
 pub mod nimsforest {
     pub use crate::nimsforest::lease::stream::{LEASE_STREAM, LeaderLeaseStreamClient};
-    pub use crate::nimsforest::lease::{LeaderLease, LeaderLeaseState, LeaderLeaseTracker};
+    pub use crate::nimsforest::lease::{LeaderLease, LeaderLeaseState, LeaderLeaseTracker, LeaseWrite};
     pub use crate::nimsforest::stream_status::StreamStatus;
     pub use crate::nimsforest::streams::{
         HELD, HUMUS, NIMSFOREST_STREAMS, NimsforestStreamAndConsumerState, RIVER, SOIL, create_streams,

@@ -148,6 +148,7 @@ pub async fn run_failover_controller(
     let announcement = run_leader_announcement(&settings, keeper.subscribe());
     let watchdog = run_watchdog(&settings, observed.clone(), supervisor_tx.clone(), restarts.clone(), events);
     let handover = shutdown.supervise(keeper.subscribe(), observed.clone());
+
     let mut controller = NimsforestFailoverController {
         settings: Arc::clone(&settings),
         supervisor_tx,
@@ -169,6 +170,7 @@ pub async fn run_failover_controller(
         witness_awaited_since: None,
         last_action: None,
     };
+
     let control_loop = async {
         loop {
             tracing::trace!("checking the leader lease");
@@ -181,6 +183,7 @@ pub async fn run_failover_controller(
                 // Abandon the iteration if the engine exits, because each remaining request would time out.
                 () = wait_for(&mut updates, |latest| latest.engine.pid() != pid) => {}
             }
+
             // These actions lie between a lease's expiry and the start, and have taken effect when they return.
             let is_next_action_due = matches!(
                 controller.last_action,
@@ -193,6 +196,7 @@ pub async fn run_failover_controller(
             if !is_next_action_due || controller.last_action == previous_action {
                 sleep(controller.poll_delay()).await;
             }
+
             if observed.borrow().engine.pid() != pid {
                 // The next server has another client port.
                 controller.mover = None;
@@ -200,7 +204,39 @@ pub async fn run_failover_controller(
             }
         }
     };
+
     tokio::join!(renewal, port_discovery, announcement, watchdog, handover, control_loop);
+}
+
+/// Returns the role that this node should have during `action`. `pid` is that of the running `process`.
+fn role_for_action(
+    action: &NimsforestFailoverAction,
+    process: RunningEngineKind,
+    lease_state: &LeaderLeaseState,
+    previous_role: DesiredNimsforestRole,
+    pid: u32,
+) -> DesiredNimsforestRole {
+    let holds_lease = *lease_state == LeaderLeaseState::Held;
+    match (action, process) {
+        (NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaChange), _) => {
+            DesiredNimsforestRole::Preparing
+        }
+        (NimsforestFailoverAction::Stop(_) | NimsforestFailoverAction::ReleaseLease(_), _) => {
+            DesiredNimsforestRole::Standby
+        }
+        (NimsforestFailoverAction::Start, _) => DesiredNimsforestRole::Active(pid),
+        (_, RunningEngineKind::Nimsforest) if holds_lease => DesiredNimsforestRole::Active(pid),
+        // Keep the role while one process replaces the other.
+        (_, RunningEngineKind::Nothing) if holds_lease => previous_role,
+        (
+            NimsforestFailoverAction::AcquireLease
+            | NimsforestFailoverAction::Wait(_)
+            | NimsforestFailoverAction::FinishShutdown,
+            RunningEngineKind::Nimsforest,
+        ) => previous_role,
+        (_, RunningEngineKind::Standby) if holds_lease => DesiredNimsforestRole::Preparing,
+        _ => DesiredNimsforestRole::Standby,
+    }
 }
 
 fn running_process(settings: &AgentSettings, observed: &ObservedNodeState) -> RunningEngineKind {
@@ -254,6 +290,7 @@ impl NimsforestFailoverController {
         if observed.share.registry.is_none() {
             return;
         }
+
         let record = observed.share.cluster_record();
         let local_node = self.settings.node.to_string();
         let nodes = ForestMembers::new(&self.settings, observed.share.peers().node_ids(), record);
@@ -262,9 +299,11 @@ impl NimsforestFailoverController {
         if nodes.remaining.len() < 2 && nodes.founder_runs_by_default && !lease_exists {
             return self.publish_role(DesiredNimsforestRole::Founder);
         }
+
         let Some(record) = record else { return };
         self.keeper.set_failover_disabled(nodes.failover_disabled);
         self.down_nodes.update(&self.settings, observed, &tracker, self.shutdown.is_requested()).await;
+
         let nats = match observed.nimsforest.client_address(&self.settings, &observed.engine) {
             Some(address) => self.cached_client.get_or_connect(address, None, CONNECT_TIMEOUT).await.ok(),
             None => None,
@@ -272,11 +311,13 @@ impl NimsforestFailoverController {
         let Some(nats) = nats else {
             return self.decide_role(observed, &self.keeper.tracker(), &nodes, None, None);
         };
+
         let lease_stream = LeaderLeaseStreamClient::new(nats.clone());
         self.keeper.read(&lease_stream).await;
         let tracker = self.keeper.tracker();
         self.down_nodes.note_release(&local_node, &tracker);
         self.publish_lease_holder(&tracker);
+
         let nimsforest_running = nimsforest_pid(observed).is_some();
         let lease_state = tracker.state(SystemClock.boottime(), nimsforest_running);
         if nodes.founder_runs_by_default
@@ -285,23 +326,27 @@ impl NimsforestFailoverController {
         {
             return self.publish_role(DesiredNimsforestRole::Founder);
         }
+
         let holds_lease = lease_state == LeaderLeaseState::Held;
         let is_holder_down = match &lease_state {
             LeaderLeaseState::HeldByOther(holder) => self.down_nodes.names().contains(holder),
             _ => false,
         };
-        let contents = match holds_lease || nimsforest_running || is_holder_down {
-            true => timeout(ACTION_TIMEOUT, streams::fetch_state(&nats, &streams::HOLDER_MANAGED_STREAMS))
+        let contents = if holds_lease || nimsforest_running || is_holder_down {
+            timeout(ACTION_TIMEOUT, streams::fetch_state(&nats, &streams::HOLDER_MANAGED_STREAMS))
                 .await
                 .ok()
-                .and_then(Result::ok),
-            false => None,
+                .and_then(Result::ok)
+        } else {
+            None
         };
+
         // The first lease goes to the founder, which may already be running NimsForest.
         let no_lease_yet = tracker.last_lease().is_none() && tracker.held().is_none();
-        let promote_target = match no_lease_yet {
-            true => Some(record.founder.clone()),
-            false => self.active_promote_request(&lease_stream, holds_lease).await,
+        let promote_target = if no_lease_yet {
+            Some(record.founder.clone())
+        } else {
+            self.active_promote_request(&lease_stream, holds_lease).await
         };
         if promote_target.as_deref() == Some(&local_node)
             && holds_lease
@@ -311,14 +356,15 @@ impl NimsforestFailoverController {
             // The promote request is fulfilled, so withdraw it.
             let _ = lease_stream.publish_promote_request("").await;
         }
-        match &contents {
-            // Only the active node reports under-replicated streams, also before it has acquired the first lease.
-            _ if !(holds_lease || nimsforest_running) || observed.share.suspends_nimsforest() => {
-                self.publish_under_replicated(&nodes.remaining, &NimsforestStreamAndConsumerState::default());
-            }
-            Some(contents) => self.publish_under_replicated(&nodes.remaining, contents),
-            None => {}
+
+        // Only the active node reports under-replicated streams, also before it has acquired the first lease.
+        let is_active = holds_lease || nimsforest_running;
+        if !is_active || observed.share.suspends_nimsforest() {
+            self.publish_under_replicated(&nodes.remaining, &NimsforestStreamAndConsumerState::default());
+        } else if let Some(contents) = &contents {
+            self.publish_under_replicated(&nodes.remaining, contents);
         }
+
         // Refresh the observed state and the lease, because the requests above may have been slow.
         let mut observed = latest.borrow().clone();
         self.refresh_meta_group(&mut observed, &tracker).await;
@@ -326,12 +372,14 @@ impl NimsforestFailoverController {
         let tracker = self.keeper.tracker();
         self.decide_role(observed, &tracker, &nodes, contents.as_ref(), promote_target.as_deref());
         self.request_meta_leader(contents.as_ref());
+
         let Some(action) = self.last_action.clone() else { return };
         let may_be_moving =
             matches!(action, NimsforestFailoverAction::MoveReplicas(_) | NimsforestFailoverAction::Wait(_));
         if !holds_lease || (contents.is_some() && !may_be_moving) {
             self.mover = None;
         }
+
         let result = match &action {
             NimsforestFailoverAction::MoveReplicas(goals) => {
                 timeout(MOVE_ROUND_TIMEOUT, self.move_replicas(goals)).await
@@ -358,9 +406,8 @@ impl NimsforestFailoverController {
             contents.streams.iter().all(|stream| stream.replicas >= MIN_NODES_FOR_FAILOVER)
         });
         let is_idle = is_fully_replicated && self.last_action == Some(NimsforestFailoverAction::Idle);
-        self.keeper.set_requested_meta_leader(
-            self.pending_leaders.next_leader().filter(|_| is_idle).unwrap_or_default(),
-        );
+        let requested = if is_idle { self.pending_leaders.next_leader() } else { None };
+        self.keeper.set_requested_meta_leader(requested.unwrap_or_default());
     }
 
     /// Returns the node named in an unexpired request to move NimsForest to another node. The lease holder withdraws an
@@ -423,8 +470,12 @@ impl NimsforestFailoverController {
         if !lease.is_some_and(depends_on_leader) && self.pending_leaders.is_empty() {
             return None;
         }
+
         let meta = self.monitor.as_ref()?.jsz(self.settings.listen.monitor).await.ok()?.meta_cluster?;
-        (!meta.leader.is_empty()).then(|| MetaGroup { leader: meta.leader, ..group.clone() })
+        if meta.leader.is_empty() {
+            return None;
+        }
+        Some(MetaGroup { leader: meta.leader, ..group.clone() })
     }
 
     /// Decides the next failover action and signals to the reconciler whether to run NimsForest or the standby server. Also
@@ -443,6 +494,7 @@ impl NimsforestFailoverController {
         if let Some(group) = &observed.cluster.view.meta_group {
             self.pending_leaders.observe(group, &nodes.remaining);
         }
+
         let lease = tracker.last_lease().map(|stored| &stored.lease);
         if lease_state == LeaderLeaseState::Unknown && lease.is_none() && tracker.held().is_none() {
             // It is not known yet whether a lease exists.
@@ -452,6 +504,7 @@ impl NimsforestFailoverController {
             }
             return;
         }
+
         let awaits_scale_up = self
             .move_awaited_since
             .is_none_or(|since| SystemClock.boottime().saturating_sub(since) < SCALE_UP_TIMEOUT);
@@ -477,6 +530,7 @@ impl NimsforestFailoverController {
             is_shutting_down: self.shutdown.is_requested(),
         };
         let action = next_failover_action(&inputs);
+
         match action {
             NimsforestFailoverAction::FinishShutdown => self.shutdown.finish(),
             // An expired timeout does not mean that a scale-up has failed, because it also runs during a scale-down.
@@ -489,15 +543,17 @@ impl NimsforestFailoverController {
             NimsforestFailoverAction::Wait(FailoverWaitReason::MetaLeaderTransfer) => {
                 self.leader_transfer_since.or(Some(SystemClock.boottime()))
             }
+            NimsforestFailoverAction::Stop(_) => self.leader_transfer_since,
             // Keep the timer if the streams could not be read, because the decision is then inconclusive.
-            _ => self
-                .leader_transfer_since
-                .filter(|_| contents.is_none() || matches!(action, NimsforestFailoverAction::Stop(_))),
+            _ if contents.is_none() => self.leader_transfer_since,
+            _ => None,
         };
+
         // Never remove replicas based on a registry that a previous run of the agent cached.
         let is_stale = action == NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaChange)
             && !observed.share.is_fresh(&self.settings);
         let action = if is_stale { NimsforestFailoverAction::Idle } else { action };
+
         let previous_role = self.role_tx.borrow().role;
         let pid = observed.engine.pid().unwrap_or_default();
         if contents.is_some() && action == NimsforestFailoverAction::Idle {
@@ -505,33 +561,12 @@ impl NimsforestFailoverController {
         }
         let action = self.defer_unprepared_stop(action, nodes, pid);
         let action = self.defer_start_for_witness(action, observed.share.cluster_record());
-        let role = match (&action, process) {
-            (NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaChange), _) => {
-                DesiredNimsforestRole::Preparing
-            }
-            (NimsforestFailoverAction::Stop(_) | NimsforestFailoverAction::ReleaseLease(_), _) => {
-                DesiredNimsforestRole::Standby
-            }
-            (NimsforestFailoverAction::Start, _) => DesiredNimsforestRole::Active(pid),
-            (_, RunningEngineKind::Nimsforest) if lease_state == LeaderLeaseState::Held => {
-                DesiredNimsforestRole::Active(pid)
-            }
-            // Keep the role while one process replaces the other.
-            (_, RunningEngineKind::Nothing) if lease_state == LeaderLeaseState::Held => previous_role,
-            (
-                NimsforestFailoverAction::AcquireLease
-                | NimsforestFailoverAction::Wait(_)
-                | NimsforestFailoverAction::FinishShutdown,
-                RunningEngineKind::Nimsforest,
-            ) => previous_role,
-            (_, RunningEngineKind::Standby) if lease_state == LeaderLeaseState::Held => {
-                DesiredNimsforestRole::Preparing
-            }
-            _ => DesiredNimsforestRole::Standby,
-        };
+
+        let role = role_for_action(&action, process, &lease_state, previous_role, pid);
         let is_operational = observed.nimsforest.runs.startup().is_some_and(|startup| startup.operational);
         self.keeper.set_starting(matches!(role, DesiredNimsforestRole::Active(_)) && !is_operational);
         self.publish_role(role);
+
         if self.last_action.as_ref() != Some(&action) {
             tracing::info!(?action, ?role, "next NimsForest failover action");
         }

@@ -61,17 +61,21 @@ impl DownNodeDetector {
     ) {
         let now = SystemClock.boottime();
         self.presumed_down.retain(|_, until| *until > now);
+
         let Some(lease) = tracker.last_lease().map(|stored| &stored.lease) else { return };
         let is_overdue = !lease.failover_disabled && tracker.lease_age(now) >= OVERDUE_LEASE_AGE;
-        if self.presumed_down.remove(&lease.holder).is_some() && is_overdue {
+        let was_presumed_down = self.presumed_down.remove(&lease.holder).is_some();
+        if was_presumed_down && is_overdue {
             self.presume_down(&lease.holder);
         }
+
         let peers = observed.share.peers();
         let is_overdue_holder = |node: &RegisteredNode| is_overdue && node.id.as_str() == lease.holder;
         let suspects: Vec<&RegisteredNode> = (peers.peers.iter())
             .filter(|node| is_shutting_down || is_overdue_holder(node))
             .filter(|node| !self.presumed_down.contains_key(node.id.as_str()))
             .collect();
+
         let results = join_all(suspects.iter().copied().map(is_reachable)).await;
         for (node, is_up) in suspects.into_iter().zip(results) {
             if is_up {
@@ -82,6 +86,7 @@ impl DownNodeDetector {
             }
             self.presume_down(node.id.as_str());
         }
+
         self.close_routes_to_lagging_holders(settings, observed, lease).await;
     }
 

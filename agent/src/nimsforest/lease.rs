@@ -59,6 +59,15 @@ pub struct LeaderLease {
     pub requested_meta_leader: String,
 }
 
+/// A write of the leader lease that is rejected if another write comes first.
+#[derive(Debug)]
+pub struct LeaseWrite {
+    /// The lease to write.
+    pub lease: LeaderLease,
+    /// The stream sequence number that the stored lease must have, or 0 if there must be no lease yet.
+    pub expected_sequence: u64,
+}
+
 /// NimsForest's leader lease as read from its stream, with its stream sequence number.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredLeaderLease {
@@ -162,7 +171,8 @@ impl LeaderLeaseTracker {
                         && lease.term == held.term
                         && (held.write_rejected || *sequence > held.sequence) =>
                 {
-                    (held.sequence, held.write_rejected) = (*sequence, false);
+                    held.sequence = *sequence;
+                    held.write_rejected = false;
                 }
                 Some(StoredLeaderLease { sequence, .. })
                     if held.write_rejected || *sequence > held.sequence =>
@@ -196,20 +206,21 @@ impl LeaderLeaseTracker {
         let Some(StoredLeaderLease { lease, .. }) = stored else { return LeaderLeaseState::Available };
         let holder = if lease.holder.is_empty() { &lease.successor } else { &lease.holder };
         let is_expired = now.saturating_sub(*since) >= LEASE_TTL;
-        match holder.is_empty() || *holder == self.local_node {
-            true => LeaderLeaseState::Available,
-            false if is_expired && lease.failover_disabled => {
-                LeaderLeaseState::HolderUnresponsive(holder.clone())
-            }
-            false if is_expired => LeaderLeaseState::Available,
-            false => LeaderLeaseState::HeldByOther(holder.clone()),
+        if holder.is_empty() || *holder == self.local_node {
+            return LeaderLeaseState::Available;
         }
+        if !is_expired {
+            return LeaderLeaseState::HeldByOther(holder.clone());
+        }
+        if lease.failover_disabled {
+            return LeaderLeaseState::HolderUnresponsive(holder.clone());
+        }
+        LeaderLeaseState::Available
     }
 
-    /// Returns the leader lease to write in order to acquire it, and the expected last sequence number. Pass the result
-    /// of the write to [`LeaderLeaseTracker::record_write`].
+    /// Returns the write that acquires the lease. Pass its result to [`LeaderLeaseTracker::record_write`].
     #[must_use]
-    pub fn prepare_acquire(&self, failover_disabled: bool) -> (LeaderLease, u64) {
+    pub fn prepare_acquire(&self, failover_disabled: bool) -> LeaseWrite {
         let previous = self.last_lease().map(|stored| &stored.lease);
         let term = previous.map_or(0, |lease| lease.term) + 1;
         let last_holder = previous
@@ -223,20 +234,21 @@ impl LeaderLeaseTracker {
             failover_disabled,
             ..LeaderLease::default()
         };
-        (lease, self.last_lease().map_or(0, |stored| stored.sequence))
+        LeaseWrite { lease, expected_sequence: self.last_lease().map_or(0, |stored| stored.sequence) }
     }
 
-    /// Returns the leader lease renewal to write at `now` and the expected last sequence number, or `None` if this node
-    /// does not hold the lease. For `failover_disabled`, see [`LeaderLease`].
+    /// Returns the write that renews the lease at `now`, or `None` if this node does not hold the lease.
+    /// For `failover_disabled`, see [`LeaderLease`].
     #[must_use]
-    pub fn prepare_renewal(&mut self, failover_disabled: bool, now: Duration) -> Option<(LeaderLease, u64)> {
+    pub fn prepare_renewal(&mut self, failover_disabled: bool, now: Duration) -> Option<LeaseWrite> {
         let last_term =
             self.last_lease().map(|stored| (stored.lease.term, stored.lease.previous_holder.clone()));
         let held = self.held.as_mut()?;
         if held.failover_disabled && !failover_disabled {
             // Start the expiry timer now. Others may start theirs as soon as the write lands, even if its
             // acknowledgement is lost.
-            (held.failover_disabled, held.sent_at) = (false, now);
+            held.failover_disabled = false;
+            held.sent_at = now;
         }
         let previous_holder = last_term
             .filter(|(term, _)| *term == held.term)
@@ -249,21 +261,21 @@ impl LeaderLeaseTracker {
             failover_disabled,
             ..LeaderLease::default()
         };
-        Some((lease, held.sequence))
+        Some(LeaseWrite { lease, expected_sequence: held.sequence })
     }
 
-    /// Returns the leader lease to write in order to release it to the given successor, and the expected last sequence
-    /// number. NimsForest must already have stopped.
+    /// Returns the write that releases the lease to `successor`. NimsForest must already have stopped.
     ///
     /// This node no longer holds the lease from now on, because the write may take effect without being acknowledged.
     /// If it does not take effect, the node can acquire its own lease again.
     #[must_use]
-    pub fn prepare_release(&mut self, successor: &str) -> Option<(LeaderLease, u64)> {
+    pub fn prepare_release(&mut self, successor: &str) -> Option<LeaseWrite> {
         let held = self.held.take()?;
         let term = held.term;
         let previous_holder = self.local_node.clone();
         let successor = successor.to_owned();
-        Some((LeaderLease { term, previous_holder, successor, ..LeaderLease::default() }, held.sequence))
+        let lease = LeaderLease { term, previous_holder, successor, ..LeaderLease::default() };
+        Some(LeaseWrite { lease, expected_sequence: held.sequence })
     }
 
     /// Records the result of writing the leader lease `lease`, which was sent at `sent_at`. `sequence` is its sequence

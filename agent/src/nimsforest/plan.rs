@@ -213,9 +213,12 @@ fn plan_shutdown(inputs: &FailoverInputs<'_>) -> NimsforestFailoverAction {
     if !(is_held || is_own) || !is_quorum(inputs.nodes.iter().filter(is_live_peer).count()) {
         return NimsforestFailoverAction::FinishShutdown;
     }
-    let successor = preferred_successor(inputs, inputs.local_node)
-        .filter(|_| is_quorum(current_peers(inputs).count()))
-        .cloned();
+
+    let successor = if is_quorum(current_peers(inputs).count()) {
+        preferred_successor(inputs, inputs.local_node).cloned()
+    } else {
+        None
+    };
     match (inputs.process, successor) {
         (RunningEngineKind::Nimsforest, Some(successor)) if is_held => {
             NimsforestFailoverAction::Stop(NimsforestStopReason::Switchover(successor))
@@ -292,10 +295,14 @@ fn plan_for_lease_state(inputs: &FailoverInputs<'_>) -> NimsforestFailoverAction
 fn plan_succession(inputs: &FailoverInputs<'_>, holder: &str) -> NimsforestFailoverAction {
     let is_successor = inputs.process == RunningEngineKind::Standby
         && preferred_successor(inputs, holder).is_some_and(|node| node == inputs.local_node);
-    let state = inputs.group.zip(inputs.contents).filter(|_| is_successor);
-    state.and_then(|(group, contents)| transfer_leaderships(inputs, group, contents).err()).unwrap_or_else(
-        || NimsforestFailoverAction::Wait(FailoverWaitReason::ActiveElsewhere(holder.to_owned())),
-    )
+    if is_successor
+        && let Some(group) = inputs.group
+        && let Some(contents) = inputs.contents
+        && let Err(action) = transfer_leaderships(inputs, group, contents)
+    {
+        return action;
+    }
+    NimsforestFailoverAction::Wait(FailoverWaitReason::ActiveElsewhere(holder.to_owned()))
 }
 
 /// Returns the action of a standby node. The first current node other than `holder` manages meta leadership. It moves
@@ -308,13 +315,17 @@ fn plan_succession(inputs: &FailoverInputs<'_>, holder: &str) -> NimsforestFailo
 /// (seen with nats-server 2.12.8).
 fn plan_standby(inputs: &FailoverInputs<'_>, holder: &str) -> NimsforestFailoverAction {
     let standby_wait = NimsforestFailoverAction::Wait(FailoverWaitReason::ActiveElsewhere(holder.to_owned()));
-    let Some(group) = inputs.group.filter(|_| inputs.process == RunningEngineKind::Standby) else {
+    if inputs.process != RunningEngineKind::Standby {
+        return standby_wait;
+    }
+    let Some(group) = inputs.group else {
         return standby_wait;
     };
     let mut others = inputs.nodes.iter().filter(|node| *node != holder && group.has_current_member(node));
     if others.next().is_none_or(|first| first != inputs.local_node) {
         return standby_wait;
     }
+
     let requested_leader =
         inputs.lease.map(|lease| &lease.requested_meta_leader).filter(|node| group.has_current_member(node));
     match requested_leader {
@@ -341,13 +352,17 @@ fn check_may_acquire(inputs: &FailoverInputs<'_>) -> Result<(), FailoverWaitReas
     let Some(group) = inputs.group.filter(|group| group.has_current_member(inputs.local_node)) else {
         return Err(FailoverWaitReason::MetaGroup);
     };
+
     // The first lease goes to the founder, even if it is leaving.
     let founder = inputs
         .promote_target
         .filter(|promote_target| inputs.lease.is_none() && *promote_target != inputs.local_node);
-    if let Some(founder) = founder.filter(|founder| group.has_current_member(founder)) {
+    if let Some(founder) = founder
+        && group.has_current_member(founder)
+    {
         return Err(FailoverWaitReason::PreferredNode(founder.to_owned()));
     }
+
     let expired_holder = inputs.lease.map(|lease| lease.holder.as_str()).filter(|holder| {
         !holder.is_empty()
             && *holder != inputs.local_node
@@ -355,9 +370,12 @@ fn check_may_acquire(inputs: &FailoverInputs<'_>) -> Result<(), FailoverWaitReas
             && inputs.lease_age < LEASE_TTL + SUCCESSOR_GRACE_PERIOD
     });
     let successor = expired_holder.and_then(|holder| preferred_successor(inputs, holder));
-    if let Some(successor) = successor.filter(|successor| *successor != inputs.local_node) {
+    if let Some(successor) = successor
+        && successor != inputs.local_node
+    {
         return Err(FailoverWaitReason::PreferredNode(successor.clone()));
     }
+
     let other = match inputs.promote_target {
         Some(promote_target) if promote_target != inputs.local_node => {
             current_peers(inputs).find(|node| *node == promote_target)
@@ -368,6 +386,7 @@ fn check_may_acquire(inputs: &FailoverInputs<'_>) -> Result<(), FailoverWaitReas
     if inputs.lease.is_none() && inputs.nodes.len() >= MIN_NODES_FOR_FAILOVER && has_witness(inputs) {
         return Err(FailoverWaitReason::WitnessRemoval);
     }
+
     let is_unsuitable =
         !inputs.nodes.contains(inputs.local_node) || inputs.failed_starts >= MAX_FAILED_STARTS;
     let other_promoted =
@@ -385,11 +404,14 @@ fn check_may_acquire(inputs: &FailoverInputs<'_>) -> Result<(), FailoverWaitReas
 /// Returns the successor if NimsForest should move: on the operator's request, when this node leaves, or after too many
 /// failed starts.
 fn choose_successor(inputs: &FailoverInputs<'_>) -> Option<String> {
-    let promote_target = current_peers(inputs).find(|node| Some(node.as_str()) == inputs.promote_target);
+    if let Some(target) = current_peers(inputs).find(|node| Some(node.as_str()) == inputs.promote_target) {
+        return Some(target.clone());
+    }
+
     let is_leaving = !inputs.nodes.contains(inputs.local_node);
     let is_unsuitable = is_leaving
         || (inputs.failed_starts >= MAX_FAILED_STARTS && inputs.nodes.len() >= MIN_NODES_FOR_FAILOVER);
-    promote_target.or_else(|| current_peers(inputs).next().filter(|_| is_unsuitable)).cloned()
+    if is_unsuitable { current_peers(inputs).next().cloned() } else { None }
 }
 
 fn plan_as_holder(inputs: &FailoverInputs<'_>) -> NimsforestFailoverAction {
@@ -405,9 +427,13 @@ fn plan_as_holder(inputs: &FailoverInputs<'_>) -> NimsforestFailoverAction {
         (RunningEngineKind::Standby, Some(successor)) => NimsforestFailoverAction::ReleaseLease(successor),
         // The streams belong to the operation, unless a node waits for them to move before it leaves.
         (RunningEngineKind::Standby, None) if inputs.is_suspended => {
-            let contents = inputs.contents.filter(|_| inputs.leaving_node.is_some());
-            let action = contents.and_then(|contents| move_misplaced_replicas(inputs, contents).err());
-            action.unwrap_or(NimsforestFailoverAction::Wait(FailoverWaitReason::Suspended))
+            if inputs.leaving_node.is_some()
+                && let Some(contents) = inputs.contents
+                && let Err(action) = move_misplaced_replicas(inputs, contents)
+            {
+                return action;
+            }
+            NimsforestFailoverAction::Wait(FailoverWaitReason::Suspended)
         }
         (RunningEngineKind::Standby, None) => plan_start(inputs).unwrap_or_else(|action| action),
     }
@@ -426,6 +452,7 @@ fn plan_while_running(inputs: &FailoverInputs<'_>) -> NimsforestFailoverAction {
     {
         return NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaChange);
     }
+
     // No stream is scaled up while a node leaves, because a new replica could be placed on it.
     if inputs.nodes.len() < MIN_NODES_FOR_FAILOVER || inputs.leaving_node.is_some() {
         return move_misplaced_replicas(inputs, contents).err().unwrap_or(NimsforestFailoverAction::Idle);
@@ -433,6 +460,7 @@ fn plan_while_running(inputs: &FailoverInputs<'_>) -> NimsforestFailoverAction {
     if current_peers(inputs).count() + 1 < MIN_NODES_FOR_FAILOVER || has_witness(inputs) {
         return NimsforestFailoverAction::Idle;
     }
+
     // A scale-up drops the writes that arrive at that moment. Publishers repeat theirs, but NimsForest does not.
     let must_stop = |goals: &ReplicaGoals| {
         contents.decomposer.is_some() && [HUMUS, SOIL].iter().any(|name| goals.contains_key(*name))
@@ -467,18 +495,25 @@ fn plan_scale_up(contents: &NimsforestStreamAndConsumerState) -> Option<Nimsfore
     let under_replicated = contents.streams.iter().filter(|stream| stream.replicas < MIN_NODES_FOR_FAILOVER);
     let mut goals: ReplicaGoals =
         under_replicated.map(|stream| (stream.name.clone(), goal.clone())).collect();
+    if goals.is_empty() {
+        return None;
+    }
+
     // The lease stream comes first, because failover depends on it.
     if goals.contains_key(LEASE_STREAM) {
         goals.retain(|name, _| name == LEASE_STREAM);
     }
-    (!goals.is_empty()).then_some(NimsforestFailoverAction::MoveReplicas(goals))
+    Some(NimsforestFailoverAction::MoveReplicas(goals))
 }
 
 /// Returns the scale-up that should precede a start of NimsForest, if one is due and possible.
 pub(super) fn scale_up_before_start(inputs: &FailoverInputs<'_>) -> Option<NimsforestFailoverAction> {
     let is_possible =
         inputs.leaving_node.is_none() && current_peers(inputs).count() + 1 >= MIN_NODES_FOR_FAILOVER;
-    plan_scale_up(inputs.contents.filter(|_| is_possible)?)
+    if !is_possible {
+        return None;
+    }
+    plan_scale_up(inputs.contents?)
 }
 
 /// Checks the preconditions for replacing the standby server with NimsForest. `Err` holds the failover action for the
@@ -489,6 +524,7 @@ fn plan_start(inputs: &FailoverInputs<'_>) -> Result<NimsforestFailoverAction, N
         .filter(|group| group.has_current_member(inputs.local_node))
         .ok_or(NimsforestFailoverAction::Wait(FailoverWaitReason::MetaGroup))?;
     let contents = inputs.contents.ok_or(NimsforestFailoverAction::Wait(FailoverWaitReason::StateUnknown))?;
+
     let has_failover = inputs.nodes.len() >= MIN_NODES_FOR_FAILOVER;
     let peer_count = current_peers(inputs).count();
     if has_failover && peer_count == 0 {
@@ -497,18 +533,17 @@ fn plan_start(inputs: &FailoverInputs<'_>) -> Result<NimsforestFailoverAction, N
     if has_failover && peer_count + 1 >= MIN_NODES_FOR_FAILOVER && has_witness(inputs) {
         return Err(NimsforestFailoverAction::Wait(FailoverWaitReason::WitnessRemoval));
     }
+
     if NIMSFOREST_STREAMS.iter().any(|name| contents.stream(name).is_none()) {
-        return Err(NimsforestFailoverAction::CreateStreams(if peer_count + 1 >= MIN_NODES_FOR_FAILOVER {
-            MIN_NODES_FOR_FAILOVER
-        } else {
-            1
-        }));
+        let replicas = if peer_count + 1 >= MIN_NODES_FOR_FAILOVER { MIN_NODES_FOR_FAILOVER } else { 1 };
+        return Err(NimsforestFailoverAction::CreateStreams(replicas));
     }
     let leaderless =
         contents.streams.iter().find(|stream| stream.leader.is_none() || stream.is_reconfiguring);
     if let Some(stream) = leaderless {
         return Err(NimsforestFailoverAction::Wait(FailoverWaitReason::StreamUnsettled(stream.name.clone())));
     }
+
     if !contents.observers.is_empty() {
         return Err(NimsforestFailoverAction::DeleteOldConsumers);
     }
@@ -517,14 +552,17 @@ fn plan_start(inputs: &FailoverInputs<'_>) -> Result<NimsforestFailoverAction, N
         return Err(NimsforestFailoverAction::Wait(FailoverWaitReason::DecomposerBound));
     }
     move_misplaced_replicas(inputs, contents)?;
+
     if !has_failover {
         // If the witness is the only other member, it becomes leader during the swap.
-        let is_leader = group.leader == inputs.local_node;
-        let successor = current_peers(inputs).next().filter(|_| is_leader);
-        return successor.map_or(Ok(NimsforestFailoverAction::Start), |successor| {
-            Err(NimsforestFailoverAction::TransferLeader(RaftGroupId::Meta, successor.clone()))
-        });
+        if group.leader == inputs.local_node
+            && let Some(successor) = current_peers(inputs).next()
+        {
+            return Err(NimsforestFailoverAction::TransferLeader(RaftGroupId::Meta, successor.clone()));
+        }
+        return Ok(NimsforestFailoverAction::Start);
     }
+
     if inputs.awaits_scale_up
         && let Some(action) = scale_up_before_start(inputs)
     {
@@ -574,10 +612,12 @@ fn transfer_leaderships<'a>(
     else {
         return Err(NimsforestFailoverAction::Wait(FailoverWaitReason::NoPeerAvailable));
     };
+
     let transfer = |raft_group| Err(NimsforestFailoverAction::TransferLeader(raft_group, target.clone()));
     if group.leader == inputs.local_node {
         return transfer(RaftGroupId::Meta);
     }
+
     for stream in contents.streams.iter().filter(|stream| stream.leader.as_deref() == Some(inputs.local_node))
     {
         // A stream without a replica on the target node stays here and continues on NimsForest's embedded server.
@@ -591,6 +631,7 @@ fn transfer_leaderships<'a>(
             None => {}
         }
     }
+
     let is_leader = |decomposer: &super::streams::NimsforestDecomposerConsumerState| {
         decomposer.leader.as_deref() == Some(inputs.local_node)
     };
@@ -612,14 +653,12 @@ fn scale_down_degraded_river(
     if replica_nodes(river).all(|node| group.has_current_member(node)) {
         return Ok(());
     }
-    Err(match river.leader.as_deref() == Some(target) {
-        true => {
-            NimsforestFailoverAction::MoveReplicas([(RIVER.to_owned(), single_replica_on(target))].into())
-        }
-        false => {
-            NimsforestFailoverAction::TransferLeader(RaftGroupId::Stream(RIVER.to_owned()), target.to_owned())
-        }
-    })
+
+    if river.leader.as_deref() != Some(target) {
+        let raft_group = RaftGroupId::Stream(RIVER.to_owned());
+        return Err(NimsforestFailoverAction::TransferLeader(raft_group, target.to_owned()));
+    }
+    Err(NimsforestFailoverAction::MoveReplicas([(RIVER.to_owned(), single_replica_on(target))].into()))
 }
 
 #[cfg(test)]

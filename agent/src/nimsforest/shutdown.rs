@@ -32,10 +32,12 @@ pub struct ShutdownHandover(watch::Sender<ShutdownHandoverPhase>);
 impl ShutdownHandover {
     /// Creates the handover. It has nothing to do unless the engine has a standby server.
     pub fn new(settings: &AgentSettings) -> Self {
-        Self(watch::Sender::new(match EngineProperties::of(settings).has_standby_server {
-            true => ShutdownHandoverPhase::NotRequested,
-            false => ShutdownHandoverPhase::Finished,
-        }))
+        let phase = if EngineProperties::of(settings).has_standby_server {
+            ShutdownHandoverPhase::NotRequested
+        } else {
+            ShutdownHandoverPhase::Finished
+        };
+        Self(watch::Sender::new(phase))
     }
 
     /// Requests the handover and waits until it has succeeded, is impossible or has timed out. The reconciler and the

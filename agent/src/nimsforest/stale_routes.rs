@@ -28,17 +28,23 @@ pub async fn close_routes(node: SocketAddr, settings: &AgentSettings) -> anyhow:
          or dport = :{ingress_port} or sport = :{ingress_port} or dport = :{witness_port} or sport = :{witness_port} )"
     );
     let established = format!("state established {filter}");
-    let (before, _) = run_ss("-Htn", &established).await?;
-    let (_, messages) = run_ss("-HtnK", &filter).await?;
+
+    let before = run_ss("-Htn", &established).await?.stdout;
+    let messages = run_ss("-HtnK", &filter).await?.stderr;
     // `ss -K` also exits with 0 if it lacks permission, or if the kernel cannot close sockets (iproute2 6.1).
-    let (after, _) = run_ss("-Htn", &established).await?;
+    let after = run_ss("-Htn", &established).await?.stdout;
     let open_count = endpoints(&before).intersection(&endpoints(&after)).count();
     ensure!(open_count == 0, "`ss -K` left {open_count} connections open: {}", messages.trim());
     Ok(())
 }
 
-/// Runs `ss` on the connections that match `filter`, and returns its stdout and stderr.
-async fn run_ss(options: &str, filter: &str) -> anyhow::Result<(String, String)> {
+struct SsOutput {
+    stdout: String,
+    stderr: String,
+}
+
+/// Runs `ss` on the connections that match `filter`.
+async fn run_ss(options: &str, filter: &str) -> anyhow::Result<SsOutput> {
     let mut command = tokio::process::Command::new("ss");
     command.arg(options).args(filter.split(' ')).kill_on_drop(true);
     let output = timeout(COMMAND_TIMEOUT, command.output()).await.context("`ss` timed out")?;
@@ -46,7 +52,7 @@ async fn run_ss(options: &str, filter: &str) -> anyhow::Result<(String, String)>
     let [stdout, stderr] =
         [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
     ensure!(output.status.success(), "`ss {options}` failed ({}): {}", output.status, stderr.trim());
-    Ok((stdout, stderr))
+    Ok(SsOutput { stdout, stderr })
 }
 
 /// Returns the local and remote address of each connection in the output of `ss`. They follow the two queue lengths.

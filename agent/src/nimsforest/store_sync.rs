@@ -46,7 +46,7 @@ async fn sync_periodically(settings: Arc<AgentSettings>, mut observed: watch::Re
         let job = tokio::task::spawn_blocking(move || synced.sync_changes(&data_dir));
         let result = job.await.unwrap_or_else(|err| Err(err.into()));
         synced = result.as_ref().copied().unwrap_or_default();
-        let retry_delay = result.is_err().then_some(RETRY_DELAY);
+        let retry_delay = if result.is_err() { Some(RETRY_DELAY) } else { None };
         status.record_end(result.map(drop).map_err(|err| sync_fault(&settings, &err)), Instant::now());
 
         // Every update can bring another interval, or the start or the exit of NimsForest.

@@ -46,6 +46,7 @@ pub(super) async fn run_watchdog(
                         "an operation changes its streams"
                     }
                 };
+
                 tracing::info!(pid, cause, "stopping NimsForest");
                 // Sending fails only while the agent shuts down.
                 let _ = events.send(format!("stopping NimsForest (pid {pid}), because {cause}"));
@@ -59,6 +60,7 @@ pub(super) async fn run_watchdog(
             }
             std::future::pending::<()>().await;
         };
+
         tokio::select! {
             () = accompany => {}
             () = wait_for(&mut observed, |observed| nimsforest_pid(observed) != pid) => {}

@@ -94,6 +94,7 @@ pub async fn run_relay(
     if !EngineProperties::of(&settings).has_standby_server {
         return;
     }
+
     let handle = observed.borrow().nimsforest.relay.clone();
     let mut relay = HeldMessageRelay {
         settings: Arc::clone(&settings),
@@ -102,6 +103,7 @@ pub async fn run_relay(
         handle,
         cached_client: CachedNatsClient::default(),
     };
+
     let retry = Poller::without_timeout(RETRY_INTERVAL);
     let mut last_error = None;
     loop {
@@ -192,13 +194,16 @@ impl HeldMessageRelay {
         let notices = nats.client().subscribe(STORED_NOTICE_SUBJECTS).await;
         let mut notices = notices
             .map_err(|err| nats.request_error(STORED_NOTICE_SUBJECTS, NatsRequestErrorCause::other(err)))?;
+
         let mut built_in_queues = BUILT_IN_SUBJECTS.map(HeldMessageQueue::new);
         let mut whole_queue = HeldMessageQueue::new(RIVER_SUBJECTS);
         while self.release_target() == Some(target) && self.handle.pending_drain().is_none() {
+            // The count below covers every message that has been announced so far.
             while notices.next().now_or_never().flatten().is_some() {}
             let held_count = self.observe_held(&nats).await?;
             let limit = held_count.min(RELEASE_BATCH_SIZE);
             let is_complete = self.has_started_completely(target.pid);
+
             let mut moved = 0;
             // The built-in subjects get their own turns, so that payments do not wait behind another subject's backlog.
             if held_count > limit || !is_complete {
@@ -210,6 +215,7 @@ impl HeldMessageRelay {
             if is_complete {
                 moved += whole_queue.release_batch(&nats, limit).await?;
             }
+
             if moved == 0 {
                 tokio::select! {
                     _ = timeout(IDLE_POLL_INTERVAL, notices.next()) => {}

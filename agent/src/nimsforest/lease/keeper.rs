@@ -13,7 +13,7 @@ use forest_jetstream::error::NatsResult;
 use tokio::sync::{Mutex, watch};
 
 use super::stream::LeaderLeaseStreamClient;
-use super::{HeldNimsforestLeaderLease, LeaderLease, LeaderLeaseTracker};
+use super::{HeldNimsforestLeaderLease, LeaderLease, LeaderLeaseTracker, LeaseWrite};
 use crate::config::AgentSettings;
 use crate::host::atomic_file;
 use crate::host::state_file::StateFileKind;
@@ -104,7 +104,8 @@ impl LeaderLeaseKeeper {
                 let observed = observed.borrow();
                 observed.nimsforest.client_address(settings, &observed.engine)
             };
-            if let Some(address) = address.filter(|_| self.is_renewal_due())
+            if let Some(address) = address
+                && self.is_renewal_due()
                 && let Ok(nats) = cached_client.get_or_connect(address, None, CONNECT_TIMEOUT).await
             {
                 let lease_stream = LeaderLeaseStreamClient::new(nats);
@@ -113,6 +114,7 @@ impl LeaderLeaseKeeper {
                     self.read(&lease_stream).await;
                 }
             }
+
             tokio::select! {
                 _ = poller.pause() => {}
                 _ = requests.changed() => {}
@@ -138,7 +140,7 @@ impl LeaderLeaseKeeper {
             self.renewal_fields.borrow().clone();
         let renewal =
             self.update(|tracker| tracker.prepare_renewal(failover_disabled, SystemClock.boottime()));
-        let Some((lease, expected_sequence)) = renewal else { return false };
+        let Some(LeaseWrite { lease, expected_sequence }) = renewal else { return false };
         let lease = LeaderLease { is_starting, requested_meta_leader, ..lease };
         self.write(lease_stream, &lease, expected_sequence).await.unwrap_or(false)
     }
@@ -166,7 +168,7 @@ impl LeaderLeaseKeeper {
             lease_stream.ensure_exists(if failover_disabled { 1 } else { MIN_NODES_FOR_FAILOVER }).await?;
         }
         let _guard = self.request_lock.lock().await;
-        let (lease, expected_sequence) = decided_on.prepare_acquire(failover_disabled);
+        let LeaseWrite { lease, expected_sequence } = decided_on.prepare_acquire(failover_disabled);
         self.write(lease_stream, &lease, expected_sequence).await.map(drop)
     }
 
@@ -181,7 +183,8 @@ impl LeaderLeaseKeeper {
         released_for_shutdown: bool,
     ) -> NatsResult<()> {
         let _guard = self.request_lock.lock().await;
-        let Some((lease, expected_sequence)) = self.update(|tracker| tracker.prepare_release(successor))
+        let Some(LeaseWrite { lease, expected_sequence }) =
+            self.update(|tracker| tracker.prepare_release(successor))
         else {
             return Ok(());
         };

@@ -17,7 +17,7 @@ fn holder_tracker() -> LeaderLeaseTracker {
     assert_eq!(tracker.state(at(0), false), LeaderLeaseState::Unknown);
     tracker.record_read(None, at(0));
     assert_eq!(tracker.state(at(0), false), LeaderLeaseState::Available);
-    let (lease, expected_sequence) = tracker.prepare_acquire(false);
+    let LeaseWrite { lease, expected_sequence } = tracker.prepare_acquire(false);
     assert_eq!((lease.holder.as_str(), lease.term, expected_sequence), ("n1", 1, 0));
     tracker.record_write(&lease, Some(1), at(0));
     tracker
@@ -37,7 +37,7 @@ fn leader_lease_expires_for_its_holder_before_another_node_may_acquire_it() {
     }
     other.record_read(stored_lease("n1", 1, 1), at(21));
     assert_eq!(other.state(at(21), false), LeaderLeaseState::Available);
-    let (lease, expected_sequence) = other.prepare_acquire(false);
+    let LeaseWrite { lease, expected_sequence } = other.prepare_acquire(false);
     assert_eq!((lease.term, lease.previous_holder.as_str(), expected_sequence), (2, "n1", 1));
     // An old read counts as unknown.
     assert_eq!(other.state(at(30), false), LeaderLeaseState::Unknown);
@@ -46,11 +46,11 @@ fn leader_lease_expires_for_its_holder_before_another_node_may_acquire_it() {
 #[test]
 fn unacknowledged_renewal_does_not_extend_the_leader_lease() {
     let mut tracker = holder_tracker();
-    let (_, expected_sequence) = tracker.prepare_renewal(false, at(10)).unwrap();
+    let LeaseWrite { expected_sequence, .. } = tracker.prepare_renewal(false, at(10)).unwrap();
     assert_eq!(expected_sequence, 1);
     // The renewal was written despite the missing acknowledgement.
     tracker.record_read(stored_lease("n1", 1, 2), at(12));
-    assert_eq!(tracker.prepare_renewal(false, at(12)).unwrap().1, 2);
+    assert_eq!(tracker.prepare_renewal(false, at(12)).unwrap().expected_sequence, 2);
     assert_eq!(tracker.state(at(14), true), LeaderLeaseState::Held);
     assert_eq!(tracker.state(at(15), true), LeaderLeaseState::Expired);
     // The node may reacquire its own expired lease if no other node has taken it.
@@ -71,16 +71,20 @@ fn leader_lease_holder_ignores_stale_reads_but_yields_to_a_newer_term() {
 #[test]
 fn rejected_leader_lease_renewal_retries_at_sequence_zero_if_the_lease_stream_was_lost() {
     let mut tracker = holder_tracker();
-    let (lease, _) = tracker.prepare_renewal(false, at(1)).unwrap();
+    let LeaseWrite { lease, .. } = tracker.prepare_renewal(false, at(1)).unwrap();
     tracker.record_write(&lease, None, at(1));
     tracker.record_read(None, at(2));
-    assert_eq!(tracker.prepare_renewal(false, at(2)).unwrap().1, 0, "the lease stream was recreated");
+    assert_eq!(
+        tracker.prepare_renewal(false, at(2)).unwrap().expected_sequence,
+        0,
+        "the lease stream was recreated"
+    );
 }
 
 #[test]
 fn released_leader_lease_is_reserved_for_the_named_successor_until_it_expires() {
     let mut tracker = holder_tracker();
-    let (lease, _) = tracker.prepare_release("n3").unwrap();
+    let LeaseWrite { lease, .. } = tracker.prepare_release("n3").unwrap();
     tracker.record_write(&lease, Some(2), at(1));
     assert_eq!(tracker.state(at(1), false), LeaderLeaseState::HeldByOther("n3".into()));
     let released = tracker.last_lease().cloned();
@@ -93,7 +97,10 @@ fn released_leader_lease_is_reserved_for_the_named_successor_until_it_expires() 
         tracker.record_read(released.clone(), at(2));
         tracker.record_read(released.clone(), at(second));
         assert_eq!(tracker.state(at(second), false), state, "{node}");
-        assert_eq!(tracker.prepare_acquire(false).0.previous_holder, if node == "n1" { "" } else { "n1" });
+        assert_eq!(
+            tracker.prepare_acquire(false).lease.previous_holder,
+            if node == "n1" { "" } else { "n1" }
+        );
     }
 }
 
@@ -109,7 +116,7 @@ fn unacknowledged_release_ends_the_right_to_run_nimsforest() {
 #[test]
 fn leader_lease_does_not_expire_while_failover_is_disabled() {
     let mut tracker = holder_tracker();
-    let (lease, _) = tracker.prepare_renewal(true, at(1)).unwrap();
+    let LeaseWrite { lease, .. } = tracker.prepare_renewal(true, at(1)).unwrap();
     tracker.record_write(&lease, Some(2), at(1));
     assert_eq!(tracker.state(at(500), true), LeaderLeaseState::Held);
     let mut other = LeaderLeaseTracker::new("n2", None);

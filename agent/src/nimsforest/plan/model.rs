@@ -10,7 +10,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::nimsforest::down_nodes::{OVERDUE_LEASE_AGE, PRESUMED_DOWN_PERIOD};
-use crate::nimsforest::lease::{LEASE_RENEWAL_INTERVAL, LeaderLeaseTracker, StoredLeaderLease};
+use crate::nimsforest::lease::{LEASE_RENEWAL_INTERVAL, LeaderLeaseTracker, LeaseWrite, StoredLeaderLease};
 use crate::nimsforest::streams::{HELD, HUMUS, NimsforestDecomposerConsumerState, SOIL};
 
 /// Simulated time per step.
@@ -228,12 +228,16 @@ impl ForestPropertyTestModel {
                 assert_eq!(node.process, RunningEngineKind::Standby, "NimsForest may still run");
                 let released_for_shutdown = node.shutdown_deadline.is_some();
                 let release = node.tracker.prepare_release(successor);
-                release.map(|(lease, sequence)| (LeaderLease { released_for_shutdown, ..lease }, sequence))
+                release.map(|LeaseWrite { lease, expected_sequence }| LeaseWrite {
+                    lease: LeaderLease { released_for_shutdown, ..lease },
+                    expected_sequence,
+                })
             }
             _ if node.tracker.is_renewal_due(now) => node.tracker.prepare_renewal(failover_disabled, now),
             _ => None,
         };
-        if let Some((lease, expected_sequence)) = lease_write.filter(|_| lease_stream_available) {
+        if let Some(LeaseWrite { lease, expected_sequence }) = lease_write.filter(|_| lease_stream_available)
+        {
             let sequence = self.lease.as_ref().map_or(0, |stored| stored.sequence);
             let sequence_matches = expected_sequence == sequence;
             if sequence_matches {

@@ -65,9 +65,11 @@ impl ProxyListener {
             self.error_tx.send_if_modified(|error| error.take().is_some());
             return std::future::pending().await;
         };
+
         let listener = self.bind_with_retry().await;
         tracing::info!(listen = %self.listen, upstream = %target.address, "proxying clients to NimsForest");
         self.error_tx.send_replace(None);
+
         let mut connections = JoinSet::new();
         loop {
             tokio::select! {

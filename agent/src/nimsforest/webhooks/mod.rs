@@ -77,6 +77,7 @@ impl NimsforestWebhookRelay {
         if !EngineProperties::of(&settings).has_standby_server {
             return;
         }
+
         // The duty that ended with a release. A stale snapshot may still ask for it.
         let mut released = None;
         loop {
@@ -92,15 +93,19 @@ impl NimsforestWebhookRelay {
                     _ => std::future::pending().await,
                 }
             };
+
             // `select!` drops the work before it runs a branch, so the port is closed by then.
             let request = tokio::select! {
                 never = work => match never {},
-                has_changed = wait_for_other_duty(&mut snapshots, &observed, duty) => match has_changed {
-                    true => None,
-                    false => return,
-                },
+                has_changed = wait_for_other_duty(&mut snapshots, &observed, duty) => {
+                    if !has_changed {
+                        return;
+                    }
+                    None
+                }
                 Some(request) = self.release_requests.recv() => Some(request),
             };
+
             if let Some(done) = request {
                 released = Some(duty);
                 // The requester may no longer be waiting.
@@ -200,11 +205,15 @@ async fn configured_address(
             let (_, value) = env.iter().find(|(variable, _)| variable == name)?;
             Some(value.expose()).filter(|value| !value.is_empty())
         };
+
         let exists = |path: &str| settings.engine.data_dir.join(path).exists();
         let has_config = !share.engine_files().is_empty()
             || variable("FOREST_CONFIG").is_some()
             || DEFAULT_CONFIG_PATHS.into_iter().any(exists);
-        has_config.then(|| variable(ADDRESS_VARIABLE).unwrap_or(DEFAULT_ADDRESS).to_owned())
+        if !has_config {
+            return None;
+        }
+        Some(variable(ADDRESS_VARIABLE).unwrap_or(DEFAULT_ADDRESS).to_owned())
     };
     tokio::task::spawn_blocking(resolve).await.ok()?
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use forest_agent::testing::nimsforest::{
     self, LEASE_STREAM, LeaderLease, LeaderLeaseState, LeaderLeaseStreamClient, LeaderLeaseTracker,
-    NIMSFOREST_STREAMS, NimsforestStreamAndConsumerState, RIVER, StreamStatus,
+    LeaseWrite, NIMSFOREST_STREAMS, NimsforestStreamAndConsumerState, RIVER, StreamStatus,
 };
 use forest_agent::testing::supervisor::ChildCommand;
 use forest_core::registry::{Clock, SystemClock};
@@ -224,7 +224,7 @@ async fn leader_election_lease_in_jetstream_has_one_winner_and_survives_stream_l
         let mut winners: Vec<(LeaderLease, u64)> = Vec::new();
         let held = until("one node holds the lease", async || {
             let writes = trackers.iter().zip(&lease_streams).map(|(tracker, lease_stream)| async move {
-                let (lease, expected_sequence) = tracker.prepare_acquire(false);
+                let LeaseWrite { lease, expected_sequence } = tracker.prepare_acquire(false);
                 let sequence = lease_stream.write_lease(&lease, expected_sequence).await.ok()??;
                 Some((lease, sequence))
             });
@@ -255,7 +255,8 @@ async fn leader_election_lease_in_jetstream_has_one_winner_and_survives_stream_l
         if let Ok(observed) = lease_stream.read_lease().await {
             holder.record_read(observed, now());
         }
-        let (sent, (lease, expected_sequence)) = (now(), holder.prepare_renewal(false, now())?);
+        let sent = now();
+        let LeaseWrite { lease, expected_sequence } = holder.prepare_renewal(false, now())?;
         let sequence = lease_stream.write_lease(&lease, expected_sequence).await.ok()?;
         holder.record_write(&lease, sequence, sent);
         sequence

@@ -63,6 +63,7 @@ impl IngressServerLaunchInputs<'_> {
         let certificate = &client_certificate_path(settings, clients);
         let supplied =
             clients.certificate.as_ref().map(|supplied| (certificate.clone(), supplied.chain_and_key()));
+
         let listen = settings.ingress_listen();
         let engine = EngineProperties::of(settings);
         let name = ingress_server_name(&settings.node);
@@ -91,13 +92,15 @@ impl IngressServerLaunchInputs<'_> {
                 pooling,
                 auxiliary_routes,
                 key: self.key,
-                tls: engine.secures_routes.then_some(&tls),
+                tls: if engine.secures_routes { Some(&tls) } else { None },
             }),
         };
+
         // The ingress server has no store and needs no writable directory.
         let command = nats_server::command(self.binary, &config_path, Path::new("/"));
         let mut command = command.run_as(settings.ingress.user.as_deref(), None);
         command.binds_privileged_port = clients.listeners.values().any(|port| *port < MIN_UNPRIVILEGED_PORT);
+
         let config = config.render_with(options);
         ServerLaunchSpec { command, config, config_path, extra_files: Vec::from_iter(supplied) }
     }
@@ -106,7 +109,10 @@ impl IngressServerLaunchInputs<'_> {
 /// Returns the loopback address of the ingress server's monitoring port. It has one only if the agent cannot ask it
 /// through the engine's system account.
 pub fn ingress_monitor_address(settings: &AgentSettings) -> Option<SocketAddr> {
-    (!EngineProperties::of(settings).has_system_user).then(|| (Ipv4Addr::LOCALHOST, MONITOR_PORT).into())
+    if EngineProperties::of(settings).has_system_user {
+        return None;
+    }
+    Some((Ipv4Addr::LOCALHOST, MONITOR_PORT).into())
 }
 
 /// Returns the server name of a node's ingress server, the nats-server that accepts external clients.

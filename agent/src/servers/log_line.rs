@@ -8,7 +8,7 @@
 /// nats-server, `message` must include the level, as in `[INF] Starting nats-server`.
 pub fn strip_message<'a>(line: &'a str, message: &str) -> Option<&'a str> {
     let (prefix, rest) = line.split_once(message)?;
-    (!prefix.contains(char::is_alphabetic)).then_some(rest)
+    if prefix.contains(char::is_alphabetic) { None } else { Some(rest) }
 }
 
 /// Returns whether a line of `text` starts with `message`, as defined by [`strip_message`].

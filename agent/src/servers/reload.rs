@@ -98,7 +98,9 @@ impl ServerReloader {
                 return staged_config::commit(&this.settings, &path);
             }
             // If the staged file is gone, a new process has started with it in the meantime.
-            if let Some(previous) = previous.filter(|_| config_files::staged_path(&path).exists()) {
+            if let Some(previous) = previous
+                && config_files::staged_path(&path).exists()
+            {
                 write_for_user(user.as_deref(), &path, &previous)?;
             }
             result

@@ -97,6 +97,7 @@ impl QuorumWitnessLaunchInputs<'_> {
                 tls: tls.as_ref(),
             }),
         };
+
         let config_path = config_path(self.settings);
         let command = nats_server::command(self.binary, &config_path, &store_dir)
             .run_as(self.settings.engine.user.as_deref(), Some(&store_dir));

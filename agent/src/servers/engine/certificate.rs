@@ -62,6 +62,7 @@ impl NodeCertificate {
         {
             return Ok(previous);
         }
+
         // The servers on one node connect to each other over loopback.
         let loopback: [IpAddr; 2] = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
         let mut hosts: Vec<_> = names.addresses.iter().chain(&loopback).map(IpAddr::to_string).collect();
@@ -69,6 +70,7 @@ impl NodeCertificate {
         // 2.29.3 and `@nats-io/transport-node` 3.4.0). The root signs only this forest's nodes, so any name proves as much.
         hosts.extend([common_server_name(&settings.forest), "localhost".to_owned()]);
         hosts.extend_from_slice(&names.hostnames);
+
         let issued = key
             .issue_server_certificate(&settings.node, &hosts, now, lifetime)
             .map_err(|err| Fault::new(Reason::SecretsMissing, err.to_string()))?;

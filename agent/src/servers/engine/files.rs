@@ -37,16 +37,20 @@ pub fn install(settings: &AgentSettings, files: &EngineFiles) -> Result<(), Faul
             format!("failed to install NimsForest's files in {}: {cause}", dir.display()),
         )
     };
+
     if !are_installed(settings, files) {
         if_exists(fs::remove_dir_all(&dir)).map_err(|err| fault(err.to_string()))?;
         for (path, text) in files.iter() {
             write_for_user(user, &dir.join(path), text).map_err(|cause| fault(cause.message))?;
         }
     }
+
     // This is done for installed files too, because the agent may have been killed after writing the last one.
-    for (path, _) in files.iter().filter(|_| user.is_some()) {
-        for parent in Path::new(path).ancestors().skip(1) {
-            allow_traversal(&dir.join(parent)).map_err(|err| fault(format_chain(&err)))?;
+    if user.is_some() {
+        for (path, _) in files.iter() {
+            for parent in Path::new(path).ancestors().skip(1) {
+                allow_traversal(&dir.join(parent)).map_err(|err| fault(format_chain(&err)))?;
+            }
         }
     }
     Ok(())

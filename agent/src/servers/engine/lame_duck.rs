@@ -39,6 +39,7 @@ pub async fn shut_down(pid: u32, log: &Path) -> bool {
     let mut signalled_at = None::<Instant>;
     let mut confirmed_at = None::<Instant>;
     let mut is_stopping = false;
+
     while !poller.has_timed_out() {
         match process_state(pid) {
             // A zombie has exited and only remains to be reaped.
@@ -47,10 +48,12 @@ pub async fn shut_down(pid: u32, log: &Path) -> bool {
             Some('T') => return false,
             Some(_) => {}
         }
+
         let log_output = if is_stopping { String::new() } else { cursor.read_lines().await };
         if has_message(&log_output, LAME_DUCK_LOG_LINE) {
             confirmed_at.get_or_insert_with(Instant::now);
         }
+
         let signal = match confirmed_at {
             None if signalled_at
                 .is_none_or(|signalled_at| signalled_at.elapsed() >= SIGNAL_RESEND_INTERVAL) =>
@@ -70,10 +73,12 @@ pub async fn shut_down(pid: u32, log: &Path) -> bool {
                 tracing::warn!(pid, %err, "failed to signal the engine during lame duck shutdown");
                 return false;
             }
-            (signalled_at, is_stopping) = (Some(Instant::now()), signal == Signal::INT);
+            signalled_at = Some(Instant::now());
+            is_stopping = signal == Signal::INT;
         }
         poller.pause().await;
     }
+
     tracing::warn!(
         pid,
         "lame duck shutdown timed out after {} s; stopping the engine",

@@ -51,9 +51,13 @@ pub fn resolve_env(
         env.retain(|(existing, _)| existing != name);
         env.push((name.to_owned(), value));
     };
+
     // An application runs the operator's scripts, so a list of the variables that it may get would protect nothing.
     let is_application = EngineProperties::of(settings).has_standby_server;
-    let signed_names = secrets.filter(|_| is_application).into_iter().flat_map(BTreeMap::keys);
+    let signed_names: Vec<&String> = match secrets {
+        Some(secrets) if is_application => secrets.keys().collect(),
+        _ => Vec::new(),
+    };
     for name in options.secrets.iter().chain(signed_names) {
         let value = secrets.and_then(|secrets| secrets.get(name).cloned());
         let value = value.ok_or_else(|| missing_secret_fault(settings, name))?;
@@ -62,6 +66,7 @@ pub fn resolve_env(
             set(name, value);
         }
     }
+
     if let Some(path) = &options.env_file {
         let fault = |problem: String| {
             Fault::new(Reason::EngineEnv, format!("engine.env_file {} {problem}", path.display()))
@@ -72,6 +77,7 @@ pub fn resolve_env(
             set(name, value.into());
         }
     }
+
     for (name, value) in &options.env {
         set(name, value.clone());
     }

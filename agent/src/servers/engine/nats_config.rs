@@ -183,6 +183,7 @@ impl NatsServerConfigInputs<'_> {
         let mut text = NatsConfigTextBuilder::default();
         text.comment("written by forest-agent; changes are overwritten");
         operator::add_options(&mut text, self, options);
+
         text.value("server_name", &quote(self.name.as_bytes()));
         text.value("listen", &quote(self.client_listen.to_string().as_bytes()));
         if let NatsServerRole::Engine { monitor, accepts_streams, has_client_gate } = self.role {
@@ -195,12 +196,15 @@ impl NatsServerConfigInputs<'_> {
             text.value("lame_duck_duration", "\"30s\"");
             text.value("lame_duck_grace_period", "\"3s\"");
         }
+
         if matches!(self.role, NatsServerRole::Engine { .. } | NatsServerRole::Witness) {
             text.block("jetstream", |block| {
                 block.value("store_dir", &quote(self.store_dir.as_os_str().as_bytes()));
                 match self.store_options {
                     StoreOptionsSource::Inline(options) => {
-                        store_option_lines(options).iter().for_each(|line| block.line(line));
+                        for line in &store_option_lines(options) {
+                            block.line(line);
+                        }
                     }
                     StoreOptionsSource::IncludeFile => {
                         block.line(&format!("include {}", quote(STORE_OPTIONS_FILE_NAME.as_bytes())));
@@ -213,6 +217,7 @@ impl NatsServerConfigInputs<'_> {
                 }
             });
         }
+
         if let Some(cluster) = &self.cluster {
             if let NatsServerRole::Ingress { clients, certificate, limits, rules, monitor } = self.role {
                 if let Some(monitor) = monitor {
@@ -244,6 +249,7 @@ impl NatsServerConfigInputs<'_> {
                 };
                 accounts::render_local(&mut text, options, &login, cluster.key, port);
             }
+
             text.block("cluster", |block| {
                 if matches!(self.role, NatsServerRole::Ingress { .. }) {
                     // Do not advertise client URLs. The other servers' clients cannot log in here, and external clients
@@ -253,6 +259,7 @@ impl NatsServerConfigInputs<'_> {
                 cluster.render(block, self.client_listen.ip());
             });
         }
+
         RenderedNatsConfig(text.text)
     }
 }
@@ -357,12 +364,16 @@ impl NatsConfigTextBuilder {
     }
 
     fn entries(&mut self, entries: &Map<String, Value>) {
-        entries.iter().for_each(|(key, value)| self.line(&render_entry(key, value)));
+        for (key, value) in entries {
+            self.line(&render_entry(key, value));
+        }
     }
 
     fn list(&mut self, key: &str, items: impl Iterator<Item = String>) {
         self.line(&format!("{key}: ["));
-        items.for_each(|item| self.line(&format!("  {item}")));
+        for item in items {
+            self.line(&format!("  {item}"));
+        }
         self.line("]");
     }
 

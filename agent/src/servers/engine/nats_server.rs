@@ -103,11 +103,6 @@ impl Engine for NatsServerEngine {
 /// exist or cannot reach the files.
 pub async fn check_config(command: &ChildCommand, path: &Path) -> Result<(), Fault> {
     let binary = &command.binary;
-    let rejected = |message| {
-        // nats-server's message may contain addresses of other nodes.
-        let fault = Fault::new(Reason::EngineConfigRefused, message);
-        Err(fault.with_public_message(Reason::EngineConfigRefused.meaning().trim()))
-    };
     let mut child = Process::new(binary);
     child.arg("-t").arg("-c").arg(path).env_clear().stdin(Stdio::null()).kill_on_drop(true);
     if let Some(account) = ServiceUser::lookup(command.user.as_deref())? {
@@ -115,6 +110,7 @@ pub async fn check_config(command: &ChildCommand, path: &Path) -> Result<(), Fau
         account.check_access(path)?;
         child.current_dir("/").gid(account.gid).uid(account.uid);
     }
+
     let output = match timeout(CONFIG_CHECK_TIMEOUT, child.output()).await {
         Ok(Ok(output)) => output,
         Ok(Err(err)) => return Err(spawn_fault(binary, &err)),
@@ -133,6 +129,7 @@ pub async fn check_config(command: &ChildCommand, path: &Path) -> Result<(), Fau
     if output.status.success() {
         return Ok(());
     }
+
     // An old server may reject a valid configuration. Its version is then the cause to report.
     let binary_path = binary.clone();
     let version_check =
@@ -142,9 +139,13 @@ pub async fn check_config(command: &ChildCommand, path: &Path) -> Result<(), Fau
     {
         return Err(fault);
     }
+
     let stderr = String::from_utf8_lossy(&output.stderr);
     let stderr = stderr.trim().trim_start_matches("nats-server: ");
-    rejected(format!("{} rejected the config {}: {stderr}", binary.display(), path.display()))
+    let message = format!("{} rejected the config {}: {stderr}", binary.display(), path.display());
+    // nats-server's message may contain addresses of other nodes.
+    let fault = Fault::new(Reason::EngineConfigRefused, message);
+    Err(fault.with_public_message(Reason::EngineConfigRefused.meaning().trim()))
 }
 
 /// Describes the failure to start `binary`.

@@ -63,6 +63,7 @@ impl NodeServerOptions {
         if !EngineProperties::of(settings).reads_generated_config {
             return Ok(Self { overridden, ..Self::default() });
         }
+
         let to_fault = |err: InvalidServerOptions| Fault::new(Reason::ServerOptions, err.to_string());
         let local_names = engine.options.secret_names();
         let mut local_secrets = BTreeMap::new();
@@ -73,15 +74,18 @@ impl NodeServerOptions {
             local_secrets.extend(launch_options::resolve_env(settings, Some(variables))?);
             local_secrets.retain(|name, _| local_names.contains(name.as_str()));
         }
+
         let local = ResolvedServerOptions::new(&engine.options, &local_secrets).map_err(to_fault)?;
         let shared = signed.resolve().map_err(to_fault)?;
         let is_overridden =
             |name: &&str| shared.get(name).is_some_and(|value| Some(value) != local.get(name));
         overridden.extend(local.names().filter(is_overridden).map(|name| format!("server.{name}")));
+
         // morpheus checks a signed key against the streams of the whole forest, and a node that has got one must keep it.
         if local.encryption_digest().is_some() && shared.encryption_digest().is_none() {
             encryption::require_no_plain_streams(settings)?;
         }
+
         let options = shared.overridden_by(local);
         options.check_consistency().map_err(to_fault)?;
         encryption::require_readable(settings, options.encryption_digest().as_deref())?;
@@ -107,9 +111,12 @@ impl NodeServerOptions {
 
     /// Returns the comment lines for the configuration of `server`, which gets `options`.
     pub(super) fn comments(&self, server: ConfiguredServer, options: &ResolvedServerOptions) -> Vec<String> {
-        let jetstream =
-            to_comment(JETSTREAM_COMMENT, &self.jetstream).filter(|_| server == ConfiguredServer::Engine);
-        jetstream.into_iter().chain(to_comment(START_OPTIONS_COMMENT, &options.start_only())).collect()
+        let mut comments = Vec::new();
+        if server == ConfiguredServer::Engine {
+            comments.extend(to_comment(JETSTREAM_COMMENT, &self.jetstream));
+        }
+        comments.extend(to_comment(START_OPTIONS_COMMENT, &options.start_only()));
+        comments
     }
 }
 
@@ -124,7 +131,10 @@ pub fn configured_jetstream_section(settings: &AgentSettings) -> JetStreamSectio
 }
 
 fn to_comment<T: Serialize + Default + PartialEq>(prefix: &str, value: &T) -> Option<String> {
-    (*value != T::default()).then(|| format!("{prefix}{}", serde_json::json!(value)))
+    if *value == T::default() {
+        return None;
+    }
+    Some(format!("{prefix}{}", serde_json::json!(value)))
 }
 
 fn from_comment<T: DeserializeOwned + Default>(prefix: &str, config: &str) -> T {

@@ -41,7 +41,9 @@ impl RoutePins {
     /// A server compares its routes with the pins only when the list has changed, and on 2.15.1 and 2.12.8 one
     /// comparison does not always close every route of a removed key. Another change closed 12 of 12 such routes.
     pub fn with_recheck(mut self, round: usize) -> Self {
-        self.0.extend((round > 0).then(|| format!("{round:064x}")));
+        if round > 0 {
+            self.0.insert(format!("{round:064x}"));
+        }
         self
     }
 }
@@ -127,8 +129,14 @@ impl ServerTlsFiles {
     }
 
     fn paths(&self) -> impl Iterator<Item = &PathBuf> {
-        let route_files = [&self.ca_bundle, &self.pins].into_iter().filter(|_| self.secures_routes);
-        [&self.cert_and_key].into_iter().chain(route_files).chain(self.login_port.map(|_| &self.login))
+        let mut paths = vec![&self.cert_and_key];
+        if self.secures_routes {
+            paths.extend([&self.ca_bundle, &self.pins]);
+        }
+        if self.login_port.is_some() {
+            paths.push(&self.login);
+        }
+        paths.into_iter()
     }
 
     fn render(&self, contents: &ServerTlsContents) -> impl Iterator<Item = (&PathBuf, String)> {

@@ -71,9 +71,14 @@ enum PidFileProcessState<'a> {
 }
 
 fn check_record(record: &ChildPidFileEntry) -> PidFileProcessState<'_> {
-    let Some(id) = record.process.filter(|_| boot_id().is_ok_and(|boot| boot == record.boot_id)) else {
+    let Some(id) = record.process else {
         return PidFileProcessState::Unknown;
     };
+    // A pid and a start time identify a process only within one boot.
+    if !boot_id().is_ok_and(|boot| boot == record.boot_id) {
+        return PidFileProcessState::Unknown;
+    }
+
     // Open the pidfd before reading the start time. The pidfd then refers either to the process whose start time is
     // read or to one that has exited.
     let fd = process::open_pidfd(id.pid);
@@ -84,10 +89,12 @@ fn check_record(record: &ChildPidFileEntry) -> PidFileProcessState<'_> {
         }
         Err(_) => return PidFileProcessState::Unknown,
     };
+
     let is_own_child = stat.parent == std::process::id().cast_signed();
     if stat.start_time != id.start_time || (stat.state == 'Z' && !is_own_child) {
         return PidFileProcessState::Exited(&record.token);
     }
+
     fd.map_or(PidFileProcessState::Unknown, |fd| {
         PidFileProcessState::Running(AgentTaggedProcess {
             id,

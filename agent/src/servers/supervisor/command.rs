@@ -99,8 +99,12 @@ impl ChildCommand {
 
     /// Returns a digest (64 hex digits) of the operator's variables, or `None` if there are none.
     pub fn operator_env_digest(&self) -> Option<String> {
+        if self.operator_env.is_empty() {
+            return None;
+        }
+
         let texts = self.operator_env.iter().flat_map(|(name, value)| [name.as_str(), value.expose()]);
-        (!self.operator_env.is_empty()).then(|| digest_parts(Sha256::new(), texts.map(OsStr::new)))
+        Some(digest_parts(Sha256::new(), texts.map(OsStr::new)))
     }
 
     /// Returns a digest (64 hex digits) of the whole child process command except its user and store directory.

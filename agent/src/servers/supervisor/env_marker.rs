@@ -23,7 +23,7 @@ pub(super) fn find(environ: &[u8], prefix: &str) -> Option<String> {
     entries.find_map(|entry| {
         let token = entry.strip_prefix(ENV_VAR)?.strip_prefix('=')?;
         let (token_prefix, _) = token.split_once('.')?;
-        (token_prefix == prefix).then(|| token.to_owned())
+        if token_prefix == prefix { Some(token.to_owned()) } else { None }
     })
 }
 

@@ -105,7 +105,9 @@ impl ChildProcess {
     }
 
     fn kill_group(&self) {
-        if let Some(group) = Pid::from_raw(self.id.pid).filter(|_| self.is_own_child) {
+        if let Some(group) = Pid::from_raw(self.id.pid)
+            && self.is_own_child
+        {
             // This usually fails because the group is empty.
             let _ = kill_process_group(group, Signal::KILL);
         }

@@ -154,6 +154,7 @@ impl SpawnerThread {
             command: request.command.digest(),
             process: None,
         };
+
         let to_rejection = |fault: Fault| SpawnError {
             kind: SpawnErrorKind::Rejected(fault.reason),
             message: fault.message,
@@ -162,10 +163,11 @@ impl SpawnerThread {
             hook(&request.command).map_err(to_rejection)?;
         }
         let user = request.command.chown_store_to_user().map_err(to_rejection)?;
+
         self.records.set(&request.name, Some(record.clone()));
         let spawned = self.spawn(request, user.as_ref());
         record.process = spawned.as_ref().ok().map(|spawned| spawned.id);
-        self.records.set(&request.name, spawned.is_ok().then_some(record));
+        self.records.set(&request.name, if spawned.is_ok() { Some(record) } else { None });
         spawned
     }
 
@@ -179,10 +181,21 @@ impl SpawnerThread {
             SpawnError::other(format!("cannot open log file {}: {err}", request.log_path.display()))
         })?;
         let stderr_log = log.try_clone().map_err(|err| to_spawn_error(command, &err))?;
+
         // The child also holds the lock until its exec. Failing to take it matters only if the agent is killed during
         // this spawn.
-        let _spawn_lock = spawn_lock::try_lock(&self.spawn_lock_path)
-            .inspect_err(|err| tracing::warn!(path = %self.spawn_lock_path.display(), %err, "failed to take the lock that marks a child process spawn in progress"));
+        let _spawn_lock = match spawn_lock::try_lock(&self.spawn_lock_path) {
+            Ok(lock) => Some(lock),
+            Err(err) => {
+                tracing::warn!(
+                    path = %self.spawn_lock_path.display(),
+                    %err,
+                    "failed to take the lock that marks a child process spawn in progress"
+                );
+                None
+            }
+        };
+
         let mut process = std::process::Command::new(&command.binary);
         process
             .args(&command.args)
@@ -198,6 +211,7 @@ impl SpawnerThread {
             .stdout(log)
             .stderr(stderr_log)
             .process_group(0);
+
         let child = match user {
             Some(user) if command.binds_privileged_port => spawn_with_bind_capability(&mut process, user),
             // This also drops all supplementary groups and capabilities.

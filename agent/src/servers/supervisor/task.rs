@@ -99,12 +99,14 @@ impl SupervisorTask {
     pub(super) async fn run(mut self, mut inbox: mpsc::UnboundedReceiver<SupervisorMessage>) {
         self.deps.log.sync().await;
         self.adopt().await;
+
         let mut log = self.deps.log.state();
         let done_tx = loop {
             self.publish(&log.borrow_and_update());
             if self.shutdown_tx.is_some() && self.state.phase == SupervisorPhase::Stopped {
                 break self.shutdown_tx.take();
             }
+
             let deadline = self.state.deadline(&self.deps.limits);
             let timer = OptionFuture::from(deadline.map(|deadline| sleep_until(self.started_at + deadline)));
             let exit = OptionFuture::from(self.running.as_ref().map(|child| child.process.wait_for_exit()));
@@ -129,6 +131,7 @@ impl SupervisorTask {
                 Ok(()) = log.changed() => {}
             }
         };
+
         self.finish().await;
         if let Some(done_tx) = done_tx {
             // The caller may have timed out.
@@ -143,6 +146,7 @@ impl SupervisorTask {
         let was_running = record.as_ref().is_some_and(|record| record.process.is_some());
         let prefix = self.deps.token_prefix.clone();
         let adopted = run_blocking(move || adopt::adopt(record.as_ref(), &prefix)).await.flatten();
+
         let record = adopted.as_ref().map(|adopted| ChildPidFileEntry {
             token: adopted.token.clone(),
             boot_id: boot_id().unwrap_or_default(),
@@ -150,12 +154,15 @@ impl SupervisorTask {
             process: Some(adopted.id),
         });
         self.save_record(record).await;
+
         let Some(AgentTaggedProcess { id, fd, token, command: command_digest, .. }) = adopted else {
             // The child process may have exited while no agent was running.
-            self.history.last_crash = was_running.then(|| exited_now(ProcessExit::default()));
+            self.history.last_crash =
+                if was_running { Some(exited_now(ProcessExit::default())) } else { None };
             self.deps.log.drain_after_exit().await;
             return;
         };
+
         match ChildProcess::new(id, fd) {
             Ok(process) => {
                 tracing::info!(child = self.deps.name, pid = process.pid(), "adopted running child process");
@@ -171,11 +178,13 @@ impl SupervisorTask {
         if self.shutdown_tx.is_some() {
             return;
         }
+
         if let ChildProcessControlRequest::Run(command)
         | ChildProcessControlRequest::RunOnce { command, .. } = &desired
         {
             self.deps.redactor.add_secrets(command.operator_env.iter().map(|(_, value)| value));
         }
+
         match desired {
             ChildProcessControlRequest::Run(command) => {
                 self.command = Some(command);
@@ -259,6 +268,7 @@ impl SupervisorTask {
         else {
             return;
         };
+
         let ProcessExit { code, signal } = exit;
         let child = self.deps.name.as_str();
         let pid = process.pid();
@@ -274,6 +284,7 @@ impl SupervisorTask {
                 self.history.last_crash = Some(exited_now(exit));
             }
         }
+
         run_blocking(move || {
             // Kill the leftovers by token first, because that waits for them to exit. A dying process can no longer be
             // found by its environment but may still hold a port.
@@ -282,10 +293,14 @@ impl SupervisorTask {
         })
         .await;
         self.save_record(None).await;
+
         self.deps.log.drain_after_exit().await;
         self.history.exit_log_tail = self.deps.log.state().borrow().tail.clone();
         self.history.last_exit = Some(exited_now(exit));
-        self.history.last_one_off_pid = if is_one_off { Some(pid) } else { self.history.last_one_off_pid };
+        if is_one_off {
+            self.history.last_one_off_pid = Some(pid);
+        }
+
         let next_digest = self.one_off_command.as_ref().or(self.command.as_ref()).map(ChildCommand::digest);
         let planned = self.one_off_command.is_some();
         let is_same_command = next_digest.is_none() || next_digest == command_digest;

@@ -198,6 +198,7 @@ fn generic_exit_fault(evidence: &EngineExitEvidence<'_>, run: &[String]) -> Faul
         Some(_) => format!("{name} exited"),
         None => format!("{name} is not running"),
     };
+
     let is_error_line = |line: &&String| {
         let is_marked = ["[FTL]", "[ERR]", "❌", "FATAL"].iter().any(|marker| line.contains(marker));
         is_marked && !line.contains(PROBE_HANDSHAKE_ERROR)
@@ -208,6 +209,7 @@ fn generic_exit_fault(evidence: &EngineExitEvidence<'_>, run: &[String]) -> Faul
         .rev()
         .find(is_error_line)
         .or_else(|| run.iter().rev().find(|line| !line.trim().is_empty()));
+
     let message = match relevant_line {
         // SIGKILL gives no warning, so even the last error in the log is unrelated to the exit.
         _ if is_killed => exit_summary.clone(),

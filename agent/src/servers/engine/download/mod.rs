@@ -56,6 +56,7 @@ pub async fn fetch_http(
     if content_length > limits.max_bytes {
         return Err(too_large_fault(&download.url, limits.max_bytes));
     }
+
     // Write on a separate thread, because the disk may stall. If this future is dropped, the channel closes without an
     // end marker and the thread discards the file.
     let (chunk_tx, mut chunk_rx) = mpsc::channel::<reqwest::Result<Option<Bytes>>>(16);
@@ -68,6 +69,7 @@ pub async fn fetch_http(
         let target = target.to_owned();
         tokio::task::spawn_blocking(move || install(next_chunk, &download, &target, limits.max_bytes))
     };
+
     loop {
         let chunk = response.chunk().await;
         let is_last = !matches!(chunk, Ok(Some(_)));
@@ -76,6 +78,7 @@ pub async fn fetch_http(
             break;
         }
     }
+
     writer.await.map_err(|err| {
         download_fault(&download.url, format!("the task that saves the download failed: {err}"))
     })?
@@ -103,7 +106,10 @@ pub fn copy(
 
 /// Returns the path of a file URL, or `None` for any other URL.
 pub fn file_path(url: &Url) -> Option<PathBuf> {
-    (url.scheme() == "file").then(|| url.to_file_path().ok()).flatten()
+    if url.scheme() != "file" {
+        return None;
+    }
+    url.to_file_path().ok()
 }
 
 async fn send_request(url: &Url, limits: DownloadLimits) -> Result<Response, Fault> {

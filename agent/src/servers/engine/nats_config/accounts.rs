@@ -63,14 +63,16 @@ pub(super) fn render_external(
     cluster: &NatsClusterConfig<'_>,
     port: u16,
 ) {
-    let accepts_leaf_nodes = clients.accepts(ClientProtocol::LeafNodes);
-    let domains =
-        Vec::from_iter(node.jetstream_domain().into_iter().chain(accepts_leaf_nodes.then_some(cluster.name)));
+    let mut domains = Vec::from_iter(node.jetstream_domain());
+    if clients.accepts(ClientProtocol::LeafNodes) {
+        domains.push(cluster.name);
+    }
     let common_mappings: Map<_, _> = domains.iter().copied().flat_map(domain_mappings).collect();
     let mut default_mappings = std::mem::take(&mut text.default_mappings);
     default_mappings.extend(common_mappings.clone());
     default_mappings
         .extend(rules.mapping.map(|(source, destination)| (source.to_owned(), destination.into())));
+
     let render_users = |block: &mut NatsConfigTextBuilder, account: &str| {
         let users = clients.users.iter().filter(|user| logins::server_account(user) == account);
         let mut entries: Vec<_> =
@@ -98,6 +100,7 @@ pub(super) fn render_external(
             });
         }
     });
+
     if node.accounts.is_empty() {
         // This block is needed even if it is empty. A server that has only system users would admit anonymous clients.
         text.block("authorization", |block| render_users(block, DEFAULT_ACCOUNT));

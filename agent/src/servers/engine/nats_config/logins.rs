@@ -36,17 +36,22 @@ pub(super) fn render(
         let admits = |protocol: UserProtocol| supports(protocol) && is_allowed(protocol);
         let types = CONNECTION_TYPES.iter().filter(|(protocol, _)| admits(*protocol));
         let types: Vec<_> = types.flat_map(|(_, types)| *types).collect();
-        let permissions = match user.spec.system {
-            true => system_users::render_permissions(user),
-            false => render_permissions(user, rules, domains, admits(UserProtocol::Mqtt)),
-        };
         // The server takes an empty list to allow every type.
-        (!types.is_empty())
-            .then(|| format!("{{{credentials}, allowed_connection_types: {}{permissions}}}", json!(types)))
+        if types.is_empty() {
+            return None;
+        }
+
+        let permissions = if user.spec.system {
+            system_users::render_permissions(user)
+        } else {
+            render_permissions(user, rules, domains, admits(UserProtocol::Mqtt))
+        };
+        Some(format!("{{{credentials}, allowed_connection_types: {}{permissions}}}", json!(types)))
     };
     let password = |hash: &String| {
         format!("user: {}, password: {}", quote(user.name.as_str().as_bytes()), quote(hash.as_bytes()))
     };
+
     // MQTT cannot carry the signature of an nkey.
     let keys = user.keys().map(|key| {
         entry(format!("nkey: {}", quote(key.as_str().as_bytes())), |protocol| protocol != UserProtocol::Mqtt)

@@ -23,11 +23,14 @@ pub(super) fn add_options(
         NatsServerRole::Witness => ConfiguredServer::Witness,
         NatsServerRole::Admin => return,
     };
+
     let mut options = node.options.for_server(server);
     match inputs.role {
         NatsServerRole::Engine { accepts_streams, .. } => {
             if let Some(mut tags) = options.get("server_tags").and_then(Value::as_array).cloned() {
-                tags.extend(accepts_streams.then(|| Value::from(node_tag(inputs.name))));
+                if accepts_streams {
+                    tags.push(Value::from(node_tag(inputs.name)));
+                }
                 options.set("server_tags", tags);
             }
         }
@@ -35,12 +38,12 @@ pub(super) fn add_options(
             // Without this option, the server keeps `$JS.API` from crossing a leaf node connection. As one of `options`, it
             // makes the server restart for a new account, which a reload refuses.
             if clients.accepts(ClientProtocol::LeafNodes) {
-                let accounts = node
-                    .accounts
-                    .keys()
-                    .map(String::as_str)
-                    .chain(node.accounts.is_empty().then_some(GLOBAL_ACCOUNT));
-                options.set("default_js_domain", accounts.map(|name| (name, "")).collect::<Value>());
+                let mut accounts: Vec<_> = node.accounts.keys().map(String::as_str).collect();
+                if accounts.is_empty() {
+                    accounts.push(GLOBAL_ACCOUNT);
+                }
+                let domains: Value = accounts.into_iter().map(|name| (name, "")).collect();
+                options.set("default_js_domain", domains);
             }
             if let Some(required) = options.raised_ingress_pending(limits.max_pending_bytes) {
                 options.set("max_pending", required);
@@ -51,16 +54,25 @@ pub(super) fn add_options(
         }
         NatsServerRole::Witness | NatsServerRole::Admin => {}
     }
-    node.comments(server, &options).iter().for_each(|line| text.line(line));
+
+    for line in &node.comments(server, &options) {
+        text.line(line);
+    }
     if let Some(Value::Object(mappings)) = options.remove("mappings") {
         text.default_mappings = mappings;
     }
     if !node.accounts.is_empty() {
         bind_remotes_to_default_account(&mut options);
     }
-    options.lines(None).iter().for_each(|line| text.line(line));
+    for line in &options.lines(None) {
+        text.line(line);
+    }
+
     // The agent itself has such a block only for the listener of an ingress server.
-    let has_listener = matches!(inputs.role, NatsServerRole::Ingress { clients, .. } if clients.accepts(ClientProtocol::LeafNodes));
+    let has_listener = match inputs.role {
+        NatsServerRole::Ingress { clients, .. } => clients.accepts(ClientProtocol::LeafNodes),
+        _ => false,
+    };
     let has_remotes = !has_listener && !options.lines(Some("leafnodes")).is_empty();
     text.operator_options = options;
     if has_remotes {

@@ -21,7 +21,10 @@ impl IngressSubjectRules {
     fn mapped_filter(self, filter: &str) -> Option<String> {
         let (source, destination) = self.mapping?;
         let (first, rest) = filter.split_once('.')?;
-        (first == "*" || source.strip_suffix(".>") == Some(first)).then(|| destination.replace('>', rest))
+        if first != "*" && source.strip_suffix(".>") != Some(first) {
+            return None;
+        }
+        Some(destination.replace('>', rest))
     }
 
     /// Returns `filters` together with the subjects to which the mapping turns them.
@@ -60,9 +63,14 @@ pub(super) fn render_permissions(
             // (findings/nats-server-checks-permissions-after-a-mapping.sh).
             let all_forms = |filters| rules.with_mapped(filters).chain(in_domains(filters, domains));
             let publish_denied: Vec<_> = all_forms(&publish.deny).chain(denied.clone()).collect();
+
             // The MQTT filter `a/#` also matches the topic `a`, and the server denies it unless both are allowed.
-            let wildcards = user.spec.subscribe.allow.iter().filter(|_| serves_mqtt);
-            let parents = wildcards.filter_map(|subject| subject.strip_suffix(".>")).map(str::to_owned);
+            let mut parents = Vec::new();
+            if serves_mqtt {
+                let allowed = user.spec.subscribe.allow.iter();
+                parents.extend(allowed.filter_map(|subject| subject.strip_suffix(".>")).map(str::to_owned));
+            }
+
             (
                 allow_except(all_forms(&publish.allow), &publish_denied),
                 allow_except(subscribe.allow.into_iter().chain(parents), &[subscribe.deny, denied].concat()),

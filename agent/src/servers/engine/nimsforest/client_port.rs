@@ -38,8 +38,9 @@ async fn read_client_greeting(address: SocketAddr, name: &str) -> Option<TcpStre
     let mut line = String::new();
     let mut stream = TcpStream::connect(address).await.ok()?;
     BufReader::new((&mut stream).take(MAX_INFO_BYTES)).read_line(&mut line).await.ok()?;
+
     let info: Value = serde_json::from_str(line.strip_prefix("INFO ")?).ok()?;
     let is_client_greeting =
         info.get("server_name")?.as_str() == Some(name) && info.get("client_id").is_some();
-    is_client_greeting.then_some(stream)
+    if is_client_greeting { Some(stream) } else { None }
 }

@@ -36,7 +36,7 @@ fn strip_timestamp(line: &str) -> Option<&str> {
     const SHAPE: &str = "0000/00/00 00:00:00 ";
     let (stamp, message) = line.split_at_checked(SHAPE.len())?;
     let fits = |(byte, shape): (u8, u8)| byte == shape || (shape == b'0' && byte.is_ascii_digit());
-    stamp.bytes().zip(SHAPE.bytes()).all(fits).then_some(message)
+    if stamp.bytes().zip(SHAPE.bytes()).all(fits) { Some(message) } else { None }
 }
 
 /// Returns the message of a log line. Patterns match its start, because the rest can quote what a client has sent.
@@ -143,6 +143,8 @@ pub(super) fn find_warning(retained_lines: &[RetainedLogLine]) -> Option<Fault> 
         Some(Fault::new(reason, format!("{summary}: {quote}")).with_public_message(summary))
     };
     let is_marked = |message: &str, part: &str| message.starts_with(WARNING_PREFIX) && message.contains(part);
+
+    // These are in order of severity.
     let warnings = [
         find(
             Reason::NimsforestRuntime,

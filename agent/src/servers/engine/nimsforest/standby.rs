@@ -45,9 +45,10 @@ fn is_standby_cmdline(
         }
         return Some(cmdline.split(|byte| *byte == 0).any(|arg| arg == config));
     }
+
     // Do not guess for a live process. On a busy host an exec can outlast any number of attempts, and a wrong result
     // would be cached until the process exits.
-    (!is_alive()).then_some(true)
+    if is_alive() { None } else { Some(true) }
 }
 
 /// Determines the version of the NATS server embedded in the NimsForest binary.
@@ -126,6 +127,7 @@ impl EmbeddedNatsVersionResolver {
                 "NimsForest needs a standby nats-server, but {path} does not exist"
             )));
         }
+
         let server = self.versions.version_of(standby_binary, &NatsServerEngine)?;
         let Some(embedded) = embedded else { return Ok(()) };
         embedded.require_supported(self.binary.display())?;
@@ -133,6 +135,7 @@ impl EmbeddedNatsVersionResolver {
         if embedded.has_same_minor(server) {
             return Ok(());
         }
+
         let minor = embedded.minor();
         let message = format!(
             "{} embeds NATS server {embedded}, but the standby server {} is version {server}: the standby \

@@ -57,8 +57,10 @@ impl AgentStateFileContents for StoreWriterVersions {
 impl StoreWriterVersions {
     /// Returns the store's version record as it is after the version `candidate` has also written to the store.
     fn after_write_by(self, candidate: NatsVersion) -> Self {
-        let accepted = self.accepted.map(|accepted| accepted.max(candidate));
-        Self { newest: self.newest.max(candidate), accepted: accepted.filter(|_| candidate < self.newest) }
+        if candidate >= self.newest {
+            return Self { newest: candidate, accepted: None };
+        }
+        Self { newest: self.newest, accepted: self.accepted.map(|accepted| accepted.max(candidate)) }
     }
 }
 
@@ -95,10 +97,11 @@ impl StoreDowngradeGuard {
             program: engine,
             allows_same_minor: engine.properties().has_standby_server,
             versions: versions.clone(),
-            witness_stores_dir: engine
-                .properties()
-                .reads_generated_config
-                .then(|| witness_stores_dir(settings)),
+            witness_stores_dir: if engine.properties().reads_generated_config {
+                Some(witness_stores_dir(settings))
+            } else {
+                None
+            },
         }
     }
 

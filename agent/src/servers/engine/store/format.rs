@@ -31,7 +31,7 @@ impl StoredAssetFacts {
         let metadata: Value = serde_json::from_slice(&asset_dir.read("meta.inf").ok()?).ok()?;
         let level = metadata.pointer(REQUIRED_LEVEL_POINTER).and_then(Value::as_str);
         // A consumer's metadata has a `max_bytes` too, which limits a pull request. Only a stream's has `storage`.
-        let max_bytes = metadata["max_bytes"].as_u64().filter(|_| metadata["storage"] == "file");
+        let max_bytes = if metadata["storage"] == "file" { metadata["max_bytes"].as_u64() } else { None };
         Some(Self {
             required_level: level.map_or(0, |level| level.parse().unwrap_or(u32::MAX)),
             reserved_bytes: max_bytes.unwrap_or_default(),

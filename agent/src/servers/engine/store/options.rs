@@ -115,15 +115,24 @@ impl JetStreamStoreOptions {
                 Some(StoreSizeLimit::Bytes(_)) => 0,
                 Some(StoreSizeLimit::Percent(_)) | None => from / 100 * CAPACITY_TOLERANCE_PERCENT,
             };
-            (from.abs_diff(to) > tolerance)
-                .then(|| format!("jetstream.{key} from {} to {}", format_bytes(from), format_bytes(to)))
+            if from.abs_diff(to) <= tolerance {
+                return None;
+            }
+            Some(format!("jetstream.{key} from {} to {}", format_bytes(from), format_bytes(to)))
         };
-        let changes = [
-            (self.sync != next.sync).then(|| format!("jetstream.sync from {} to {}", self.sync, next.sync)),
-            limit_change("max_file_store", section.max_file_store, self.max_file, next.max_file),
-            limit_change("max_memory_store", section.max_memory_store, self.max_memory, next.max_memory),
-        ];
-        changes.into_iter().flatten().collect()
+
+        let mut changes = Vec::new();
+        if self.sync != next.sync {
+            changes.push(format!("jetstream.sync from {} to {}", self.sync, next.sync));
+        }
+        changes.extend(limit_change("max_file_store", section.max_file_store, self.max_file, next.max_file));
+        changes.extend(limit_change(
+            "max_memory_store",
+            section.max_memory_store,
+            self.max_memory,
+            next.max_memory,
+        ));
+        changes
     }
 }
 
@@ -143,6 +152,7 @@ impl ReportedJetStreamStore {
         if jsz.disabled || config.max_storage == 0 {
             return None;
         }
+
         let max_memory = config.max_memory;
         let max_file = config.max_storage;
         let steps = jsz.memory.max(jsz.reserved_memory).div_ceil(MEMORY_DEMAND_STEP_BYTES);
@@ -150,7 +160,7 @@ impl ReportedJetStreamStore {
         let bytes = steps.saturating_mul(MEMORY_DEMAND_STEP_BYTES).min(max_memory);
         Some(Self {
             options: JetStreamStoreOptions { sync: config.sync_policy()?, max_memory, max_file },
-            memory_demand: (!jsz.lacks_meta_leader()).then_some(MemoryStreamDemand { bytes }),
+            memory_demand: if jsz.lacks_meta_leader() { None } else { Some(MemoryStreamDemand { bytes }) },
         })
     }
 }

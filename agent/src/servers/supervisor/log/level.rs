@@ -8,10 +8,15 @@ pub(super) fn line_level(line: &str) -> Level {
     if line.starts_with("panic: ") || line.starts_with("fatal error: ") {
         return Level::ERROR;
     }
+
     // Skip the pid and the timestamp. The tag is nats-server's level, or a component of NimsForest.
     let text = line.trim_start_matches(|c: char| c.is_ascii_digit() || "[]/:. ".contains(c));
     let has_tag = line[..line.len() - text.len()].ends_with('[');
-    let (tag, message) = text.split_once("] ").filter(|_| has_tag).unwrap_or(("", text));
+    let (tag, message) = match text.split_once("] ") {
+        Some(parts) if has_tag => parts,
+        _ => ("", text),
+    };
+
     match tag {
         "FTL" | "ERR" => Level::ERROR,
         "WRN" => Level::WARN,

@@ -132,6 +132,7 @@ impl LogTailer {
             tail_chars: limits.tail_chars,
             changed: true,
         };
+
         Self {
             splitter: LineSplitter::new(limits.max_line_bytes),
             outputs,

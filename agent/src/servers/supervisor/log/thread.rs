@@ -94,7 +94,9 @@ fn run_log_thread(inbox: &mpsc::Receiver<LogTailerThreadCommand>) {
         let next_poll = logs.values().map(|log: &TailedLog| log.next_poll).min();
         let timeout = next_poll.map_or(Duration::MAX, |time| time.saturating_duration_since(Instant::now()));
         match inbox.recv_timeout(timeout) {
-            Ok(LogTailerThreadCommand::Tail(id, log)) => drop(logs.insert(id, *log)),
+            Ok(LogTailerThreadCommand::Tail(id, log)) => {
+                logs.insert(id, *log);
+            }
             Ok(LogTailerThreadCommand::Request(id, request, done_tx)) => {
                 if let Some(log) = logs.get_mut(&id) {
                     log.handle_request(&request);
@@ -110,7 +112,9 @@ fn run_log_thread(inbox: &mpsc::Receiver<LogTailerThreadCommand>) {
             Err(RecvTimeoutError::Disconnected) => return,
         }
         let now = Instant::now();
-        logs.values_mut().filter(|log| log.next_poll <= now).for_each(TailedLog::poll);
+        for log in logs.values_mut().filter(|log| log.next_poll <= now) {
+            log.poll();
+        }
     }
 }
 

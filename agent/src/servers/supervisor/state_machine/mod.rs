@@ -172,6 +172,7 @@ impl SupervisorState {
     ) -> Option<SupervisorAction> {
         let should_run = self.desired == Some(DesiredChildState::Run);
         let is_planned_restart = self.exit_expected && should_run;
+
         match (event, self.phase) {
             (SupervisorEvent::SetDesired(desired), _) => {
                 self.desired = Some(desired);

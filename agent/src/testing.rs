@@ -12,7 +12,7 @@ pub mod engine {
     pub use crate::reconciler::probe::engine::{EngineHealthProber, EngineProbeAddresses};
     pub use crate::servers::engine::Engine;
     pub use crate::servers::engine::config_files::CONFIG_FILE_NAME;
-    pub use crate::servers::engine::diagnose::{EngineExitEvidence, diagnose, find_address_in_use};
+    pub use crate::servers::engine::diagnose::{EngineExitEvidence, explain_exit, find_address_in_use};
     pub use crate::servers::engine::lame_duck::shut_down;
     pub use crate::servers::engine::nats_config::{
         NatsServerConfigInputs, NatsServerRole, StoreOptionsSource,

@@ -8,7 +8,7 @@ use crate::node::ObservedEngine;
 use crate::node::nimsforest::runs::NimsforestRunHistory;
 use crate::node::nimsforest::startup::NimsforestStartupState;
 use crate::servers::engine::Engine;
-use crate::servers::engine::diagnose::{EngineExitEvidence, diagnose};
+use crate::servers::engine::diagnose::{EngineExitEvidence, explain_exit};
 use crate::servers::supervisor::{ChildProcessPhase, ChildProcessStatus};
 
 /// Records the starts and exits of the `configured` engine's application in `runs`. `status` must already be merged
@@ -46,7 +46,7 @@ pub fn track_runs(
 
 /// Diagnoses the last exit of `program` from its exit status and final log lines.
 fn diagnose_last_exit(program: &dyn Engine, status: &ChildProcessStatus) -> Fault {
-    diagnose(&EngineExitEvidence {
+    explain_exit(&EngineExitEvidence {
         program,
         exit: status.last_exit.as_ref(),
         log_tail: &status.exit_log_tail,

@@ -8,9 +8,7 @@ use tokio::task::JoinSet;
 use crate::fault::Fault;
 use crate::reconciler::crash_cause::LastEngineCrashCause;
 use crate::servers::engine::Engine;
-use crate::servers::engine::diagnose::{
-    EngineExitEvidence, diagnose as diagnose_evidence, find_address_in_use,
-};
+use crate::servers::engine::diagnose::{EngineExitEvidence, explain_exit, find_address_in_use};
 use crate::servers::engine::ports;
 use crate::servers::supervisor::{ChildProcessPhase, ChildProcessStatus, SpawnError, SpawnErrorKind};
 
@@ -110,7 +108,7 @@ fn explain_downtime(program: &dyn Engine, status: &ChildProcessStatus) -> Option
         (reason, err.message.as_str())
     });
     let exit = status.last_exit.as_ref();
-    let fault = diagnose_evidence(&EngineExitEvidence {
+    let fault = explain_exit(&EngineExitEvidence {
         program,
         exit,
         log_tail: &status.log_tail,

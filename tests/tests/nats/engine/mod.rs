@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use forest_agent::testing::Fault;
 use forest_agent::testing::engine::{
-    Engine, EngineExitEvidence, EngineHealthProber, EngineProbeAddresses, diagnose,
+    Engine, EngineExitEvidence, EngineHealthProber, EngineProbeAddresses, explain_exit,
 };
 use forest_agent::testing::node::EngineProbeResult;
 use forest_core::wait::Poller;
@@ -82,7 +82,7 @@ async fn probe_until(
 async fn diagnose_exit(program: &dyn Engine, running: &mut ChildGuard) -> Fault {
     let exit = running.wait_for_exit().await;
     let lines = running.log_lines();
-    diagnose(&EngineExitEvidence {
+    explain_exit(&EngineExitEvidence {
         program,
         exit: Some(&exit),
         log_tail: &lines[lines.len().saturating_sub(20)..],

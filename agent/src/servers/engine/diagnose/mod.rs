@@ -33,7 +33,7 @@ pub struct EngineExitEvidence<'a> {
 }
 
 /// Returns the fault that explains why the engine is not running, given its exit status and log in `evidence`.
-pub fn diagnose(evidence: &EngineExitEvidence<'_>) -> Fault {
+pub fn explain_exit(evidence: &EngineExitEvidence<'_>) -> Fault {
     if let Some((reason, message)) = evidence.spawn_failure {
         return Fault::new(reason, message);
     }

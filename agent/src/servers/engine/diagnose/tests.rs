@@ -13,7 +13,7 @@ fn log_tail(lines: &[&str]) -> Vec<String> {
 
 fn fault_of(program: &dyn Engine, lines: &[&str]) -> Fault {
     let exit = LastEngineExit { code: Some(1), signal: None, time: "2026-11-22T21:09:51Z".to_owned() };
-    diagnose(&EngineExitEvidence {
+    explain_exit(&EngineExitEvidence {
         program,
         exit: Some(&exit),
         log_tail: &log_tail(lines),
@@ -60,7 +60,7 @@ fn bind_error_in_the_server_log_is_diagnosed_as_port_in_use_with_its_address() {
 #[test]
 fn port_in_use_diagnosis_names_the_process_that_holds_the_port() {
     let owner = PortOwner::Process { pid: 123, name: "nginx".to_owned() };
-    let fault = diagnose(&EngineExitEvidence {
+    let fault = explain_exit(&EngineExitEvidence {
         program: &NatsServerEngine,
         exit: None,
         log_tail: &log_tail(&["[FTL] x: listen tcp 127.0.0.1:4222: bind: address already in use"]),
@@ -235,14 +235,14 @@ fn server_exit_diagnosis_reports_sigkill_and_failure_to_spawn() {
         spawn_failure: Some((Reason::EngineMissing, "/opt/nats-server does not exist")),
         port_owner: None,
     };
-    assert_eq!(diagnose(&evidence), Fault::new(Reason::EngineMissing, "/opt/nats-server does not exist"));
+    assert_eq!(explain_exit(&evidence), Fault::new(Reason::EngineMissing, "/opt/nats-server does not exist"));
     evidence.spawn_failure = None;
     let killed = LastEngineExit { code: None, signal: Some(9), time: String::new() };
     evidence.exit = Some(&killed);
     let tail =
         log_tail(&[START_LINE, "[ERR] Error trying to connect to route (attempt 1): connection refused"]);
     evidence.log_tail = &tail;
-    let message = diagnose(&evidence).message;
+    let message = explain_exit(&evidence).message;
     assert!(message.contains("killed (signal 9)") && !message.contains("route"), "{message}");
 }
 

@@ -148,7 +148,7 @@ pub fn equivalent_for_unmanaged_forest(line: &str, forest: &str) -> Option<Adapt
         ["logs", _, node] => ("journalctl -u forest-agent".to_owned(), node),
         ["node", "restart", _, node] => (agent("restart", &[]), node),
         ["node", "restart", ..] => (agent("restart", &[]), IN_TURN),
-        ["grow", ..] => (agent("install", &[]), "a new machine (see docs/guides/node.md)"),
+        ["grow", ..] => (agent("install", &[]), "a new machine (see docs/guides/hand-made.md)"),
         ["shrink", _, node, ref options @ ..] => (agent("leave", options), node),
         ["node", "replace", _, node, ..] => (agent("forget", &[node]), "another node"),
         // Unlike `teardown`, `uninstall --data` would delete the streams without asking.

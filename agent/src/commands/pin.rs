@@ -26,7 +26,7 @@ pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, args: &PinArgs)
             format!("forest {} is hand-made, so a pinned key would cut this node off", settings.forest);
         return Err(AgentCliCommandError::new(Reason::NotSupported, error).with_next(
             "to get a forest with operators, list the machines under `machines:` in a spec \
-             (docs/guides/node.md)",
+             (docs/guides/hand-made.md)",
         ));
     }
     let pins = OperatorPins {

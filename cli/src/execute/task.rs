@@ -298,10 +298,10 @@ pub(crate) fn verification_error(
     let next = match reason {
         Reason::StreamDiverged if would_repair_lose_messages => {
             "keep every node, because one replica may have the only copy of some messages, and see \"When a repair is \
-             refused\" in docs/guides/streams.md".to_owned()
+             refused\" in docs/guides/repair-streams.md".to_owned()
         }
         Reason::StreamDiverged if is_repair => {
-            "see \"When a repair is refused\" in docs/guides/streams.md".to_owned()
+            "see \"When a repair is refused\" in docs/guides/repair-streams.md".to_owned()
         }
         Reason::StreamDiverged => {
             format!("run `morpheus stream verify {forest} --repair` before you add, remove or replace a node")

@@ -512,7 +512,7 @@ impl NodeMachine {
 pub(crate) fn unmanaged_forest_error(forest: &ForestId) -> CliError {
     let message = format!("forest {forest} was not planted by morpheus, so morpheus can only observe it");
     let next = "to manage a forest on your own machines, list them under `machines:` in a spec with a new \
-                name, and run `morpheus apply -f FILE`; docs/guides/node.md lists the commands for the \
+                name, and run `morpheus apply -f FILE`; docs/guides/hand-made.md lists the commands for the \
                 nodes of a hand-made forest";
     CliError::new(Reason::NotSupported, message).with_next(next)
 }

@@ -180,6 +180,6 @@ pub(crate) fn gap_obstacle_error(gap: &SequenceGap) -> Option<CliError> {
         format_name_list(&gap.consumers),
         gap.obstacle.as_ref()?
     );
-    let next = "see \"Correct a consumer that is ahead\" in docs/guides/streams.md";
+    let next = "see \"Correct a consumer that is ahead\" in docs/guides/repair-streams.md";
     Some(CliError::new(Reason::NotSupported, sanitize::line(&message)).with_next(next))
 }

@@ -10,8 +10,8 @@ use serde_json::{Value, json};
 use crate::common::cli_host::{LocalForestCliFixture, planned_subjects};
 
 fn spec_from_the_guide() -> String {
-    let guide = include_str!("../../../../docs/guides/applications.md");
-    let section = guide.split_once("### Confine an untrusted consumer").unwrap().1;
+    let guide = include_str!("../../../../docs/guides/accounts.md");
+    let section = guide.split_once("## Confine an untrusted consumer").unwrap().1;
     format!("name: grove{}", section.split("```").nth(1).unwrap().strip_prefix("yaml").unwrap())
 }
 

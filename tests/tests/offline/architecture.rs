@@ -8,19 +8,23 @@ use crate::repository::{files, read, root};
 
 /// Each crate's directory, with the dependencies that are forbidden for it.
 const FORBIDDEN_DEPENDENCIES: [(&str, &[&str]); 5] = [
-    ("core", &["forest-jetstream", "forest-agent", "morpheus", "forest-tests", "axum"]),
-    ("jetstream", &["forest-agent", "morpheus", "forest-tests"]),
+    ("crates/core", &["forest-jetstream", "forest-agent", "morpheus", "forest-tests", "axum"]),
+    ("crates/jetstream", &["forest-agent", "morpheus", "forest-tests"]),
     ("agent", &["morpheus", "forest-tests"]),
     ("cli", &["forest-agent", "forest-tests"]),
     ("cloud-init", &["forest-agent", "morpheus", "forest-tests", "tokio", "reqwest", "axum"]),
 ];
 
 /// The modules of forest-core that its feature `async` enables.
-const ASYNC_CORE_MODULES: [&str; 4] =
-    ["core/src/backup/s3.rs", "core/src/data_guard.rs", "core/src/http.rs", "core/src/wait.rs"];
+const ASYNC_CORE_MODULES: [&str; 4] = [
+    "crates/core/src/backup/s3.rs",
+    "crates/core/src/data_guard.rs",
+    "crates/core/src/http.rs",
+    "crates/core/src/wait.rs",
+];
 
 /// The one module that may lock a file.
-const FLOCK_MODULE: &str = "core/src/registry/flock.rs";
+const FLOCK_MODULE: &str = "crates/core/src/registry/flock.rs";
 
 /// Path prefixes of the implementations of the agent's `Engine` trait.
 const ENGINE_IMPLEMENTATIONS: [&str; 3] =
@@ -84,9 +88,17 @@ fn crates_have_no_forbidden_dependencies() {
 
 #[test]
 fn jetstream_crate_uses_neither_the_registry_nor_the_signed_document() {
-    assert_ne!(lines_with("jetstream", "forest_core::"), [""; 0], "the search no longer finds the crate");
+    assert_ne!(
+        lines_with("crates/jetstream", "forest_core::"),
+        [""; 0],
+        "the search no longer finds the crate"
+    );
     for module in ["registry", "signed_document"] {
-        assert_eq!(lines_with("jetstream", module), [""; 0], "pass in what the crate needs as a value");
+        assert_eq!(
+            lines_with("crates/jetstream", module),
+            [""; 0],
+            "pass in what the crate needs as a value"
+        );
     }
 }
 
@@ -101,8 +113,9 @@ fn agent_takes_the_names_of_its_state_files_from_one_table() {
 
 #[test]
 fn only_the_mover_changes_replica_counts_and_placement() {
-    let is_allowed =
-        |file: &String| file == "jetstream/src/api.rs" || file.starts_with("jetstream/src/mover/");
+    let is_allowed = |file: &String| {
+        file == "crates/jetstream/src/api.rs" || file.starts_with("crates/jetstream/src/mover/")
+    };
     for request in [
         "STREAM.UPDATE",
         "STREAM.PEER.",
@@ -114,9 +127,11 @@ fn only_the_mover_changes_replica_counts_and_placement() {
         let (allowed, mut others): (Vec<_>, Vec<_>) =
             production_files_with(request).into_iter().partition(is_allowed);
         // This file only recognizes requests in a user's permissions.
-        others.retain(|file| file != "core/src/spec/users/permissions.rs");
+        others.retain(|file| file != "crates/core/src/spec/users/permissions.rs");
         // This one encodes updates only for the temporary server of a rehearsal.
-        others.retain(|file| file != "jetstream/src/declared/operation.rs" || request != "STREAM.UPDATE");
+        others.retain(|file| {
+            file != "crates/jetstream/src/declared/operation.rs" || request != "STREAM.UPDATE"
+        });
         assert!(!allowed.is_empty(), "the search no longer finds {request}");
         assert_eq!(others, [""; 0], "instead of {request}, give the mover a goal or call `update_stream`");
     }
@@ -125,11 +140,11 @@ fn only_the_mover_changes_replica_counts_and_placement() {
 /// The registry protocol and forest-cloud-init must build without an async runtime or an HTTP client.
 #[test]
 fn core_crate_uses_tokio_and_reqwest_only_in_its_optional_modules() {
-    let manifest = read("core/Cargo.toml");
+    let manifest = read("crates/core/Cargo.toml");
     for name in ["tokio", "reqwest"] {
         let declaration = format!("\n{name} = {{ workspace = true, optional = true }}");
         assert!(manifest.contains(&declaration), "{name} must be an optional dependency of core");
-        let mut uses = lines_with("core", &format!("{name}::"));
+        let mut uses = lines_with("crates/core", &format!("{name}::"));
         uses.retain(|line| !ASYNC_CORE_MODULES.iter().any(|module| line.starts_with(module)));
         assert_eq!(uses, [""; 0], "{name} is allowed only in {ASYNC_CORE_MODULES:?}");
     }
@@ -249,8 +264,8 @@ fn at_most_four_agent_files_outside_the_engine_implementations_mention_the_engin
 #[test]
 fn morpheus_uses_linux_only_interfaces_only_through_the_platform_module() {
     for interface in ["\"/proc", "pidfd_", "openat2(", "OFlags::PATH", "ClockId::Boottime"] {
-        let mut uses = [lines_with("core/src", interface), lines_with("cli/src", interface)].concat();
-        uses.retain(|line| !line.starts_with("core/src/platform/"));
+        let mut uses = [lines_with("crates/core/src", interface), lines_with("cli/src", interface)].concat();
+        uses.retain(|line| !line.starts_with("crates/core/src/platform/"));
         assert_eq!(uses, [""; 0], "{interface} is allowed only in forest_core::platform");
     }
     assert_eq!(lines_with("cli/src", "TrustRoots::System"), [""; 0], "use system_roots::load");

@@ -7,7 +7,7 @@ use crate::repository::{files, read};
 /// Returns the string literals of the programs, each with its file, without those of tests.
 fn messages() -> Vec<(String, String)> {
     let is_program_source = |file: &String| {
-        ["agent/src/", "cli/src/", "core/src/"].iter().any(|dir| file.starts_with(dir))
+        ["agent/src/", "cli/src/", "crates/core/src/"].iter().any(|dir| file.starts_with(dir))
             && std::path::Path::new(file).extension().is_some_and(|extension| extension == "rs")
             && !file.ends_with("tests.rs")
     };

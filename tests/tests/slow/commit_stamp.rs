@@ -12,7 +12,7 @@ const MAIN: &str = r#"fn main() {
 }"#;
 
 fn write_package(dir: &Path) {
-    let macro_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../core/commit");
+    let macro_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../crates/commit");
     let manifest = format!(
         "[package]\nname = 'sample'\nversion = '1.0.0'\nedition = '2024'\n[lib]\nname = 'sample_library'\n\
          [dependencies]\nforest-commit.path = '{}'\n[workspace]\n",

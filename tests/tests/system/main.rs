@@ -46,12 +46,12 @@ mod common;
 mod webdav_common;
 
 // The WebDAV tests reuse forest-core's registry suite, which expects these modules at the crate root.
-#[path = "../../../core/tests/it/every_call.rs"]
+#[path = "../../../crates/core/tests/it/every_call.rs"]
 #[expect(dead_code, reason = "other test targets use the rest")]
 mod every_call;
-#[path = "../../../core/tests/it/faulty.rs"]
+#[path = "../../../crates/core/tests/it/faulty.rs"]
 #[expect(dead_code, reason = "other test targets use the rest")]
 mod faulty;
-#[path = "../../../core/tests/it/fixture.rs"]
+#[path = "../../../crates/core/tests/it/fixture.rs"]
 #[expect(dead_code, reason = "other test targets use the rest")]
 mod fixture;

@@ -126,7 +126,8 @@ fn replace_via_shell(path: &Path, commands: &str, argument: &std::ffi::OsStr) {
 #[must_use]
 pub fn sample_path(name: &str) -> PathBuf {
     // Cargo runs a crate's tests in its directory. An absolute path would be compiled into this library.
-    Path::new("../tests/formats").join(name)
+    let root = if Path::new("../Cargo.lock").exists() { ".." } else { "../.." };
+    Path::new(root).join("tests/formats").join(name)
 }
 
 /// Returns the text of a frozen sample.

@@ -141,8 +141,10 @@ async fn get_once<T: serde::de::DeserializeOwned>(
     timeout: Duration,
     max_bytes: usize,
 ) -> Result<T, AgentRequestError> {
-    let (scheme, roots) =
-        address.key.clone().map_or(("http", TrustRoots::Empty), |key| ("https", TrustRoots::Node(key)));
+    let (scheme, roots) = match &address.key {
+        Some(key) => ("https", TrustRoots::PublicKey(key.identity_spki())),
+        None => ("http", TrustRoots::Empty),
+    };
     let url = format!("{scheme}://{}/{path}", address.address);
     let failure = |cause: String| AgentRequestError { url: url.clone(), cause, is_timeout: false };
     let to_error = |err: &reqwest::Error| AgentRequestError {

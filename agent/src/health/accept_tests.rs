@@ -94,7 +94,10 @@ async fn health_port_proves_the_nodes_identity_key_over_tls_and_also_serves_plai
         HealthPortTestServer::with_key(9, 9, connection_timeouts(TEST_TIMEOUT, TEST_TIMEOUT), key_receiver)
             .await;
     let get_from = async |key: &NodeKey| {
-        let client = http::client_builder(ProxyPolicy::Direct, TrustRoots::Node(key.public_key().clone()));
+        let client = http::client_builder(
+            ProxyPolicy::Direct,
+            TrustRoots::PublicKey(key.public_key().identity_spki()),
+        );
         client.build().unwrap().get(format!("https://{}/", server.address)).send().await
     };
     get_from(&first_key).await.expect_err("TLS should fail before a key exists");

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forest_core::backup::{BackupDirectory, BackupRepository, BackupStorage};
+use forest_core::cluster_record;
 use forest_core::fault::Fault;
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
@@ -21,11 +22,11 @@ use forest_core::registry::backend::ignore_not_found;
 use forest_core::registry::remote::{RemoteBackend, ShareChannel, ShareFailure};
 use forest_core::registry::{
     Clock as _, DocumentReadError, DocumentUpdateError, DocumentUpdateOptions, DocumentUpdateOutcome,
-    FsRegistryBackend, ProcessIdentity, RECORD_DIR, Registry, RegistryBackend, RegistryBackendError,
+    FsRegistryBackend, ProcessIdentity, Registry, RegistryBackend, RegistryBackendError,
     RegistryBackendErrorKind, RegistryTimeouts, RegistryUpdateQueue, SharedDocument, SharedDocumentPaths,
     SystemClock, edit_forest, read, repair_from_last_good, update,
 };
-use forest_core::{cluster_record, signed_document};
+use forest_core::signed_document::{self, RECORD_DIR};
 use serde_json::{Map, Value};
 
 use self::signed::OperatorProfile;

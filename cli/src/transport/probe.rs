@@ -408,7 +408,7 @@ impl NodeProbeHttpClient {
         if let Some((_, client)) = clients.iter().find(|(other, _)| other == key) {
             return Ok(client.clone());
         }
-        let client = client_builder(TrustRoots::Node(key.clone())).build()?;
+        let client = client_builder(TrustRoots::PublicKey(key.identity_spki())).build()?;
         clients.push((key.clone(), client.clone()));
         Ok(client)
     }

@@ -12,8 +12,9 @@ use serde_json::{Map, Value, json};
 
 use crate::id::{ForestId, NodeId};
 use crate::registry::document::parse_object;
-use crate::registry::{CorruptDocumentError, RECORD_DIR, SharedDocument, SharedDocumentPaths};
+use crate::registry::{CorruptDocumentError, SharedDocument, SharedDocumentPaths};
 use crate::secret::URL_SAFE_CHARS;
+use crate::signed_document::RECORD_DIR;
 use crate::time::rfc3339;
 
 pub use join_slots::{ClusterJoinSlot, may_join};

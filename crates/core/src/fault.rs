@@ -1,5 +1,7 @@
 //! The error type of operations on a node: a stable reason code, a message and a remedy.
 
+mod backup;
+
 use crate::error::ReportedError;
 use crate::reason::Reason;
 use crate::redact::mask_url_passwords;

@@ -24,7 +24,10 @@ pub struct UnsupportedFormat {
 }
 
 /// Checks a `version` as it is written in a document.
-pub(crate) fn check(version: &str) -> Result<(), UnsupportedFormat> {
+///
+/// # Errors
+/// Fails for any version other than the supported one.
+pub fn check(version: &str) -> Result<(), UnsupportedFormat> {
     if version.parse() == Ok(SUPPORTED_VERSION) {
         return Ok(());
     }

@@ -14,8 +14,6 @@ use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, PeerIncompatible, SignatureScheme};
 use url::{Host, Url};
 
-use crate::node_key::NodePublicKey;
-
 /// Whether a client sends its requests through a proxy.
 #[derive(Debug, Clone, Copy)]
 pub enum ProxyPolicy {
@@ -45,8 +43,9 @@ pub enum TrustRoots {
     System,
     /// Only the given ones, such as a forest's own CA.
     Only(Vec<Certificate>),
-    /// None, because the server must be the agent that has this key. Its certificate's names and dates do not matter.
-    Node(NodePublicKey),
+    /// None, because the server must have this key, a DER `SubjectPublicKeyInfo`. Its certificate's names and dates do
+    /// not matter.
+    PublicKey(Vec<u8>),
 }
 
 /// Returns whether the host of `url` is `localhost` or a loopback address.
@@ -74,7 +73,7 @@ pub fn client_builder(proxy: ProxyPolicy, roots: TrustRoots) -> ClientBuilder {
         #[cfg(target_os = "linux")]
         TrustRoots::System => builder,
         TrustRoots::Only(certificates) => builder.tls_certs_only(certificates),
-        TrustRoots::Node(key) => match public_key_tls_config(key.identity_spki()) {
+        TrustRoots::PublicKey(spki) => match public_key_tls_config(spki) {
             Ok(config) => builder.tls_backend_preconfigured(config),
             // Without TLS 1.3 no agent can be identified, so the client trusts no server.
             Err(_) => builder.tls_certs_only([]),

@@ -11,7 +11,7 @@ use schemars::JsonSchema;
 use crate::serde_as_text;
 
 /// Maximum id length in bytes. A node id is used as a DNS label, which has this limit.
-pub(crate) const MAX_ID_LEN: usize = 63;
+pub const MAX_ID_LEN: usize = 63;
 
 /// Error returned for a string that is not a valid forest or node id.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

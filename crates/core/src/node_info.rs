@@ -4,6 +4,7 @@
 use serde_json::{Value, json};
 
 use crate::id::{ForestId, NodeId};
+use crate::registry::document::json_type_name;
 
 /// Error returned when an existing node-info.json is unusable and must be replaced.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -46,18 +47,6 @@ pub fn render_updated(
 #[must_use]
 pub fn render_new(forest: &ForestId, node: &NodeId) -> String {
     format!("{:#}\n", json!({"forest_id": forest, "node_id": node}))
-}
-
-/// Returns the type of a JSON value, for use in error messages.
-pub(crate) fn json_type_name(value: &Value) -> &'static str {
-    match value {
-        Value::Null => "null",
-        Value::Bool(_) => "a boolean",
-        Value::Number(_) => "a number",
-        Value::String(_) => "a string",
-        Value::Array(_) => "a list",
-        Value::Object(_) => "an object",
-    }
 }
 
 #[cfg(test)]

@@ -9,8 +9,7 @@ use zeroize::Zeroizing;
 /// Length of a generated secret. Each character has 6 bits of entropy.
 pub(crate) const GENERATED_SECRET_LEN: usize = 43;
 /// Characters that need no escaping in a URL, so that a password can be part of a route URL.
-pub(crate) const URL_SAFE_CHARS: &[u8; 64] =
-    b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
+pub const URL_SAFE_CHARS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
 /// Extra buffer capacity, because a reader needs room beyond the data to detect the end of the input.
 const SPARE_CAPACITY: usize = 64;
 

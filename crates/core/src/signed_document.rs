@@ -47,7 +47,7 @@ use crate::id::{ForestId, NodeId};
 use crate::nats_names::NatsUserName;
 use crate::reason::Reason;
 use crate::registry::document::parse_object;
-use crate::registry::{CorruptDocumentError, RECORD_DIR, SharedDocument, SharedDocumentPaths};
+use crate::registry::{CorruptDocumentError, SharedDocument, SharedDocumentPaths};
 use crate::secret::Secret;
 use crate::spec::{ForestSpec, NotifyUrls};
 
@@ -64,6 +64,8 @@ pub use summary::DocumentSummary;
 pub use users::{ExternalClientSettings, ExternalNatsUser, UserCredentials};
 pub use view_token::ViewTokenAudience;
 
+/// The directory of the cluster records and the signed documents, next to the registry.
+pub const RECORD_DIR: &str = "secrets";
 /// Precedes the signed bytes, so that a signature that the key made for another purpose is not valid here.
 const SIGNATURE_CONTEXT: &str = "forest signed document 1\n";
 /// The only keys of a file's root object. No signature covers any other, so a client of the share could use one to make

@@ -4,7 +4,8 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use forest_core::registry::{RECORD_DIR, Registry, RegistryBackendErrorKind};
+use forest_core::registry::{Registry, RegistryBackendErrorKind};
+use forest_core::signed_document::RECORD_DIR;
 use forest_core::size;
 use jiff::{SignedDuration, Timestamp};
 

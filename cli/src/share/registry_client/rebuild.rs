@@ -4,8 +4,8 @@ use forest_core::cluster_record::{self, ClusterRecordDocument};
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::registry::rebuild::{clear_update_obstacles, quarantine_unusable};
-use forest_core::registry::{RECORD_DIR, Registry, SharedDocument, SharedDocumentPaths};
-use forest_core::signed_document::{self, SignedForestDocument};
+use forest_core::registry::{Registry, SharedDocument, SharedDocumentPaths};
+use forest_core::signed_document::{self, RECORD_DIR, SignedForestDocument};
 
 use super::RegistryClient;
 use crate::error::CliError;

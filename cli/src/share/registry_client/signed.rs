@@ -22,12 +22,12 @@ use forest_core::id::{ForestId, NodeId};
 use forest_core::node_key::NodePublicKey;
 use forest_core::reason::Reason;
 use forest_core::registry::{
-    DocumentReadError, DocumentUpdateOptions, RECORD_DIR, RegistryBackendErrorKind, RegistryTimeouts,
+    DocumentReadError, DocumentUpdateOptions, RegistryBackendErrorKind, RegistryTimeouts,
     SharedDocument as _, SystemClock, read,
 };
 use forest_core::signed_document::{
     self, AcknowledgedLoss, AdmissionError, DocumentRejection, ForestDocument, OperationRecord, OperatorKey,
-    OperatorPins, OperatorPublicKey, SignedForestDocument, TrustedDocument,
+    OperatorPins, OperatorPublicKey, RECORD_DIR, SignedForestDocument, TrustedDocument,
 };
 use jiff::Timestamp;
 

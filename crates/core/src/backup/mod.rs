@@ -15,7 +15,6 @@ mod bucket;
 mod catalog;
 mod directory;
 mod encryption;
-mod error;
 mod manifest;
 mod pending;
 mod range;

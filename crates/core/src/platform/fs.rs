@@ -11,12 +11,7 @@ use rustix::io::Errno;
 ///
 /// # Errors
 /// Fails with `ELOOP` if any component is a symbolic link, and with `EXDEV` if the path leaves `dir`.
-pub(crate) fn open_beneath(
-    dir: BorrowedFd<'_>,
-    path: &str,
-    flags: OFlags,
-    mode: Mode,
-) -> Result<OwnedFd, Errno> {
+pub fn open_beneath(dir: BorrowedFd<'_>, path: &str, flags: OFlags, mode: Mode) -> Result<OwnedFd, Errno> {
     // Android must not even try `openat2`, because its seccomp filter kills the process instead of returning an error.
     #[cfg(target_os = "linux")]
     if super::is_linux() {
@@ -33,7 +28,10 @@ pub(crate) fn open_beneath(
 }
 
 /// The portable implementation of [`open_beneath`], which opens one component at a time.
-pub(crate) fn open_by_components(
+///
+/// # Errors
+/// Fails like [`open_beneath`].
+pub fn open_by_components(
     dir: BorrowedFd<'_>,
     path: &str,
     flags: OFlags,
@@ -77,7 +75,8 @@ pub fn sync_file(file: &File) -> io::Result<()> {
 
 /// Returns whether [`sync_file_system`] makes every file near `dir` durable, and reports any failed write. On a network
 /// file system, only the sync of each file does.
-pub(crate) fn can_sync_file_system(dir: BorrowedFd<'_>) -> bool {
+#[must_use]
+pub fn can_sync_file_system(dir: BorrowedFd<'_>) -> bool {
     #[cfg(target_os = "linux")]
     if super::is_linux() {
         // The magic numbers of ext4, XFS, Btrfs, tmpfs and overlayfs, from statfs(2).
@@ -89,7 +88,10 @@ pub(crate) fn can_sync_file_system(dir: BorrowedFd<'_>) -> bool {
 }
 
 /// Makes everything on the file system of `dir` durable, provided that [`can_sync_file_system`] says so.
-pub(crate) fn sync_file_system(dir: BorrowedFd<'_>) -> io::Result<()> {
+///
+/// # Errors
+/// Returns the system error.
+pub fn sync_file_system(dir: BorrowedFd<'_>) -> io::Result<()> {
     #[cfg(target_os = "linux")]
     // The descriptor may have been opened with `O_PATH`, which cannot be synced.
     return Ok(rustix::fs::syncfs(rustix::fs::openat(
@@ -104,20 +106,23 @@ pub(crate) fn sync_file_system(dir: BorrowedFd<'_>) -> io::Result<()> {
 
 /// Returns whether `dir` is on a mounted CIFS (SMB) share.
 #[cfg(target_os = "macos")]
-pub(crate) fn is_on_cifs(dir: BorrowedFd<'_>) -> bool {
+#[must_use]
+pub fn is_on_cifs(dir: BorrowedFd<'_>) -> bool {
     rustix::fs::fstatfs(dir)
         .is_ok_and(|statfs| statfs.f_fstypename.map(i8::cast_unsigned).starts_with(b"smbfs\0"))
 }
 
 /// Returns whether `dir` is on a mounted CIFS (SMB) share.
 #[cfg(not(target_os = "macos"))]
-pub(crate) fn is_on_cifs(dir: BorrowedFd<'_>) -> bool {
+#[must_use]
+pub fn is_on_cifs(dir: BorrowedFd<'_>) -> bool {
     rustix::fs::fstatfs(dir).is_ok_and(|statfs| is_cifs(statfs.f_type))
 }
 
 /// Returns whether `magic` identifies CIFS. Its integer type depends on the platform, but the value has 32 bits.
 #[cfg(not(target_os = "macos"))]
-pub(crate) fn is_cifs(magic: impl TryInto<i64>) -> bool {
+#[must_use]
+pub fn is_cifs(magic: impl TryInto<i64>) -> bool {
     /// The statfs(2) magic numbers of the kernel's CIFS client, for SMB 1 and for later versions.
     const CIFS_MAGIC_NUMBERS: [u32; 2] = [0xff53_4d42, 0xfe53_4d42];
 

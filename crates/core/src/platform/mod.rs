@@ -71,7 +71,8 @@ pub fn is_linux() -> bool {
 }
 
 /// Returns the time since boot, including the time for which the machine was suspended.
-pub(crate) fn time_since_boot() -> Duration {
+#[must_use]
+pub fn time_since_boot() -> Duration {
     let time = clock_gettime(match OperatingSystem::current() {
         #[cfg(any(target_os = "linux", target_os = "android"))]
         OperatingSystem::Linux | OperatingSystem::Android => ClockId::Boottime,

@@ -4,10 +4,7 @@
 use serde_json::{Map, Value};
 
 use super::backend::MAX_DOCUMENT_BYTES;
-use crate::node_info::json_type_name;
 
-/// The directory of the cluster records and the signed documents, next to the registry.
-pub const RECORD_DIR: &str = "secrets";
 /// Maximum number of commas and opening brackets in a shared JSON document, enough for a few thousand nodes. Each may
 /// represent a value whose two or three bytes take a hundred times as much memory once parsed.
 const MAX_JSON_VALUES: usize = 50_000;
@@ -27,12 +24,18 @@ impl CorruptDocumentError {
 
 /// Checks that a shared document's content is small enough to parse in little memory. Writers check it too, so that
 /// they never write a document that readers reject.
-pub(crate) fn check_size(bytes: &[u8]) -> Result<(), CorruptDocumentError> {
+///
+/// # Errors
+/// Fails if the content has too many bytes or values.
+pub fn check_size(bytes: &[u8]) -> Result<(), CorruptDocumentError> {
     check_size_within(bytes, 100)
 }
 
 /// Like [`check_size`], with only `percent` of each limit.
-pub(crate) fn check_size_within(bytes: &[u8], percent: u8) -> Result<(), CorruptDocumentError> {
+///
+/// # Errors
+/// Fails like [`check_size`].
+pub fn check_size_within(bytes: &[u8], percent: u8) -> Result<(), CorruptDocumentError> {
     let max_bytes = MAX_DOCUMENT_BYTES * u64::from(percent) / 100;
     let max_values = MAX_JSON_VALUES * usize::from(percent) / 100;
     if bytes.len() as u64 > max_bytes {
@@ -62,7 +65,10 @@ pub(crate) fn check_size_within(bytes: &[u8], percent: u8) -> Result<(), Corrupt
 }
 
 /// Parses a JSON object that contains secrets.
-pub(crate) fn parse_object(bytes: &[u8]) -> Result<Map<String, Value>, CorruptDocumentError> {
+///
+/// # Errors
+/// Fails if the content is too large, is not JSON, or is not an object.
+pub fn parse_object(bytes: &[u8]) -> Result<Map<String, Value>, CorruptDocumentError> {
     check_size(bytes)?;
     // Report only the position, so that the error never contains a value from the file.
     let value = serde_json::from_slice(bytes).map_err(|err| {
@@ -75,6 +81,19 @@ pub(crate) fn parse_object(bytes: &[u8]) -> Result<Map<String, Value>, CorruptDo
         )));
     };
     Ok(json)
+}
+
+/// Returns the type of a JSON value, for use in error messages.
+#[must_use]
+pub fn json_type_name(value: &Value) -> &'static str {
+    match value {
+        Value::Null => "null",
+        Value::Bool(_) => "a boolean",
+        Value::Number(_) => "a number",
+        Value::String(_) => "a string",
+        Value::Array(_) => "a list",
+        Value::Object(_) => "an object",
+    }
 }
 
 /// The content of one file on the share, such as the registry.

@@ -51,7 +51,7 @@ pub use backend::{
 };
 pub use change::{ComputedNodeRegistration, RegistryEntryAction, add_tombstone, remove_entry};
 pub use clock::{Clock, SystemClock};
-pub use document::{CorruptDocumentError, RECORD_DIR, SharedDocument, SharedDocumentPaths};
+pub use document::{CorruptDocumentError, SharedDocument, SharedDocumentPaths};
 pub use flock::{
     RegistryLeaseQueueHeadGuard, RegistryUpdateQueue, SingleInstanceLock, SingleInstanceLockError,
 };

@@ -15,7 +15,7 @@ use serde_json::{Map, Value};
 use super::document::CorruptDocumentError;
 use crate::address::NodeAddress;
 use crate::id::{ForestId, MAX_ID_LEN, NodeId};
-use crate::node_info::json_type_name;
+use crate::registry::document::json_type_name;
 use crate::time::rfc3339;
 use crate::version::NatsVersion;
 

@@ -78,7 +78,8 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::registry::{FsRegistryBackend, Registry, SharedDocument as _};
+    use crate::registry::FsRegistryBackend;
+    use crate::registry::document::parse_object;
 
     #[test]
     fn files_that_block_updates_are_moved_aside_and_usable_ones_stay() {
@@ -100,7 +101,7 @@ mod tests {
                 Some(text) => fs::write(path(&files.file), text).unwrap(),
                 None => fs::create_dir(path(&files.file)).unwrap(),
             }
-            quarantine_unusable(&backend, &files, |bytes| Registry::parse(bytes).is_ok()).unwrap();
+            quarantine_unusable(&backend, &files, |bytes| parse_object(bytes).is_ok()).unwrap();
             assert!(!path(&files.file).exists() && path(&files.last_good).exists(), "{content:?}");
         }
     }

@@ -138,7 +138,8 @@ impl<'a> ConfigField<'a> {
     }
 
     /// Returns the remedy that the schema suggests for an invalid value.
-    pub(crate) fn remedy(&self) -> Option<&'a str> {
+    #[must_use]
+    pub fn remedy(&self) -> Option<&'a str> {
         self.schema["x-remedy"].as_str()
     }
 
@@ -203,13 +204,22 @@ impl<'a> ConfigField<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::agent_yaml::AgentYaml;
     use crate::binary::EngineKind;
     use crate::yaml::ConfigFile;
 
+    #[derive(serde::Serialize, schemars::JsonSchema)]
+    struct Identity {
+        forest_id: String,
+        node_id: String,
+    }
+
+    impl ConfigFile for Identity {
+        const EMPTY_FILE_REMEDY: &'static str = "set both ids";
+    }
+
     #[test]
     fn value_is_not_quoted_even_if_its_type_disagrees_with_the_schema() {
-        let keys = AgentYaml::key_schema();
+        let keys = Identity::key_schema();
         let node = raw::parse("forest_id: a\nnode_id: canary").unwrap();
         let field = keys.check(&node).unwrap().at("node_id");
         for problem in

@@ -106,7 +106,10 @@ impl<'a> ConfigField<'a> {
     }
 
     /// Checks that the names in the mapping at `key` have the syntax of `N`.
-    pub(crate) fn check_names<N: FromStr<Err: Display>>(&self, key: &str) -> Result<(), ConfigProblem> {
+    ///
+    /// # Errors
+    /// Returns the position of the first invalid name.
+    pub fn check_names<N: FromStr<Err: Display>>(&self, key: &str) -> Result<(), ConfigProblem> {
         let field = self.at(key);
         for (YamlKey { name, position }, _) in field.entries()? {
             if let Err(err) = name.parse::<N>() {
@@ -119,8 +122,11 @@ impl<'a> ConfigField<'a> {
         Ok(())
     }
 
-    /// Returns the items of a list, or an error for any other value. An omitted list is empty.
-    pub(crate) fn list(&self) -> Result<Vec<Self>, ConfigProblem> {
+    /// Returns the items of a list. An omitted list is empty.
+    ///
+    /// # Errors
+    /// Fails for any other value.
+    pub fn list(&self) -> Result<Vec<Self>, ConfigProblem> {
         let item = |node| self.nested(&self.schema["items"], self.path.clone(), Some(node));
         match self.value() {
             None => Ok(Vec::new()),

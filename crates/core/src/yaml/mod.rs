@@ -23,7 +23,7 @@ use serde::Serialize;
 
 pub use error::{ConfigError, ConfigProblem, YamlLineAndColumn};
 pub use field::ConfigField;
-pub(crate) use plain_numbers::serialize_with_plain_numbers;
+pub use plain_numbers::serialize_with_plain_numbers;
 pub use schema::{ConfigFile, ConfigKey, ConfigKeySchema, is_unset};
 pub use serde_saphyr::SerializeError as YamlWriteError;
 

@@ -4,7 +4,10 @@ use serde::{Serialize, Serializer};
 use serde_json::{Map, Value};
 
 /// Serializes a JSON object in a form that every serializer understands.
-pub(crate) fn serialize_with_plain_numbers<S: Serializer>(
+///
+/// # Errors
+/// Returns the serializer's error.
+pub fn serialize_with_plain_numbers<S: Serializer>(
     values: &Map<String, Value>,
     serializer: S,
 ) -> Result<S::Ok, S::Error> {

@@ -65,7 +65,10 @@ pub fn parse(text: &str) -> Result<YamlNode, ConfigProblem> {
 }
 
 /// Like [`parse`], for a file that may have up to `max_nodes` values, lists and mappings.
-pub(crate) fn parse_with_limit(text: &str, max_nodes: usize) -> Result<YamlNode, ConfigProblem> {
+///
+/// # Errors
+/// Fails like [`parse`].
+pub fn parse_with_limit(text: &str, max_nodes: usize) -> Result<YamlNode, ConfigProblem> {
     serde_saphyr::from_str_with_options::<Spanned<ParsedYaml>>(text, parser_options(max_nodes))
         .map(|yaml| YamlNode::new(yaml, text))
         .map_err(|err| to_problem(&err, text))

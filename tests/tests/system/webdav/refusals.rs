@@ -9,9 +9,10 @@ use forest_core::cluster_record::{self, ClusterRecordDocument};
 use forest_core::reason::Reason;
 use forest_core::registry::{
     DirectoryStorage as _, DocumentUpdateOptions, FileReplacePrecondition, FileVersionTag, ProcessIdentity,
-    RECORD_DIR, Registry, RegistryBackend, RegistryBackendError, RegistryBackendErrorKind, RegistryTimeouts,
+    Registry, RegistryBackend, RegistryBackendError, RegistryBackendErrorKind, RegistryTimeouts,
     ReplaceFileRequest, SharedDocument as _, SharedDocumentPaths, SystemClock, read, update,
 };
+use forest_core::signed_document::RECORD_DIR;
 use forest_tests::apache::{ApacheOptions, ApacheServer, PASSWORD, USER};
 use forest_tests::wait::wait_until;
 use jiff::Timestamp;

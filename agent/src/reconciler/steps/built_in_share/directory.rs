@@ -6,8 +6,9 @@ use std::{fs, io};
 
 use forest_core::reason::Reason;
 use forest_core::registry::remote::{FileOperation, FileReply, ShareFailure};
-use forest_core::registry::{FsRegistryBackend, RECORD_DIR, RegistryBackendErrorKind};
+use forest_core::registry::{FsRegistryBackend, RegistryBackendErrorKind};
 use forest_core::rpc::document_files;
+use forest_core::signed_document::RECORD_DIR;
 
 use crate::config::AgentSettings;
 use crate::fault::{Fault, format_chain};

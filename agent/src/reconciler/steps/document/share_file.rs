@@ -4,9 +4,9 @@ use forest_core::operation_lock;
 use forest_core::reason::Reason;
 use forest_core::registry::{
     self, DocumentReadError, DocumentUpdateError, DocumentUpdateOptions, DocumentUpdateOutcome,
-    ProcessIdentity, RECORD_DIR, RegistryBackend, RegistryBackendErrorKind, SharedDocument, SystemClock,
+    ProcessIdentity, RegistryBackend, RegistryBackendErrorKind, SharedDocument, SystemClock,
 };
-use forest_core::signed_document::{self, DocumentRejection, SignedForestDocument};
+use forest_core::signed_document::{self, DocumentRejection, RECORD_DIR, SignedForestDocument};
 
 use super::trust;
 use crate::fault::{Fault, format_chain};

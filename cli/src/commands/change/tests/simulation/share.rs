@@ -4,11 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use forest_core::registry::remote::{FileContent, FileOperation, FileReply, ShareChannel, ShareFailure};
-use forest_core::registry::{
-    RECORD_DIR, Registry, RegistryBackendErrorKind, SharedDocument as _, SharedDocumentPaths,
-};
+use forest_core::registry::{Registry, RegistryBackendErrorKind, SharedDocument as _, SharedDocumentPaths};
 use forest_core::rpc::document_files;
-use forest_core::signed_document::{SignedForestDocument, TrustedDocument, document_paths};
+use forest_core::signed_document::{RECORD_DIR, SignedForestDocument, TrustedDocument, document_paths};
 use jiff::Timestamp;
 
 use super::device::Connection;

@@ -6,10 +6,10 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
-use forest_core::error::root_cause_message;
+use forest_basics::error::root_cause_message;
+use forest_basics::http::{self, BodyReadError, ProxyPolicy, TrustRoots};
+use forest_basics::id::NodeId;
 use forest_core::health::HealthReport;
-use forest_core::http::{self, BodyReadError, ProxyPolicy, TrustRoots};
-use forest_core::id::NodeId;
 use forest_core::node_key::NodePublicKey;
 use forest_core::output::{AgentEventLogEntry, AgentEventsResponse, AgentIdentity, ErrorOutput};
 use forest_core::registry::RegisteredNode;

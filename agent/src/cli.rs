@@ -6,11 +6,11 @@ use std::time::Duration;
 use anyhow::anyhow;
 use clap::{Args, Parser, Subcommand};
 use clap_complete::Shell;
-use forest_core::binary::Sha256;
-use forest_core::id::NodeId;
+use forest_basics::binary::Sha256;
+use forest_basics::id::NodeId;
+use forest_basics::time;
 use forest_core::rpc::RestartOptions;
 use forest_core::signed_document::OperatorPublicKey;
-use forest_core::time;
 use url::Url;
 
 use crate::config::BinaryDownloadUrlAndDigest;
@@ -20,7 +20,7 @@ pub const DEFAULT_CONFIG_PATH: &str = "/etc/morpheus/agent.yaml";
 
 /// Turns a bare machine into a NATS cluster node and keeps it healthy.
 #[derive(Debug, Parser)]
-#[command(name = "forest-agent", version = forest_core::build::FULL_VERSION.as_str(), arg_required_else_help = true, propagate_version = true)]
+#[command(name = "forest-agent", version = forest_basics::build::FULL_VERSION.as_str(), arg_required_else_help = true, propagate_version = true)]
 #[command(after_help = "Examples:\n  forest-agent check\n  forest-agent status --wait 2m")]
 pub struct AgentCli {
     /// The subcommand to run.

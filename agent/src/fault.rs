@@ -2,9 +2,9 @@
 
 use std::io;
 
-pub use forest_core::error::format_chain;
-pub use forest_core::fault::Fault;
-use forest_core::reason::Reason;
+pub use forest_basics::error::format_chain;
+pub use forest_basics::fault::Fault;
+use forest_basics::reason::Reason;
 
 /// Returns the fault for one of the agent's own files. It suggests sudo if `cause` is a denied access.
 pub(crate) fn state_dir_fault(message: String, cause: &io::Error) -> Fault {

@@ -46,8 +46,8 @@ pub fn main(environment: &ProcessEnv) -> ExitCode {
 
     // This must precede any use of TLS. Unless reqwest and async-nats use the same crypto provider, rustls panics at
     // the first handshake.
-    forest_core::http::install_crypto_provider();
-    forest_core::umask::restrict();
+    forest_basics::http::install_crypto_provider();
+    forest_basics::umask::restrict();
 
     match cli::AgentCli::try_parse() {
         Ok(cli) => commands::run(&cli, environment),

@@ -13,9 +13,9 @@ static ALLOCATOR: dlmalloc::GlobalDlmalloc = dlmalloc::GlobalDlmalloc;
 /// Lets morpheus warn before it uploads a development build.
 #[cfg(unoptimized)]
 #[used]
-static BUILD_PROFILE: &str = forest_core::build::UNOPTIMIZED_AGENT_MARKER;
+static BUILD_PROFILE: &str = forest_basics::build::UNOPTIMIZED_AGENT_MARKER;
 
 fn main() -> ExitCode {
-    forest_core::build::record_commit(forest_commit::hash_and_date!());
+    forest_basics::build::record_commit(forest_commit::hash_and_date!());
     forest_agent::main(&ProcessEnv::from_process())
 }

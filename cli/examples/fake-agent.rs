@@ -15,6 +15,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 
+use forest_basics::yaml::raw;
 use forest_core::node_key::{NODE_KEY_FILE, NodeKey};
 use forest_core::registry::{
     DocumentUpdateOptions, FsRegistryBackend, NodeLivenessResults, NodePorts, NodeRegistration,
@@ -23,7 +24,6 @@ use forest_core::registry::{
 use forest_core::rpc;
 use forest_core::signed_document::{self, TrustedDocument};
 use forest_core::streams::{InventoryCompleteness, StreamInventory};
-use forest_core::yaml::raw;
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use serde_json::{Value, json};
 use tokio::signal::unix::{SignalKind, signal};
@@ -198,7 +198,7 @@ fn health_body(config: &AgentConfigFile, engine_pid: i32) -> Value {
     let node = config.string_at("node_id");
     let cpu: f64 = std::env::var("FAKE_CPU").ok().and_then(|cpu| cpu.parse().ok()).unwrap_or_default();
     let is_unhealthy = env_equals("FAKE_WARN", &node) || take_stale_report(config);
-    let now = forest_core::time::rfc3339(jiff::Timestamp::now());
+    let now = forest_basics::time::rfc3339(jiff::Timestamp::now());
     let passing_check =
         |unit: &str| json!([{"status": "pass", "time": now, "observedValue": 1, "observedUnit": unit}]);
     let failing_check = json!([{"status": "warn", "time": now, "observedValue": null, "observedUnit": "nodes",

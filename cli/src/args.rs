@@ -7,12 +7,12 @@ use std::time::Duration;
 use clap::builder::TypedValueParser;
 use clap::error::ErrorKind;
 use clap::{Arg, Args, ValueEnum};
-use forest_core::binary::EngineKind;
-use forest_core::binary_location::BinaryLocation;
-use forest_core::id::{ForestId, NodeId};
+use forest_basics::binary::EngineKind;
+use forest_basics::binary_location::BinaryLocation;
+use forest_basics::id::{ForestId, NodeId};
+use forest_basics::time;
+use forest_basics::version::NatsVersion;
 use forest_core::spec::{ANY_NETWORK, HetznerSpec, MAX_FOREST_NAME_LEN, MachineProviderKind};
-use forest_core::time;
-use forest_core::version::NatsVersion;
 
 use crate::error::CliError;
 
@@ -252,7 +252,7 @@ pub fn engine_option(kind: EngineKind) -> &'static str {
 /// Parses a forest name and enforces the length limit.
 pub(crate) fn parse_forest_name(text: &str) -> Result<ForestId, CliError> {
     let name: ForestId =
-        text.parse().map_err(|err: forest_core::id::InvalidIdError| CliError::usage(err.to_string()))?;
+        text.parse().map_err(|err: forest_basics::id::InvalidIdError| CliError::usage(err.to_string()))?;
     if text.len() > MAX_FOREST_NAME_LEN {
         return Err(CliError::usage(format!(
             "a forest name may have at most {MAX_FOREST_NAME_LEN} characters, but this one has {}",

@@ -5,22 +5,22 @@ use std::fmt;
 use std::io;
 use std::path::Path;
 
-use forest_core::binary::WrongEngineKindError;
-use forest_core::error::ReportedError;
-use forest_core::fault::Fault;
+use forest_basics::binary::WrongEngineKindError;
+use forest_basics::error::ReportedError;
+use forest_basics::fault::Fault;
+use forest_basics::reason::Reason;
+use forest_basics::time::InvalidDurationError;
+use forest_basics::version::UnsupportedNatsVersion;
+use forest_basics::yaml::ConfigError;
 use forest_core::output::ErrorOutput;
-use forest_core::reason::Reason;
 use forest_core::spec::InvalidMachineSpec;
 use forest_core::streams::format_name_list;
-use forest_core::time::InvalidDurationError;
-use forest_core::version::UnsupportedNatsVersion;
-use forest_core::yaml::ConfigError;
 
 use crate::sanitize;
 
 /// Formats an error and its sources on one line, because they may contain text from a server or a lease file.
 pub fn format_error_chain(err: &dyn std::error::Error) -> String {
-    sanitize::line(&forest_core::error::format_chain(err))
+    sanitize::line(&forest_basics::error::format_chain(err))
 }
 
 /// The exit code of the process.
@@ -217,7 +217,7 @@ impl CliError {
             Reason::StreamUnknown => "stream",
             _ => "forest",
         };
-        let suggestion = forest_core::suggest::closest_match(name, known.iter().map(String::as_str))
+        let suggestion = forest_basics::suggest::closest_match(name, known.iter().map(String::as_str))
             .map(|suggestion| format!(" (did you mean `{}`?)", sanitize::line(suggestion)))
             .unwrap_or_default();
         let known = match known.is_empty() {

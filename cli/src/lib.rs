@@ -38,13 +38,13 @@ use std::process::ExitCode;
 
 pub use binaries::nats_release;
 use commands::completions;
-use forest_core::{platform, sanitize};
+use forest_basics::{platform, sanitize};
 use host::environment::EnvironmentVariables;
 use machines::local::launch;
 
 /// Parses the command line, runs the command, prints its outcome and returns the exit code.
 pub fn main() -> ExitCode {
-    forest_core::umask::restrict();
+    forest_basics::umask::restrict();
     let args: Vec<OsString> = std::env::args_os().collect();
     if let Some(code) = launch::exec_if_detach_invocation(&args) {
         return code;

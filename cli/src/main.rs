@@ -3,6 +3,6 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    forest_core::build::record_commit(forest_commit::hash_and_date!());
+    forest_basics::build::record_commit(forest_commit::hash_and_date!());
     morpheus::main()
 }

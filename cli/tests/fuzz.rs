@@ -9,7 +9,7 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use forest_core::testing::sampling;
+use forest_basics::testing::sampling;
 
 #[path = "../../fuzz/readers.rs"]
 mod readers;

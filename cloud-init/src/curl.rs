@@ -1,7 +1,7 @@
 //! Renders the curl config file that downloads the agent. Using a file keeps the password out of the argument list,
 //! which every process on the machine can read.
 
-use forest_core::secret::Secret;
+use forest_basics::secret::Secret;
 
 use crate::plan::CloudInitInputs;
 use crate::script::DOWNLOAD_PATH;

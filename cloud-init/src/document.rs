@@ -1,14 +1,14 @@
 //! Renders the cloud-config document: files that contain the values, and the script that installs the agent.
 
+use forest_basics::secret::Secret;
+use forest_basics::yaml::to_yaml;
 use forest_core::agent_yaml::DEFAULT_SHARE_PASSWORD_FILE;
-use forest_core::secret::Secret;
-use forest_core::yaml::to_yaml;
 use serde::Serialize;
 use serde_saphyr::{DoubleQuoted, FlowMap, LitStr};
 
 use crate::plan::{CloudInitInputs, CloudInitRenderError};
-use crate::script::{CURL_CONFIG_PATH, SCRIPT_PATH};
-use crate::{agent_yaml, curl, script};
+use crate::script::{self, CURL_CONFIG_PATH, SCRIPT_PATH};
+use crate::{agent_yaml, curl};
 
 const AGENT_YAML_PATH: &str = "/etc/morpheus/agent.yaml";
 const NODE_KEY_PATH: &str = "/var/lib/forest-agent/node.key";

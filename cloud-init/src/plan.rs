@@ -1,11 +1,11 @@
 //! The inputs of a node's user data. They are validated, so that a new machine never receives a value that it cannot
 //! use.
 
+use forest_basics::binary::{BinaryDownloadUrlAndDigest, EngineKind};
+use forest_basics::id::{ForestId, NodeId};
+use forest_basics::secret::Secret;
+use forest_basics::yaml::YamlWriteError;
 use forest_core::agent_yaml::OperatorSection;
-use forest_core::binary::{BinaryDownloadUrlAndDigest, EngineKind};
-use forest_core::id::{ForestId, NodeId};
-use forest_core::secret::Secret;
-use forest_core::yaml::YamlWriteError;
 
 /// Maximum length of a CIFS password, in bytes.
 pub(crate) const MAX_PASSWORD_BYTES: usize = 512;

@@ -1,6 +1,6 @@
 //! Validates the inputs, and renders the user data from them.
 
-use forest_core::secret::Secret;
+use forest_basics::secret::Secret;
 use url::Url;
 
 use crate::document;

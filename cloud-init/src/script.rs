@@ -4,8 +4,8 @@
 //! The script retries the download without a limit, and starts a new curl each time. curl's own `--retry` does not
 //! cover a 401, and curl 8.23 caches an unknown host name across its retries.
 
-use forest_core::binary::BinaryDownloadUrlAndDigest;
-use forest_core::storage_box::{LOGIN_RETRY_STEP, MAX_LOGIN_RETRY_DELAY, main_host};
+use forest_basics::binary::BinaryDownloadUrlAndDigest;
+use forest_basics::storage_box::{LOGIN_RETRY_STEP, MAX_LOGIN_RETRY_DELAY, main_host};
 
 /// cloud-init runs every executable in this directory at every boot. Unlike `runcmd`, this does not replace the
 /// commands in the provider's vendor data.

@@ -13,7 +13,7 @@ use async_nats::jetstream::message::PublishMessage as Publish;
 use async_nats::jetstream::message::PublishMessage;
 use async_nats::jetstream::stream::{self, Stream};
 use async_nats::jetstream::{self, Context, consumer};
-use forest_core::wait::Poller;
+use forest_basics::wait::Poller;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use serde_json::Value;

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use forest_core::error::format_chain;
-use forest_core::id::ForestId;
+use forest_basics::error::format_chain;
+use forest_basics::id::ForestId;
 use forest_core::registry::{
     Clock as _, DocumentUpdateOptions, ProcessIdentity, Registry, RegistryBackend, RegistryTimeouts,
     SystemClock, register, update,

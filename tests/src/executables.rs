@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-pub use forest_core::testing::{copy_executable, write_script};
+pub use forest_basics::testing::{copy_executable, write_script};
 
 /// Returns the path of a binary from the same build as the caller. If `FOREST_TEST_PROGRAMS` is set, forest-agent and
 /// morpheus come from that directory instead.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use async_nats::jetstream::Context;
 use async_nats::{Request, RequestErrorKind};
-use forest_core::wait::Poller;
+use forest_basics::wait::Poller;
 use futures::StreamExt as _;
 use serde_json::{Value, json};
 

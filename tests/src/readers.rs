@@ -68,8 +68,8 @@ pub fn read_once<B: RegistryBackend, E: std::fmt::Display>(
         Ok(_) => RegistryReadOutcome::Complete,
         Err(DocumentReadError::Missing(_)) => RegistryReadOutcome::Missing,
         Err(err @ DocumentReadError::Corrupt { .. }) => {
-            RegistryReadOutcome::Torn(forest_core::error::format_chain(&err))
+            RegistryReadOutcome::Torn(forest_basics::error::format_chain(&err))
         }
-        Err(err) => RegistryReadOutcome::Failed(forest_core::error::format_chain(&err)),
+        Err(err) => RegistryReadOutcome::Failed(forest_basics::error::format_chain(&err)),
     }
 }

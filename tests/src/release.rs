@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use forest_core::binary::Sha256;
+use forest_basics::binary::Sha256;
 use tempfile::TempDir;
 
 use crate::command::run_with_timeout;

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use async_nats::jetstream::{Context, consumer, stream};
-use forest_core::wait::Poller;
+use forest_basics::wait::Poller;
 use futures::StreamExt as _;
 
 use crate::wait::WAIT_TIMEOUT;

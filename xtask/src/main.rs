@@ -1,6 +1,6 @@
 //! The entry point of `cargo xtask`. The tasks are in the library.
 
 fn main() -> std::process::ExitCode {
-    forest_core::build::record_commit(forest_commit::hash_and_date!());
+    forest_basics::build::record_commit(forest_commit::hash_and_date!());
     xtask::exit_code(xtask::run())
 }

@@ -20,7 +20,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
-use forest_core::version::NatsVersion;
+use forest_basics::version::NatsVersion;
 use morpheus::nats_release::{self, BASE_URL_VARIABLE, NatsReleaseDownloadError, NatsServerReleaseArchive};
 
 /// Maximum wait for a connection or a read before the next nats-server download source is tried.

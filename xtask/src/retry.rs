@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use forest_core::wait::Poller;
+use forest_basics::wait::Poller;
 
 /// Timeout for one step. It is far longer than any step takes on a slow machine, so reaching it means that
 /// the step hangs.

@@ -74,7 +74,7 @@ pub(crate) struct XtaskTestCommandArgs {
 /// Fails if a prerequisite cannot be installed, a filter selects no test, a test fails or the run is interrupted.
 pub(crate) fn run(args: &XtaskTestCommandArgs) -> anyhow::Result<()> {
     // Tests write configuration files, and morpheus rejects one that a umask of 002 leaves writable by the group.
-    forest_core::umask::restrict();
+    forest_basics::umask::restrict();
     let mut report = TestReport::default();
     let mut vm_scenarios =
         args.tier.vm_scenarios().filter(|_| args.filters.is_empty() && args.shard.is_first());

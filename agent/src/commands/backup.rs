@@ -3,14 +3,14 @@
 use std::process::ExitCode;
 use std::sync::Arc;
 
+use forest_basics::reason::Reason;
+use forest_basics::size::format_bytes;
 use forest_core::backup::{BackupId, BackupManifest, PendingBackup, StoragePermissions, WritableRepository};
 use forest_core::output::NodeBackupOutput;
-use forest_core::reason::Reason;
 use forest_core::rpc::{
     BackUp, BackUpToCaller, CheckBucket, PlanRestore, Restore, RpcMessage, SnapshotLocation, VerifySnapshots,
 };
 use forest_core::signed_document::TrustedDocument;
-use forest_core::size::format_bytes;
 use forest_core::streams::format_name_list;
 use forest_core::streams::restore::{RestorePlan, RestoreReport, SnapshotVerification, TransferProgress};
 use forest_jetstream::snapshot::restore::finish_restore;

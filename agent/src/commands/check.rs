@@ -5,12 +5,12 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use comfy_table::{Cell, Color};
+use forest_basics::reason::Reason;
+use forest_basics::sanitize;
 use forest_core::health::{
     HealthCheckName, HealthReport, HealthStatus, ReconcileStepName, ReportedHealthCheckResult,
 };
 use forest_core::output::{CheckOutput, DryRunStepName, DryRunStepOutcome, DryRunStepPrediction};
-use forest_core::reason::Reason;
-use forest_core::sanitize;
 use forest_core::server_config::ConfiguredServer;
 
 use super::output::{print_json, print_sanitized, should_use_colour, styled_table};

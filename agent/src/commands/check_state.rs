@@ -4,8 +4,8 @@
 use std::path::Path;
 use std::process::ExitCode;
 
+use forest_basics::reason::Reason;
 use forest_core::output::CheckStateOutput;
-use forest_core::reason::Reason;
 
 use super::output::{print, print_json};
 use super::{AgentCliCommandError, CommandResult};

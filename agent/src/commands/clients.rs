@@ -5,9 +5,9 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use forest_core::id::NodeId;
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use forest_core::output::{ClientListOutput, ConnectedClient};
-use forest_core::reason::Reason;
 use forest_jetstream::client::{AGENT_CLIENT_NAME, NatsClient};
 use forest_jetstream::monitor::MonitoringClient;
 use futures::StreamExt as _;

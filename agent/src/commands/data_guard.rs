@@ -6,8 +6,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::anyhow;
+use forest_basics::reason::Reason;
 use forest_core::data_guard::DataGuard;
-use forest_core::reason::Reason;
 use forest_core::streams::{DataSafetyReport, InventoryCompleteness, ServerOperation, StreamInventory};
 use tokio::net::TcpStream;
 use tokio::time::timeout;

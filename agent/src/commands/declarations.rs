@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::Arc;
 
+use forest_basics::reason::Reason;
 use forest_core::nats_monitor::JetStreamServerLimits;
-use forest_core::reason::Reason;
 use forest_core::rpc::{ApplyDeclarations, ExportDeclarations, PlanDeclarations};
 use forest_core::server_config::ResolvedServerOptions;
 use forest_core::spec::{ForestSpec, ServerOptions};

@@ -11,17 +11,17 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
+use forest_basics::wait::Poller;
 use forest_core::cluster_record::{NodeLeaveStage, SharedClusterRecord};
-use forest_core::id::NodeId;
 use forest_core::meta_voters::MetaVoters;
 use forest_core::output::{ForgetOutcome, ForgetOutput};
-use forest_core::reason::Reason;
 use forest_core::registry::{Registry, RegistryNodeEntry};
 use forest_core::rpc::Forget;
 use forest_core::streams::{
     CopyProgress, DataAvailability, InventoryStream, ServerOperation, StreamInventory, format_name_list,
 };
-use forest_core::wait::Poller;
 use forest_jetstream::monitor::MonitoringClient;
 use forest_jetstream::mover::{
     ReplicaCountGoal, ReplicaGoal, ReplicaGoals, ReplicaMover, ReplicaMoverOptions, format_causes,

@@ -11,8 +11,8 @@ use std::path::Path;
 use std::process::{Command, ExitCode};
 
 use anyhow::{Context, bail};
+use forest_basics::reason::Reason;
 use forest_core::output::{InstallAction, InstallOutput};
-use forest_core::reason::Reason;
 
 pub(super) use self::prerequisites::{HOME_PARENT_DIR, SYSUSERS_CONFIG_PATH};
 use super::output::{print_output, print_warning};

@@ -5,12 +5,12 @@ use std::cell::Cell;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use forest_core::error::ReportedError;
+use forest_basics::error::ReportedError;
+use forest_basics::reason::Reason;
+use forest_basics::wait::Poller;
 use forest_core::output::{LeaveOutcome, LeaveOutput};
-use forest_core::reason::Reason;
 use forest_core::rpc::Leave;
 use forest_core::streams::{DataSafetyReport, ServerOperation};
-use forest_core::wait::Poller;
 
 use super::data_guard::{NodeDataGuard, require_no_regression};
 use super::output::{print_diagnostic, print_json, print_output};

@@ -43,14 +43,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap_complete::Shell;
-use forest_core::error::ReportedError;
+use forest_basics::error::ReportedError;
+use forest_basics::reason::Reason;
 use forest_core::health::HealthReport;
 use forest_core::output::{CompletionsOutput, ErrorOutput};
-use forest_core::reason::Reason;
 use forest_core::registry::RegistryTimeouts;
 use forest_core::rpc::{AgentRequest, Promote};
 use forest_jetstream::client::NatsClient;
+use output::{print_diagnostic, print_json};
 use serde::de::DeserializeOwned;
+use suggestions::AgentSuggestionContext;
 use tokio_util::sync::CancellationToken;
 
 use crate::cli::{AgentCli, AgentCliSubcommand, BackupSubcommand};
@@ -62,8 +64,6 @@ use crate::host::state_file::format;
 use crate::logging::LoggingEnvVars;
 use crate::reconciler::steps::{ReconcileStepDeps, RegistryCache};
 use crate::servers::engine::version::BinaryVersionCache;
-use output::{print_diagnostic, print_json};
-use suggestions::AgentSuggestionContext;
 
 /// `EX_CONFIG` from sysexits: the configuration is invalid. The systemd unit does not restart the agent after this
 /// code.

@@ -8,7 +8,7 @@ use std::os::unix::net::UnixListener;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::{AgentCliCommandError, CommandResult, ProcessEnv, block_on};

@@ -1,6 +1,6 @@
 //! Sends a test message and a heartbeat from this node, for `morpheus notify`.
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 
 use super::{AgentCliCommandError, block_on};
 use crate::config::AgentSettings;

@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use comfy_table::Table;
 use comfy_table::presets::NOTHING;
+use forest_basics::sanitize;
 use forest_core::rpc::RpcMessage;
-use forest_core::sanitize;
 use serde::Serialize;
 
 use super::ProcessEnv;

@@ -5,8 +5,8 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use forest_basics::reason::Reason;
 use forest_core::output::PinOutput;
-use forest_core::reason::Reason;
 use forest_core::signed_document::OperatorPins;
 
 use super::output::{print, print_json};
@@ -75,7 +75,8 @@ async fn apply(
     // The lock is in this directory, which does not exist before the agent's first start.
     atomic_file::create_trusted_dir(&settings.state_dir)?;
     let _lock = upgrade::acquire_upgrade_lock(settings, LOCK_TIMEOUT).await?;
-    let text = forest_core::yaml::load(config).map_err(|err| AgentCliCommandError::new(err.reason(), err))?;
+    let text =
+        forest_basics::yaml::load(config).map_err(|err| AgentCliCommandError::new(err.reason(), err))?;
     let edited = with_pins(&text, config, pins).ok_or_else(|| {
         let error =
             format!("failed to edit {}, because its top level is not in block style", config.display());

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 
 use crate::config::AgentSettings;
 use crate::fault::{Fault, format_chain};

@@ -2,8 +2,8 @@
 
 use std::process::ExitCode;
 
-use forest_core::id::NodeId;
-use forest_core::reason::Reason;
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use forest_core::rpc::Rebalance;
 
 use super::output::print_output;

@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use forest_basics::reason::Reason;
+use forest_basics::secret::Secret;
 use forest_core::output::RemountOutput;
-use forest_core::reason::Reason;
 use forest_core::registry::{Registry, SharedDocument as _};
 use forest_core::rpc::Remount;
-use forest_core::secret::Secret;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 

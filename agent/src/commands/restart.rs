@@ -4,10 +4,10 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
+use forest_basics::size::format_bytes;
 use forest_core::health::HealthReport;
 use forest_core::output::RestartOutput;
 use forest_core::rpc::{Restart, RestartOptions};
-use forest_core::size::format_bytes;
 use forest_core::streams::ServerOperation;
 
 use super::data_guard::NodeDataGuard;

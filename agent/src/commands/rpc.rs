@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 use forest_core::rpc::{self, AgentRequest, AnyAgentRequest, RpcMessage};
 use forest_core::signed_document::{SignedDocumentVersion, SignedForestDocument};
 use forest_core::streams::sequence_gap::SequenceGap;

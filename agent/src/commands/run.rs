@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow};
+use forest_basics::reason::Reason;
 use forest_core::health::{AgentStep, NimsforestRole};
 use forest_core::output::{EventStatus, EventSubject};
-use forest_core::reason::Reason;
 use forest_core::registry::{SingleInstanceLock, SingleInstanceLockError};
 use forest_core::server_config::ConfiguredServer;
 use futures::FutureExt;

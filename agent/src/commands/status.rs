@@ -4,11 +4,11 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use comfy_table::{Attribute, Cell, Color};
+use forest_basics::sanitize;
+use forest_basics::time::format_duration;
 use forest_core::health::{
     AgentStep, CertificateReport, HealthReport, HealthStatus, NimsforestRole, ReportedHealthCheckResult,
 };
-use forest_core::sanitize;
-use forest_core::time::format_duration;
 use serde_json::Value;
 
 use super::output::{print_json, print_sanitized, should_use_colour, styled_table};

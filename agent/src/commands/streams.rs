@@ -3,7 +3,7 @@
 
 use std::process::ExitCode;
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 use forest_core::streams::{
     AssignedStreams, InventoryCompleteness, InventoryStream, StreamHistory, StreamInventory,
     StreamServerResponses,

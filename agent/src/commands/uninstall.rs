@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 
+use forest_basics::reason::Reason;
 use forest_core::output::UninstallOutput;
-use forest_core::reason::Reason;
 use forest_core::registry::SingleInstanceLock;
 
 use super::install::{

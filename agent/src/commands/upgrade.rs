@@ -8,15 +8,15 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use forest_core::binary::redact_url;
+use forest_basics::binary::redact_url;
+use forest_basics::reason::Reason;
+use forest_basics::wait::Poller;
 use forest_core::health::HealthReport;
 use forest_core::output::UpgradeOutput;
-use forest_core::reason::Reason;
 use forest_core::registry::safe_open::open_configured;
 use forest_core::registry::{SingleInstanceLock, SingleInstanceLockError};
 use forest_core::rpc::Upgrade;
 use forest_core::streams::ServerOperation;
-use forest_core::wait::Poller;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 

@@ -4,7 +4,7 @@
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 use forest_core::rpc::VerifyStreams;
 use forest_core::streams::selects_nimsforest_stream;
 use forest_core::streams::verification::{StreamVerification, VerificationReport};

@@ -1,8 +1,8 @@
 //! Validates the environment variables in the `engine` section. Errors never show a value.
 
-use forest_core::env_var;
-use forest_core::secret::Secret;
-use forest_core::yaml::{ConfigField, ConfigProblem};
+use forest_basics::env_var;
+use forest_basics::secret::Secret;
+use forest_basics::yaml::{ConfigField, ConfigProblem};
 
 use super::EngineLaunchSettings;
 

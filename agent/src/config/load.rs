@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use forest_core::yaml::raw::{YamlNode, YamlValue};
-use forest_core::yaml::{self, ConfigError, raw};
+use forest_basics::yaml::raw::{self, YamlNode, YamlValue};
+use forest_basics::yaml::{self, ConfigError};
 
 use super::{AgentSettings, validate};
 

@@ -1,7 +1,7 @@
 //! The agent's configuration. agent.yaml is validated completely before the agent acts, so other modules can trust its
 //! values.
 //!
-//! The text is parsed into a YAML tree ([`forest_core::yaml::raw`]) and then converted to [`AgentSettings`]. The keys
+//! The text is parsed into a YAML tree ([`forest_basics::yaml::raw`]) and then converted to [`AgentSettings`]. The keys
 //! and their defaults are defined in [`forest_core::agent_yaml`]. Only `main` reads the environment, so `${VAR}` in a
 //! value is not expanded.
 
@@ -16,19 +16,19 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use forest_core::address::NodeAddress;
-use forest_core::binary::EngineKind;
-use forest_core::id::{ForestId, NodeId};
+use forest_basics::address::NodeAddress;
+use forest_basics::binary::EngineKind;
+use forest_basics::id::{ForestId, NodeId};
+use forest_basics::secret::Secret;
 use forest_core::jetstream_config::JetStreamSection;
-use forest_core::secret::Secret;
 use forest_core::signed_document::OperatorPins;
 use forest_core::spec::ServerOptions;
 use ipnet::IpNet;
 use serde::Deserialize;
 
+pub use forest_basics::binary::BinaryDownloadUrlAndDigest;
+pub use forest_basics::yaml::ConfigError;
 pub use forest_core::agent_yaml::AuxServerListenAddresses;
-pub use forest_core::binary::BinaryDownloadUrlAndDigest;
-pub use forest_core::yaml::ConfigError;
 
 /// The validated content of agent.yaml.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use forest_core::yaml::{ConfigField, ConfigProblem};
+use forest_basics::yaml::{ConfigField, ConfigProblem};
 
 use super::AgentSettings;
 

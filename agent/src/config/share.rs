@@ -4,7 +4,7 @@
 use std::net::Ipv6Addr;
 use std::path::PathBuf;
 
-use forest_core::yaml::{ConfigField, ConfigProblem};
+use forest_basics::yaml::{ConfigField, ConfigProblem};
 
 use super::ShareSettings;
 

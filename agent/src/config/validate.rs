@@ -2,13 +2,13 @@
 
 use std::path::{Path, PathBuf};
 
+use forest_basics::binary::EngineKind;
+use forest_basics::yaml::raw::YamlNode;
+use forest_basics::yaml::{ConfigField, ConfigFile, ConfigProblem};
 use forest_core::agent_yaml::AgentYaml;
-use forest_core::binary::EngineKind;
 use forest_core::jetstream_config::{EMBEDDED_SERVER_RESTRICTION, StoreSizeLimit};
 use forest_core::signed_document::OperatorPins;
 use forest_core::spec::ServerOptions;
-use forest_core::yaml::raw::YamlNode;
-use forest_core::yaml::{ConfigField, ConfigFile, ConfigProblem};
 
 use super::reserved_ports::{self, addresses_conflict};
 use super::{

@@ -5,8 +5,8 @@ use std::path::{Component, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use forest_core::address::NodeAddress;
-use forest_core::yaml::{ConfigField, ConfigKeySchema, ConfigProblem};
+use forest_basics::address::NodeAddress;
+use forest_basics::yaml::{ConfigField, ConfigKeySchema, ConfigProblem};
 use ipnet::IpNet;
 use jiff::SignedDuration;
 use serde::Deserialize;

@@ -4,9 +4,9 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
+use forest_basics::wait::Poller;
 use forest_core::registry::SingleInstanceLock;
-use forest_core::wait::Poller;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 

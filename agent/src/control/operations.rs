@@ -17,8 +17,8 @@ mod upgrade;
 
 use std::sync::Arc;
 
+use forest_basics::reason::Reason;
 use forest_core::health::HealthReport;
-use forest_core::reason::Reason;
 use forest_core::rpc::{AgentRequest, AnyAgentRequest};
 use serde::Serialize;
 use serde_json::Value;

@@ -8,9 +8,9 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use forest_core::binary::Sha256;
+use forest_basics::binary::Sha256;
+use forest_basics::reason::{Reason, ReceivedReasonCode};
 use forest_core::health::HealthReport;
-use forest_core::reason::{Reason, ReceivedReasonCode};
 use forest_core::rpc::{self, AgentRequest, AnyAgentRequest, RestartOptions};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

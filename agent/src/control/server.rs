@@ -5,8 +5,8 @@ use std::convert::Infallible;
 use std::io;
 use std::time::Duration;
 
-use forest_core::reason::Reason;
-use forest_core::wait::Poller;
+use forest_basics::reason::Reason;
+use forest_basics::wait::Poller;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;

@@ -7,12 +7,12 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forest_core::id::NodeId;
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
+use forest_basics::testing::{parse_losslessly, read_sample};
 use forest_core::output::{EventStatus, EventSubject, SelfReportOutput};
-use forest_core::reason::Reason;
 use forest_core::registry::RegistryTimeouts;
 use forest_core::rpc::{self, RestartOptions};
-use forest_core::testing::{parse_losslessly, read_sample};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use serde_json::{Value, json};

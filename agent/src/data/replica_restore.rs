@@ -9,13 +9,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forest_basics::wait::Poller;
 use forest_core::cluster_record::NodeLeaveStage;
 use forest_core::signed_document::MemberState;
 use forest_core::spec::ClientProtocol;
 use forest_core::streams::{
     InventoryCompleteness, InventoryStream, ReplicationState, StreamInventory, is_mqtt_stream,
 };
-use forest_core::wait::Poller;
 use forest_jetstream::mover::{
     MoveStatus, ReplicaCountGoal, ReplicaGoal, ReplicaGoals, ReplicaMover, ReplicaMoverOptions,
     needs_resizing, wait_for_departed_mover,

@@ -4,13 +4,12 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 
-use super::conflicts;
 use super::policy::FirewallPolicy;
 use super::table::{self, NftTable, TABLE_FAMILY};
 use super::tools::FirewallSystemOperations;
-use super::ufw;
+use super::{conflicts, ufw};
 use crate::fault::Fault;
 
 /// The state of ufw. The default is that of a machine without it.

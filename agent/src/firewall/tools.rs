@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::io::AsyncWriteExt;
@@ -269,9 +269,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let script =
             "#!/bin/sh\n: >$0.saved\nuntil [ -e $0.abandoned ]; do /bin/sleep 0.01; done\n: >$0.loaded\n";
-        forest_core::testing::write_script(&dir.path().join("ufw"), script);
+        forest_basics::testing::write_script(&dir.path().join("ufw"), script);
         let wait_for_file = async |name: &str| {
-            let poller = forest_core::wait::Poller::new(COMMAND_TIMEOUT, Duration::from_millis(10));
+            let poller = forest_basics::wait::Poller::new(COMMAND_TIMEOUT, Duration::from_millis(10));
             poller.until(|| std::future::ready(dir.path().join(name).metadata())).await.expect(name);
         };
         let tools = SystemFirewallTools::new(Some(dir.path().as_os_str()));

@@ -1,5 +1,5 @@
 use axum::routing::get;
-use forest_core::http::{self, ProxyPolicy, TrustRoots};
+use forest_basics::http::{self, ProxyPolicy, TrustRoots};
 use forest_core::node_key::NodeKey;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::watch;

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use forest_core::id::NodeId;
+use forest_basics::id::NodeId;
 use forest_core::output::AgentEventsResponse;
 use forest_jetstream::client::{CachedNatsClient, NatsClient};
 use forest_jetstream::error::{NatsResult, NatsServerRequestError};
@@ -17,8 +17,7 @@ use futures::future::{BoxFuture, join_all};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{timeout, timeout_at};
 
-use crate::agent_client;
-use crate::agent_client::{ForestHealthSource, NodeHealth};
+use crate::agent_client::{self, ForestHealthSource, NodeHealth};
 use crate::config::AgentSettings;
 use crate::health::full_report;
 use crate::node::{NodeStatusSnapshot, ObservedNodeState, PeerReachabilityResult, SystemAccountEndpoint};

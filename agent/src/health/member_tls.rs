@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
+use forest_basics::id::NodeId;
 use forest_core::ca::ServerCertificate;
-use forest_core::id::NodeId;
 use forest_core::node_key::{NodeKey, NodePublicKey};
 use futures::future::BoxFuture;
 use jiff::Timestamp;
@@ -33,7 +33,7 @@ pub type MemberConnectionHandler =
 
 /// Returns the configuration with which `node` presents its `key`, and accepts only the agent with the key `server`.
 pub fn client_config(node: &NodeId, key: &NodeKey, server: &NodePublicKey) -> anyhow::Result<ClientConfig> {
-    let mut config = forest_core::http::public_key_tls_config(server.identity_spki())?;
+    let mut config = forest_basics::http::public_key_tls_config(server.identity_spki())?;
     config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(certified_key(node, key)?));
     config.alpn_protocols = vec![SHARE_PROTOCOL.to_vec()];
     Ok(config)

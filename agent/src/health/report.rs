@@ -3,15 +3,15 @@
 use std::net::IpAddr;
 use std::time::Instant;
 
+use forest_basics::reason::{Reason, ReceivedReasonCode};
+use forest_basics::time::rfc3339;
 use forest_core::health::{
     EngineCrashReport, EngineProcessStatusReport, HealthCheckName, HealthChecks, HealthReport, HealthStatus,
     InformationalHealthNotice, LastEngineExit, NimsforestRole, PeerConnectivityReport,
     ReportedHealthCheckResult, RunningBinaries,
 };
-use forest_core::reason::{Reason, ReceivedReasonCode};
 use forest_core::streams::StreamProblem;
 use forest_core::suggested_command::fill_placeholder;
-use forest_core::time::rfc3339;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 

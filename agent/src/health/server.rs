@@ -14,16 +14,16 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Extension, Json, Router};
 use backon::{BackoffBuilder, ExponentialBuilder};
+use forest_basics::fault::Fault;
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use forest_core::diagnosis::{ForestState, diagnose};
-use forest_core::fault::Fault;
 use forest_core::health::{CONTENT_TYPE, HealthStatus};
-use forest_core::id::NodeId;
 use forest_core::node_hosts::NodeHosts;
 use forest_core::output::{
     AgentEventLogEntry, AgentEventsResponse, AgentIdentity, ErrorOutput, ForestHealthResponse,
     ForestHealthResponseNode, HttpProbeStatus, LivenessResponse, ReadinessResponse, UnmetReadinessCheck,
 };
-use forest_core::reason::Reason;
 use forest_core::status_page::widgets::MessageRenderer;
 use forest_core::status_page::{StatusPage, StatusPageServer};
 use forest_core::suggested_command::fill_placeholder;
@@ -179,7 +179,7 @@ async fn get_livez(HttpCaller { snapshot, ip, .. }: HttpCaller) -> Response {
         instance: snapshot.agent.instance.to_string(),
         process: crate::host::instance_id::process_instance_id().to_owned(),
         caller: ip.to_canonical(),
-        time: forest_core::time::round_to_seconds(Timestamp::now()),
+        time: forest_basics::time::round_to_seconds(Timestamp::now()),
     };
     probe_response(status, LivenessResponse { status, identity })
 }

@@ -6,7 +6,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 
 use anyhow::Context as _;
-use forest_core::id::NodeId;
+use forest_basics::id::NodeId;
 use forest_core::node_key::NodeKey;
 use rustls::ServerConfig;
 use rustls::server::{Acceptor, ParsedCertificate};

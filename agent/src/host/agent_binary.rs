@@ -4,8 +4,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::ensure;
-use forest_core::version_command::{VERSION_TIMEOUT, VersionCommandError, read_version_line};
-use forest_core::wait::Poller;
+use forest_basics::version_command::{VERSION_TIMEOUT, VersionCommandError, read_version_line};
+use forest_basics::wait::Poller;
 use tokio::task::spawn_blocking;
 
 /// Delay between attempts to execute a file that is still open for writing.

@@ -9,8 +9,8 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsE
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
+use forest_basics::secret::Secret;
 use forest_core::registry::ProcessIdentity;
-use forest_core::secret::Secret;
 use tempfile::NamedTempFile;
 
 /// Identity of this process, which is embedded in the names of its temporary files.

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use forest_basics::reason::Reason;
 use forest_core::node_key::NodeKey;
-use forest_core::reason::Reason;
 use forest_core::registry::{Clock as _, SingleInstanceLock, SingleInstanceLockError, SystemClock};
 use jiff::Timestamp;
 

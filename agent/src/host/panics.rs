@@ -8,7 +8,7 @@ use std::backtrace::{Backtrace, BacktraceStatus};
 use std::sync::Arc;
 use std::time::Duration;
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 use forest_core::registry::{Clock, SystemClock};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, watch};

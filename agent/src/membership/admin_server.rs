@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use forest_core::address::NodeAddress;
+use forest_basics::address::NodeAddress;
+use forest_basics::reason::Reason;
+use forest_basics::wait::Poller;
 use forest_core::node_key::NodeKey;
-use forest_core::reason::Reason;
-use forest_core::wait::Poller;
 use forest_jetstream::client::{CachedNatsClient, NatsClient};
 use forest_jetstream::error::NatsResult;
 use futures::future::BoxFuture;

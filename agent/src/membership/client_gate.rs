@@ -17,11 +17,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forest_basics::reason::Reason;
+use forest_basics::wait::Poller;
 use forest_core::meta_voters::MetaVoters;
 use forest_core::nats_monitor::Varz;
-use forest_core::reason::Reason;
 use forest_core::server_config::ConfiguredServer;
-use forest_core::wait::Poller;
 use forest_jetstream::monitor::MonitoringClient;
 use tokio::sync::watch;
 use tokio::time::Instant;

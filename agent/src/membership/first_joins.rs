@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use forest_core::wait::Poller;
+use forest_basics::wait::Poller;
 use forest_jetstream::api::{BOOTSTRAP_STREAM, node_tag};
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::NatsResult;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use forest_core::address::NodeAddress;
+use forest_basics::address::NodeAddress;
 use forest_core::cluster_record::SharedClusterRecord;
 use forest_core::registry::RegisteredNode;
 use jiff::Timestamp;

@@ -5,9 +5,9 @@
 
 use std::time::Duration;
 
+use forest_basics::version::NatsVersion;
+use forest_basics::wait::Poller;
 use forest_core::node_key::NodeKey;
-use forest_core::version::NatsVersion;
-use forest_core::wait::Poller;
 use forest_jetstream::api::node_tag;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::{NatsResult, NatsServerRequestError};

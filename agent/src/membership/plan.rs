@@ -21,12 +21,12 @@
 
 use std::collections::BTreeSet;
 
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use forest_core::cluster_record::{
     ClusterJoinSlot, ClusterRecordDocument, QuorumWitnessAssignment, SharedClusterRecord, may_join,
 };
-use forest_core::id::NodeId;
 use forest_core::meta_voters::MetaVoters;
-use forest_core::reason::Reason;
 use forest_jetstream::system::MetaGroup;
 
 use crate::fault::Fault;

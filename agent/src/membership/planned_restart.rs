@@ -12,13 +12,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forest_basics::reason::Reason;
+use forest_basics::wait::Poller;
 use forest_core::cluster_record::NodeLeaveStage;
-use forest_core::reason::Reason;
 use forest_core::streams::{
     AssignedStreams, CatchUpScope, CopyProgress, InventoryCompleteness, InventoryStream,
     ReplicaCatchUpTracker, StreamInventory, StreamServerResponses, StreamSettings, format_name_list,
 };
-use forest_core::wait::Poller;
 use forest_jetstream::error::{NatsResult, NatsServerRequestError};
 use forest_jetstream::monitor::MonitoringClient;
 use forest_jetstream::mover::{

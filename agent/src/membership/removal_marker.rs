@@ -3,7 +3,7 @@
 
 use std::path::PathBuf;
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 use serde::{Deserialize, Serialize};
 
 use crate::config::AgentSettings;

@@ -5,9 +5,9 @@
 
 use std::time::Duration;
 
+use forest_basics::reason::Reason;
+use forest_basics::wait::Poller;
 use forest_core::meta_voters::MetaVoters;
-use forest_core::reason::Reason;
-use forest_core::wait::Poller;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::{NatsApiError, NatsApiErrorKind, NatsServerRequestError};
 use forest_jetstream::monitor::MonitoringClient;

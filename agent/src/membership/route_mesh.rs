@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::Path;
 
-use forest_core::address::NodeAddress;
+use forest_basics::address::NodeAddress;
 
 use crate::config::AgentSettings;
 use crate::node::ObservedShare;

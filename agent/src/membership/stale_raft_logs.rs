@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
+use forest_basics::reason::Reason;
 use forest_core::nats_monitor::Jsz;
-use forest_core::reason::Reason;
 use forest_jetstream::monitor::MonitoringClient;
 
 use crate::fault::Fault;

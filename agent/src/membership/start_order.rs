@@ -6,7 +6,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use forest_core::wait::Poller;
+use forest_basics::wait::Poller;
 use forest_jetstream::monitor::dial_address;
 use tokio::net::TcpStream;
 use tokio::time::timeout;

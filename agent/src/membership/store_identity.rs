@@ -11,13 +11,14 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use forest_core::id::{ForestId, NodeId};
-use forest_core::reason::Reason;
+use forest_basics::id::{ForestId, NodeId};
+use forest_basics::reason::Reason;
 use forest_core::registry::safe_open::FileReadRefusalReason;
 use forest_jetstream::quirks::needs_client_gate;
 use forest_jetstream::system::peer_id;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
+use verify::{NodeStoreIdentityEvidence, verify_store};
 
 use crate::config::AgentSettings;
 use crate::fault::{Fault, format_chain};
@@ -34,7 +35,6 @@ use crate::servers::engine::store::{self, JetStreamStoreContentKind};
 use crate::servers::engine::version::BinaryVersionCache;
 use crate::servers::engine::{EngineProperties, configured_engine};
 use crate::servers::supervisor::PreStartHook;
-use verify::{NodeStoreIdentityEvidence, verify_store};
 
 mod verify;
 

@@ -6,10 +6,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
+use forest_basics::wait::Poller;
 use forest_core::cluster_record::SharedClusterRecord;
-use forest_core::id::NodeId;
-use forest_core::reason::Reason;
-use forest_core::wait::Poller;
 use forest_jetstream::peer_remove::PeerRemover;
 use forest_jetstream::system;
 

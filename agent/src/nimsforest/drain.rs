@@ -7,7 +7,7 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use forest_core::wait::Poller;
+use forest_basics::wait::Poller;
 use forest_jetstream::client::{CachedNatsClient, NatsClient};
 use forest_jetstream::error::{NatsResult, NatsServerRequestError};
 use jiff::{SignedDuration, Timestamp};

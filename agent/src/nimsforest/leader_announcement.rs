@@ -11,8 +11,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use forest_basics::wait::Poller;
 use forest_core::registry::{Clock, SystemClock};
-use forest_core::wait::Poller;
 use forest_jetstream::client::NatsClient;
 use tokio::sync::watch;
 

@@ -19,8 +19,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use async_nats::client::RequestErrorKind;
+use forest_basics::wait::Poller;
 use forest_core::streams::{MIN_NODES_FOR_FAILOVER, StreamInventory};
-use forest_core::wait::Poller;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::NatsResult;
 use forest_jetstream::hedge::hedge_request;

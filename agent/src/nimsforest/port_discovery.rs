@@ -4,7 +4,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use forest_core::wait::Poller;
+use forest_basics::wait::Poller;
 use forest_jetstream::monitor::{MonitoringClient, dial_address};
 use tokio::sync::watch;
 

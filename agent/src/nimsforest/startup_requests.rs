@@ -12,7 +12,7 @@ use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use forest_core::wait::Poller;
+use forest_basics::wait::Poller;
 use forest_jetstream::client::CachedNatsClient;
 use forest_jetstream::hedge::hedge_request;
 use forest_jetstream::monitor::MonitoringClient;

@@ -6,8 +6,8 @@ use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use forest_basics::wait::Poller;
 use forest_core::streams::BUILT_IN_SUBJECTS;
-use forest_core::wait::Poller;
 use forest_jetstream::client::CachedNatsClient;
 use tokio::sync::{mpsc, watch};
 

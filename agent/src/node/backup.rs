@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use forest_basics::error::ReportedError;
+use forest_basics::time::rfc3339;
 use forest_core::backup::LatestBackups;
-use forest_core::error::ReportedError;
 use forest_core::health::BackupHealthReport;
-use forest_core::time::rfc3339;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
+use forest_basics::version::NatsVersion;
 use forest_core::node_key::NodeKey;
-use forest_core::version::NatsVersion;
 use forest_jetstream::system::MetaGroup;
 use jiff::Timestamp;
 

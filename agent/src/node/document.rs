@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use forest_basics::id::NodeId;
 use forest_core::health::AdmissionPolicy;
-use forest_core::id::NodeId;
 use forest_core::node_key::NodeKey;
 use forest_core::signed_document::{DocumentSummary, ForestDocument, FormerMember, TrustedDocument};
 

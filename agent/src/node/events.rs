@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use forest_basics::reason::Reason;
 use forest_core::output::{AgentEventLogEntry, AgentEventsResponse, EventStatus, EventSubject};
-use forest_core::reason::Reason;
 use jiff::Timestamp;
 
 const MAX_EVENTS: usize = AgentEventsResponse::MAX_EVENTS;
@@ -28,7 +28,7 @@ impl AgentEventLog {
             ring.pop_front();
         }
         ring.push_back(AgentEventLogEntry {
-            time: forest_core::time::round_to_seconds(Timestamp::now()),
+            time: forest_basics::time::round_to_seconds(Timestamp::now()),
             step,
             status,
             reason: reason.map(Into::into),

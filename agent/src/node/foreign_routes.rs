@@ -6,8 +6,8 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use forest_basics::reason::Reason;
 use forest_core::nats_monitor::RoutezEntry;
-use forest_core::reason::Reason;
 use forest_core::signed_document::SignedDocumentVersion;
 use forest_core::streams::format_name_list;
 

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 
 use crate::fault::Fault;
 

@@ -1,10 +1,10 @@
 //! Computes the `nats:server` and `nats:jetstream` checks from a probe of the engine. This module does no I/O.
 
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
+use forest_basics::size::format_bytes;
 use forest_core::health::JetStreamUsageReport;
-use forest_core::id::NodeId;
 use forest_core::nats_monitor::{Healthz, Jsz, Routez, Varz};
-use forest_core::reason::Reason;
-use forest_core::size::format_bytes;
 use forest_core::streams::{StreamHealthReport, format_count};
 use forest_jetstream::client::PubSubRoundTripResult;
 use forest_jetstream::error::{NatsResult, NatsServerRequestError};
@@ -187,11 +187,11 @@ pub(crate) mod tests {
     use std::time::Duration;
 
     use forest_core::nats_monitor::{MetaCluster, Routez};
-
-    use super::*;
     use forest_jetstream::client::PubSubRoundTripResult;
     use forest_jetstream::error::NatsServerRequestError;
     use forest_jetstream::liveness::PortProbeResult;
+
+    use super::*;
 
     pub(crate) fn healthy_probe() -> EngineProbeResult {
         EngineProbeResult {

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use forest_core::address::NodeAddress;
+use forest_basics::address::NodeAddress;
+use forest_basics::secret::Secret;
 use forest_core::health::{CertificateReport, IngressServerReport, LocalUsersReport};
-use forest_core::secret::Secret;
 use forest_core::signed_document::SignedDocumentVersion;
 
 use crate::fault::Fault;

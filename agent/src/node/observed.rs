@@ -4,9 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use forest_core::address::NodeAddress;
+use forest_basics::address::NodeAddress;
+use forest_basics::secret::Secret;
 use forest_core::health::{CertificateReport, IngressServerReport, LocalUsersReport};
-use forest_core::secret::Secret;
 use forest_core::server_config::{ServerConfigProgress, ServerConfigState};
 use forest_core::signed_document::SignedDocumentVersion;
 

@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use forest_basics::secret::Secret;
 use forest_core::account::DEFAULT_ACCOUNT;
 use forest_core::cluster_record::{ClusterJoinSlot, ClusterRecordDocument, SharedClusterRecord};
 use forest_core::engine_files::EngineFiles;
 use forest_core::node_key::NodeKey;
 use forest_core::registry::{PeerSet, Registry};
-use forest_core::secret::Secret;
 use forest_core::server_config::{ServerConfig, ServerConfigProgress, ServerConfigState};
 use forest_core::signed_document::{
     AcknowledgedLoss, ExternalClientSettings, ForestDocument, SignedDocumentVersion, TrustedDocument,

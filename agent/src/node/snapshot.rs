@@ -5,15 +5,15 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use forest_core::binary::Sha256;
-use forest_core::clock_skew::ClockSkew;
+use forest_basics::binary::Sha256;
+use forest_basics::clock_skew::ClockSkew;
+use forest_basics::id::{ForestId, NodeId};
+use forest_basics::reason::Reason;
 use forest_core::health::{
     AgentStep, EngineLoad, HealthCheckName, HealthStatus, JetStreamUsageReport, LastEngineExit,
     MachineBootReport, NimsforestRole, NimsforestStartResult, NotificationReport, PerHealthCheck,
     ScheduledVerificationReport,
 };
-use forest_core::id::{ForestId, NodeId};
-use forest_core::reason::Reason;
 use forest_core::server_config::ServerConfigProgress;
 use forest_core::signed_document::{OperatorPublicKey, SignedDocumentVersion};
 use forest_core::spec::ForestSpec;

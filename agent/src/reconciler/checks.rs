@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use forest_basics::reason::Reason;
 use forest_core::cluster_record::QuorumWitnessAssignment;
 use forest_core::health::{HealthCheckName, HealthStatus, ReconcileStepName};
 use forest_core::meta_voters::MetaVoters;
-use forest_core::reason::Reason;
 
 use crate::config::AgentSettings;
 use crate::fault::Fault;

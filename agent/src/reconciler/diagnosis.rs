@@ -2,14 +2,13 @@
 
 use std::time::Instant;
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 use tokio::task::JoinSet;
 
 use crate::fault::Fault;
 use crate::reconciler::crash_cause::LastEngineCrashCause;
-use crate::servers::engine::Engine;
 use crate::servers::engine::diagnose::{EngineExitEvidence, explain_exit, find_address_in_use};
-use crate::servers::engine::ports;
+use crate::servers::engine::{Engine, ports};
 use crate::servers::supervisor::{ChildProcessPhase, ChildProcessStatus, SpawnError, SpawnErrorKind};
 
 /// Owner of the diagnosis of an engine that is not running. It may scan `/proc` for the owner of a port, which blocks,

@@ -20,8 +20,8 @@ use std::fs::File;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use forest_core::reason::Reason;
-use forest_core::size::format_bytes;
+use forest_basics::reason::Reason;
+use forest_basics::size::format_bytes;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use super::server_monitor::SUFFICIENT_SPACE_THRESHOLD;

@@ -13,10 +13,10 @@ mod tests;
 use std::collections::BTreeSet;
 use std::time::Instant;
 
+use forest_basics::reason::Reason;
 use forest_core::cluster_record::LeavingNode;
 use forest_core::health::{AgentStep, HealthCheckName, ReconcileStepName};
 use forest_core::output::{EventStatus, EventSubject};
-use forest_core::reason::Reason;
 
 use self::activity::ForestActivityTracker;
 use self::milestones::MilestoneTracker;

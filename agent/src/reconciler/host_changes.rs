@@ -174,7 +174,7 @@ fn step_input_paths(settings: &AgentSettings) -> Vec<PathBuf> {
 
 #[cfg(test)]
 mod tests {
-    use forest_core::wait::Poller;
+    use forest_basics::wait::Poller;
 
     use super::*;
 

@@ -4,13 +4,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use forest_basics::reason::Reason;
+use forest_basics::time::round_to_seconds;
 use forest_core::health::{
     AgentStep, HealthStatus, JetStreamUsageReport, MachineBootReport, NimsforestRole, ReconcileStepName,
 };
 use forest_core::jetstream_config::JetStreamSyncPolicy;
 use forest_core::output::{EventStatus, EventSubject};
-use forest_core::reason::Reason;
-use forest_core::time::round_to_seconds;
 use jiff::Timestamp;
 use tokio::sync::watch;
 
@@ -277,7 +277,7 @@ fn log_and_record(event: &NodeEvent, events: &mut AgentEventLog) {
 /// Returns the machine's current boot. It does not block, because both files are in memory.
 fn read_boot(previous: Option<&MachineBootReport>) -> Option<MachineBootReport> {
     Some(MachineBootReport {
-        id: previous.map(|boot| boot.id.clone()).or_else(|| forest_core::platform::proc::boot_id().ok())?,
+        id: previous.map(|boot| boot.id.clone()).or_else(|| forest_basics::platform::proc::boot_id().ok())?,
         reboot_required: Path::new("/run/reboot-required").exists(),
     })
 }

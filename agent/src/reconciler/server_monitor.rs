@@ -7,9 +7,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
+use forest_basics::reason::Reason;
+use forest_basics::time::round_to_seconds;
 use forest_core::health::LowDiskReport;
-use forest_core::reason::Reason;
-use forest_core::time::round_to_seconds;
 use jiff::Timestamp;
 use tokio::task::{JoinHandle, spawn_blocking};
 

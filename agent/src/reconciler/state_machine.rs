@@ -17,9 +17,9 @@
 
 use std::time::{Duration, Instant};
 
+use forest_basics::reason::Reason;
+use forest_basics::storage_box::login_retry_delay;
 use forest_core::health::ReconcileStepName;
-use forest_core::reason::Reason;
-use forest_core::storage_box::login_retry_delay;
 
 use crate::fault::Fault;
 use crate::reconciler::steps::{ReconcileStepSyncStatus, dependencies_of};
@@ -322,7 +322,7 @@ fn retry_delay(initial: Duration, failures: u32, jitter: f64) -> Duration {
 
 #[cfg(test)]
 mod tests {
-    use forest_core::reason::Reason;
+    use forest_basics::reason::Reason;
     use proptest::prelude::*;
 
     use super::*;

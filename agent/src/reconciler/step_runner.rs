@@ -4,8 +4,8 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
+use forest_basics::reason::Reason;
 use forest_core::health::ReconcileStepName;
-use forest_core::reason::Reason;
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{FuturesUnordered, StreamExt};
 

@@ -4,9 +4,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use forest_basics::reason::Reason;
 use forest_core::health::{AgentStep, ReconcileStepName};
 use forest_core::output::EventSubject;
-use forest_core::reason::Reason;
 use futures::FutureExt;
 use tokio::sync::{Notify, mpsc};
 

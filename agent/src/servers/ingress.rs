@@ -8,8 +8,8 @@ pub mod drain;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-use forest_core::address::NodeAddress;
-use forest_core::id::NodeId;
+use forest_basics::address::NodeAddress;
+use forest_basics::id::NodeId;
 use forest_core::node_key::NodeKey;
 use forest_core::server_config::ConfiguredServer;
 use forest_core::signed_document::ExternalClientSettings;

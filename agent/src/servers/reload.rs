@@ -9,21 +9,21 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forest_core::platform::proc;
-use forest_core::reason::Reason;
+use forest_basics::platform::proc;
+use forest_basics::reason::Reason;
+use forest_basics::wait::Poller;
 use forest_core::server_config::ConfiguredServer;
-use forest_core::wait::Poller;
 use forest_jetstream::monitor::MonitoringClient;
 use rustix::process::Signal;
 use tokio::sync::{Mutex, MutexGuard};
 
 use crate::config::AgentSettings;
 use crate::fault::Fault;
-use crate::servers::engine::config_files::write_for_user;
+use crate::servers::engine::config_files::{self, write_for_user};
 use crate::servers::engine::launch_spec::ServerLaunchSpec;
 use crate::servers::engine::log_cursor::LogCursor;
 use crate::servers::engine::tls_files::ServerTlsFiles;
-use crate::servers::engine::{config_files, lame_duck, ports, staged_config};
+use crate::servers::engine::{lame_duck, ports, staged_config};
 use crate::servers::log_line::{has_message, strip_message};
 
 const RELOAD_SUCCEEDED_LOG: &str = "[INF] Reloaded server configuration";

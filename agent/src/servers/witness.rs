@@ -3,9 +3,9 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use forest_core::address::NodeAddress;
+use forest_basics::address::NodeAddress;
+use forest_basics::reason::Reason;
 use forest_core::node_key::NodeKey;
-use forest_core::reason::Reason;
 use forest_core::server_config::ConfiguredServer;
 
 use crate::config::AgentSettings;

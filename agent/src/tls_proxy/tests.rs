@@ -1,7 +1,7 @@
 use std::io::{Read as _, Write as _};
 
+use forest_basics::http::pinned_tls_config;
 use forest_core::ca::DEFAULT_CERTIFICATE_TTL;
-use forest_core::http::pinned_tls_config;
 use forest_core::node_key::NodeKey;
 use jiff::Timestamp;
 use rustls::{ClientConnection, StreamOwned};

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use forest_agent::testing::config::{AgentSettings, ConfigError, FirewallAllowedSources, NodeAddressSetting};
-use forest_core::binary::EngineKind;
-use forest_core::reason::Reason;
+use forest_basics::binary::EngineKind;
+use forest_basics::reason::Reason;
 use proptest::prelude::*;
 
 const EXAMPLE: &str = include_str!("../../agent.example.yaml");

@@ -14,7 +14,7 @@ use std::env::consts::ARCH;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 
 use crate::binaries::{elf, server_version};
 use crate::error::CliError;
@@ -49,7 +49,7 @@ pub(crate) fn candidate_paths(name: &str, architecture: &str, env: &EnvironmentV
 pub(crate) fn runs_on_linux(contents: &[u8], architecture: &str) -> bool {
     match elf::parse_requirements(contents) {
         Ok(requirements) => requirements.architecture.name() == architecture,
-        Err(_) => contents.starts_with(b"#!") && forest_core::platform::is_linux() && ARCH == architecture,
+        Err(_) => contents.starts_with(b"#!") && forest_basics::platform::is_linux() && ARCH == architecture,
     }
 }
 

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 
 use crate::error::CliError;
 use crate::host::atomic_file;
@@ -154,7 +154,7 @@ impl StagingArea for ArtifactCache {
 mod tests {
     use std::os::unix::fs::MetadataExt as _;
 
-    use forest_core::binary::Sha256;
+    use forest_basics::binary::Sha256;
 
     use super::*;
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use forest_core::http::{self, ProxyPolicy};
+use forest_basics::http::{self, ProxyPolicy};
 use reqwest::StatusCode;
 use reqwest::redirect::Policy;
 use url::Url;

@@ -4,11 +4,11 @@
 
 use std::path::{Path, PathBuf};
 
-use forest_core::binary::EngineKind;
-use forest_core::binary_location::BinaryLocation;
-use forest_core::id::ForestId;
-use forest_core::reason::Reason;
-use forest_core::version::NatsVersion;
+use forest_basics::binary::EngineKind;
+use forest_basics::binary_location::BinaryLocation;
+use forest_basics::id::ForestId;
+use forest_basics::reason::Reason;
+use forest_basics::version::NatsVersion;
 
 use crate::args::{NodeBinaryAndMachineArgs, engine_option};
 use crate::binaries::binary_search::{candidate_paths, runs_on_linux};
@@ -212,7 +212,7 @@ mod tests {
 
     fn write_server(dir: &Path, version: &str) -> PathBuf {
         let path = dir.join(version);
-        forest_core::testing::write_script(&path, &format!("#!/bin/sh\necho 'nats-server: v{version}'\n"));
+        forest_basics::testing::write_script(&path, &format!("#!/bin/sh\necho 'nats-server: v{version}'\n"));
         path
     }
 

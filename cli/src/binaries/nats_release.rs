@@ -20,8 +20,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use flate2::read::GzDecoder;
-use forest_core::binary::Sha256;
-use forest_core::version::NatsVersion;
+use forest_basics::binary::Sha256;
+use forest_basics::version::NatsVersion;
 use url::Url;
 
 use crate::binaries::download::{self, DownloadError, DownloadSecurityLevel, MAX_DOWNLOAD_BYTES};
@@ -263,6 +263,6 @@ mod tests {
 
         let err = release.download(Duration::from_millis(100), |_, _| ()).await.unwrap_err();
 
-        assert!(forest_core::error::format_chain(&err).contains("timed out"), "{err:?}");
+        assert!(forest_basics::error::format_chain(&err).contains("timed out"), "{err:?}");
     }
 }

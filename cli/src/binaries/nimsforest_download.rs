@@ -2,9 +2,9 @@
 //!
 //! The file stays in memory until a plan is executed. A plan can therefore not run it, and leaves nothing behind.
 
-use forest_core::binary::Sha256;
-use forest_core::binary_location::BinaryUrl;
-use forest_core::reason::Reason;
+use forest_basics::binary::Sha256;
+use forest_basics::binary_location::BinaryUrl;
+use forest_basics::reason::Reason;
 
 use crate::binaries::download::{self, NETWORK_TIMEOUT};
 use crate::binaries::elf;

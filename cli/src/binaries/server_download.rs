@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use forest_core::reason::Reason;
-use forest_core::version::NatsVersion;
+use forest_basics::reason::Reason;
+use forest_basics::version::NatsVersion;
 use url::Url;
 
 use crate::binaries::download::NETWORK_TIMEOUT;

@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use forest_core::platform;
-use forest_core::version::{NatsVersion, UnsupportedNatsVersion};
-use forest_core::version_command::read_version_line;
+use forest_basics::platform;
+use forest_basics::version::{NatsVersion, UnsupportedNatsVersion};
+use forest_basics::version_command::read_version_line;
 use memchr::memmem;
 use tokio::task::spawn_blocking;
 
@@ -13,7 +13,7 @@ use crate::error::CliError;
 /// The line of Go build information that identifies a binary as nats-server itself. It is a prefix for `/v2` builds.
 const NATS_SERVER_MAIN_PACKAGE: &[u8] = b"path\tgithub.com/nats-io/nats-server";
 /// The struct tag of a stream setting that was added in the minimum supported version. It is present in 2.12.8 and
-/// 2.15.1, and absent from 2.9.10. Change it together with [`forest_core::version::MIN_SUPPORTED_VERSION`].
+/// 2.15.1, and absent from 2.9.10. Change it together with [`forest_basics::version::MIN_SUPPORTED_VERSION`].
 const MIN_VERSION_MARKER: &[u8] = b"json:\"allow_atomic";
 
 /// Returns the version of the nats-server at `path`, or `None` if it prints none or cannot run on this machine.

@@ -2,10 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
-use forest_core::binary::{Sha256, redact_url};
-use forest_core::binary_location::{BinaryLocation, BinaryUrl};
-use forest_core::build::UNOPTIMIZED_AGENT_MARKER;
-use forest_core::reason::Reason;
+use forest_basics::binary::{Sha256, redact_url};
+use forest_basics::binary_location::{BinaryLocation, BinaryUrl};
+use forest_basics::build::UNOPTIMIZED_AGENT_MARKER;
+use forest_basics::reason::Reason;
 use url::Url;
 
 use crate::args;

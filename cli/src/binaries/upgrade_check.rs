@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use forest_core::id::{ForestId, NodeId};
-use forest_core::reason::Reason;
+use forest_basics::id::{ForestId, NodeId};
+use forest_basics::reason::Reason;
+use forest_basics::version::NatsVersion;
 use forest_core::registry::Registry;
 use forest_core::streams::StreamInventory;
-use forest_core::version::NatsVersion;
 
 use super::server_version::{print_version, query_binary_version, require_supported_contents};
 use crate::binaries::engine_binary::StandbyServerRequirement;
@@ -215,7 +215,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let binary = |version: &str| {
             let path = dir.path().join(version);
-            forest_core::testing::write_script(
+            forest_basics::testing::write_script(
                 &path,
                 &format!("#!/bin/sh\necho 'nats-server: v{version}'\n"),
             );

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use forest_core::secret::Secret;
+use forest_basics::secret::Secret;
 use forest_core::server_config::DEFAULT_MAX_PENDING;
 use forest_core::signed_document::ExternalClientSettings;
 use forest_core::spec::ClientProtocol;

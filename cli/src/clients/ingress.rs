@@ -3,10 +3,10 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use forest_basics::id::ForestId;
+use forest_basics::reason::Reason;
 use forest_core::diagnosis::describe_cause;
 use forest_core::health::HealthReport;
-use forest_core::id::ForestId;
-use forest_core::reason::Reason;
 use forest_core::signed_document::ExternalNatsUser;
 use futures::future::join_all;
 

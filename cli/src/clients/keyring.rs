@@ -6,11 +6,11 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use forest_core::binary::Sha256;
-use forest_core::id::ForestId;
+use forest_basics::binary::Sha256;
+use forest_basics::id::ForestId;
+use forest_basics::reason::Reason;
+use forest_basics::secret::Secret;
 use forest_core::nats_names::{NatsUserName, PublicNkey};
-use forest_core::reason::Reason;
-use forest_core::secret::Secret;
 use forest_core::signed_document::{
     ExternalClientSettings, ExternalNatsUser, ForestDocument, UserCredentials,
 };

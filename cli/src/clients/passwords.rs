@@ -1,8 +1,8 @@
 //! Turns the passwords that a spec refers to into the hashes that the signed document stores.
 
+use forest_basics::reason::Reason;
+use forest_basics::secret::Secret;
 use forest_core::nats_names::NatsUserName;
-use forest_core::reason::Reason;
-use forest_core::secret::Secret;
 use forest_core::signed_document::{ExternalNatsUser, ForestDocument};
 
 use crate::config::UploadGuard;

@@ -6,9 +6,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forest_basics::http;
+use forest_basics::secret::Secret;
 use forest_core::ca::SuppliedCertificate;
-use forest_core::http;
-use forest_core::secret::Secret;
 use forest_core::signed_document::ForestDocument;
 use forest_core::spec::{CertificateFilesSpec, ClientsSpec};
 use jiff::Timestamp;

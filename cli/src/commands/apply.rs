@@ -4,8 +4,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use clap::Args;
-use forest_core::binary_location::BinaryLocation;
-use forest_core::reason::Reason;
+use forest_basics::binary_location::BinaryLocation;
+use forest_basics::reason::Reason;
 use forest_core::signed_document::ForestDocument;
 use forest_core::spec::{EngineSpec, ForestSpec, MachineProviderKind};
 use forest_core::streams::format_name_list;

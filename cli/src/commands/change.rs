@@ -11,11 +11,11 @@ mod ssh_keys;
 #[cfg(test)]
 mod tests;
 
-use forest_core::error::ReportedError;
-use forest_core::id::ForestId;
-use forest_core::reason::Reason;
+use forest_basics::error::ReportedError;
+use forest_basics::id::ForestId;
+use forest_basics::reason::Reason;
+use forest_basics::sanitize;
 use forest_core::registry::Registry;
-use forest_core::sanitize;
 use forest_core::signed_document::{MemberState, OperatorKey};
 use forest_core::streams::DataSafetyReport;
 use futures::FutureExt as _;

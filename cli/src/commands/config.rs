@@ -4,11 +4,11 @@ use std::io::{BufRead, IsTerminal, stdin};
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
-use forest_core::reason::Reason;
-use forest_core::secret::Secret;
-use forest_core::suggest::closest_match;
-use forest_core::yaml::ConfigError;
-use forest_core::yaml::raw::YamlNode;
+use forest_basics::reason::Reason;
+use forest_basics::secret::Secret;
+use forest_basics::suggest::closest_match;
+use forest_basics::yaml::ConfigError;
+use forest_basics::yaml::raw::YamlNode;
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use schemars::JsonSchema;
 use serde::Serialize;

@@ -6,12 +6,12 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use forest_basics::reason::Reason;
+use forest_basics::redact::Redactor;
+use forest_basics::time::rfc3339;
 use forest_core::diagnosis::{Diagnosis, ForestState, Problem};
 use forest_core::health::BackupHealthReport;
-use forest_core::reason::Reason;
-use forest_core::redact::Redactor;
 use forest_core::streams::StreamProblem;
-use forest_core::time::rfc3339;
 use futures::future::join_all;
 use jiff::{SignedDuration, Timestamp};
 use schemars::JsonSchema;

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use clap::Args;
-use forest_core::binary::EngineKind;
-use forest_core::reason::Reason;
-use forest_core::secret::Secret;
+use forest_basics::binary::EngineKind;
+use forest_basics::reason::Reason;
+use forest_basics::secret::Secret;
 use forest_core::server_config::ServerConfig;
 use forest_core::signed_document::ForestDocument;
 use schemars::JsonSchema;

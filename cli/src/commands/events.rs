@@ -1,11 +1,11 @@
 //! `morpheus events`: shows the recent events of all nodes of a forest in chronological order.
 
 use clap::Args;
+use forest_basics::reason::Reason;
+use forest_basics::time::round_to_seconds;
 use forest_core::output::{AgentEventLogEntry, EventStatus, EventSubject};
-use forest_core::reason::Reason;
 use forest_core::signed_document::{OperationOutcome, OperationRecord};
 use forest_core::suggested_command::for_node;
-use forest_core::time::round_to_seconds;
 use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::Serialize;

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use forest_core::binary::{EngineKind, Sha256};
+use forest_basics::binary::{EngineKind, Sha256};
+use forest_basics::reason::Reason;
+use forest_basics::yaml::to_yaml;
 use forest_core::engine_files::EngineFiles;
-use forest_core::reason::Reason;
 use forest_core::rpc::ExportDeclarations;
 use forest_core::signed_document::{ForestDocument, OperatorPublicKey};
-use forest_core::yaml::to_yaml;
 
 use crate::error::CliError;
 use crate::host::atomic_file;

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use forest_basics::reason::Reason;
 use forest_core::diagnosis::{Problem, ProblemSubject, RemedyAction};
 use forest_core::health::HealthStatus;
-use forest_core::reason::Reason;
 use tokio::time::timeout;
 
 use super::examination::Examination;

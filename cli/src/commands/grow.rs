@@ -3,12 +3,12 @@
 pub(super) mod report;
 
 use clap::Args;
+use forest_basics::id::ForestId;
+use forest_basics::reason::Reason;
+use forest_basics::time;
 use forest_core::diagnosis::{ForestState, Remedy, RemedyAction, diagnose};
 use forest_core::health::HealthStatus;
-use forest_core::id::ForestId;
-use forest_core::reason::Reason;
 use forest_core::spec::MachineProviderKind;
-use forest_core::time;
 use jiff::Timestamp;
 
 use crate::args::{self, TimeoutArg};

@@ -3,10 +3,10 @@
 use std::path::Path;
 
 use clap::{Args, ValueEnum};
-use forest_core::platform;
-use forest_core::reason::Reason;
-use forest_core::secret::Secret;
-use forest_core::yaml::raw;
+use forest_basics::platform;
+use forest_basics::reason::Reason;
+use forest_basics::secret::Secret;
+use forest_basics::yaml::raw;
 
 use super::config::{ConfigPathOutput, absolute_path, prompt_for_value};
 use crate::config::{

@@ -1,7 +1,7 @@
 //! `morpheus list`: lists the forests in the local and the configured registry.
 
-use forest_core::error::ReportedError;
-use forest_core::platform;
+use forest_basics::error::ReportedError;
+use forest_basics::platform;
 use schemars::JsonSchema;
 use serde::Serialize;
 

@@ -47,8 +47,8 @@ use std::path::Path;
 use std::sync::atomic::Ordering;
 
 use clap::{Parser, Subcommand};
-use forest_core::build;
-use forest_core::reason::Reason;
+use forest_basics::build;
+use forest_basics::reason::Reason;
 use futures::FutureExt as _;
 use schemars::JsonSchema;
 use serde::Serialize;

@@ -1,7 +1,7 @@
 //! `morpheus notify`: has a node send a test message and a heartbeat, which shows that the nodes can reach the URLs.
 
 use clap::Args;
-use forest_core::id::{ForestId, NodeId};
+use forest_basics::id::{ForestId, NodeId};
 use forest_core::rpc;
 use schemars::JsonSchema;
 use serde::Serialize;

@@ -8,7 +8,7 @@
 mod recover;
 
 use clap::{Args, Subcommand};
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 use forest_core::signed_document::{ForestDocument, OperatorPublicKey};
 use schemars::JsonSchema;
 use serde::Serialize;

@@ -4,10 +4,10 @@ use std::ffi::OsStr;
 
 use clap::builder::{EnumValueParser, PossibleValue, TypedValueParser};
 use clap::{Arg, Args, ValueEnum};
-use forest_core::id::ForestId;
+use forest_basics::id::ForestId;
+use forest_basics::platform;
+use forest_basics::reason::Reason;
 use forest_core::jetstream_config::{JetStreamSection, JetStreamSyncPolicy};
-use forest_core::platform;
-use forest_core::reason::Reason;
 use forest_core::spec::{ForestSpec, HetznerSpec, MachineProviderKind};
 
 use crate::args::{self, MonitoringPortAccess, TimeoutArg};

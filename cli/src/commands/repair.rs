@@ -3,10 +3,10 @@
 //! the document, and finishes or cancels interrupted commands.
 
 use clap::Args;
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use forest_core::diagnosis::{ForestState, NodeState, RemedyAction, diagnose};
 use forest_core::health::HealthStatus;
-use forest_core::id::NodeId;
-use forest_core::reason::Reason;
 use forest_core::rpc::ShowKey;
 use forest_core::streams::sequence_gap::SequenceGap;
 use forest_core::streams::{DataAvailability, StreamHealthReport, StreamProblem};

@@ -1,7 +1,7 @@
 //! `morpheus node restart`: restarts the engines of a forest or reboots its machines, one node at a time.
 
 use clap::Args;
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 
 use crate::args::{DataSafetyArgs, TimeoutArg};
 use crate::commands::change::Change;

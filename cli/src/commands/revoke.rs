@@ -5,9 +5,9 @@ pub(super) mod exposure;
 use std::collections::BTreeSet;
 
 use clap::Args;
+use forest_basics::id::{ForestId, NodeId};
+use forest_basics::reason::Reason;
 use forest_core::data_guard::DataGuard;
-use forest_core::id::{ForestId, NodeId};
-use forest_core::reason::Reason;
 use forest_core::signed_document::ForestDocument;
 use forest_core::streams::ServerOperation;
 use jiff::Timestamp;

@@ -6,14 +6,14 @@
 //! file, delete it and run `cargo test -p morpheus --lib schema`.
 
 use clap::Args;
+use forest_basics::suggest::closest_match;
+use forest_basics::yaml::ConfigFile;
 use forest_core::agent_yaml::AgentYaml;
 use forest_core::health::HealthReport;
 use forest_core::output::{self as agent, CompletionsOutput, ErrorOutput};
 use forest_core::spec::ForestSpec;
 use forest_core::streams::verification::VerificationReport;
 use forest_core::streams::{BalancePlan, DataSafetyPlan, StreamInventory};
-use forest_core::suggest::closest_match;
-use forest_core::yaml::ConfigFile;
 use schemars::generate::SchemaSettings;
 use schemars::transform::RecursiveTransform;
 use schemars::{JsonSchema, Schema};

@@ -7,8 +7,8 @@ use std::os::unix::process::ExitStatusExt as _;
 use std::process::{ExitStatus, Stdio};
 
 use clap::Args;
-use forest_core::id::NodeId;
-use forest_core::reason::Reason;
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::error::CliError;

@@ -2,7 +2,7 @@
 //! command.
 
 use clap::Args;
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 
 use crate::args::{DataSafetyArgs, TimeoutArg};
 use crate::commands::change::Change;

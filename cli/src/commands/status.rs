@@ -8,11 +8,11 @@ use std::pin::pin;
 use std::time::Duration;
 
 use clap::Args;
+use forest_basics::reason::Reason;
+use forest_basics::wait::Poller;
 use forest_core::diagnosis::{Diagnosis, ForestState, NodeObservation};
 use forest_core::health::{HealthStatus, InformationalHealthNotice, NimsforestRole};
-use forest_core::reason::Reason;
 use forest_core::spec::ForestSpec;
-use forest_core::wait::Poller;
 use jiff::Timestamp;
 
 use self::report::StatusReport;

@@ -3,8 +3,8 @@
 //! Nothing records that a forest is stopped. It is in the same state as after a reboot, so no record can become wrong.
 
 use clap::Args;
-use forest_core::id::ForestId;
-use forest_core::reason::Reason;
+use forest_basics::id::ForestId;
+use forest_basics::reason::Reason;
 
 use crate::args::DataSafetyArgs;
 use crate::commands::change::Change;

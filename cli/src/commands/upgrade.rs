@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use forest_core::binary_location::BinaryLocation;
-use forest_core::version::NatsVersion;
+use forest_basics::binary_location::BinaryLocation;
+use forest_basics::version::NatsVersion;
 
 use crate::args::{BinaryLocationParser, DataSafetyArgs, TimeoutArg};
 use crate::binaries::binary_search::search_binary;

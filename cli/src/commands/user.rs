@@ -11,15 +11,15 @@ mod snippets;
 use std::net::IpAddr;
 
 use clap::{Args, Subcommand};
+use forest_basics::id::ForestId;
+use forest_basics::reason::Reason;
+use forest_basics::yaml::{ConfigProblem, to_yaml};
 use forest_core::account::DEFAULT_ACCOUNT;
 use forest_core::health::{HealthCheckName, HealthReport};
-use forest_core::id::ForestId;
 use forest_core::nats_names::NatsUserName;
-use forest_core::reason::Reason;
 use forest_core::signed_document::{ExternalClientSettings, ExternalNatsUser};
 use forest_core::spec::{ANY_NETWORK, ForestSpec, SubjectPermissions, UserProtocol, UserSpec};
 use forest_core::streams::format_name_list;
-use forest_core::yaml::{ConfigProblem, to_yaml};
 use ipnet::IpNet;
 
 use crate::clients::keyring::ClientCredentialStore;

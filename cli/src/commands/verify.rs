@@ -2,8 +2,8 @@
 //! one node does the work, so no message passes through the operator's machine.
 
 use clap::Args;
-use forest_core::error::ReportedError;
-use forest_core::id::ForestId;
+use forest_basics::error::ReportedError;
+use forest_basics::id::ForestId;
 use forest_core::rpc;
 use forest_core::streams::verification::{StreamVerification, VerificationOutcome, VerificationReport};
 use schemars::JsonSchema;

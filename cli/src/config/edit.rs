@@ -3,8 +3,8 @@
 //! The text is edited line by line, and the result is parsed again to verify the edit. A file in a style that this
 //! module does not understand is therefore rejected rather than corrupted.
 
-use forest_core::yaml::YamlLineAndColumn;
-use forest_core::yaml::raw::{self, YamlKey, YamlNode, YamlValue};
+use forest_basics::yaml::YamlLineAndColumn;
+use forest_basics::yaml::raw::{self, YamlKey, YamlNode, YamlValue};
 
 /// Returns the YAML text with the dotted key `name` set to `value`, or `None` if the file's style cannot be edited.
 pub fn set(text: &str, name: &str, value: &str) -> Option<String> {

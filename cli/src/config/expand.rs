@@ -2,8 +2,8 @@
 //! intended for morpheus are allowed, so a configuration from an untrusted source cannot exfiltrate the operator's
 //! other secrets.
 
-use forest_core::env_var::is_valid_name;
-use forest_core::yaml::{ConfigField, ConfigProblem};
+use forest_basics::env_var::is_valid_name;
+use forest_basics::yaml::{ConfigField, ConfigProblem};
 use serde::de::DeserializeOwned;
 
 use super::keys::is_secret;

@@ -6,8 +6,8 @@ use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use forest_core::reason::Reason;
-use forest_core::yaml::{self, ConfigError};
+use forest_basics::reason::Reason;
+use forest_basics::yaml::{self, ConfigError};
 use rustix::process::geteuid;
 
 use crate::error::CliError;

@@ -3,11 +3,11 @@
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
-use forest_core::binary::EngineKind;
-use forest_core::binary_location::BinaryLocation;
+use forest_basics::binary::EngineKind;
+use forest_basics::binary_location::BinaryLocation;
+use forest_basics::yaml::{ConfigFile, ConfigKeySchema};
 use forest_core::jetstream_config::JetStreamSection;
 pub use forest_core::spec::MachineProviderKind;
-use forest_core::yaml::{ConfigFile, ConfigKeySchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -18,7 +18,7 @@ pub static CONFIG_KEYS: LazyLock<ConfigKeySchema> = LazyLock::new(ConfigYaml::ke
 pub(crate) const DEFAULT_IMAGE: &str = "debian-13";
 pub(crate) const DEFAULT_LOCATION: &str = "fsn1";
 
-forest_core::config_sections! {
+forest_basics::config_sections! {
     /// The configuration of morpheus, config.yaml.
     ConfigYaml {
         /// The provider of machines, and the settings of new cloud servers.

@@ -1,8 +1,8 @@
 //! Reads a `config.yaml` written for the legacy tool of the same name. Settings that both tools have are mapped to the
 //! current keys. The remaining legacy sections are ignored, and reported once.
 
-use forest_core::yaml::ConfigProblem;
-use forest_core::yaml::raw::{self, YamlKey, YamlNode, YamlValue};
+use forest_basics::yaml::ConfigProblem;
+use forest_basics::yaml::raw::{self, YamlKey, YamlNode, YamlValue};
 
 /// Top-level configuration sections that only the legacy version of morpheus uses.
 const LEGACY_SECTIONS: [&str; 6] =

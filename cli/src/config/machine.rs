@@ -3,9 +3,9 @@
 
 use std::path::{Path, PathBuf};
 
-use forest_core::secret::Secret;
+use forest_basics::secret::Secret;
+use forest_basics::yaml::{ConfigError, ConfigField, ConfigProblem};
 use forest_core::spec::HetznerSpec;
-use forest_core::yaml::{ConfigError, ConfigField, ConfigProblem};
 
 use super::expand::decode;
 use super::keys::{DEFAULT_IMAGE, DEFAULT_LOCATION, HetznerSection, SshKeySection};

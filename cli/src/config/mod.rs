@@ -17,13 +17,13 @@ mod upload_guard;
 
 use std::path::Path;
 
-use forest_core::binary_location::BinaryLocation;
+use forest_basics::binary_location::BinaryLocation;
+use forest_basics::yaml::{ConfigError, ConfigField, ConfigProblem};
 use forest_core::jetstream_config::JetStreamSection;
-use forest_core::yaml::{ConfigError, ConfigField, ConfigProblem};
 
 pub use expand::find_disallowed_variable;
 pub use find::{locate_config, read_config_file};
-pub use forest_core::binary::EngineKind;
+pub use forest_basics::binary::EngineKind;
 pub use keys::{CONFIG_KEYS, ConfigYaml, EngineBinarySelectionConfig, MachineProviderKind, is_secret};
 pub(crate) use keys::{DEFAULT_IMAGE, DEFAULT_LOCATION};
 pub use machine::{CloudMachineConfig, load_api_token, load_machine_config};

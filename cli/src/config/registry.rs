@@ -3,8 +3,8 @@
 
 use std::path::{Path, PathBuf};
 
-use forest_core::secret::Secret;
-use forest_core::yaml::{ConfigError, ConfigField, ConfigProblem};
+use forest_basics::secret::Secret;
+use forest_basics::yaml::{ConfigError, ConfigField, ConfigProblem};
 
 use super::keys::RegistryStorageKind;
 use super::{expand, load_with, with_root};

@@ -1,7 +1,7 @@
 //! Looks up configuration values for display. Values appear as written, with secrets masked.
 
-use forest_core::redact::mask_url_passwords;
-use forest_core::yaml::raw::{YamlNode, YamlValue};
+use forest_basics::redact::mask_url_passwords;
+use forest_basics::yaml::raw::{YamlNode, YamlValue};
 
 use super::expand::is_reference;
 use super::{CONFIG_KEYS, is_secret};

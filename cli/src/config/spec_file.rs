@@ -2,9 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
+use forest_basics::yaml::raw::YamlNode;
+use forest_basics::yaml::{self, ConfigError, YamlLineAndColumn};
 use forest_core::spec::ForestSpec;
-use forest_core::yaml::raw::YamlNode;
-use forest_core::yaml::{self, ConfigError, YamlLineAndColumn};
 
 use crate::error::CliError;
 

@@ -1,6 +1,6 @@
 use std::path::Path;
 
-use forest_core::yaml::raw;
+use forest_basics::yaml::raw;
 use proptest::prelude::*;
 
 use super::*;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use forest_basics::reason::Reason;
 use forest_core::health::GateState;
-use forest_core::reason::Reason;
 use forest_core::signed_document::AcknowledgedLoss;
 use forest_core::streams::{DataEffectKind, StreamProblem};
 use jiff::Timestamp;

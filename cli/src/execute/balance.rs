@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use forest_basics::reason::Reason;
 use forest_core::health::{HealthCheckName, NimsforestRole};
-use forest_core::reason::Reason;
 use forest_core::rpc::Rebalance;
 use forest_core::streams::BalancePlan;
 

@@ -3,10 +3,10 @@
 
 use std::path::Path;
 
-use forest_core::binary::{BinaryDownloadUrlAndDigest, EngineKind};
-use forest_core::binary_location::BinaryLocation;
-use forest_core::id::NodeId;
-use forest_core::reason::Reason;
+use forest_basics::binary::{BinaryDownloadUrlAndDigest, EngineKind};
+use forest_basics::binary_location::BinaryLocation;
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::rpc::Upgrade;
 use jiff::Timestamp;

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use forest_core::id::NodeId;
+use forest_basics::id::NodeId;
 use forest_core::rpc::ListClients;
 
 use super::Executor;

@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow::{Break, Continue};
 use std::time::Duration;
 
-use forest_core::id::NodeId;
-use forest_core::reason::Reason;
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use forest_core::rpc::DeliverDocument;
 use forest_core::signed_document::{AcknowledgedLoss, TrustedDocument};
 use futures::FutureExt as _;

@@ -3,9 +3,9 @@
 //! They cover the whole command, so that a loss at the last node is refused before the first is touched. Each node's
 //! agent checks its own part again.
 
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use forest_core::data_guard::DataGuard;
-use forest_core::id::NodeId;
-use forest_core::reason::Reason;
 use forest_core::streams::{ServerOperation, StreamInventory};
 
 use crate::error::CliError;

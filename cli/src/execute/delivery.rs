@@ -1,6 +1,6 @@
 //! Delivers the signed document to nodes.
 
-use forest_core::id::NodeId;
+use forest_basics::id::NodeId;
 
 use crate::execute::Executor;
 

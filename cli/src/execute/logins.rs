@@ -3,8 +3,8 @@
 //! A node that is down is not counted. Each operation has its own rules for that, and the node must not block its own
 //! repair, replacement or revocation.
 
-use forest_core::id::NodeId;
-use forest_core::reason::Reason;
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::rpc::ShowKey;
 use forest_core::spec::MachineProviderKind;

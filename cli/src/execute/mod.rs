@@ -47,9 +47,9 @@ pub mod teardown;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use forest_core::data_guard::DataGuard;
-use forest_core::id::NodeId;
-use forest_core::reason::Reason;
 use forest_core::signed_document::{ForestDocument, OperationOutcome, TrustedDocument};
 use forest_core::spec::AuthorizedKey;
 use forest_core::streams::{DataSafetyPlan, DataSafetyReport};

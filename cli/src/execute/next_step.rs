@@ -1,6 +1,6 @@
 //! Chooses the one next step of an operation that has failed and is left unfinished.
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 
 use crate::error::{CliError, NextStep};
 

@@ -9,9 +9,8 @@
 
 use std::ops::ControlFlow::{Break, Continue};
 
-use forest_core::binary::EngineKind;
-
-use forest_core::reason::Reason;
+use forest_basics::binary::EngineKind;
+use forest_basics::reason::Reason;
 use forest_core::streams::NIMSFOREST_STREAMS;
 
 use crate::error::CliError;

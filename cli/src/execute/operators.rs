@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use forest_core::id::NodeId;
-use forest_core::reason::Reason;
-use forest_core::registry::Registry;
-use forest_core::registry::SharedDocument as _;
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
+use forest_core::registry::{Registry, SharedDocument as _};
 use forest_core::rpc;
 use forest_core::signed_document::ForestDocument;
 

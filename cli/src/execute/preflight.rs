@@ -1,8 +1,8 @@
 //! The checks of a plan that need the provider or a node. They run before anything is signed, and change no node.
 
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use forest_core::health::GateState;
-use forest_core::id::NodeId;
-use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::rpc;
 use forest_core::signed_document::{ForestDocument, MemberState};

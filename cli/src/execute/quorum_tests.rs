@@ -1,8 +1,8 @@
 //! Puts each of morpheus's questions about the meta quorum to the same forests.
 
+use forest_basics::id::NodeId;
 use forest_core::diagnosis::{ForestState, NodeState};
 use forest_core::health::{HealthCheckName, JetStreamUsageReport};
-use forest_core::id::NodeId;
 use forest_core::signed_document::MemberState;
 use serde_json::json;
 

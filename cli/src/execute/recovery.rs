@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use forest_core::diagnosis::{describe_cause, describe_fault};
 use forest_core::health::HealthReport;
-use forest_core::id::NodeId;
-use forest_core::reason::Reason;
 use forest_core::signed_document::MemberState;
 
 use crate::error::CliError;
@@ -13,8 +13,7 @@ use crate::execute::Executor;
 use crate::observe::members::{Absence, MemberGap, MemberWait};
 use crate::observe::node_progress::NodeProgressWatch;
 use crate::observe::state::is_working_member;
-use crate::transport::probe::NodeProbeResult;
-use crate::transport::probe::describe_unhealthy_node;
+use crate::transport::probe::{NodeProbeResult, describe_unhealthy_node};
 use crate::ui::progress::{ProgressReporter, WaitKind};
 
 /// Default wait for a forest to become healthy after a repair.

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use forest_core::diagnosis::NodeLiveness;
 use forest_core::health::{HealthCheckName, HealthStatus};
-use forest_core::id::NodeId;
 use forest_core::meta_voters::MetaVoters;
-use forest_core::reason::Reason;
 
 use crate::error::CliError;
 use crate::machines::discovery::LocatedForest;

@@ -5,19 +5,19 @@ use std::ops::ControlFlow::{Break, Continue};
 use std::rc::Rc;
 use std::time::Duration;
 
+use forest_basics::binary::EngineKind;
+use forest_basics::fault::Fault;
+use forest_basics::reason::Reason;
+use forest_basics::size::format_bytes;
+use forest_basics::wait::Poller;
 use forest_core::account::account_of;
 use forest_core::backup::{BackedUpStream, BackupId, BackupTrust, DataListings, SnapshotFileKind};
-use forest_core::binary::EngineKind;
 use forest_core::diagnosis::describe_cause;
-use forest_core::fault::Fault;
-use forest_core::reason::Reason;
 use forest_core::rpc::{self, SnapshotLocation, UnlockedSnapshot};
 use forest_core::signed_document::{ClosedPorts, ForestDocument, ForestLifecycleStatus};
-use forest_core::size::format_bytes;
 use forest_core::spec::MachineProviderKind;
 use forest_core::streams::restore::{DisplacedMessages, PlannedStreamRestore, StreamRestoreAction};
 use forest_core::streams::{HELD, format_count, format_name_list};
-use forest_core::wait::Poller;
 
 use crate::binaries::upgrade_check::node_server_version;
 use crate::error::CliError;

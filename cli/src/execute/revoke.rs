@@ -10,9 +10,9 @@
 
 use std::collections::BTreeMap;
 
-use forest_core::id::NodeId;
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use forest_core::output::SelfReportOutput;
-use forest_core::reason::Reason;
 use forest_core::rpc::{Forget, Rejoin, SelfReport};
 use forest_core::signed_document::ForestDocument;
 

@@ -1,8 +1,8 @@
 //! Observes the switch to a new root CA. Routes do not depend on the root, so the nodes may switch in any order, and one
 //! that is off does so when it returns.
 
-use forest_core::id::NodeId;
-use forest_core::reason::Reason;
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use schemars::JsonSchema;
 use serde::Serialize;
 

@@ -5,9 +5,9 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use forest_core::binary::EngineKind;
-use forest_core::platform;
-use forest_core::reason::Reason;
+use forest_basics::binary::EngineKind;
+use forest_basics::platform;
+use forest_basics::reason::Reason;
 use forest_core::server_config::{ConfiguredServer, InvalidServerOptions, ServerConfig, describe_rejection};
 use forest_core::signed_document::ForestDocument;
 use forest_core::spec::ForestSpec;

@@ -1,6 +1,6 @@
 //! Signs the target and the progress of a plan, and copies the forest's status to the registry.
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 use forest_core::signed_document::{
     ForestDocument, ForestLifecycleStatus, MemberState, OperationOutcome, OperationRecord,
 };

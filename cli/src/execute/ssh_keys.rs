@@ -1,7 +1,7 @@
 //! Selects the ssh keys of new cloud servers, and updates those of the existing ones.
 
-use forest_core::id::NodeId;
-use forest_core::reason::Reason;
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use forest_core::signed_document::ForestLifecycleStatus;
 use forest_core::spec::AuthorizedKey;
 use futures::future::join_all;

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use forest_basics::id::ForestId;
+use forest_basics::reason::Reason;
 use forest_core::backup::StoragePermissions;
-use forest_core::id::ForestId;
 use forest_core::output::PromoteOutput;
-use forest_core::reason::Reason;
 use forest_core::rpc;
 use forest_core::signed_document::{ForestDocument, ForestLifecycleStatus};
 use forest_core::spec::{BackupSpec, MachineProviderKind};

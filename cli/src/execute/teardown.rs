@@ -4,7 +4,7 @@
 //! Machines cost money, so a teardown needs no operator key, no verifiable document and no room on the share. That is
 //! why its status, and not an operation record, says that it is unfinished.
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 use forest_core::registry::{Registry, remove_forest};
 use forest_core::signed_document::ForestLifecycleStatus;
 use jiff::Timestamp;

@@ -6,7 +6,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
-use forest_core::platform::fs::sync_file;
+use forest_basics::platform::fs::sync_file;
 use tempfile::NamedTempFile;
 
 use crate::error::CliError;

@@ -3,9 +3,9 @@
 use std::collections::HashMap;
 use std::path::PathBuf;
 
-use forest_core::platform::OperatingSystem;
-use forest_core::reason::Reason;
-use forest_core::secret::Secret;
+use forest_basics::platform::OperatingSystem;
+use forest_basics::reason::Reason;
+use forest_basics::secret::Secret;
 
 use crate::error::CliError;
 

@@ -3,8 +3,8 @@
 use std::error::Error;
 use std::io;
 
-use forest_core::error::root_cause_message;
-use forest_core::time::rfc3339;
+use forest_basics::error::root_cause_message;
+use forest_basics::time::rfc3339;
 use jiff::Timestamp;
 use rustls::CertificateError;
 
@@ -118,7 +118,7 @@ fn classify_rejection(error: &CertificateError) -> CertificateRejection {
 
 #[cfg(test)]
 mod tests {
-    use forest_core::http::{ProxyPolicy, TrustRoots, client_builder};
+    use forest_basics::http::{ProxyPolicy, TrustRoots, client_builder};
 
     use super::*;
 

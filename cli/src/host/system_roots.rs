@@ -6,7 +6,7 @@
 
 use std::sync::LazyLock;
 
-use forest_core::http::TrustRoots;
+use forest_basics::http::TrustRoots;
 use reqwest::Certificate;
 use rustls::RootCertStore;
 use rustls::pki_types::CertificateDer;

@@ -2,11 +2,11 @@
 
 use std::path::PathBuf;
 
+use forest_basics::binary::EngineKind;
+use forest_basics::id::ForestId;
+use forest_basics::reason::Reason;
+use forest_basics::version::NatsVersion;
 use forest_core::backup::BackupId;
-use forest_core::binary::EngineKind;
-use forest_core::id::ForestId;
-use forest_core::reason::Reason;
-use forest_core::version::NatsVersion;
 
 use super::context::CliCommandContext;
 use super::dispatch::{open_local_provider, share_of};

@@ -5,10 +5,10 @@
 
 use std::path::PathBuf;
 
-use forest_core::binary::EngineKind;
-use forest_core::binary_location::BinaryLocation;
-use forest_core::id::ForestId;
-use forest_core::reason::Reason;
+use forest_basics::binary::EngineKind;
+use forest_basics::binary_location::BinaryLocation;
+use forest_basics::id::ForestId;
+use forest_basics::reason::Reason;
 use forest_core::registry::Registry;
 
 use crate::args::NodeBinaryAndMachineArgs;

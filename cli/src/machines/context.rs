@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use forest_core::id::ForestId;
+use forest_basics::id::ForestId;
 use forest_core::registry::Registry;
 
 use super::Provider;

@@ -2,10 +2,10 @@
 
 use std::path::Path;
 
-use forest_core::id::{ForestId, NodeId};
-use forest_core::reason::Reason;
+use forest_basics::id::{ForestId, NodeId};
+use forest_basics::reason::Reason;
+use forest_basics::secret::Secret;
 use forest_core::registry::{Registry, SharedDocument as _};
-use forest_core::secret::Secret;
 use forest_core::signed_document::{ForestDocument, TrustedDocument};
 use forest_core::spec::{ForestSpec, MachineProviderKind};
 use futures::FutureExt as _;
@@ -31,8 +31,8 @@ use crate::error::CliError;
 use crate::host::environment::EnvironmentVariables;
 use crate::machines::ssh::share::DiscoveredForest;
 use crate::record::artifacts::is_safe_file_name;
-use crate::record::deployment::RECREATED_ADVICE;
-use crate::record::{ForestLifecycleStatus, ForestRecord, deployment};
+use crate::record::deployment::{self, RECREATED_ADVICE};
+use crate::record::{ForestLifecycleStatus, ForestRecord};
 use crate::share::registry_client::RegistryClient;
 use crate::ui::CliCommandResult;
 use crate::ui::interrupt::InterruptedCommandHint;

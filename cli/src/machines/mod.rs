@@ -26,12 +26,12 @@ use std::process::Child;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use forest_core::binary::EngineKind;
-use forest_core::id::{ForestId, NodeId};
+use forest_basics::binary::EngineKind;
+use forest_basics::id::{ForestId, NodeId};
+use forest_basics::reason::Reason;
+use forest_basics::secret::Secret;
 use forest_core::node_key::{NodeKey, NodePublicKey};
-use forest_core::reason::Reason;
 use forest_core::registry::Registry;
-use forest_core::secret::Secret;
 use forest_core::signed_document::ForestDocument;
 use forest_core::spec::{AuthorizedKey, HetznerSpec, MachineProviderKind};
 
@@ -44,8 +44,7 @@ use crate::binaries::cache::ArtifactCache;
 use crate::binaries::server_download::NatsServerDownloader;
 use crate::error::CliError;
 use crate::host::environment::EnvironmentVariables;
-use crate::machines::discovery::OrphanedResource;
-use crate::machines::discovery::{LocatedForest, NodeDiscoveryResult};
+use crate::machines::discovery::{LocatedForest, NodeDiscoveryResult, OrphanedResource};
 use crate::record::artifacts::{NodeBinaries, ShareArtifactRef};
 use crate::record::launch_options::restart_instructions;
 use crate::record::{ForestLifecycleStatus, ForestRecord, deployment};

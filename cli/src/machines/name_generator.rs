@@ -3,7 +3,7 @@
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use forest_core::id::ForestId;
+use forest_basics::id::ForestId;
 
 const ADJECTIVES: [&str; 16] = [
     "amber", "autumn", "clear", "deep", "early", "gentle", "golden", "green", "hidden", "misty", "mossy",

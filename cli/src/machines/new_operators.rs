@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
-use forest_core::id::{ForestId, NodeId};
+use forest_basics::id::{ForestId, NodeId};
 use forest_core::registry::{Registry, SharedDocument as _};
 use forest_core::signed_document::{ForestDocument, SignedForestDocument, TrustedDocument};
 use forest_core::spec::MachineProviderKind;

@@ -1,8 +1,8 @@
 //! The details of a dry run: the cloud servers that would be created and their prices, or what would happen on existing
 //! machines.
 
+use forest_basics::id::NodeId;
 use forest_core::agent_yaml::OperatorSection;
-use forest_core::id::NodeId;
 use schemars::JsonSchema;
 use serde::Serialize;
 

@@ -1,7 +1,7 @@
 //! Describes a local forest that has no running process. This module does no I/O.
 
+use forest_basics::reason::Reason;
 use forest_core::diagnosis::{Problem, ProblemSubject, Remedy, RemedyAction};
-use forest_core::reason::Reason;
 
 use crate::error::CliError;
 

@@ -1,7 +1,7 @@
 //! The ssh keys of cloud servers: what a provider does with them, and how `authorized_keys` is edited.
 
 use async_trait::async_trait;
-use forest_core::id::NodeId;
+use forest_basics::id::NodeId;
 use forest_core::spec::AuthorizedKey;
 
 use crate::error::CliError;

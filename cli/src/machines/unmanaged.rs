@@ -3,8 +3,8 @@
 //! Such a forest has no operator, and morpheus has no access to its machines. It can only be observed.
 
 use async_trait::async_trait;
-use forest_core::id::{ForestId, NodeId};
-use forest_core::reason::Reason;
+use forest_basics::id::{ForestId, NodeId};
+use forest_basics::reason::Reason;
 use forest_core::registry::Registry;
 
 use super::context::{ForestAccess, OpenedForest};

@@ -9,20 +9,20 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use clap::Args;
+use forest_basics::fault::Fault;
+use forest_basics::id::ForestId;
+use forest_basics::reason::Reason;
+use forest_basics::secret::Secret;
+use forest_basics::version::{MIN_SUPPORTED_VERSION, NatsVersion};
 use forest_core::backup::{
     BackupAuthor, BackupCatalog, BackupId, BackupIdentity, BackupManifest, BackupRepository, BackupTrust,
     BucketAccess, DataListings, VerifiedBackup,
 };
 use forest_core::diagnosis::{Problem, ProblemSubject, Remedy, RemedyAction};
-use forest_core::fault::Fault;
-use forest_core::id::ForestId;
-use forest_core::reason::Reason;
 use forest_core::rpc::UnlockedSnapshot;
-use forest_core::secret::Secret;
 use forest_core::signed_document::{ForestDocument, OperatorPublicKey, StatementAuthor, TrustedDocument};
 use forest_core::spec::ForestSpec;
 use forest_core::streams::declared::{DeclarationAction, DeclarationPlan};
-use forest_core::version::{MIN_SUPPORTED_VERSION, NatsVersion};
 
 use self::instances::{InstancePeriods, ahead_in_previous_instance, find_second_writer};
 use self::latest::{BackupSelection, SkippedBackup, find_latest};

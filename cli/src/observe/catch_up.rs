@@ -4,11 +4,11 @@ use std::cell::RefCell;
 use std::ops::ControlFlow::Break;
 use std::time::Duration;
 
-use forest_core::id::NodeId;
-use forest_core::reason::Reason;
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
+use forest_basics::wait::Poller;
 use forest_core::rpc::ListStreams;
 use forest_core::streams::{CatchUpScope, CopyProgress, ReplicaCatchUpTracker, format_name_list};
-use forest_core::wait::Poller;
 
 use crate::error::CliError;
 use crate::machines::discovery::LocatedForest;

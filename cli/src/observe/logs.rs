@@ -2,15 +2,14 @@
 
 use std::time::Instant;
 
-use forest_core::id::NodeId;
-use forest_core::redact::Redactor;
+use forest_basics::id::NodeId;
+use forest_basics::redact::Redactor;
 use futures::future::join_all;
 
 use crate::error::CliError;
 use crate::machines::discovery::LocatedForest;
 use crate::transport::log_source::LogSource;
-use crate::transport::logs::LogQuery;
-use crate::transport::logs::{LogLine, MAX_SECRETS_AGE};
+use crate::transport::logs::{LogLine, LogQuery, MAX_SECRETS_AGE};
 use crate::transport::{journal, log_files};
 
 /// Passes the redacted log lines of `nodes` to `on_line`, until it returns `false`. If the forest's secrets cannot

@@ -9,12 +9,12 @@ use std::convert::Infallible;
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::time::Duration;
 
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
+use forest_basics::wait::Poller;
 use forest_core::diagnosis::{describe_cause, describe_fault};
 use forest_core::health::HealthReport;
-use forest_core::id::NodeId;
-use forest_core::reason::Reason;
 use forest_core::signed_document::{ForestDocument, SignedDocumentVersion};
-use forest_core::wait::Poller;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 

@@ -6,9 +6,9 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use forest_core::health::{AgentStep, HealthCheckName, HealthReport, ReconcileStepName};
-use forest_core::id::NodeId;
-use forest_core::reason::Reason;
 use tokio::time::Instant;
 
 /// Number of processes that may load a node's store in one wait: a standby server, NimsForest, and one after a crash.

@@ -1,6 +1,6 @@
 //! The results of a command for single nodes, as its JSON output reports them.
 
-use forest_core::id::NodeId;
+use forest_basics::id::NodeId;
 use schemars::JsonSchema;
 use serde::Serialize;
 

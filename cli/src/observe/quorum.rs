@@ -3,14 +3,14 @@
 
 use std::collections::BTreeSet;
 
-use forest_core::binary::EngineKind;
+use forest_basics::binary::EngineKind;
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
+use forest_basics::version::NatsVersion;
 use forest_core::diagnosis::LostQuorum;
 use forest_core::health::{HealthCheckName, HealthReport};
-use forest_core::id::NodeId;
 use forest_core::meta_voters::{MetaVoters, Voter, VoterState};
-use forest_core::reason::Reason;
 use forest_core::signed_document::{ForestLifecycleStatus, MemberState};
-use forest_core::version::NatsVersion;
 
 use crate::error::CliError;
 use crate::machines::NodeMachine;

@@ -1,13 +1,13 @@
 //! Decides from a health report whether a node is ready, and explains why if it is not. This module does no I/O.
 
-use forest_core::binary::EngineKind;
+use forest_basics::binary::EngineKind;
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use forest_core::diagnosis::describe_cause;
 use forest_core::health::{
     AgentStep, HealthCheckName, HealthReport, HealthStatus, NimsforestRole, PeerConnectivityReport,
     ReconcileStepName,
 };
-use forest_core::id::NodeId;
-use forest_core::reason::Reason;
 
 use crate::sanitize;
 

@@ -4,10 +4,10 @@
 //! report takes their document if it can. While they still contradict this machine's view, it advises nothing that
 //! removes a node or data.
 
+use forest_basics::id::{ForestId, NodeId};
+use forest_basics::reason::Reason;
 use forest_core::cluster_record::ClusterRecordProblem;
 use forest_core::diagnosis::{Problem, ProblemSubject, Remedy, RemedyAction};
-use forest_core::id::{ForestId, NodeId};
-use forest_core::reason::Reason;
 use forest_core::registry::{Registry, SystemClock, overdue_lease_holder};
 use forest_core::signed_document::{ForestDocument, ForestLifecycleStatus};
 use schemars::JsonSchema;

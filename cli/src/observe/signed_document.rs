@@ -6,8 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use forest_core::id::NodeId;
-use forest_core::reason::Reason;
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use forest_core::rpc;
 use forest_core::signed_document::{
     ForestDocument, SignedDocumentVersion, SignedForestDocument, TrustedDocument,

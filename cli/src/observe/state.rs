@@ -3,18 +3,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
+use forest_basics::binary::EngineKind;
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
+use forest_basics::version::NatsVersion;
 use forest_core::backup::BackupId;
-use forest_core::binary::EngineKind;
 use forest_core::cluster_record::NodeLeaveStage;
 use forest_core::health::{HealthCheckName, HealthReport, HealthStatus};
-use forest_core::id::NodeId;
 use forest_core::node_key::NodePublicKey;
-use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::signed_document::{ForestDocument, MemberState};
 use forest_core::streams::StreamInventory;
 use forest_core::streams::declared::DeclarationPlan;
-use forest_core::version::NatsVersion;
 
 use crate::error::CliError;
 use crate::machines::discovery::LocatedForest;

@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use std::process::Child;
 use std::time::Duration;
 
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use forest_core::health::{HealthReport, HealthStatus};
-use forest_core::id::NodeId;
-use forest_core::reason::Reason;
 use tokio::time::Instant;
 
 use crate::error::CliError;

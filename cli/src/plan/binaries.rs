@@ -1,8 +1,8 @@
 //! Plans an upgrade. It compares digests, so it is the same for every provider and for a rollback.
 
-use forest_core::id::NodeId;
-use forest_core::reason::Reason;
-use forest_core::version::NatsVersion;
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
+use forest_basics::version::NatsVersion;
 
 use crate::error::CliError;
 use crate::observe::state::is_engine_running;

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use forest_core::id::NodeId;
+use forest_basics::id::NodeId;
 use forest_core::signed_document::ForestDocument;
 use forest_core::spec::MachineProviderKind;
 use serde::{Deserialize, Serialize};

@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-use forest_core::id::NodeId;
-use forest_core::reason::Reason;
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use forest_core::streams::format_name_list;
 use schemars::JsonSchema;
 use serde::Serialize;

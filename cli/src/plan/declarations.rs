@@ -2,16 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use forest_core::binary::EngineKind;
+use forest_basics::binary::EngineKind;
+use forest_basics::reason::Reason;
+use forest_basics::version::NatsVersion;
 use forest_core::diagnosis::{Remedy, RemedyAction};
-use forest_core::reason::Reason;
 use forest_core::rpc::{PendingChanges, PlanDeclarations};
 use forest_core::signed_document::{ForestDocument, MemberState};
 use forest_core::streams::declared::{
     DeclarationAction, DeclarationChange, DeclarationPlan, RemovedDeclaration, require_available,
 };
 use forest_core::streams::{NIMSFOREST_STREAMS, format_name_list};
-use forest_core::version::NatsVersion;
 
 use crate::error::CliError;
 use crate::observe::state::ObservedForest;

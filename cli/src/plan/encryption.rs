@@ -3,7 +3,7 @@
 //! nats-server converts a block of messages only when it next loads it, and then writes it back uncompressed. In a test, 24
 //! of 30 blocks stayed readable, and their later conversion grew a compressed stream from 8 to 100 MiB.
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 use forest_core::signed_document::ForestDocument;
 use forest_core::streams::{InventoryCompleteness, StreamInventory, format_name_list};
 

@@ -5,11 +5,11 @@
 
 use std::collections::BTreeSet;
 
-use forest_core::binary::Sha256;
+use forest_basics::binary::Sha256;
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use forest_core::engine_files::EngineFiles;
 use forest_core::health::{GateState, NimsforestRole};
-use forest_core::id::NodeId;
-use forest_core::reason::Reason;
 use forest_core::signed_document::ForestDocument;
 
 use crate::error::CliError;

@@ -7,8 +7,8 @@
 //!
 //! The result of an operation and the next stage are signed together, so the two never disagree.
 
-use forest_core::id::NodeId;
-use forest_core::reason::Reason;
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use forest_core::signed_document::{ForestDocument, MemberState, OperationOutcome, OperationRecord};
 use serde::Deserialize;
 use serde_json::json;

@@ -3,11 +3,11 @@
 //! nats-server accepts such a limit, and the damage shows later: it refuses messages, or does not load the stream or
 //! consumer at its next start. Only a limit that falls is checked, so that a forest above its limit can still be changed.
 
+use forest_basics::reason::Reason;
+use forest_basics::size::format_bytes;
 use forest_core::account::account_of;
 use forest_core::jetstream_config::StoreSizeLimit;
-use forest_core::reason::Reason;
 use forest_core::server_config::{CheckOptionsOutput, ServerConfig};
-use forest_core::size::format_bytes;
 use forest_core::spec::{AccountSpec, ForestSpec, account_key};
 use forest_core::streams::{
     ConsumerSettings, InventoryStream, NodeStoreUsage, ReplicationState, StreamInventory, format_name_list,

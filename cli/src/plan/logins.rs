@@ -1,6 +1,6 @@
 //! The logins without which an operation would fail after its target has been signed.
 
-use forest_core::id::NodeId;
+use forest_basics::id::NodeId;
 
 use crate::plan::task::Task;
 use crate::plan::{NodeChange, Operation};

@@ -1,7 +1,7 @@
 //! Decides whether a plan may be signed with the members that have answered. This is the only list of the plans that work
 //! without a majority. Each of them excuses some members, and then needs all the others.
 
-use forest_core::id::NodeId;
+use forest_basics::id::NodeId;
 
 use crate::error::CliError;
 use crate::observe::majority::DocumentReading;

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use forest_core::binary::EngineKind;
-use forest_core::id::NodeId;
-use forest_core::reason::Reason;
+use forest_basics::binary::EngineKind;
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use forest_core::signed_document::{ForestDocument, Member, MemberState};
 use forest_core::spec::ForestSpec;
 use forest_core::streams::MIN_NODES_FOR_FAILOVER;

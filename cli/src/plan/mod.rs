@@ -40,7 +40,7 @@ mod task_planning;
 #[cfg(test)]
 pub(crate) mod tests;
 
-use forest_core::id::NodeId;
+use forest_basics::id::NodeId;
 use forest_core::signed_document::ForestDocument;
 
 use crate::error::CliError;

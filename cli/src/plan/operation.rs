@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 
+use forest_basics::id::NodeId;
+use forest_basics::version::NatsVersion;
 use forest_core::engine_files::EngineFiles;
-use forest_core::id::NodeId;
 use forest_core::signed_document::UnfinishedRestore;
-use forest_core::version::NatsVersion;
 use serde::{Deserialize, Serialize};
 
 use crate::machines::discovery::OrphanedResource;
@@ -206,7 +206,7 @@ pub(crate) struct ShareMove {
 
 #[cfg(test)]
 mod tests {
-    use forest_core::testing::{parse_losslessly, read_sample};
+    use forest_basics::testing::{parse_losslessly, read_sample};
 
     use super::*;
 

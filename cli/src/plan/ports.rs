@@ -1,6 +1,6 @@
 //! Checks the spec's `ports` against the engine and the provider, which a spec file does not have to name.
 
-use forest_core::binary::EngineKind;
+use forest_basics::binary::EngineKind;
 use forest_core::spec::{MachineProviderKind, NimsforestHttpPorts};
 
 use crate::error::CliError;

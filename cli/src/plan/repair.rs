@@ -1,10 +1,10 @@
 //! Plans a repair: nodes that are down are started, leftovers are deleted, and interrupted commands are finished.
 
-use forest_core::id::NodeId;
-use forest_core::reason::Reason;
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
+use forest_basics::time::rfc3339;
 use forest_core::signed_document::{ForestDocument, MemberState, OperationOutcome, OperationRecord};
 use forest_core::streams::sequence_gap::SequenceGap;
-use forest_core::time::rfc3339;
 
 use crate::error::CliError;
 use crate::machines::discovery::OrphanedResource;

@@ -2,9 +2,9 @@
 //!
 //! Two parts of a forest that carry on separately can never merge, so the operator names each lost node.
 
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use forest_core::diagnosis::{Remedy, RemedyAction};
-use forest_core::id::NodeId;
-use forest_core::reason::Reason;
 use forest_core::signed_document::MemberState;
 use forest_core::spec::MachineProviderKind;
 

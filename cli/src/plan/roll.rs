@@ -1,8 +1,8 @@
 //! The rules of all rolling changes: the order of the nodes, and the refusal to begin with a node that cannot take its turn.
 
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use forest_core::health::{HealthReport, NimsforestRole};
-use forest_core::id::NodeId;
-use forest_core::reason::Reason;
 use forest_core::signed_document::MemberState;
 
 use super::{Target, journal};

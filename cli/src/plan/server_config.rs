@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use forest_core::binary::EngineKind;
+use forest_basics::binary::EngineKind;
+use forest_basics::id::NodeId;
 use forest_core::health::HealthReport;
-use forest_core::id::NodeId;
 use forest_core::jetstream_config::JetStreamSection;
 use forest_core::server_config::{ConfiguredServer, ServerConfig, ServerConfigState};
 use forest_core::signed_document::ForestDocument;

@@ -3,9 +3,9 @@
 //! A share that is unavailable moves before anything else, because the target is signed on it. One whose host leaves moves
 //! just before that, when any successor is running.
 
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use forest_core::health::{HealthCheckName, HealthReport};
-use forest_core::id::NodeId;
-use forest_core::reason::Reason;
 use forest_core::signed_document::MemberState;
 
 use super::operation::ShareMove;

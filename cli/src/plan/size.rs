@@ -1,6 +1,6 @@
 //! Refuses a plan whose result the nodes could not read.
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 use serde_json::json;
 
 use crate::error::CliError;

@@ -5,8 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use forest_core::id::NodeId;
-use forest_core::reason::Reason;
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use forest_core::signed_document::{ForestDocument, ForestLifecycleStatus, MemberState, OperationOutcome};
 
 use crate::error::CliError;

@@ -2,9 +2,9 @@
 
 use std::path::PathBuf;
 
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use forest_core::backup::BackupId;
-use forest_core::id::NodeId;
-use forest_core::reason::Reason;
 use forest_core::signed_document::{ClosedPorts, OperatorPublicKey};
 use forest_core::streams::declared::RemovedDeclaration;
 use forest_core::streams::sequence_gap::SequenceGap;

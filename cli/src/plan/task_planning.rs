@@ -1,9 +1,9 @@
 //! Checks the tasks of a target against the observed forest, and adds them to the plan.
 
-use forest_core::binary::EngineKind;
+use forest_basics::binary::EngineKind;
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use forest_core::health::NimsforestRole;
-use forest_core::id::NodeId;
-use forest_core::reason::Reason;
 use forest_core::signed_document::ClosedPorts;
 use forest_core::spec::ClientProtocol;
 use forest_core::streams::format_name_list;

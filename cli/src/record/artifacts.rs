@@ -2,10 +2,10 @@
 
 use std::path::Path;
 
-use forest_core::binary::{BinaryDownloadUrlAndDigest, ParseSha256Error, Sha256};
-use forest_core::binary_location::{BinaryLocation, BinaryUrl};
-use forest_core::id::ForestId;
-use forest_core::reason::Reason;
+use forest_basics::binary::{BinaryDownloadUrlAndDigest, ParseSha256Error, Sha256};
+use forest_basics::binary_location::{BinaryLocation, BinaryUrl};
+use forest_basics::id::ForestId;
+use forest_basics::reason::Reason;
 use forest_core::registry::Registry;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;

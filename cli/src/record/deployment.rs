@@ -4,8 +4,8 @@
 //! The registry lists binaries too, but only so that unused files can be deleted from the share. If it
 //! selected them, an attacker on one node could make all others run arbitrary code as root.
 
-use forest_core::binary_location::BinaryLocation;
-use forest_core::reason::Reason;
+use forest_basics::binary_location::BinaryLocation;
+use forest_basics::reason::Reason;
 use forest_core::signed_document::ForestDocument;
 use forest_core::spec::MachineProviderKind;
 use serde::de::DeserializeOwned;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use forest_core::id::NodeId;
+use forest_basics::id::NodeId;
 use serde::{Deserialize, Serialize};
 
 use crate::record::deployment::DeploymentSection;

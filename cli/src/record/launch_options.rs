@@ -8,10 +8,10 @@ use std::io::Read as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Component, Path, PathBuf};
 
+use forest_basics::env_var;
+use forest_basics::reason::Reason;
+use forest_basics::secret::Secret;
 use forest_core::engine_files::{EngineFiles, FOREST_YAML};
-use forest_core::env_var;
-use forest_core::reason::Reason;
-use forest_core::secret::Secret;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -222,7 +222,7 @@ fn normalize(path: &Path) -> PathBuf {
 
 #[cfg(test)]
 mod tests {
-    use forest_core::reason::Reason;
+    use forest_basics::reason::Reason;
 
     use super::*;
     use crate::host::environment::EnvironmentVariables;

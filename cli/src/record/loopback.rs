@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::str::FromStr;
 
-use forest_core::serde_as_text;
+use forest_basics::serde_as_text;
 
 /// A loopback network `127.x.y`. Networks under `127.0` are left to other software.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, displaydoc::Display)]

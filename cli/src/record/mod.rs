@@ -16,14 +16,13 @@ mod tests;
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
-use forest_core::binary::EngineKind;
-use forest_core::id::{ForestId, NodeId};
+use forest_basics::binary::EngineKind;
+use forest_basics::id::{ForestId, NodeId};
+use forest_basics::reason::Reason;
 use forest_core::node_hosts::NodeHosts;
-use forest_core::reason::Reason;
 use forest_core::registry::{Registry, SharedDocument as _};
 pub use forest_core::signed_document::ForestLifecycleStatus;
-use forest_core::signed_document::Member;
-use forest_core::signed_document::{ForestDocument, MemberState};
+use forest_core::signed_document::{ForestDocument, Member, MemberState};
 use forest_core::spec::{HetznerSpec, MachineProviderKind};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};

@@ -1,6 +1,6 @@
 //! Translates the host that an operator has typed into the name of its node.
 
-use forest_core::id::ForestId;
+use forest_basics::id::ForestId;
 use forest_core::node_hosts::NodeHosts;
 use forest_core::signed_document::ForestDocument;
 
@@ -60,7 +60,7 @@ impl ForestRecord {
 mod tests {
     use std::collections::BTreeSet;
 
-    use forest_core::reason::Reason;
+    use forest_basics::reason::Reason;
 
     use super::*;
     use crate::record::former_machines::FormerMachine;

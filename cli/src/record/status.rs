@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use forest_core::id::{ForestId, NodeId};
-use forest_core::reason::Reason;
+use forest_basics::id::{ForestId, NodeId};
+use forest_basics::reason::Reason;
+use forest_basics::time::rfc3339;
 use forest_core::registry::{Registry, edit_forest};
 use forest_core::signed_document::{ForestDocument, Member};
-use forest_core::time::rfc3339;
 use jiff::Timestamp;
 use serde::Deserialize as _;
 use serde_json::{Map, Value, json};

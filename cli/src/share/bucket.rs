@@ -6,9 +6,9 @@
 
 use std::sync::Arc;
 
+use forest_basics::id::ForestId;
+use forest_basics::secret::Secret;
 use forest_core::backup::{BucketAccess, BucketCredentials, BucketUrl, S3Storage, WritableRepository};
-use forest_core::id::ForestId;
-use forest_core::secret::Secret;
 
 use crate::error::CliError;
 use crate::host::environment::EnvironmentVariables;

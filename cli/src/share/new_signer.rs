@@ -9,7 +9,7 @@
 
 use std::collections::BTreeMap;
 
-use forest_core::id::NodeId;
+use forest_basics::id::NodeId;
 use forest_core::signed_document::{
     DocumentSummary, ForestDocument, OperatorPins, OperatorPublicKey, SignedForestDocument, TrustedDocument,
 };

@@ -18,10 +18,10 @@ use std::sync::{Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use forest_core::id::ForestId;
+use forest_basics::id::ForestId;
+use forest_basics::reason::Reason;
+use forest_basics::wait::Poller;
 use forest_core::operation_lock::LOCK_TTL;
-use forest_core::reason::Reason;
-use forest_core::wait::Poller;
 use tokio::sync::watch;
 use tokio::time::Instant;
 

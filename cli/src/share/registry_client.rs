@@ -13,11 +13,11 @@ use std::str::FromStr as _;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forest_basics::fault::Fault;
+use forest_basics::id::ForestId;
+use forest_basics::reason::Reason;
 use forest_core::backup::{BackupDirectory, BackupRepository, BackupStorage};
 use forest_core::cluster_record;
-use forest_core::fault::Fault;
-use forest_core::id::ForestId;
-use forest_core::reason::Reason;
 use forest_core::registry::backend::ignore_not_found;
 use forest_core::registry::remote::{RemoteBackend, ShareChannel, ShareFailure};
 use forest_core::registry::{

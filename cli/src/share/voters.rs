@@ -1,6 +1,6 @@
 //! The members whose reports decide which signed document is current. The module is pure.
 
-use forest_core::id::NodeId;
+use forest_basics::id::NodeId;
 use forest_core::signed_document::{ForestDocument, ForestLifecycleStatus};
 
 /// The members that count towards a majority. A hand-made forest has none, and therefore needs none.

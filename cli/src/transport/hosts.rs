@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use forest_core::id::NodeId;
+use forest_basics::id::NodeId;
 
 /// A machine's IP address that is trusted because it comes from the provider, not from the registry, which any node can
 /// write.

@@ -3,8 +3,8 @@
 use std::io;
 use std::process::Stdio;
 
-use forest_core::id::NodeId;
-use forest_core::reason::Reason;
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use jiff::Timestamp;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
@@ -14,8 +14,7 @@ use tokio::task::JoinSet;
 
 use crate::error::CliError;
 use crate::sanitize;
-use crate::transport::logs::LogLine;
-use crate::transport::logs::LogQuery;
+use crate::transport::logs::{LogLine, LogQuery};
 
 /// Default number of log lines shown per node without `--since`.
 const DEFAULT_TAIL_LINES: &str = "1000";

@@ -6,12 +6,11 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use forest_core::id::NodeId;
+use forest_basics::id::NodeId;
 use jiff::Timestamp;
 
 use crate::error::CliError;
-use crate::transport::logs::LogQuery;
-use crate::transport::logs::{LogLine, MAX_SECRETS_AGE, keep_newest, parse_timestamp};
+use crate::transport::logs::{LogLine, LogQuery, MAX_SECRETS_AGE, keep_newest, parse_timestamp};
 
 /// Poll interval when following logs. It is long enough for each poll to be redacted with the current secrets.
 const POLL_INTERVAL: Duration = MAX_SECRETS_AGE.saturating_mul(2);

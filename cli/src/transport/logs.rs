@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use forest_core::id::NodeId;
-use forest_core::time::{Rfc3339Schema, rfc3339};
+use forest_basics::id::NodeId;
+use forest_basics::time::{Rfc3339Schema, rfc3339};
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};

@@ -17,22 +17,22 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use forest_basics::error::root_cause_message;
+use forest_basics::http::{self, BodyReadError, ProxyPolicy, TrustRoots};
+use forest_basics::id::{ForestId, NodeId};
+use forest_basics::secret::Secret;
+use forest_basics::wait::Poller;
 use forest_core::diagnosis::{NodeLiveness, NodeObservation, describe_cause, describe_fault};
-use forest_core::error::root_cause_message;
 use forest_core::health::{
     AgentStep, EngineLoad, HealthCheckName, HealthReport, HealthStatus, NimsforestRole,
 };
-use forest_core::http::{self, BodyReadError, ProxyPolicy, TrustRoots};
-use forest_core::id::{ForestId, NodeId};
 use forest_core::nats_monitor::Varz;
 use forest_core::node_key::NodePublicKey;
 use forest_core::output::{AgentEventLogEntry, AgentEventsResponse, AgentIdentity};
 use forest_core::registry::RegistryNodeEntry;
 use forest_core::registry::model::{HEALTH_PORT, MONITOR_PORT};
 use forest_core::rpc::MAX_MESSAGE_BYTES;
-use forest_core::secret::Secret;
 use forest_core::streams::{StreamHealthReport, StreamInventory};
-use forest_core::wait::Poller;
 use futures::FutureExt as _;
 use futures::future::join_all;
 use reqwest::{Client, ClientBuilder, RequestBuilder, Response, StatusCode};

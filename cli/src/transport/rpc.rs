@@ -9,9 +9,9 @@ use std::io::{self, Write};
 use std::process::Stdio;
 use std::sync::mpsc::{self, Receiver, SyncSender};
 
+use forest_basics::fault::Fault;
+use forest_basics::reason::Reason;
 use forest_core::backup::{BackupRepository, FileDigest, PendingBackup};
-use forest_core::fault::Fault;
-use forest_core::reason::Reason;
 use forest_core::rpc::{self, AgentRequest, AnyAgentRequest, RpcFileWriter, RpcMessage, UnlockedSnapshot};
 use forest_core::streams::restore::TransferProgress;
 use futures::FutureExt as _;

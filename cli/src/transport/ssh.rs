@@ -4,8 +4,8 @@
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-use forest_core::platform::OperatingSystem;
-use forest_core::reason::Reason;
+use forest_basics::platform::OperatingSystem;
+use forest_basics::reason::Reason;
 use tokio::process::Command;
 
 use crate::error::CliError;

@@ -8,9 +8,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
+use forest_basics::wait::Poller;
 use forest_core::suggested_command::quote_if_needed;
-use forest_core::wait::Poller;
 
 use crate::error::CliError;
 

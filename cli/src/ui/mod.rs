@@ -17,19 +17,19 @@ use std::process::ExitCode;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
+use forest_basics::reason::Reason;
+use interrupt::CtrlCHandlerState;
+use progress::{ProgressDisplayMode, ProgressReporter, SharedSpinners};
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
 use serde::Serialize;
 use serde_json::Value;
+use suggestions::{ForestReach, SuggestionContext};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::args::GlobalArgs;
 use crate::error::{CliError, CliExitCode};
 use crate::host::environment::EnvironmentVariables;
 use crate::sanitize;
-use forest_core::reason::Reason;
-use interrupt::CtrlCHandlerState;
-use progress::{ProgressDisplayMode, ProgressReporter, SharedSpinners};
-use suggestions::{ForestReach, SuggestionContext};
 
 /// The escape sequence that clears the terminal and moves the cursor to the top left.
 const CLEAR_SCREEN: &str = "\u{1b}[H\u{1b}[2J";

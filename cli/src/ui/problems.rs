@@ -1,7 +1,7 @@
 //! The text of a diagnosis, which is the same in every command.
 
+use forest_basics::time::format_duration;
 use forest_core::diagnosis::{Diagnosis, Problem};
-use forest_core::time::format_duration;
 use jiff::Timestamp;
 
 /// Returns a paragraph for each of `problems`, with its age at `now`.

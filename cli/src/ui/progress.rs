@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use forest_core::size;
+use forest_basics::size;
 use forest_core::streams::max_list_len;
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 

@@ -1,6 +1,6 @@
 //! The registry's WebDAV location: a URL split into a directory and a file name. The module is pure.
 
-use forest_core::http::has_loopback_host;
+use forest_basics::http::has_loopback_host;
 use percent_encoding::percent_decode_str;
 use url::Url;
 

@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use backon::{ExponentialBuilder, Retryable as _};
-use forest_core::error::root_cause_message;
-use forest_core::reason::Reason;
+use forest_basics::error::root_cause_message;
+use forest_basics::reason::Reason;
 use futures::stream;
 use reqwest::header::CONTENT_LENGTH;
 use reqwest::{Body, Method, StatusCode};

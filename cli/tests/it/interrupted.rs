@@ -3,7 +3,7 @@
 
 use std::process::{Child, Command, Stdio};
 
-use forest_core::testing::sampling;
+use forest_basics::testing::sampling;
 
 use crate::kit::{TempHome, kill_and_reap, wait_until};
 

@@ -52,7 +52,7 @@ pub(crate) fn fake_agent_path() -> PathBuf {
 impl TempHome {
     pub(crate) fn new() -> Self {
         // morpheus rejects a configuration file that a umask of 002 leaves writable by the group.
-        forest_core::umask::restrict();
+        forest_basics::umask::restrict();
         Self(TempDir::with_prefix("morpheus.").expect("failed to create a temporary directory"))
     }
 

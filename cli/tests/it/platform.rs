@@ -68,7 +68,7 @@ fn config_check_warns_that_a_machine_without_a_linux_agent_cannot_plant() {
         assert!(missing["detail"].as_str().unwrap().contains(expected), "{missing}");
     }
 
-    forest_core::testing::write_script(&home.path().join("forest-agent"), "#!/bin/sh\n");
+    forest_basics::testing::write_script(&home.path().join("forest-agent"), "#!/bin/sh\n");
     assert_eq!(check_agent(), missing, "only a Linux executable counts");
 
     std::os::unix::fs::symlink(fake_agent_path(), installation.path().join("forest-agent")).unwrap();
@@ -89,7 +89,7 @@ fn make_refuses_the_demo_and_builds_only_morpheus_on_macos_and_android() {
         ("macOS", r#"[ "$1" = -s ] && echo Darwin"#),
         ("Android", r#"[ "$1" = -s ] && echo Linux || echo Android"#),
     ] {
-        forest_core::testing::write_script(&home.path().join("uname"), &format!("#!/bin/sh\n{uname}\n"));
+        forest_basics::testing::write_script(&home.path().join("uname"), &format!("#!/bin/sh\n{uname}\n"));
         let make = |target| {
             let mut command = Command::new("make");
             command.args(["--dry-run", target]).current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."));

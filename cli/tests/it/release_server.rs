@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex};
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use forest_core::binary::Sha256;
-use forest_core::version::NatsVersion;
+use forest_basics::binary::Sha256;
+use forest_basics::version::NatsVersion;
 
 /// A version whose checksums are not compiled into morpheus, so that a fake archive can pass for it.
 pub(crate) const SERVED_VERSION: NatsVersion = NatsVersion::new(2, 15, 0);

@@ -34,7 +34,7 @@ impl NatsServerDownloadFixture {
 
     fn add_to_path(&self, name: &str, script: &str) {
         let path = self.home.path().join("bin").join(name);
-        forest_core::testing::write_script(&path, &format!("#!/bin/sh\n{script}\n"));
+        forest_basics::testing::write_script(&path, &format!("#!/bin/sh\n{script}\n"));
     }
 
     /// Returns a command that needs the default version.
@@ -192,7 +192,7 @@ fn outdated_nats_server_in_path_leads_to_an_offer_to_download_a_supported_one() 
     let cache = fixture.home.path().join(".cache/morpheus");
     fs::create_dir_all(&cache).unwrap();
     let cached = cache.join(format!("nats-server-{DEFAULT_VERSION}-{}", std::env::consts::ARCH));
-    forest_core::testing::write_script(&cached, str::from_utf8(SERVER_BINARY).unwrap());
+    forest_basics::testing::write_script(&cached, str::from_utf8(SERVER_BINARY).unwrap());
     run_command(&mut fixture.plant_command(&[])).assert_exit_code(0);
 }
 

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::{Command, Output};
 use std::thread;
 
-use forest_core::secret::Secret;
+use forest_basics::secret::Secret;
 use serde::Deserialize;
 
 use super::{DIGEST, example_inputs, render};

@@ -1,7 +1,7 @@
 //! Checks that arbitrary values reach the machine unchanged, and only in files.
 
-use forest_core::secret::Secret;
-use forest_core::testing::sampling;
+use forest_basics::secret::Secret;
+use forest_basics::testing::sampling;
 use proptest::prelude::*;
 use serde::Deserialize;
 

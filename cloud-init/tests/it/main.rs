@@ -8,11 +8,11 @@ mod hostile;
 #[cfg(test)]
 mod shape;
 
+use forest_basics::binary::{BinaryDownloadUrlAndDigest, EngineKind};
+use forest_basics::secret::Secret;
 use forest_cloud_init::{
     AgentDownloadSource, CloudInitInputs, EngineInstallSource, ShareSourceAndCredentials,
 };
-use forest_core::binary::{BinaryDownloadUrlAndDigest, EngineKind};
-use forest_core::secret::Secret;
 
 const DIGEST: &str = "5891b5b522d5df086d0ff0b110fbd9d21bb4fc7163af34d08286a2e846f6be03";
 

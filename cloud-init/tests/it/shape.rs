@@ -1,9 +1,9 @@
 //! Snapshot, size and validation tests of the user data.
 
+use forest_basics::binary::EngineKind;
+use forest_basics::secret::Secret;
 use forest_cloud_init::{AgentDownloadSource, CloudInitInputs, EngineInstallSource};
-use forest_core::binary::EngineKind;
 use forest_core::node_key::NodeKey;
-use forest_core::secret::Secret;
 
 use super::{download, example_inputs, render};
 

@@ -6,15 +6,15 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
+use forest_basics::binary::{BinaryDownloadUrlAndDigest, EngineKind};
+use forest_basics::id::{ForestId, NodeId};
+use forest_basics::yaml::{ConfigFile, YamlWriteError, to_yaml};
 use serde::{Deserialize, Serialize, Serializer};
 use serde_saphyr::FlowMap;
 
-use crate::binary::{BinaryDownloadUrlAndDigest, EngineKind};
-use crate::id::{ForestId, NodeId};
 use crate::jetstream_config::JetStreamSection;
 use crate::signed_document::OperatorPins;
 use crate::spec::ServerOptions;
-use crate::yaml::{ConfigFile, YamlWriteError, to_yaml};
 
 /// Default path of the file that contains the share's password.
 pub const DEFAULT_SHARE_PASSWORD_FILE: &str = "/etc/morpheus/storagebox.password";
@@ -45,7 +45,7 @@ fn serialize_flow_map<T: Serialize + Clone, S: Serializer>(
     section.clone().map(FlowMap).serialize(serializer)
 }
 
-crate::config_sections! {
+forest_basics::config_sections! {
     /// The configuration of forest-agent, agent.yaml.
     AgentYaml {
         /// Name of the forest.

@@ -12,6 +12,10 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use forest_basics::binary::Sha256;
+use forest_basics::clock_skew::ClockSkew;
+use forest_basics::id::{ForestId, NodeId};
+use forest_basics::secret::Secret;
 use jiff::{SignedDuration, Timestamp};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
@@ -19,11 +23,7 @@ use rcgen::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::binary::Sha256;
-use crate::clock_skew::ClockSkew;
-use crate::id::{ForestId, NodeId};
 use crate::node_key::{NodeKey, NodePublicKey};
-use crate::secret::Secret;
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 /// Certificates are backdated by this much, because the clock of a freshly booted machine may be wrong.
@@ -53,7 +53,7 @@ pub struct SuppliedCertificate {
     /// The certificate and its intermediates, as PEM.
     pub chain: String,
     /// The private key, as PEM.
-    #[serde(with = "crate::secret::exposed")]
+    #[serde(with = "forest_basics::secret::exposed")]
     pub key: Secret,
     /// The issuing CA as PEM, or `None` if operating systems trust it.
     pub ca: Option<String>,

@@ -7,15 +7,15 @@
 
 use std::fmt;
 
+use forest_basics::id::{ForestId, NodeId};
+use forest_basics::secret::URL_SAFE_CHARS;
+use forest_basics::time::rfc3339;
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
-use crate::id::{ForestId, NodeId};
 use crate::registry::document::parse_object;
 use crate::registry::{CorruptDocumentError, SharedDocument, SharedDocumentPaths};
-use crate::secret::URL_SAFE_CHARS;
 use crate::signed_document::RECORD_DIR;
-use crate::time::rfc3339;
 
 pub use join_slots::{ClusterJoinSlot, may_join};
 pub use leave::{LeavingNode, NodeLeaveStage};

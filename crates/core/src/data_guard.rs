@@ -7,13 +7,13 @@
 use std::fmt::Display;
 use std::time::Duration;
 
+use forest_basics::wait::Poller;
 use tokio::time::Instant;
 
 use crate::streams::{
     DataAvailability, DataRegression, DataRegressionKind, DataSafetyPlan, DataSafetyReport,
     InventoryCompleteness, ServerOperation, StreamInventory,
 };
-use crate::wait::Poller;
 
 /// Maximum wait for elections to end before an operation. An election takes up to nine seconds.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);

@@ -16,18 +16,18 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::{Index, IndexMut};
 
+use forest_basics::binary::EngineKind;
+use forest_basics::id::{ForestId, NodeId};
+use forest_basics::reason::{Reason, ReceivedReasonCode};
+use forest_basics::time::Rfc3339Schema;
 use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
 
-use crate::binary::EngineKind;
-use crate::id::{ForestId, NodeId};
-use crate::reason::{Reason, ReceivedReasonCode};
 use crate::server_config::ServerConfigProgress;
 use crate::signed_document::{DocumentSummary, SignedDocumentVersion};
-use crate::time::Rfc3339Schema;
 
 pub use backup::BackupHealthReport;
 pub use crash::EngineCrashReport;
@@ -633,7 +633,7 @@ mod tests {
 
     #[test]
     fn version_of_nats_server_is_not_attributed_to_nimsforest() {
-        let sample = crate::testing::read_sample("0.1/http/health.json");
+        let sample = forest_basics::testing::read_sample("0.1/http/health.json");
         let mut report: HealthReport = serde_json::from_str(&sample).unwrap();
         report.engine.version = Some("2.12.8".to_owned());
         for (kind, role, expected) in [

@@ -7,10 +7,9 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
+use forest_basics::serde_as_text;
 use jiff::SignedDuration;
 use serde::Deserialize;
-
-use crate::serde_as_text;
 
 /// The units of a size, largest first, each with its power of 1000 or 1024.
 const SIZE_UNITS: [(&str, u32); 4] = [("T", 4), ("G", 3), ("M", 2), ("K", 1)];
@@ -20,7 +19,7 @@ const DEFAULT_EMBEDDED_SYNC_INTERVAL: Duration = Duration::from_secs(1);
 pub const EMBEDDED_SERVER_RESTRICTION: &str =
     "NimsForest's embedded server chooses its own limits, and can be synced only at an interval such as 1s";
 
-crate::config_sections! {
+forest_basics::config_sections! {
     /// The `jetstream` section of agent.yaml and config.yaml.
     #[derive(Copy, Default, Deserialize)]
     JetStreamSection {

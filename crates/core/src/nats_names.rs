@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use crate::serde_as_text;
+use forest_basics::serde_as_text;
 
 /// The first character of a user's public nkey.
 const USER_NKEY_PREFIX: char = 'U';

@@ -1,9 +1,9 @@
 //! Renders `node-info.json`, from which NimsForest reads the machine's `forest_id` and `node_id`. NimsForest ignores
 //! other keys. Keys written by other programs are preserved.
 
+use forest_basics::id::{ForestId, NodeId};
 use serde_json::{Value, json};
 
-use crate::id::{ForestId, NodeId};
 use crate::registry::document::json_type_name;
 
 /// Error returned when an existing node-info.json is unusable and must be replaced.

@@ -14,6 +14,8 @@ use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bech32::{Bech32m, Hrp};
+use forest_basics::secret::Secret;
+use forest_basics::serde_as_text;
 use nkeys::KeyPairType;
 use rcgen::{KeyPair, PublicKeyData as _};
 use sha2::{Digest as _, Sha256};
@@ -21,8 +23,6 @@ use zeroize::Zeroizing;
 
 use crate::account::SYSTEM_ACCOUNT;
 use crate::seal::{self, UnsealingKey};
-use crate::secret::Secret;
-use crate::serde_as_text;
 
 /// The name of the file in the agent's `state_dir` that holds [`NodeKey::to_secret`], with mode 0600.
 pub const NODE_KEY_FILE: &str = "node.key";

@@ -4,9 +4,9 @@
 
 use std::time::Duration;
 
+use forest_basics::id::ForestId;
 use jiff::Timestamp;
 
-use crate::id::ForestId;
 use crate::registry::{DirectoryStorage, RegistryBackendError};
 
 /// Age at which a lock file expires.

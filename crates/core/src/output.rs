@@ -9,11 +9,10 @@ mod clients;
 mod commands;
 mod endpoints;
 
+use forest_basics::error::ReportedError;
+use forest_basics::reason::ReceivedReasonCode;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-
-use crate::error::ReportedError;
-use crate::reason::ReceivedReasonCode;
 
 pub use clients::*;
 pub use commands::*;

@@ -25,11 +25,11 @@ mod share;
 
 use std::io::{self, BufRead, Write};
 
+use forest_basics::error::ReportedError;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 
 use crate::backup::{BackupManifest, StoragePermissions};
-use crate::error::ReportedError;
 use crate::health::HealthReport;
 use crate::node_key::NodePublicKey;
 use crate::output::{

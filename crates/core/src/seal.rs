@@ -13,10 +13,9 @@ use age::x25519;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bech32::{Bech32, Hrp};
 use curve25519_dalek::edwards::CompressedEdwardsY;
+use forest_basics::secret::Secret;
 use sha2::{Digest as _, Sha512};
 use zeroize::Zeroizing;
-
-use crate::secret::Secret;
 
 const RECIPIENT_PREFIX: Hrp = Hrp::parse_unchecked("age");
 const IDENTITY_PREFIX: Hrp = Hrp::parse_unchecked("age-secret-key-");

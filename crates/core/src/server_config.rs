@@ -15,12 +15,12 @@ mod syntax;
 
 use std::collections::BTreeMap;
 
+use forest_basics::secret::Secret;
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Map, Value};
 
 use crate::jetstream_config::JetStreamSection;
-use crate::secret::Secret;
 use crate::spec::{ForestSpec, ServerOptions};
 
 pub use resolved::{DEFAULT_MAX_PENDING, InvalidServerOptions, ResolvedServerOptions, StartOnlyOptions};

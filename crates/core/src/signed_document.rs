@@ -35,6 +35,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use forest_basics::format_version;
+use forest_basics::id::{ForestId, NodeId};
+use forest_basics::reason::Reason;
+use forest_basics::secret::Secret;
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Map, Value, json};
@@ -42,13 +46,9 @@ use serde_json::{Map, Value, json};
 use crate::backup::BucketCredentials;
 use crate::ca::{RootCa, SuppliedCertificate};
 use crate::engine_files::EngineFiles;
-use crate::format_version;
-use crate::id::{ForestId, NodeId};
 use crate::nats_names::NatsUserName;
-use crate::reason::Reason;
 use crate::registry::document::parse_object;
 use crate::registry::{CorruptDocumentError, SharedDocument, SharedDocumentPaths};
-use crate::secret::Secret;
 use crate::spec::{ForestSpec, NotifyUrls};
 
 pub use acknowledgements::AcknowledgedLoss;

@@ -7,11 +7,11 @@
 //! The words around a command have no meaning here. A message that only names a command leaves out the program, as in
 //! "locked by `grow`".
 
-use crate::account::{DEFAULT_ACCOUNT, account_of};
-
 use std::ops::Range;
 
-use crate::sanitize;
+use forest_basics::sanitize;
+
+use crate::account::{DEFAULT_ACCOUNT, account_of};
 
 /// The programs whose commands are recognized.
 const PROGRAMS: [&str; 3] = ["morpheus", "forest-agent", "nats"];

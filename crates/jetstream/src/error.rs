@@ -5,7 +5,7 @@ use std::error::Error;
 use std::time::Duration;
 
 use async_nats::jetstream::ErrorCode;
-use forest_core::error::format_chain;
+use forest_basics::error::format_chain;
 use serde::Deserialize;
 use serde_json::Value;
 

@@ -3,8 +3,8 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use forest_core::error::{format_chain, root_cause_message};
-use forest_core::http::{self, BodyReadError};
+use forest_basics::error::{format_chain, root_cause_message};
+use forest_basics::http::{self, BodyReadError};
 use forest_core::nats_monitor::{
     Accstatz, Connz, ConnzEntry, Healthz, HealthzDetails, Jsz, Raftz, Routez, StreamDetail, Varz,
 };

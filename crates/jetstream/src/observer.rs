@@ -5,8 +5,8 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forest_basics::wait::Poller;
 use forest_core::streams::StreamInventory;
-use forest_core::wait::Poller;
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 

@@ -1,7 +1,7 @@
 //! Behaviour that differs between supported nats-server versions.
 
+use forest_basics::version::{MIN_SUPPORTED_VERSION, NatsVersion};
 use forest_core::streams::StreamInventory;
-use forest_core::version::{MIN_SUPPORTED_VERSION, NatsVersion};
 
 /// First nats-server version in which a restarted server does not acknowledge messages that are then lost.
 const FIRST_RESTART_SAFE_VERSION: NatsVersion = NatsVersion::new(2, 15, 0);

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use forest_basics::version::NatsVersion;
+use forest_basics::wait::Poller;
 use forest_core::nats_monitor::{Accstatz, Connz, Jsz, Routez, ServerPingInfo};
-use forest_core::version::NatsVersion;
-use forest_core::wait::Poller;
 use serde::Serialize;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};

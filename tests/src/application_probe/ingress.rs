@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use async_nats::jetstream;
-use forest_core::wait::Poller;
+use forest_basics::wait::Poller;
 
 use super::stream::StreamRecord;
 use super::{ExternalLogin, ProbeFailure, STEP_TIMEOUT};

@@ -68,7 +68,7 @@ impl FakeAgentResponses {
 /// checks that do not pass.
 #[must_use]
 pub fn health_report(node: &str, ip: Ipv6Addr, step: &str, failing_checks: &[[&str; 4]]) -> Value {
-    let time = forest_core::time::rfc3339(Timestamp::now());
+    let time = forest_basics::time::rfc3339(Timestamp::now());
     let mut report = json!({
         "status": "pass", "version": "1", "releaseId": "0.1.0", "serviceId": node,
         "role": "none", "cpu_history": [], "routes_encrypted": false, "founder": false, "witness": false, "notes": [],

@@ -8,7 +8,7 @@ use axum::body::{Body, Bytes};
 use axum::extract::State;
 use axum::http::{HeaderMap, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
-use forest_core::wait::Poller;
+use forest_basics::wait::Poller;
 use serde_json::{Value, json};
 
 use super::faults::InjectedApiFault;

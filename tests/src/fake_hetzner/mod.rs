@@ -21,7 +21,7 @@ mod zones;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use forest_core::secret::Secret;
+use forest_basics::secret::Secret;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;

@@ -6,7 +6,7 @@ use std::os::unix::process::CommandExt;
 use std::process::{ExitCode, Stdio};
 use std::time::Duration;
 
-use forest_core::wait::Poller;
+use forest_basics::wait::Poller;
 use rustix::process::Signal;
 use serde_json::Value;
 use tokio::process::{Child, Command};

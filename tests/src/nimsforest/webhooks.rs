@@ -5,9 +5,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use forest_core::http;
-use forest_core::reason::Reason;
-use forest_core::wait::Poller;
+use forest_basics::http;
+use forest_basics::reason::Reason;
+use forest_basics::wait::Poller;
 use futures::future::join_all;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;

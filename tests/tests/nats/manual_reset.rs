@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 use forest_tests::nats;
 use forest_tests::node::node_builder;
 use serde_json::Value;

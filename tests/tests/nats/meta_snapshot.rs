@@ -3,7 +3,7 @@
 use std::fs;
 
 use async_nats::jetstream::stream;
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 use forest_tests::client::{BlockingJetStreamTestClient, create_stream_with_retry, get_stream_with_retry};
 use forest_tests::nats;
 use forest_tests::wait::wait_for_value;

@@ -5,7 +5,7 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::Path;
 use std::process::{Child, Stdio};
 
-use forest_core::binary::Sha256;
+use forest_basics::binary::Sha256;
 use forest_tests::error::next_step;
 use forest_tests::executables::{copy_executable, write_script};
 use forest_tests::nats;

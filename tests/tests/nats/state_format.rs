@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use forest_core::binary::Sha256;
+use forest_basics::binary::Sha256;
 use forest_tests::node::{agent_binary, node_builder};
 use forest_tests::wait::wait_until;
 use forest_tests::{command, executables, nats};

@@ -19,8 +19,8 @@ const FORBIDDEN_DEPENDENCIES: [(&str, &[&str]); 5] = [
 const ASYNC_CORE_MODULES: [&str; 4] = [
     "crates/core/src/backup/s3.rs",
     "crates/core/src/data_guard.rs",
-    "crates/core/src/http.rs",
-    "crates/core/src/wait.rs",
+    "crates/basics/src/http.rs",
+    "crates/basics/src/wait.rs",
 ];
 
 /// The one module that may lock a file.
@@ -265,8 +265,8 @@ fn at_most_four_agent_files_outside_the_engine_implementations_mention_the_engin
 fn morpheus_uses_linux_only_interfaces_only_through_the_platform_module() {
     for interface in ["\"/proc", "pidfd_", "openat2(", "OFlags::PATH", "ClockId::Boottime"] {
         let mut uses = [lines_with("crates/core/src", interface), lines_with("cli/src", interface)].concat();
-        uses.retain(|line| !line.starts_with("crates/core/src/platform/"));
-        assert_eq!(uses, [""; 0], "{interface} is allowed only in forest_core::platform");
+        uses.retain(|line| !line.starts_with("crates/basics/src/platform/"));
+        assert_eq!(uses, [""; 0], "{interface} is allowed only in forest_basics::platform");
     }
     assert_eq!(lines_with("cli/src", "TrustRoots::System"), [""; 0], "use system_roots::load");
 }

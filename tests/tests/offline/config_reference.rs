@@ -1,8 +1,8 @@
 //! Generates the key tables of the configuration reference, and checks the example files against the JSON schemas.
 
+use forest_basics::yaml::{ConfigFile, ConfigKey, ConfigKeySchema};
 use forest_core::agent_yaml::AgentYaml;
 use forest_core::spec::ForestSpec;
-use forest_core::yaml::{ConfigFile, ConfigKey, ConfigKeySchema};
 use morpheus::testing::{ConfigYaml, find_schema};
 use serde_json::{Value, json};
 

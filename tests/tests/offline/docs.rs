@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 
 use crate::repository::{assert_generated, files, read, root};
 

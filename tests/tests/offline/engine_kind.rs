@@ -1,6 +1,6 @@
 //! Checks which of the workspace's own binaries count as an engine.
 
-use forest_core::binary::EngineKind;
+use forest_basics::binary::EngineKind;
 use forest_tests::executables::built_binary;
 
 #[test]

@@ -7,17 +7,18 @@ use std::time::Duration;
 
 use forest_agent::testing::config::AgentSettings;
 use forest_agent::testing::nimsforest::LeaderLease;
+use forest_basics::id::{ForestId, NodeId};
+use forest_basics::reason::Reason;
+use forest_basics::testing::{assert_json_includes, parse_losslessly, read_sample, sample_path};
 use forest_core::backup::{
     BackupDirectory, BackupId, BackupIdentity, BackupRepository, BackupTrust, MANIFEST_FORMAT,
     SnapshotFileKind, decrypt_reader,
 };
 use forest_core::cluster_record::{self, ClusterRecordDocument};
 use forest_core::health::{HealthReport, HealthStatus};
-use forest_core::id::{ForestId, NodeId};
 use forest_core::node_info;
 use forest_core::node_key::NodeKey;
 use forest_core::output::{AgentEventsResponse, CheckStateOutput, LivenessResponse, ReadinessResponse};
-use forest_core::reason::Reason;
 use forest_core::registry::remote::ShareFailure;
 use forest_core::registry::{Registry, RegistryLeaseHolder, SharedDocument, SharedDocumentPaths};
 use forest_core::rpc::{AnyAgentRequest, RpcMessage, ShareOverview, ShareRequest};
@@ -27,7 +28,6 @@ use forest_core::signed_document::{
 };
 use forest_core::spec::{ForestSpec, MachineProviderKind};
 use forest_core::streams::StreamInventory;
-use forest_core::testing::{assert_json_includes, parse_losslessly, read_sample, sample_path};
 use forest_jetstream::snapshot::StreamBackupRecord;
 use morpheus::testing::{CliConfig, EnvironmentVariables, find_schema};
 use serde::Serialize;

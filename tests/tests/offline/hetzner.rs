@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 use forest_core::testing::ssh_key_of;
 use forest_tests::fake_hetzner::{ApiFaultInjectionRule, FakeHetzner, InjectedApiFault, TOKEN};
 use morpheus::testing::CliError;

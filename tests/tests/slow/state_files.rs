@@ -7,16 +7,15 @@ use std::fs;
 use std::path::PathBuf;
 
 use async_nats::jetstream::stream;
+use forest_basics::time::rfc3339;
 use forest_core::registry::{
     DocumentUpdateOptions, DocumentUpdateOutcome, FsRegistryBackend, ProcessIdentity, Registry,
     RegistryTimeouts, SystemClock, edit_forest, update,
 };
-use forest_core::time::rfc3339;
 use forest_tests::client::{BlockingJetStreamTestClient, create_stream_with_retry};
 use forest_tests::node::{Node, node_builder};
-use forest_tests::statements;
 use forest_tests::wait::{wait_for_value, wait_until};
-use forest_tests::{http, nats};
+use forest_tests::{http, nats, statements};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 

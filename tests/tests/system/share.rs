@@ -13,7 +13,7 @@ use forest_agent::testing::config::ShareSettings;
 use forest_agent::testing::share::{
     HostResolver, KernelMounter, MountSyscalls, ShareDir, ShareMountStep, ShareProbeResult, ShareTimeouts,
 };
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 use forest_tests::hangfs::HangingFuseFilesystem;
 use forest_tests::ports;
 use rustix::io::Errno;

@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-use forest_core::binary::Sha256;
+use forest_basics::binary::Sha256;
 use forest_tests::cloud::CapturedCommandOutput;
 use forest_tests::cloud::cli_host::stripped_agent_binary;
 use forest_tests::executables::{copy_executable, write_script};

@@ -14,8 +14,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, ensure};
-use forest_core::secret::Secret;
-use forest_core::wait::Poller;
+use forest_basics::secret::Secret;
+use forest_basics::wait::Poller;
 
 use self::cost::LivePurchasePlan;
 use self::project::{CreatedResourceFilter, HetznerProject};

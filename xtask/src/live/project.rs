@@ -5,9 +5,9 @@ use std::fmt;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use forest_core::http::{self, ProxyPolicy, TrustRoots};
-use forest_core::secret::Secret;
-use forest_core::wait::Poller;
+use forest_basics::http::{self, ProxyPolicy, TrustRoots};
+use forest_basics::secret::Secret;
+use forest_basics::wait::Poller;
 use reqwest::{Client, Method, StatusCode, Url};
 use serde_json::{Value, json};
 

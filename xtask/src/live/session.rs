@@ -8,10 +8,10 @@ use std::process::{ExitStatus, Stdio};
 use std::time::Instant;
 
 use anyhow::{Context as _, ensure};
-use forest_core::redact::Redactor;
-use forest_core::secret::Secret;
+use forest_basics::redact::Redactor;
+use forest_basics::secret::Secret;
+use forest_basics::yaml::raw;
 use forest_core::spec::AuthorizedKey;
-use forest_core::yaml::raw;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tempfile::TempDir;
 use tokio::process::{Child, Command};
@@ -112,7 +112,7 @@ impl LiveCheckSession {
         let config_file = tempfile::NamedTempFile::new_in(home.path())?;
         fs::write(config_file.path(), config)?;
         config_file.persist(home.path().join(CONFIG_FILE))?;
-        let version = forest_core::build::FULL_VERSION.as_str();
+        let version = forest_basics::build::FULL_VERSION.as_str();
         let session = Self {
             report: format!("# Live check of morpheus {version}\n\nForest: {forest}\n\n{plan}\n"),
             forest,

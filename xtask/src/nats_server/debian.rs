@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, anyhow};
-use forest_core::version::NatsVersion;
+use forest_basics::version::NatsVersion;
 
 use super::{NETWORK_TIMEOUT, NatsServerDownloadError, classify_failure, find_by_extension, run};
 

@@ -1,4 +1,4 @@
-use forest_core::binary::Sha256;
+use forest_basics::binary::Sha256;
 
 use super::*;
 

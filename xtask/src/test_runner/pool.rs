@@ -12,7 +12,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
-use forest_core::testing::sampling;
+use forest_basics::testing::sampling;
 use rustix::process::Pid;
 
 use super::discovery::TestCase;
@@ -197,7 +197,7 @@ pub(super) fn test_command(test: &TestCase) -> Command {
 
 #[cfg(test)]
 mod tests {
-    use forest_core::testing::write_script;
+    use forest_basics::testing::write_script;
     use procfs::process::Process;
 
     use super::*;

@@ -26,7 +26,7 @@ pub(crate) struct SweepArgs {
 /// # Errors
 /// Fails if the programs cannot be built, or if the sweep fails or is interrupted.
 pub(crate) fn run(args: &SweepArgs) -> anyhow::Result<()> {
-    forest_core::umask::restrict();
+    forest_basics::umask::restrict();
     prepare(TestTier::Default, false)?;
     build_optimized_programs()?;
     let tests = discovery::discover(TestSuite::Slow)?;

@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::Context;
-use forest_core::wait::Poller;
+use forest_basics::wait::Poller;
 
 use crate::commands::output::print_diagnostic;
 

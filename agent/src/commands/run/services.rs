@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 use futures::FutureExt;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;

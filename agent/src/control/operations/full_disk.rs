@@ -4,9 +4,9 @@
 
 use std::time::Duration;
 
+use forest_basics::reason::Reason;
 use forest_core::diagnosis::describe_cause;
 use forest_core::health::HealthReport;
-use forest_core::reason::Reason;
 use tokio::time::Instant;
 
 use super::ControlOperation;

@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
+use forest_basics::reason::Reason;
 use forest_core::cluster_record::NodeLeaveStage;
 use forest_core::health::{HealthCheckName, ReconcileStepName};
-use forest_core::reason::Reason;
 
 use super::{ControlOperation, STATUS_REMEDY};
 use crate::config::AgentSettings;

@@ -5,9 +5,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use forest_basics::reason::Reason;
 use forest_core::health::{HealthCheckName, HealthReport, HealthStatus, NimsforestRole};
 use forest_core::output::PromoteOutput;
-use forest_core::reason::Reason;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::NatsServerRequestError;
 use tokio::time::Instant;

@@ -4,10 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
+use forest_basics::wait::Poller;
 use forest_core::rpc::Rebalance;
 use forest_core::streams::{BalanceOptions, BalancePlan, CopyProgress, LeaderTransfer, ReplicaMove};
-use forest_core::wait::Poller;
 use forest_jetstream::error::NatsServerRequestError;
 use forest_jetstream::mover::{MoveStatus, ReplicaGoal, ReplicaGoals, ReplicaMover, ReplicaMoverOptions};
 use forest_jetstream::observer::wait_for_outage;

@@ -6,9 +6,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use forest_basics::reason::Reason;
 use forest_core::health::HealthCheckName;
 use forest_core::output::{RejoinOutcome, RejoinOutput};
-use forest_core::reason::Reason;
 use forest_core::rpc::Rejoin;
 use jiff::Timestamp;
 use tokio::time::Instant;

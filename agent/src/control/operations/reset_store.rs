@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
+use forest_basics::reason::Reason;
+use forest_basics::wait::Poller;
 use forest_core::health::HealthReport;
-use forest_core::reason::Reason;
 use forest_core::registry::Registry;
-use forest_core::wait::Poller;
 use forest_jetstream::monitor::MonitoringClient;
 use jiff::Timestamp;
 use tokio::time::Instant;

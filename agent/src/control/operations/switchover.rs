@@ -4,8 +4,8 @@
 
 use std::time::Duration;
 
+use forest_basics::wait::Poller;
 use forest_core::health::NimsforestRole;
-use forest_core::wait::Poller;
 use forest_jetstream::client::NatsClient;
 use tokio::time::Instant;
 

@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use forest_core::binary::Sha256;
+use forest_basics::binary::Sha256;
+use forest_basics::reason::Reason;
 use forest_core::health::{HealthCheckName, HealthReport, NimsforestRole};
-use forest_core::reason::Reason;
 use forest_core::rpc::RestartOptions;
 use tokio::time::Instant;
 

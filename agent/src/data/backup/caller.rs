@@ -5,7 +5,7 @@ use std::io::{self, Read, Write};
 use std::sync::mpsc::{self, Receiver, Sender, SyncSender};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 use forest_core::rpc::{self, AnyAgentRequest, RpcFileWriter, RpcMessage};
 use serde::de::IgnoredAny;
 use tokio_util::sync::CancellationToken;

@@ -3,15 +3,15 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use forest_basics::reason::Reason;
+use forest_basics::wait::Poller;
 use forest_core::backup::{
     BackedUpStream, BackupId, BackupManifest, BackupRecipient, BackupSummary, BackupTrust, FileDigest,
     MANIFEST_FORMAT, OmittedStream, PendingBackup, READ_BACK_TURNS, ReadBack, map_concurrently,
 };
 use forest_core::node_key::NodeKey;
-use forest_core::reason::Reason;
 use forest_core::registry::SharedDocument as _;
 use forest_core::signed_document::TrustedDocument;
-use forest_core::wait::Poller;
 use forest_jetstream::client::{AccountLogins, NatsClient};
 use forest_jetstream::snapshot::{self, BackupCandidate, CaptureOutcome, ProgressCallback, RangeOptions};
 use jiff::Timestamp;
@@ -19,9 +19,8 @@ use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use super::data;
 use super::sink::{EncryptedSnapshotSink, FileCreator, SnapshotTarget, write_whole_file};
-use super::{interrupted_fault, open_target};
+use super::{data, interrupted_fault, open_target};
 use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::servers::engine::nimsforest::stream_names::{HELD, HUMUS, LEASE_STREAM, RIVER, SOIL};

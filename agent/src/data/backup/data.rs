@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 use forest_core::streams::restore::SnapshotVerification;
 use forest_jetstream::client::{AccountLogins, NatsClient};
 use forest_jetstream::monitor::MonitoringClient;

@@ -12,10 +12,10 @@ pub mod temp_server;
 use std::path::Path;
 use std::sync::Arc;
 
+use forest_basics::http::TrustRoots;
+use forest_basics::id::ForestId;
+use forest_basics::reason::Reason;
 use forest_core::backup::{BackupDirectory, BucketAccess, S3Storage, WritableRepository};
-use forest_core::http::TrustRoots;
-use forest_core::id::ForestId;
-use forest_core::reason::Reason;
 use forest_core::registry::safe_open;
 use forest_core::signed_document::ForestDocument;
 

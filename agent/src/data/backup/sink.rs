@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::thread::{self, JoinHandle};
 
+use forest_basics::id::ForestId;
 use forest_core::backup::{
     BackedUpStream, BackupId, BackupIdentity, BackupRecipient, DigestingWriter, EncryptingWriter, FileDigest,
     SnapshotFileKind, SplitArchive, StoredRange, encrypt_writer, snapshot_file_path,
 };
-use forest_core::id::ForestId;
 use forest_jetstream::snapshot::{CapturedRanges, SnapshotSink, StreamBackupRecord};
 
 use super::pipeline::BackgroundWriter;

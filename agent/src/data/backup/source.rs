@@ -5,8 +5,8 @@ use std::io::{self, BufReader, Cursor, Read};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::thread;
 
+use forest_basics::reason::Reason;
 use forest_core::backup::{BackupIdentity, FileDigest, SnapshotFileKind, decrypt_reader, map_concurrently};
-use forest_core::reason::Reason;
 use forest_core::rpc::UnlockedSnapshot;
 use forest_jetstream::snapshot::{SnapshotSource, StreamBackupRecord};
 

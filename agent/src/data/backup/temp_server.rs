@@ -11,10 +11,10 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use forest_core::reason::Reason;
-use forest_core::secret::Secret;
+use forest_basics::reason::Reason;
+use forest_basics::secret::Secret;
+use forest_basics::wait::Poller;
 use forest_core::server_config::render_entry;
-use forest_core::wait::Poller;
 use forest_jetstream::client::NatsClient;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};

@@ -5,14 +5,14 @@ use std::os::fd::AsFd as _;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forest_basics::error::ReportedError;
+use forest_basics::reason::Reason;
+use forest_basics::wait::Poller;
 use forest_core::backup::{
     BackupDirectory, BackupSummary, BackupTrust, BucketAccess, LatestBackups, WritableRepository,
 };
-use forest_core::error::ReportedError;
 use forest_core::output::NodeBackupOutput;
-use forest_core::reason::Reason;
 use forest_core::signed_document::AcknowledgedLoss;
-use forest_core::wait::Poller;
 use jiff::Timestamp;
 
 use super::{JobState, MAX_DUE_POLL_INTERVAL, MAX_IDLE_POLL_INTERVAL, Schedule, ScheduledJob, Scheduler};

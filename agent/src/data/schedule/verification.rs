@@ -4,8 +4,8 @@
 
 use std::time::Duration;
 
+use forest_basics::reason::Reason;
 use forest_core::health::{HealthReport, ScheduledVerificationReport};
-use forest_core::reason::Reason;
 use forest_core::spec::VerifySpec;
 use forest_core::streams::format_count;
 use forest_core::streams::verification::VerificationReport;

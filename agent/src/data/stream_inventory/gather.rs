@@ -9,13 +9,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use forest_basics::wait::Poller;
 use forest_core::account::{DEFAULT_ACCOUNT, GLOBAL_ACCOUNT, account_of};
 use forest_core::nats_monitor::{ConnectionUsage, HealthzDetails, Jsz, Routez, Varz};
 use forest_core::registry::RegisteredNode;
 use forest_core::streams::{
     AssignedStreams, StreamHealthReport, StreamInventory, StreamServerResponses, UnreadNode, is_mqtt_stream,
 };
-use forest_core::wait::Poller;
 use forest_jetstream::api::BOOTSTRAP_STREAM;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::{NatsApiErrorKind, NatsRequestErrorCause, NatsResult, NatsServerRequestError};

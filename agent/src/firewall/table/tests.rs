@@ -1,7 +1,7 @@
 use std::collections::BTreeSet;
 
+use forest_basics::testing::sampling;
 use forest_core::signed_document::ExternalClientSettings;
-use forest_core::testing::sampling;
 use proptest::prelude::*;
 
 use super::super::policy::tests::{registry, settings};

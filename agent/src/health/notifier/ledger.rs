@@ -121,8 +121,8 @@ impl NotificationLedger {
 
 #[cfg(test)]
 mod tests {
+    use forest_basics::reason::Reason;
     use forest_core::health::NotificationStage::{Firing, Resolved};
-    use forest_core::reason::Reason;
 
     use super::*;
 

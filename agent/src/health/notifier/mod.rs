@@ -16,8 +16,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use forest_basics::secret::Secret;
 use forest_core::health::{HealthReport, NotificationReport};
-use forest_core::secret::Secret;
 use forest_core::spec::NotifyUrls;
 use futures::future::join_all;
 use tokio::sync::watch;

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use forest_basics::reason::Reason;
+use forest_basics::sanitize;
 use forest_core::diagnosis::{Diagnosis, ForestState, Problem, ProblemSubject, Remedy, diagnose};
 use forest_core::health::ForestProblem;
-use forest_core::reason::Reason;
-use forest_core::sanitize;
 use forest_core::streams::{InventoryCompleteness, StreamHealthReport, StreamProblem};
 
 /// Seconds that an agent needs after a start or a reload to find the problems of its checks and its backups again.

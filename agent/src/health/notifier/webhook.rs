@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use forest_core::error::root_cause_message;
+use forest_basics::error::root_cause_message;
+use forest_basics::http::{self, ProxyPolicy, TrustRoots};
+use forest_basics::id::ForestId;
+use forest_basics::reason::Reason;
+use forest_basics::secret::Secret;
 use forest_core::health::{ForestProblem, NotificationStage, NotifiedProblem};
-use forest_core::http::{self, ProxyPolicy, TrustRoots};
-use forest_core::id::ForestId;
-use forest_core::reason::Reason;
-use forest_core::secret::Secret;
 use forest_core::spec::{NotifySpec, NotifyUrls};
 use serde_json::{Value, json};
 use tokio::net::{TcpStream, lookup_host};
@@ -116,7 +116,7 @@ async fn send(url: &Secret, body: Option<Value>) -> Result<(), Fault> {
 
 #[cfg(test)]
 mod tests {
-    use forest_core::testing::{assert_json_includes, parse_losslessly, read_sample};
+    use forest_basics::testing::{assert_json_includes, parse_losslessly, read_sample};
 
     use super::*;
     use crate::health::notifier::ledger::NotificationLedger;

@@ -19,7 +19,7 @@ mod tests;
 
 use std::collections::BTreeSet;
 
-use forest_core::address::NodeAddress;
+use forest_basics::address::NodeAddress;
 
 /// Snapshot of the host's network configuration.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 
 use std::cmp::Reverse;
 
-use forest_core::address::{IpAddressScope, NodeAddress};
+use forest_basics::address::{IpAddressScope, NodeAddress};
 
 use super::interface_kind::classify_interface;
 use super::{HostNetwork, InterfaceAddress};

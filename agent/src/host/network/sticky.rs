@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use forest_core::address::NodeAddress;
+use forest_basics::address::NodeAddress;
 
 use super::interface_kind::AddressRejectionReason;
 use super::select::{NoUsableAddress, SelectedNodeAddress, explain_selection, rank_address, select_best};

@@ -1,7 +1,7 @@
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use forest_core::address::{IpAddressScope, NodeAddress};
+use forest_basics::address::{IpAddressScope, NodeAddress};
 use proptest::prelude::*;
 use proptest::sample::{select, subsequence};
 

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 use rustix::io::Errno;
 
 use super::cifs::CifsMountArgs;

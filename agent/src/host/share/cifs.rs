@@ -8,8 +8,8 @@ use std::ffi::CStr;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use forest_core::reason::Reason;
-use forest_core::secret::Secret;
+use forest_basics::reason::Reason;
+use forest_basics::secret::Secret;
 use rustix::mount::MountFlags;
 
 use crate::config::ShareSettings;

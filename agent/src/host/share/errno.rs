@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 use rustix::io::Errno;
 
 use super::cifs;

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::anyhow;
-use forest_core::reason::Reason;
-use forest_core::secret::Secret;
+use forest_basics::reason::Reason;
+use forest_basics::secret::Secret;
 use rustix::io::Errno;
 use tokio::net::TcpStream;
 use tokio::time::timeout;

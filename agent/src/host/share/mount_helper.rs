@@ -6,7 +6,7 @@ use std::io::Write;
 use std::path::Path;
 use std::time::Duration;
 
-use forest_core::reason::{Reason, ReceivedReasonCode};
+use forest_basics::reason::{Reason, ReceivedReasonCode};
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncReadExt;
 use tokio::net::UnixStream;

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use forest_core::reason::Reason;
-use forest_core::secret::Secret;
+use forest_basics::reason::Reason;
+use forest_basics::secret::Secret;
 
 use crate::fault::Fault;
 use crate::host::atomic_file::{SecretFileError, read_secret_file};

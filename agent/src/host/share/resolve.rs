@@ -5,8 +5,8 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::Duration;
 
-use forest_core::reason::Reason;
-use forest_core::storage_box;
+use forest_basics::reason::Reason;
+use forest_basics::storage_box;
 
 use super::io_worker::IoWorker;
 use crate::fault::{Fault, format_chain};

@@ -1,6 +1,6 @@
 use std::os::unix::fs::PermissionsExt as _;
 
-use forest_core::testing::sample_path;
+use forest_basics::testing::sample_path;
 
 use super::*;
 use crate::membership::join_marker::MetaGroupJoinProgress;

@@ -13,11 +13,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
+use forest_basics::wait::Poller;
 use forest_core::streams::{
     CopyProgress, InventoryCompleteness, InventoryStream, NODE_TAG_PREFIX, StreamInventory, format_name_list,
 };
-use forest_core::wait::Poller;
 use forest_jetstream::client::{CachedNatsClient, NatsClient};
 use forest_jetstream::error::{NatsResult, NatsServerRequestError};
 use forest_jetstream::monitor::MonitoringClient;

@@ -5,7 +5,7 @@
 
 use std::sync::{Mutex, PoisonError};
 
-use forest_core::reason::ReceivedReasonCode;
+use forest_basics::reason::ReceivedReasonCode;
 use serde::{Deserialize, Serialize};
 
 use crate::fault::Fault;

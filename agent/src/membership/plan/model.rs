@@ -6,9 +6,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use forest_basics::testing::sampling;
 use forest_core::cluster_record::ClusterRecordDocument;
 use forest_core::registry::SharedDocument;
-use forest_core::testing::sampling;
 use forest_jetstream::system::MetaGroupMember;
 use jiff::Timestamp;
 use proptest::prelude::*;

@@ -1,6 +1,6 @@
 use std::fs;
 
-use forest_core::testing::{parse_losslessly, read_sample};
+use forest_basics::testing::{parse_losslessly, read_sample};
 use proptest::prelude::*;
 
 use super::*;

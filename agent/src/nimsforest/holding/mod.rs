@@ -18,7 +18,7 @@ mod transfer;
 
 use std::time::Duration;
 
-use forest_core::wait::Poller;
+use forest_basics::wait::Poller;
 use forest_jetstream::api::node_tag;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::NatsResult;

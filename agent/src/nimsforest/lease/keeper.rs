@@ -6,8 +6,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use forest_basics::wait::Poller;
 use forest_core::registry::{Clock, SystemClock};
-use forest_core::wait::Poller;
 use forest_jetstream::client::CachedNatsClient;
 use forest_jetstream::error::NatsResult;
 use tokio::sync::{Mutex, watch};

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use forest_core::testing::sampling;
+use forest_basics::testing::sampling;
 use forest_jetstream::system::MetaGroupMember;
 use proptest::prelude::*;
 

@@ -16,9 +16,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forest_basics::reason::Reason;
+use forest_basics::wait::Poller;
 use forest_core::health::NimsforestRole;
-use forest_core::reason::Reason;
-use forest_core::wait::Poller;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::proxy::ProxyPortReleaseHandle;

@@ -14,8 +14,8 @@ use axum::http::uri::PathAndQuery;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
-use forest_core::http;
-use forest_core::wait::Poller;
+use forest_basics::http;
+use forest_basics::wait::Poller;
 use forest_jetstream::client::{CachedNatsClient, NatsClient};
 use forest_jetstream::monitor::dial_address;
 use futures::StreamExt as _;
@@ -182,7 +182,7 @@ fn webhook_url(webhooks: SocketAddr, target: &str) -> anyhow::Result<String> {
 
 #[cfg(test)]
 mod tests {
-    use forest_core::testing::read_sample;
+    use forest_basics::testing::read_sample;
 
     use super::*;
 

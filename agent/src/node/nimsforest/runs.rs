@@ -3,8 +3,8 @@
 
 use std::time::{Duration, Instant};
 
+use forest_basics::reason::Reason;
 use forest_core::health::{LastEngineExit, NimsforestStartResult};
-use forest_core::reason::Reason;
 use forest_jetstream::error::NatsServerRequestError;
 
 use crate::fault::Fault;

@@ -3,8 +3,8 @@
 
 use std::time::{Duration, Instant};
 
+use forest_basics::reason::Reason;
 use forest_core::health::ReconcileStepName;
-use forest_core::reason::Reason;
 
 use super::{HealthCheckInputs, failed_step_fault};
 use crate::fault::Fault;

@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use forest_basics::reason::Reason;
 use forest_core::health::{HealthCheckName, HealthStatus, LastEngineExit, ReconcileStepName};
 use forest_core::output::{EventStatus, EventSubject};
-use forest_core::reason::Reason;
 
 use super::activity::ForestActivityTracker;
 use super::{NodeEvent, NodeEventInputs};

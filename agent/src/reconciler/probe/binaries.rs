@@ -4,7 +4,7 @@
 use std::fs::{self, File};
 use std::sync::{Arc, PoisonError};
 
-use forest_core::binary::Sha256;
+use forest_basics::binary::Sha256;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;

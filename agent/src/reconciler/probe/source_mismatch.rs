@@ -3,7 +3,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use forest_core::address::NodeAddress;
+use forest_basics::address::NodeAddress;
 use forest_core::registry::RegistryNodeEntry;
 
 use crate::agent_client;

@@ -9,7 +9,7 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use forest_core::wait::Poller;
+use forest_basics::wait::Poller;
 use forest_jetstream::monitor::MonitoringClient;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;

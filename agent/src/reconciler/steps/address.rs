@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use forest_core::address::NodeAddress;
-use forest_core::reason::Reason;
+use forest_basics::address::NodeAddress;
+use forest_basics::reason::Reason;
 use forest_core::registry::Registry;
 
 use crate::config::{AgentSettings, NodeAddressSetting};

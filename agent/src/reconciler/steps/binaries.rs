@@ -5,11 +5,10 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 use forest_core::registry::safe_open::open_configured;
 
 use super::blocking::run_blocking;
-
 use crate::config::{AgentSettings, BinaryDownloadUrlAndDigest};
 use crate::fault::{Fault, format_chain};
 use crate::host::atomic_file::{FileIdentity, file_identity};

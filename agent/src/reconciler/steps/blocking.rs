@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 use rustix::fs::Access;
 use tokio::sync::{Mutex, oneshot};
 use tokio::task::spawn_blocking;

@@ -7,7 +7,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 use forest_core::registry::MAX_SOURCE_ADDRESSES;
 use forest_core::server_config::ConfiguredServer;
 use futures::future::join_all;

@@ -18,9 +18,9 @@ mod trust;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use forest_core::id::NodeId;
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use forest_core::node_key::{NodeKey, NodePublicKey};
-use forest_core::reason::Reason;
 use forest_core::registry::{
     DocumentReadError, DocumentUpdateOptions, DocumentUpdateOutcome, Registry, SharedDocument as _,
 };

@@ -7,8 +7,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use forest_core::address::NodeAddress;
-use forest_core::reason::Reason;
+use forest_basics::address::NodeAddress;
+use forest_basics::reason::Reason;
 
 use crate::config::AgentSettings;
 use crate::fault::Fault;

@@ -9,10 +9,10 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use forest_basics::http::pinned_tls_config;
+use forest_basics::reason::Reason;
 use forest_core::cluster_record::NodeLeaveStage;
 use forest_core::health::IngressServerReport;
-use forest_core::http::pinned_tls_config;
-use forest_core::reason::Reason;
 use forest_core::server_config::{ConfiguredServer, ServerConfigState};
 use forest_core::signed_document::ExternalClientSettings;
 use forest_core::streams::format_count;

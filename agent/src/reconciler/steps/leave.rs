@@ -3,9 +3,9 @@
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use forest_core::cluster_record::{ClusterRecordDocument, NodeLeaveStage, SharedClusterRecord};
-use forest_core::id::NodeId;
-use forest_core::reason::Reason;
 use forest_core::registry;
 use forest_core::signed_document::StatementKey;
 use forest_core::streams::format_name_list;

@@ -3,9 +3,9 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use forest_core::id::{ForestId, NodeId};
+use forest_basics::id::{ForestId, NodeId};
+use forest_basics::reason::Reason;
 use forest_core::node_info::{self, NodeInfoFileError};
-use forest_core::reason::Reason;
 
 use super::blocking::{ensure_dir_creatable, run_blocking};
 use crate::config::AgentSettings;

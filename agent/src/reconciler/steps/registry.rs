@@ -9,8 +9,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use duplicate_id::DuplicateNodeIdDetector;
+use forest_basics::reason::Reason;
 use forest_core::cluster_record::{self, ClusterRecordDocument};
-use forest_core::reason::Reason;
 use forest_core::registry::remote::RemoteBackend;
 use forest_core::registry::{
     self, ComputedNodeRegistration, DocumentReadError, DocumentSnapshot, DocumentUpdateError,
@@ -21,6 +22,7 @@ use forest_core::registry::{
 };
 use jiff::Timestamp;
 use serde_json::Value;
+use verified::{ShareVerifier, VerifiedShareState, no_document_fault};
 
 use super::BuiltInShare;
 use super::blocking::hung_fault;
@@ -36,8 +38,6 @@ use crate::node::{
 };
 use crate::reconciler::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 use crate::servers::engine::store::downgrade_guard;
-use duplicate_id::DuplicateNodeIdDetector;
-use verified::{ShareVerifier, VerifiedShareState, no_document_fault};
 
 mod conflicts;
 mod duplicate_id;

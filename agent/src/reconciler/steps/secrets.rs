@@ -4,14 +4,14 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use forest_basics::reason::Reason;
+use forest_basics::secret::Secret;
 use forest_core::account::DEFAULT_ACCOUNT;
 use forest_core::cluster_record::{self, ClusterRecordDocument, ClusterRecordProblem, VerifiedClusterRecord};
-use forest_core::reason::Reason;
 use forest_core::registry::{
     self, DocumentReadError, DocumentUpdateOptions, DocumentUpdateOutcome, Registry, SharedDocument,
     SharedDocumentPaths, SystemClock,
 };
-use forest_core::secret::Secret;
 use forest_core::signed_document::{ForestDocument, ForestLifecycleStatus, MemberState, StatementKey};
 use jiff::Timestamp;
 

@@ -3,7 +3,7 @@
 
 use std::path::PathBuf;
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 
 use super::binaries::BinaryDownloadStep;
 use super::blocking::run_blocking;
@@ -78,7 +78,7 @@ mod tests {
     use std::fs;
     use std::path::Path;
 
-    use forest_core::binary::Sha256;
+    use forest_basics::binary::Sha256;
 
     use super::*;
 

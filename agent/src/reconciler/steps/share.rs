@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 use forest_core::registry::RegistryBackendErrorKind;
 use rustix::io::Errno;
 

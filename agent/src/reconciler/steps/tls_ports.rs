@@ -8,8 +8,8 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use forest_core::reason::Reason;
-use forest_core::secret::Secret;
+use forest_basics::reason::Reason;
+use forest_basics::secret::Secret;
 use forest_core::spec::{NimsforestHttpPorts, PortSpec};
 use forest_core::streams::format_count;
 use tokio::net::TcpSocket;

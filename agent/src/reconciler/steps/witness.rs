@@ -5,8 +5,11 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use decide::{
+    ObservedQuorumWitnessState, QuorumWitnessAction, QuorumWitnessLaunchFacts, decide, decide_absent,
+};
+use forest_basics::reason::Reason;
 use forest_core::cluster_record::{ClusterRecordDocument, QuorumWitnessAssignment};
-use forest_core::reason::Reason;
 use forest_core::server_config::ConfiguredServer;
 use forest_jetstream::client::CachedNatsClient;
 use forest_jetstream::peer_remove::PeerRemover;
@@ -41,9 +44,6 @@ use crate::servers::engine::version::BinaryVersionCache;
 use crate::servers::reload::ServerReloader;
 use crate::servers::supervisor::ChildProcessControlRequest;
 use crate::servers::witness;
-use decide::{
-    ObservedQuorumWitnessState, QuorumWitnessAction, QuorumWitnessLaunchFacts, decide, decide_absent,
-};
 
 mod decide;
 mod meta_request;

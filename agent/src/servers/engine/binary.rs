@@ -7,8 +7,8 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use forest_core::binary::Sha256;
-use forest_core::reason::Reason;
+use forest_basics::binary::Sha256;
+use forest_basics::reason::Reason;
 use rustix::fs::Access;
 
 use crate::fault::Fault;

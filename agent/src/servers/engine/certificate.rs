@@ -4,12 +4,12 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use forest_core::binary::Sha256;
+use forest_basics::binary::Sha256;
+use forest_basics::reason::Reason;
+use forest_basics::time::rfc3339;
 use forest_core::ca::{RootCa, ValidityPeriod, common_server_name};
 use forest_core::health::CertificateReport;
 use forest_core::node_key::{NodeKey, NodePublicKey};
-use forest_core::reason::Reason;
-use forest_core::time::rfc3339;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 

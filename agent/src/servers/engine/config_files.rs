@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 use forest_core::server_config::ConfiguredServer;
 
 use crate::config::AgentSettings;

@@ -6,8 +6,8 @@
 use std::path::Path;
 use std::{fs, io};
 
+use forest_basics::reason::Reason;
 use forest_core::engine_files::EngineFiles;
-use forest_core::reason::Reason;
 
 use crate::config::AgentSettings;
 use crate::fault::{Fault, format_chain};

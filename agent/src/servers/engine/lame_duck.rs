@@ -7,8 +7,8 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use forest_core::platform::proc::stat;
-use forest_core::wait::Poller;
+use forest_basics::platform::proc::stat;
+use forest_basics::wait::Poller;
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process};
 

@@ -1,7 +1,7 @@
 //! Launch digest: a hash of the engine's settings that a reload cannot change. It is recorded in `runtime_dir` when the
 //! process is first seen, so that a later agent can detect that `agent.yaml` no longer matches the running engine.
 
-use forest_core::binary::Sha256;
+use forest_basics::binary::Sha256;
 use serde::{Deserialize, Serialize};
 
 use crate::config::AgentSettings;

@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 
+use forest_basics::env_var;
+use forest_basics::reason::Reason;
+use forest_basics::secret::Secret;
 use forest_core::engine_files::EngineFiles;
-use forest_core::env_var;
-use forest_core::reason::Reason;
-use forest_core::secret::Secret;
 
 use crate::config::AgentSettings;
 use crate::fault::Fault;

@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use forest_core::reason::Reason;
-use forest_core::secret::Secret;
+use forest_basics::reason::Reason;
+use forest_basics::secret::Secret;
 use tempfile::TempPath;
 
 use super::config_files::{is_written_for_user, write_for_user};

@@ -42,18 +42,18 @@ pub mod version;
 use std::fmt;
 use std::path::Path;
 
-use forest_core::address::NodeAddress;
-use forest_core::binary::EngineKind;
-use forest_core::reason::Reason;
+use diagnose::EngineLogDiagnosisRule;
+use forest_basics::address::NodeAddress;
+use forest_basics::binary::EngineKind;
+use forest_basics::reason::Reason;
+use forest_basics::version::NatsVersion;
 use forest_core::registry::RegisteredNode;
 use forest_core::spec::ForestSpec;
-use forest_core::version::NatsVersion;
+use launch_spec::ServerLaunchSpec;
 
 use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::servers::supervisor::RetainedLogLine;
-use diagnose::EngineLogDiagnosisRule;
-use launch_spec::ServerLaunchSpec;
 pub use properties::EngineProperties;
 use version::BinaryVersionCache;
 

@@ -16,8 +16,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
+use forest_basics::binary::Sha256;
 use forest_core::account::SYSTEM_ACCOUNT;
-use forest_core::binary::Sha256;
 use forest_core::node_key::NodeKey;
 use forest_core::server_config::{ResolvedServerOptions, render_entry};
 use forest_core::signed_document::ExternalClientSettings;

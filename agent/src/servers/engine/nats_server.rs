@@ -8,12 +8,12 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use forest_core::address::NodeAddress;
-use forest_core::binary::EngineKind;
-use forest_core::reason::Reason;
+use forest_basics::address::NodeAddress;
+use forest_basics::binary::EngineKind;
+use forest_basics::reason::Reason;
+use forest_basics::version::NatsVersion;
 use forest_core::registry::RegisteredNode;
 use forest_core::server_config::{ConfiguredServer, describe_rejection};
-use forest_core::version::NatsVersion;
 use tokio::process::Command as Process;
 use tokio::time::timeout;
 

@@ -18,12 +18,12 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::path::Path;
 use std::time::Duration;
 
-use forest_core::address::NodeAddress;
-use forest_core::binary::EngineKind;
-use forest_core::id::{ForestId, NodeId};
-use forest_core::reason::Reason;
+use forest_basics::address::NodeAddress;
+use forest_basics::binary::EngineKind;
+use forest_basics::id::{ForestId, NodeId};
+use forest_basics::reason::Reason;
+use forest_basics::version::NatsVersion;
 use forest_core::registry::RegisteredNode;
-use forest_core::version::NatsVersion;
 use serde_json::{Value, json};
 
 use crate::config::AgentSettings;

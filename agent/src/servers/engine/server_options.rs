@@ -8,9 +8,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use forest_basics::reason::Reason;
+use forest_basics::secret::Secret;
 use forest_core::jetstream_config::JetStreamSection;
-use forest_core::reason::Reason;
-use forest_core::secret::Secret;
 use forest_core::server_config::{
     ConfiguredServer, InvalidServerOptions, ResolvedServerOptions, ServerConfig, StartOnlyOptions,
     mask_secrets,

@@ -10,7 +10,7 @@
 use std::fs;
 use std::path::Path;
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 use forest_core::server_config::ConfiguredServer;
 
 use super::config_files::{config_path, staged_path};

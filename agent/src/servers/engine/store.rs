@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 
 use crate::fault::Fault;
 use crate::host::engine_dir::{EngineOwnedDir, ListingBudget, if_exists};

@@ -13,19 +13,19 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
+use forest_basics::binary::Sha256;
+use forest_basics::secret::Secret;
 use forest_core::account::SYSTEM_ACCOUNT;
-use forest_core::binary::Sha256;
 use forest_core::node_key::{NodeKey, NodePublicKey};
-use forest_core::secret::Secret;
 use forest_core::server_config::ConfiguredServer;
 use serde::{Deserialize, Serialize};
 
 use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::host::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
-use crate::servers::engine::config_files::{is_written_for_user, write_for_user};
+use crate::servers::engine::EngineProperties;
+use crate::servers::engine::config_files::{self, is_written_for_user, write_for_user};
 use crate::servers::engine::login_option::agent_login_option;
-use crate::servers::engine::{EngineProperties, config_files};
 
 /// The keys that a server accepts on routes. There is always the node's own, because nats-server takes an empty list to
 /// mean that any key is accepted.

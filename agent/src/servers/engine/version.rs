@@ -6,7 +6,7 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use forest_core::version::NatsVersion;
+use forest_basics::version::NatsVersion;
 
 use crate::fault::Fault;
 use crate::host::atomic_file::{FileIdentity, file_identity};
@@ -74,7 +74,7 @@ fn is_script(binary: &Path) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use forest_core::reason::Reason;
+    use forest_basics::reason::Reason;
 
     use super::*;
     use crate::servers::engine::nats_server::NatsServerEngine;
@@ -84,7 +84,7 @@ mod tests {
     fn server_binary_that_is_open_for_writing_fails_the_version_check() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("engine");
-        forest_core::testing::write_script(&path, "#!/bin/sh\necho 'nats-server: v2.12.8'");
+        forest_basics::testing::write_script(&path, "#!/bin/sh\necho 'nats-server: v2.12.8'");
         let _writer = std::fs::OpenOptions::new().append(true).open(&path).unwrap();
 
         let fault = BinaryVersionCache::default().version_of(&path, &NatsServerEngine).unwrap_err();
@@ -101,7 +101,7 @@ mod tests {
             versions.version_of(&path, program).unwrap().map(|version| version.to_string())
         };
         let server_version = |script: &str| {
-            forest_core::testing::write_script(&path, script);
+            forest_basics::testing::write_script(&path, script);
             version_at_path(&NatsServerEngine)
         };
         // A NimsForest binary is only read, and its content has NUL bytes, which a script cannot have.

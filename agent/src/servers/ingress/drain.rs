@@ -17,11 +17,11 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
+use forest_basics::http::pinned_tls_config;
+use forest_basics::wait::Poller;
 use forest_core::account::SYSTEM_ACCOUNT;
-use forest_core::http::pinned_tls_config;
 use forest_core::node_key::NodeKey;
 use forest_core::server_config::ConfiguredServer;
-use forest_core::wait::Poller;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::NatsResult;
 use forest_jetstream::system::fetch_meta_group;

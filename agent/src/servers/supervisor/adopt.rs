@@ -10,12 +10,11 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
-use forest_core::platform::proc::{boot_id, stat};
+use forest_basics::platform::proc::{boot_id, stat};
 use rustix::process::Signal;
 
-use super::env_marker;
 use super::pid_records::{ChildPidFileEntry, PidWithStartTime};
-use super::process;
+use super::{env_marker, process};
 
 /// Maximum wait for killed leftover processes to exit. After it, the next child is started regardless.
 const LEFTOVER_EXIT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -5,7 +5,7 @@ use std::fmt;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use forest_core::secret::Secret;
+use forest_basics::secret::Secret;
 use sha2::{Digest, Sha256};
 
 use crate::fault::Fault;

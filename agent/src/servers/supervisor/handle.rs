@@ -3,7 +3,7 @@
 //! The child outlives its supervisor unless [`ChildProcessSupervisorHandle::shutdown`] is called. If the agent is killed, the child
 //! keeps running and the next agent adopts it.
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::limits::SupervisorLimits;

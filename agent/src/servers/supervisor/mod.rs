@@ -32,7 +32,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 
 pub use self::command::{ChildCommand, inherited_env};
 pub use self::handle::ChildProcessSupervisorHandle;

@@ -88,7 +88,7 @@ impl PidRecordStore {
 
 #[cfg(test)]
 mod tests {
-    use forest_core::testing::{parse_losslessly, read_sample};
+    use forest_basics::testing::{parse_losslessly, read_sample};
 
     use super::*;
 

@@ -12,17 +12,14 @@ use std::path::PathBuf;
 use std::process::Stdio;
 use std::sync::{Arc, mpsc};
 
-use forest_core::platform::proc::{boot_id, stat};
-use forest_core::reason::Reason;
+use forest_basics::platform::proc::{boot_id, stat};
+use forest_basics::reason::Reason;
 use rustix::io::Errno;
 use tokio::sync::oneshot;
 
 use super::command::ChildCommand;
-use super::env_marker;
-use super::log;
 use super::pid_records::{ChildPidFileEntry, PidRecordStore, PidWithStartTime};
-use super::process;
-use super::spawn_lock;
+use super::{env_marker, log, process, spawn_lock};
 use crate::fault::Fault;
 use crate::host::service_user::ServiceUser;
 use crate::host::signals::with_signals_unblocked;

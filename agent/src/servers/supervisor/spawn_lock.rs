@@ -12,7 +12,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::Duration;
 
-use forest_core::wait::Poller;
+use forest_basics::wait::Poller;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 

@@ -6,9 +6,9 @@
 
 use std::sync::Arc;
 
+use forest_basics::platform::proc::boot_id;
+use forest_basics::time::rfc3339;
 use forest_core::health::LastEngineExit;
-use forest_core::platform::proc::boot_id;
-use forest_core::time::rfc3339;
 use futures::future::OptionFuture;
 use jiff::Timestamp;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -16,19 +16,18 @@ use tokio::time::{Instant, sleep_until};
 
 use super::adopt::{self, AgentTaggedProcess};
 use super::command::ChildCommand;
-use super::env_marker;
 use super::limits::SupervisorLimits;
 use super::log::{ChildProcessLogSummary, LogTailerHandle, Redactor};
 use super::pid_records::{ChildPidFileEntry, PidRecordStore};
 use super::process::{ChildProcess, ProcessExit};
 use super::request::{ChildProcessControlRequest, SupervisorMessage};
 use super::spawn::{PreStartHook, ProcessSpawner, SpawnError, SpawnRequest, SpawnedProcess};
-use super::spawn_lock;
 use super::state_machine::{
     DesiredChildState, SupervisorAction, SupervisorEvent, SupervisorEventTimeAndJitter, SupervisorPhase,
     SupervisorState, step,
 };
 use super::status::{ChildProcessPhase, ChildProcessStatus};
+use super::{env_marker, spawn_lock};
 
 /// The dependencies and settings of a supervisor task.
 pub(super) struct SupervisorDeps {

@@ -6,7 +6,7 @@ use std::path::Path;
 use forest_agent::testing::supervisor::{
     ChildProcessControlRequest, ChildProcessPhase, ChildProcessStatus, SpawnErrorKind,
 };
-use forest_core::testing::write_script;
+use forest_basics::testing::write_script;
 
 use super::kit::{
     ChildProcessFixture, LONG_RUNNING_SCRIPT, eventually, is_alive, wait_for, wait_until_running,

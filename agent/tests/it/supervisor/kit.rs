@@ -8,8 +8,8 @@ use forest_agent::testing::supervisor::{
     ChildCommand, ChildProcessPhase, ChildProcessStatus, ChildProcessSupervisorHandle, SupervisorFactory,
     SupervisorLimits,
 };
-use forest_core::testing::write_script;
-use forest_core::wait::Poller;
+use forest_basics::testing::write_script;
+use forest_basics::wait::Poller;
 use rustix::process::{Pid, Signal, kill_process};
 
 /// Timeout after which a test counts as hung.

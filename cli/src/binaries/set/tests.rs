@@ -280,7 +280,7 @@ async fn nats_server_from_homebrew_or_termux_is_never_chosen_for_the_nodes() {
 async fn program_for_local_nodes_may_be_a_script_but_must_print_the_version_of_its_role() {
     let dir = tempfile::tempdir().unwrap();
     let agent = dir.path().join("agent");
-    forest_core::testing::write_script(&agent, "#!/bin/sh\necho forest-agent 0\n");
+    forest_basics::testing::write_script(&agent, "#!/bin/sh\necho forest-agent 0\n");
     let local = TargetPlatform { is_local: true, may_run_servers: true, ..platform(CpuArchitecture::X86) };
     let reason = async |role, path: &Path| {
         BinaryWithSource::from_file(role, path, &local).await.err().map(|error| error.reason)

@@ -5,14 +5,14 @@ use std::path::Path;
 use std::sync::Arc;
 
 use clap::Args;
+use forest_basics::error::ReportedError;
+use forest_basics::id::{ForestId, NodeId};
+use forest_basics::size::format_bytes;
 use forest_core::backup::{
     BUCKET_SCHEME, BackupDirectory, BackupId, BackupManifest, BackupSummary, BackupTrust, PendingBackup,
     ReadBack, WritableRepository,
 };
-use forest_core::error::ReportedError;
-use forest_core::id::{ForestId, NodeId};
 use forest_core::rpc::{BackUp, BackUpToCaller};
-use forest_core::size::format_bytes;
 use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::Serialize;

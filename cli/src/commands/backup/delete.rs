@@ -1,8 +1,8 @@
 //! `morpheus backup delete`. Backups share snapshots, so deleting their files by hand can damage the remaining ones.
 
 use clap::Args;
+use forest_basics::reason::Reason;
 use forest_core::backup::{BackupId, BackupRepository, BackupTrust, PendingBackup};
-use forest_core::reason::Reason;
 use forest_core::signed_document::{AcknowledgedLoss, ForestDocument};
 use jiff::Timestamp;
 

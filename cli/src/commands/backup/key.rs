@@ -6,7 +6,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::PathBuf;
 
 use clap::Args;
-use forest_core::platform::fs::sync_file;
+use forest_basics::platform::fs::sync_file;
 use schemars::JsonSchema;
 use serde::Serialize;
 

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
 use clap::Args;
+use forest_basics::fault::Fault;
+use forest_basics::id::ForestId;
+use forest_basics::reason::Reason;
+use forest_basics::size::format_bytes;
+use forest_basics::time::format_duration;
 use forest_core::backup::{BackupAuthor, BackupId, BackupOutline, BackupSummary};
-use forest_core::fault::Fault;
-use forest_core::id::ForestId;
-use forest_core::reason::Reason;
-use forest_core::size::format_bytes;
 use forest_core::streams::format_name_list;
-use forest_core::time::format_duration;
 use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::Serialize;

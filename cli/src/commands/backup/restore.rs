@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use clap::Args;
+use forest_basics::reason::Reason;
 use forest_core::backup::{BackupId, BackupSummary};
-use forest_core::reason::Reason;
 use forest_core::signed_document::{ClosedPorts, ForestDocument, OperatorPublicKey};
 use forest_core::spec::MachineProviderKind;
 use forest_core::streams::restore::{PlannedStreamRestore, RestoreReport};

@@ -5,13 +5,13 @@ use std::io;
 use std::path::PathBuf;
 
 use clap::Args;
+use forest_basics::error::ReportedError;
+use forest_basics::fault::Fault;
+use forest_basics::platform::{self, OperatingSystem};
+use forest_basics::reason::Reason;
 use forest_core::backup::{
     BackedUpDocument, BackedUpStream, BackupRepository, BackupSummary, SnapshotFileKind,
 };
-use forest_core::error::ReportedError;
-use forest_core::fault::Fault;
-use forest_core::platform::{self, OperatingSystem};
-use forest_core::reason::Reason;
 use forest_core::rpc::{SUBCOMMAND, VerifySnapshots};
 use forest_core::signed_document::{DocumentRejection, OperatorPublicKey};
 use forest_core::streams::format_name_list;

@@ -2,9 +2,9 @@
 //!
 //! A refusal names all missing flags, because each attempt can take a long time while a machine is dead.
 
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use forest_core::diagnosis::NodeLiveness;
-use forest_core::id::NodeId;
-use forest_core::reason::Reason;
 use forest_core::streams::format_name_list;
 
 use super::ChangeSource;

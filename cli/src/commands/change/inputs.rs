@@ -3,18 +3,18 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
+use forest_basics::binary::EngineKind;
+use forest_basics::binary_location::BinaryLocation;
+use forest_basics::id::ForestId;
+use forest_basics::reason::Reason;
+use forest_basics::version::NatsVersion;
 use forest_core::backup::BucketCredentials;
-use forest_core::binary::EngineKind;
-use forest_core::binary_location::BinaryLocation;
 use forest_core::engine_files::EngineFiles;
-use forest_core::id::ForestId;
 use forest_core::jetstream_config::EMBEDDED_SERVER_RESTRICTION;
 use forest_core::nats_names::NatsUserName;
-use forest_core::reason::Reason;
 use forest_core::signed_document::{ForestDocument, ShareLocation};
 use forest_core::spec::{BackupSpec, EngineSpec, ForestSpec, HetznerSpec, MachineProviderKind, NotifySpec};
 use forest_core::streams::InventoryCompleteness;
-use forest_core::version::NatsVersion;
 use serde_json::Value;
 
 use crate::args::EngineEnvAndFileArgs;

@@ -3,8 +3,8 @@
 //! The file may be on another computer, so the signed document records the little that must be known about it. An export
 //! is no substitute for the edits, because it has none of the file's comments and paths.
 
-use forest_core::binary_location::BinaryLocation;
-use forest_core::sanitize;
+use forest_basics::binary_location::BinaryLocation;
+use forest_basics::sanitize;
 use forest_core::signed_document::ForestDocument;
 use forest_core::spec::SpecDifference;
 

@@ -1,9 +1,9 @@
 //! The load report of `grow`, and the pure functions that build it from probe results.
 
-use forest_core::binary::EngineKind;
-use forest_core::error::ReportedError;
+use forest_basics::binary::EngineKind;
+use forest_basics::error::ReportedError;
+use forest_basics::id::NodeId;
 use forest_core::health::{HealthStatus, NimsforestRole};
-use forest_core::id::NodeId;
 use jiff::{SignedDuration, Timestamp};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -189,9 +189,9 @@ fn round_to_tenths(value: f64) -> f64 {
 
 #[cfg(test)]
 mod tests {
+    use forest_basics::reason::Reason;
     use forest_core::health::HealthCheckName;
     use forest_core::nats_monitor::Varz;
-    use forest_core::reason::Reason;
 
     use super::*;
     use crate::transport::probe::samples::{healthy_probe, report_mut};

@@ -8,18 +8,17 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forest_basics::id::{ForestId, NodeId};
+use forest_basics::reason::Reason;
+use forest_basics::storage_box::login_retry_delay;
+use forest_basics::wait::Poller;
 use forest_core::backup::{BackupAuthor, BackupId, BackupSummary, DataListings};
 use forest_core::health::HealthStatus;
-use forest_core::id::ForestId;
-use forest_core::id::NodeId;
 use forest_core::output::{AgentEventLogEntry, ClientListOutput};
-use forest_core::reason::Reason;
 use forest_core::rpc::ListClients;
 use forest_core::signed_document::ForestDocument;
 use forest_core::spec::MachineProviderKind;
-use forest_core::storage_box::login_retry_delay;
 use forest_core::streams::StreamInventory;
-use forest_core::wait::Poller;
 use jiff::Timestamp;
 use tokio::sync::watch;
 

@@ -14,7 +14,7 @@ use axum::extract::State;
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse as _, Redirect, Response};
 use axum::routing::get;
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 use forest_core::status_page::widgets::MessageRenderer;
 use jiff::Timestamp;
 use sha2::{Digest as _, Sha256};

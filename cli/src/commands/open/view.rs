@@ -1,10 +1,11 @@
 //! Builds the status page with the sections that only `morpheus open` shows: streams, clients and backups.
 
+use forest_basics::size::format_bytes;
+use forest_basics::time::format_duration;
 use forest_core::backup::BackupSummary;
 use forest_core::diagnosis::{ForestState, diagnose};
 use forest_core::node_hosts::NodeHosts;
 use forest_core::output::{ClientListOutput, ConnectedClient};
-use forest_core::size::format_bytes;
 use forest_core::status_page::widgets::{
     MISSING_VALUE, MessageRenderer, StatusTone, format_number, render_age, render_panel, seconds_since,
 };
@@ -14,7 +15,6 @@ use forest_core::streams::{
     StreamProblem, format_name_list,
 };
 use forest_core::suggested_command::for_node;
-use forest_core::time::format_duration;
 use jiff::Timestamp;
 use maud::{Markup, html};
 

@@ -2,11 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use forest_core::id::NodeId;
+use forest_basics::id::NodeId;
 use forest_core::server_config::ServerConfig;
 use forest_core::signed_document::ForestDocument;
-use forest_core::spec::BackupSpec;
-use forest_core::spec::ClientProtocol;
+use forest_core::spec::{BackupSpec, ClientProtocol};
 use schemars::JsonSchema;
 use serde::Serialize;
 

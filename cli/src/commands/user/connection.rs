@@ -4,11 +4,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use async_nats::ConnectOptions;
+use forest_basics::id::ForestId;
+use forest_basics::reason::Reason;
+use forest_basics::secret::Secret;
 use forest_core::ca::common_server_name;
-use forest_core::id::ForestId;
 use forest_core::nats_names::NatsUserName;
-use forest_core::reason::Reason;
-use forest_core::secret::Secret;
 use forest_core::signed_document::{ExternalClientSettings, ExternalNatsUser};
 use forest_core::spec::ClientProtocol;
 use futures::future::join_all;

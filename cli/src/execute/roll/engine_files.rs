@@ -2,9 +2,9 @@
 
 use std::ops::ControlFlow::{Break, Continue};
 
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use forest_core::health::{HealthCheckName, HealthReport, NimsforestRole};
-use forest_core::id::NodeId;
-use forest_core::reason::Reason;
 use forest_core::rpc::Restart;
 use forest_core::server_config::ServerConfigState;
 

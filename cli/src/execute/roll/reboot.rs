@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use forest_core::id::NodeId;
-use forest_core::reason::Reason;
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use forest_core::rpc;
 
 use crate::error::CliError;

@@ -12,9 +12,9 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use forest_core::id::NodeId;
-use forest_core::secret::Secret;
-use forest_core::wait::Poller;
+use forest_basics::id::NodeId;
+use forest_basics::secret::Secret;
+use forest_basics::wait::Poller;
 use jiff::{SignedDuration, Timestamp};
 use sha2::{Digest as _, Sha256};
 

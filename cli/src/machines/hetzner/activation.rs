@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use forest_core::reason::Reason;
-use forest_core::storage_box::login_retry_delay;
-use forest_core::wait::Poller;
+use forest_basics::reason::Reason;
+use forest_basics::storage_box::login_retry_delay;
+use forest_basics::wait::Poller;
 
 use super::api::{HetznerApiTiming, credentials};
 use crate::error::CliError;

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 use forest_core::spec::HetznerSpec;
 
 use super::api::HetznerClient;

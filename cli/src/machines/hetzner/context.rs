@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::path::{Path, PathBuf};
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 
 use super::accounts::StorageBoxSubaccountManager;
 use super::api::storage::StorageBoxClient;

@@ -6,10 +6,10 @@ pub mod plan;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use forest_core::id::NodeId;
-use forest_core::reason::Reason;
-use forest_core::secret::Secret;
-use forest_core::wait::Poller;
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
+use forest_basics::secret::Secret;
+use forest_basics::wait::Poller;
 use futures::future::{LocalBoxFuture, join_all};
 use tokio::time::Instant;
 
@@ -19,8 +19,7 @@ use super::api::types::{
     ResourceLabels,
 };
 use super::api::{HetznerApiError, HetznerClient};
-use super::destroy::timeout_error;
-use super::destroy::{delete_servers, delete_unused_ssh_keys, destroy_resources};
+use super::destroy::{delete_servers, delete_unused_ssh_keys, destroy_resources, timeout_error};
 use super::inventory::CloudInventory;
 use super::labels::{ForestCloudLabels, MANAGED_BY_LABEL, to_labels};
 use super::offers::HetznerServerOffer;

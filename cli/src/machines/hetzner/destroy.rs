@@ -5,9 +5,9 @@ pub mod plan;
 
 use std::time::Duration;
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
+use forest_basics::wait::Poller;
 use forest_core::registry::Registry;
-use forest_core::wait::Poller;
 use futures::future::join_all;
 
 use self::plan::CloudTeardownStep;

@@ -5,8 +5,8 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use forest_core::id::NodeId;
-use forest_core::reason::Reason;
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use forest_core::signed_document::MemberState;
 
 use super::api::dns::{DnsChange, DnsRecord, DnsRecordSet, DnsZone};

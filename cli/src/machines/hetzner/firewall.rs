@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 use forest_core::signed_document::ForestDocument;
 use forest_core::spec::{ANY_NETWORK, ClientProtocol, PortSpec};
 use ipnet::IpNet;

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use forest_core::binary::EngineKind;
-use forest_core::reason::Reason;
+use forest_basics::binary::EngineKind;
+use forest_basics::reason::Reason;
 use forest_core::signed_document::ForestDocument;
 use forest_core::spec::EPHEMERAL_PORTS;
 use ipnet::IpNet;

@@ -6,8 +6,8 @@
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use forest_core::reason::Reason;
-use forest_core::secret::Secret;
+use forest_basics::reason::Reason;
+use forest_basics::secret::Secret;
 use nkeys::KeyPair;
 
 use super::api::types::ResourceLabels;

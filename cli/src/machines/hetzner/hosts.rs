@@ -34,7 +34,7 @@ pub fn node_hosts(
 
 #[cfg(test)]
 mod tests {
-    use forest_core::id::NodeId;
+    use forest_basics::id::NodeId;
     use serde_json::json;
 
     use super::*;

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use forest_core::id::ForestId;
-use forest_core::reason::Reason;
+use forest_basics::id::ForestId;
+use forest_basics::reason::Reason;
 use forest_core::registry::Registry;
 
 use crate::error::CliError;

@@ -1,8 +1,8 @@
 //! Names and labels of all created resources. A random instance label distinguishes forests of the same name that were
 //! planted from different registries or at different times. The module is pure.
 
-use forest_core::binary::Sha256;
-use forest_core::id::{ForestId, NodeId};
+use forest_basics::binary::Sha256;
+use forest_basics::id::{ForestId, NodeId};
 
 use super::api::types::ResourceLabels;
 use crate::machines::hetzner::api::endpoints::label_selector;

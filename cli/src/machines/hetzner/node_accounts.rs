@@ -1,12 +1,12 @@
 //! Gives each new machine its user data and, where possible, its own Storage Box subaccount. Also replaces and deletes
 //! those accounts.
 
-use forest_core::node_key::NodeKey;
 use std::collections::BTreeMap;
 
-use forest_core::id::NodeId;
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
+use forest_core::node_key::NodeKey;
 use forest_core::output::RemountOutput;
-use forest_core::reason::Reason;
 use forest_core::rpc::{CheckState, Remount};
 use futures::FutureExt as _;
 use futures::future::LocalBoxFuture;

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use forest_core::id::NodeId;
+use forest_basics::id::NodeId;
 use forest_core::node_key::{NodeKey, NodePublicKey};
 use forest_core::signed_document::ForestDocument;
 

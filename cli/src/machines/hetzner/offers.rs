@@ -5,9 +5,9 @@
 //! preferred type comes first, in the preferred location and then in the nearby ones. All other offers follow in order
 //! of price, because a whole family of types is often sold out in every location. A retired type counts as sold out.
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
+use forest_basics::suggest::closest_match;
 use forest_core::spec::HetznerSpec;
-use forest_core::suggest::closest_match;
 use futures::try_join;
 use jiff::Timestamp;
 

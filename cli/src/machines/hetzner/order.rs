@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use forest_core::id::NodeId;
-use forest_core::reason::Reason;
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use forest_core::spec::AuthorizedKey;
 
 use super::context::HetznerProvider;
@@ -20,8 +20,7 @@ use super::record::NewNodesConcurrentRemovalStatus;
 use super::user_data::CloudInitDataInputs;
 use crate::binaries::cache::ArtifactCache;
 use crate::error::CliError;
-use crate::machines::NodeAwaitingReadiness;
-use crate::machines::{MachineOrder, MachineQuote, generate_node_key};
+use crate::machines::{MachineOrder, MachineQuote, NodeAwaitingReadiness, generate_node_key};
 use crate::record::ForestRecord;
 use crate::ui::progress::ProgressReporter;
 

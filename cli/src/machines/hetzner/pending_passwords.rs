@@ -6,8 +6,8 @@
 use std::io;
 use std::path::PathBuf;
 
-use forest_core::id::NodeId;
-use forest_core::secret::Secret;
+use forest_basics::id::NodeId;
+use forest_basics::secret::Secret;
 
 use super::labels::ForestCloudLabels;
 use super::storage_box::{generate_password, is_generated_password};

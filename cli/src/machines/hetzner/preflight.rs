@@ -3,8 +3,8 @@
 
 use std::path::PathBuf;
 
-use forest_core::id::NodeId;
-use forest_core::reason::Reason;
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use forest_core::registry::Registry;
 
 use super::accounts::StorageBoxSubaccountManager;
@@ -14,18 +14,16 @@ use super::labels::ForestCloudLabels;
 use super::offers::HetznerServerOffer;
 use super::server_settings::NewServerSettings;
 use super::storage_box::{require_access, require_unlocked};
-use crate::args;
 use crate::binaries::elf::CpuArchitecture;
 use crate::binaries::server_download::NatsServerDownloader;
 use crate::binaries::set::{NodeBinarySet, TargetPlatform};
 use crate::config::EngineKind;
 use crate::error::CliError;
 use crate::machines::binary_selection::{BinarySelection, SelectedBinaries};
-use crate::record::artifacts;
-use crate::record::{ForestLifecycleStatus, ForestRecord};
-use crate::sanitize;
+use crate::record::{ForestLifecycleStatus, ForestRecord, artifacts};
 use crate::transport::probe::has_ipv6;
 use crate::ui::{Ui, pluralize};
+use crate::{args, sanitize};
 
 /// Results of the checks that run before Hetzner servers are created.
 pub struct HetznerPreflightResult {

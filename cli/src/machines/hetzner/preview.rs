@@ -1,6 +1,6 @@
 //! Renders the dry run of new cloud servers: server types, locations, prices and user data.
 
-use forest_core::id::NodeId;
+use forest_basics::id::NodeId;
 
 use super::api::types::PriceAmount;
 use super::artifacts::SHARE_BIN_DIR;

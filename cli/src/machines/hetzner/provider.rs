@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use forest_core::id::{ForestId, NodeId};
-use forest_core::reason::Reason;
+use forest_basics::id::{ForestId, NodeId};
+use forest_basics::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::rpc::AnyAgentRequest;
 use forest_core::signed_document::ForestDocument;

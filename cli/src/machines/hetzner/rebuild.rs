@@ -7,8 +7,8 @@
 use std::process::Stdio;
 use std::time::Duration;
 
-use forest_core::id::NodeId;
-use forest_core::reason::Reason;
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use forest_core::registry::Registry;
 
 use super::api::types::{CloudServer, CloudServerStatus};

@@ -1,6 +1,6 @@
 //! The Hetzner-specific parts of a forest's record.
 
-use forest_core::id::NodeId;
+use forest_basics::id::NodeId;
 
 use super::labels::ForestCloudLabels;
 use crate::error::CliError;

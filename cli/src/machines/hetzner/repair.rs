@@ -1,18 +1,16 @@
 //! Detects and repairs drift between a forest's member list and its servers. They can
 //! diverge after an interrupted command or a manual change in the Hetzner console.
 
-use forest_core::id::NodeId;
+use forest_basics::id::NodeId;
 use futures::future::join_all;
 
 use super::api::types::CloudServer;
 use super::context::HetznerProvider;
-use super::destroy::SERVER_DELETE_TIMEOUT;
-use super::destroy::delete_servers;
+use super::destroy::{SERVER_DELETE_TIMEOUT, delete_servers};
 use super::hosts::probe_target;
 use super::rebuild::ServerCondition;
 use crate::error::CliError;
-use crate::machines::discovery::LocatedForest;
-use crate::machines::discovery::OrphanedResource;
+use crate::machines::discovery::{LocatedForest, OrphanedResource};
 use crate::machines::{MachineDrift, silent_machine_advice};
 use crate::record::ForestRecord;
 use crate::transport::probe::NodeProbeAddress;

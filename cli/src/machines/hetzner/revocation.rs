@@ -1,7 +1,7 @@
 //! Cuts a compromised cloud server off. Everything here comes from the Hetzner API or from the signed document, and
 //! nothing from what a node can write.
 
-use forest_core::id::{ForestId, NodeId};
+use forest_basics::id::{ForestId, NodeId};
 use forest_core::registry::Registry;
 use forest_core::spec::MachineProviderKind;
 

@@ -4,8 +4,8 @@
 //! A new value that Hetzner does not know is a mistake. A stored type or image that it no longer knows has been retired,
 //! which must prevent neither a repair nor the recreation of a lost forest.
 
-use forest_core::id::NodeId;
-use forest_core::reason::Reason;
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::spec::HetznerSpec;
 use jiff::Timestamp;

@@ -3,7 +3,7 @@
 
 use std::path::PathBuf;
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 use tokio::process::Command;
 
 use super::api::types::CloudServer;
@@ -118,7 +118,7 @@ pub fn private_key_path(machine: &CloudMachineConfig) -> Option<PathBuf> {
 
 #[cfg(test)]
 mod tests {
-    use forest_core::binary::Sha256;
+    use forest_basics::binary::Sha256;
     use serde_json::json;
 
     use super::*;

@@ -4,7 +4,7 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 use forest_core::spec::AuthorizedKey;
 use forest_core::suggested_command::quote_if_needed;
 use tokio::process::Command;

@@ -2,8 +2,8 @@
 //! creates, so the others are updated over ssh.
 
 use async_trait::async_trait;
-use forest_core::id::{ForestId, NodeId};
-use forest_core::reason::Reason;
+use forest_basics::id::{ForestId, NodeId};
+use forest_basics::reason::Reason;
 use forest_core::spec::AuthorizedKey;
 
 use super::api::endpoints::label_selector;

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use forest_core::reason::Reason;
-use forest_core::secret::Secret;
-use forest_core::wait::Poller;
+use forest_basics::reason::Reason;
+use forest_basics::secret::Secret;
+use forest_basics::wait::Poller;
 use jiff::Timestamp;
 
 use super::accounts::main_account_name;

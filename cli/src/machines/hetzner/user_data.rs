@@ -1,13 +1,13 @@
 //! Renders a new node's cloud-init user data from the forest's binaries and the share's access details.
 
+use forest_basics::binary::{BinaryDownloadUrlAndDigest, ParseSha256Error};
+use forest_basics::id::{ForestId, NodeId};
+use forest_basics::reason::Reason;
+use forest_basics::secret::Secret;
 use forest_cloud_init::{
     AgentDownloadSource, CloudInitInputs, EngineInstallSource, ShareSourceAndCredentials,
 };
 use forest_core::agent_yaml::OperatorSection;
-use forest_core::binary::{BinaryDownloadUrlAndDigest, ParseSha256Error};
-use forest_core::id::{ForestId, NodeId};
-use forest_core::reason::Reason;
-use forest_core::secret::Secret;
 
 use super::artifacts::{SHARE_BIN_DIR, mounted_bin_dir};
 use crate::config::registry::SmbShare;

@@ -7,7 +7,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, ExitCode, Stdio};
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 
 use super::layout::LocalForestNodeDir;
 use crate::error::CliError;

@@ -1,10 +1,11 @@
 //! Directory layout of local forests.
 
-use crate::record::artifacts::NodeBinaryKind;
 use std::path::{Path, PathBuf};
 
-use forest_core::id::{ForestId, NodeId};
+use forest_basics::id::{ForestId, NodeId};
 use forest_core::registry::{Registry, SharedDocument as _};
+
+use crate::record::artifacts::NodeBinaryKind;
 
 /// Root directory of all local forests.
 #[derive(Debug, Clone)]

@@ -12,24 +12,23 @@ mod stop;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use forest_core::id::{ForestId, NodeId};
-use forest_core::platform::{self, OperatingSystem};
-use forest_core::reason::Reason;
+use forest_basics::id::{ForestId, NodeId};
+use forest_basics::platform::{self, OperatingSystem};
+use forest_basics::reason::Reason;
+use forest_basics::wait::Poller;
 use forest_core::registry::Registry;
-use forest_core::wait::Poller;
+use layout::LocalForestDirLayout;
 use rustix::process::Signal;
 
 use crate::binaries::cache::ArtifactCache;
 use crate::config::{EngineBinarySelectionConfig, EngineKind};
 use crate::error::CliError;
 use crate::host::environment::EnvironmentVariables;
-use crate::machines::NodeAwaitingReadiness;
-use crate::machines::name_generator;
+use crate::machines::{NodeAwaitingReadiness, name_generator};
 use crate::record::ForestRecord;
 use crate::record::loopback::LoopbackNetwork;
 use crate::share::registry_client::RegistryClient;
 use crate::transport::probe::{NodeProbeAddress, NodeProbeHttpClient};
-use layout::LocalForestDirLayout;
 
 /// How to get a first forest on a system that does not support local ones.
 pub(crate) const REMOTE_FOREST_ADVICE: &str = "run `morpheus config init cloud` and `morpheus plant cloud`, or run \

@@ -1,13 +1,14 @@
 //! Creates a local node's directory, key and agent configuration.
 
+use std::fs;
+
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use forest_core::agent_yaml::{
     AgentYaml, EngineSection, FirewallSection, ListenSection, StandbyServerSection,
 };
-use forest_core::id::NodeId;
 use forest_core::node_key::{NODE_KEY_FILE, NodeKey, NodePublicKey};
-use forest_core::reason::Reason;
 use forest_core::signed_document::OperatorPins;
-use std::fs;
 
 use super::layout::{LocalForestDirLayout, LocalForestNodeDir};
 use super::probe_target;
@@ -132,8 +133,8 @@ pub(super) fn link_binaries(
 mod tests {
     use std::path::PathBuf;
 
-    use forest_core::binary::EngineKind;
-    use forest_core::yaml::raw;
+    use forest_basics::binary::EngineKind;
+    use forest_basics::yaml::raw;
 
     use super::*;
 

@@ -5,9 +5,9 @@ use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::time::Duration;
 
-use forest_core::platform::proc;
-use forest_core::reason::Reason;
-use forest_core::wait::Poller;
+use forest_basics::platform::proc;
+use forest_basics::reason::Reason;
+use forest_basics::wait::Poller;
 
 use crate::error::CliError;
 use crate::record::loopback::LoopbackNetwork;

@@ -12,8 +12,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use forest_core::platform::{Pidfd, proc};
-use forest_core::wait::Poller;
+use forest_basics::platform::{Pidfd, proc};
+use forest_basics::wait::Poller;
 use memchr::memmem;
 use rustix::process::Signal;
 
@@ -147,9 +147,8 @@ impl ProcessPidfdHandle {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Instant;
-
     use std::process::{Command, Stdio};
+    use std::time::Instant;
 
     use super::super::layout::LocalForestDirLayout;
     use super::*;

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::env::consts::ARCH;
 
 use async_trait::async_trait;
-use forest_core::id::{ForestId, NodeId};
-use forest_core::reason::Reason;
+use forest_basics::id::{ForestId, NodeId};
+use forest_basics::reason::Reason;
+use forest_basics::secret::Secret;
 use forest_core::registry::Registry;
 use forest_core::rpc::{self as messages, CheckState};
-use forest_core::secret::Secret;
 use forest_core::spec::MachineProviderKind;
 use futures::future::join_all;
 use tokio::process::Command;
@@ -24,28 +24,21 @@ use crate::config::EngineKind;
 use crate::error::CliError;
 use crate::host::atomic_file;
 use crate::host::environment::EnvironmentVariables;
-use crate::machines::NodeAwaitingReadiness;
-use crate::machines::NodeOutcome;
 use crate::machines::binary_selection::{BinarySelection, SelectedBinaries};
-use crate::machines::discovery::OrphanedResource;
-use crate::machines::discovery::{LocatedForest, NodeDiscoveryResult};
+use crate::machines::discovery::{LocatedForest, NodeDiscoveryResult, OrphanedResource};
 use crate::machines::shutdown::ForestShutdown;
 use crate::machines::{
-    MachineDrift, MachineOrder, MachineQuote, MachineTeardownOptions, Machines, NodeMachine, Provider,
+    MachineDrift, MachineOrder, MachineQuote, MachineTeardownOptions, Machines, NodeAwaitingReadiness,
+    NodeMachine, NodeOutcome, Provider,
 };
-use crate::record::ForestLifecycleStatus;
-use crate::record::ForestRecord;
 use crate::record::artifacts::{NodeBinaries, ShareArtifactRef};
-use crate::record::known_nodes;
 use crate::record::launch_options::StoredEngineLaunchOptions;
-use crate::record::{self, deployment};
-use crate::transport::hosts::ProviderReportedAddress;
-use crate::transport::hosts::ProviderReportedAddresses;
+use crate::record::{self, ForestLifecycleStatus, ForestRecord, deployment, known_nodes};
+use crate::transport::hosts::{ProviderReportedAddress, ProviderReportedAddresses};
 use crate::transport::log_files::NodeLogFiles;
 use crate::transport::log_source::LogSource;
 use crate::transport::logs::LogQuery;
-use crate::transport::rpc;
-use crate::transport::{NodeSession, StagingArea, Transport, TunnelUse};
+use crate::transport::{NodeSession, StagingArea, Transport, TunnelUse, rpc};
 use crate::ui::progress::ProgressReporter;
 
 impl From<LocalForestProvider> for Provider {

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use forest_core::id::{ForestId, NodeId};
-use forest_core::reason::Reason;
+use forest_basics::id::{ForestId, NodeId};
+use forest_basics::reason::Reason;
 use futures::future::join_all;
 use rustix::process::Signal;
 

@@ -12,8 +12,8 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use forest_core::id::NodeId;
-use forest_core::platform::OperatingSystem;
+use forest_basics::id::NodeId;
+use forest_basics::platform::OperatingSystem;
 use forest_core::spec::MachineSpec;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};

@@ -1,6 +1,6 @@
 //! Recognizes a machine that has left the forest. A spec file still names it if another operator has replaced it.
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 
 use super::settings::without_user;
 use crate::error::CliError;

@@ -3,9 +3,9 @@
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use forest_core::id::{ForestId, NodeId};
-use forest_core::reason::Reason;
-use forest_core::yaml::raw;
+use forest_basics::id::{ForestId, NodeId};
+use forest_basics::reason::Reason;
+use forest_basics::yaml::raw;
 use ipnet::IpNet;
 use serde::Deserialize;
 

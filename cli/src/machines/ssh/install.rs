@@ -1,9 +1,9 @@
 //! Shell scripts that install a node on a machine and uninstall it. Each script is safe to interrupt and run again.
 
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use forest_core::agent_yaml::{AgentYaml, DEFAULT_SHARE_PASSWORD_FILE, EngineSection, ShareSection};
-use forest_core::id::NodeId;
 use forest_core::node_key::NodePublicKey;
-use forest_core::reason::Reason;
 use forest_core::rpc::{AgentRequest, CheckState, Install, SUBCOMMAND, ShowKey, Uninstall};
 
 use super::connection::SshConnection;

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use forest_core::id::NodeId;
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use forest_core::node_hosts::SSH_INVENTORY_SECTION;
-use forest_core::reason::Reason;
 use forest_core::signed_document::ForestDocument;
 use forest_core::spec::MachineProviderKind;
 use serde::{Deserialize, Serialize};
@@ -143,7 +143,7 @@ impl SshProvider {
 
 #[cfg(test)]
 mod tests {
-    use forest_core::testing::{parse_losslessly, read_sample};
+    use forest_basics::testing::{parse_losslessly, read_sample};
 
     use super::*;
 

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-use forest_core::binary::Sha256;
+use forest_basics::binary::Sha256;
 use tokio::process::Command;
 
 use crate::error::CliError;

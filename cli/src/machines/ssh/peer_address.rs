@@ -6,8 +6,8 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use forest_core::address::NodeAddress;
-use forest_core::reason::Reason;
+use forest_basics::address::NodeAddress;
+use forest_basics::reason::Reason;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 

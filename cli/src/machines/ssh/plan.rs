@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::Path;
 
-use forest_core::id::{ForestId, NodeId};
+use forest_basics::id::{ForestId, NodeId};
+use forest_basics::reason::Reason;
 use forest_core::node_hosts::NodeHosts;
-use forest_core::reason::Reason;
 use forest_core::spec::MachineSpec;
 
 use super::facts::{FoundStore, InstalledAgentConfig, OwningNode};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, OnceLock};
 
-use forest_core::id::{ForestId, NodeId};
+use forest_basics::id::{ForestId, NodeId};
 
 use super::client::SshClient;
 use crate::error::CliError;

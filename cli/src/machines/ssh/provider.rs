@@ -6,28 +6,28 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use forest_core::id::{ForestId, NodeId};
-use forest_core::reason::Reason;
+use forest_basics::id::{ForestId, NodeId};
+use forest_basics::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::spec::MachineProviderKind;
 use futures::future::{Either, join_all, select};
 
-use super::SshProvider;
 use super::client::SshNodePortForwarder;
 use super::connection::is_refused_login;
 use super::inventory::{SshMachine, not_in_inventory_error};
 use super::provisioning::spec_item;
 use super::revocation::{retire_machine, revoke_machine};
 use super::transport::SshTransport;
-use super::{NodeRegistryAccessMethod, share};
+use super::{NodeRegistryAccessMethod, SshProvider, share};
 use crate::args::NodeBinaryAndMachineArgs;
 use crate::binaries::cache::ArtifactCache;
 use crate::binaries::server_download::NatsServerDownloader;
 use crate::error::CliError;
 use crate::host::atomic_file;
-use crate::machines::NodeOutcome;
 use crate::machines::discovery::{LocatedForest, NodeDiscoveryResult, NodeWithoutAddress, OrphanedResource};
-use crate::machines::{MachineDrift, MachineOrder, MachineTeardownOptions, Machines, NodeMachine, Provider};
+use crate::machines::{
+    MachineDrift, MachineOrder, MachineTeardownOptions, Machines, NodeMachine, NodeOutcome, Provider,
+};
 use crate::record::artifacts::ShareArtifactRef;
 use crate::record::{ForestRecord, deployment};
 use crate::share::registry_client::RegistryClient;

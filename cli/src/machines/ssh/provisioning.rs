@@ -4,38 +4,35 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use async_trait::async_trait;
+use forest_basics::id::{ForestId, NodeId};
+use forest_basics::reason::Reason;
 use forest_core::agent_yaml::{AgentYaml, OperatorSection};
-use forest_core::id::{ForestId, NodeId};
-use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::signed_document::ForestDocument;
 use forest_core::spec::MachineSpec;
 use futures::future::join_all;
 
-use super::SshProvider;
 use super::connection::is_refused_login;
-use super::departure;
 use super::facts::InstalledAgentConfig;
 use super::inventory::{SshMachine, SshMachineInventory};
 use super::paths::REMOTE_ARTIFACT_DIR;
 use super::peer_address::{PeerAddress, predict_auto_address};
 use super::plan::with_address;
 use super::survey::{MachinePlan, SurveyScope};
+use super::{SshProvider, departure};
 use crate::args::NodeBinaryAndMachineArgs;
 use crate::binaries::cache::ArtifactCache;
 use crate::binaries::server_download::NatsServerDownloader;
 use crate::binaries::set::{NodeBinarySet, TargetPlatform};
 use crate::error::CliError;
-use crate::machines::NodeAwaitingReadiness;
 use crate::machines::binary_selection::{BinarySelection, SelectedBinaries};
 use crate::machines::plant_preview::{PlannedMachineInstall, PlannedStoreUse, placeholder_operator_section};
 use crate::machines::{
-    MachineDrift, MachineOrder, MachineQuote, Machines, silent_machine_advice, unwiped_disk_note,
+    MachineDrift, MachineOrder, MachineQuote, Machines, NodeAwaitingReadiness, silent_machine_advice,
+    unwiped_disk_note,
 };
-use crate::record::ForestLifecycleStatus;
-use crate::record::ForestRecord;
 use crate::record::artifacts::NodeBinaries;
-use crate::record::deployment::{self};
+use crate::record::{ForestLifecycleStatus, ForestRecord, deployment};
 use crate::share::registry_client::admit_machine;
 use crate::transport::probe::NodeProbeAddress;
 use crate::ui::progress::ProgressReporter;

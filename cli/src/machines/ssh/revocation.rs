@@ -3,8 +3,8 @@
 //!
 //! A revocation is never forgotten, even if the operator accepts the machine again, because the thief still has its host key.
 
-use forest_core::id::NodeId;
-use forest_core::reason::Reason;
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use forest_core::signed_document::ForestDocument;
 use forest_core::spec::MachineSpec;
 

@@ -6,8 +6,8 @@ mod channel;
 use std::path::PathBuf;
 use std::sync::{Arc, PoisonError};
 
-use forest_core::id::ForestId;
-use forest_core::reason::Reason;
+use forest_basics::id::ForestId;
+use forest_basics::reason::Reason;
 use forest_core::registry::remote::ShareFailure;
 use forest_core::rpc::{ShareCopies, ShareOverview, ShareRequest};
 use forest_core::signed_document::{OperatorPins, TrustedDocument};

@@ -6,8 +6,8 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 
-use forest_core::id::NodeId;
-use forest_core::reason::Reason;
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use forest_core::spec::MachineSpec;
 use futures::future::{join_all, try_join_all};
 

@@ -6,12 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use forest_basics::reason::Reason;
 use forest_core::backup::{
     BackupAuthor, BackupCatalog, BackupId, BackupOutline, BackupRepository, BackupSummary, BackupTrust,
     VerifiedBackup,
 };
 use forest_core::diagnosis::{Problem, ProblemSubject, Remedy};
-use forest_core::reason::Reason;
 use forest_core::signed_document::ForestDocument;
 use forest_core::streams::{format_count, format_name_list};
 use jiff::Timestamp;

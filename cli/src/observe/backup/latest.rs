@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use forest_basics::fault::Fault;
+use forest_basics::reason::Reason;
 use forest_core::backup::{
     BackupAuthor, BackupCatalog, BackupId, BackupOutline, BackupRepository, BackupSummary, BackupTrust,
     RejectedBackup,
 };
-use forest_core::fault::Fault;
-use forest_core::reason::Reason;
 use forest_core::signed_document::OperatorPublicKey;
 use forest_core::streams::format_name_list;
 use jiff::Timestamp;

@@ -3,13 +3,13 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use forest_basics::fault::Fault;
+use forest_basics::id::ForestId;
+use forest_basics::reason::Reason;
 use forest_core::backup::{
     BUCKET_SCHEME, BackupDirectory, BackupId, BackupRepository, BackupStorage, BucketAccess,
     BucketCredentials, BucketUrl,
 };
-use forest_core::fault::Fault;
-use forest_core::id::ForestId;
-use forest_core::reason::Reason;
 
 use super::{BackupForestArg, LATEST};
 use crate::error::CliError;

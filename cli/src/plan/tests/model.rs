@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
+use forest_basics::id::NodeId;
 use forest_core::health::{HealthReport, JetStreamUsageReport};
-use forest_core::id::NodeId;
 use forest_core::node_key::{NodeKey, NodePublicKey};
 use forest_core::server_config::{ServerConfig, ServerConfigProgress, ServerConfigState};
 use forest_core::signed_document::{ForestDocument, ForestLifecycleStatus, Membership, OperatorKey};

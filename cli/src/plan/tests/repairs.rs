@@ -1,7 +1,7 @@
 //! Repairs of forests that have lost nodes.
 
+use forest_basics::reason::Reason;
 use forest_core::health::{HealthReport, JetStreamUsageReport};
-use forest_core::reason::Reason;
 use forest_core::signed_document::{MemberState, OperationRecord};
 use jiff::Timestamp;
 

@@ -1,7 +1,7 @@
 //! The plans that follow from a spec.
 
-use forest_core::binary::EngineKind;
-use forest_core::reason::Reason;
+use forest_basics::binary::EngineKind;
+use forest_basics::reason::Reason;
 
 use super::model::{ModelForest, Power, apply, node, plan_edit, spec};
 use crate::machines::NodeMachine;

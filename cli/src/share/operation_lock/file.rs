@@ -10,13 +10,13 @@ use std::fmt;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
-use forest_core::id::ForestId;
+use forest_basics::id::ForestId;
+use forest_basics::reason::Reason;
+use forest_basics::time::rfc3339;
 use forest_core::operation_lock::{LOCK_TTL, name_prefix, unexpired_files};
-use forest_core::reason::Reason;
 use forest_core::registry::{
     ProcessIdentity, RegistryBackendError, RegistryBackendErrorKind, SingleInstanceLock,
 };
-use forest_core::time::rfc3339;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::json;

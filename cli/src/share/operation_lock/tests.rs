@@ -2,7 +2,7 @@ use std::fs::{self, File};
 use std::sync::Barrier;
 use std::time::SystemTime;
 
-use forest_core::testing::{parse_losslessly, read_sample};
+use forest_basics::testing::{parse_losslessly, read_sample};
 use tempfile::TempDir;
 
 use super::*;

@@ -6,11 +6,11 @@ use std::io::{self, Read};
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use forest_basics::format_version;
+use forest_basics::id::ForestId;
+use forest_basics::reason::Reason;
 use forest_core::backup::BackupStorage;
 use forest_core::cluster_record::{self, ClusterRecordDocument};
-use forest_core::format_version;
-use forest_core::id::ForestId;
-use forest_core::reason::Reason;
 use forest_core::registry::remote::{FileOperation, FileReply, RemoteBackend, ShareChannel, ShareFailure};
 use forest_core::registry::{Registry, RegistryBackendErrorKind, SharedDocument};
 use forest_core::rpc::ShareCopies;

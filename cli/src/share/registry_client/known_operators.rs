@@ -4,9 +4,9 @@
 use std::path::PathBuf;
 use std::{fs, io};
 
+use forest_basics::binary::Sha256;
+use forest_basics::id::ForestId;
 use forest_core::backup::BackupTrust;
-use forest_core::binary::Sha256;
-use forest_core::id::ForestId;
 use forest_core::signed_document::{ForestDocument, OperatorPublicKey};
 use serde::{Deserialize, Serialize};
 use serde_json::json;

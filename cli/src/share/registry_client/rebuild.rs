@@ -1,8 +1,8 @@
 //! Access to a share on which an attacker may have changed any file. Only `morpheus auth revoke` uses it.
 
+use forest_basics::id::ForestId;
+use forest_basics::reason::Reason;
 use forest_core::cluster_record::{self, ClusterRecordDocument};
-use forest_core::id::ForestId;
-use forest_core::reason::Reason;
 use forest_core::registry::rebuild::{clear_update_obstacles, quarantine_unusable};
 use forest_core::registry::{Registry, SharedDocument, SharedDocumentPaths};
 use forest_core::signed_document::{self, RECORD_DIR, SignedForestDocument};

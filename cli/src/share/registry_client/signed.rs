@@ -15,12 +15,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use forest_basics::binary::Sha256;
+use forest_basics::id::{ForestId, NodeId};
+use forest_basics::reason::Reason;
 use forest_core::backup::BackupTrust;
-use forest_core::binary::Sha256;
 use forest_core::ca::RootCa;
-use forest_core::id::{ForestId, NodeId};
 use forest_core::node_key::NodePublicKey;
-use forest_core::reason::Reason;
 use forest_core::registry::{
     DocumentReadError, DocumentUpdateOptions, RegistryBackendErrorKind, RegistryTimeouts,
     SharedDocument as _, SystemClock, read,

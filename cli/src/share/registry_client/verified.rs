@@ -3,8 +3,8 @@
 //! morpheus signs none of them, and remembers none. A statement may therefore be missing or replayed, and only the nodes
 //! can tell (`observe::share`).
 
+use forest_basics::id::ForestId;
 use forest_core::cluster_record::{self, ClusterRecordDocument, VerifiedClusterRecord};
-use forest_core::id::ForestId;
 use forest_core::registry::{
     DocumentReadError, Registry, RegistryTimeouts, SharedDocument as _, SystemClock, VerifiedRegistry,
     edit_forest, read, remove_forest,

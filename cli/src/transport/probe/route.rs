@@ -11,15 +11,17 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use forest_core::error::root_cause_message;
-use forest_core::http::TrustRoots;
-use forest_core::id::NodeId;
+use forest_basics::error::root_cause_message;
+use forest_basics::http::TrustRoots;
+use forest_basics::id::NodeId;
 use forest_core::output::AgentIdentity;
 use futures::future::BoxFuture;
 use serde::Deserialize;
 
-use super::explain_tls_failure;
-use super::{NodeProbeAddress, NodeProbeError, NodeProbeHttpClient, NodeProbeHttpRequest, client_builder};
+use super::{
+    NodeProbeAddress, NodeProbeError, NodeProbeHttpClient, NodeProbeHttpRequest, client_builder,
+    explain_tls_failure,
+};
 use crate::error::CliError;
 use crate::host::request_failure::RequestFailure;
 

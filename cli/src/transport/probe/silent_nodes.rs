@@ -5,8 +5,8 @@
 
 use std::time::{Duration, Instant};
 
+use forest_basics::wait::Poller;
 use forest_core::output::AgentEventLogEntry;
-use forest_core::wait::Poller;
 use futures::FutureExt as _;
 use futures::future::join_all;
 use tokio::sync::watch;

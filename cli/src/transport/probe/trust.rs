@@ -7,9 +7,9 @@ use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use forest_core::id::{ForestId, NodeId};
-use forest_core::reason::Reason;
-use forest_core::secret::Secret;
+use forest_basics::id::{ForestId, NodeId};
+use forest_basics::reason::Reason;
+use forest_basics::secret::Secret;
 use forest_core::signed_document::{ForestDocument, OperatorKey, ViewTokenAudience};
 use jiff::Timestamp;
 

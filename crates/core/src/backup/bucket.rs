@@ -3,11 +3,10 @@
 use std::fmt;
 use std::str::FromStr;
 
+use forest_basics::fault::Fault;
+use forest_basics::reason::Reason;
+use forest_basics::secret::Secret;
 use serde::{Deserialize, Serialize};
-
-use crate::fault::Fault;
-use crate::reason::Reason;
-use crate::secret::Secret;
 
 /// The start of every [`BucketUrl`].
 pub const BUCKET_SCHEME: &str = "s3://";
@@ -55,10 +54,10 @@ impl fmt::Display for BucketUrl {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BucketCredentials {
     /// The id of the access key.
-    #[serde(with = "crate::secret::exposed")]
+    #[serde(with = "forest_basics::secret::exposed")]
     pub access_key_id: Secret,
     /// The secret of the access key.
-    #[serde(with = "crate::secret::exposed")]
+    #[serde(with = "forest_basics::secret::exposed")]
     pub secret_access_key: Secret,
     /// The token of temporary credentials. Only an operator has those, so it is never stored or sent to a node.
     #[serde(skip)]

@@ -5,11 +5,12 @@
 
 use std::convert::Infallible;
 
+use forest_basics::fault::Fault;
+
 use super::{
     BackedUpDocument, BackupAuthor, BackupId, BackupManifest, BackupRepository, BackupStorage, BackupSummary,
     BackupTrust, map_concurrently,
 };
-use crate::fault::Fault;
 use crate::signed_document::{DocumentRejection, OperatorPublicKey};
 
 /// The backups of a repository at one moment.

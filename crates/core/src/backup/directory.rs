@@ -9,15 +9,15 @@ use std::io::{self, Read, Write};
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::{Path, PathBuf};
 
+use forest_basics::fault::Fault;
+use forest_basics::platform::fs::{can_sync_file_system, sync_file, sync_file_system};
+use forest_basics::reason::Reason;
+use forest_basics::size::format_bytes;
 use rustix::fs::{AtFlags, Dir, Gid, Mode, OFlags, Uid};
 use rustix::io::Errno;
 
 use super::{BackupStorage, StoredFileInfo, WritableBackupStorage};
-use crate::fault::Fault;
-use crate::platform::fs::{can_sync_file_system, sync_file, sync_file_system};
-use crate::reason::Reason;
 use crate::registry::safe_open;
-use crate::size::format_bytes;
 
 const FILE_MODE: Mode = Mode::from_raw_mode(0o600);
 const DIR_MODE: Mode = Mode::from_raw_mode(0o700);

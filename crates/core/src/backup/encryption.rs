@@ -17,15 +17,14 @@ use std::str::FromStr;
 
 use age::secrecy::ExposeSecret as _;
 use age::x25519;
-
+use forest_basics::fault::Fault;
+use forest_basics::id::ForestId;
+use forest_basics::reason::Reason;
+use forest_basics::secret::Secret;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{BackedUpStream, BackupId, MessageRange, StoredRange};
-use crate::fault::Fault;
-use crate::id::ForestId;
-use crate::reason::Reason;
 use crate::seal::{self, UnsealingKey};
-use crate::secret::Secret;
 use crate::signed_document::{OperatorKey, OperatorPublicKey};
 
 /// Maximum size of a snapshot's key together with the text that binds it to the snapshot.

@@ -7,19 +7,19 @@ use std::fmt;
 use std::io::{self, Write};
 use std::str::FromStr;
 
+use forest_basics::binary::{Sha256, Sha256Hasher};
+use forest_basics::fault::Fault;
+use forest_basics::id::ForestId;
+use forest_basics::reason::Reason;
+use forest_basics::serde_as_text;
+use forest_basics::time::Rfc3339Schema;
 use jiff::{SignedDuration, Timestamp};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{SplitArchive, StoredRange};
-use crate::binary::{Sha256, Sha256Hasher};
-use crate::fault::Fault;
-use crate::id::ForestId;
-use crate::reason::Reason;
-use crate::serde_as_text;
 use crate::signed_document::StatementSignature;
 use crate::streams::format_name_list;
-use crate::time::Rfc3339Schema;
 
 /// The version of the repository's layout and of the manifest. The signature covers the fields in their order, so any
 /// change to them needs a new version.

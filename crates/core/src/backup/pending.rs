@@ -18,6 +18,9 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use forest_basics::fault::Fault;
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
@@ -26,9 +29,6 @@ use super::{
     BackedUpStream, BackupAuthor, BackupId, BackupManifest, BackupTrust, FileDigest, StoredFileInfo,
     WritableRepository, map_concurrently,
 };
-use crate::fault::Fault;
-use crate::id::NodeId;
-use crate::reason::Reason;
 use crate::registry::ProcessIdentity;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);

@@ -5,6 +5,10 @@ use std::fmt;
 use std::io::{self, BufReader, Read, Write};
 use std::sync::Arc;
 
+use forest_basics::binary::Sha256Hasher;
+use forest_basics::fault::Fault;
+use forest_basics::id::ForestId;
+use forest_basics::reason::Reason;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
@@ -12,10 +16,6 @@ use super::{
     BackedUpStream, BackupId, BackupManifest, BackupStorage, FileDigest, MANIFEST_FORMAT, SHARE_BACKUP_DIR,
     WritableBackupStorage, map_concurrently,
 };
-use crate::binary::Sha256Hasher;
-use crate::fault::Fault;
-use crate::id::ForestId;
-use crate::reason::Reason;
 
 /// Maximum size of a manifest, which is enough for about 20,000 streams and ranges.
 pub(super) const MAX_MANIFEST_BYTES: u64 = 32 << 20;

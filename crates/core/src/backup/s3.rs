@@ -12,6 +12,10 @@ use std::sync::mpsc::{self, Receiver};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use forest_basics::error::format_chain;
+use forest_basics::fault::Fault;
+use forest_basics::http::{self, ProxyPolicy, TrustRoots};
+use forest_basics::reason::Reason;
 use object_store::aws::{AmazonS3, AmazonS3Builder};
 use object_store::client::{HttpClient, HttpConnector, HttpError, HttpRequest, HttpResponse, HttpService};
 use object_store::list::{PaginatedListOptions, PaginatedListStore as _};
@@ -26,10 +30,6 @@ use tokio::runtime::{Handle, Runtime};
 use url::Url;
 
 use super::{BackupStorage, BucketAccess, BucketUrl, RangeReader, StoredFileInfo, WritableBackupStorage};
-use crate::error::format_chain;
-use crate::fault::Fault;
-use crate::http::{self, ProxyPolicy, TrustRoots};
-use crate::reason::Reason;
 
 const DEFAULT_REGION: &str = "us-east-1";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);

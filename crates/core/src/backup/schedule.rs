@@ -4,13 +4,13 @@ use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use forest_basics::fault::Fault;
 use jiff::Timestamp;
 
 use super::{
     BackupAuthor, BackupCatalog, BackupId, BackupOutline, BackupRepository, BackupStorage, BackupSummary,
     BackupTrust, VerifiedBackup,
 };
-use crate::fault::Fault;
 
 /// Delay before the first retry after a backup that lacks streams.
 const MIN_RETRY_DELAY: Duration = Duration::from_mins(1);

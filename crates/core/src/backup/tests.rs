@@ -4,16 +4,16 @@ use std::path::Path;
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, SystemTime};
 
+use forest_basics::fault::Fault;
+use forest_basics::id::{ForestId, NodeId};
+use forest_basics::reason::Reason;
 use jiff::Timestamp;
 use proptest::prelude::*;
 
 use super::retention::expired_backups;
 use super::*;
 use crate::ca::RootCa;
-use crate::fault::Fault;
-use crate::id::{ForestId, NodeId};
 use crate::node_key::NodeKey;
-use crate::reason::Reason;
 use crate::registry::SharedDocument as _;
 use crate::signed_document::{ForestDocument, OperatorKey};
 

@@ -11,12 +11,12 @@
 use std::collections::BTreeSet;
 use std::io;
 
+use forest_basics::fault::Fault;
+use forest_basics::reason::Reason;
 use serde_json::{Value, json};
 
 use super::{BackupId, BackupManifest, BackupRepository, BackupStorage, DigestingWriter};
-use crate::fault::Fault;
 use crate::node_key::NodeKey;
-use crate::reason::Reason;
 use crate::registry::{MAX_DOCUMENT_BYTES, SharedDocument as _};
 use crate::signed_document::{
     DocumentRejection, ForestDocument, OperatorPins, OperatorPublicKey, SignedForestDocument,

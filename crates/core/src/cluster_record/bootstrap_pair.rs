@@ -9,11 +9,11 @@
 //! Each transition happens under the lease, so there is only one second voter at a time and therefore only one meta
 //! group. The bootstrap peer's join slot is exclusive.
 
+use forest_basics::id::NodeId;
 use serde_json::Value;
 
 use super::join_slots::BOOTSTRAP_PAIR_KEY;
 use super::{ClusterRecordDocument, SharedClusterRecord};
-use crate::id::NodeId;
 
 impl SharedClusterRecord {
     /// Returns the bootstrap peer (the forest's second node) while it is forming the meta group with the founder.

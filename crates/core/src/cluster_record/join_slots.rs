@@ -5,10 +5,10 @@
 //! expects. Nodes therefore join one at a time, unless they all expect so many voters that they cannot form a majority
 //! together.
 
+use forest_basics::id::NodeId;
 use serde_json::{Map, Value, json};
 
 use super::{ClusterRecordDocument, parse_url_safe};
-use crate::id::NodeId;
 use crate::registry::CorruptDocumentError;
 
 /// Cluster record key that is `true` until the forest's first two nodes have elected a leader or the founder has

@@ -2,15 +2,15 @@
 //!
 //! Only one node leaves at a time, so that a leaving node never depends on another that is also leaving.
 
+use forest_basics::id::NodeId;
+use forest_basics::time::rfc3339;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::{
     ClusterRecordDocument, QuorumWitnessAssignment, non_null, parse_url_safe, parse_witness, witness_to_json,
 };
-use crate::id::NodeId;
 use crate::registry::CorruptDocumentError;
-use crate::time::rfc3339;
 
 /// The stage of a leaving node. Stages only advance, but a leave can be cancelled during [`NodeLeaveStage::Moving`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::Display, strum::EnumString)]

@@ -2,14 +2,16 @@
 
 use std::cmp::Reverse;
 
+use forest_basics::reason::Reason;
+use forest_basics::sanitize;
+
 use super::nodes::describe_outage;
 use super::{ForestState, Problem, ProblemSubject, Remedy, Symptom};
 use crate::health::HealthCheckName::{
-    EngineProcess, FirewallRules, NatsJetstream, NatsServer, PeersReachable, RegistryEntry, ShareMounted,
+    self, EngineProcess, FirewallRules, NatsJetstream, NatsServer, PeersReachable, RegistryEntry,
+    ShareMounted,
 };
-use crate::health::{AgentStep, GateState, HealthCheckName, HealthReport, HealthStatus, ReconcileStepName};
-use crate::reason::Reason;
-use crate::sanitize;
+use crate::health::{AgentStep, GateState, HealthReport, HealthStatus, ReconcileStepName};
 use crate::suggested_command::for_node;
 
 /// A check that does not pass, and that no other check of its node explains.

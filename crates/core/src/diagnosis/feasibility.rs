@@ -1,9 +1,10 @@
 //! Fits each remedy to the forest as a whole, so that none is advised that would be refused or could do harm.
 
+use forest_basics::reason::Reason;
+
 use super::operations::repair;
 use super::remedy::RemedyImpact;
 use super::{ForestState, MachineState, Problem, ProblemSubject, RemedyAction};
-use crate::reason::Reason;
 use crate::suggested_command::{adapt_commands, equivalent_for_unmanaged_forest};
 
 pub(super) fn adjust(state: &ForestState<'_>, problem: &mut Problem) {

@@ -1,5 +1,8 @@
 //! Finds the nodes that give no report, and chooses the way to bring each of them back.
 
+use forest_basics::reason::Reason;
+use forest_basics::sanitize;
+use forest_basics::time::round_to_seconds;
 use jiff::SignedDuration;
 
 use super::operations::repair;
@@ -8,12 +11,9 @@ use super::{
     ProblemSubject, Remedy, RemedyAction, Symptom, quorum, reflects_outages, summarize_streams,
 };
 use crate::health::NimsforestRole;
-use crate::reason::Reason;
-use crate::sanitize;
 use crate::signed_document::MemberState;
 use crate::spec::MachineProviderKind;
 use crate::streams::StreamProblem;
-use crate::time::round_to_seconds;
 
 pub(super) fn find(state: &ForestState<'_>) -> Vec<Problem> {
     let of_forest = |reason, message, effect| {

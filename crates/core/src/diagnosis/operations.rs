@@ -1,10 +1,11 @@
 //! Finds the changes that were left half done, and tells the states that a change causes from faults.
 
+use forest_basics::reason::Reason;
+use forest_basics::sanitize;
+use forest_basics::time::rfc3339;
+
 use super::{ForestState, Problem, ProblemSubject, Remedy, RemedyAction};
-use crate::reason::Reason;
-use crate::sanitize;
 use crate::signed_document::{ForestDocument, Member, MemberState, OperationRecord};
-use crate::time::rfc3339;
 
 fn unfinished_change(reason: Reason, message: &str, remedy: Remedy) -> Problem {
     Problem::new(ProblemSubject::Operation, reason, message, "the change is only partly made", remedy)

@@ -1,5 +1,8 @@
 //! One cause of trouble, with its effect, its symptoms and its remedy.
 
+use forest_basics::reason::{Reason, ReceivedReasonCode};
+use forest_basics::sanitize;
+use forest_basics::time::Rfc3339Schema;
 use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -7,10 +10,7 @@ use serde::Serialize;
 use super::Remedy;
 use crate::health::HealthStatus;
 use crate::node_hosts::NodeHosts;
-use crate::reason::{Reason, ReceivedReasonCode};
-use crate::sanitize;
 use crate::streams::{StreamProblem, format_name_list};
-use crate::time::Rfc3339Schema;
 
 /// The part of a forest that has a problem.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]

@@ -1,9 +1,10 @@
 //! Reports a lost quorum as one problem, with the way out that saves the most data.
 
+use forest_basics::reason::Reason;
+
 use super::nodes::describe_outage;
 use super::{ForestState, MachineState, NodeObservation, Problem, ProblemSubject, Remedy, RemedyAction};
 use crate::node_hosts::NodeHosts;
-use crate::reason::Reason;
 
 /// The voters of a forest that has too few stores left for a quorum.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,9 +1,9 @@
 //! The next step for a problem: a typed command, or an instruction that no command can carry out.
 
+use forest_basics::reason::Reason;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::reason::Reason;
 use crate::suggested_command::{fill_placeholder, find_commands, quote_if_needed};
 
 /// An argument of a command that the operator must replace.

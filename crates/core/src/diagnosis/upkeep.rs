@@ -2,16 +2,16 @@
 
 use std::collections::BTreeSet;
 
+use forest_basics::binary::EngineKind;
+use forest_basics::clock_skew::ClockSkew;
+use forest_basics::reason::Reason;
+use forest_basics::sanitize;
+use forest_basics::time::{format_duration, round_to_seconds};
+use forest_basics::version::NatsVersion;
 use jiff::SignedDuration;
 
 use super::{ForestState, Problem, ProblemSubject, RemedyAction};
-use crate::binary::EngineKind;
-use crate::clock_skew::ClockSkew;
 use crate::health::{BackupHealthReport, HealthCheckName, HealthReport, ScheduledVerificationReport};
-use crate::reason::Reason;
-use crate::sanitize;
-use crate::time::{format_duration, round_to_seconds};
-use crate::version::NatsVersion;
 
 /// Tolerated lag of a node's clock in seconds. It is measured by the timestamps of the health checks, which are always
 /// slightly old.

@@ -1,7 +1,8 @@
 //! Withdraws the advice to wait if nothing is under way that will end the problem.
 
+use forest_basics::reason::Reason;
+
 use super::{ForestState, Problem};
-use crate::reason::Reason;
 
 /// Age in seconds from which an agent is no longer expected to end a problem by itself. It is twice the longest regular
 /// wait, which is that of a node that joins again after a peer-remove.

@@ -1,11 +1,11 @@
 //! The part of the health report that describes scheduled backups.
 
+use forest_basics::error::ReportedError;
+use forest_basics::time::format_duration;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::HealthReport;
-use crate::error::ReportedError;
-use crate::time::format_duration;
 
 /// Seconds by which the nodes' clocks may make the age of one backup differ.
 const AGE_TOLERANCE_SECONDS: u64 = 60;

@@ -1,11 +1,11 @@
 //! JetStream usage, as each node reports it.
 
+use forest_basics::size;
 use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::HealthReport;
-use crate::size;
 use crate::streams::{StoreUsage, StreamHealthReport};
 
 /// JetStream usage on one node.
@@ -46,7 +46,7 @@ pub struct LowDiskReport {
     /// Bytes in all of its files.
     pub used_bytes: u64,
     /// The time at which the agent first found it low.
-    #[schemars(with = "crate::time::Rfc3339Schema")]
+    #[schemars(with = "forest_basics::time::Rfc3339Schema")]
     pub since: Timestamp,
 }
 

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use forest_basics::reason::ReceivedReasonCode;
+use forest_basics::time::Rfc3339Schema;
 use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::HealthReport;
-use crate::reason::ReceivedReasonCode;
-use crate::time::Rfc3339Schema;
 
 /// The state of a forest's notifications, as one node knows it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

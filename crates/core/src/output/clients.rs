@@ -1,9 +1,8 @@
 //! The connected clients, as a node lists them for morpheus.
 
+use forest_basics::id::NodeId;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-
-use crate::id::NodeId;
 
 /// The connections to the default account of a forest, without those of the agents.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

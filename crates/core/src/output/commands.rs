@@ -6,18 +6,18 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use forest_basics::error::ReportedError;
+use forest_basics::id::{ForestId, NodeId};
+use forest_basics::reason::ReceivedReasonCode;
+use forest_basics::time::Rfc3339Schema;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::backup::BackupSummary;
-use crate::error::ReportedError;
 use crate::health::{HealthReport, ReconcileStepName};
-use crate::id::{ForestId, NodeId};
-use crate::reason::ReceivedReasonCode;
 use crate::registry::RegistryEntryAction;
 use crate::signed_document::SignedDocumentVersion;
-use crate::time::Rfc3339Schema;
 
 /// What the agent would do on this node, step by step.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

@@ -3,14 +3,14 @@
 use std::fmt;
 use std::net::IpAddr;
 
+use forest_basics::id::{ForestId, NodeId};
+use forest_basics::reason::ReceivedReasonCode;
+use forest_basics::time::Rfc3339Schema;
 use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::health::{AgentStep, HealthCheckName, HealthReport, HealthStatus, ReconcileStepName};
-use crate::id::{ForestId, NodeId};
-use crate::reason::ReceivedReasonCode;
-use crate::time::Rfc3339Schema;
 
 /// The result of a liveness or readiness probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

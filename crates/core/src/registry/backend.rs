@@ -7,13 +7,13 @@
 
 use std::error::Error;
 
+use forest_basics::reason::Reason;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::clock::Clock;
 use super::flock::RegistryLeaseQueueHeadGuard;
 use super::timeouts::RegistryTimeouts;
-use crate::reason::Reason;
 
 /// The result of an operation on the registry's storage.
 pub type BackendResult<T> = Result<T, RegistryBackendError>;

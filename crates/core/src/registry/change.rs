@@ -1,13 +1,13 @@
 //! The result type of a registration, and the pure functions that remove entries and add tombstones.
 
+use forest_basics::id::{ForestId, NodeId};
+use forest_basics::time::rfc3339;
 use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::model::{Registry, ensure_object};
-use crate::id::{ForestId, NodeId};
-use crate::time::rfc3339;
 
 /// The effect of a registration on the registry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, strum::IntoStaticStr)]

@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
+use forest_basics::platform;
 use jiff::Timestamp;
-
-use crate::platform;
 
 /// The time operations that the registry's update algorithm needs.
 pub trait Clock: Send + Sync {

@@ -254,7 +254,7 @@ impl SingleInstanceLock {
         let lock = file_id(path)?;
 
         let descriptors =
-            crate::platform::proc::path(&format!("{pid}/fd")).and_then(std::fs::read_dir).ok()?;
+            forest_basics::platform::proc::path(&format!("{pid}/fd")).and_then(std::fs::read_dir).ok()?;
         let has_lock_open = descriptors.flatten().any(|fd| file_id(&fd.path()) == Some(lock));
         if has_lock_open { Some(pid) } else { None }
     }

@@ -1,10 +1,10 @@
 //! Pure functions that change the records in `forests`, which the CLI owns. Unknown keys in a record are preserved.
 
+use forest_basics::id::ForestId;
 use jiff::Timestamp;
 use serde_json::{Map, Value};
 
 use super::model::{Registry, ensure_object};
-use crate::id::ForestId;
 
 impl Registry {
     /// Returns the unvalidated names of all forests that have a record in the registry, in file order, and then of those

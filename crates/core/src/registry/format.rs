@@ -1,13 +1,14 @@
-//! Checks the [format version](crate::format_version) of the documents on the share. The registry's `version` key is not
+//! Checks the [format version](forest_basics::format_version) of the documents on the share. The registry's `version` key is not
 //! used for this, because other programs write it too.
 //!
 //! A document in another format is not corrupt. It must never be quarantined, restored from a copy or updated, so it is
 //! reported as a failed read before it is parsed.
 
+use forest_basics::format_version;
+
 use super::backend::{
     BackendResult, RegistryBackend, RegistryBackendError, RegistryBackendErrorKind, RegistryBackendOp,
 };
-use crate::format_version;
 
 /// Fails with [`RegistryBackendErrorKind::UnknownFormat`] if `bytes`, the content of the file `path`, have another format.
 pub(super) fn check_format_version(

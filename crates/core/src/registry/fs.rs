@@ -10,6 +10,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
+use forest_basics::platform;
 use jiff::Timestamp;
 use rustix::fs::{AtFlags, CWD, Dir, FileType, Gid, Mode, OFlags, RenameFlags, Stat, Uid};
 use rustix::io::Errno;
@@ -22,7 +23,6 @@ use super::clock::Clock;
 use super::flock::{RegistryLeaseQueueHeadGuard, RegistryUpdateQueue};
 use super::safe_open::{self, FileReadRefusalReason};
 use super::timeouts::RegistryTimeouts;
-use crate::platform;
 
 /// The lock file on the share on which registry updaters queue. It is never renamed, replaced or removed.
 pub(super) const QUEUE_LOCK_FILE: &str = ".registry.flock";

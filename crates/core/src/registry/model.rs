@@ -9,15 +9,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::num::NonZeroU16;
 
+use forest_basics::address::NodeAddress;
+use forest_basics::id::{ForestId, MAX_ID_LEN, NodeId};
+use forest_basics::time::rfc3339;
+use forest_basics::version::NatsVersion;
 use jiff::Timestamp;
 use serde_json::{Map, Value};
 
 use super::document::CorruptDocumentError;
-use crate::address::NodeAddress;
-use crate::id::{ForestId, MAX_ID_LEN, NodeId};
 use crate::registry::document::json_type_name;
-use crate::time::rfc3339;
-use crate::version::NatsVersion;
 
 /// Default port for NATS routes.
 pub(crate) const CLUSTER_PORT: u16 = 6222;

@@ -5,11 +5,10 @@
 use std::fs;
 use std::sync::LazyLock;
 
+use forest_basics::platform::proc::{self, boot_id, stat};
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 use serde::{Deserialize, Serialize};
-
-use crate::platform::proc::{self, boot_id, stat};
 
 /// Random id of this process image. An exec changes it, whereas the pid and start time stay the same.
 static PROCESS_IMAGE_ID: LazyLock<String> = LazyLock::new(|| format!("{:016x}", rand::random::<u64>()));

@@ -9,10 +9,11 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::num::NonZeroU16;
 
+use forest_basics::address::NodeAddress;
+use forest_basics::id::{ForestId, NodeId};
+
 use super::model::{CLUSTER_PORT, HEALTH_PORT, MONITOR_PORT, Registry, RegistryNodeEntry, display_key};
 use super::register::NodePorts;
-use crate::address::NodeAddress;
-use crate::id::{ForestId, NodeId};
 
 /// Maximum number of nodes in the peer set, including this node.
 pub(crate) const MAX_PEER_SET_SIZE: usize = 256;

@@ -1,5 +1,7 @@
 //! Reads a document without taking the lease. Nothing here writes.
 
+use forest_basics::reason::Reason;
+
 use super::backend::{
     BackendResult, FileVersionTag, RegistryBackend, RegistryBackendError, RegistryBackendErrorKind,
     ignore_not_found,
@@ -8,7 +10,6 @@ use super::clock::{Backoff, Clock};
 use super::document::{CorruptDocumentError, SharedDocument, SharedDocumentPaths, join};
 use super::format;
 use super::timeouts::RegistryTimeouts;
-use crate::reason::Reason;
 
 /// A shared document, such as the registry, as read at one point in time.
 #[derive(Debug, Clone, PartialEq)]

@@ -7,6 +7,11 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+use forest_basics::address::NodeAddress;
+use forest_basics::id::{ForestId, NodeId};
+use forest_basics::reason::Reason;
+use forest_basics::time::rfc3339;
+use forest_basics::version::NatsVersion;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -19,13 +24,8 @@ use super::model::{
 };
 use super::source_addresses;
 use super::statements::SIGNATURE_KEY;
-use crate::address::NodeAddress;
-use crate::id::{ForestId, NodeId};
 use crate::node_key::NodeKey;
-use crate::reason::Reason;
 use crate::signed_document::{ForestDocument, StatementSignature};
-use crate::time::rfc3339;
-use crate::version::NatsVersion;
 
 /// Maximum number of conflicting registry entries to probe for a live node at a time. Each probe opens a connection.
 const MAX_PROBED_ENTRIES: usize = 64;

@@ -4,6 +4,7 @@
 //! own file system. The share therefore has the guarantees of a local directory, except that a response can be lost.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use forest_basics::sanitize;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
@@ -12,7 +13,6 @@ use super::backend::{
     RegistryBackendError, RegistryBackendErrorKind, RegistryBackendOp, ReplaceFileRequest,
 };
 use super::fs::FsRegistryBackend;
-use crate::sanitize;
 
 /// The bytes of a file, which travel in Base64.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

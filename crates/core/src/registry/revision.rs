@@ -5,9 +5,8 @@
 //! document that was recreated from scratch. A program that drops unknown keys drops this one too, which reveals the
 //! loss.
 
+use forest_basics::binary::Sha256;
 use serde_json::{Map, Value};
-
-use crate::binary::Sha256;
 
 /// The key of the revision in a document's root object.
 pub(crate) const REVISION_KEY: &str = "revision";

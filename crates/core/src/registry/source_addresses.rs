@@ -5,8 +5,9 @@
 
 use std::collections::BTreeSet;
 
+use forest_basics::address::{IpAddressScope, NodeAddress};
+
 use super::model::RegistryNodeEntry;
-use crate::address::{IpAddressScope, NodeAddress};
 
 /// The key for a node's source IP addresses in its registry entry's metadata. Without it, `ip` is the only source
 /// address.

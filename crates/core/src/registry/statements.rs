@@ -4,6 +4,8 @@
 //! counter. A removed node therefore cannot come back by updating its entry, and a tombstone that is replayed after a
 //! rejoin has no effect.
 
+use forest_basics::id::{ForestId, NodeId};
+use forest_basics::time::rfc3339;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -13,10 +15,8 @@ use super::model::{
     CLONE_ADDRESS_KEY, ENGINE_ACCEPTED_KEY, ENGINE_VERSION_KEY, Registry, RegistryNodeEntry, ensure_object,
 };
 use super::source_addresses::ADDRESSES_KEY;
-use crate::id::{ForestId, NodeId};
 use crate::node_key::NodeKey;
 use crate::signed_document::{ForestDocument, StatementKey, StatementKind, StatementSignature};
-use crate::time::rfc3339;
 
 /// Metadata key of an entry's signature.
 pub(super) const SIGNATURE_KEY: &str = "signature";

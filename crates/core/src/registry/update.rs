@@ -13,6 +13,8 @@
 
 use std::time::Duration;
 
+use forest_basics::reason::Reason;
+
 use super::backend::{
     BackendResult, FileReplacePrecondition, RegistryBackend, RegistryBackendError, RegistryBackendErrorKind,
     RegistryBackendOp, ignore_not_found,
@@ -32,7 +34,6 @@ use super::read::{
     SharedDocumentParseOutcome, read_last_good, read_latest, repair_from_last_good,
 };
 use super::timeouts::RegistryTimeouts;
-use crate::reason::Reason;
 
 /// The shared document to update, and options for the update.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -5,14 +5,14 @@
 
 use std::collections::BTreeSet;
 
+use forest_basics::binary::EngineKind;
+use forest_basics::id::{ForestId, NodeId};
 use serde_json::Value;
 
 use super::model::{Registry, RegistryNodeEntry, display_key, ensure_object};
 use super::statements::{
     REMOVED_KEY, SIGNATURE_KEY, SIGNED_METADATA_KEYS, SignedTombstone, TOMBSTONES_KEY, tombstone_content,
 };
-use crate::binary::EngineKind;
-use crate::id::{ForestId, NodeId};
 use crate::node_key::NodePublicKey;
 use crate::signed_document::{ForestDocument, StatementAuthor, StatementKind};
 

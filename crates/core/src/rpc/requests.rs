@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use forest_basics::binary::BinaryDownloadUrlAndDigest;
+use forest_basics::id::{ForestId, NodeId};
+use forest_basics::secret::{self, Secret};
 use serde::{Deserialize, Serialize};
 
 use crate::backup::{BackedUpStream, BackupId, BackupIdentity, BucketAccess};
-use crate::binary::BinaryDownloadUrlAndDigest;
-use crate::id::{ForestId, NodeId};
-use crate::secret::{self, Secret};
 use crate::server_config::ServerConfig;
 use crate::signed_document::{OperatorPins, SignedForestDocument};
 use crate::spec::ForestSpec;

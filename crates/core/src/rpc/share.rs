@@ -1,13 +1,13 @@
 //! The requests to a built-in share. Each is one line of JSON, and so is its response, a `Result` with a [`ShareFailure`].
 //! morpheus sends them after [`OpenShare`], and agents send them over mutual TLS.
 
+use forest_basics::id::ForestId;
 use serde::{Deserialize, Serialize};
 
-use crate::id::ForestId;
+use crate::cluster_record;
 use crate::registry::remote::{FileOperation, FileReply, ShareFailure};
 use crate::registry::{MAX_DOCUMENT_BYTES, SharedDocumentPaths};
-use crate::signed_document::SignedForestDocument;
-use crate::{cluster_record, signed_document};
+use crate::signed_document::{self, SignedForestDocument};
 
 /// Maximum size in bytes of a line between two agents, which holds at most one document in Base64.
 pub const MAX_SHARE_LINE_BYTES: u64 = MAX_DOCUMENT_BYTES * 3 / 2;

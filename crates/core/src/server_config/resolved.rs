@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use forest_basics::binary::Sha256;
+use forest_basics::secret::Secret;
 use serde::{Deserialize, Serialize};
 use serde_json::{Number, Value};
 
 use super::scope::{ConfiguredServer, is_reloadable};
 use super::syntax::{quote, render_entry};
-use crate::binary::Sha256;
 use crate::jetstream_config::parse_size;
-use crate::secret::Secret;
 use crate::spec::{OPTION_BLOCKS, ServerOptions};
 
 /// The keys below which a value is text even if it looks like a number or a boolean.

@@ -5,10 +5,9 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
+use forest_basics::redact::mask_url_passwords;
+use forest_basics::secret::Secret;
 use serde_json::Value;
-
-use crate::redact::mask_url_passwords;
-use crate::secret::Secret;
 
 /// Returns `bytes` as a quoted string. Quotes, backslashes and all bytes other than printable ASCII become hex escapes,
 /// which nats-server reads back as the same byte.

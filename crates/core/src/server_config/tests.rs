@@ -1,6 +1,7 @@
+use forest_basics::id::NodeId;
+
 use super::*;
 use crate::ca::RootCa;
-use crate::id::NodeId;
 use crate::signed_document::{ForestDocument, OperatorKey};
 use crate::spec::ForestSpec;
 

@@ -3,10 +3,10 @@
 //! Each kind of loss has a counter. A node compares it with the value that it remembers, so an acknowledgement depends on
 //! no clock, and also reaches a node that was down when it was given.
 
+use forest_basics::binary::Sha256;
 use jiff::Timestamp;
 
 use super::ForestDocument;
-use crate::binary::Sha256;
 
 /// A kind of loss that the operator can acknowledge.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::AsRefStr)]

@@ -5,12 +5,12 @@
 //!                          ▲──────admit──────────┘
 //! ```
 
+use forest_basics::id::NodeId;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::{ForestDocument, ForestLifecycleStatus, Member, MemberState};
 use crate::ca::{CertificateError, RootCa};
-use crate::id::NodeId;
 use crate::node_key::NodePublicKey;
 
 /// A key that was a member's. It is kept so that the node's backups can still be verified.

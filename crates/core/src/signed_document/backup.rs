@@ -1,9 +1,10 @@
 //! The storage location and the encryption recipients of a forest's backups.
 
+use forest_basics::fault::Fault;
+use forest_basics::reason::Reason;
+
 use super::ForestDocument;
 use crate::backup::{BackupRecipient, BucketAccess};
-use crate::fault::Fault;
-use crate::reason::Reason;
 
 impl ForestDocument {
     /// Returns the bucket of `backup.to`, or `None` if backups go to the share.

@@ -2,12 +2,12 @@
 
 use std::str::FromStr;
 
+use forest_basics::secret::Secret;
+use forest_basics::serde_as_text;
 use nkeys::{KeyPair, KeyPairType};
 use zeroize::Zeroizing;
 
 use crate::seal::{self, UnsealingKey};
-use crate::secret::Secret;
-use crate::serde_as_text;
 
 /// Error returned for text that is not an operator key. It never contains the text, which may be a seed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

@@ -6,9 +6,9 @@
 //!    └───────────────────────────────────────────────────▲
 //! ```
 
+use forest_basics::id::NodeId;
 use serde::{Deserialize, Serialize};
 
-use crate::id::NodeId;
 use crate::node_key::NodePublicKey;
 
 /// The members and the status of a forest.

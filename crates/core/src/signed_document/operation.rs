@@ -1,6 +1,7 @@
 //! The record of a command that changes a forest. The operator signs it together with the target, before the first
 //! change, so that any device can see that the work is unfinished, and resume it.
 
+use forest_basics::id::NodeId;
 use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -8,7 +9,6 @@ use serde_json::Value;
 
 use super::ForestDocument;
 use crate::backup::BackupId;
-use crate::id::NodeId;
 
 /// Number of finished records that the document keeps for `morpheus events`.
 const MAX_FINISHED_RECORDS: usize = 20;

@@ -10,17 +10,17 @@
 
 use std::sync::Arc;
 
+use forest_basics::binary::Sha256;
+use forest_basics::secret::Secret;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::{
     ForestDocument, OperatorKey, OperatorPublicKey, ServerConfigRollout, TrustedDocument, canonical_json,
 };
-use crate::binary::Sha256;
 use crate::engine_files::EngineFiles;
 use crate::node_key::NodePublicKey;
 use crate::seal::{self, UnsealingKey};
-use crate::secret::Secret;
 use crate::spec::{NotifySpec, ServerOptions};
 
 /// The text inside a sealed part.

@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use forest_basics::id::NodeId;
+use forest_basics::secret::Secret;
 use serde::{Deserialize, Serialize};
 
 use super::ForestDocument;
-use crate::id::NodeId;
-use crate::secret::Secret;
 use crate::server_config::{ServerConfig, deserialize_secrets, serialize_secrets};
 
 /// The part of the signed document that complements the spec's `server` and `jetstream` sections.

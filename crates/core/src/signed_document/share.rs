@@ -9,10 +9,10 @@
 
 use std::net::IpAddr;
 
+use forest_basics::id::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::ForestDocument;
-use crate::id::NodeId;
 use crate::registry::RegistryBackendErrorKind;
 use crate::registry::remote::ShareFailure;
 

@@ -8,14 +8,14 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use forest_basics::id::NodeId;
+use forest_basics::serde_as_text;
 use serde::Serialize;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
 use super::{ForestDocument, OperatorKey, canonical_json};
-use crate::id::NodeId;
 use crate::node_key::NodeKey;
-use crate::serde_as_text;
 
 /// Precedes the signed bytes, so that the signature is valid for no other purpose.
 const SIGNATURE_CONTEXT: &str = "forest statement 1\n";

@@ -3,12 +3,12 @@
 
 use std::collections::BTreeSet;
 
+use forest_basics::binary::Sha256;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::TrustedDocument;
-use crate::binary::Sha256;
 
 /// Identifies a signed document exactly, and shows which documents may replace it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

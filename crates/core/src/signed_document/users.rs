@@ -3,11 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use forest_basics::binary::Sha256;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use super::{ClosedPorts, ForestDocument};
-use crate::binary::Sha256;
 use crate::ca::SuppliedCertificate;
 use crate::nats_names::{InboxPrefix, NatsUserName, PublicNkey};
 use crate::spec::{ANY_NETWORK, AccountSpec, ClientProtocol, ForestSpec, SubjectPermissions, UserSpec};

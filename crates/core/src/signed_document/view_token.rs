@@ -3,11 +3,11 @@
 //! A token is `PUBLIC_KEY.UNIX_SECONDS.HEX_SIGNATURE`. It only permits reading, and only at one node of one instance of a
 //! forest, so the node that receives it can use it nowhere else. It is a bearer token, and must be sent only over TLS.
 
+use forest_basics::id::{ForestId, NodeId};
+use forest_basics::secret::Secret;
 use jiff::Timestamp;
 
 use super::{OperatorKey, OperatorPublicKey};
-use crate::id::{ForestId, NodeId};
-use crate::secret::Secret;
 
 /// Precedes the signed bytes, so that the signature is valid for no other purpose.
 const SIGNATURE_CONTEXT: &str = "forest view token 1";

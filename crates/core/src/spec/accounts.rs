@@ -2,19 +2,19 @@
 
 use std::collections::BTreeMap;
 
+use forest_basics::binary::EngineKind;
+use forest_basics::yaml::{ConfigField, ConfigProblem};
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use super::effects::{UpdateEffect, restricts, shares};
-use super::fields::FieldKind::{Choice, Flag, Limit, List, Section, Size, Subject, Text};
-use super::fields::{Field, FieldKind, FieldValues, section_schema, to_schema};
+use super::fields::FieldKind::{self, Choice, Flag, Limit, List, Section, Size, Subject, Text};
+use super::fields::{Field, FieldValues, section_schema, to_schema};
 use super::streams::{self, StreamKind, StreamSpec, StreamSpecs};
 use super::{ConsumerGrant, ForestSpec, SpecDifference, UserSpec, is_default};
 use crate::account::{DEFAULT_ACCOUNT, qualify};
-use crate::binary::EngineKind;
 use crate::nats_names::NatsUserName;
-use crate::yaml::{ConfigField, ConfigProblem};
 
 const LIMIT_FIELDS: &[Field] = &[
     Field::new(

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use forest_basics::yaml::{ConfigField, ConfigProblem};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use url::Url;
@@ -9,7 +10,6 @@ use url::Url;
 use super::server::{check_secret_reference, secret_name};
 use super::{Interval, is_default};
 use crate::backup::{BackupRecipient, BucketUrl};
-use crate::yaml::{ConfigField, ConfigProblem};
 
 const BUCKET_KEYS: [&str; 5] = ["to", "endpoint", "region", "access_key_id", "secret_access_key"];
 const DEFAULT_KEEP: usize = 14;

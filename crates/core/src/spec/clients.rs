@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
+use forest_basics::yaml::{ConfigField, ConfigProblem};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::{InvalidSpecValue, UserProtocol, format_value, is_default, networks};
-use crate::yaml::{ConfigField, ConfigProblem};
 
 /// The ports that a node uses by default for its clients, routes, monitoring and health.
 pub(super) const NODE_PORTS: [u16; 9] = [4222, 4223, 4224, 6222, 6223, 6224, 8222, 8223, 8224];

@@ -2,15 +2,15 @@
 
 use std::path::PathBuf;
 
+use forest_basics::binary::EngineKind;
+use forest_basics::binary_location::BinaryLocation;
+use forest_basics::env_var;
+use forest_basics::version::{MIN_SUPPORTED_VERSION, NatsVersion};
+use forest_basics::yaml::{ConfigField, ConfigProblem};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::is_default;
-use crate::binary::EngineKind;
-use crate::binary_location::BinaryLocation;
-use crate::env_var;
-use crate::version::{MIN_SUPPORTED_VERSION, NatsVersion};
-use crate::yaml::{ConfigField, ConfigProblem};
 
 /// The program that provides each node's NATS server.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

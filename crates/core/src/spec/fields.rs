@@ -9,6 +9,7 @@
 //!
 //! [`FieldValues`] has one spelling for each value and omits defaults, so two of them are equal if they mean the same.
 
+use forest_basics::yaml::{ConfigField, ConfigProblem, serialize_with_plain_numbers};
 use jiff::{Span, SpanRelativeTo, Timestamp};
 use schemars::Schema;
 use serde::{Deserialize, Serialize};
@@ -18,7 +19,6 @@ use super::Interval;
 use super::effects::{FieldUpdate, UpdateEffect, UpdateRule};
 use crate::jetstream_config::parse_size;
 use crate::nats_names::NatsSubject;
-use crate::yaml::{ConfigField, ConfigProblem, serialize_with_plain_numbers};
 
 /// The units of a duration in nanoseconds, the largest first.
 pub(super) const DURATION_UNITS: [(&str, i64); 7] = [

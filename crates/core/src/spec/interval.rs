@@ -4,10 +4,11 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
+use forest_basics::serde_as_text;
+use forest_basics::yaml::{ConfigField, ConfigProblem};
+
 use super::InvalidSpecValue;
 use super::fields::{DURATION_UNITS, format_in_units, format_value, parse_nanos};
-use crate::serde_as_text;
-use crate::yaml::{ConfigField, ConfigProblem};
 
 /// A positive duration such as `6h`, or `never`. It is written in the largest unit that divides it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::str::FromStr;
 
-use crate::yaml::{ConfigField, ConfigProblem};
+use forest_basics::yaml::{ConfigField, ConfigProblem};
 
 /// Error returned for text that does not name a machine.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -42,15 +42,15 @@ mod validate;
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use forest_basics::binary_location::BinaryLocation;
+use forest_basics::id::ForestId;
+use forest_basics::yaml::{ConfigField, ConfigFile, ConfigProblem, raw};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::binary_location::BinaryLocation;
-use crate::id::ForestId;
 use crate::jetstream_config::JetStreamSection;
 use crate::signed_document::OperatorPublicKey;
 use crate::spec::account_name::AccountName;
-use crate::yaml::{ConfigField, ConfigFile, ConfigProblem, raw};
 
 pub use accounts::{AccountSpec, DeclaredStream, account_key};
 pub use backup::{BackupSchedule, BackupSpec};

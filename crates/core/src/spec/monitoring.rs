@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use forest_basics::secret::Secret;
+use forest_basics::yaml::{ConfigField, ConfigProblem};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use url::Url;
 
 use super::server::{check_secret_reference, secret_name};
 use super::{ForestSpec, Interval, is_default};
-use crate::secret::Secret;
-use crate::yaml::{ConfigField, ConfigProblem};
 
 const DEFAULT_VERIFY_INTERVAL: Duration = Duration::from_hours(7 * 24);
 /// Enough for 1,000 streams and 5,000 consumers on one node.

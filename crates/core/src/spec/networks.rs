@@ -2,9 +2,8 @@
 
 use std::net::IpAddr;
 
+use forest_basics::yaml::{ConfigField, ConfigProblem};
 use ipnet::IpNet;
-
-use crate::yaml::{ConfigField, ConfigProblem};
 
 /// The item of a list of networks that stands for every address.
 pub const ANY_NETWORK: &str = "any";

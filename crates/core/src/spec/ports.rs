@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
+use forest_basics::secret::Secret;
+use forest_basics::yaml::{ConfigField, ConfigProblem};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::clients::{MIN_UNPRIVILEGED_PORT, NODE_PORTS, WEB_PORTS};
 use super::{ForestSpec, networks};
-use crate::secret::Secret;
-use crate::yaml::{ConfigField, ConfigProblem};
 
 /// The range from which Linux picks ports by default, among them NimsForest's client port, which has no password.
 pub const EPHEMERAL_PORTS: RangeInclusive<u16> = 32768..=60999;

@@ -8,13 +8,13 @@ mod names;
 
 use std::collections::BTreeSet;
 
+use forest_basics::env_var;
+use forest_basics::yaml::{ConfigField, ConfigProblem, serialize_with_plain_numbers};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use crate::env_var;
 use crate::streams::NODE_TAG_PREFIX;
-use crate::yaml::{ConfigField, ConfigProblem, serialize_with_plain_numbers};
 
 pub use names::{OPTION_BLOCKS, REFUSED_SERVER_OPTIONS, RefusedServerOptions};
 

@@ -10,18 +10,18 @@ use std::ops::{Deref, DerefMut};
 use std::str::FromStr;
 use std::sync::Arc;
 
+use forest_basics::yaml::{ConfigField, ConfigProblem};
 use schemars::{Schema, SchemaGenerator};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::effects as rule;
 use super::fields::FieldKind::{
-    AgentInterval, Choice, Duration, Flag, Integer, Limit, List, Metadata, Section, Size, Subject, Text, Time,
+    self, AgentInterval, Choice, Duration, Flag, Integer, Limit, List, Metadata, Section, Size, Subject,
+    Text, Time,
 };
-use super::fields::{Field, FieldKind, FieldValues, named_sections_schema, section_schema, to_schema};
-use super::named_sections;
+use super::fields::{Field, FieldValues, named_sections_schema, section_schema, to_schema};
+use super::{effects as rule, named_sections};
 use crate::spec::InvalidSpecValue;
 use crate::streams::backlog::STUCK_AFTER_KEY;
-use crate::yaml::{ConfigField, ConfigProblem};
 
 /// The prefixes of the streams that the servers and the agents create for themselves.
 const RESERVED_STREAM_PREFIXES: [&str; 2] = ["$MQTT_", "FOREST_AGENT"];

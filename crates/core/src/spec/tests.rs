@@ -1,7 +1,7 @@
+use forest_basics::yaml::to_yaml;
 use serde_json::json;
 
 use super::*;
-use crate::yaml::to_yaml;
 
 fn parse(keys: &str) -> ForestSpec {
     ForestSpec::parse(&format!("name: grove\n{keys}")).unwrap()

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
+use forest_basics::yaml::{ConfigField, ConfigProblem};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -13,7 +14,6 @@ use super::server::{check_secret_reference, secret_name};
 use super::{BucketName, is_default};
 use crate::nats_names::{InboxPrefix, NatsSubject, PublicNkey};
 use crate::spec::InvalidSpecValue;
-use crate::yaml::{ConfigField, ConfigProblem};
 
 pub use permissions::{BucketAccess, ConsumerGrant, SubjectPermissions, SubjectRules, SubscriptionSubject};
 

@@ -2,15 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use forest_basics::binary::EngineKind;
+use forest_basics::binary_location::BinaryLocation;
+use forest_basics::size::format_bytes;
+use forest_basics::yaml::{ConfigField, ConfigProblem};
+
 use super::accounts::SHARING_KINDS;
 use super::{ClientProtocol, FieldValues, ForestSpec, MAX_NODES, MachineProviderKind, account_key};
 use crate::account::DEFAULT_ACCOUNT;
-use crate::binary::EngineKind;
-use crate::binary_location::BinaryLocation;
 use crate::jetstream_config::EMBEDDED_SERVER_RESTRICTION;
-use crate::size::format_bytes;
 use crate::subjects::{subject_covers, subjects_overlap};
-use crate::yaml::{ConfigField, ConfigProblem};
 
 /// Returns the first contradiction in `spec`, at the position that its key has in the file's `root` mapping.
 pub(super) fn check_combinations(spec: &ForestSpec, root: &ConfigField<'_>) -> Result<(), ConfigProblem> {

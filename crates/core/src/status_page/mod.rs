@@ -12,15 +12,15 @@ pub mod widgets;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use forest_basics::size::format_bytes;
 use jiff::Timestamp;
 use maud::{DOCTYPE, Markup, PreEscaped, html};
+use nodes::NodeRow;
+use widgets::{MISSING_VALUE, MessageRenderer, StatusTone, format_number, render_age, render_panel};
 
 use crate::diagnosis::{Diagnosis, ForestState, Problem};
 use crate::health::{HealthReport, HealthStatus};
 use crate::output::AgentEventLogEntry;
-use crate::size::format_bytes;
-use nodes::NodeRow;
-use widgets::{MISSING_VALUE, MessageRenderer, StatusTone, format_number, render_age, render_panel};
 
 const STYLE: &str = include_str!("style.css");
 const SCRIPT: &str = include_str!("live.js");

@@ -2,6 +2,8 @@
 
 use std::cmp::Reverse;
 
+use forest_basics::size::format_bytes;
+use forest_basics::time::format_duration;
 use maud::{Markup, html};
 
 use super::StatusPage;
@@ -10,9 +12,7 @@ use super::widgets::{
 };
 use crate::diagnosis::NodeState;
 use crate::health::{HealthReport, PeerConnectivityReport, role_labels};
-use crate::size::format_bytes;
 use crate::streams::StoreUsage;
-use crate::time::format_duration;
 
 /// Number of round-trip times that are listed for a node.
 const MAX_ROUND_TRIPS: usize = 4;

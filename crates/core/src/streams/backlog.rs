@@ -14,6 +14,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use forest_basics::reason::Reason;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -24,7 +25,6 @@ use super::{
 };
 use crate::account::qualify_beside;
 use crate::nats_monitor::{ConsumerInfo, JetStreamMetadata, StreamDetail};
-use crate::reason::Reason;
 use crate::spec::{ForestSpec, Interval};
 
 /// The key in the metadata of a consumer or a work queue that holds its `stuck_after`.

@@ -3,11 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use forest_basics::fault::Fault;
+use forest_basics::reason::Reason;
 use serde::{Deserialize, Serialize};
 
 use super::{DataSafetyPlan, format_name_list};
-use crate::fault::Fault;
-use crate::reason::Reason;
 use crate::spec::ForestSpec;
 
 /// Something that a spec has declared before, and no longer does. Nothing else is ever deleted.

@@ -296,10 +296,10 @@ pub struct StreamContents {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct StreamMessageTimes {
     /// The time of the first stored message, or `null` if there is none.
-    #[schemars(with = "Option<crate::time::Rfc3339Schema>")]
+    #[schemars(with = "Option<forest_basics::time::Rfc3339Schema>")]
     pub first: Option<Timestamp>,
     /// The time of the last message, even if that message has been deleted, or `null` if it is unknown.
-    #[schemars(with = "Option<crate::time::Rfc3339Schema>")]
+    #[schemars(with = "Option<forest_basics::time::Rfc3339Schema>")]
     pub last: Option<Timestamp>,
 }
 

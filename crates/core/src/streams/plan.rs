@@ -11,13 +11,13 @@ mod tests;
 
 use std::collections::BTreeMap;
 
+use forest_basics::fault::Fault;
+use forest_basics::reason::Reason;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::name_list::{join_causes, join_first};
 use super::{InventoryCompleteness, StreamInventory};
-use crate::fault::Fault;
-use crate::reason::Reason;
 
 /// An operation that stops, removes or empties servers. Nodes are named by id.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -10,9 +10,12 @@ mod sightings;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use forest_basics::reason::{Reason, ReceivedReasonCode};
+use forest_basics::time::round_to_seconds;
 use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use sightings::{ProblemKey, ProblemSighting, failed_nodes, find_problems};
 
 use super::declared::DeclarationDrift;
 use super::{
@@ -22,10 +25,7 @@ use super::{
 use crate::backup::BackupId;
 use crate::health::HealthStatus;
 use crate::nats_monitor::ConnectionUsage;
-use crate::reason::{Reason, ReceivedReasonCode};
 use crate::spec::ForestSpec;
-use crate::time::round_to_seconds;
-use sightings::{ProblemKey, ProblemSighting, failed_nodes, find_problems};
 
 /// Time for which a stream's problem must last. An election takes up to nine seconds.
 const STREAM_GRACE_PERIOD: Duration = Duration::from_secs(10);
@@ -96,7 +96,7 @@ pub struct StreamProblem {
     /// More about the first of `names`, such as the server's reason, or `null`. It is withheld together with the names.
     pub detail: Option<String>,
     /// The time at which the reporting agent first saw the problem, or `null` if it is unknown.
-    #[schemars(with = "Option<crate::time::Rfc3339Schema>")]
+    #[schemars(with = "Option<forest_basics::time::Rfc3339Schema>")]
     pub since: Option<Timestamp>,
     /// The facts from which the remedy is chosen. They are withheld together with the names.
     #[serde(default)]

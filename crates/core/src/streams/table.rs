@@ -1,7 +1,8 @@
 //! The rows of the stream and consumer tables that the commands print. The cells are not sanitized.
 
+use forest_basics::size;
+
 use super::{InventoryConsumer, InventoryReplica, InventoryStream, ReplicationState};
-use crate::size;
 
 impl InventoryStream {
     /// The headers of [`Self::table_row`].

@@ -1,11 +1,11 @@
 use std::time::{Duration, Instant};
 
+use forest_basics::reason::Reason;
 use serde_json::{Value, json};
 
 use super::declared::DeclarationDrift;
 use super::*;
 use crate::nats_monitor::ConnectionUsage;
-use crate::reason::Reason;
 use crate::spec::ForestSpec;
 
 /// Returns one server's report of the stream `ORDERS`, shortened from a response of nats-server 2.15.1.

@@ -8,11 +8,11 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
+use forest_basics::reason::Reason;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{InventoryStream, ReplicaSuspicion, format_count};
-use crate::reason::Reason;
 
 /// The result of comparing the replicas of a forest's streams.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

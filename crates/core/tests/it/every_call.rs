@@ -6,10 +6,11 @@
 use std::fs;
 use std::path::Path;
 
+use forest_basics::testing::sampling;
 use forest_core::registry::{
     Clock, ProcessIdentity, Registry, RegistryBackendOp, RegistryTimeouts, SharedDocument,
 };
-use forest_core::testing::{VirtualClock, sampling, unique_registration};
+use forest_core::testing::{VirtualClock, unique_registration};
 use jiff::Timestamp;
 
 use crate::faulty::{FaultyBackend, TestInjectedFault, is_publish_op};

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forest_core::id::ForestId;
+use forest_basics::id::ForestId;
 use forest_core::registry::remote::{FileOperation, FileReply, RemoteBackend, ShareChannel, ShareFailure};
 use forest_core::registry::{
     Clock, DocumentUpdateError, DocumentUpdateOptions, DocumentUpdateOutcome, FsRegistryBackend,

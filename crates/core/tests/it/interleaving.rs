@@ -6,11 +6,12 @@ use std::sync::{Condvar, Mutex, MutexGuard};
 use std::thread;
 use std::time::Duration;
 
+use forest_basics::testing::sampling;
 use forest_core::registry::{
     Clock, DirectoryStorage, FileVersionTag, Registry, RegistryBackend, RegistryBackendError,
     RegistryTimeouts, ReplaceFileRequest, SharedDocument,
 };
-use forest_core::testing::{VirtualClock, sampling};
+use forest_core::testing::VirtualClock;
 use jiff::Timestamp;
 use proptest::prelude::*;
 use rand::SeedableRng as _;

@@ -1,11 +1,11 @@
 //! Tests of the individual registration rules, and of properties that hold for every registry.
 
+use forest_basics::testing::sampling;
+use forest_basics::version::NatsVersion;
 use forest_core::registry::{
     NodeLivenessResults, NodePorts, NodeRegistration, RegistrationError, Registry, RegistryEntryAction,
     RegistryNodeEntry, SharedDocument, add_tombstone, record_clone_address, register, remove_entry,
 };
-use forest_core::testing::sampling;
-use forest_core::version::NatsVersion;
 use jiff::Timestamp;
 use proptest::prelude::*;
 use serde_json::{Value, json};

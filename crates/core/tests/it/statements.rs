@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use forest_core::binary::EngineKind;
+use forest_basics::binary::EngineKind;
+use forest_basics::id::{ForestId, NodeId};
 use forest_core::ca::RootCa;
 use forest_core::cluster_record::{ClusterRecordDocument, ClusterRecordProblem, VerifiedClusterRecord};
-use forest_core::id::{ForestId, NodeId};
 use forest_core::node_key::NodeKey;
 use forest_core::registry::{
     NodeRegistration, Registry, SharedDocument, VerifiedRegistry, add_tombstone, register, remove_node,

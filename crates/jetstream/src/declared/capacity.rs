@@ -4,10 +4,10 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use forest_basics::size::format_bytes;
 use forest_core::account::account_of;
 use forest_core::nats_monitor::StreamConfig;
 use forest_core::rpc::PlanDeclarations;
-use forest_core::size::format_bytes;
 use forest_core::spec::account_key;
 use forest_core::streams::declared::DeclarationRefusal;
 use forest_core::streams::{StreamInventory, format_count};

@@ -27,24 +27,24 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
 
+use capacity::Capacity;
+use forest_basics::fault::Fault;
+use forest_basics::reason::Reason;
+use forest_basics::wait::Poller;
 use forest_core::account::{account_of, qualify, split_qualified};
-use forest_core::fault::Fault;
 use forest_core::nats_monitor::{ConsumerInfo, JetStreamServerLimits, StreamInfo};
-use forest_core::reason::Reason;
 use forest_core::rpc::{ApplyDeclarations, ExportDeclarations, PlanDeclarations};
 use forest_core::spec::{BucketName, ForestSpec, LossRisk, StreamKind, StreamName, StreamSpec, UpdateEffect};
 use forest_core::streams::declared::{
     DeclarationPlan, DeclarationRefusal, RemovedDeclaration, require_available,
 };
 use forest_core::streams::{DataEffectKind, DataSafetyPlan};
-use forest_core::wait::Poller;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
 use crate::client::NatsClient;
 use crate::error::{NatsResult, NatsServerRequestError};
 use crate::mover::{ReplicaCountGoal, ReplicaGoal, ReplicaMover, ReplicaMoverOptions};
 use crate::observer::ClusterObserver;
-use capacity::Capacity;
 pub(crate) use config::describe_config_differences;
 pub use drift::find_drift;
 use losses::ChangedStream;

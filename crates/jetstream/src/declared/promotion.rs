@@ -5,9 +5,9 @@
 
 use std::time::Duration;
 
+use forest_basics::wait::Poller;
 use forest_core::nats_monitor::{StreamInfo, StreamOrigin};
 use forest_core::subjects::subjects_overlap;
-use forest_core::wait::Poller;
 use serde_json::json;
 
 use super::plan::StreamStep;

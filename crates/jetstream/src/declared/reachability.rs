@@ -8,8 +8,8 @@
 use std::time::Duration;
 
 use async_nats::HeaderMap;
+use forest_basics::wait::Poller;
 use forest_core::spec::ForestSpec;
-use forest_core::wait::Poller;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use serde_json::Value;
 use tokio::time::timeout;

@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_nats::Message;
-use forest_core::wait::Poller;
+use forest_basics::wait::Poller;
 use futures::StreamExt as _;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -221,7 +221,7 @@ pub async fn wait_for_departed_mover(nats: &NatsClient) {
 
 #[cfg(test)]
 mod tests {
-    use forest_core::testing::{parse_losslessly, read_sample};
+    use forest_basics::testing::{parse_losslessly, read_sample};
 
     use super::*;
 

@@ -17,8 +17,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use claim::StreamClaims;
+use forest_basics::wait::Poller;
 use forest_core::streams::{InventoryCompleteness, StreamInventory, format_name_list};
-use forest_core::wait::Poller;
 use futures::{StreamExt as _, stream};
 use tokio::time::{Instant, timeout};
 
@@ -27,7 +28,6 @@ use crate::error::NatsResult;
 use crate::observer::ClusterObserver;
 use crate::quirks::{MIXED_VERSIONS_OBSTACLE, ReplicaProtocol};
 use crate::system;
-use claim::StreamClaims;
 pub use claim::wait_for_departed_mover;
 pub use goal::{ReplicaCountGoal, ReplicaGoal, ReplicaGoals};
 pub use plan::needs_resizing;

@@ -2,8 +2,8 @@
 
 use std::io;
 
-use forest_core::fault::Fault;
-use forest_core::reason::Reason;
+use forest_basics::fault::Fault;
+use forest_basics::reason::Reason;
 
 use crate::error::NatsServerRequestError;
 use crate::mover::MoveError;

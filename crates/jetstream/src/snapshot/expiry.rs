@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use forest_basics::time::parse_duration;
 use forest_core::nats_monitor::StreamConfig;
-use forest_core::time::parse_duration;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 

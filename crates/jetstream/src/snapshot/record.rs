@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use forest_basics::version::NatsVersion;
 use forest_core::account::qualify_beside;
 use forest_core::nats_monitor::{ConsumerConfig, StreamConfig};
 use forest_core::streams::StreamContents;
-use forest_core::version::NatsVersion;
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};

@@ -17,23 +17,23 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use forest_core::fault::Fault;
+use forest_basics::fault::Fault;
+use forest_basics::reason::Reason;
+use forest_basics::wait::Poller;
 use forest_core::nats_monitor::StreamInfo;
-use forest_core::reason::Reason;
 use forest_core::streams::suspicion::{failed_replicas, set_failed_replicas};
 use forest_core::streams::verification::{
     DivergenceTally, ReplicaComparison, ReplicaRepairPlan, ReplicaRepairRefusal, ReplicaVerification,
     StreamVerification, VerificationOutcome, VerificationReport,
 };
 use forest_core::streams::{InventoryCompleteness, InventoryStream, StreamInventory};
-use forest_core::wait::Poller;
 use futures::future::try_join_all;
+use reader::{ReplicaReader, TemporaryConsumers};
 
 use crate::client::NatsClient;
 use crate::error::{NatsApiErrorKind, NatsResult, NatsServerRequestError};
 use crate::mover::MoveError;
 use crate::observer::ClusterObserver;
-use reader::{ReplicaReader, TemporaryConsumers};
 
 /// The pauses before the passes that confirm a disagreement. They give every server the time to apply a removal, and to
 /// expire a message although its clock is behind.

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use async_nats::{Message, StatusCode, Subscriber};
+use forest_basics::wait::Poller;
 use forest_core::nats_monitor::{ConsumerInfo, StreamConfig};
-use forest_core::wait::Poller;
 use futures::StreamExt as _;
 use futures::future::join_all;
 use serde_json::{Value, json};

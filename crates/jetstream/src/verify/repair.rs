@@ -6,8 +6,8 @@
 
 use std::sync::Arc;
 
+use forest_basics::wait::Poller;
 use forest_core::streams::verification::{ReplicaRepairPlan, ReplicaRepairRefusal};
-use forest_core::wait::Poller;
 
 use super::{POLL_INTERVAL, STALL_TIMEOUT, StreamVerifier, StreamVerifyError};
 use crate::mover::{

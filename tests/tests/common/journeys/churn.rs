@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use async_nats::jetstream::Context;
 use async_nats::jetstream::consumer::PullConsumer;
-use forest_core::wait::Poller;
+use forest_basics::wait::Poller;
 use forest_tests::client::{BlockingJetStreamTestClient, publish_with_retry, retry};
 use forest_tests::wait::sleep_poll_intervals;
 use forest_tests::webhook::WebhookReceiver;

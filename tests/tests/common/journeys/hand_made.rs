@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use forest_core::binary::Sha256;
+use forest_basics::binary::Sha256;
 use forest_tests::application_probe::SINGLE_STREAM;
 use forest_tests::nats;
 use forest_tests::node::{Node, node_builder};

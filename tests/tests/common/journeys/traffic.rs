@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use async_nats::jetstream::consumer::{DeliverPolicy, PullConsumer, pull, push};
 use async_nats::jetstream::{Context, Message};
-use forest_core::wait::Poller;
+use forest_basics::wait::Poller;
 use forest_tests::client::{get_stream_with_retry, publish_with_retry, retry};
 use futures::{Stream, StreamExt as _};
 

@@ -1,6 +1,6 @@
 //! Checks that the fake NimsForest behaves in the way that was measured for the real one.
 
-use forest_core::wait::Poller;
+use forest_basics::wait::Poller;
 use rustix::process::Signal;
 
 use super::nimsforest::{fake_command, start};

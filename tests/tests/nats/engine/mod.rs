@@ -14,7 +14,7 @@ use forest_agent::testing::engine::{
     Engine, EngineExitEvidence, EngineHealthProber, EngineProbeAddresses, explain_exit,
 };
 use forest_agent::testing::node::EngineProbeResult;
-use forest_core::wait::Poller;
+use forest_basics::wait::Poller;
 use forest_tests::child_guard::{ChildGuard, EXIT_TIMEOUT};
 
 const CLIENT_PORT: u16 = 24222;

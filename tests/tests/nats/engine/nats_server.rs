@@ -10,7 +10,7 @@ use forest_agent::testing::engine::{
 };
 use forest_agent::testing::node::{HealthCheckMeasurement, check_jetstream, check_server};
 use forest_agent::testing::supervisor::ChildCommand;
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::NatsRequestErrorCause;
 use forest_tests::nats::server;

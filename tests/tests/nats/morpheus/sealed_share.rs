@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use forest_core::secret::Secret;
+use forest_basics::secret::Secret;
 use forest_tests::certificate::ExternalCa;
 use forest_tests::client::{BlockingJetStreamTestClient, create_stream_with_retry, publish_with_retry};
 use forest_tests::command::run_with_timeout;

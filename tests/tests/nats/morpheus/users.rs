@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use async_nats::jetstream::{self, stream};
 use async_nats::{Client, ConnectOptions, Message, Subscriber};
-use forest_core::wait::Poller;
+use forest_basics::wait::Poller;
 use forest_tests::client::{BlockingJetStreamTestClient, create_stream_with_retry};
 use forest_tests::process::signal;
 use forest_tests::wait::wait_until;

@@ -3,11 +3,11 @@
 
 use std::path::PathBuf;
 
-use forest_core::id::ForestId;
+use forest_basics::id::ForestId;
+use forest_basics::testing::sampling;
 use forest_core::registry::Registry;
 use forest_core::signed_document::{Member, MemberState, Membership, OperatorKey};
 use forest_core::spec::MachineProviderKind;
-use forest_core::testing::sampling;
 use morpheus::testing::hetzner::destroy_forest;
 use morpheus::testing::{
     EnvironmentVariables, ForestRecord, RegistryClient, RegistryConfig, publish_status,

@@ -7,12 +7,12 @@ use std::collections::BTreeSet;
 use std::future::Future;
 use std::time::Duration;
 
-use forest_core::id::NodeId;
-use forest_core::reason::Reason;
-use forest_core::secret::Secret;
-use forest_core::testing::sampling;
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
+use forest_basics::secret::Secret;
+use forest_basics::testing::sampling;
+use forest_basics::wait::Poller;
 use forest_core::testing::ssh_key_of;
-use forest_core::wait::Poller;
 use forest_tests::fake_hetzner::{ApiFaultInjectionRule, FakeHetzner, InjectedApiFault, TOKEN};
 use futures::future::LocalBoxFuture;
 use morpheus::testing::hetzner::{

@@ -1,7 +1,7 @@
 //! Backups to a bucket, with real S3 servers.
 
+use forest_basics::http::TrustRoots;
 use forest_core::backup::{BackupStorage as _, S3Storage, WritableBackupStorage as _, map_concurrently};
-use forest_core::http::TrustRoots;
 use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::error::{advised_commands, next_step};
 use forest_tests::s3_server::{BACKUP_URL, Direction, ROOT_KEY, S3Implementation, S3Server};

@@ -12,8 +12,8 @@ mod tampering;
 
 use std::path::{Path, PathBuf};
 
+use forest_basics::binary::Sha256;
 use forest_core::backup::FileDigest;
-use forest_core::binary::Sha256;
 use forest_tests::client::BlockingJetStreamTestClient;
 use serde_json::Value;
 

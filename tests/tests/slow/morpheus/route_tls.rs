@@ -1,7 +1,7 @@
 //! Route TLS: captured traffic between servers reveals nothing.
 
 use async_nats::jetstream::stream;
-use forest_core::secret::Secret;
+use forest_basics::secret::Secret;
 use forest_tests::capture::PacketCapture;
 use forest_tests::client::{BlockingJetStreamTestClient, create_stream_with_retry, publish_with_retry};
 

@@ -4,7 +4,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use async_nats::jetstream::stream;
-use forest_core::platform::proc;
+use forest_basics::platform::proc;
 use forest_tests::application_probe::ExternalLogin;
 use forest_tests::client::{
     BlockingJetStreamTestClient, create_stream_with_retry, publish_with_retry, retry,

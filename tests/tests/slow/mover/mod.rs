@@ -6,8 +6,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cluster::{NODES, PlainCluster};
+use forest_basics::wait::Poller;
 use forest_core::streams::InventoryStream;
-use forest_core::wait::Poller;
 use forest_jetstream::mover::ReplicaCountGoal::AtMost;
 use forest_jetstream::mover::{
     MoveStatus, ReplicaGoal, ReplicaGoals, ReplicaMoverOptions, wait_for_departed_mover,
@@ -18,8 +19,6 @@ use forest_tests::nats;
 use forest_tests::wait::{WAIT_TIMEOUT, wait_until};
 use serde_json::json;
 use tokio::runtime::Runtime;
-
-use cluster::{NODES, PlainCluster};
 
 struct MoveRow {
     name: &'static str,

@@ -11,8 +11,8 @@ use forest_agent::testing::nimsforest::{
     LeaseWrite, NIMSFOREST_STREAMS, NimsforestStreamAndConsumerState, RIVER, StreamStatus,
 };
 use forest_agent::testing::supervisor::ChildCommand;
+use forest_basics::wait::Poller;
 use forest_core::registry::{Clock, SystemClock};
-use forest_core::wait::Poller;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::{NatsApiErrorKind, NatsRequestErrorCause};
 use forest_jetstream::monitor::check_all_caught_up;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 use forest_core::registry::{
     DirectoryStorage as _, DocumentUpdateError, FsRegistryBackend, ProcessIdentity, Registry,
     RegistryBackend, RegistryTimeouts, RegistryUpdateQueue, SharedDocument as _, SystemClock,
@@ -144,7 +144,7 @@ fn contend(server_kind: WebDavImplementation, server: &WebDavServer) {
         for update in 0..UPDATES {
             write_marker(&*backend, &SystemClock, &owner, &timeouts, &format!("{name}-{update}"))
                 .unwrap_or_else(|err| {
-                    panic!("{server_kind:?}, {name}: {}", forest_core::error::format_chain(&err))
+                    panic!("{server_kind:?}, {name}: {}", forest_basics::error::format_chain(&err))
                 });
         }
     };

@@ -4,7 +4,7 @@
 
 use std::fs;
 
-use forest_core::binary::Sha256;
+use forest_basics::binary::Sha256;
 use forest_tests::cloud::cli_host::stripped_agent_binary;
 use forest_tests::cloud::{CapturedCommandOutput, OperatorMachineFixture};
 use forest_tests::nats;

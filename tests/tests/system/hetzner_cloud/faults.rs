@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 use forest_tests::cloud::cli_host::run_command;
 use forest_tests::cloud::{
     CapturedCommandOutput, CloudServerSimulationMode, FakeAgentResponses, OperatorMachineFixture,

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime};
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 use forest_core::registry::{Clock as _, RegistryBackendErrorKind, RegistryTimeouts};
 use forest_core::testing::VirtualClock;
 use forest_tests::apache::{ApacheOptions, ApacheServer};

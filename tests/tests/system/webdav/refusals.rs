@@ -5,8 +5,8 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Barrier;
 
+use forest_basics::reason::Reason;
 use forest_core::cluster_record::{self, ClusterRecordDocument};
-use forest_core::reason::Reason;
 use forest_core::registry::{
     DirectoryStorage as _, DocumentUpdateOptions, FileReplacePrecondition, FileVersionTag, ProcessIdentity,
     Registry, RegistryBackend, RegistryBackendError, RegistryBackendErrorKind, RegistryTimeouts,

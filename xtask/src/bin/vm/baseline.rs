@@ -8,13 +8,13 @@ use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
-use crate::machines::GuestVm;
-use crate::machines::storage_box::USER;
 use anyhow::ensure;
-use forest_core::secret::Secret;
+use forest_basics::secret::Secret;
 use forest_tests::http;
 
 use crate::fixture::{FOREST, VmNetworkAndBinariesFixture, env_number, print_observation};
+use crate::machines::GuestVm;
+use crate::machines::storage_box::USER;
 
 const BASELINE_USER_DATA: &str = include_str!("../../../vm/baseline.yaml");
 /// A share password that needs no escaping in fstab. The VM lab's default password contains spaces, punctuation and

@@ -4,17 +4,18 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::machines::storage_box::{PASSWORD, USER};
-use crate::machines::{GuestVm, VmTestEnvironment};
 use anyhow::{Context, ensure};
+use forest_basics::binary::{BinaryDownloadUrlAndDigest, EngineKind, Sha256};
+use forest_basics::secret::Secret;
 use forest_cloud_init::{
     AgentDownloadSource, CloudInitInputs, EngineInstallSource, ShareSourceAndCredentials,
 };
-use forest_core::binary::{BinaryDownloadUrlAndDigest, EngineKind, Sha256};
-use forest_core::secret::Secret;
 use forest_tests::executables::built_binary;
 use forest_tests::nats;
 use serde_json::{Value, json};
+
+use crate::machines::storage_box::{PASSWORD, USER};
+use crate::machines::{GuestVm, VmTestEnvironment};
 
 /// The forest id in every VM test scenario.
 pub(super) const FOREST: &str = "grove";

@@ -5,15 +5,15 @@ use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Instant;
 
-use crate::machines::GuestVm;
 use anyhow::{Context, ensure};
-use forest_core::binary::{BinaryDownloadUrlAndDigest, EngineKind, Sha256};
+use forest_basics::binary::{BinaryDownloadUrlAndDigest, EngineKind, Sha256};
 use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::nats;
 use forest_tests::nimsforest::{NimsforestEventLog, PAYMENT_SUBJECT, payment_message, payments_in_soil};
 use forest_tests::wait::wait_for_value;
 
 use crate::fixture::{VmNetworkAndBinariesFixture, env_number, print_observation};
+use crate::machines::GuestVm;
 
 const ROUNDS: u64 = 2;
 /// The number of messages published before each reboot.

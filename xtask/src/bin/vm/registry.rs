@@ -11,14 +11,12 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use crate::machines::GuestVm;
-use crate::machines::storage_box::{PASSWORD, STORAGE_BOX_IP, USER};
 use anyhow::{Context, bail, ensure};
+use forest_basics::secret::Secret;
 use forest_core::registry::{
     Clock as _, DocumentUpdateOptions, FsRegistryBackend, ProcessIdentity, Registry, RegistryTimeouts,
     SharedDocument as _, SystemClock, add_tombstone, update,
 };
-use forest_core::secret::Secret;
 use forest_tests::concurrent_register::{CONCURRENT_FOREST_ID, UPDATES_FOREST_ID};
 use forest_tests::readers::{RegistryReadStats, read_once};
 use forest_tests::wait::sleep_before_fault;
@@ -26,6 +24,8 @@ use morpheus::testing::webdav::{WebDavBackend, WebDavClient, WebDavCredentials, 
 use serde_json::Value;
 
 use crate::fixture::{FOREST, VmNetworkAndBinariesFixture, print_observation};
+use crate::machines::GuestVm;
+use crate::machines::storage_box::{PASSWORD, STORAGE_BOX_IP, USER};
 
 /// The number of registry updates per writer in the VM test.
 const UPDATES: usize = 100;
@@ -320,7 +320,7 @@ impl BackgroundRegistryTestWriter {
                 match result {
                     Ok(_) => outcome.names.push(marker),
                     Err(err) => {
-                        outcome.errors.push_str(&format!("{}\n", forest_core::error::format_chain(&err)));
+                        outcome.errors.push_str(&format!("{}\n", forest_basics::error::format_chain(&err)));
                     }
                 }
                 shared_count.store(outcome.names.len(), Ordering::Relaxed);

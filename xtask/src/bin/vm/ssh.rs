@@ -13,7 +13,7 @@ use std::time::Instant;
 
 use anyhow::{Context, ensure};
 use async_nats::jetstream::stream::Config;
-use forest_core::binary::Sha256;
+use forest_basics::binary::Sha256;
 use forest_tests::client::{
     BlockingJetStreamTestClient, create_stream_with_retry, get_stream_with_retry, publish_with_retry,
 };

@@ -1,14 +1,14 @@
 //! Errors that prevent a node's first start. Each must be explained on the console and, if the agent is running, in
 //! `/health` and by `check`. Once the cause is fixed, a running agent must become healthy without a restart.
 
-use crate::machines::GuestVm;
-use crate::machines::storage_box::PASSWORD;
 use anyhow::{Context, ensure};
+use forest_basics::secret::Secret;
 use forest_cloud_init::CloudInitInputs;
-use forest_core::secret::Secret;
 use serde_json::Value;
 
 use crate::fixture::{VmNetworkAndBinariesFixture, print_observation};
+use crate::machines::GuestVm;
+use crate::machines::storage_box::PASSWORD;
 
 /// A VM test case: an injected node startup error and its expected symptoms.
 struct StartupErrorCase {

@@ -125,7 +125,7 @@ async fn peer_that_accepts_connections_is_silent_for_as_long_as_it_does_not_resp
 
     let (mut connection, _) = monitor.accept().unwrap();
     io::Write::write_all(&mut connection, b"HTTP/1.1 200 OK").unwrap();
-    let poller = forest_core::wait::Poller::new(Duration::from_secs(60), Duration::from_millis(1));
+    let poller = forest_basics::wait::Poller::new(Duration::from_secs(60), Duration::from_millis(1));
     while probe(&mut tracker, MAX_REDIAL_DELAY).await != (true, false) {
         assert!(poller.pause().await, "the peer stays silent");
     }

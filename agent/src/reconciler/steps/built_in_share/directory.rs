@@ -4,7 +4,7 @@ use std::ops::RangeBounds;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 use forest_core::registry::remote::{FileOperation, FileReply, ShareFailure};
 use forest_core::registry::{FsRegistryBackend, RegistryBackendErrorKind};
 use forest_core::rpc::document_files;

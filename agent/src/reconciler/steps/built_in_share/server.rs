@@ -4,7 +4,7 @@ use std::io::{self, BufRead, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 use forest_core::registry::SharedDocument as _;
 use forest_core::registry::remote::ShareFailure;
 use forest_core::rpc::{self, MAX_SHARE_LINE_BYTES, MoveShare, ShareCopies, ShareOverview, ShareRequest};

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use forest_core::id::NodeId;
+use forest_basics::id::NodeId;
 use forest_core::node_key::NodePublicKey;
 use forest_core::registry::{CorruptDocumentError, SharedDocument};
 use forest_core::signed_document::SignedForestDocument;

@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use forest_basics::reason::Reason;
+use forest_basics::secret::Secret;
 use forest_core::node_key::{NodeKey, NodePublicKey};
-use forest_core::reason::Reason;
-use forest_core::secret::Secret;
 use forest_core::signed_document::{
     DocumentRejection, SignedDocumentVersion, SignedForestDocument, TrustedDocument,
 };

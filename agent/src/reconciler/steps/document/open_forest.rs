@@ -3,10 +3,10 @@
 
 use std::collections::BTreeSet;
 
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use forest_core::ca::RootCa;
-use forest_core::id::NodeId;
 use forest_core::node_key::NodePublicKey;
-use forest_core::reason::Reason;
 use forest_core::signed_document::{
     self, DocumentRejection, ForestDocument, ForestLifecycleStatus, OperatorKey, SignedForestDocument,
     TrustedDocument,

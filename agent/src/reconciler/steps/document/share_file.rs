@@ -1,7 +1,7 @@
 //! Reads and writes the documents on the share.
 
+use forest_basics::reason::Reason;
 use forest_core::operation_lock;
-use forest_core::reason::Reason;
 use forest_core::registry::{
     self, DocumentReadError, DocumentUpdateError, DocumentUpdateOptions, DocumentUpdateOutcome,
     ProcessIdentity, RegistryBackend, RegistryBackendErrorKind, SharedDocument, SystemClock,

@@ -9,7 +9,7 @@
 //!
 //! A later document has a higher counter, and a closed one also keeps every revocation.
 
-use forest_core::id::NodeId;
+use forest_basics::id::NodeId;
 use forest_core::node_key::{NodeKey, NodePublicKey};
 use forest_core::signed_document::{
     DocumentRejection, ForestDocument, OperatorPins, SignedForestDocument, TrustedDocument,

@@ -2,8 +2,8 @@
 
 use std::time::Instant;
 
+use forest_basics::reason::Reason;
 use forest_core::cluster_record::ClusterRecordDocument;
-use forest_core::reason::Reason;
 use forest_core::server_config::ConfiguredServer;
 
 use super::EngineReconcileStep;

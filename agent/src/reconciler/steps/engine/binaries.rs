@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use forest_core::reason::Reason;
-use forest_core::version::NatsVersion;
+use forest_basics::reason::Reason;
+use forest_basics::version::NatsVersion;
 
 use super::EngineReconcileStep;
 use super::desired::EngineRunSpec;
@@ -66,7 +66,6 @@ impl EngineReconcileStep {
 #[cfg(test)]
 mod tests {
     use std::fs;
-
     use std::path::Path;
     use std::sync::Arc;
 
@@ -83,7 +82,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let temp_path = |name: &str| dir.path().join(name);
         fs::write(temp_path("forest"), "no version info").unwrap();
-        forest_core::testing::write_script(&temp_path("server"), "#!/bin/sh\necho 'nats-server: v2.15.1'\n");
+        forest_basics::testing::write_script(
+            &temp_path("server"),
+            "#!/bin/sh\necho 'nats-server: v2.15.1'\n",
+        );
         let text = format!(
             "{{forest_id: f, node_id: n, engine: {{kind: nimsforest, binary: {}}}, state_dir: {}}}",
             temp_path("forest").display(),

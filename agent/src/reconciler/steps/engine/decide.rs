@@ -5,8 +5,8 @@
 
 use std::time::{Duration, Instant};
 
-use forest_core::reason::Reason;
-use forest_core::version::NatsVersion;
+use forest_basics::reason::Reason;
+use forest_basics::version::NatsVersion;
 
 use super::desired::{DesiredEngine, EngineRunSpec};
 use super::restart::PendingEngineRestart;

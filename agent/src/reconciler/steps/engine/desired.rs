@@ -3,10 +3,10 @@
 use std::net::SocketAddr;
 use std::path::Path;
 
-use forest_core::address::NodeAddress;
+use forest_basics::address::NodeAddress;
+use forest_basics::reason::Reason;
 use forest_core::cluster_record::{NodeLeaveStage, SharedClusterRecord};
 use forest_core::node_key::NodeKey;
-use forest_core::reason::Reason;
 use forest_core::server_config::ConfiguredServer;
 
 use crate::config::AgentSettings;

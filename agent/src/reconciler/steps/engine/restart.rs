@@ -4,11 +4,11 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use forest_basics::reason::Reason;
+use forest_basics::wait::Poller;
 use forest_core::cluster_record::ClusterRecordDocument;
 use forest_core::nats_monitor::Jsz;
-use forest_core::reason::Reason;
 use forest_core::streams::DataSafetyPlan;
-use forest_core::wait::Poller;
 use forest_jetstream::monitor::MonitoringClient;
 use jiff::Timestamp;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 use forest_core::server_config::ServerConfigState;
 
 use crate::config::AgentSettings;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 use jiff::Timestamp;
 
 use crate::config::AgentSettings;

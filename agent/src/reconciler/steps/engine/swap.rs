@@ -7,9 +7,9 @@
 
 use std::time::{Duration, Instant};
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
+use forest_basics::wait::Poller;
 use forest_core::streams::format_name_list;
-use forest_core::wait::Poller;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::{NatsResult, NatsServerRequestError};
 use forest_jetstream::mover::{ReplicaGoals, ReplicaMoverOptions};

@@ -6,8 +6,8 @@
 
 use std::time::{Duration, Instant};
 
+use forest_basics::wait::Poller;
 use forest_core::signed_document::ExternalClientSettings;
-use forest_core::wait::Poller;
 use futures::future::join_all;
 
 use super::IngressServerReconcileStep;

@@ -4,8 +4,8 @@
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use forest_basics::id::{ForestId, NodeId};
 use forest_core::cluster_record::ClusterRecordDocument;
-use forest_core::id::{ForestId, NodeId};
 use forest_core::registry::{Registry, SharedDocument};
 
 use crate::config::AgentSettings;

@@ -4,8 +4,8 @@ use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
+use forest_basics::reason::Reason;
 use forest_core::output::AgentIdentity;
-use forest_core::reason::Reason;
 use forest_core::registry::{self, NodeLivenessResults, RegistryNodeEntry};
 use futures::StreamExt;
 

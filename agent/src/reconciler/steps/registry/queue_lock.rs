@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
-use forest_core::binary::Sha256;
+use forest_basics::binary::Sha256;
 use rustix::fs::Access;
 
 use crate::config::AgentSettings;

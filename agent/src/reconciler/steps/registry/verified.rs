@@ -4,8 +4,8 @@
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use forest_basics::reason::Reason;
 use forest_core::cluster_record::{ClusterRecordDocument, VerifiedClusterRecord};
-use forest_core::reason::Reason;
 use forest_core::registry::{
     NodeRegistration, Registry, RegistryBackend, SharedDocument as _, VerifiedRegistry,
 };

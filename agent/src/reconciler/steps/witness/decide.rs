@@ -1,7 +1,7 @@
 //! Decides the next action for the witness from the membership plan and the local state. Pure.
 
+use forest_basics::reason::Reason;
 use forest_core::cluster_record::QuorumWitnessAssignment;
-use forest_core::reason::Reason;
 use forest_core::streams::format_name_list;
 
 use crate::fault::Fault;

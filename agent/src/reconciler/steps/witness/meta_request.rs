@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use forest_basics::reason::Reason;
 use forest_core::cluster_record::SharedClusterRecord;
-use forest_core::reason::Reason;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::{NatsResult, NatsServerRequestError};
 use forest_jetstream::peer_remove::PeerRemover;

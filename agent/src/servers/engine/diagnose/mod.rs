@@ -5,8 +5,8 @@
 
 use std::net::IpAddr;
 
+use forest_basics::reason::Reason;
 use forest_core::health::LastEngineExit;
-use forest_core::reason::Reason;
 
 use crate::fault::Fault;
 use crate::servers::engine::Engine;

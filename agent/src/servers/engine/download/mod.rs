@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use bytes::Bytes;
-use forest_core::binary::{Sha256Hasher, redact_url};
-use forest_core::http::{self, ProxyPolicy, TrustRoots};
-use forest_core::reason::Reason;
+use forest_basics::binary::{Sha256Hasher, redact_url};
+use forest_basics::http::{self, ProxyPolicy, TrustRoots};
+use forest_basics::reason::Reason;
 use reqwest::{Client, Response, StatusCode, redirect};
 use tokio::sync::mpsc;
 use url::Url;

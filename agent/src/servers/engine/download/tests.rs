@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 
-use forest_core::binary::Sha256;
+use forest_basics::binary::Sha256;
 
 use super::*;
 

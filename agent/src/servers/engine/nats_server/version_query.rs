@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use forest_core::reason::Reason;
-use forest_core::version::NatsVersion;
-use forest_core::version_command::{VersionCommandError, read_version_line};
+use forest_basics::reason::Reason;
+use forest_basics::version::NatsVersion;
+use forest_basics::version_command::{VersionCommandError, read_version_line};
 
 use crate::fault::Fault;
 

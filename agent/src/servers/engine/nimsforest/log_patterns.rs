@@ -1,6 +1,6 @@
 //! Recognizes the lines in NimsForest's log that explain a failure or apply for the whole run. This module does no I/O.
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 
 use crate::fault::Fault;
 use crate::servers::engine::diagnose::{EngineLogDiagnosisRule, quote_log_line, substring_rule};

@@ -8,8 +8,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use forest_core::reason::Reason;
-use forest_core::version::NatsVersion;
+use forest_basics::reason::Reason;
+use forest_basics::version::NatsVersion;
 use serde::{Deserialize, Serialize};
 
 use crate::config::AgentSettings;
@@ -27,7 +27,7 @@ pub(super) fn is_standby_process(settings: &AgentSettings, pid: u32) -> Option<b
     is_standby_cmdline(
         &StateFileKind::EngineConfig.path(settings),
         || fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default(),
-        || forest_core::platform::proc::stat(pid).is_ok_and(|stat| stat.state != 'Z'),
+        || forest_basics::platform::proc::stat(pid).is_ok_and(|stat| stat.state != 'Z'),
     )
 }
 
@@ -181,7 +181,7 @@ mod tests {
         );
         let settings = AgentSettings::parse(&text, Path::new("agent.yaml")).unwrap();
         let server = |version: &str| {
-            forest_core::testing::write_script(
+            forest_basics::testing::write_script(
                 &temp_path(version),
                 &format!("#!/bin/sh\necho 'nats-server: v{version}'\n"),
             );

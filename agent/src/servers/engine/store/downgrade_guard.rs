@@ -7,16 +7,15 @@ use std::io::BufReader;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use forest_core::reason::Reason;
-use forest_core::version::NatsVersion;
+use forest_basics::reason::Reason;
+use forest_basics::version::NatsVersion;
 use serde::{Deserialize, Serialize};
 
 use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::host::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
 use crate::servers::engine::nats_server::NatsServerEngine;
-use crate::servers::engine::store::{self, JetStreamStoreContentKind};
-use crate::servers::engine::store::{format, log_versions};
+use crate::servers::engine::store::{self, JetStreamStoreContentKind, format, log_versions};
 use crate::servers::engine::version::BinaryVersionCache;
 use crate::servers::engine::{Engine, configured_engine};
 use crate::servers::supervisor::PreStartHook;
@@ -317,7 +316,7 @@ mod tests {
 
         fn fake_binary(&self, version: &str) -> PathBuf {
             let path = self.dir.path().join(version);
-            forest_core::testing::write_script(
+            forest_basics::testing::write_script(
                 &path,
                 &format!("#!/bin/sh\necho 'nats-server: v{version}'\n"),
             );

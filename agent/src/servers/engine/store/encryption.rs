@@ -3,7 +3,7 @@
 //! A clustered server that first gets a key leaves most of its messages unencrypted. It exits if that key is later removed or
 //! replaced, even with `prev_key` (see `findings/nats-server-cannot-rotate-the-key-of-a-cluster.sh`).
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 use serde::{Deserialize, Serialize};
 
 use super::{META_GROUP_SUBDIR, STORE_SUBDIR, open_subdir, streams_by_account};
@@ -87,9 +87,9 @@ pub fn update_record(settings: &AgentSettings, proven_digest: Option<String>) ->
 
 #[cfg(test)]
 mod tests {
-    use forest_core::testing::{parse_losslessly, read_sample};
-
     use std::fs;
+
+    use forest_basics::testing::{parse_losslessly, read_sample};
 
     use super::*;
     use crate::host::state_file::tests::settings;

@@ -4,8 +4,8 @@
 use std::io::{ErrorKind, Read as _};
 use std::path::Path;
 
+use forest_basics::version::NatsVersion;
 use forest_core::account::qualify;
-use forest_core::version::NatsVersion;
 use serde_json::Value;
 
 use crate::fault::Fault;

@@ -3,7 +3,7 @@
 
 use std::io::{self, BufRead, Read as _};
 
-use forest_core::version::NatsVersion;
+use forest_basics::version::NatsVersion;
 use memchr::memmem;
 
 use crate::servers::log_line::strip_message;

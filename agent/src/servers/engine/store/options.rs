@@ -15,9 +15,9 @@
 
 use std::time::Duration;
 
+use forest_basics::size::format_bytes;
 use forest_core::jetstream_config::{JetStreamSection, JetStreamSyncPolicy, StoreSizeLimit};
 use forest_core::nats_monitor::Jsz;
-use forest_core::size::format_bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::config::AgentSettings;
@@ -199,7 +199,7 @@ mod tests {
     use std::fs;
     use std::path::Path;
 
-    use forest_core::reason::Reason;
+    use forest_basics::reason::Reason;
     use serde_json::json;
 
     use super::*;

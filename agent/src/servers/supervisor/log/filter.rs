@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use forest_core::redact::Redactor;
+use forest_basics::redact::Redactor;
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of significant log lines retained per run of a child process.

@@ -24,7 +24,7 @@ use tracing::Level;
 pub(super) use self::file::open_or_create;
 pub use self::filter::{ChildLogFilter, ChildLogLineRetentionClass, RetainedLogLine, RetainedRunLog};
 pub(super) use self::thread::LogThread;
-pub use forest_core::redact::Redactor;
+pub use forest_basics::redact::Redactor;
 
 use self::thread::{LogSyncOrCloseRequest, LogTailerThreadCommand};
 use crate::host::state_file::StateFileKind;

@@ -1,6 +1,6 @@
 //! Tests of the state machine against a model of one process and a clock.
 
-use forest_core::testing::sampling;
+use forest_basics::testing::sampling;
 use proptest::prelude::*;
 
 use super::*;

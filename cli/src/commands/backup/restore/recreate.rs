@@ -7,14 +7,14 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use forest_basics::binary::EngineKind;
+use forest_basics::binary_location::BinaryLocation;
+use forest_basics::reason::Reason;
+use forest_basics::time::rfc3339;
 use forest_core::backup::BackedUpDocument;
-use forest_core::binary::EngineKind;
-use forest_core::binary_location::BinaryLocation;
-use forest_core::reason::Reason;
 use forest_core::signed_document::{DocumentRejection, ForestDocument};
 use forest_core::spec::MachineProviderKind;
 use forest_core::streams::format_name_list;
-use forest_core::time::rfc3339;
 
 use super::{RestoreBackupArgs, RestoreOperation};
 use crate::args::{EngineEnvAndFileArgs, NodeBinaryAndMachineArgs, TimeoutArg};

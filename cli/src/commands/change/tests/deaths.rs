@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use forest_core::reason::Reason;
-use forest_core::testing::sampling;
+use forest_basics::reason::Reason;
+use forest_basics::testing::sampling;
 
 use super::simulation::{Device, SimulatedForest};
 use crate::observe::state::ObservedForest;

@@ -6,11 +6,11 @@ use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::sync::Arc;
 
-use forest_core::binary::EngineKind;
+use forest_basics::binary::EngineKind;
+use forest_basics::reason::Reason;
+use forest_basics::testing::{sample_path, sampling};
 use forest_core::health::GateState;
-use forest_core::reason::Reason;
 use forest_core::signed_document::{ClosedPorts, ForestLifecycleStatus};
-use forest_core::testing::{sample_path, sampling};
 
 use super::simulation::{CommandRun, Device, HARMFUL_ENGINE, HARMFUL_FILE, SimulatedForest, binaries};
 use crate::error::CliError;

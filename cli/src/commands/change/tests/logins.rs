@@ -1,6 +1,6 @@
 //! Runs commands on a forest in which one node refuses the device's ssh key.
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 
 use super::simulation::{Device, SimulatedForest};
 use crate::error::CliError;

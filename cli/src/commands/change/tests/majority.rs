@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use forest_core::id::NodeId;
-use forest_core::reason::Reason;
-use forest_core::testing::sampling;
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
+use forest_basics::testing::sampling;
 
 use super::simulation::{CommandRun, Device, SimulatedForest};
 use crate::observe::state::ObservedForest;

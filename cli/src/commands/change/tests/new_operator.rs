@@ -1,6 +1,6 @@
 //! A laptop meets the document of a signer that it does not know.
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 use forest_core::signed_document::{ForestDocument, OperatorKey, TrustedDocument};
 use serde_json::json;
 

@@ -1,6 +1,6 @@
 //! Has the provider refuse the servers that a command orders.
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 
 use super::simulation::{Device, SimulatedForest};
 use crate::error::CliError;

@@ -1,6 +1,6 @@
 //! Changes the ssh keys of a forest from devices that have different ones. The default device is the laptop.
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 use forest_core::testing::ssh_key_of;
 
 use super::simulation::{Device, SimulatedForest};

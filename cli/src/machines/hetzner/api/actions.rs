@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use forest_core::wait::Poller;
+use forest_basics::wait::Poller;
 
 use super::endpoints::HetznerClient;
 use super::error::{HetznerApiError, HetznerErrorCode};

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use forest_core::http::has_loopback_host;
-use forest_core::reason::Reason;
-use forest_core::secret::Secret;
+use forest_basics::http::has_loopback_host;
+use forest_basics::reason::Reason;
+use forest_basics::secret::Secret;
 use url::Url;
 
 use super::timing::HetznerApiTiming;

@@ -1,6 +1,6 @@
 //! The Cloud API's endpoints, one function each. Deleting a resource that is already gone succeeds.
 
-use forest_core::secret::Secret;
+use forest_basics::secret::Secret;
 use reqwest::Method;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use forest_core::reason::Reason;
+use forest_basics::reason::Reason;
 use serde::Deserialize;
 use serde_json::Value;
 

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use forest_core::secret::Secret;
+use forest_basics::secret::Secret;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 

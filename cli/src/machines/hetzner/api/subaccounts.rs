@@ -1,6 +1,6 @@
 //! Storage Box subaccounts. Each gives access to one directory and has its own user name, host name and password.
 
-use forest_core::secret::Secret;
+use forest_basics::secret::Secret;
 use jiff::Timestamp;
 use reqwest::Method;
 use serde::Deserialize;

@@ -4,7 +4,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
 use backon::Retryable as _;
-use forest_core::http::{self, BodyReadError, ProxyPolicy, TrustRoots};
+use forest_basics::http::{self, BodyReadError, ProxyPolicy, TrustRoots};
 use reqwest::{Client, Method};
 use serde_json::Value;
 use tokio::sync::Semaphore;

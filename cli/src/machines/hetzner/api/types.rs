@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
 
-use forest_core::secret::Secret;
+use forest_basics::secret::Secret;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::error::HetznerErrorDetails;
@@ -338,7 +338,7 @@ pub struct CreateServerRequest {
     /// IDs of the SSH keys that may log in to the new server.
     pub ssh_keys: Vec<u64>,
     /// User data for cloud-init.
-    #[serde(serialize_with = "forest_core::secret::exposed::serialize")]
+    #[serde(serialize_with = "forest_basics::secret::exposed::serialize")]
     pub user_data: Secret,
     pub labels: ResourceLabels,
     /// Firewalls to apply to the server.

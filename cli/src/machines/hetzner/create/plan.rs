@@ -4,9 +4,9 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use forest_core::binary::Sha256;
-use forest_core::id::NodeId;
-use forest_core::reason::Reason;
+use forest_basics::binary::Sha256;
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 
 use crate::error::CliError;
 use crate::machines::hetzner::api::types::{CloudServer, CloudServerStatus, HetznerSshPublicKey};

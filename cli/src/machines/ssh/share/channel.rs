@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use forest_core::id::{ForestId, NodeId};
+use forest_basics::id::{ForestId, NodeId};
 use forest_core::registry::remote::{FileOperation, FileReply, ShareChannel, ShareFailure};
 use forest_core::registry::{FsRegistryBackend, RegistryBackendErrorKind};
 use forest_core::rpc::{ShareOverview, ShareRequest, overview_operations};

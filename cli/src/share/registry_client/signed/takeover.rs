@@ -3,9 +3,9 @@
 
 use std::sync::atomic::Ordering;
 
-use forest_core::id::{ForestId, NodeId};
+use forest_basics::id::{ForestId, NodeId};
+use forest_basics::reason::Reason;
 use forest_core::node_key::NodePublicKey;
-use forest_core::reason::Reason;
 use forest_core::registry::SharedDocument as _;
 use forest_core::rpc::{ShareCopies, document_files};
 use forest_core::signed_document::{self, ForestDocument, OperatorKey, RECORD_DIR, TrustedDocument};

@@ -1,8 +1,9 @@
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 
+use forest_basics::platform::fs::is_cifs;
+
 use super::*;
-use crate::platform::fs::is_cifs;
 use crate::registry::backend::FileReplacePrecondition;
 
 fn temp_backend() -> (tempfile::TempDir, FsRegistryBackend) {

@@ -3,6 +3,8 @@
 
 use std::time::Duration;
 
+use forest_basics::time::rfc3339;
+
 use crate::registry::backend::{
     BackendResult, RegistryBackend, RegistryBackendError, RegistryBackendErrorKind, ignore_not_found,
 };
@@ -11,7 +13,6 @@ use crate::registry::lease::{
     HeldRegistryWriteLease, LEASE_DIR, PREPARED_PREFIX, RegistryLeaseFile, RegistryLeaseHolder,
     RegistryUpdateContext, break_lease, is_abandoned, is_nonce, mark_abandoned, new_nonce, release,
 };
-use crate::time::rfc3339;
 
 /// Error returned when the registry lease cannot be acquired.
 #[derive(Debug)]

@@ -3,10 +3,10 @@ use std::os::fd::BorrowedFd;
 use std::os::unix::fs::symlink;
 use std::os::unix::net::UnixListener;
 
+use forest_basics::platform::fs::open_by_components;
 use rustix::fs::CWD;
 
 use super::*;
-use crate::platform::fs::open_by_components;
 
 type OpenFn = fn(BorrowedFd<'_>, &str, OFlags, Mode) -> Result<OwnedFd, Errno>;
 

@@ -10,16 +10,16 @@ use std::borrow::Cow;
 use std::fmt::Display;
 use std::str::FromStr;
 
+use forest_basics::serde_as_text;
+use forest_basics::yaml::{ConfigField, ConfigProblem};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 
 use super::UserSpec;
 use crate::nats_names::{InboxPrefix, NatsSubject};
-use crate::serde_as_text;
 use crate::spec::streams::ConsumerName;
 use crate::spec::{InvalidSpecValue, StreamKind};
 use crate::subjects::{subject_covers, subjects_overlap};
-use crate::yaml::{ConfigField, ConfigProblem};
 
 /// The server gives a request from another account a reply subject of its own, below this prefix.
 const IMPORTED_REQUEST_REPLIES: &str = "_R_.>";

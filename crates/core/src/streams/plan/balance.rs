@@ -10,12 +10,12 @@ mod tests;
 
 use std::collections::BTreeMap;
 
+use forest_basics::size::format_bytes;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::effects::CONSUMER_PRESERVING_API_LEVEL;
 use super::format_subject;
-use crate::size::format_bytes;
 use crate::streams::{
     DataAvailability, InventoryConsumer, InventoryStream, MQTT_RETAINED_STREAM, ReplicationState,
     StreamInventory, format_count, format_name_list,

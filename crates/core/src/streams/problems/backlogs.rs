@@ -1,13 +1,14 @@
 //! Turns the backlogs that do not move into problems, unless another problem explains them.
 
+use forest_basics::reason::Reason;
+use forest_basics::time::round_to_seconds;
+
 use super::StreamHealthInputs;
 use super::counts::MAX_MSGS;
 use super::sightings::ProblemSighting;
 use crate::account::{account_of, qualify_beside};
-use crate::reason::Reason;
 use crate::streams::backlog::{BacklogReader, StuckBacklog};
 use crate::streams::{InventoryCompleteness, InventoryStream, StreamInventory, format_count};
-use crate::time::round_to_seconds;
 
 /// The starts of the names of the consumers through which a server copies a work queue or an interest stream.
 const COPYING_CONSUMER_PREFIXES: [&str; 2] = ["JS_SRC_", "JS_MIRROR_"];

@@ -6,13 +6,13 @@
 
 use std::collections::BTreeMap;
 
+use forest_basics::reason::Reason;
 use serde_json::Value;
 
 use super::StreamHealthInputs;
 use super::sightings::ProblemSighting;
 use crate::account::account_of;
 use crate::nats_monitor::{ConnectionUsage, StreamDetail};
-use crate::reason::Reason;
 use crate::spec::{ForestSpec, account_key};
 use crate::streams::{InventoryStream, StreamInventory, is_mqtt_stream};
 

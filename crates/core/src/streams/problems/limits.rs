@@ -3,10 +3,11 @@
 
 use std::collections::BTreeMap;
 
+use forest_basics::reason::Reason;
+
 use super::sightings::ProblemSighting;
 use crate::account::{account_of, qualify};
 use crate::nats_monitor::StreamDetail;
-use crate::reason::Reason;
 use crate::spec::account_key;
 use crate::streams::{InventoryStream, StoreUsage, StreamInventory, StreamServerResponses};
 

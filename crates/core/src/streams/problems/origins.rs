@@ -1,10 +1,11 @@
 //! Finds the mirrors and sourcing streams that cannot read an origin.
 
+use forest_basics::reason::Reason;
+
 use super::StreamHealthInputs;
 use super::sightings::ProblemSighting;
 use crate::account::{account_of, qualify, qualify_beside};
 use crate::nats_monitor::{StreamDetail, StreamOriginState};
-use crate::reason::Reason;
 use crate::spec::FieldValues;
 use crate::streams::{InventoryCompleteness, InventoryStream, StreamInventory};
 use crate::subjects::subjects_overlap;

@@ -3,13 +3,13 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
+use forest_basics::reason::Reason;
 use jiff::Timestamp;
 
 use super::{
     RemedyFacts, STREAM_GRACE_PERIOD, StreamHealthInputs, StreamProblem, backlogs, counts, limits, origins,
 };
 use crate::account::qualify;
-use crate::reason::Reason;
 use crate::streams::{
     BUILT_IN_SUBJECTS, DECOMPOSER, DataAvailability, HUMUS, InventoryCompleteness, InventoryConsumer,
     InventoryReplica, InventoryStream, MQTT_RETAINED_STREAM, NIMSFOREST_STREAMS, NodeStoreUsage, RIVER,

@@ -10,9 +10,9 @@
 
 use std::ops::RangeInclusive;
 
+use forest_basics::wait::Poller;
 use forest_core::backup::MessageRange;
 use forest_core::nats_monitor::{StreamInfo, StreamState};
-use forest_core::wait::Poller;
 use serde_json::json;
 use twox_hash::XxHash3_64;
 

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use forest_basics::wait::Poller;
 use forest_core::backup::{MessageRange, SnapshotFileKind};
 use forest_core::nats_monitor::StreamState;
 use forest_core::streams::StreamContents;
 use forest_core::streams::restore::TransferStage;
-use forest_core::wait::Poller;
 use jiff::Timestamp;
 
 use super::consumers::ConsumerPositionTracker;

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use forest_core::wait::Poller;
+use forest_basics::wait::Poller;
 use futures::future::try_join_all;
 use jiff::Timestamp;
 use serde::{Deserialize, Deserializer};

@@ -22,12 +22,14 @@ pub(super) mod ranges;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use forest_core::fault::Fault;
+use copy::{CopyMethod, CopyPlan, copy_stream};
+use forest_basics::fault::Fault;
+use forest_basics::reason::Reason;
+use forest_basics::version::NatsVersion;
+use forest_basics::wait::Poller;
 use forest_core::nats_monitor::{ConsumerInfo, StreamConfig, StreamInfo, StreamState};
-use forest_core::reason::Reason;
-use forest_core::version::NatsVersion;
-use forest_core::wait::Poller;
 use futures::StreamExt as _;
+use ranges::{CapturedRanges, RangeOptions};
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
 
@@ -38,8 +40,6 @@ use super::{ProgressCallback, SnapshotError, SnapshotSink, StreamBackupRecord};
 use crate::api::BOOTSTRAP_STREAM;
 use crate::client::NatsClient;
 use crate::error::{NatsApiErrorKind, NatsServerRequestError};
-use copy::{CopyMethod, CopyPlan, copy_stream};
-use ranges::{CapturedRanges, RangeOptions};
 
 /// Maximum wait for a stream and its consumers to respond, which allows for a leader election.
 const AVAILABILITY_TIMEOUT: Duration = Duration::from_secs(15);

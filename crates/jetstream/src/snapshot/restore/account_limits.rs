@@ -1,7 +1,7 @@
 //! Predicts whether an account's limits admit the restored streams. The server would refuse one only after the stream
 //! that it replaces has been deleted. Pure.
 
-use forest_core::size::format_bytes;
+use forest_basics::size::format_bytes;
 use forest_core::streams::InventoryStream;
 use serde::Deserialize;
 

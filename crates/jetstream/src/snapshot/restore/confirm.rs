@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use forest_basics::wait::Poller;
 use forest_core::nats_monitor::{ConsumerInfo, ConsumerPosition};
 use forest_core::streams::{DataAvailability, InventoryStream, StreamContents};
-use forest_core::wait::Poller;
 use jiff::Timestamp;
 
 use crate::client::NatsClient;

@@ -23,14 +23,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forest_basics::fault::Fault;
+use forest_basics::reason::Reason;
+use forest_basics::version::NatsVersion;
+use forest_basics::wait::Poller;
 use forest_core::account::account_of;
-use forest_core::fault::Fault;
 use forest_core::nats_monitor::Varz;
-use forest_core::reason::Reason;
 use forest_core::streams::restore::{PlannedStreamRestore, RestorePlan, RestoreReport, StreamRestoreAction};
 use forest_core::streams::{InventoryCompleteness, StreamContents, format_count, format_name_list};
-use forest_core::version::NatsVersion;
-use forest_core::wait::Poller;
 use futures::{StreamExt as _, TryStreamExt as _};
 use jiff::Timestamp;
 use tokio_util::sync::CancellationToken;
@@ -40,13 +40,14 @@ use crate::client::NatsClient;
 use crate::observer::{ClusterObserver, wait_for_outage};
 use crate::quirks::restarts_sourcing_after_restore;
 pub use crate::snapshot::record::SourceProgress;
-use crate::source_position::SourcePinOutcome;
 use adjustments::RestoreTarget;
 use marker::{RESTORED_FROM_KEY, is_being_restored};
 use plan::{RestoreDestination, StreamRestoreStep, plan_backup_restore};
 use stream::{
     MAX_CONCURRENT_STREAMS, REQUEST_RETRY_TIMEOUT, StreamRestorer, read_existing_config, read_restored,
 };
+
+use crate::source_position::SourcePinOutcome;
 
 /// Maximum wait for the sources of a restored stream to connect to their origins.
 const SOURCE_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use forest_core::size::format_bytes;
+use forest_basics::size::format_bytes;
 use forest_core::streams::{InventoryStream, StreamInventory, format_count};
 
 use crate::snapshot::StreamBackupRecord;

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use forest_basics::wait::Poller;
 use forest_core::nats_monitor::StreamConfig;
 use forest_core::streams::StreamContents;
 use forest_core::streams::restore::TransferStage;
-use forest_core::wait::Poller;
 use futures::{StreamExt as _, stream};
 use serde_json::json;
 use tokio_util::sync::CancellationToken;

@@ -8,8 +8,8 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use async_nats::jetstream::AckKind;
+use forest_basics::binary::Sha256;
 use forest_core::backup::{BackupIdentity, SnapshotFileKind, decrypt_reader};
-use forest_core::binary::Sha256;
 use forest_tests::client::{BlockingJetStreamTestClient, publish_with_retry};
 use forest_tests::plain_snapshot::restore_plain_snapshot;
 use forest_tests::signed;

@@ -2,15 +2,15 @@
 
 use std::sync::{Arc, LazyLock};
 
-use forest_core::binary::{EngineKind, Sha256};
+use forest_basics::binary::{EngineKind, Sha256};
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use forest_core::health::{
     GateState, HealthCheckName, HealthReport, HealthStatus, IngressServerReport, JetStreamUsageReport,
     NimsforestRole, NimsforestStartResult, PeerConnectivityReport, RunningBinaries,
 };
-use forest_core::id::NodeId;
 use forest_core::node_key::NodeKey;
 use forest_core::output::SelfReportOutput;
-use forest_core::reason::Reason;
 use forest_core::registry::{register, remove_node};
 use forest_core::rpc::AnyAgentRequest;
 use forest_core::server_config::{ServerConfigProgress, ServerConfigState};

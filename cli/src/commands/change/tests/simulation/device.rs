@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use clap::{Args as _, FromArgMatches as _};
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
+use forest_basics::wait::Poller;
 use forest_core::health::HealthReport;
-use forest_core::id::NodeId;
-use forest_core::reason::Reason;
 use forest_core::signed_document::SignedForestDocument;
 use forest_core::spec::AuthorizedKey;
 use forest_core::testing::ssh_key_of;
-use forest_core::wait::Poller;
 use tempfile::TempDir;
 use tokio::time::Instant;
 

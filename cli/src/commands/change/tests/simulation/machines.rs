@@ -4,11 +4,11 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use forest_core::id::{ForestId, NodeId};
-use forest_core::reason::Reason;
+use forest_basics::id::{ForestId, NodeId};
+use forest_basics::reason::Reason;
+use forest_basics::secret::Secret;
 use forest_core::registry::Registry;
 use forest_core::rpc::{AnyAgentRequest, RpcMessage};
-use forest_core::secret::Secret;
 use forest_core::server_config::ServerConfig;
 use forest_core::spec::{AuthorizedKey, MachineProviderKind};
 use tokio::process::Command;

@@ -18,16 +18,16 @@ mod ssh_keys;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock};
 
-use forest_core::binary::{EngineKind, Sha256};
+use forest_basics::binary::{EngineKind, Sha256};
+use forest_basics::id::{ForestId, NodeId};
+use forest_basics::testing::read_sample;
 use forest_core::engine_files::EngineFiles;
 use forest_core::health::GateState;
-use forest_core::id::{ForestId, NodeId};
 use forest_core::server_config::ServerConfig;
 use forest_core::signed_document::{
     DocumentSummary, ForestDocument, MemberState, OperatorKey, TrustedDocument,
 };
 use forest_core::spec::AuthorizedKey;
-use forest_core::testing::read_sample;
 
 pub(super) use self::agent::{HARMFUL_ENGINE, HARMFUL_FILE};
 pub(super) use self::device::{CommandRun, Device};

@@ -1,8 +1,8 @@
 //! The ssh keys of the simulated project and its servers.
 
 use async_trait::async_trait;
-use forest_core::id::NodeId;
-use forest_core::reason::Reason;
+use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use forest_core::spec::AuthorizedKey;
 
 use super::device::Connection;

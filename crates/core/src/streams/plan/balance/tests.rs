@@ -1,9 +1,9 @@
+use forest_basics::testing::sampling;
 use proptest::prelude::*;
 use serde_json::json;
 
 use super::*;
 use crate::streams::test_inventory::{configured_stream, consumer, forest, stream};
-use crate::testing::sampling;
 
 const GIB: u64 = 1 << 30;
 

@@ -30,7 +30,7 @@ macro_rules! config_sections {
         $(#[$attr])*
         pub struct $name {$(
             $(#[$key_attr])*
-            #[serde(skip_serializing_if = "forest_core::yaml::is_unset")]
+            #[serde(skip_serializing_if = "forest_basics::yaml::is_unset")]
             $(#[schemars(extend("x-type" = $type_name))])?
             $(#[schemars(extend("default" = $default))])?
             pub $key: $value,

@@ -66,9 +66,8 @@ impl fmt::Debug for Secret {
 
 /// Functions for `#[serde(with)]` that store a secret in plain text, in a file that is itself kept secret.
 pub mod exposed {
-    use serde::{Deserialize, Deserializer, Serializer};
-
     use super::Secret;
+    use serde::{Deserialize, Deserializer, Serializer};
 
     /// Writes the secret as a string.
     ///

@@ -19,7 +19,6 @@ pub fn rfc3339(time: Timestamp) -> String {
 
 /// Formats `time` for file names, such as `20261122T201655Z`.
 #[must_use]
-#[must_use]
 pub fn format_compact(time: Timestamp) -> String {
     time.strftime("%Y%m%dT%H%M%SZ").to_string()
 }

@@ -7,7 +7,8 @@ use std::path::Path;
 
 use forest_basics::id::{ForestId, NodeId};
 use forest_core::cluster_record::ClusterRecordDocument;
-use forest_core::registry::{Registry, RegistryLeaseHolder, SharedDocument};
+use forest_core::registry::Registry;
+use forest_shared_file::{RegistryLeaseHolder, SharedDocument};
 use morpheus::testing::webdav::propfind;
 use morpheus::testing::{CliConfig, EnvironmentVariables};
 use url::Url;

@@ -17,13 +17,14 @@ use std::process::{Command, ExitCode, Stdio};
 
 use forest_basics::yaml::raw;
 use forest_core::node_key::{NODE_KEY_FILE, NodeKey};
-use forest_core::registry::{
-    DocumentUpdateOptions, FsRegistryBackend, NodeLivenessResults, NodePorts, NodeRegistration,
-    ProcessIdentity, Registry, RegistryTimeouts, SingleInstanceLock, SystemClock, register, update,
-};
+use forest_core::registry::{NodeLivenessResults, NodePorts, NodeRegistration, Registry, register};
 use forest_core::rpc;
 use forest_core::signed_document::{self, TrustedDocument};
 use forest_core::streams::{InventoryCompleteness, StreamInventory};
+use forest_shared_file::{
+    DocumentUpdateOptions, FsRegistryBackend, ProcessIdentity, RegistryTimeouts, SingleInstanceLock,
+    SystemClock, update,
+};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use serde_json::{Value, json};
 use tokio::signal::unix::{SignalKind, signal};

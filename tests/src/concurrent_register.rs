@@ -4,11 +4,12 @@ use std::time::{Duration, Instant};
 
 use forest_basics::error::format_chain;
 use forest_basics::id::ForestId;
-use forest_core::registry::{
-    Clock as _, DocumentUpdateOptions, ProcessIdentity, Registry, RegistryBackend, RegistryTimeouts,
-    SystemClock, register, update,
-};
+use forest_core::registry::{Registry, register};
 use forest_core::testing::unique_registration;
+use forest_shared_file::{
+    Clock as _, DocumentUpdateOptions, ProcessIdentity, RegistryBackend, RegistryTimeouts, SystemClock,
+    update,
+};
 
 /// The forest id of the nodes in the concurrent registration test. It is separate so that other forests do not see
 /// them.

@@ -1,7 +1,8 @@
 //! Reads a registry while other processes write it, and counts the outcomes.
 
-use forest_core::registry::{
-    DocumentReadError, Registry, RegistryBackend, RegistryTimeouts, SharedDocumentPaths, SystemClock, read,
+use forest_core::registry::Registry;
+use forest_shared_file::{
+    DocumentReadError, RegistryBackend, RegistryTimeouts, SharedDocumentPaths, SystemClock, read,
 };
 use serde::{Deserialize, Serialize};
 

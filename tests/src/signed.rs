@@ -8,10 +8,10 @@ use forest_basics::id::{ForestId, NodeId};
 use forest_basics::yaml::raw;
 use forest_core::ca::RootCa;
 use forest_core::node_key::{NODE_KEY_FILE, NodeKey};
-use forest_core::registry::SharedDocument as _;
 use forest_core::signed_document::{
     self, ForestDocument, Member, MemberState, OperatorKey, SignedForestDocument, TrustedDocument,
 };
+use forest_shared_file::SharedDocument as _;
 use jiff::Timestamp;
 
 /// The operator key of the simulated operator machines in this test process.

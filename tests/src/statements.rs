@@ -4,12 +4,12 @@ use std::convert::Infallible;
 use std::path::Path;
 
 use forest_core::node_key::NodeKey;
-use forest_core::registry::{
-    self, DocumentUpdateOptions, FsRegistryBackend, NodeRegistration, ProcessIdentity, Registry,
-    RegistryTimeouts, SystemClock,
-};
+use forest_core::registry::{self, NodeRegistration, Registry};
 use forest_core::signed_document::{ForestDocument, OperatorKey, StatementKey};
 use forest_core::testing::unique_registration;
+use forest_shared_file::{
+    DocumentUpdateOptions, FsRegistryBackend, ProcessIdentity, RegistryTimeouts, SystemClock,
+};
 use jiff::Timestamp;
 
 use crate::signed::{OPERATOR_KEY, read_document, write_document};
@@ -60,6 +60,13 @@ fn update(path: &Path, change: impl Fn(&Registry, ForestDocument, &OperatorKey) 
     };
     let owner = ProcessIdentity::current("test");
     let options = DocumentUpdateOptions::default();
-    registry::update(&backend, &SystemClock, &owner, &RegistryTimeouts::default(), &options, change)
-        .expect("failed to update the registry");
+    forest_shared_file::update(
+        &backend,
+        &SystemClock,
+        &owner,
+        &RegistryTimeouts::default(),
+        &options,
+        change,
+    )
+    .expect("failed to update the registry");
 }

@@ -4,7 +4,8 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use forest_core::output::RegisterOutput;
-use forest_core::registry::{DocumentReadError, Registry, RegistryEntryAction, SharedDocument, diff};
+use forest_core::registry::{Registry, RegistryEntryAction, diff};
+use forest_shared_file::{DocumentReadError, SharedDocument};
 use jiff::Timestamp;
 use serde_json::Value;
 

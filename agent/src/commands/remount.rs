@@ -11,8 +11,9 @@ use std::time::Duration;
 use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
 use forest_core::output::RemountOutput;
-use forest_core::registry::{Registry, SharedDocument as _};
+use forest_core::registry::Registry;
 use forest_core::rpc::Remount;
+use forest_shared_file::SharedDocument as _;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 

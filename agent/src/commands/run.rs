@@ -11,8 +11,8 @@ use anyhow::{Context as _, anyhow};
 use forest_basics::reason::Reason;
 use forest_core::health::{AgentStep, NimsforestRole};
 use forest_core::output::{EventStatus, EventSubject};
-use forest_core::registry::{SingleInstanceLock, SingleInstanceLockError};
 use forest_core::server_config::ConfiguredServer;
+use forest_shared_file::{SingleInstanceLock, SingleInstanceLockError};
 use futures::FutureExt;
 use tokio::sync::{Notify, mpsc, watch};
 

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use forest_basics::reason::Reason;
 use forest_core::output::UninstallOutput;
-use forest_core::registry::SingleInstanceLock;
+use forest_shared_file::SingleInstanceLock;
 
 use super::install::{
     HOME_PARENT_DIR, SYSTEMD_RUNTIME_DIR, SYSUSERS_CONFIG_PATH, UNIT_DIR, is_system_config, security_updates,

@@ -13,10 +13,10 @@ use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
 use forest_core::health::HealthReport;
 use forest_core::output::UpgradeOutput;
-use forest_core::registry::safe_open::open_configured;
-use forest_core::registry::{SingleInstanceLock, SingleInstanceLockError};
 use forest_core::rpc::Upgrade;
 use forest_core::streams::ServerOperation;
+use forest_shared_file::safe_open::open_configured;
+use forest_shared_file::{SingleInstanceLock, SingleInstanceLockError};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 

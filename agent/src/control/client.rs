@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
-use forest_core::registry::SingleInstanceLock;
+use forest_shared_file::SingleInstanceLock;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
 use forest_basics::secret::Secret;
-use forest_core::registry::ProcessIdentity;
+use forest_shared_file::ProcessIdentity;
 use tempfile::NamedTempFile;
 
 /// Identity of this process, which is embedded in the names of its temporary files.

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use forest_basics::reason::Reason;
 use forest_core::node_key::NodeKey;
-use forest_core::registry::{Clock as _, SingleInstanceLock, SingleInstanceLockError, SystemClock};
+use forest_shared_file::{Clock as _, SingleInstanceLock, SingleInstanceLockError, SystemClock};
 use jiff::Timestamp;
 
 use crate::config::AgentSettings;

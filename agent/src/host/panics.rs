@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forest_basics::reason::Reason;
-use forest_core::registry::{Clock, SystemClock};
+use forest_shared_file::{Clock, SystemClock};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, watch};
 use tokio::task::spawn_blocking;

@@ -13,9 +13,9 @@ use std::path::{Path, PathBuf};
 
 use forest_basics::id::{ForestId, NodeId};
 use forest_basics::reason::Reason;
-use forest_core::registry::safe_open::FileReadRefusalReason;
 use forest_jetstream::quirks::needs_client_gate;
 use forest_jetstream::system::peer_id;
+use forest_shared_file::safe_open::FileReadRefusalReason;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use verify::{NodeStoreIdentityEvidence, verify_store};

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forest_core::cluster_record::{NodeLeaveStage, SharedClusterRecord};
-use forest_core::registry::{Clock, SystemClock};
 use forest_jetstream::client::{CachedNatsClient, NatsClient};
 use forest_jetstream::error::{NatsResult, NatsServerRequestError};
 use forest_jetstream::monitor::MonitoringClient;
@@ -18,6 +17,7 @@ use forest_jetstream::mover::{
     MoveStatus, ReplicaCountGoal, ReplicaGoals, ReplicaMover, ReplicaMoverOptions,
 };
 use forest_jetstream::system::{self, MetaGroup};
+use forest_shared_file::{Clock, SystemClock};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 

@@ -7,7 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use forest_core::registry::{Clock, RegisteredNode, SystemClock};
+use forest_core::registry::RegisteredNode;
+use forest_shared_file::{Clock, SystemClock};
 use futures::future::join_all;
 use tokio::net::TcpStream;
 use tokio::time::timeout;

@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use forest_basics::wait::Poller;
-use forest_core::registry::{Clock, SystemClock};
 use forest_jetstream::client::NatsClient;
+use forest_shared_file::{Clock, SystemClock};
 use tokio::sync::watch;
 
 use super::lease::LeaderLeaseTracker;

@@ -95,7 +95,7 @@ pub enum LeaderLeaseState {
 }
 
 /// Tracks NimsForest's leader lease during one run of the agent. Every `now` is the time since boot, as from
-/// [`forest_core::registry::SystemClock`].
+/// [`forest_shared_file::SystemClock`].
 #[derive(Debug, Clone)]
 pub struct LeaderLeaseTracker {
     local_node: String,

@@ -107,7 +107,8 @@ fn possible_hosts(server: &str) -> impl Iterator<Item = &str> {
 mod tests {
     use std::sync::Arc;
 
-    use forest_core::registry::{Registry, SharedDocument as _};
+    use forest_core::registry::Registry;
+    use forest_shared_file::SharedDocument as _;
     use serde_json::json;
 
     use super::*;

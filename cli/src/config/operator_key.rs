@@ -6,8 +6,8 @@ use std::time::Duration;
 use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
 use forest_basics::wait::Poller;
-use forest_core::registry::{SingleInstanceLock, SingleInstanceLockError};
 use forest_core::signed_document::{InvalidOperatorKey, OperatorKey};
+use forest_shared_file::{SingleInstanceLock, SingleInstanceLockError};
 
 use super::expand::decode;
 use super::{edit, load_with, locate_config, read_config_file, with_root};

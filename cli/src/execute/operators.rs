@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
-use forest_core::registry::{Registry, SharedDocument as _};
+use forest_core::registry::Registry;
 use forest_core::rpc;
 use forest_core::signed_document::ForestDocument;
+use forest_shared_file::SharedDocument as _;
 
 use crate::error::CliError;
 use crate::machines::discovery::LocatedForest;

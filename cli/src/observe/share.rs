@@ -8,8 +8,9 @@ use forest_basics::id::{ForestId, NodeId};
 use forest_basics::reason::Reason;
 use forest_core::cluster_record::ClusterRecordProblem;
 use forest_core::diagnosis::{Problem, ProblemSubject, Remedy, RemedyAction};
-use forest_core::registry::{Registry, SystemClock, overdue_lease_holder};
+use forest_core::registry::Registry;
 use forest_core::signed_document::{ForestDocument, ForestLifecycleStatus};
+use forest_shared_file::{SystemClock, overdue_lease_holder};
 use schemars::JsonSchema;
 use serde::Serialize;
 

@@ -20,10 +20,11 @@ use forest_basics::binary::EngineKind;
 use forest_basics::id::{ForestId, NodeId};
 use forest_basics::reason::Reason;
 use forest_core::node_hosts::NodeHosts;
-use forest_core::registry::{Registry, SharedDocument as _};
+use forest_core::registry::Registry;
 pub use forest_core::signed_document::ForestLifecycleStatus;
 use forest_core::signed_document::{ForestDocument, Member, MemberState};
 use forest_core::spec::{HetznerSpec, MachineProviderKind};
+use forest_shared_file::SharedDocument as _;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 

@@ -18,15 +18,16 @@ use forest_basics::id::ForestId;
 use forest_basics::reason::Reason;
 use forest_core::backup::{BackupDirectory, BackupRepository, BackupStorage};
 use forest_core::cluster_record;
-use forest_core::registry::backend::ignore_not_found;
-use forest_core::registry::remote::{RemoteBackend, ShareChannel, ShareFailure};
-use forest_core::registry::{
-    Clock as _, DocumentReadError, DocumentUpdateError, DocumentUpdateOptions, DocumentUpdateOutcome,
-    FsRegistryBackend, ProcessIdentity, Registry, RegistryBackend, RegistryBackendError,
-    RegistryBackendErrorKind, RegistryTimeouts, RegistryUpdateQueue, SharedDocument, SharedDocumentPaths,
-    SystemClock, edit_forest, read, repair_from_last_good, update,
-};
+use forest_core::registry::{Registry, edit_forest};
 use forest_core::signed_document::{self, RECORD_DIR};
+use forest_shared_file::backend::ignore_not_found;
+use forest_shared_file::remote::{RemoteBackend, ShareChannel, ShareFailure};
+use forest_shared_file::{
+    Clock as _, DocumentReadError, DocumentUpdateError, DocumentUpdateOptions, DocumentUpdateOutcome,
+    FsRegistryBackend, ProcessIdentity, RegistryBackend, RegistryBackendError, RegistryBackendErrorKind,
+    RegistryTimeouts, RegistryUpdateQueue, SharedDocument, SharedDocumentPaths, SystemClock, read,
+    repair_from_last_good, update,
+};
 use serde_json::{Map, Value};
 
 use self::signed::OperatorProfile;

@@ -4,9 +4,9 @@ use std::io;
 use std::process::Stdio;
 use std::time::Duration;
 
-use forest_core::registry::RegistryBackendErrorKind;
-use forest_core::registry::remote::ShareFailure;
 use forest_core::rpc::{self, AnyAgentRequest, OpenShare, RpcMessage, ShareRequest};
+use forest_shared_file::RegistryBackendErrorKind;
+use forest_shared_file::remote::ShareFailure;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};

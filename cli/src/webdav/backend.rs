@@ -32,7 +32,7 @@ mod conformance;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
-use forest_core::registry::{
+use forest_shared_file::{
     DirectoryStorage, FileReplacePrecondition, FileVersionTag, RegistryBackend, RegistryBackendError,
     RegistryBackendErrorKind, RegistryBackendOp, ReplaceFileRequest,
 };

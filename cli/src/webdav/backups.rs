@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use backon::{BlockingRetryable as _, ExponentialBuilder};
 use forest_core::backup::{BackupStorage, RangeReader};
-use forest_core::registry::{DirectoryStorage as _, RegistryBackendError, RegistryBackendErrorKind};
+use forest_shared_file::{DirectoryStorage as _, RegistryBackendError, RegistryBackendErrorKind};
 
 use super::WebDavBackend;
 

@@ -1,6 +1,6 @@
 //! Creates the registry's directory on a new share.
 
-use forest_core::registry::{DirectoryStorage as _, RegistryBackendError, RegistryBackendErrorKind};
+use forest_shared_file::{DirectoryStorage as _, RegistryBackendError, RegistryBackendErrorKind};
 use url::Url;
 
 use super::backend::WebDavBackend;

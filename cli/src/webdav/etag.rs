@@ -1,7 +1,7 @@
 //! A file's HTTP validators (`ETag` and `Last-Modified`), and the PUT precondition derived from them. The module is
 //! pure.
 
-use forest_core::registry::FileVersionTag;
+use forest_shared_file::FileVersionTag;
 
 use super::http::HttpResponse;
 

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use forest_basics::http::{self, BodyReadError, ProxyPolicy};
 use forest_basics::secret::Secret;
 use forest_basics::storage_box;
-use forest_core::registry::{MAX_DOCUMENT_BYTES, RegistryBackendErrorKind};
+use forest_shared_file::{MAX_DOCUMENT_BYTES, RegistryBackendErrorKind};
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::header::{CONTENT_LENGTH, ETAG, HeaderMap, LAST_MODIFIED, LOCATION};
 use tokio::net::lookup_host;

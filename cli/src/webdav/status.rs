@@ -1,6 +1,6 @@
 //! Maps HTTP status codes to the outcomes of backend operations. The module is pure.
 
-use forest_core::registry::{RegistryBackendErrorKind, RegistryBackendOp};
+use forest_shared_file::{RegistryBackendErrorKind, RegistryBackendOp};
 
 use super::http::HttpResponse;
 

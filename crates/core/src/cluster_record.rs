@@ -10,11 +10,11 @@ use std::fmt;
 use forest_basics::id::{ForestId, NodeId};
 use forest_basics::secret::URL_SAFE_CHARS;
 use forest_basics::time::rfc3339;
+use forest_shared_file::document::parse_object;
+use forest_shared_file::{CorruptDocumentError, SharedDocument, SharedDocumentPaths};
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
-use crate::registry::document::parse_object;
-use crate::registry::{CorruptDocumentError, SharedDocument, SharedDocumentPaths};
 use crate::signed_document::RECORD_DIR;
 
 pub use join_slots::{ClusterJoinSlot, may_join};

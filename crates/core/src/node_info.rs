@@ -2,9 +2,8 @@
 //! other keys. Keys written by other programs are preserved.
 
 use forest_basics::id::{ForestId, NodeId};
+use forest_shared_file::document::json_type_name;
 use serde_json::{Value, json};
-
-use crate::registry::document::json_type_name;
 
 /// Error returned when an existing node-info.json is unusable and must be replaced.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

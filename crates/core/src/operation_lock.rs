@@ -5,9 +5,8 @@
 use std::time::Duration;
 
 use forest_basics::id::ForestId;
+use forest_shared_file::{DirectoryStorage, RegistryBackendError};
 use jiff::Timestamp;
-
-use crate::registry::{DirectoryStorage, RegistryBackendError};
 
 /// Age at which a lock file expires.
 pub const LOCK_TTL: Duration = Duration::from_secs(60);

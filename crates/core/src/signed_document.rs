@@ -39,6 +39,8 @@ use forest_basics::format_version;
 use forest_basics::id::{ForestId, NodeId};
 use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
+use forest_shared_file::document::parse_object;
+use forest_shared_file::{CorruptDocumentError, SharedDocument, SharedDocumentPaths};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Map, Value, json};
@@ -47,8 +49,6 @@ use crate::backup::BucketCredentials;
 use crate::ca::{RootCa, SuppliedCertificate};
 use crate::engine_files::EngineFiles;
 use crate::nats_names::NatsUserName;
-use crate::registry::document::parse_object;
-use crate::registry::{CorruptDocumentError, SharedDocument, SharedDocumentPaths};
 use crate::spec::{ForestSpec, NotifyUrls};
 
 pub use acknowledgements::AcknowledgedLoss;

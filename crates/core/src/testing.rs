@@ -2,8 +2,6 @@
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::net::Ipv6Addr;
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
-use std::time::Duration;
 
 use base64::Engine as _;
 use forest_basics::address::NodeAddress;
@@ -11,7 +9,7 @@ use forest_basics::id::ForestId;
 use jiff::Timestamp;
 use sha2::Digest as _;
 
-use crate::registry::{Clock, FsRegistryBackend, NodeLivenessResults, NodePorts, NodeRegistration};
+use crate::registry::{NodeLivenessResults, NodePorts, NodeRegistration};
 use crate::spec::AuthorizedKey;
 
 /// Returns a registration for the node `name`, with a unique address and instance derived from the name.
@@ -35,53 +33,6 @@ pub fn unique_registration(forest: &ForestId, name: &str, now: Timestamp) -> Nod
         accepted_downgrade: None,
         now,
         probes: NodeLivenessResults::default(),
-    }
-}
-
-/// A test clock that advances only explicitly or by sleeping. Sleeping takes no real time.
-#[derive(Debug)]
-pub struct VirtualClock {
-    elapsed: Mutex<Duration>,
-    start: Timestamp,
-}
-
-impl VirtualClock {
-    /// Creates a clock whose wall-clock time starts at `start`.
-    #[must_use]
-    pub fn new(start: Timestamp) -> Self {
-        Self { elapsed: Mutex::new(Duration::ZERO), start }
-    }
-
-    /// Advances the clock by `duration`.
-    pub fn advance(&self, duration: Duration) {
-        *self.elapsed() += duration;
-    }
-
-    fn elapsed(&self) -> MutexGuard<'_, Duration> {
-        self.elapsed.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl Clock for VirtualClock {
-    fn boottime(&self) -> Duration {
-        *self.elapsed()
-    }
-
-    fn now(&self) -> Timestamp {
-        self.start + *self.elapsed()
-    }
-
-    fn sleep(&self, duration: Duration) {
-        self.advance(duration);
-    }
-}
-
-impl FsRegistryBackend {
-    /// Makes the backend replace files as it does on CIFS, whatever the actual file system is.
-    #[must_use]
-    pub fn simulate_cifs(mut self) -> Self {
-        self.cifs = OnceLock::from(true);
-        self
     }
 }
 

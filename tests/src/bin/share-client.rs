@@ -19,9 +19,10 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use forest_agent::testing::config::AgentSettings;
 use forest_agent::testing::queue_lock_path;
-use forest_core::registry::{
-    Clock as _, DocumentUpdateOptions, FsRegistryBackend, ProcessIdentity, Registry, RegistryTimeouts,
-    RegistryUpdateQueue, SystemClock, add_tombstone, update,
+use forest_core::registry::{Registry, add_tombstone};
+use forest_shared_file::{
+    Clock as _, DocumentUpdateOptions, FsRegistryBackend, ProcessIdentity, RegistryTimeouts,
+    RegistryUpdateQueue, SystemClock, update,
 };
 use forest_tests::concurrent_register::{UPDATES_FOREST_ID, register_concurrently};
 use forest_tests::readers::{RegistryReadStats, read_once};

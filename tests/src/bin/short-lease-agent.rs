@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use forest_agent::ProcessEnv;
-use forest_core::registry::RegistryTimeouts;
+use forest_shared_file::RegistryTimeouts;
 
 fn main() -> ExitCode {
     let stale = std::env::var("STALE_MS").ok().and_then(|text| text.parse().ok()).map(Duration::from_millis);

@@ -24,7 +24,7 @@ const ASYNC_CORE_MODULES: [&str; 4] = [
 ];
 
 /// The one module that may lock a file.
-const FLOCK_MODULE: &str = "crates/core/src/registry/flock.rs";
+const FLOCK_MODULE: &str = "crates/shared-file/src/flock.rs";
 
 /// Path prefixes of the implementations of the agent's `Engine` trait.
 const ENGINE_IMPLEMENTATIONS: [&str; 3] =

@@ -19,8 +19,7 @@ use forest_core::health::{HealthReport, HealthStatus};
 use forest_core::node_info;
 use forest_core::node_key::NodeKey;
 use forest_core::output::{AgentEventsResponse, CheckStateOutput, LivenessResponse, ReadinessResponse};
-use forest_core::registry::remote::ShareFailure;
-use forest_core::registry::{Registry, RegistryLeaseHolder, SharedDocument, SharedDocumentPaths};
+use forest_core::registry::Registry;
 use forest_core::rpc::{AnyAgentRequest, RpcMessage, ShareOverview, ShareRequest};
 use forest_core::signed_document::{
     self, DocumentRejection, OperationOutcome, OperatorKey, SignedForestDocument, TrustedDocument,
@@ -29,6 +28,8 @@ use forest_core::signed_document::{
 use forest_core::spec::{ForestSpec, MachineProviderKind};
 use forest_core::streams::StreamInventory;
 use forest_jetstream::snapshot::StreamBackupRecord;
+use forest_shared_file::remote::ShareFailure;
+use forest_shared_file::{RegistryLeaseHolder, SharedDocument, SharedDocumentPaths};
 use morpheus::testing::{CliConfig, EnvironmentVariables, find_schema};
 use serde::Serialize;
 use serde::de::DeserializeOwned;

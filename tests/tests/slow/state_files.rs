@@ -8,9 +8,10 @@ use std::path::PathBuf;
 
 use async_nats::jetstream::stream;
 use forest_basics::time::rfc3339;
-use forest_core::registry::{
-    DocumentUpdateOptions, DocumentUpdateOutcome, FsRegistryBackend, ProcessIdentity, Registry,
-    RegistryTimeouts, SystemClock, edit_forest, update,
+use forest_core::registry::{Registry, edit_forest};
+use forest_shared_file::{
+    DocumentUpdateOptions, DocumentUpdateOutcome, FsRegistryBackend, ProcessIdentity, RegistryTimeouts,
+    SystemClock, update,
 };
 use forest_tests::client::{BlockingJetStreamTestClient, create_stream_with_retry};
 use forest_tests::node::{Node, node_builder};

@@ -10,9 +10,10 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use forest_basics::reason::Reason;
-use forest_core::registry::{
-    Clock as _, DocumentUpdateOptions, FsRegistryBackend, ProcessIdentity, Registry, RegistryTimeouts,
-    SystemClock, add_tombstone, update,
+use forest_core::registry::{Registry, add_tombstone};
+use forest_shared_file::{
+    Clock as _, DocumentUpdateOptions, FsRegistryBackend, ProcessIdentity, RegistryTimeouts, SystemClock,
+    update,
 };
 use forest_tests::hangfs::HangingFuseFilesystem;
 use rustix::fs::{CWD, RenameFlags, renameat_with};

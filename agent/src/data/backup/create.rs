@@ -10,10 +10,10 @@ use forest_core::backup::{
     MANIFEST_FORMAT, OmittedStream, PendingBackup, READ_BACK_TURNS, ReadBack, map_concurrently,
 };
 use forest_core::node_key::NodeKey;
-use forest_core::registry::SharedDocument as _;
 use forest_core::signed_document::TrustedDocument;
 use forest_jetstream::client::{AccountLogins, NatsClient};
 use forest_jetstream::snapshot::{self, BackupCandidate, CaptureOutcome, ProgressCallback, RangeOptions};
+use forest_shared_file::SharedDocument as _;
 use jiff::Timestamp;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;

@@ -16,8 +16,8 @@ use forest_basics::http::TrustRoots;
 use forest_basics::id::ForestId;
 use forest_basics::reason::Reason;
 use forest_core::backup::{BackupDirectory, BucketAccess, S3Storage, WritableRepository};
-use forest_core::registry::safe_open;
 use forest_core::signed_document::ForestDocument;
+use forest_shared_file::safe_open;
 
 use crate::config::AgentSettings;
 use crate::fault::Fault;

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use forest_basics::testing::sampling;
 use forest_core::cluster_record::ClusterRecordDocument;
-use forest_core::registry::SharedDocument;
 use forest_jetstream::system::MetaGroupMember;
+use forest_shared_file::SharedDocument;
 use jiff::Timestamp;
 use proptest::prelude::*;
 

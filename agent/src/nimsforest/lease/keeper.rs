@@ -7,9 +7,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use forest_basics::wait::Poller;
-use forest_core::registry::{Clock, SystemClock};
 use forest_jetstream::client::CachedNatsClient;
 use forest_jetstream::error::NatsResult;
+use forest_shared_file::{Clock, SystemClock};
 use tokio::sync::{Mutex, watch};
 
 use super::stream::LeaderLeaseStreamClient;

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use forest_basics::reason::Reason;
-use forest_core::registry::safe_open::open_configured;
+use forest_shared_file::safe_open::open_configured;
 
 use super::blocking::run_blocking;
 use crate::config::{AgentSettings, BinaryDownloadUrlAndDigest};

@@ -14,9 +14,9 @@ mod server;
 
 use std::sync::{Arc, Mutex, PoisonError};
 
-use forest_core::registry::remote::{FileOperation, FileReply, ShareChannel, ShareFailure};
 use forest_core::rpc::ShareRequest;
 use forest_core::signed_document::SignedForestDocument;
+use forest_shared_file::remote::{FileOperation, FileReply, ShareChannel, ShareFailure};
 
 use self::client::HostClient;
 use self::directory::HostedDirectory;

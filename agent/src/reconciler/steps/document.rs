@@ -21,10 +21,11 @@ use std::time::{Duration, Instant};
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
 use forest_core::node_key::{NodeKey, NodePublicKey};
-use forest_core::registry::{
-    DocumentReadError, DocumentUpdateOptions, DocumentUpdateOutcome, Registry, SharedDocument as _,
-};
+use forest_core::registry::Registry;
 use forest_core::signed_document::{self, DocumentRejection, SignedForestDocument};
+use forest_shared_file::{
+    DocumentReadError, DocumentUpdateOptions, DocumentUpdateOutcome, SharedDocument as _,
+};
 
 use self::admission_queue::DocumentWithRequests;
 use self::open_forest::OpenForestChange;

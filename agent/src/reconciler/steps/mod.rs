@@ -34,8 +34,8 @@ use std::sync::Arc;
 
 use forest_core::cluster_record::VerifiedClusterRecord;
 use forest_core::health::ReconcileStepName;
-use forest_core::registry::RegistryTimeouts;
 use forest_jetstream::client::AccountLogins;
+use forest_shared_file::RegistryTimeouts;
 use sha2::{Digest, Sha256};
 
 use crate::config::AgentSettings;

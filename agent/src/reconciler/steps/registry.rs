@@ -12,13 +12,15 @@ use std::time::{Duration, Instant};
 use duplicate_id::DuplicateNodeIdDetector;
 use forest_basics::reason::Reason;
 use forest_core::cluster_record::{self, ClusterRecordDocument};
-use forest_core::registry::remote::RemoteBackend;
 use forest_core::registry::{
-    self, ComputedNodeRegistration, DocumentReadError, DocumentSnapshot, DocumentUpdateError,
-    DocumentUpdateOptions, DocumentUpdateOutcome, FsRegistryBackend, NodeLivenessResults, NodePorts,
-    NodeRegistration, ProcessIdentity, RegistrationError, Registry, RegistryBackend, RegistryEntryAction,
-    RegistryNodeEntry, RegistryTimeouts, RegistryUpdateQueue, SharedDocument as _, SharedDocumentPaths,
-    SystemClock, VerifiedRegistry, register,
+    self, ComputedNodeRegistration, NodeLivenessResults, NodePorts, NodeRegistration, RegistrationError,
+    Registry, RegistryEntryAction, RegistryNodeEntry, VerifiedRegistry, register,
+};
+use forest_shared_file::remote::RemoteBackend;
+use forest_shared_file::{
+    DocumentReadError, DocumentSnapshot, DocumentUpdateError, DocumentUpdateOptions, DocumentUpdateOutcome,
+    FsRegistryBackend, ProcessIdentity, RegistryBackend, RegistryTimeouts, RegistryUpdateQueue,
+    SharedDocument as _, SharedDocumentPaths, SystemClock,
 };
 use jiff::Timestamp;
 use serde_json::Value;
@@ -140,8 +142,8 @@ impl NodeRegistrar {
         let files = self.files();
         let timeouts = self.timeouts.clone();
         let read = move || RegistryRead {
-            file: registry::read(&*backend, &SystemClock, &timeouts, &files),
-            quarantined: registry::list_quarantined(&*backend, &files).unwrap_or_default(),
+            file: forest_shared_file::read(&*backend, &SystemClock, &timeouts, &files),
+            quarantined: forest_shared_file::list_quarantined(&*backend, &files).unwrap_or_default(),
         };
         self.run_read(&self.settings.registry.to_string_lossy(), read).await
     }
@@ -319,7 +321,7 @@ impl RegistrationJob {
 
         let mut progress =
             RegistrationProgress { action: RegistryEntryAction::None, latest: Registry::empty() };
-        let outcome = registry::update_with_cache(
+        let outcome = forest_shared_file::update_with_cache(
             &*self.backend,
             &SystemClock,
             &self.owner,
@@ -391,7 +393,7 @@ fn is_forest_directory(
     let files = cluster_record::document_paths(&settings.forest);
     let bootstrap_id =
         |secrets: &ClusterRecordDocument| secrets.record().map(|record| record.bootstrap_id.clone());
-    let shared = registry::read::<ClusterRecordDocument>(backend, &SystemClock, timeouts, &files);
+    let shared = forest_shared_file::read::<ClusterRecordDocument>(backend, &SystemClock, timeouts, &files);
     let shared = shared.ok().and_then(|snapshot| bootstrap_id(&snapshot.doc));
     shared.is_some() && shared == read_cached_record(&settings.state_dir).as_ref().and_then(bootstrap_id)
 }

@@ -8,11 +8,12 @@ use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
 use forest_core::account::DEFAULT_ACCOUNT;
 use forest_core::cluster_record::{self, ClusterRecordDocument, ClusterRecordProblem, VerifiedClusterRecord};
-use forest_core::registry::{
-    self, DocumentReadError, DocumentUpdateOptions, DocumentUpdateOutcome, Registry, SharedDocument,
-    SharedDocumentPaths, SystemClock,
-};
+use forest_core::registry::Registry;
 use forest_core::signed_document::{ForestDocument, ForestLifecycleStatus, MemberState, StatementKey};
+use forest_shared_file::{
+    DocumentReadError, DocumentUpdateOptions, DocumentUpdateOutcome, SharedDocument, SharedDocumentPaths,
+    SystemClock,
+};
 use jiff::Timestamp;
 
 use super::registry::NodeRegistrar;
@@ -102,11 +103,12 @@ impl SecretsStore {
         let files = self.paths();
         let path = verifier.backend.display_path(&files.file);
         let read = move || {
-            let (file, error) = match registry::read(&*verifier.backend, &SystemClock, &timeouts, &files) {
-                Ok(snapshot) => (snapshot.doc, None),
-                Err(DocumentReadError::Missing(_)) => (ClusterRecordDocument::empty(), None),
-                Err(err) => (ClusterRecordDocument::empty(), Some(err)),
-            };
+            let (file, error) =
+                match forest_shared_file::read(&*verifier.backend, &SystemClock, &timeouts, &files) {
+                    Ok(snapshot) => (snapshot.doc, None),
+                    Err(DocumentReadError::Missing(_)) => (ClusterRecordDocument::empty(), None),
+                    Err(err) => (ClusterRecordDocument::empty(), Some(err)),
+                };
             ClusterRecordRead { view: verifier.verify_record(&file), verifier, error }
         };
         self.registrar.run_read(&path, read).await
@@ -142,7 +144,12 @@ impl SecretsStore {
     /// Returns the forest's first record, unless anything shows that it has had one. Runs under the lease.
     fn bootstrap(&self, verifier: &mut ShareVerifier) -> Result<Option<ClusterRecordDocument>, Fault> {
         let NodeRegistrar { settings, timeouts, .. } = &self.registrar;
-        let file = match registry::read(&*verifier.backend, &SystemClock, timeouts, &self.registrar.files()) {
+        let file = match forest_shared_file::read(
+            &*verifier.backend,
+            &SystemClock,
+            timeouts,
+            &self.registrar.files(),
+        ) {
             Ok(snapshot) => snapshot.doc,
             // On a share the CLI creates the registry, so a missing one there means that the directory is wrong.
             Err(DocumentReadError::Missing(_)) if settings.share.is_none() => Registry::empty(),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use forest_basics::reason::Reason;
-use forest_core::registry::RegistryBackendErrorKind;
+use forest_shared_file::RegistryBackendErrorKind;
 use rustix::io::Errno;
 
 use super::blocking::{ensure_dir_creatable, hung_fault, run_blocking};

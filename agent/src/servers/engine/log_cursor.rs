@@ -4,7 +4,7 @@
 use std::io::{self, SeekFrom};
 use std::path::{Path, PathBuf};
 
-use forest_core::registry::safe_open;
+use forest_shared_file::safe_open;
 use tokio::fs::File;
 use tokio::io::{AsyncReadExt, AsyncSeekExt};
 

@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use forest_basics::size;
-use forest_core::registry::{Registry, RegistryBackendErrorKind};
+use forest_core::registry::Registry;
 use forest_core::signed_document::RECORD_DIR;
+use forest_shared_file::RegistryBackendErrorKind;
 use jiff::{SignedDuration, Timestamp};
 
 use super::context::HetznerProvider;

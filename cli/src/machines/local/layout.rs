@@ -3,7 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use forest_basics::id::{ForestId, NodeId};
-use forest_core::registry::{Registry, SharedDocument as _};
+use forest_core::registry::Registry;
+use forest_shared_file::SharedDocument as _;
 
 use crate::record::artifacts::NodeBinaryKind;
 

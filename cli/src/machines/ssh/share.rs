@@ -8,10 +8,10 @@ use std::sync::{Arc, PoisonError};
 
 use forest_basics::id::ForestId;
 use forest_basics::reason::Reason;
-use forest_core::registry::remote::ShareFailure;
 use forest_core::rpc::{ShareCopies, ShareOverview, ShareRequest};
 use forest_core::signed_document::{OperatorPins, TrustedDocument};
 use forest_core::spec::{ForestSpec, MachineSpec};
+use forest_shared_file::remote::ShareFailure;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 

@@ -14,7 +14,7 @@ use forest_basics::id::ForestId;
 use forest_basics::reason::Reason;
 use forest_basics::time::rfc3339;
 use forest_core::operation_lock::{LOCK_TTL, name_prefix, unexpired_files};
-use forest_core::registry::{
+use forest_shared_file::{
     ProcessIdentity, RegistryBackendError, RegistryBackendErrorKind, SingleInstanceLock,
 };
 use jiff::Timestamp;

@@ -11,9 +11,10 @@ use forest_basics::id::ForestId;
 use forest_basics::reason::Reason;
 use forest_core::backup::BackupStorage;
 use forest_core::cluster_record::{self, ClusterRecordDocument};
-use forest_core::registry::remote::{FileOperation, FileReply, RemoteBackend, ShareChannel, ShareFailure};
-use forest_core::registry::{Registry, RegistryBackendErrorKind, SharedDocument};
+use forest_core::registry::Registry;
 use forest_core::rpc::ShareCopies;
+use forest_shared_file::remote::{FileOperation, FileReply, RemoteBackend, ShareChannel, ShareFailure};
+use forest_shared_file::{RegistryBackendErrorKind, SharedDocument};
 
 use super::RegistryClient;
 use crate::error::CliError;

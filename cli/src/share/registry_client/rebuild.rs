@@ -3,9 +3,10 @@
 use forest_basics::id::ForestId;
 use forest_basics::reason::Reason;
 use forest_core::cluster_record::{self, ClusterRecordDocument};
-use forest_core::registry::rebuild::{clear_update_obstacles, quarantine_unusable};
-use forest_core::registry::{Registry, SharedDocument, SharedDocumentPaths};
+use forest_core::registry::Registry;
 use forest_core::signed_document::{self, RECORD_DIR, SignedForestDocument};
+use forest_shared_file::rebuild::{clear_update_obstacles, quarantine_unusable};
+use forest_shared_file::{SharedDocument, SharedDocumentPaths};
 
 use super::RegistryClient;
 use crate::error::CliError;

@@ -21,13 +21,13 @@ use forest_basics::reason::Reason;
 use forest_core::backup::BackupTrust;
 use forest_core::ca::RootCa;
 use forest_core::node_key::NodePublicKey;
-use forest_core::registry::{
-    DocumentReadError, DocumentUpdateOptions, RegistryBackendErrorKind, RegistryTimeouts,
-    SharedDocument as _, SystemClock, read,
-};
 use forest_core::signed_document::{
     self, AcknowledgedLoss, AdmissionError, DocumentRejection, ForestDocument, OperationRecord, OperatorKey,
     OperatorPins, OperatorPublicKey, RECORD_DIR, SignedForestDocument, TrustedDocument,
+};
+use forest_shared_file::{
+    DocumentReadError, DocumentUpdateOptions, RegistryBackendErrorKind, RegistryTimeouts,
+    SharedDocument as _, SystemClock, read,
 };
 use jiff::Timestamp;
 

@@ -5,10 +5,8 @@
 
 use forest_basics::id::ForestId;
 use forest_core::cluster_record::{self, ClusterRecordDocument, VerifiedClusterRecord};
-use forest_core::registry::{
-    DocumentReadError, Registry, RegistryTimeouts, SharedDocument as _, SystemClock, VerifiedRegistry,
-    edit_forest, read, remove_forest,
-};
+use forest_core::registry::{Registry, VerifiedRegistry, edit_forest, remove_forest};
+use forest_shared_file::{DocumentReadError, RegistryTimeouts, SharedDocument as _, SystemClock, read};
 use jiff::Timestamp;
 
 use super::RegistryClient;

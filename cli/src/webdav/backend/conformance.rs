@@ -5,7 +5,7 @@
 
 use std::sync::atomic::Ordering;
 
-use forest_core::registry::{
+use forest_shared_file::{
     DirectoryStorage as _, RegistryBackend as _, RegistryBackendError, RegistryBackendErrorKind,
     RegistryBackendOp,
 };

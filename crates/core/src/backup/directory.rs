@@ -13,11 +13,11 @@ use forest_basics::fault::Fault;
 use forest_basics::platform::fs::{can_sync_file_system, sync_file, sync_file_system};
 use forest_basics::reason::Reason;
 use forest_basics::size::format_bytes;
+use forest_shared_file::safe_open;
 use rustix::fs::{AtFlags, Dir, Gid, Mode, OFlags, Uid};
 use rustix::io::Errno;
 
 use super::{BackupStorage, StoredFileInfo, WritableBackupStorage};
-use crate::registry::safe_open;
 
 const FILE_MODE: Mode = Mode::from_raw_mode(0o600);
 const DIR_MODE: Mode = Mode::from_raw_mode(0o700);

@@ -21,6 +21,7 @@ use std::time::Duration;
 use forest_basics::fault::Fault;
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
+use forest_shared_file::ProcessIdentity;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
@@ -29,7 +30,6 @@ use super::{
     BackedUpStream, BackupAuthor, BackupId, BackupManifest, BackupTrust, FileDigest, StoredFileInfo,
     WritableRepository, map_concurrently,
 };
-use crate::registry::ProcessIdentity;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 /// Time without a heartbeat after which a backup counts as abandoned.

@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime};
 use forest_basics::fault::Fault;
 use forest_basics::id::{ForestId, NodeId};
 use forest_basics::reason::Reason;
+use forest_shared_file::SharedDocument as _;
 use jiff::Timestamp;
 use proptest::prelude::*;
 
@@ -14,7 +15,6 @@ use super::retention::expired_backups;
 use super::*;
 use crate::ca::RootCa;
 use crate::node_key::NodeKey;
-use crate::registry::SharedDocument as _;
 use crate::signed_document::{ForestDocument, OperatorKey};
 
 static OPERATOR: LazyLock<OperatorKey> = LazyLock::new(|| OperatorKey::generate().unwrap());

@@ -13,11 +13,11 @@ use std::io;
 
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
+use forest_shared_file::{MAX_DOCUMENT_BYTES, SharedDocument as _};
 use serde_json::{Value, json};
 
 use super::{BackupId, BackupManifest, BackupRepository, BackupStorage, DigestingWriter};
 use crate::node_key::NodeKey;
-use crate::registry::{MAX_DOCUMENT_BYTES, SharedDocument as _};
 use crate::signed_document::{
     DocumentRejection, ForestDocument, OperatorPins, OperatorPublicKey, SignedForestDocument,
     StatementAuthor, StatementKey, StatementKind, TrustedDocument,

@@ -64,10 +64,10 @@ impl ClusterRecordDocument {
 
 #[cfg(test)]
 mod tests {
+    use forest_shared_file::SharedDocument as _;
     use jiff::Timestamp;
 
     use super::*;
-    use crate::registry::SharedDocument as _;
 
     fn node(number: u8) -> NodeId {
         format!("n{number}").parse().unwrap()

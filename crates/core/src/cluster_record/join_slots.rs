@@ -6,10 +6,10 @@
 //! together.
 
 use forest_basics::id::NodeId;
+use forest_shared_file::CorruptDocumentError;
 use serde_json::{Map, Value, json};
 
 use super::{ClusterRecordDocument, parse_url_safe};
-use crate::registry::CorruptDocumentError;
 
 /// Cluster record key that is `true` until the forest's first two nodes have elected a leader or the founder has
 /// started a witness.
@@ -136,10 +136,10 @@ impl ClusterRecordDocument {
 
 #[cfg(test)]
 mod tests {
+    use forest_shared_file::SharedDocument;
     use jiff::Timestamp;
 
     use super::*;
-    use crate::registry::SharedDocument;
 
     fn node(id: &str) -> NodeId {
         id.parse().unwrap()

@@ -4,13 +4,13 @@
 
 use forest_basics::id::NodeId;
 use forest_basics::time::rfc3339;
+use forest_shared_file::CorruptDocumentError;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::{
     ClusterRecordDocument, QuorumWitnessAssignment, non_null, parse_url_safe, parse_witness, witness_to_json,
 };
-use crate::registry::CorruptDocumentError;
 
 /// The stage of a leaving node. Stages only advance, but a leave can be cancelled during [`NodeLeaveStage::Moving`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::Display, strum::EnumString)]
@@ -147,8 +147,9 @@ impl ClusterRecordDocument {
 
 #[cfg(test)]
 mod tests {
+    use forest_shared_file::SharedDocument;
+
     use super::*;
-    use crate::registry::SharedDocument;
 
     fn node(id: &str) -> NodeId {
         id.parse().unwrap()

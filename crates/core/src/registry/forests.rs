@@ -54,7 +54,8 @@ pub(super) fn touch_if_changed(before: &Registry, mut after: Registry, now: Time
 
 #[cfg(test)]
 mod tests {
-    use super::super::document::SharedDocument as _;
+    use forest_shared_file::document::SharedDocument as _;
+
     use super::*;
 
     const NOW: Timestamp = Timestamp::UNIX_EPOCH;

@@ -13,11 +13,9 @@ use forest_basics::address::NodeAddress;
 use forest_basics::id::{ForestId, MAX_ID_LEN, NodeId};
 use forest_basics::time::rfc3339;
 use forest_basics::version::NatsVersion;
+use forest_shared_file::document::{CorruptDocumentError, json_type_name};
 use jiff::Timestamp;
 use serde_json::{Map, Value};
-
-use super::document::CorruptDocumentError;
-use crate::registry::document::json_type_name;
 
 /// Default port for NATS routes.
 pub(crate) const CLUSTER_PORT: u16 = 6222;

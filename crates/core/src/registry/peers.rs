@@ -151,9 +151,9 @@ impl Registry {
 
 #[cfg(test)]
 mod tests {
+    use forest_shared_file::document::SharedDocument as _;
     use serde_json::{Value, json};
 
-    use super::super::document::SharedDocument as _;
     use super::*;
 
     fn peer_set(entries: &[Value]) -> PeerSet {

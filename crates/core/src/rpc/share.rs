@@ -2,11 +2,11 @@
 //! morpheus sends them after [`OpenShare`], and agents send them over mutual TLS.
 
 use forest_basics::id::ForestId;
+use forest_shared_file::remote::{FileOperation, FileReply, ShareFailure};
+use forest_shared_file::{MAX_DOCUMENT_BYTES, SharedDocumentPaths};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster_record;
-use crate::registry::remote::{FileOperation, FileReply, ShareFailure};
-use crate::registry::{MAX_DOCUMENT_BYTES, SharedDocumentPaths};
 use crate::signed_document::{self, SignedForestDocument};
 
 /// Maximum size in bytes of a line between two agents, which holds at most one document in Base64.

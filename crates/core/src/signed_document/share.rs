@@ -10,11 +10,11 @@
 use std::net::IpAddr;
 
 use forest_basics::id::NodeId;
+use forest_shared_file::RegistryBackendErrorKind;
+use forest_shared_file::remote::ShareFailure;
 use serde::{Deserialize, Serialize};
 
 use super::ForestDocument;
-use crate::registry::RegistryBackendErrorKind;
-use crate::registry::remote::ShareFailure;
 
 /// The member that keeps the share's directory.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,10 +1,10 @@
 //! Predicts whether readers will accept the size of a document that has yet to be completed and signed.
 
+use forest_shared_file::CorruptDocumentError;
+use forest_shared_file::document::check_size_within;
 use serde_json::{Value, json};
 
 use super::{ForestDocument, UserCredentials};
-use crate::registry::CorruptDocumentError;
-use crate::registry::document::check_size_within;
 
 /// The part of each limit that a plan may fill. The rest is for the history of operations, the keys of new nodes,
 /// revocations and accepted losses, so that a full forest can still be repaired.

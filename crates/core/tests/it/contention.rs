@@ -5,8 +5,9 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Barrier};
 use std::thread;
 
-use forest_core::registry::{
-    DocumentUpdateOutcome, ProcessIdentity, Registry, RegistryBackend, RegistryTimeouts, RegistryUpdateQueue,
+use forest_core::registry::Registry;
+use forest_shared_file::{
+    DocumentUpdateOutcome, ProcessIdentity, RegistryBackend, RegistryTimeouts, RegistryUpdateQueue,
     SharedDocument, SharedDocumentPaths, SystemClock, read, update,
 };
 

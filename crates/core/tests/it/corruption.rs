@@ -5,12 +5,13 @@ use std::sync::{Barrier, OnceLock};
 use std::thread;
 use std::time::Duration;
 
-use forest_core::registry::{
+use forest_core::registry::{Registry, edit_forest};
+use forest_shared_file::testing::VirtualClock;
+use forest_shared_file::{
     Clock, DocumentReadError, DocumentUpdateError, DocumentUpdateOptions, DocumentUpdateOutcome,
-    FsRegistryBackend, MAX_DOCUMENT_BYTES, ProcessIdentity, Registry, RegistryRestoreDetails,
-    RegistryTimeouts, SharedDocumentPaths, SystemClock, edit_forest, list_quarantined, read, update,
+    FsRegistryBackend, MAX_DOCUMENT_BYTES, ProcessIdentity, RegistryRestoreDetails, RegistryTimeouts,
+    SharedDocumentPaths, SystemClock, list_quarantined, read, update,
 };
-use forest_core::testing::VirtualClock;
 use jiff::Timestamp;
 use serde_json::Value;
 

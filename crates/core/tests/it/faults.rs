@@ -1,9 +1,9 @@
 //! Fault injection tests of the update algorithm on a file system.
 
-use forest_core::registry::{
+use forest_shared_file::testing::VirtualClock;
+use forest_shared_file::{
     Clock, DocumentUpdateOutcome, ProcessIdentity, RegistryBackend, RegistryRestoreDetails, RegistryTimeouts,
 };
-use forest_core::testing::VirtualClock;
 use jiff::Timestamp;
 
 use crate::every_call::{INITIAL_STATES, inject_faults_at_every_call};

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use forest_core::registry::{
+use forest_shared_file::{
     DirectoryStorage, FileVersionTag, FsRegistryBackend, RegistryBackend, RegistryBackendError,
     RegistryBackendErrorKind, RegistryBackendOp, ReplaceFileRequest,
 };

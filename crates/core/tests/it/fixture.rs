@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forest_basics::id::ForestId;
-use forest_core::registry::remote::{FileOperation, FileReply, RemoteBackend, ShareChannel, ShareFailure};
-use forest_core::registry::{
-    Clock, DocumentUpdateError, DocumentUpdateOptions, DocumentUpdateOutcome, FsRegistryBackend,
-    ProcessIdentity, Registry, RegistryBackend, RegistryTimeouts, RegistryUpdateQueue, SharedDocument,
-    add_tombstone, register, update,
-};
+use forest_core::registry::{Registry, add_tombstone, register};
 use forest_core::testing::unique_registration;
+use forest_shared_file::remote::{FileOperation, FileReply, RemoteBackend, ShareChannel, ShareFailure};
+use forest_shared_file::{
+    Clock, DocumentUpdateError, DocumentUpdateOptions, DocumentUpdateOutcome, FsRegistryBackend,
+    ProcessIdentity, RegistryBackend, RegistryTimeouts, RegistryUpdateQueue, SharedDocument, update,
+};
 use serde_json::json;
 
 use crate::faulty::{FaultInjector, FaultyBackend, TestInjectedFault};

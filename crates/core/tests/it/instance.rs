@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use forest_core::registry::{Clock, SingleInstanceLock, SingleInstanceLockError, SystemClock};
+use forest_shared_file::{Clock, SingleInstanceLock, SingleInstanceLockError, SystemClock};
 
 const LOCK_PATH_VAR: &str = "FOREST_TEST_INSTANCE_LOCK";
 

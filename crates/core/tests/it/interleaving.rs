@@ -7,11 +7,12 @@ use std::thread;
 use std::time::Duration;
 
 use forest_basics::testing::sampling;
-use forest_core::registry::{
-    Clock, DirectoryStorage, FileVersionTag, Registry, RegistryBackend, RegistryBackendError,
-    RegistryTimeouts, ReplaceFileRequest, SharedDocument,
+use forest_core::registry::Registry;
+use forest_shared_file::testing::VirtualClock;
+use forest_shared_file::{
+    Clock, DirectoryStorage, FileVersionTag, RegistryBackend, RegistryBackendError, RegistryTimeouts,
+    ReplaceFileRequest, SharedDocument,
 };
-use forest_core::testing::VirtualClock;
 use jiff::Timestamp;
 use proptest::prelude::*;
 use rand::SeedableRng as _;

@@ -10,7 +10,7 @@ use std::sync::Mutex;
 use std::thread;
 use std::time::Duration;
 
-use forest_core::registry::{
+use forest_shared_file::{
     Clock as _, FsRegistryBackend, ProcessIdentity, RegistryTimeouts, RegistryUpdateQueue, SystemClock,
 };
 

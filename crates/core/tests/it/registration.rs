@@ -4,8 +4,9 @@ use forest_basics::testing::sampling;
 use forest_basics::version::NatsVersion;
 use forest_core::registry::{
     NodeLivenessResults, NodePorts, NodeRegistration, RegistrationError, Registry, RegistryEntryAction,
-    RegistryNodeEntry, SharedDocument, add_tombstone, record_clone_address, register, remove_entry,
+    RegistryNodeEntry, add_tombstone, record_clone_address, register, remove_entry,
 };
+use forest_shared_file::SharedDocument;
 use jiff::Timestamp;
 use proptest::prelude::*;
 use serde_json::{Value, json};

@@ -8,10 +8,11 @@ use forest_core::ca::RootCa;
 use forest_core::cluster_record::{ClusterRecordDocument, ClusterRecordProblem, VerifiedClusterRecord};
 use forest_core::node_key::NodeKey;
 use forest_core::registry::{
-    NodeRegistration, Registry, SharedDocument, VerifiedRegistry, add_tombstone, register, remove_node,
+    NodeRegistration, Registry, VerifiedRegistry, add_tombstone, register, remove_node,
 };
 use forest_core::signed_document::{ForestDocument, MemberState, OperatorKey, StatementKey};
 use forest_core::testing::unique_registration;
+use forest_shared_file::SharedDocument;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 

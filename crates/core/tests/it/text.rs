@@ -3,11 +3,13 @@
 use std::convert::Infallible;
 
 use forest_core::registry::{
-    Clock as _, DocumentUpdateOptions, DocumentUpdateOutcome, NodeLivenessResults, NodePorts,
-    NodeRegistration, ProcessIdentity, Registry, RegistryTimeouts, SharedDocumentPaths, add_tombstone, diff,
-    read, register, update,
+    NodeLivenessResults, NodePorts, NodeRegistration, Registry, add_tombstone, diff, register,
 };
-use forest_core::testing::VirtualClock;
+use forest_shared_file::testing::VirtualClock;
+use forest_shared_file::{
+    Clock as _, DocumentUpdateOptions, DocumentUpdateOutcome, ProcessIdentity, RegistryTimeouts,
+    SharedDocumentPaths, read, update,
+};
 use jiff::Timestamp;
 
 use crate::fixture::{RegistryFixture, TempDirFixture, create_options, grove};

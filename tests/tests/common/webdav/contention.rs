@@ -5,9 +5,10 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use forest_core::registry::{
-    Clock as _, FsRegistryBackend, ProcessIdentity, Registry, RegistryBackend, RegistryTimeouts,
-    RegistryUpdateQueue, SharedDocument, SharedDocumentPaths, SystemClock, read,
+use forest_core::registry::Registry;
+use forest_shared_file::{
+    Clock as _, FsRegistryBackend, ProcessIdentity, RegistryBackend, RegistryTimeouts, RegistryUpdateQueue,
+    SharedDocument, SharedDocumentPaths, SystemClock, read,
 };
 use forest_tests::apache::{ApacheOptions, ApacheServer};
 

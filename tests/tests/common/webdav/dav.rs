@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use forest_core::registry::{FsRegistryBackend, RegistryBackend, RegistryBackendOp};
+use forest_shared_file::{FsRegistryBackend, RegistryBackend, RegistryBackendOp};
 use forest_tests::apache::ApacheServer;
 use morpheus::testing::webdav::{HttpRequest, HttpResponse, HttpTransport, HttpTransportError, WebDavClient};
 use tempfile::TempDir;

@@ -83,11 +83,11 @@ impl TempShare {
 }
 
 fn render(registry: &Registry) -> String {
-    forest_core::registry::SharedDocument::render(registry)
+    forest_shared_file::SharedDocument::render(registry)
 }
 
 fn parse(text: &str) -> Registry {
-    forest_core::registry::SharedDocument::parse(text.as_bytes()).unwrap()
+    forest_shared_file::SharedDocument::parse(text.as_bytes()).unwrap()
 }
 
 fn forest_id() -> ForestId {

@@ -3,12 +3,12 @@
 use std::fs;
 
 use forest_core::node_key::NodeKey;
-use forest_core::registry::SingleInstanceLock;
 use forest_core::signed_document::OperatorKey;
-use forest_tests::command::RunningCommand;
+use forest_shared_file::SingleInstanceLock;
+use forest_tests::command::{self, RunningCommand};
 use forest_tests::process::signal;
+use forest_tests::signed;
 use forest_tests::wait::{wait_for_value, wait_until};
-use forest_tests::{command, signed};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 

@@ -12,10 +12,10 @@ use forest_agent::testing::nimsforest::{
 };
 use forest_agent::testing::supervisor::ChildCommand;
 use forest_basics::wait::Poller;
-use forest_core::registry::{Clock, SystemClock};
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::{NatsApiErrorKind, NatsRequestErrorCause};
 use forest_jetstream::monitor::check_all_caught_up;
+use forest_shared_file::{Clock, SystemClock};
 use forest_tests::child_guard::ChildGuard;
 use forest_tests::nats;
 use forest_tests::wait::WAIT_TIMEOUT;

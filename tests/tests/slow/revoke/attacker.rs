@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use forest_core::registry::SharedDocumentPaths;
+use forest_shared_file::SharedDocumentPaths;
 use forest_tests::signed;
 use forest_tests::wait::wait_until;
 use serde_json::{Value, json};

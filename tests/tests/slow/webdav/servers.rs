@@ -10,9 +10,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use forest_basics::reason::Reason;
-use forest_core::registry::{
-    DirectoryStorage as _, DocumentUpdateError, FsRegistryBackend, ProcessIdentity, Registry,
-    RegistryBackend, RegistryTimeouts, RegistryUpdateQueue, SharedDocument as _, SystemClock,
+use forest_core::registry::Registry;
+use forest_shared_file::{
+    DirectoryStorage as _, DocumentUpdateError, FsRegistryBackend, ProcessIdentity, RegistryBackend,
+    RegistryTimeouts, RegistryUpdateQueue, SharedDocument as _, SystemClock,
 };
 use forest_tests::apache::PASSWORD;
 use forest_tests::dav_servers::{WebDavImplementation, WebDavServer};

@@ -1,8 +1,9 @@
 //! Runs the morpheus binary against a registry on a WebDAV server.
 
-use forest_core::registry::{DirectoryStorage as _, DocumentUpdateOptions, SystemClock};
-use forest_core::registry::{
-    FsRegistryBackend, ProcessIdentity, Registry, RegistryTimeouts, edit_forest, update,
+use forest_core::registry::{Registry, edit_forest};
+use forest_shared_file::{
+    DirectoryStorage as _, DocumentUpdateOptions, FsRegistryBackend, ProcessIdentity, RegistryTimeouts,
+    SystemClock, update,
 };
 use forest_tests::apache::{ApacheOptions, ApacheServer, PASSWORD};
 use forest_tests::nats;

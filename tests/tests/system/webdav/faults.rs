@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime};
 
 use forest_basics::reason::Reason;
-use forest_core::registry::{Clock as _, RegistryBackendErrorKind, RegistryTimeouts};
-use forest_core::testing::VirtualClock;
+use forest_shared_file::testing::VirtualClock;
+use forest_shared_file::{Clock as _, RegistryBackendErrorKind, RegistryTimeouts};
 use forest_tests::apache::{ApacheOptions, ApacheServer};
 use jiff::Timestamp;
 use morpheus::testing::webdav::{HttpRequest, HttpResponse, HttpTransport, HttpTransportError, WebDavClient};
@@ -78,7 +78,7 @@ fn update_with_pause(apache: &ApacheServer, client: &Arc<WebDavClient>, pause_at
     let other_timeouts = timeouts.clone();
     let during_pause = move || {
         virtual_clock.advance(other_timeouts.stale_after);
-        let backend = forest_core::registry::FsRegistryBackend::open(&dir, None).unwrap();
+        let backend = forest_shared_file::FsRegistryBackend::open(&dir, None).unwrap();
         write_marker(&backend, &*virtual_clock, &remote_owner("other"), &other_timeouts, "other").unwrap();
     };
     let http = Arc::new(PausingHttpClient::new(Arc::clone(client), pause_at, during_pause));

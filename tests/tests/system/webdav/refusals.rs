@@ -7,12 +7,13 @@ use std::sync::Barrier;
 
 use forest_basics::reason::Reason;
 use forest_core::cluster_record::{self, ClusterRecordDocument};
-use forest_core::registry::{
-    DirectoryStorage as _, DocumentUpdateOptions, FileReplacePrecondition, FileVersionTag, ProcessIdentity,
-    Registry, RegistryBackend, RegistryBackendError, RegistryBackendErrorKind, RegistryTimeouts,
-    ReplaceFileRequest, SharedDocument as _, SharedDocumentPaths, SystemClock, read, update,
-};
+use forest_core::registry::Registry;
 use forest_core::signed_document::RECORD_DIR;
+use forest_shared_file::{
+    DirectoryStorage as _, DocumentUpdateOptions, FileReplacePrecondition, FileVersionTag, ProcessIdentity,
+    RegistryBackend, RegistryBackendError, RegistryBackendErrorKind, RegistryTimeouts, ReplaceFileRequest,
+    SharedDocument as _, SharedDocumentPaths, SystemClock, read, update,
+};
 use forest_tests::apache::{ApacheOptions, ApacheServer, PASSWORD, USER};
 use forest_tests::wait::wait_until;
 use jiff::Timestamp;

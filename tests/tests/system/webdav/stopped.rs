@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
-use forest_core::registry::{ProcessIdentity, RegistryTimeouts, SystemClock};
+use forest_shared_file::{ProcessIdentity, RegistryTimeouts, SystemClock};
 use forest_tests::apache::{ApacheOptions, ApacheServer};
 use forest_tests::process::signal;
 use forest_tests::wait::sleep_random;

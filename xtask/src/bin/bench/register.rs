@@ -7,7 +7,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
-use forest_core::registry::{Registry, SharedDocument as _};
+use forest_core::registry::Registry;
+use forest_shared_file::SharedDocument as _;
 
 use crate::build::builds_to_compare;
 use crate::print_latency_row;

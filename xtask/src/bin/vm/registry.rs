@@ -13,9 +13,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use forest_basics::secret::Secret;
-use forest_core::registry::{
-    Clock as _, DocumentUpdateOptions, FsRegistryBackend, ProcessIdentity, Registry, RegistryTimeouts,
-    SharedDocument as _, SystemClock, add_tombstone, update,
+use forest_core::registry::{Registry, add_tombstone};
+use forest_shared_file::{
+    Clock as _, DocumentUpdateOptions, FsRegistryBackend, ProcessIdentity, RegistryTimeouts,
+    SharedDocument as _, SystemClock, update,
 };
 use forest_tests::concurrent_register::{CONCURRENT_FOREST_ID, UPDATES_FOREST_ID};
 use forest_tests::readers::{RegistryReadStats, read_once};
@@ -403,7 +404,7 @@ fn spawn_reader<D, E>(
     open: impl Fn() -> Result<D, E> + Send + 'static,
 ) -> JoinHandle<RegistryReadStats>
 where
-    D: forest_core::registry::RegistryBackend + 'static,
+    D: forest_shared_file::RegistryBackend + 'static,
     E: std::fmt::Display + 'static,
 {
     let stop = Arc::clone(stop);

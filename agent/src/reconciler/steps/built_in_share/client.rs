@@ -6,9 +6,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use forest_core::node_key::NodePublicKey;
-use forest_core::registry::RegistryBackendErrorKind;
-use forest_core::registry::remote::ShareFailure;
 use forest_core::rpc::{self, MAX_SHARE_LINE_BYTES, ShareRequest};
+use forest_shared_file::RegistryBackendErrorKind;
+use forest_shared_file::remote::ShareFailure;
 use rustix::io::Errno;
 use rustix::net::RecvFlags;
 use rustls::{ClientConnection, StreamOwned};

@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use forest_basics::reason::Reason;
-use forest_core::registry::remote::{FileOperation, FileReply, ShareFailure};
-use forest_core::registry::{FsRegistryBackend, RegistryBackendErrorKind};
 use forest_core::rpc::document_files;
 use forest_core::signed_document::RECORD_DIR;
+use forest_shared_file::remote::{FileOperation, FileReply, ShareFailure};
+use forest_shared_file::{FsRegistryBackend, RegistryBackendErrorKind};
 
 use crate::config::AgentSettings;
 use crate::fault::{Fault, format_chain};

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forest_basics::reason::Reason;
-use forest_core::registry::SharedDocument as _;
-use forest_core::registry::remote::ShareFailure;
 use forest_core::rpc::{self, MAX_SHARE_LINE_BYTES, MoveShare, ShareCopies, ShareOverview, ShareRequest};
 use forest_core::signed_document::{ForestDocument, FormerMember};
+use forest_shared_file::SharedDocument as _;
+use forest_shared_file::remote::ShareFailure;
 use futures::FutureExt as _;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use forest_basics::id::NodeId;
 use forest_core::node_key::NodePublicKey;
-use forest_core::registry::{CorruptDocumentError, SharedDocument};
 use forest_core::signed_document::SignedForestDocument;
+use forest_shared_file::{CorruptDocumentError, SharedDocument};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 

@@ -2,11 +2,11 @@
 
 use forest_basics::reason::Reason;
 use forest_core::operation_lock;
-use forest_core::registry::{
-    self, DocumentReadError, DocumentUpdateError, DocumentUpdateOptions, DocumentUpdateOutcome,
-    ProcessIdentity, RegistryBackend, RegistryBackendErrorKind, SharedDocument, SystemClock,
-};
 use forest_core::signed_document::{self, DocumentRejection, RECORD_DIR, SignedForestDocument};
+use forest_shared_file::{
+    DocumentReadError, DocumentUpdateError, DocumentUpdateOptions, DocumentUpdateOutcome, ProcessIdentity,
+    RegistryBackend, RegistryBackendErrorKind, SharedDocument, SystemClock,
+};
 
 use super::trust;
 use crate::fault::{Fault, format_chain};
@@ -43,7 +43,7 @@ impl NodeRegistrar {
             {
                 return Err(Fault::new(err.reason(), format_chain(&err)));
             }
-            registry::update_with_cache(
+            forest_shared_file::update_with_cache(
                 &*backend,
                 &SystemClock,
                 &owner,
@@ -68,7 +68,7 @@ impl NodeRegistrar {
     ) -> Option<AcceptedDocument> {
         let files = signed_document::document_paths(&self.settings.forest);
         let file: SignedForestDocument =
-            registry::read(backend, &SystemClock, &self.timeouts, &files).ok()?.doc;
+            forest_shared_file::read(backend, &SystemClock, &self.timeouts, &files).ok()?.doc;
         (file != *known.document.file())
             .then(|| trust::accept(&self.settings, &known.key, Some(known), &file).ok())?
     }
@@ -82,7 +82,9 @@ impl NodeRegistrar {
         let timeouts = self.timeouts.clone();
         let files = signed_document::document_paths(&self.settings.forest);
         let path = backend.display_path(&files.file);
-        let read = move || registry::read::<SignedForestDocument>(&*backend, &SystemClock, &timeouts, &files);
+        let read = move || {
+            forest_shared_file::read::<SignedForestDocument>(&*backend, &SystemClock, &timeouts, &files)
+        };
         match self.run_read(&path, read).await? {
             Ok(snapshot) => Ok(Ok(snapshot.doc)),
             Err(DocumentReadError::Missing(_)) => Ok(Err(DocumentRejection::Missing)),

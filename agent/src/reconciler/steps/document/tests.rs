@@ -1,9 +1,9 @@
 use forest_basics::testing::read_sample;
 use forest_core::ca::RootCa;
-use forest_core::registry::RegistryTimeouts;
-use forest_core::registry::remote::FileOperation;
 use forest_core::rpc::{MoveShare, ShareCopies, ShareRequest};
 use forest_core::signed_document::{ForestDocument, OperatorKey, OperatorPins, ShareLocation};
+use forest_shared_file::RegistryTimeouts;
+use forest_shared_file::remote::FileOperation;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use tempfile::TempDir;

@@ -6,9 +6,8 @@ use std::time::{Duration, Instant};
 
 use forest_basics::reason::Reason;
 use forest_core::cluster_record::{ClusterRecordDocument, VerifiedClusterRecord};
-use forest_core::registry::{
-    NodeRegistration, Registry, RegistryBackend, SharedDocument as _, VerifiedRegistry,
-};
+use forest_core::registry::{NodeRegistration, Registry, VerifiedRegistry};
+use forest_shared_file::{RegistryBackend, SharedDocument as _};
 use jiff::Timestamp;
 
 use super::cache::{RegistryCache, read_cached_record};

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read as _};
 use std::path::Path;
 
-use forest_core::registry::safe_open::open_configured;
 pub use forest_core::streams::BUILT_IN_SUBJECTS;
+use forest_shared_file::safe_open::open_configured;
 use serde::Deserialize;
 
 use super::stream_names::RIVER_SUBJECTS;

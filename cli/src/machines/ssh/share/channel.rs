@@ -10,10 +10,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use forest_basics::id::{ForestId, NodeId};
-use forest_core::registry::remote::{FileOperation, FileReply, ShareChannel, ShareFailure};
-use forest_core::registry::{FsRegistryBackend, RegistryBackendErrorKind};
 use forest_core::rpc::{ShareOverview, ShareRequest, overview_operations};
 use forest_core::signed_document::{DocumentRejection, ForestDocument, ShareLocation, SignedDocumentVersion};
+use forest_shared_file::remote::{FileOperation, FileReply, ShareChannel, ShareFailure};
+use forest_shared_file::{FsRegistryBackend, RegistryBackendErrorKind};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use tokio::runtime::Handle;

@@ -1,8 +1,8 @@
 //! Implements the shared document trait for the registry: parsing, rendering, repair and intents.
 
+use forest_shared_file::document::{CorruptDocumentError, SharedDocument, check_size};
 use serde_json::{Value, json};
 
-use crate::registry::document::{CorruptDocumentError, SharedDocument, check_size};
 use crate::registry::model::{Registry, type_mismatch, validate};
 use crate::registry::register::RegistrationIntent;
 use crate::registry::revision::{DocumentRevision, increment_revision};

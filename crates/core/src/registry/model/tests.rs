@@ -1,5 +1,6 @@
+use forest_shared_file::document::SharedDocument as _;
+
 use super::*;
-use crate::registry::document::SharedDocument as _;
 
 fn parse(text: &str) -> Result<Registry, CorruptDocumentError> {
     Registry::parse(text.as_bytes())

@@ -1,7 +1,7 @@
+use forest_shared_file::document::SharedDocument as _;
 use proptest::prelude::*;
 use serde_json::json;
 
-use super::super::document::SharedDocument as _;
 use super::*;
 
 fn parse(value: &Value) -> Registry {

@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use forest_core::registry::remote::{FileContent, FileOperation, FileReply, ShareChannel, ShareFailure};
-use forest_core::registry::{Registry, RegistryBackendErrorKind, SharedDocument as _, SharedDocumentPaths};
+use forest_core::registry::Registry;
 use forest_core::rpc::document_files;
 use forest_core::signed_document::{RECORD_DIR, SignedForestDocument, TrustedDocument, document_paths};
+use forest_shared_file::remote::{FileContent, FileOperation, FileReply, ShareChannel, ShareFailure};
+use forest_shared_file::{RegistryBackendErrorKind, SharedDocument as _, SharedDocumentPaths};
 use jiff::Timestamp;
 
 use super::device::Connection;

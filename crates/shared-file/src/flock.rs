@@ -16,8 +16,8 @@ use std::time::Duration;
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 
-use super::clock::{Backoff, Clock, SystemClock};
-use super::timeouts::RegistryTimeouts;
+use crate::clock::{Backoff, Clock, SystemClock};
+use crate::timeouts::RegistryTimeouts;
 
 /// Maximum poll interval for a local lock, which is cheap to poll.
 const MAX_LOCAL_POLL_INTERVAL: Duration = Duration::from_millis(20);

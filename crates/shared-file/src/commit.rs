@@ -1,10 +1,10 @@
 //! Commits a document. These last steps of an update are the only ones that write the files that readers use.
 
-use super::backend::{
+use crate::backend::{
     BackendResult, FileReplacePrecondition, RegistryBackendErrorKind, ReplaceFileRequest, ignore_not_found,
 };
-use super::document::SharedDocumentPaths;
-use super::lease::{HeldRegistryWriteLease, RegistryUpdateContext};
+use crate::document::SharedDocumentPaths;
+use crate::lease::{HeldRegistryWriteLease, RegistryUpdateContext};
 
 /// How a commit ended. Unless it is `Committed`, the updater starts over.
 pub(super) enum CommitOutcome {

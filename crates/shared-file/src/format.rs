@@ -6,7 +6,7 @@
 
 use forest_basics::format_version;
 
-use super::backend::{
+use crate::backend::{
     BackendResult, RegistryBackend, RegistryBackendError, RegistryBackendErrorKind, RegistryBackendOp,
 };
 

@@ -1,11 +1,11 @@
 use jiff::Timestamp;
 
 use super::*;
-use crate::registry::backend::DirectoryStorage as _;
-use crate::registry::cleanup::remove_leftovers;
-use crate::registry::document::join;
-use crate::registry::fs::FsRegistryBackend;
-use crate::registry::lease::acquire::{RegistryLeaseAcquireError, acquire};
+use crate::backend::DirectoryStorage as _;
+use crate::cleanup::remove_leftovers;
+use crate::document::join;
+use crate::fs::FsRegistryBackend;
+use crate::lease::acquire::{RegistryLeaseAcquireError, acquire};
 use crate::testing::VirtualClock;
 
 struct LeaseFixture {

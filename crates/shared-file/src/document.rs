@@ -3,7 +3,7 @@
 
 use serde_json::{Map, Value};
 
-use super::backend::MAX_DOCUMENT_BYTES;
+use crate::backend::MAX_DOCUMENT_BYTES;
 
 /// Maximum number of commas and opening brackets in a shared JSON document, enough for a few thousand nodes. Each may
 /// represent a value whose two or three bytes take a hundred times as much memory once parsed.
@@ -123,7 +123,7 @@ pub trait SharedDocument: Clone {
     fn repaired_from(&self, copy: &Self) -> Option<Self>;
 
     /// Applies the change that a waiting updater has queued, its intent
-    /// ([`DocumentUpdateOptions::intent`](super::DocumentUpdateOptions)). Returns `None` if nothing changes, or if only that updater
+    /// ([`DocumentUpdateOptions::intent`](crate::DocumentUpdateOptions)). Returns `None` if nothing changes, or if only that updater
     /// can apply it.
     ///
     /// # Errors

@@ -15,14 +15,14 @@ use jiff::Timestamp;
 use rustix::fs::{AtFlags, CWD, Dir, FileType, Gid, Mode, OFlags, RenameFlags, Stat, Uid};
 use rustix::io::Errno;
 
-use super::backend::{
+use crate::backend::{
     BackendResult, DirectoryStorage, FileVersionTag, RegistryBackend, RegistryBackendError,
     RegistryBackendErrorKind, RegistryBackendOp, ReplaceFileRequest,
 };
-use super::clock::Clock;
-use super::flock::{RegistryLeaseQueueHeadGuard, RegistryUpdateQueue};
-use super::safe_open::{self, FileReadRefusalReason};
-use super::timeouts::RegistryTimeouts;
+use crate::clock::Clock;
+use crate::flock::{RegistryLeaseQueueHeadGuard, RegistryUpdateQueue};
+use crate::safe_open::{self, FileReadRefusalReason};
+use crate::timeouts::RegistryTimeouts;
 
 /// The lock file on the share on which registry updaters queue. It is never renamed, replaced or removed.
 pub(super) const QUEUE_LOCK_FILE: &str = ".registry.flock";

@@ -6,10 +6,10 @@
 //! optimization: the submitter verifies the result, and takes the lease itself if its change is missing. If a process
 //! dies and leaves an intent, the next holder applies it once. It still cannot undo the removal of a node.
 
-use super::backend::{RegistryBackend, RegistryBackendErrorKind, ignore_not_found};
-use super::document::{SharedDocument, SharedDocumentPaths, check_size};
-use super::fs::temp_file_suffix;
-use super::lease::{HeldRegistryWriteLease, RegistryUpdateContext, new_nonce};
+use crate::backend::{RegistryBackend, RegistryBackendErrorKind, ignore_not_found};
+use crate::document::{SharedDocument, SharedDocumentPaths, check_size};
+use crate::fs::temp_file_suffix;
+use crate::lease::{HeldRegistryWriteLease, RegistryUpdateContext, new_nonce};
 
 /// Name prefix of intent files, in which waiting updaters queue their registry changes.
 pub(super) const INTENT_PREFIX: &str = ".registry.intent.";

@@ -19,11 +19,11 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::backend::{BackendResult, RegistryBackend, RegistryBackendErrorKind, ignore_not_found};
-use super::clock::{Backoff, Clock};
-use super::owner::ProcessIdentity;
-use super::remove::remove_recursively;
-use super::timeouts::RegistryTimeouts;
+use crate::backend::{BackendResult, RegistryBackend, RegistryBackendErrorKind, ignore_not_found};
+use crate::clock::{Backoff, Clock};
+use crate::owner::ProcessIdentity;
+use crate::remove::remove_recursively;
+use crate::timeouts::RegistryTimeouts;
 
 /// Name of the directory that represents the held registry lease.
 pub(super) const LEASE_DIR: &str = ".registry.lease";

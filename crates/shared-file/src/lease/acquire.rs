@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use forest_basics::time::rfc3339;
 
-use crate::registry::backend::{
+use crate::backend::{
     BackendResult, RegistryBackend, RegistryBackendError, RegistryBackendErrorKind, ignore_not_found,
 };
-use crate::registry::document::join;
-use crate::registry::lease::{
+use crate::document::join;
+use crate::lease::{
     HeldRegistryWriteLease, LEASE_DIR, PREPARED_PREFIX, RegistryLeaseFile, RegistryLeaseHolder,
     RegistryUpdateContext, break_lease, is_abandoned, is_nonce, mark_abandoned, new_nonce, release,
 };

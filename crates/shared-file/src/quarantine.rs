@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use forest_basics::time::format_compact;
 
-use super::backend::{BackendResult, RegistryBackendErrorKind};
-use super::document::SharedDocumentPaths;
-use super::lease::{RegistryUpdateContext, new_nonce};
-use super::read::{RawDocumentContent, list_quarantined, read_raw};
+use crate::backend::{BackendResult, RegistryBackendErrorKind};
+use crate::document::SharedDocumentPaths;
+use crate::lease::{RegistryUpdateContext, new_nonce};
+use crate::read::{RawDocumentContent, list_quarantined, read_raw};
 
 /// Name prefix of quarantine copies of a corrupt document while they are being written.
 pub(super) const QUARANTINE_TEMP_PREFIX: &str = ".registry.new.";

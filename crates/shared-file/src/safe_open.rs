@@ -17,7 +17,7 @@ use forest_basics::platform::fs::open_beneath;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags};
 use rustix::io::Errno;
 
-use super::backend::MAX_DOCUMENT_BYTES;
+use crate::backend::MAX_DOCUMENT_BYTES;
 
 const BASE_OPEN_FLAGS: OFlags =
     OFlags::NONBLOCK.union(OFlags::NOCTTY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);

@@ -15,25 +15,25 @@ use std::time::Duration;
 
 use forest_basics::reason::Reason;
 
-use super::backend::{
+use crate::backend::{
     BackendResult, FileReplacePrecondition, RegistryBackend, RegistryBackendError, RegistryBackendErrorKind,
     RegistryBackendOp, ignore_not_found,
 };
-use super::cleanup::remove_leftovers;
-use super::clock::Clock;
-use super::commit::{CommitOutcome, commit_document};
-use super::document::{CorruptDocumentError, SharedDocument, SharedDocumentPaths, check_size};
-use super::fs::{REPLACED_PREFIX, temp_file_suffix};
-use super::group_commit::{ProcessedRegistryChangeBatch, QueuedRegistryChangeState};
-use super::lease::acquire::{self, RegistryLeaseAcquireError};
-use super::lease::{HeldRegistryWriteLease, RegistryLeaseHolder, RegistryUpdateContext};
-use super::owner::ProcessIdentity;
-use super::quarantine::{CorruptFileTimer, RegistryRestoreDetails, quarantine, quarantine_by_rename};
-use super::read::{
+use crate::cleanup::remove_leftovers;
+use crate::clock::Clock;
+use crate::commit::{CommitOutcome, commit_document};
+use crate::document::{CorruptDocumentError, SharedDocument, SharedDocumentPaths, check_size};
+use crate::fs::{REPLACED_PREFIX, temp_file_suffix};
+use crate::group_commit::{ProcessedRegistryChangeBatch, QueuedRegistryChangeState};
+use crate::lease::acquire::{self, RegistryLeaseAcquireError};
+use crate::lease::{HeldRegistryWriteLease, RegistryLeaseHolder, RegistryUpdateContext};
+use crate::owner::ProcessIdentity;
+use crate::quarantine::{CorruptFileTimer, RegistryRestoreDetails, quarantine, quarantine_by_rename};
+use crate::read::{
     DocumentSnapshot, InvalidDocumentContent, LastGoodDocumentCopy, MissingDocument, RawDocumentContent,
     SharedDocumentParseOutcome, read_last_good, read_latest, repair_from_last_good,
 };
-use super::timeouts::RegistryTimeouts;
+use crate::timeouts::RegistryTimeouts;
 
 /// The shared document to update, and options for the update.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

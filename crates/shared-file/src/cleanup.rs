@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
-use super::backend::{BackendResult, ignore_not_found};
-use super::fs::REPLACED_PREFIX;
-use super::group_commit::INTENT_PREFIX;
-use super::lease::{MOVED_OUT_PREFIX, PREPARED_PREFIX, RegistryUpdateContext};
-use super::quarantine::QUARANTINE_TEMP_PREFIX;
-use super::remove::remove_recursively;
+use crate::backend::{BackendResult, ignore_not_found};
+use crate::fs::REPLACED_PREFIX;
+use crate::group_commit::INTENT_PREFIX;
+use crate::lease::{MOVED_OUT_PREFIX, PREPARED_PREFIX, RegistryUpdateContext};
+use crate::quarantine::QUARANTINE_TEMP_PREFIX;
+use crate::remove::remove_recursively;
 
 /// Maximum number of leftover files of dead lease holders to examine in one pass, because other updaters are waiting
 /// for the registry lease.

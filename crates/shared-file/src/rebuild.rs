@@ -3,12 +3,12 @@
 //! An ordinary update preserves what it does not understand, and stops at what it cannot read. The functions here do
 //! neither, so they are only for the response to an attack. No document is deleted: it is moved aside.
 
-use super::backend::{BackendResult, RegistryBackend, RegistryBackendErrorKind, ignore_not_found};
-use super::document::SharedDocumentPaths;
-use super::format::check_format_version;
-use super::group_commit::INTENT_PREFIX;
-use super::lease::{LEASE_DIR, is_nonce, new_nonce};
-use super::remove::remove_recursively;
+use crate::backend::{BackendResult, RegistryBackend, RegistryBackendErrorKind, ignore_not_found};
+use crate::document::SharedDocumentPaths;
+use crate::format::check_format_version;
+use crate::group_commit::INTENT_PREFIX;
+use crate::lease::{LEASE_DIR, is_nonce, new_nonce};
+use crate::remove::remove_recursively;
 
 /// Removes the queued registrations, which the next update would apply. Moves aside those that cannot be removed, a lease
 /// that no updater can have written, and anything other than a directory that is in the place of `directory`.
@@ -78,8 +78,8 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::registry::FsRegistryBackend;
-    use crate::registry::document::parse_object;
+    use crate::FsRegistryBackend;
+    use crate::document::parse_object;
 
     #[test]
     fn files_that_block_updates_are_moved_aside_and_usable_ones_stay() {
@@ -124,7 +124,7 @@ mod tests {
         assert!(!lease.exists());
 
         fs::create_dir_all(lease.join(&long_name)).unwrap();
-        crate::registry::lease::break_lease(&backend, &[long_name]).unwrap();
+        crate::lease::break_lease(&backend, &[long_name]).unwrap();
         assert!(!lease.exists());
     }
 }

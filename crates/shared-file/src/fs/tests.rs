@@ -4,7 +4,7 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use forest_basics::platform::fs::is_cifs;
 
 use super::*;
-use crate::registry::backend::FileReplacePrecondition;
+use crate::backend::FileReplacePrecondition;
 
 fn temp_backend() -> (tempfile::TempDir, FsRegistryBackend) {
     let dir = tempfile::tempdir().unwrap();

@@ -2,14 +2,14 @@
 
 use forest_basics::reason::Reason;
 
-use super::backend::{
+use crate::backend::{
     BackendResult, FileVersionTag, RegistryBackend, RegistryBackendError, RegistryBackendErrorKind,
     ignore_not_found,
 };
-use super::clock::{Backoff, Clock};
-use super::document::{CorruptDocumentError, SharedDocument, SharedDocumentPaths, join};
-use super::format;
-use super::timeouts::RegistryTimeouts;
+use crate::clock::{Backoff, Clock};
+use crate::document::{CorruptDocumentError, SharedDocument, SharedDocumentPaths, join};
+use crate::format;
+use crate::timeouts::RegistryTimeouts;
 
 /// A shared document, such as the registry, as read at one point in time.
 #[derive(Debug, Clone, PartialEq)]

@@ -8,11 +8,11 @@ use forest_basics::sanitize;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::backend::{
+use crate::backend::{
     BackendResult, DirectoryStorage, FileReplacePrecondition, FileVersionTag, RegistryBackend,
     RegistryBackendError, RegistryBackendErrorKind, RegistryBackendOp, ReplaceFileRequest,
 };
-use super::fs::FsRegistryBackend;
+use crate::fs::FsRegistryBackend;
 
 /// The bytes of a file, which travel in Base64.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -11,9 +11,9 @@ use forest_basics::reason::Reason;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::clock::Clock;
-use super::flock::RegistryLeaseQueueHeadGuard;
-use super::timeouts::RegistryTimeouts;
+use crate::clock::Clock;
+use crate::flock::RegistryLeaseQueueHeadGuard;
+use crate::timeouts::RegistryTimeouts;
 
 /// The result of an operation on the registry's storage.
 pub type BackendResult<T> = Result<T, RegistryBackendError>;

@@ -8,7 +8,7 @@ use std::path::Path;
 use forest_basics::id::{ForestId, NodeId};
 use forest_core::cluster_record::ClusterRecordDocument;
 use forest_core::registry::Registry;
-use forest_shared_file::{RegistryLeaseHolder, SharedDocument};
+use forest_shared_file::{RegistryLeaseHolder, SharedFile};
 use morpheus::testing::webdav::propfind;
 use morpheus::testing::{CliConfig, EnvironmentVariables};
 use url::Url;
@@ -76,7 +76,7 @@ fn fuzz_listing(bytes: &[u8]) {
 }
 
 /// Asserts that the rendered `text` parses back to `document`.
-fn assert_round_trip<D: SharedDocument + PartialEq>(document: &D, text: &str) {
+fn assert_round_trip<D: SharedFile + PartialEq>(document: &D, text: &str) {
     // Pretty-printing may push the text over the size limit, so a parse error is allowed.
     if let Ok(parsed) = D::parse(text.as_bytes()) {
         assert!(parsed == *document, "the document changed in a render and parse round trip");

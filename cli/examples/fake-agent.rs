@@ -22,8 +22,8 @@ use forest_core::rpc;
 use forest_core::signed_document::{self, TrustedDocument};
 use forest_core::streams::{InventoryCompleteness, StreamInventory};
 use forest_shared_file::{
-    DocumentUpdateOptions, FsRegistryBackend, ProcessIdentity, RegistryTimeouts, SingleInstanceLock,
-    SystemClock, update,
+    FileUpdateOptions, FsRegistryBackend, ProcessIdentity, RegistryTimeouts, SingleInstanceLock, SystemClock,
+    update,
 };
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use serde_json::{Value, json};
@@ -178,7 +178,7 @@ fn register_node(config: &AgentConfigFile) -> AnyResult<()> {
         &SystemClock,
         &owner,
         &RegistryTimeouts::default(),
-        &DocumentUpdateOptions::default(),
+        &FileUpdateOptions::default(),
         change,
     )?;
     Ok(())

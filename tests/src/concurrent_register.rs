@@ -7,8 +7,7 @@ use forest_basics::id::ForestId;
 use forest_core::registry::{Registry, register};
 use forest_core::testing::unique_registration;
 use forest_shared_file::{
-    Clock as _, DocumentUpdateOptions, ProcessIdentity, RegistryBackend, RegistryTimeouts, SystemClock,
-    update,
+    Clock as _, FileUpdateOptions, ProcessIdentity, RegistryBackend, RegistryTimeouts, SystemClock, update,
 };
 
 /// The forest id of the nodes in the concurrent registration test. It is separate so that other forests do not see
@@ -36,8 +35,7 @@ pub fn register_concurrently<B: RegistryBackend>(
         let name = format!("{label}-{number}");
         let registration = unique_registration(&forest, &name, SystemClock.now());
         let intent = group_commit.then(|| registration.to_intent());
-        let options =
-            DocumentUpdateOptions { create_missing: true, intent, ..DocumentUpdateOptions::default() };
+        let options = FileUpdateOptions { create_missing: true, intent, ..FileUpdateOptions::default() };
         let change = |registry: &Registry| register(registry, &registration).map(|change| change.registry);
         let result =
             update(&open(), &SystemClock, &ProcessIdentity::current(&name), &timeouts, &options, change);

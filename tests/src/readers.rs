@@ -2,7 +2,7 @@
 
 use forest_core::registry::Registry;
 use forest_shared_file::{
-    DocumentReadError, RegistryBackend, RegistryTimeouts, SharedDocumentPaths, SystemClock, read,
+    FileReadError, RegistryBackend, RegistryTimeouts, SharedFilePaths, SystemClock, read,
 };
 use serde::{Deserialize, Serialize};
 
@@ -60,15 +60,11 @@ pub fn read_once<B: RegistryBackend, E: std::fmt::Display>(
         Ok(backend) => backend,
         Err(err) => return RegistryReadOutcome::Failed(err.to_string()),
     };
-    match read::<Registry>(
-        &backend,
-        &SystemClock,
-        &RegistryTimeouts::default(),
-        &SharedDocumentPaths::default(),
-    ) {
+    match read::<Registry>(&backend, &SystemClock, &RegistryTimeouts::default(), &SharedFilePaths::default())
+    {
         Ok(_) => RegistryReadOutcome::Complete,
-        Err(DocumentReadError::Missing(_)) => RegistryReadOutcome::Missing,
-        Err(err @ DocumentReadError::Corrupt { .. }) => {
+        Err(FileReadError::Missing(_)) => RegistryReadOutcome::Missing,
+        Err(err @ FileReadError::Corrupt { .. }) => {
             RegistryReadOutcome::Torn(forest_basics::error::format_chain(&err))
         }
         Err(err) => RegistryReadOutcome::Failed(forest_basics::error::format_chain(&err)),

@@ -11,7 +11,7 @@ use forest_core::node_key::{NODE_KEY_FILE, NodeKey};
 use forest_core::signed_document::{
     self, ForestDocument, Member, MemberState, OperatorKey, SignedForestDocument, TrustedDocument,
 };
-use forest_shared_file::SharedDocument as _;
+use forest_shared_file::SharedFile as _;
 use jiff::Timestamp;
 
 /// The operator key of the simulated operator machines in this test process.

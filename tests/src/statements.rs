@@ -8,7 +8,7 @@ use forest_core::registry::{self, NodeRegistration, Registry};
 use forest_core::signed_document::{ForestDocument, OperatorKey, StatementKey};
 use forest_core::testing::unique_registration;
 use forest_shared_file::{
-    DocumentUpdateOptions, FsRegistryBackend, ProcessIdentity, RegistryTimeouts, SystemClock,
+    FileUpdateOptions, FsRegistryBackend, ProcessIdentity, RegistryTimeouts, SystemClock,
 };
 use jiff::Timestamp;
 
@@ -59,7 +59,7 @@ fn update(path: &Path, change: impl Fn(&Registry, ForestDocument, &OperatorKey) 
         Ok::<_, Infallible>(change(before, document, &operator))
     };
     let owner = ProcessIdentity::current("test");
-    let options = DocumentUpdateOptions::default();
+    let options = FileUpdateOptions::default();
     forest_shared_file::update(
         &backend,
         &SystemClock,

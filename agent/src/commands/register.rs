@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use forest_core::output::RegisterOutput;
 use forest_core::registry::{Registry, RegistryEntryAction, diff};
-use forest_shared_file::{DocumentReadError, SharedDocument};
+use forest_shared_file::{FileReadError, SharedFile};
 use jiff::Timestamp;
 use serde_json::Value;
 
@@ -108,12 +108,12 @@ async fn preview(
     registrar: &NodeRegistrar,
 ) -> Result<RegisterNodeOutput, AgentCliCommandError> {
     let dir = registrar.find_dir().await.map_err(to_command_error)?;
-    let empty = || (<Registry as SharedDocument>::empty(), Vec::new());
+    let empty = || (<Registry as SharedFile>::empty(), Vec::new());
     let (file, bytes) = match &dir {
         None => empty(),
         Some(dir) => match registrar.read(dir).await?.file {
-            Ok(snapshot) => (snapshot.doc, snapshot.bytes),
-            Err(DocumentReadError::Missing(_)) if settings.share.is_none() => empty(),
+            Ok(parsed) => (parsed.value, parsed.bytes),
+            Err(FileReadError::Missing(_)) if settings.share.is_none() => empty(),
             Err(err) => return Err(to_command_error(steps::read_fault(settings, &err))),
         },
     };

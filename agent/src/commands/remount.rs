@@ -13,7 +13,7 @@ use forest_basics::secret::Secret;
 use forest_core::output::RemountOutput;
 use forest_core::registry::Registry;
 use forest_core::rpc::Remount;
-use forest_shared_file::SharedDocument as _;
+use forest_shared_file::SharedFile as _;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 

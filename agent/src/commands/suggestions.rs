@@ -60,7 +60,7 @@ impl AgentSuggestionContext {
 
 #[cfg(test)]
 mod tests {
-    use forest_shared_file::SharedDocument as _;
+    use forest_shared_file::SharedFile as _;
 
     use super::*;
 

@@ -227,7 +227,7 @@ pub fn peer_addresses(peer_set: &PeerSet) -> BTreeSet<IpAddr> {
 pub(crate) mod tests {
     use std::path::Path;
 
-    use forest_shared_file::SharedDocument;
+    use forest_shared_file::SharedFile;
 
     use super::*;
 

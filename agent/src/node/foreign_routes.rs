@@ -108,7 +108,7 @@ mod tests {
     use std::sync::Arc;
 
     use forest_core::registry::Registry;
-    use forest_shared_file::SharedDocument as _;
+    use forest_shared_file::SharedFile as _;
     use serde_json::json;
 
     use super::*;

@@ -206,7 +206,7 @@ pub(crate) fn running_versions(probes: &[NodeProbeResult]) -> Result<NodeVersion
 #[cfg(test)]
 mod tests {
 
-    use forest_shared_file::SharedDocument as _;
+    use forest_shared_file::SharedFile as _;
 
     use super::*;
 

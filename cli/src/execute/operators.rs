@@ -7,7 +7,7 @@ use forest_basics::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::rpc;
 use forest_core::signed_document::ForestDocument;
-use forest_shared_file::SharedDocument as _;
+use forest_shared_file::SharedFile as _;
 
 use crate::error::CliError;
 use crate::machines::discovery::LocatedForest;

@@ -8,7 +8,7 @@ use forest_basics::secret::Secret;
 use forest_core::registry::Registry;
 use forest_core::signed_document::{ForestDocument, TrustedDocument};
 use forest_core::spec::{ForestSpec, MachineProviderKind};
-use forest_shared_file::SharedDocument as _;
+use forest_shared_file::SharedFile as _;
 use futures::FutureExt as _;
 use schemars::JsonSchema;
 use serde::Serialize;

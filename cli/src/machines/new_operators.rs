@@ -10,7 +10,7 @@ use forest_basics::id::{ForestId, NodeId};
 use forest_core::registry::Registry;
 use forest_core::signed_document::{ForestDocument, SignedForestDocument, TrustedDocument};
 use forest_core::spec::MachineProviderKind;
-use forest_shared_file::SharedDocument as _;
+use forest_shared_file::SharedFile as _;
 use futures::FutureExt as _;
 use futures::future::join_all;
 

@@ -24,7 +24,7 @@ use forest_core::registry::Registry;
 pub use forest_core::signed_document::ForestLifecycleStatus;
 use forest_core::signed_document::{ForestDocument, Member, MemberState};
 use forest_core::spec::{HetznerSpec, MachineProviderKind};
-use forest_shared_file::SharedDocument as _;
+use forest_shared_file::SharedFile as _;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 

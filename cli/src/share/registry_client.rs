@@ -23,10 +23,9 @@ use forest_core::signed_document::{self, RECORD_DIR};
 use forest_shared_file::backend::ignore_not_found;
 use forest_shared_file::remote::{RemoteBackend, ShareChannel, ShareFailure};
 use forest_shared_file::{
-    Clock as _, DocumentReadError, DocumentUpdateError, DocumentUpdateOptions, DocumentUpdateOutcome,
-    FsRegistryBackend, ProcessIdentity, RegistryBackend, RegistryBackendError, RegistryBackendErrorKind,
-    RegistryTimeouts, RegistryUpdateQueue, SharedDocument, SharedDocumentPaths, SystemClock, read,
-    repair_from_last_good, update,
+    Clock as _, FileReadError, FileUpdateError, FileUpdateOptions, FileUpdateOutcome, FsRegistryBackend,
+    ProcessIdentity, RegistryBackend, RegistryBackendError, RegistryBackendErrorKind, RegistryTimeouts,
+    RegistryUpdateQueue, SharedFile, SharedFilePaths, SystemClock, read, repair_from_last_good, update,
 };
 use serde_json::{Map, Value};
 
@@ -53,7 +52,7 @@ pub struct RegistryClient {
     webdav: Option<Arc<WebDavBackend>>,
     /// The same directory, for files of any size.
     backup_storage: Arc<dyn BackupStorage>,
-    files: SharedDocumentPaths,
+    files: SharedFilePaths,
     /// The copies of the registry that local nodes have cached.
     node_caches: Vec<Registry>,
     /// Where this machine keeps its operator key and its copies of signed documents.
@@ -84,7 +83,7 @@ impl RegistryClient {
             RegistryConfig::Directory(path) => Ok(Self::open_directory(&path, None)),
             RegistryConfig::Storagebox(webdav_location, credentials) => {
                 let client = WebDavClient::new(&webdav_location, credentials)?;
-                let files = SharedDocumentPaths::new(webdav_location.file());
+                let files = SharedFilePaths::new(webdav_location.file());
                 let backend = Arc::new(WebDavBackend::new(webdav_location, Box::new(client)));
                 let backups = Arc::new(WebDavBackupStorage(Arc::clone(&backend)));
                 Ok(Self { webdav: Some(Arc::clone(&backend)), ..Self::new(backend, backups, files) })
@@ -99,7 +98,7 @@ impl RegistryClient {
         let backups = Arc::new(UnavailableShare { prefix: channel.display_prefix(), failure });
         Self {
             is_built_in: true,
-            ..Self::new(Arc::new(RemoteBackend(channel)), backups, SharedDocumentPaths::default())
+            ..Self::new(Arc::new(RemoteBackend(channel)), backups, SharedFilePaths::default())
         }
     }
 
@@ -112,7 +111,7 @@ impl RegistryClient {
     /// A directory that cannot be opened fails at its first use, like a server that is down.
     fn open_directory(file: &Path, queue: Option<Arc<RegistryUpdateQueue>>) -> Self {
         let dir = file.parent().unwrap_or(Path::new("/"));
-        let files = SharedDocumentPaths::new(&file.file_name().unwrap_or_default().to_string_lossy());
+        let files = SharedFilePaths::new(&file.file_name().unwrap_or_default().to_string_lossy());
         let cause = match (FsRegistryBackend::open(dir, queue), BackupDirectory::at(dir)) {
             (Ok(backend), Ok(backups)) => return Self::new(Arc::new(backend), Arc::new(backups), files),
             (Err(err), _) => format_error_chain(&err),
@@ -126,7 +125,7 @@ impl RegistryClient {
     fn new(
         backend: Arc<dyn RegistryBackend>,
         backup_storage: Arc<dyn BackupStorage>,
-        files: SharedDocumentPaths,
+        files: SharedFilePaths,
     ) -> Self {
         Self {
             backend,
@@ -157,16 +156,16 @@ impl RegistryClient {
     /// During an [outage](Self::outage), the result is this machine's copy.
     pub fn read_unverified(&self) -> Result<Registry, CliError> {
         let current = match read(&*self.backend, &SystemClock, &RegistryTimeouts::default(), &self.files) {
-            Ok(snapshot) => {
-                let repaired = repair_from_last_good(&*self.backend, &self.files, &snapshot.doc)?;
-                let registry = repaired.unwrap_or(snapshot.doc);
+            Ok(parsed) => {
+                let repaired = repair_from_last_good(&*self.backend, &self.files, &parsed.value)?;
+                let registry = repaired.unwrap_or(parsed.value);
                 self.cache_registry(&registry);
                 registry
             }
-            Err(DocumentReadError::Missing(missing)) if !missing.copy => {
+            Err(FileReadError::Missing(missing)) if !missing.copy => {
                 self.backend.list("").map(|_| Registry::empty())?
             }
-            Err(DocumentReadError::Unreadable(err)) => self.cached_instead(&self.files.file, err.into())?,
+            Err(FileReadError::Unreadable(err)) => self.cached_instead(&self.files.file, err.into())?,
             Err(err) => return Err(CliError::new(err.reason(), self.describe_error(&err))),
         };
         Ok(self.repair_from_caches(&current).unwrap_or(current))
@@ -241,7 +240,7 @@ impl RegistryClient {
         &self,
         mut change: impl FnMut(&Registry) -> Result<Option<Registry>, CliError>,
     ) -> Result<(), CliError> {
-        let options = DocumentUpdateOptions { create_missing: true, files: self.files.clone(), intent: None };
+        let options = FileUpdateOptions { create_missing: true, files: self.files.clone(), intent: None };
         let mut written = None;
         run_update(self.backend(), &RegistryTimeouts::default(), &options, &mut |current: &Registry| {
             let repaired = self.repair_from_caches(current);
@@ -304,8 +303,8 @@ pub fn run_trial_update(backend: &dyn RegistryBackend) -> Result<(), CliError> {
     let _update_guard = interrupt::DelayExitDuringUpdateGuard::new();
     // Later lease holders clean up files with this prefix.
     let file = format!(".registry.gone.{:032x}.json", rand::random::<u128>());
-    let files = SharedDocumentPaths { last_good: format!("{file}.good"), file };
-    let options = DocumentUpdateOptions { create_missing: true, files, intent: None };
+    let files = SharedFilePaths { last_good: format!("{file}.good"), file };
+    let options = FileUpdateOptions { create_missing: true, files, intent: None };
     let timeouts = RegistryTimeouts { overall: TRIAL_LEASE_TIMEOUT, ..RegistryTimeouts::default() };
 
     let result = ["first", "second"].into_iter().try_for_each(|status| {
@@ -325,17 +324,17 @@ pub fn run_trial_update(backend: &dyn RegistryBackend) -> Result<(), CliError> {
     result
 }
 
-fn run_update<D: SharedDocument>(
+fn run_update<D: SharedFile>(
     backend: &dyn RegistryBackend,
     timeouts: &RegistryTimeouts,
-    options: &DocumentUpdateOptions,
+    options: &FileUpdateOptions,
     change: &mut dyn FnMut(&D) -> Result<Option<D>, CliError>,
 ) -> Result<(), CliError> {
     let _update_guard = interrupt::DelayExitDuringUpdateGuard::new();
     match update(backend, &SystemClock, &ProcessIdentity::current("morpheus"), timeouts, options, change) {
-        Ok(DocumentUpdateOutcome::Unchanged | DocumentUpdateOutcome::Committed { .. }) => Ok(()),
-        Err(DocumentUpdateError::Change(error)) => Err(error),
-        Err(DocumentUpdateError::Backend(err)) => Err(err.into()),
+        Ok(FileUpdateOutcome::Unchanged | FileUpdateOutcome::Committed { .. }) => Ok(()),
+        Err(FileUpdateError::Change(error)) => Err(error),
+        Err(FileUpdateError::Backend(err)) => Err(err.into()),
         Err(err) => {
             let message =
                 format!("{}: {}", backend.display_path(&options.files.file), format_error_chain(&err));

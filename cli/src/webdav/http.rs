@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use forest_basics::http::{self, BodyReadError, ProxyPolicy};
 use forest_basics::secret::Secret;
 use forest_basics::storage_box;
-use forest_shared_file::{MAX_DOCUMENT_BYTES, RegistryBackendErrorKind};
+use forest_shared_file::{MAX_SHARED_FILE_BYTES, RegistryBackendErrorKind};
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::header::{CONTENT_LENGTH, ETAG, HeaderMap, LAST_MODIFIED, LOCATION};
 use tokio::net::lookup_host;
@@ -153,7 +153,7 @@ impl HttpTransport for WebDavClient {
         let HttpRequest { method, url, headers, body } = request;
         let started_at = Instant::now();
         let request_line = format!("{method} {url}");
-        let max_bytes = if method == "PROPFIND" { MAX_LISTING_BYTES } else { MAX_DOCUMENT_BYTES };
+        let max_bytes = if method == "PROPFIND" { MAX_LISTING_BYTES } else { MAX_SHARED_FILE_BYTES };
         let is_empty_put = method == "PUT" && body.is_empty();
         let method = method
             .parse()

@@ -10,8 +10,8 @@ use std::fmt;
 use forest_basics::id::{ForestId, NodeId};
 use forest_basics::secret::URL_SAFE_CHARS;
 use forest_basics::time::rfc3339;
-use forest_shared_file::document::parse_object;
-use forest_shared_file::{CorruptDocumentError, SharedDocument, SharedDocumentPaths};
+use forest_shared_file::content::parse_object;
+use forest_shared_file::{CorruptFileError, SharedFile, SharedFilePaths};
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
@@ -30,8 +30,8 @@ const NAMED_ACCOUNTS_KEY: &str = "named_accounts";
 
 /// Returns the paths of a forest's cluster record, relative to the registry's directory.
 #[must_use]
-pub fn document_paths(forest: &ForestId) -> SharedDocumentPaths {
-    SharedDocumentPaths::new(&format!("{RECORD_DIR}/{forest}.json"))
+pub fn document_paths(forest: &ForestId) -> SharedFilePaths {
+    SharedFilePaths::new(&format!("{RECORD_DIR}/{forest}.json"))
 }
 
 /// The witness assignment: the node that runs the witness, and its server name.
@@ -187,14 +187,14 @@ impl ClusterRecordDocument {
         Self::from_json(json).ok()
     }
 
-    fn from_json(json: Map<String, Value>) -> Result<Self, CorruptDocumentError> {
+    fn from_json(json: Map<String, Value>) -> Result<Self, CorruptFileError> {
         let record = non_null(json.get("founder")).map(|_| parse_record(&json)).transpose()?;
         Ok(Self { json, record })
     }
 }
 
-impl SharedDocument for ClusterRecordDocument {
-    fn parse(bytes: &[u8]) -> Result<Self, CorruptDocumentError> {
+impl SharedFile for ClusterRecordDocument {
+    fn parse(bytes: &[u8]) -> Result<Self, CorruptFileError> {
         Self::from_json(parse_object(bytes)?)
     }
 
@@ -226,7 +226,7 @@ fn witness_to_json(assignment: Option<&QuorumWitnessAssignment>) -> Value {
     })
 }
 
-fn parse_record(json: &Map<String, Value>) -> Result<SharedClusterRecord, CorruptDocumentError> {
+fn parse_record(json: &Map<String, Value>) -> Result<SharedClusterRecord, CorruptFileError> {
     let witness = non_null(json.get("witness")).map(parse_witness).transpose()?;
     let join_slots = join_slots::parse_slots(json)?;
     Ok(SharedClusterRecord {
@@ -245,23 +245,23 @@ fn non_null(value: Option<&Value>) -> Option<&Value> {
     value.filter(|value| !value.is_null())
 }
 
-fn parse_witness(value: &Value) -> Result<QuorumWitnessAssignment, CorruptDocumentError> {
+fn parse_witness(value: &Value) -> Result<QuorumWitnessAssignment, CorruptFileError> {
     let epoch = value.get("epoch").and_then(Value::as_u64);
     Ok(QuorumWitnessAssignment {
         node: parse_url_safe(value.get("node"), "witness.node")?,
         name: parse_url_safe(value.get("name"), "witness.name")?,
         epoch: epoch
-            .ok_or_else(|| CorruptDocumentError("witness.epoch must be a non-negative integer".to_owned()))?,
+            .ok_or_else(|| CorruptFileError("witness.epoch must be a non-negative integer".to_owned()))?,
         retiring: value.get("retiring").and_then(Value::as_bool).unwrap_or_default(),
     })
 }
 
 /// Parses a non-empty string that needs no escaping in a URL or a configuration file.
-fn parse_url_safe(value: Option<&Value>, key_path: &str) -> Result<String, CorruptDocumentError> {
+fn parse_url_safe(value: Option<&Value>, key_path: &str) -> Result<String, CorruptFileError> {
     let text = value.and_then(Value::as_str);
     let is_safe = |text: &&str| !text.is_empty() && text.bytes().all(|byte| URL_SAFE_CHARS.contains(&byte));
     text.filter(is_safe).map(str::to_owned).ok_or_else(|| {
-        CorruptDocumentError(format!("{key_path} must be a non-empty string of letters, digits, - and _"))
+        CorruptFileError(format!("{key_path} must be a non-empty string of letters, digits, - and _"))
     })
 }
 

@@ -2,7 +2,7 @@
 //! other keys. Keys written by other programs are preserved.
 
 use forest_basics::id::{ForestId, NodeId};
-use forest_shared_file::document::json_type_name;
+use forest_shared_file::content::json_type_name;
 use serde_json::{Value, json};
 
 /// Error returned when an existing node-info.json is unusable and must be replaced.

@@ -39,8 +39,8 @@ use forest_basics::format_version;
 use forest_basics::id::{ForestId, NodeId};
 use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
-use forest_shared_file::document::parse_object;
-use forest_shared_file::{CorruptDocumentError, SharedDocument, SharedDocumentPaths};
+use forest_shared_file::content::parse_object;
+use forest_shared_file::{CorruptFileError, SharedFile, SharedFilePaths};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Map, Value, json};
@@ -74,8 +74,8 @@ const FILE_KEYS: [&str; 3] = ["signer", "signature", "document"];
 
 /// Returns the paths of a forest's signed document, relative to the registry's directory.
 #[must_use]
-pub fn document_paths(forest: &ForestId) -> SharedDocumentPaths {
-    SharedDocumentPaths::new(&format!("{RECORD_DIR}/{forest}.signed.json"))
+pub fn document_paths(forest: &ForestId) -> SharedFilePaths {
+    SharedFilePaths::new(&format!("{RECORD_DIR}/{forest}.signed.json"))
 }
 
 /// Returns a random value for [`ForestDocument::instance`].
@@ -551,8 +551,8 @@ impl SignedForestDocument {
     }
 }
 
-impl SharedDocument for SignedForestDocument {
-    fn parse(bytes: &[u8]) -> Result<Self, CorruptDocumentError> {
+impl SharedFile for SignedForestDocument {
+    fn parse(bytes: &[u8]) -> Result<Self, CorruptFileError> {
         // Every reconcile pass and many steps of a command read the file, which rarely changes.
         static LAST_PARSED: Mutex<Option<(Vec<u8>, SignedForestDocument)>> = Mutex::new(None);
         let last_parsed = || LAST_PARSED.lock().unwrap_or_else(PoisonError::into_inner);

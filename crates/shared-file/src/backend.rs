@@ -18,9 +18,9 @@ use crate::timeouts::RegistryTimeouts;
 /// The result of an operation on the registry's storage.
 pub type BackendResult<T> = Result<T, RegistryBackendError>;
 
-/// Maximum size of a shared document, such as the registry, in bytes. Even a registry with thousands of nodes is far
+/// Maximum size of a shared file, such as the registry, in bytes. Even a registry with thousands of nodes is far
 /// smaller.
-pub const MAX_DOCUMENT_BYTES: u64 = 2 << 20;
+pub const MAX_SHARED_FILE_BYTES: u64 = 2 << 20;
 
 /// A backend's version marker for a file: the ETag for WebDAV, and `None` for a file system.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -250,13 +250,13 @@ pub enum RegistryBackendErrorKind {
     Changed,
     /// The storage server's response was lost, so the operation may or may not have taken effect.
     Ambiguous,
-    /// The file exceeds the document size limit. `source` has the details.
+    /// The file exceeds the file size limit. `source` has the details.
     TooLarge,
     /// The path is a directory, link, pipe or other non-regular file. `source` has the details.
     NotRegularFile,
     /// The storage lacks a guarantee that the registry's update algorithm depends on. `source` has the details.
     UnsupportedStorage,
-    /// The shared document declares a format version that this build cannot read.
+    /// The shared file declares a format version that this build cannot read.
     UnknownFormat,
     /// The storage rejects names that begin with a dot.
     DotNamesRejected,

@@ -1,9 +1,9 @@
-//! Commits a document. These last steps of an update are the only ones that write the files that readers use.
+//! Commits a file. These last steps of an update are the only ones that write the files that readers use.
 
 use crate::backend::{
     BackendResult, FileReplacePrecondition, RegistryBackendErrorKind, ReplaceFileRequest, ignore_not_found,
 };
-use crate::document::SharedDocumentPaths;
+use crate::content::SharedFilePaths;
 use crate::lease::{HeldRegistryWriteLease, RegistryUpdateContext};
 
 /// How a commit ended. Unless it is `Committed`, the updater starts over.
@@ -11,18 +11,18 @@ pub(super) enum CommitOutcome {
     Committed,
     /// The lease was broken, or its hold time is over.
     LeaseLost,
-    /// Another writer has replaced the document.
+    /// Another writer has replaced the file.
     Conflict,
 }
 
-/// Replaces a shared document and its last good copy, and reads it back (update steps 4 and 5).
+/// Replaces a shared file and its last good copy, and reads it back (update steps 4 and 5).
 ///
-/// A holder that dies while replacing a file may leave that file missing, so the valid one of the document and its last
-/// good copy is replaced last. When restoring from the copy (`is_restore`), the document is therefore written first.
-pub(super) fn commit_document(
+/// A holder that dies while replacing a file may leave that file missing, so the valid one of the file and its last
+/// good copy is replaced last. When restoring from the copy (`is_restore`), the file is therefore written first.
+pub(super) fn commit_file(
     cx: &RegistryUpdateContext<'_>,
     lease: &HeldRegistryWriteLease<'_>,
-    files: &SharedDocumentPaths,
+    files: &SharedFilePaths,
     bytes: &[u8],
     base: &FileReplacePrecondition,
     is_restore: bool,
@@ -32,7 +32,7 @@ pub(super) fn commit_document(
     }
 
     let staged_copy = lease.staged_copy_path();
-    let staged_document = lease.staged_document_path();
+    let staged_document = lease.staged_file_path();
     // Stage both files before publishing either, so that a full disk is detected before anything is replaced.
     for staged in [&staged_copy, &staged_document] {
         if ignore_not_found(cx.backend.stage(staged, bytes))?.is_none() {

@@ -1,7 +1,7 @@
-//! Checks the [format version](forest_basics::format_version) of the documents on the share. The registry's `version` key is not
+//! Checks the [format version](forest_basics::format_version) of the files on the share. The registry's `version` key is not
 //! used for this, because other programs write it too.
 //!
-//! A document in another format is not corrupt. It must never be quarantined, restored from a copy or updated, so it is
+//! A file in another format is not corrupt. It must never be quarantined, restored from a copy or updated, so it is
 //! reported as a failed read before it is parsed.
 
 use forest_basics::format_version;

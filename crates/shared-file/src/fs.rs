@@ -166,7 +166,7 @@ impl FsRegistryBackend {
         };
         let result = self.rename_new(staged, target);
 
-        // On failure, move the old file back unless another document has taken its place.
+        // On failure, move the old file back unless another file has taken its place.
         let is_old_obsolete = match result {
             Ok(()) => true,
             Err(_) => target_existed && self.rename_new(&old, target) == Err(Errno::EXIST),

@@ -7,7 +7,7 @@
 //! dies and leaves an intent, the next holder applies it once. It still cannot undo the removal of a node.
 
 use crate::backend::{RegistryBackend, RegistryBackendErrorKind, ignore_not_found};
-use crate::document::{SharedDocument, SharedDocumentPaths, check_size};
+use crate::content::{SharedFile, SharedFilePaths, check_size};
 use crate::fs::temp_file_suffix;
 use crate::lease::{HeldRegistryWriteLease, RegistryUpdateContext, new_nonce};
 
@@ -34,7 +34,7 @@ pub(super) enum QueuedRegistryChangeState {
 impl QueuedRegistryChangeState {
     /// Writes the intent file, which queues a registry change for the lease holder. A failure is detected later,
     /// because the file is then missing.
-    pub(super) fn submit(cx: &RegistryUpdateContext<'_>, files: &SharedDocumentPaths, intent: &str) -> Self {
+    pub(super) fn submit(cx: &RegistryUpdateContext<'_>, files: &SharedFilePaths, intent: &str) -> Self {
         let name = format!("{INTENT_PREFIX}{}{}", new_nonce(), temp_file_suffix(&files.file));
         if let Err(err) = cx.backend.write_new_unsynced(&name, intent.as_bytes()) {
             tracing::debug!(%err, "failed to queue a registry change for the lease holder to commit");
@@ -66,20 +66,20 @@ impl QueuedRegistryChangeState {
 
 /// The registry changes (intents) that other updaters have queued, as processed by the lease holder.
 pub(super) struct ProcessedRegistryChangeBatch<D> {
-    /// The shared document with all applicable queued changes applied, or `None` if it is unchanged.
-    pub(super) doc: Option<D>,
+    /// The shared file with all applicable queued changes applied, or `None` if it is unchanged.
+    pub(super) value: Option<D>,
     /// The files of queued registry changes (intents) that were processed.
     intent_files: Vec<String>,
     /// The names in the registry's directory that are not queued changes (intents).
     pub(super) other_files: Vec<String>,
 }
 
-impl<D: SharedDocument> ProcessedRegistryChangeBatch<D> {
+impl<D: SharedFile> ProcessedRegistryChangeBatch<D> {
     /// Applies the queued registry changes (intents) to `current`, except for the lease holder's `own`.
     pub(super) fn apply_pending(
         lease: &HeldRegistryWriteLease<'_>,
         cx: &RegistryUpdateContext<'_>,
-        files: &SharedDocumentPaths,
+        files: &SharedFilePaths,
         own: &QueuedRegistryChangeState,
         current: &D,
     ) -> Self {
@@ -91,25 +91,25 @@ impl<D: SharedDocument> ProcessedRegistryChangeBatch<D> {
         let (pending, other_files): (Vec<String>, _) =
             cx.backend.list("").unwrap_or_default().into_iter().partition(is_pending);
 
-        let mut batch = Self { doc: None, intent_files: Vec::new(), other_files };
+        let mut batch = Self { value: None, intent_files: Vec::new(), other_files };
         for name in pending.into_iter().take(MAX_INTENTS_PER_COMMIT) {
             if !lease.has_spare_time() {
                 break;
             }
             let Ok((bytes, _)) = cx.backend.read(&name) else { continue };
             // Leave an unparsable intent in place, because it may still be being written.
-            let latest = batch.doc.as_ref().unwrap_or(current);
+            let latest = batch.value.as_ref().unwrap_or(current);
             if bytes.len() <= MAX_INTENT_BYTES
                 && let Ok(next) = latest.with_intent(&bytes)
             {
-                batch.doc = next.or(batch.doc);
+                batch.value = next.or(batch.value);
                 batch.intent_files.push(name);
             }
         }
 
-        // Discard the intents if they make the document too large, so that they cannot fail the holder's own update.
-        if batch.doc.as_ref().is_some_and(|doc| check_size(doc.render().as_bytes()).is_err()) {
-            batch.doc = None;
+        // Discard the intents if they make the file too large, so that they cannot fail the holder's own update.
+        if batch.value.as_ref().is_some_and(|value| check_size(value.render().as_bytes()).is_err()) {
+            batch.value = None;
         }
         batch
     }

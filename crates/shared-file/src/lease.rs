@@ -146,13 +146,13 @@ pub(super) struct HeldRegistryWriteLease<'a> {
 }
 
 impl HeldRegistryWriteLease<'_> {
-    /// Returns the path of the staging file for the shared document's last good copy.
+    /// Returns the path of the staging file for the shared file's last good copy.
     pub(super) fn staged_copy_path(&self) -> String {
         format!("{LEASE_DIR}/{}.good", self.nonce)
     }
 
-    /// Returns the path of the staging file for the shared document's new content.
-    pub(super) fn staged_document_path(&self) -> String {
+    /// Returns the path of the staging file for the shared file's new content.
+    pub(super) fn staged_file_path(&self) -> String {
         format!("{LEASE_DIR}/{}.json", self.nonce)
     }
 

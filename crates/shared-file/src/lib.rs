@@ -4,7 +4,7 @@
 //! update is lost, even if a writer is killed or stalls at any step. `docs/design/registry.md` explains why.
 //!
 //! - [`update()`] changes a file under the lease, including the changes of waiting updaters. [`read()`] needs no lease.
-//! - [`SharedDocument`] is what the caller implements: how to parse, render and repair the content.
+//! - [`SharedFile`] is what the caller implements: how to parse, render and repair the content.
 //! - [`RegistryBackend`] is the storage. [`fs`] implements it for a file system, where every file is opened through
 //!   [`safe_open`], and [`remote`] for the file system of another machine.
 //! - [`rebuild`] makes a share usable again after an attacker has written to it.
@@ -16,7 +16,7 @@ pub mod backend;
 mod cleanup;
 pub mod clock;
 mod commit;
-pub mod document;
+pub mod content;
 pub mod flock;
 mod format;
 pub mod fs;
@@ -35,11 +35,11 @@ mod timeouts;
 pub mod update;
 
 pub use backend::{
-    DirectoryStorage, FileReplacePrecondition, FileVersionTag, MAX_DOCUMENT_BYTES, RegistryBackend,
+    DirectoryStorage, FileReplacePrecondition, FileVersionTag, MAX_SHARED_FILE_BYTES, RegistryBackend,
     RegistryBackendError, RegistryBackendErrorKind, RegistryBackendOp, ReplaceFileRequest,
 };
 pub use clock::{Clock, SystemClock};
-pub use document::{CorruptDocumentError, SharedDocument, SharedDocumentPaths};
+pub use content::{CorruptFileError, SharedFile, SharedFilePaths};
 pub use flock::{
     RegistryLeaseQueueHeadGuard, RegistryUpdateQueue, SingleInstanceLock, SingleInstanceLockError,
 };
@@ -47,10 +47,6 @@ pub use fs::FsRegistryBackend;
 pub use lease::{RegistryLeaseHolder, overdue_lease_holder};
 pub use owner::ProcessIdentity;
 pub use quarantine::RegistryRestoreDetails;
-pub use read::{
-    DocumentReadError, DocumentSnapshot, MissingDocument, list_quarantined, read, repair_from_last_good,
-};
+pub use read::{FileReadError, MissingFile, ParsedFile, list_quarantined, read, repair_from_last_good};
 pub use timeouts::RegistryTimeouts;
-pub use update::{
-    DocumentUpdateError, DocumentUpdateOptions, DocumentUpdateOutcome, update, update_with_cache,
-};
+pub use update::{FileUpdateError, FileUpdateOptions, FileUpdateOutcome, update, update_with_cache};

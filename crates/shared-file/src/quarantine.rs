@@ -1,44 +1,40 @@
-//! Handles a corrupt document: waits to confirm the corruption, and quarantines the content before the last good copy
-//! is restored. A corrupt document is never replaced by an empty one.
+//! Handles a corrupt file: waits to confirm the corruption, and quarantines the content before the last good copy
+//! is restored. A corrupt file is never replaced by an empty one.
 
 use std::time::Duration;
 
 use forest_basics::time::format_compact;
 
 use crate::backend::{BackendResult, RegistryBackendErrorKind};
-use crate::document::SharedDocumentPaths;
+use crate::content::SharedFilePaths;
 use crate::lease::{RegistryUpdateContext, new_nonce};
-use crate::read::{RawDocumentContent, list_quarantined, read_raw};
+use crate::read::{RawContent, list_quarantined, read_raw};
 
-/// Name prefix of quarantine copies of a corrupt document while they are being written.
+/// Name prefix of quarantine copies of a corrupt file while they are being written.
 pub(super) const QUARANTINE_TEMP_PREFIX: &str = ".registry.new.";
 
-/// Maximum number of existing quarantine copies of a corrupt document, newest first, to check for a duplicate. The hold
+/// Maximum number of existing quarantine copies of a corrupt file, newest first, to check for a duplicate. The hold
 /// time of the lease is too short to check them all.
 const MAX_COMPARED_COPIES: usize = 8;
 
-/// Details of the restore of a corrupt or missing shared document from its last good copy.
+/// Details of the restore of a corrupt or missing shared file from its last good copy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RegistryRestoreDetails {
-    /// The path of the quarantined corrupt document, or `None` if the file was missing.
+    /// The path of the quarantined corrupt file, or `None` if the file was missing.
     pub quarantined: Option<String>,
 }
 
-/// Invalid content at a shared document's path, and the time at which it was first seen.
+/// Invalid content at a shared file's path, and the time at which it was first seen.
 #[derive(Debug)]
 pub(super) struct CorruptFileTimer {
-    content: RawDocumentContent,
+    content: RawContent,
     since: Duration,
 }
 
 impl CorruptFileTimer {
-    /// Records a shared document's invalid content and returns how long it has been unchanged. Different content
+    /// Records a shared file's invalid content and returns how long it has been unchanged. Different content
     /// restarts the timer.
-    pub(super) fn observe(
-        timer: &mut Option<Self>,
-        observed: &RawDocumentContent,
-        now: Duration,
-    ) -> Duration {
+    pub(super) fn observe(timer: &mut Option<Self>, observed: &RawContent, now: Duration) -> Duration {
         match timer {
             Some(previous) if previous.content == *observed => now.saturating_sub(previous.since),
             _ => {
@@ -53,7 +49,7 @@ impl CorruptFileTimer {
     pub(super) fn wait_while_unchanged(
         &self,
         cx: &RegistryUpdateContext<'_>,
-        files: &SharedDocumentPaths,
+        files: &SharedFilePaths,
         timeout: Duration,
     ) -> BackendResult<bool> {
         let mut backoff = cx.backoff();
@@ -76,7 +72,7 @@ impl CorruptFileTimer {
 /// with the same content.
 pub(super) fn quarantine(
     cx: &RegistryUpdateContext<'_>,
-    files: &SharedDocumentPaths,
+    files: &SharedFilePaths,
     bytes: &[u8],
 ) -> BackendResult<String> {
     // If the listing is too large to read, the only cost is a possible duplicate.
@@ -85,7 +81,7 @@ pub(super) fn quarantine(
         copies => copies?,
     };
     for name in copies.into_iter().rev().take(MAX_COMPARED_COPIES) {
-        if matches!(read_raw(cx.backend, &name)?.0, RawDocumentContent::Bytes(copy) if copy == bytes) {
+        if matches!(read_raw(cx.backend, &name)?.0, RawContent::Bytes(copy) if copy == bytes) {
             return Ok(name);
         }
     }
@@ -103,10 +99,10 @@ pub(super) fn quarantine(
 /// replaced it with a readable file in the meantime, moves that back and returns `None`.
 pub(super) fn quarantine_by_rename(
     cx: &RegistryUpdateContext<'_>,
-    files: &SharedDocumentPaths,
+    files: &SharedFilePaths,
 ) -> BackendResult<Option<String>> {
     let name = move_to_free_name(cx, files, &files.file)?;
-    if matches!(read_raw(cx.backend, &name)?.0, RawDocumentContent::Unreadable(_)) {
+    if matches!(read_raw(cx.backend, &name)?.0, RawContent::Unreadable(_)) {
         return Ok(Some(name));
     }
     cx.backend.move_new(&name, &files.file)?;
@@ -116,7 +112,7 @@ pub(super) fn quarantine_by_rename(
 /// Renames `source` to a timestamped quarantine file, with a number if that name is taken. Returns the new path.
 fn move_to_free_name(
     cx: &RegistryUpdateContext<'_>,
-    files: &SharedDocumentPaths,
+    files: &SharedFilePaths,
     source: &str,
 ) -> BackendResult<String> {
     let name = format!("{}{}", files.corrupt_prefix(), format_compact(cx.clock.now()));

@@ -1,10 +1,10 @@
 //! Makes a share usable again after an attacker has had write access to it.
 //!
 //! An ordinary update preserves what it does not understand, and stops at what it cannot read. The functions here do
-//! neither, so they are only for the response to an attack. No document is deleted: it is moved aside.
+//! neither, so they are only for the response to an attack. No file is deleted: it is moved aside.
 
 use crate::backend::{BackendResult, RegistryBackend, RegistryBackendErrorKind, ignore_not_found};
-use crate::document::SharedDocumentPaths;
+use crate::content::SharedFilePaths;
 use crate::format::check_format_version;
 use crate::group_commit::INTENT_PREFIX;
 use crate::lease::{LEASE_DIR, is_nonce, new_nonce};
@@ -40,14 +40,14 @@ fn is_lease_file(name: &str) -> bool {
     ["", ".json", ".good"].into_iter().any(|suffix| name.strip_suffix(suffix).is_some_and(is_nonce))
 }
 
-/// Quarantines the document at `files` and its last good copy, each if it is unreadable, declares another format, or has
+/// Quarantines the file at `files` and its last good copy, each if it is unreadable, declares another format, or has
 /// content that `is_usable` rejects.
 ///
 /// # Errors
 /// Fails if the share is unavailable or refuses a change.
 pub fn quarantine_unusable(
     backend: &dyn RegistryBackend,
-    files: &SharedDocumentPaths,
+    files: &SharedFilePaths,
     is_usable: impl Fn(&[u8]) -> bool,
 ) -> BackendResult<()> {
     for path in [&files.file, &files.last_good] {
@@ -79,7 +79,7 @@ mod tests {
 
     use super::*;
     use crate::FsRegistryBackend;
-    use crate::document::parse_object;
+    use crate::content::parse_object;
 
     #[test]
     fn files_that_block_updates_are_moved_aside_and_usable_ones_stay() {
@@ -89,7 +89,7 @@ mod tests {
         for name in [LEASE_DIR, "secrets", &intent] {
             fs::write(path(name), "canary").unwrap();
         }
-        let files = SharedDocumentPaths::default();
+        let files = SharedFilePaths::default();
         fs::write(path(&files.last_good), "{}").unwrap();
         let backend = FsRegistryBackend::open(dir.path(), None).unwrap();
 

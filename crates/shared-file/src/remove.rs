@@ -1,7 +1,7 @@
 //! Removes files and directory trees on any registry backend.
 
 use crate::backend::{BackendResult, RegistryBackend, ignore_not_found};
-use crate::document::join;
+use crate::content::join;
 
 /// Maximum depth of recursive removal of leftover directories. A lease directory has only one level.
 const MAX_REMOVAL_DEPTH: usize = 4;

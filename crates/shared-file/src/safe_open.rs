@@ -17,7 +17,7 @@ use forest_basics::platform::fs::open_beneath;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags};
 use rustix::io::Errno;
 
-use crate::backend::MAX_DOCUMENT_BYTES;
+use crate::backend::MAX_SHARED_FILE_BYTES;
 
 const BASE_OPEN_FLAGS: OFlags =
     OFlags::NONBLOCK.union(OFlags::NOCTTY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
@@ -28,8 +28,8 @@ pub enum FileReadRefusalReason {
     /// The path is not a regular file. The value describes its type.
     #[error("expected a regular file, found {0}")]
     NotRegular(&'static str),
-    /// The file is larger than any valid document. The value is its size in bytes.
-    #[error("{0} bytes exceed the limit of {MAX_DOCUMENT_BYTES}")]
+    /// The file is larger than any valid file. The value is its size in bytes.
+    #[error("{0} bytes exceed the limit of {MAX_SHARED_FILE_BYTES}")]
     TooLarge(u64),
 }
 
@@ -92,13 +92,13 @@ pub fn read(dir: impl AsFd, path: &str, mode: OFlags) -> io::Result<Vec<u8>> {
     let file = open(dir, path, mode, Mode::empty())?;
     let size = file.metadata()?.len();
     let mut bytes = Vec::new();
-    if size <= MAX_DOCUMENT_BYTES {
+    if size <= MAX_SHARED_FILE_BYTES {
         // The extra byte lets the read detect the end of the file without growing the buffer.
         bytes.reserve_exact(usize::try_from(size + 1).unwrap_or_default());
-        file.take(MAX_DOCUMENT_BYTES + 1).read_to_end(&mut bytes)?;
+        file.take(MAX_SHARED_FILE_BYTES + 1).read_to_end(&mut bytes)?;
     }
     let size = size.max(bytes.len() as u64);
-    if size > MAX_DOCUMENT_BYTES { Err(FileReadRefusalReason::TooLarge(size).into()) } else { Ok(bytes) }
+    if size > MAX_SHARED_FILE_BYTES { Err(FileReadRefusalReason::TooLarge(size).into()) } else { Ok(bytes) }
 }
 
 /// Opens a file whose full path comes from the configuration, such as a binary on the share, for reading.

@@ -1,14 +1,14 @@
-//! The algorithm that every program uses to change a shared document, on any backend:
+//! The algorithm that every program uses to change a shared file, on any backend:
 //!
 //! 1. Wait in the backend's queue, if it has one, for a limited time. A waiting updater submits an intent.
 //! 2. Acquire the lease, unless its holder has applied the intent in the meantime.
-//! 3. Read and parse the document, and apply a pure function. Stop if nothing changes.
-//! 4. Verify the lease. Stage the new content in it, then replace the last good copy and then the document.
-//! 5. Read the document back and compare it.
+//! 3. Read and parse the file, and apply a pure function. Stop if nothing changes.
+//! 4. Verify the lease. Stage the new content in it, then replace the last good copy and then the file.
+//! 5. Read the file back and compare it.
 //! 6. Release the lease.
 //!
 //! An updater starts over if it has lost the lease or reads back different content. If an update returns `Ok`, its
-//! change was in the document and is durable. A failed update may still have taken effect, so the function must be
+//! change was in the file and is durable. A failed update may still have taken effect, so the function must be
 //! idempotent.
 
 use std::time::Duration;
@@ -21,8 +21,8 @@ use crate::backend::{
 };
 use crate::cleanup::remove_leftovers;
 use crate::clock::Clock;
-use crate::commit::{CommitOutcome, commit_document};
-use crate::document::{CorruptDocumentError, SharedDocument, SharedDocumentPaths, check_size};
+use crate::commit::{CommitOutcome, commit_file};
+use crate::content::{CorruptFileError, SharedFile, SharedFilePaths, check_size};
 use crate::fs::{REPLACED_PREFIX, temp_file_suffix};
 use crate::group_commit::{ProcessedRegistryChangeBatch, QueuedRegistryChangeState};
 use crate::lease::acquire::{self, RegistryLeaseAcquireError};
@@ -30,39 +30,39 @@ use crate::lease::{HeldRegistryWriteLease, RegistryLeaseHolder, RegistryUpdateCo
 use crate::owner::ProcessIdentity;
 use crate::quarantine::{CorruptFileTimer, RegistryRestoreDetails, quarantine, quarantine_by_rename};
 use crate::read::{
-    DocumentSnapshot, InvalidDocumentContent, LastGoodDocumentCopy, MissingDocument, RawDocumentContent,
-    SharedDocumentParseOutcome, read_last_good, read_latest, repair_from_last_good,
+    InvalidContent, LastGoodCopy, MissingFile, ParseOutcome, ParsedFile, RawContent, read_last_good,
+    read_latest, repair_from_last_good,
 };
 use crate::timeouts::RegistryTimeouts;
 
-/// The shared document to update, and options for the update.
+/// The shared file to update, and options for the update.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct DocumentUpdateOptions {
-    /// The paths of the shared document and its last good copy.
-    pub files: SharedDocumentPaths,
-    /// Whether to create a missing shared document. Set this only if the directory is certainly the right one.
+pub struct FileUpdateOptions {
+    /// The paths of the shared file and its last good copy.
+    pub files: SharedFilePaths,
+    /// Whether to create a missing shared file. Set this only if the directory is certainly the right one.
     pub create_missing: bool,
-    /// The change in the serialized form that [`with_intent`](SharedDocument::with_intent) reads, so that the lease
+    /// The change in the serialized form that [`with_intent`](SharedFile::with_intent) reads, so that the lease
     /// holder can apply it while this update waits. If `None`, only this update applies the change.
     pub intent: Option<String>,
 }
 
-/// The result of a successful update of a shared document.
+/// The result of a successful update of a shared file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum DocumentUpdateOutcome {
-    /// The shared document was already up to date.
+pub enum FileUpdateOutcome {
+    /// The shared file was already up to date.
     Unchanged,
-    /// The shared document was written, by this update or by a lease holder that applied its intent.
+    /// The shared file was written, by this update or by a lease holder that applied its intent.
     Committed {
-        /// Set if the corrupt or missing document first had to be restored from its last good copy.
+        /// Set if the corrupt or missing file first had to be restored from its last good copy.
         restored: Option<RegistryRestoreDetails>,
     },
 }
 
-/// Error returned by a failed update of a shared document.
+/// Error returned by a failed update of a shared file.
 #[derive(Debug, thiserror::Error)]
-pub enum DocumentUpdateError<E: std::error::Error + 'static> {
-    /// The caller's function that changes the document returned an error.
+pub enum FileUpdateError<E: std::error::Error + 'static> {
+    /// The caller's function that changes the file returned an error.
     #[error(transparent)]
     Change(E),
     /// The update timed out waiting for the registry lease.
@@ -79,31 +79,31 @@ pub enum DocumentUpdateError<E: std::error::Error + 'static> {
     /// The update timed out, because it repeatedly lost the registry lease or read back another writer's content.
     #[error("timed out writing {0}: the registry lease was lost before each commit completed")]
     LeaseLost(String),
-    /// The shared document is missing and may not be created.
+    /// The shared file is missing and may not be created.
     #[error("{0}")]
-    Missing(MissingDocument),
-    /// The shared document is corrupt, but has not been unchanged for long enough to restore the last good copy.
+    Missing(MissingFile),
+    /// The shared file is corrupt, but has not been unchanged for long enough to restore the last good copy.
     #[error("{file} is corrupt")]
     Corrupt {
-        /// The corrupt document's full path or URL.
+        /// The corrupt file's full path or URL.
         file: String,
-        /// The location and nature of the document's corruption.
-        source: CorruptDocumentError,
+        /// The location and nature of the file's corruption.
+        source: CorruptFileError,
     },
-    /// The shared document is corrupt and has no valid copy.
+    /// The shared file is corrupt and has no valid copy.
     #[error("{file} is corrupt and has no last good copy")]
     NoCopy {
-        /// The corrupt document's full path or URL.
+        /// The corrupt file's full path or URL.
         file: String,
-        /// The location and nature of the document's corruption.
-        source: CorruptDocumentError,
+        /// The location and nature of the file's corruption.
+        source: CorruptFileError,
     },
     /// A registry storage operation failed.
     #[error(transparent)]
     Backend(#[from] RegistryBackendError),
 }
 
-impl<E: std::error::Error + 'static> DocumentUpdateError<E> {
+impl<E: std::error::Error + 'static> FileUpdateError<E> {
     /// Returns the stable reason code, or `None` for an error of the change function, which has its own code.
     #[must_use]
     pub fn reason(&self) -> Option<Reason> {
@@ -119,42 +119,42 @@ impl<E: std::error::Error + 'static> DocumentUpdateError<E> {
     }
 }
 
-/// Applies `change` to a shared document, such as the registry. `change` returns `None` if there is nothing to do, and
+/// Applies `change` to a shared file, such as the registry. `change` returns `None` if there is nothing to do, and
 /// may be called more than once.
 ///
-/// Blocks for at most about `timeouts.overall`. If the document is corrupt, it may block for that long again plus
+/// Blocks for at most about `timeouts.overall`. If the file is corrupt, it may block for that long again plus
 /// `timeouts.stale_after`.
 ///
 /// # Errors
-/// Returns [`DocumentUpdateError`]. The change may or may not have been written.
-pub fn update<D: SharedDocument, E: std::error::Error + 'static>(
+/// Returns [`FileUpdateError`]. The change may or may not have been written.
+pub fn update<D: SharedFile, E: std::error::Error + 'static>(
     backend: &dyn RegistryBackend,
     clock: &dyn Clock,
     owner: &ProcessIdentity,
     timeouts: &RegistryTimeouts,
-    options: &DocumentUpdateOptions,
+    options: &FileUpdateOptions,
     change: impl FnMut(&D) -> Result<Option<D>, E>,
-) -> Result<DocumentUpdateOutcome, DocumentUpdateError<E>> {
+) -> Result<FileUpdateOutcome, FileUpdateError<E>> {
     update_with_cache(backend, clock, owner, timeouts, options, None, change)
 }
 
-/// Updates a shared document for a caller that has a cached copy, `cached`. Lost data is repaired from it along with
-/// the change. If neither the document nor the last good copy is valid, `cached` replaces them.
+/// Updates a shared file for a caller that has a cached copy, `cached`. Lost data is repaired from it along with
+/// the change. If neither the file nor the last good copy is valid, `cached` replaces them.
 ///
 /// # Errors
 /// Fails like [`update`].
-pub fn update_with_cache<D: SharedDocument, E: std::error::Error + 'static>(
+pub fn update_with_cache<D: SharedFile, E: std::error::Error + 'static>(
     backend: &dyn RegistryBackend,
     clock: &dyn Clock,
     owner: &ProcessIdentity,
     timeouts: &RegistryTimeouts,
-    options: &DocumentUpdateOptions,
+    options: &FileUpdateOptions,
     cached: Option<&D>,
     mut change: impl FnMut(&D) -> Result<Option<D>, E>,
-) -> Result<DocumentUpdateOutcome, DocumentUpdateError<E>> {
+) -> Result<FileUpdateOutcome, FileUpdateError<E>> {
     let deadline = clock.boottime() + timeouts.overall;
     let cx = RegistryUpdateContext { backend, clock, owner, timeouts, deadline };
-    let mut update = SharedDocumentUpdateInProgress {
+    let mut update = UpdateInProgress {
         cx,
         options,
         cached,
@@ -171,63 +171,61 @@ pub fn update_with_cache<D: SharedDocument, E: std::error::Error + 'static>(
     result
 }
 
-enum DocumentUpdateAttemptOutcome {
-    Done(DocumentUpdateOutcome),
-    /// The registry lease was lost or the document changed, so the update must start over.
+enum AttemptOutcome {
+    Done(FileUpdateOutcome),
+    /// The registry lease was lost or the file changed, so the update must start over.
     Retry,
-    /// The shared document is corrupt. Retry once it changes or has been unchanged for this long.
-    Corrupt(CorruptDocumentError, Duration),
+    /// The shared file is corrupt. Retry once it changes or has been unchanged for this long.
+    Corrupt(CorruptFileError, Duration),
 }
 
-struct SharedDocumentUpdateInProgress<'a, D, E> {
+struct UpdateInProgress<'a, D, E> {
     cx: RegistryUpdateContext<'a>,
-    options: &'a DocumentUpdateOptions,
+    options: &'a FileUpdateOptions,
     cached: Option<&'a D>,
     /// This is a trait object because the algorithm would otherwise be compiled for each of over a hundred callers.
     change: &'a mut dyn FnMut(&D) -> Result<Option<D>, E>,
     intent_state: QueuedRegistryChangeState,
-    /// Whether this update has queued its change, which it does only while the document lacks it.
+    /// Whether this update has queued its change, which it does only while the file lacks it.
     has_submitted_intent: bool,
     /// Whether another updater has applied the change that this update queued (its intent).
     is_applied: bool,
     /// The last listing of the registry's directory made while holding the lease.
     listing: Option<Vec<String>>,
     corruption_timer: Option<CorruptFileTimer>,
-    /// Whether this update has seen a corrupt document at any point.
+    /// Whether this update has seen a corrupt file at any point.
     saw_corruption: bool,
 }
 
-impl<D: SharedDocument, E: std::error::Error + 'static> SharedDocumentUpdateInProgress<'_, D, E> {
-    fn run(&mut self) -> Result<DocumentUpdateOutcome, DocumentUpdateError<E>> {
+impl<D: SharedFile, E: std::error::Error + 'static> UpdateInProgress<'_, D, E> {
+    fn run(&mut self) -> Result<FileUpdateOutcome, FileUpdateError<E>> {
         let mut backoff = self.cx.backoff();
         loop {
             match self.attempt() {
-                Err(DocumentUpdateError::Backend(err))
-                    if err.is_retryable() && !self.cx.is_past_deadline() =>
-                {
+                Err(FileUpdateError::Backend(err)) if err.is_retryable() && !self.cx.is_past_deadline() => {
                     tracing::debug!(%err, "registry update failed with a transient error, retrying");
                     backoff.wait(self.cx.clock);
                 }
                 Err(err) => return Err(err),
-                Ok(DocumentUpdateAttemptOutcome::Done(outcome)) => return Ok(outcome),
-                Ok(DocumentUpdateAttemptOutcome::Retry) if self.cx.is_past_deadline() => {
-                    return Err(DocumentUpdateError::LeaseLost(self.display_path()));
+                Ok(AttemptOutcome::Done(outcome)) => return Ok(outcome),
+                Ok(AttemptOutcome::Retry) if self.cx.is_past_deadline() => {
+                    return Err(FileUpdateError::LeaseLost(self.display_path()));
                 }
-                Ok(DocumentUpdateAttemptOutcome::Retry) => backoff.wait(self.cx.clock),
-                Ok(DocumentUpdateAttemptOutcome::Corrupt(source, _)) if self.cx.is_past_deadline() => {
-                    return Err(DocumentUpdateError::Corrupt { file: self.display_path(), source });
+                Ok(AttemptOutcome::Retry) => backoff.wait(self.cx.clock),
+                Ok(AttemptOutcome::Corrupt(source, _)) if self.cx.is_past_deadline() => {
+                    return Err(FileUpdateError::Corrupt { file: self.display_path(), source });
                 }
-                Ok(DocumentUpdateAttemptOutcome::Corrupt(_, timeout)) => self.wait_for_change(timeout)?,
+                Ok(AttemptOutcome::Corrupt(_, timeout)) => self.wait_for_change(timeout)?,
             }
         }
     }
 
-    /// Returns the document's full path or URL, for messages.
+    /// Returns the file's full path or URL, for messages.
     fn display_path(&self) -> String {
         self.cx.backend.display_path(&self.options.files.file)
     }
 
-    fn attempt(&mut self) -> Result<DocumentUpdateAttemptOutcome, DocumentUpdateError<E>> {
+    fn attempt(&mut self) -> Result<AttemptOutcome, FileUpdateError<E>> {
         let cx = self.cx;
         cx.backend.verify_exclusion()?;
         let _queue_guard =
@@ -235,17 +233,15 @@ impl<D: SharedDocument, E: std::error::Error + 'static> SharedDocumentUpdateInPr
         let lease = if self.is_applied { Ok(None) } else { acquire::acquire(cx, &mut || self.poll_intent()) };
         let lease = lease.map_err(|err| match err {
             RegistryLeaseAcquireError::Held(holder) => {
-                DocumentUpdateError::LeaseHeld { holder, waited: cx.timeouts.overall }
+                FileUpdateError::LeaseHeld { holder, waited: cx.timeouts.overall }
             }
             RegistryLeaseAcquireError::Backend(err) => err.into(),
         })?;
         let Some(lease) = lease else {
-            return Ok(DocumentUpdateAttemptOutcome::Done(DocumentUpdateOutcome::Committed {
-                restored: None,
-            }));
+            return Ok(AttemptOutcome::Done(FileUpdateOutcome::Committed { restored: None }));
         };
         let attempt = self.update_under_lease(&lease);
-        if let Ok(DocumentUpdateAttemptOutcome::Done(DocumentUpdateOutcome::Committed { .. })) = attempt {
+        if let Ok(AttemptOutcome::Done(FileUpdateOutcome::Committed { .. })) = attempt {
             remove_leftovers(&cx, self.listing.take());
         }
         lease.release();
@@ -259,7 +255,7 @@ impl<D: SharedDocument, E: std::error::Error + 'static> SharedDocumentUpdateInPr
         match (&self.intent_state, &self.options.intent) {
             (QueuedRegistryChangeState::NotSubmitted, Some(intent)) => {
                 if D::TRIES_CHANGE_BEFORE_INTENT {
-                    // If the document is missing or incomplete, try again on a later poll.
+                    // If the file is missing or incomplete, try again on a later poll.
                     let Some(result) = self.dry_run_change() else { return false };
                     if !matches!(result, Ok(Some(_))) {
                         // No intent is needed. Errors and required probes are handled under the lease.
@@ -281,56 +277,56 @@ impl<D: SharedDocument, E: std::error::Error + 'static> SharedDocumentUpdateInPr
         self.is_applied
     }
 
-    /// Runs the change function on the current document without writing. Returns `None` if the document is unreadable
+    /// Runs the change function on the current file without writing. Returns `None` if the file is unreadable
     /// or needs repair.
     fn dry_run_change(&mut self) -> Option<Result<Option<D>, E>> {
-        let Ok(SharedDocumentParseOutcome::Valid(DocumentSnapshot { doc, .. })) =
+        let Ok(ParseOutcome::Valid(ParsedFile { value, .. })) =
             read_latest::<D>(self.cx.backend, &self.options.files)
         else {
             return None;
         };
 
-        let is_intact = self.repair(&doc).is_ok_and(|repaired| repaired.is_none());
+        let is_intact = self.repair(&value).is_ok_and(|repaired| repaired.is_none());
         if !is_intact {
             return None;
         }
-        Some((self.change)(&doc))
+        Some((self.change)(&value))
     }
 
-    /// Reads, changes and commits the shared document while holding the lease (update steps 3 to 5).
+    /// Reads, changes and commits the shared file while holding the lease (update steps 3 to 5).
     fn update_under_lease(
         &mut self,
         lease: &HeldRegistryWriteLease<'_>,
-    ) -> Result<DocumentUpdateAttemptOutcome, DocumentUpdateError<E>> {
+    ) -> Result<AttemptOutcome, FileUpdateError<E>> {
         let files = &self.options.files;
-        let InvalidDocumentContent { content, tag, cause } =
+        let InvalidContent { content, tag, cause } =
             match self.cx.retry_read(|| read_latest::<D>(self.cx.backend, files))? {
-                SharedDocumentParseOutcome::Valid(DocumentSnapshot { doc, tag, .. }) => {
+                ParseOutcome::Valid(ParsedFile { value, tag, .. }) => {
                     self.corruption_timer = None;
-                    let repaired = self.repair(&doc)?;
-                    return self.apply(lease, &doc, repaired, &FileReplacePrecondition::Tag(tag));
+                    let repaired = self.repair(&value)?;
+                    return self.apply(lease, &value, repaired, &FileReplacePrecondition::Tag(tag));
                 }
-                SharedDocumentParseOutcome::Invalid(invalid) => invalid,
+                ParseOutcome::Invalid(invalid) => invalid,
             };
 
-        let is_missing = content == RawDocumentContent::Missing;
+        let is_missing = content == RawContent::Missing;
         let base =
             if is_missing { FileReplacePrecondition::Absent } else { FileReplacePrecondition::Tag(tag) };
         let copy = self.cx.retry_read(|| read_last_good::<D>(self.cx.backend, files))?;
-        if content.is_blank() && matches!(copy, LastGoodDocumentCopy::Missing) {
+        if content.is_blank() && matches!(copy, LastGoodCopy::Missing) {
             return if self.options.create_missing {
                 let empty = D::empty();
                 let repaired = self.cached.and_then(|cached| empty.repaired_from(cached));
                 self.apply(lease, &empty, repaired, &base)
             } else {
                 let file = self.display_path();
-                Err(DocumentUpdateError::Missing(MissingDocument { file, empty: !is_missing, copy: false }))
+                Err(FileUpdateError::Missing(MissingFile { file, empty: !is_missing, copy: false }))
             };
         }
 
         let copy = match copy {
-            LastGoodDocumentCopy::Valid(doc) => Some(doc),
-            LastGoodDocumentCopy::Invalid | LastGoodDocumentCopy::Missing => self.cached.cloned(),
+            LastGoodCopy::Valid(value) => Some(value),
+            LastGoodCopy::Invalid | LastGoodCopy::Missing => self.cached.cloned(),
         };
         let RegistryTimeouts { stale_after, torn_read, overall, .. } = *self.cx.timeouts;
         if !self.saw_corruption {
@@ -341,14 +337,14 @@ impl<D: SharedDocument, E: std::error::Error + 'static> SharedDocumentUpdateInPr
 
         let age = CorruptFileTimer::observe(&mut self.corruption_timer, &content, self.cx.clock.boottime());
         match copy {
-            Some(doc) if age >= stale_after || is_missing && self.was_replace_interrupted()? => {
-                self.restore(lease, &doc, &content, base)
+            Some(value) if age >= stale_after || is_missing && self.was_replace_interrupted()? => {
+                self.restore(lease, &value, &content, base)
             }
-            Some(_) => Ok(DocumentUpdateAttemptOutcome::Corrupt(cause, stale_after)),
+            Some(_) => Ok(AttemptOutcome::Corrupt(cause, stale_after)),
             None if age >= torn_read => {
-                Err(DocumentUpdateError::NoCopy { file: self.display_path(), source: cause })
+                Err(FileUpdateError::NoCopy { file: self.display_path(), source: cause })
             }
-            None => Ok(DocumentUpdateAttemptOutcome::Corrupt(cause, torn_read)),
+            None => Ok(AttemptOutcome::Corrupt(cause, torn_read)),
         }
     }
 
@@ -360,7 +356,7 @@ impl<D: SharedDocument, E: std::error::Error + 'static> SharedDocumentUpdateInPr
         Ok(names.iter().any(|name| name.starts_with(REPLACED_PREFIX) && name.ends_with(&suffix)))
     }
 
-    /// Waits until the corrupt document's content changes or has been unchanged for `timeout`.
+    /// Waits until the corrupt file's content changes or has been unchanged for `timeout`.
     fn wait_for_change(&mut self, timeout: Duration) -> BackendResult<()> {
         if let Some(timer) = &self.corruption_timer
             && !timer.wait_while_unchanged(&self.cx, &self.options.files, timeout)?
@@ -370,17 +366,17 @@ impl<D: SharedDocument, E: std::error::Error + 'static> SharedDocumentUpdateInPr
         Ok(())
     }
 
-    /// Repairs a shared document's lost data from its last good copy and the cached copy. Returns `None` if nothing was
+    /// Repairs a shared file's lost data from its last good copy and the cached copy. Returns `None` if nothing was
     /// lost.
-    fn repair(&self, doc: &D) -> BackendResult<Option<D>> {
+    fn repair(&self, value: &D) -> BackendResult<Option<D>> {
         let files = &self.options.files;
-        let repaired = self.cx.retry_read(|| repair_from_last_good(self.cx.backend, files, doc))?;
+        let repaired = self.cx.retry_read(|| repair_from_last_good(self.cx.backend, files, value))?;
         let repaired_from_cache =
-            self.cached.and_then(|cached| repaired.as_ref().unwrap_or(doc).repaired_from(cached));
+            self.cached.and_then(|cached| repaired.as_ref().unwrap_or(value).repaired_from(cached));
         Ok(repaired_from_cache.or(repaired))
     }
 
-    /// Applies other updaters' queued changes and then this update's change to the document `current`, and commits the
+    /// Applies other updaters' queued changes and then this update's change to the file `current`, and commits the
     /// result. If `repaired` is given, it is used instead and is always written.
     fn apply(
         &mut self,
@@ -388,7 +384,7 @@ impl<D: SharedDocument, E: std::error::Error + 'static> SharedDocumentUpdateInPr
         current: &D,
         repaired: Option<D>,
         base: &FileReplacePrecondition,
-    ) -> Result<DocumentUpdateAttemptOutcome, DocumentUpdateError<E>> {
+    ) -> Result<AttemptOutcome, FileUpdateError<E>> {
         let start = repaired.as_ref().unwrap_or(current);
         let mut batch = ProcessedRegistryChangeBatch::apply_pending(
             lease,
@@ -399,7 +395,7 @@ impl<D: SharedDocument, E: std::error::Error + 'static> SharedDocumentUpdateInPr
         );
         self.listing = Some(std::mem::take(&mut batch.other_files));
 
-        let next = (self.change)(batch.doc.as_ref().unwrap_or(start)).map_err(DocumentUpdateError::Change)?;
+        let next = (self.change)(batch.value.as_ref().unwrap_or(start)).map_err(FileUpdateError::Change)?;
         let has_own_change = next.is_some() || repaired.is_some();
         if repaired.is_some() {
             tracing::warn!(
@@ -408,45 +404,43 @@ impl<D: SharedDocument, E: std::error::Error + 'static> SharedDocumentUpdateInPr
             );
         }
 
-        let attempt = match next.or_else(|| batch.doc.take()).or(repaired) {
-            None => DocumentUpdateAttemptOutcome::Done(DocumentUpdateOutcome::Unchanged),
+        let attempt = match next.or_else(|| batch.value.take()).or(repaired) {
+            None => AttemptOutcome::Done(FileUpdateOutcome::Unchanged),
             Some(next) => self.commit(lease, &next.with_next_revision(current), base, None)?,
         };
-        if matches!(attempt, DocumentUpdateAttemptOutcome::Done(_)) {
+        if matches!(attempt, AttemptOutcome::Done(_)) {
             batch.remove_files(self.cx.backend);
         }
 
-        if has_own_change || matches!(attempt, DocumentUpdateAttemptOutcome::Retry) {
+        if has_own_change || matches!(attempt, AttemptOutcome::Retry) {
             return Ok(attempt);
         }
         if self.has_submitted_intent {
             // An earlier holder applied the intent after the last poll, and may have died before it synced.
             self.cx.backend.sync(&self.options.files.file)?;
-            return Ok(DocumentUpdateAttemptOutcome::Done(DocumentUpdateOutcome::Committed {
-                restored: None,
-            }));
+            return Ok(AttemptOutcome::Done(FileUpdateOutcome::Committed { restored: None }));
         }
-        Ok(DocumentUpdateAttemptOutcome::Done(DocumentUpdateOutcome::Unchanged))
+        Ok(AttemptOutcome::Done(FileUpdateOutcome::Unchanged))
     }
 
-    /// Quarantines the corrupt shared document and commits the last good copy, with the change applied unless it fails.
+    /// Quarantines the corrupt shared file and commits the last good copy, with the change applied unless it fails.
     fn restore(
         &mut self,
         lease: &HeldRegistryWriteLease<'_>,
         last_good: &D,
-        corrupt_content: &RawDocumentContent,
+        corrupt_content: &RawContent,
         mut base: FileReplacePrecondition,
-    ) -> Result<DocumentUpdateAttemptOutcome, DocumentUpdateError<E>> {
+    ) -> Result<AttemptOutcome, FileUpdateError<E>> {
         let files = &self.options.files;
         let quarantined = match corrupt_content {
-            RawDocumentContent::Missing => None,
-            RawDocumentContent::Bytes(bytes) => Some(quarantine(&self.cx, files, bytes)?),
-            RawDocumentContent::Unreadable(_) if !lease.is_held()? => {
-                return Ok(DocumentUpdateAttemptOutcome::Retry);
+            RawContent::Missing => None,
+            RawContent::Bytes(bytes) => Some(quarantine(&self.cx, files, bytes)?),
+            RawContent::Unreadable(_) if !lease.is_held()? => {
+                return Ok(AttemptOutcome::Retry);
             }
-            RawDocumentContent::Unreadable(_) => {
+            RawContent::Unreadable(_) => {
                 let Some(name) = quarantine_by_rename(&self.cx, files)? else {
-                    return Ok(DocumentUpdateAttemptOutcome::Retry);
+                    return Ok(AttemptOutcome::Retry);
                 };
                 base = FileReplacePrecondition::Absent;
                 Some(name)
@@ -464,7 +458,7 @@ impl<D: SharedDocument, E: std::error::Error + 'static> SharedDocumentUpdateInPr
             Ok(None) => Ok(self.commit(lease, last_good, &base, restored)?),
             Err(err) => {
                 self.commit(lease, last_good, &base, restored)?;
-                Err(DocumentUpdateError::Change(err))
+                Err(FileUpdateError::Change(err))
             }
         }
     }
@@ -472,12 +466,12 @@ impl<D: SharedDocument, E: std::error::Error + 'static> SharedDocumentUpdateInPr
     fn commit(
         &self,
         lease: &HeldRegistryWriteLease<'_>,
-        doc: &D,
+        value: &D,
         base: &FileReplacePrecondition,
         restored: Option<RegistryRestoreDetails>,
-    ) -> BackendResult<DocumentUpdateAttemptOutcome> {
+    ) -> BackendResult<AttemptOutcome> {
         let files = &self.options.files;
-        let text = doc.render();
+        let text = value.render();
         check_size(text.as_bytes()).map_err(|cause| RegistryBackendError {
             op: RegistryBackendOp::Stage,
             path: self.display_path(),
@@ -485,11 +479,9 @@ impl<D: SharedDocument, E: std::error::Error + 'static> SharedDocumentUpdateInPr
             source: cause.into(),
         })?;
 
-        match commit_document(&self.cx, lease, files, text.as_bytes(), base, restored.is_some())? {
-            CommitOutcome::Committed => {
-                Ok(DocumentUpdateAttemptOutcome::Done(DocumentUpdateOutcome::Committed { restored }))
-            }
-            CommitOutcome::LeaseLost | CommitOutcome::Conflict => Ok(DocumentUpdateAttemptOutcome::Retry),
+        match commit_file(&self.cx, lease, files, text.as_bytes(), base, restored.is_some())? {
+            CommitOutcome::Committed => Ok(AttemptOutcome::Done(FileUpdateOutcome::Committed { restored })),
+            CommitOutcome::LeaseLost | CommitOutcome::Conflict => Ok(AttemptOutcome::Retry),
         }
     }
 }

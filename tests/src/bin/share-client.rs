@@ -21,8 +21,8 @@ use forest_agent::testing::config::AgentSettings;
 use forest_agent::testing::queue_lock_path;
 use forest_core::registry::{Registry, add_tombstone};
 use forest_shared_file::{
-    Clock as _, DocumentUpdateOptions, FsRegistryBackend, ProcessIdentity, RegistryTimeouts,
-    RegistryUpdateQueue, SystemClock, update,
+    Clock as _, FileUpdateOptions, FsRegistryBackend, ProcessIdentity, RegistryTimeouts, RegistryUpdateQueue,
+    SystemClock, update,
 };
 use forest_tests::concurrent_register::{UPDATES_FOREST_ID, register_concurrently};
 use forest_tests::readers::{RegistryReadStats, read_once};
@@ -79,7 +79,7 @@ fn run_updates(config: &str, label: &str, count: &str) -> anyhow::Result<()> {
                     &SystemClock,
                     &owner,
                     &RegistryTimeouts::default(),
-                    &DocumentUpdateOptions::default(),
+                    &FileUpdateOptions::default(),
                     change,
                 )?)
             });

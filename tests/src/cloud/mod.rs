@@ -19,7 +19,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use forest_core::node_key::NodeKey;
 use forest_core::registry::Registry;
-use forest_shared_file::SharedDocument as _;
+use forest_shared_file::SharedFile as _;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 

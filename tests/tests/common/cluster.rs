@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
 use forest_core::cluster_record::{ClusterRecordDocument, SharedClusterRecord};
-use forest_shared_file::SharedDocument as _;
+use forest_shared_file::SharedFile as _;
 use forest_tests::node::{Node, node_builder};
 use forest_tests::wait::{wait_for_value, wait_until};
 use forest_tests::{http, rogue_server};

@@ -29,7 +29,7 @@ use forest_core::spec::{ForestSpec, MachineProviderKind};
 use forest_core::streams::StreamInventory;
 use forest_jetstream::snapshot::StreamBackupRecord;
 use forest_shared_file::remote::ShareFailure;
-use forest_shared_file::{RegistryLeaseHolder, SharedDocument, SharedDocumentPaths};
+use forest_shared_file::{RegistryLeaseHolder, SharedFile, SharedFilePaths};
 use morpheus::testing::{CliConfig, EnvironmentVariables, find_schema};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -55,7 +55,7 @@ fn agent_settings() -> AgentSettings {
     AgentSettings::load(&sample_path("0.1/node/agent.yaml")).unwrap()
 }
 
-fn read_from_share<D: SharedDocument>(paths: &SharedDocumentPaths) -> D {
+fn read_from_share<D: SharedFile>(paths: &SharedFilePaths) -> D {
     D::parse(read_sample(&format!("0.1/share/{}", paths.file)).as_bytes()).unwrap()
 }
 
@@ -174,7 +174,7 @@ fn later_format_of_the_signed_document_counts_only_with_a_valid_signature() {
 
 #[test]
 fn sample_registry_has_the_signed_entries_of_both_nodes() {
-    let registry: Registry = read_from_share(&SharedDocumentPaths::default());
+    let registry: Registry = read_from_share(&SharedFilePaths::default());
     let verified = registry.verified(sealed_document().content(), None);
 
     assert_eq!(verified.tampering, [""; 0]);

@@ -10,8 +10,8 @@ use async_nats::jetstream::stream;
 use forest_basics::time::rfc3339;
 use forest_core::registry::{Registry, edit_forest};
 use forest_shared_file::{
-    DocumentUpdateOptions, DocumentUpdateOutcome, FsRegistryBackend, ProcessIdentity, RegistryTimeouts,
-    SystemClock, update,
+    FileUpdateOptions, FileUpdateOutcome, FsRegistryBackend, ProcessIdentity, RegistryTimeouts, SystemClock,
+    update,
 };
 use forest_tests::client::{BlockingJetStreamTestClient, create_stream_with_retry};
 use forest_tests::node::{Node, node_builder};
@@ -166,10 +166,10 @@ impl StateFileCorruptionFixture {
         };
         let backend = FsRegistryBackend::open(&self.grove.path("share"), None).unwrap();
         let owner = ProcessIdentity::current("cli");
-        let options = DocumentUpdateOptions::default();
+        let options = FileUpdateOptions::default();
         let outcome =
             update(&backend, &SystemClock, &owner, &RegistryTimeouts::default(), &options, change).unwrap();
-        assert_eq!(outcome, DocumentUpdateOutcome::Committed { restored: None });
+        assert_eq!(outcome, FileUpdateOutcome::Committed { restored: None });
         let client = BlockingJetStreamTestClient::connect(&[self.grove.client_address()]);
         client.run(|js| async move {
             let subjects = vec!["orders.>".to_owned()];

@@ -12,8 +12,7 @@ use std::time::{Duration, Instant};
 use forest_basics::reason::Reason;
 use forest_core::registry::{Registry, add_tombstone};
 use forest_shared_file::{
-    Clock as _, DocumentUpdateOptions, FsRegistryBackend, ProcessIdentity, RegistryTimeouts, SystemClock,
-    update,
+    Clock as _, FileUpdateOptions, FsRegistryBackend, ProcessIdentity, RegistryTimeouts, SystemClock, update,
 };
 use forest_tests::hangfs::HangingFuseFilesystem;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
@@ -235,7 +234,7 @@ fn registry_update_reports_a_share_that_rejects_dot_files() {
     let fixture = HangingFilesystemFixture::mount();
     let register = || {
         let backend = FsRegistryBackend::open(fixture.fs.path(), None).unwrap();
-        let options = DocumentUpdateOptions { create_missing: true, ..DocumentUpdateOptions::default() };
+        let options = FileUpdateOptions { create_missing: true, ..FileUpdateOptions::default() };
         let owner = ProcessIdentity::current("test");
         let timeouts = RegistryTimeouts::default();
         update(&backend, &SystemClock, &owner, &timeouts, &options, |registry: &Registry| {

@@ -13,7 +13,7 @@ use forest_core::node_key::NodeKey;
 use forest_core::signed_document::TrustedDocument;
 use forest_jetstream::client::{AccountLogins, NatsClient};
 use forest_jetstream::snapshot::{self, BackupCandidate, CaptureOutcome, ProgressCallback, RangeOptions};
-use forest_shared_file::SharedDocument as _;
+use forest_shared_file::SharedFile as _;
 use jiff::Timestamp;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;

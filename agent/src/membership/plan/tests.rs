@@ -1,6 +1,6 @@
 use forest_core::cluster_record::{ClusterRecordDocument, LeavingNode, NodeLeaveStage};
 use forest_jetstream::system::MetaGroupMember;
-use forest_shared_file::SharedDocument;
+use forest_shared_file::SharedFile;
 use jiff::Timestamp;
 use proptest::prelude::*;
 

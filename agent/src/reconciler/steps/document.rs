@@ -23,9 +23,7 @@ use forest_basics::reason::Reason;
 use forest_core::node_key::{NodeKey, NodePublicKey};
 use forest_core::registry::Registry;
 use forest_core::signed_document::{self, DocumentRejection, SignedForestDocument};
-use forest_shared_file::{
-    DocumentReadError, DocumentUpdateOptions, DocumentUpdateOutcome, SharedDocument as _,
-};
+use forest_shared_file::{FileReadError, FileUpdateOptions, FileUpdateOutcome, SharedFile as _};
 
 use self::admission_queue::DocumentWithRequests;
 use self::open_forest::OpenForestChange;
@@ -167,9 +165,9 @@ impl SignedDocumentStore {
     async fn read_registry(&self, dir: &OpenedShare) -> Result<Registry, Fault> {
         let settings = &self.registrar.settings;
         match self.registrar.read(dir).await?.file {
-            Ok(snapshot) => Ok(snapshot.doc),
+            Ok(parsed) => Ok(parsed.value),
             // On a share the CLI creates the registry, so a missing one there means that the directory is wrong.
-            Err(DocumentReadError::Missing(_)) if settings.share.is_none() => Ok(Registry::empty()),
+            Err(FileReadError::Missing(_)) if settings.share.is_none() => Ok(Registry::empty()),
             Err(err) => Err(read_fault(settings, &err)),
         }
     }
@@ -256,7 +254,7 @@ impl SignedDocumentStore {
         let apply = move |shared: &DocumentWithRequests| {
             Ok(change.apply(&settings, &shared.file, &shared.requests)?.map(DocumentWithRequests::from))
         };
-        let options = DocumentUpdateOptions { files, create_missing: true, intent };
+        let options = FileUpdateOptions { files, create_missing: true, intent };
         self.registrar.update_file(dir, options, cached, apply).await?;
         if replaces_key {
             self.history().replaced_key_at = Some(Instant::now());
@@ -280,9 +278,9 @@ impl SignedDocumentStore {
             Ok(Some(accepted.document.file().clone()))
         };
 
-        let options = DocumentUpdateOptions { files, create_missing: true, intent: None };
+        let options = FileUpdateOptions { files, create_missing: true, intent: None };
         let outcome = self.registrar.update_file(dir, options, cached, change).await?;
-        Ok(matches!(outcome, DocumentUpdateOutcome::Committed { .. }))
+        Ok(matches!(outcome, FileUpdateOutcome::Committed { .. }))
     }
 
     /// Puts `accepted` into effect and stores it, whatever the `result` of the check is.

@@ -18,9 +18,9 @@ use forest_core::registry::{
 };
 use forest_shared_file::remote::RemoteBackend;
 use forest_shared_file::{
-    DocumentReadError, DocumentSnapshot, DocumentUpdateError, DocumentUpdateOptions, DocumentUpdateOutcome,
-    FsRegistryBackend, ProcessIdentity, RegistryBackend, RegistryTimeouts, RegistryUpdateQueue,
-    SharedDocument as _, SharedDocumentPaths, SystemClock,
+    FileReadError, FileUpdateError, FileUpdateOptions, FileUpdateOutcome, FsRegistryBackend, ParsedFile,
+    ProcessIdentity, RegistryBackend, RegistryTimeouts, RegistryUpdateQueue, SharedFile as _,
+    SharedFilePaths, SystemClock,
 };
 use jiff::Timestamp;
 use serde_json::Value;
@@ -81,7 +81,7 @@ pub struct AppliedNodeRegistration {
 
 /// What one read of the registry's directory found. Nothing in it has been verified.
 pub struct RegistryRead {
-    pub file: Result<DocumentSnapshot<Registry>, DocumentReadError>,
+    pub file: Result<ParsedFile<Registry>, FileReadError>,
     /// The names of the corrupt copies that were moved aside.
     pub quarantined: Vec<String>,
 }
@@ -115,11 +115,11 @@ impl NodeRegistrar {
         self.update_worker.wait_until_idle(timeout).await
     }
 
-    pub(super) fn files(&self) -> SharedDocumentPaths {
+    pub(super) fn files(&self) -> SharedFilePaths {
         if self.settings.has_built_in_share {
-            return SharedDocumentPaths::default();
+            return SharedFilePaths::default();
         }
-        SharedDocumentPaths::new(&self.settings.registry.file_name().unwrap_or_default().to_string_lossy())
+        SharedFilePaths::new(&self.settings.registry.file_name().unwrap_or_default().to_string_lossy())
     }
 
     pub(super) fn backend(&self, dir: &OpenedShare) -> Result<Box<dyn RegistryBackend>, Fault> {
@@ -230,8 +230,8 @@ impl NodeRegistrar {
         &self,
         dir: &OpenedShare,
         change: impl FnMut(&Registry) -> Result<Option<Registry>, Fault> + Send + 'static,
-    ) -> Result<DocumentUpdateOutcome, Fault> {
-        let options = DocumentUpdateOptions { files: self.files(), ..DocumentUpdateOptions::default() };
+    ) -> Result<FileUpdateOutcome, Fault> {
+        let options = FileUpdateOptions { files: self.files(), ..FileUpdateOptions::default() };
         self.update_file(dir, options, None, change).await
     }
 
@@ -262,10 +262,10 @@ impl NodeRegistrar {
 
         match finished.map_err(|err| hung_fault(&err))? {
             Ok(registered) => Ok(RegistrationAttempt::Registered(registered)),
-            Err(DocumentUpdateError::Change(RegistrationError::NeedsProbe(entries))) => {
+            Err(FileUpdateError::Change(RegistrationError::NeedsProbe(entries))) => {
                 Ok(RegistrationAttempt::NeedsProbe(entries))
             }
-            Err(DocumentUpdateError::Change(err)) => Err(registration_fault(&err)),
+            Err(FileUpdateError::Change(err)) => Err(registration_fault(&err)),
             Err(err) => Err(Fault::new(err.reason().unwrap_or(Reason::RegistryWrite), format_chain(&err))),
         }
     }
@@ -298,7 +298,7 @@ struct RegistrationJob {
     cached: Option<Arc<Registry>>,
     backend: Box<dyn RegistryBackend>,
     timeouts: RegistryTimeouts,
-    files: SharedDocumentPaths,
+    files: SharedFilePaths,
     verifier: ShareVerifier,
     registration: NodeRegistration,
     owner: ProcessIdentity,
@@ -312,8 +312,8 @@ struct RegistrationProgress {
 }
 
 impl RegistrationJob {
-    fn run(mut self) -> Result<AppliedNodeRegistration, DocumentUpdateError<RegistrationError>> {
-        let options = DocumentUpdateOptions {
+    fn run(mut self) -> Result<AppliedNodeRegistration, FileUpdateError<RegistrationError>> {
+        let options = FileUpdateOptions {
             create_missing: self.may_create_registry(),
             files: self.files,
             intent: self.verifier.intent(&self.registration),
@@ -336,7 +336,7 @@ impl RegistrationJob {
         let entry =
             latest.entry_json(&self.settings.forest, &self.settings.node).cloned().unwrap_or_default();
 
-        let was_repaired = action == RegistryEntryAction::None && outcome != DocumentUpdateOutcome::Unchanged;
+        let was_repaired = action == RegistryEntryAction::None && outcome != FileUpdateOutcome::Unchanged;
         let repair = match repair_summary(&outcome) {
             None if was_repaired => Some("restored lost registry data from this node's cache".to_owned()),
             summary => summary,
@@ -394,12 +394,12 @@ fn is_forest_directory(
     let bootstrap_id =
         |secrets: &ClusterRecordDocument| secrets.record().map(|record| record.bootstrap_id.clone());
     let shared = forest_shared_file::read::<ClusterRecordDocument>(backend, &SystemClock, timeouts, &files);
-    let shared = shared.ok().and_then(|snapshot| bootstrap_id(&snapshot.doc));
+    let shared = shared.ok().and_then(|parsed| bootstrap_id(&parsed.value));
     shared.is_some() && shared == read_cached_record(&settings.state_dir).as_ref().and_then(bootstrap_id)
 }
 
-fn repair_summary(outcome: &DocumentUpdateOutcome) -> Option<String> {
-    let DocumentUpdateOutcome::Committed { restored: Some(restored) } = outcome else {
+fn repair_summary(outcome: &FileUpdateOutcome) -> Option<String> {
+    let FileUpdateOutcome::Committed { restored: Some(restored) } = outcome else {
         return None;
     };
     Some(match &restored.quarantined {
@@ -468,7 +468,7 @@ impl ReconcileStep for RegistryEntryReconcileStep {
         };
         let mut updates = vec![ObservedStateUpdate::QuarantinedFiles(quarantined)];
         let file = match file {
-            Ok(file) => file.doc,
+            Ok(file) => file.value,
             Err(err) => {
                 let result = check_from_read_error(&registrar.settings, &err, share.secrets.is_some());
                 return ReconcileStepCheckOutcome::new(result, updates);
@@ -637,11 +637,11 @@ async fn check_entry(
 /// update algorithm knows when to create a new one and when to restore the last good copy.
 fn check_from_read_error(
     settings: &AgentSettings,
-    err: &DocumentReadError,
+    err: &FileReadError,
     is_bootstrapped: bool,
 ) -> Result<ReconcileStepSyncStatus, Fault> {
     let fault = read_fault(settings, err);
-    let may_create = matches!(err, DocumentReadError::Missing(_)) && settings.share.is_none();
+    let may_create = matches!(err, FileReadError::Missing(_)) && settings.share.is_none();
     if may_create && !is_bootstrapped {
         // The cluster record is written before a new registry is created.
         let message = "waiting for the cluster record before creating the registry";
@@ -649,7 +649,7 @@ fn check_from_read_error(
     } else if may_create {
         let remedy = "wait for the agent to create the registry or restore its last good copy";
         Ok(ReconcileStepSyncStatus::Drifted(fault.with_remedy(remedy)))
-    } else if !is_bootstrapped || matches!(err, DocumentReadError::Unreadable(_)) {
+    } else if !is_bootstrapped || matches!(err, FileReadError::Unreadable(_)) {
         // An apply would only report that the secrets are missing, or that it cannot read the file either.
         Err(fault)
     } else {
@@ -658,14 +658,14 @@ fn check_from_read_error(
 }
 
 /// Converts a registry read error to a fault that includes the registry's path, with a remedy if permission was denied.
-pub fn read_fault(settings: &AgentSettings, err: &DocumentReadError) -> Fault {
+pub fn read_fault(settings: &AgentSettings, err: &FileReadError) -> Fault {
     let mut message = format_chain(err);
     let path = settings.registry.display().to_string();
     if !message.contains(&path) {
         message = format!("{path}: {message}");
     }
     let fault = Fault::new(err.reason(), message);
-    let denied = matches!(err, DocumentReadError::Unreadable(err) if err.kind == registry::RegistryBackendErrorKind::Denied);
+    let denied = matches!(err, FileReadError::Unreadable(err) if err.kind == registry::RegistryBackendErrorKind::Denied);
     if denied { fault.mark_needs_root() } else { fault }
 }
 

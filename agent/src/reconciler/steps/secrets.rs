@@ -11,8 +11,7 @@ use forest_core::cluster_record::{self, ClusterRecordDocument, ClusterRecordProb
 use forest_core::registry::Registry;
 use forest_core::signed_document::{ForestDocument, ForestLifecycleStatus, MemberState, StatementKey};
 use forest_shared_file::{
-    DocumentReadError, DocumentUpdateOptions, DocumentUpdateOutcome, SharedDocument, SharedDocumentPaths,
-    SystemClock,
+    FileReadError, FileUpdateOptions, FileUpdateOutcome, SharedFile, SharedFilePaths, SystemClock,
 };
 use jiff::Timestamp;
 
@@ -43,7 +42,7 @@ struct ClusterRecordRead {
     verifier: ShareVerifier,
     view: VerifiedClusterRecord,
     /// The error, if the file is corrupt or unreadable.
-    error: Option<DocumentReadError>,
+    error: Option<FileReadError>,
 }
 
 impl SecretsStore {
@@ -93,7 +92,7 @@ impl SecretsStore {
         read.error.map_or(Ok(read.view.record), |err| Err(to_fault(&err)))
     }
 
-    fn paths(&self) -> SharedDocumentPaths {
+    fn paths(&self) -> SharedFilePaths {
         cluster_record::document_paths(&self.registrar.settings.forest)
     }
 
@@ -105,8 +104,8 @@ impl SecretsStore {
         let read = move || {
             let (file, error) =
                 match forest_shared_file::read(&*verifier.backend, &SystemClock, &timeouts, &files) {
-                    Ok(snapshot) => (snapshot.doc, None),
-                    Err(DocumentReadError::Missing(_)) => (ClusterRecordDocument::empty(), None),
+                    Ok(parsed) => (parsed.value, None),
+                    Err(FileReadError::Missing(_)) => (ClusterRecordDocument::empty(), None),
                     Err(err) => (ClusterRecordDocument::empty(), Some(err)),
                 };
             ClusterRecordRead { view: verifier.verify_record(&file), verifier, error }
@@ -136,9 +135,9 @@ impl SecretsStore {
                 .map(|changed| view.sign(changed, document, key))
                 .or_else(|| view.repaired(document, key)))
         };
-        let options = DocumentUpdateOptions { files: self.paths(), create_missing: true, intent: None };
+        let options = FileUpdateOptions { files: self.paths(), create_missing: true, intent: None };
         let outcome = self.registrar.update_file(dir, options, cached, change).await?;
-        Ok(matches!(outcome, DocumentUpdateOutcome::Committed { .. }))
+        Ok(matches!(outcome, FileUpdateOutcome::Committed { .. }))
     }
 
     /// Returns the forest's first record, unless anything shows that it has had one. Runs under the lease.
@@ -150,9 +149,9 @@ impl SecretsStore {
             timeouts,
             &self.registrar.files(),
         ) {
-            Ok(snapshot) => snapshot.doc,
+            Ok(parsed) => parsed.value,
             // On a share the CLI creates the registry, so a missing one there means that the directory is wrong.
-            Err(DocumentReadError::Missing(_)) if settings.share.is_none() => Registry::empty(),
+            Err(FileReadError::Missing(_)) if settings.share.is_none() => Registry::empty(),
             Err(err) => return Err(to_fault(&err)),
         };
         let registry = verifier.verify_registry(&file).registry;
@@ -240,7 +239,7 @@ impl SecretsStore {
         };
         read.verifier.require_writable()?;
         Ok(ReconcileStepSyncStatus::Drifted(match &read.error {
-            Some(err @ DocumentReadError::Corrupt { .. }) => to_fault(err),
+            Some(err @ FileReadError::Corrupt { .. }) => to_fault(err),
             Some(err) => return Err(to_fault(err)),
             None if record.is_none() => {
                 self.require_founder(read.verifier.document.content())?;
@@ -270,8 +269,8 @@ impl SecretsStore {
         let mut updates = vec![ObservedStateUpdate::Tampering(tampering)];
         if view.record.record().is_some() {
             let read_at = if view.problem.is_none() { Some(Instant::now()) } else { None };
-            let snapshot = ClusterRecordSnapshot { record: view.record.clone(), read_at };
-            updates.push(ObservedStateUpdate::ClusterRecord(Box::new(snapshot)));
+            let parsed = ClusterRecordSnapshot { record: view.record.clone(), read_at };
+            updates.push(ObservedStateUpdate::ClusterRecord(Box::new(parsed)));
         }
 
         Ok(ReconcileStepCheckOutcome::new(status, updates).with_persist(move || {
@@ -285,7 +284,7 @@ impl SecretsStore {
     }
 }
 
-fn to_fault(err: &DocumentReadError) -> Fault {
+fn to_fault(err: &FileReadError) -> Fault {
     Fault::new(err.reason(), format_chain(err))
 }
 

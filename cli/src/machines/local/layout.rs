@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use forest_basics::id::{ForestId, NodeId};
 use forest_core::registry::Registry;
-use forest_shared_file::SharedDocument as _;
+use forest_shared_file::SharedFile as _;
 
 use crate::record::artifacts::NodeBinaryKind;
 

@@ -352,7 +352,7 @@ fn warn_machine_unknown(node: &NodeId) {
 mod tests {
     use std::fs;
 
-    use forest_shared_file::SharedDocument as _;
+    use forest_shared_file::SharedFile as _;
     use serde_json::json;
 
     use super::*;

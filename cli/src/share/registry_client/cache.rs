@@ -14,7 +14,7 @@ use forest_core::cluster_record::{self, ClusterRecordDocument};
 use forest_core::registry::Registry;
 use forest_core::rpc::ShareCopies;
 use forest_shared_file::remote::{FileOperation, FileReply, RemoteBackend, ShareChannel, ShareFailure};
-use forest_shared_file::{RegistryBackendErrorKind, SharedDocument};
+use forest_shared_file::{RegistryBackendErrorKind, SharedFile};
 
 use super::RegistryClient;
 use crate::error::CliError;
@@ -46,11 +46,7 @@ impl RegistryClient {
     }
 
     /// Returns the copy of `file` in place of an `error` that is an outage.
-    pub(super) fn cached_instead<D: SharedDocument>(
-        &self,
-        file: &str,
-        error: CliError,
-    ) -> Result<D, CliError> {
+    pub(super) fn cached_instead<D: SharedFile>(&self, file: &str, error: CliError) -> Result<D, CliError> {
         let is_outage = self.offline_cause.is_some() || is_built_in_outage(&error);
         if let Some(text) = self.read_cache(file)
             && is_outage

@@ -6,7 +6,7 @@ use forest_core::cluster_record::{self, ClusterRecordDocument};
 use forest_core::registry::Registry;
 use forest_core::signed_document::{self, RECORD_DIR, SignedForestDocument};
 use forest_shared_file::rebuild::{clear_update_obstacles, quarantine_unusable};
-use forest_shared_file::{SharedDocument, SharedDocumentPaths};
+use forest_shared_file::{SharedFile, SharedFilePaths};
 
 use super::RegistryClient;
 use crate::error::CliError;
@@ -31,7 +31,7 @@ impl RegistryClient {
         self.read(forest)
     }
 
-    fn quarantine<D: SharedDocument>(&self, files: &SharedDocumentPaths) -> Result<(), CliError> {
+    fn quarantine<D: SharedFile>(&self, files: &SharedFilePaths) -> Result<(), CliError> {
         Ok(quarantine_unusable(&*self.backend, files, |bytes: &[u8]| D::parse(bytes).is_ok())?)
     }
 }
@@ -47,7 +47,7 @@ mod tests {
     fn last_good_copy_that_makes_the_repaired_registry_too_large_is_moved_aside() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("registry.json");
-        let last_good = dir.path().join(SharedDocumentPaths::default().last_good);
+        let last_good = dir.path().join(SharedFilePaths::default().last_good);
         // Indentation makes this a hundred times larger when it is written.
         let padding = format!("{}{}0{}", "[".repeat(100), "0,".repeat(20_000), "]".repeat(100));
         fs::write(&file, r#"{"forests": {"elm": {"size": "small"}}}"#).unwrap();

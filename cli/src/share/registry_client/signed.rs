@@ -26,8 +26,8 @@ use forest_core::signed_document::{
     OperatorPins, OperatorPublicKey, RECORD_DIR, SignedForestDocument, TrustedDocument,
 };
 use forest_shared_file::{
-    DocumentReadError, DocumentUpdateOptions, RegistryBackendErrorKind, RegistryTimeouts,
-    SharedDocument as _, SystemClock, read,
+    FileReadError, FileUpdateOptions, RegistryBackendErrorKind, RegistryTimeouts, SharedFile as _,
+    SystemClock, read,
 };
 use jiff::Timestamp;
 
@@ -411,7 +411,7 @@ impl RegistryClient {
             self.discard(&files.last_good)?;
         }
 
-        let options = DocumentUpdateOptions { files, create_missing: true, intent: None };
+        let options = FileUpdateOptions { files, create_missing: true, intent: None };
         let empty = SignedForestDocument::empty();
         let timeouts = RegistryTimeouts::default();
         run_update(self.backend(), &timeouts, &options, &mut |shared: &SignedForestDocument| {
@@ -472,9 +472,9 @@ impl RegistryClient {
         let result = read::<SignedForestDocument>(&*self.backend, &SystemClock, &timeouts, &files);
         self.operator.was_damaged.store(result.is_err(), Ordering::Relaxed);
         match result {
-            Ok(snapshot) => Ok(Ok(snapshot.doc)),
-            Err(DocumentReadError::Missing(_)) => Ok(Err(DocumentRejection::Missing)),
-            Err(DocumentReadError::Unreadable(err)) if err.reason() != Reason::ShareFormat => Err(err.into()),
+            Ok(parsed) => Ok(Ok(parsed.value)),
+            Err(FileReadError::Missing(_)) => Ok(Err(DocumentRejection::Missing)),
+            Err(FileReadError::Unreadable(err)) if err.reason() != Reason::ShareFormat => Err(err.into()),
             Err(_) => Ok(Err(DocumentRejection::Unreadable)),
         }
     }

@@ -6,7 +6,7 @@
 use forest_basics::id::ForestId;
 use forest_core::cluster_record::{self, ClusterRecordDocument, VerifiedClusterRecord};
 use forest_core::registry::{Registry, VerifiedRegistry, edit_forest, remove_forest};
-use forest_shared_file::{DocumentReadError, RegistryTimeouts, SharedDocument as _, SystemClock, read};
+use forest_shared_file::{FileReadError, RegistryTimeouts, SharedFile as _, SystemClock, read};
 use jiff::Timestamp;
 
 use super::RegistryClient;
@@ -61,13 +61,13 @@ impl RegistryClient {
         let files = cluster_record::document_paths(forest);
         let timeouts = RegistryTimeouts::default();
         let file = match read::<ClusterRecordDocument>(&*self.backend, &SystemClock, &timeouts, &files) {
-            Ok(snapshot) => {
+            Ok(parsed) => {
                 if self.is_built_in {
-                    self.cache(&files.file, Some(snapshot.doc.render()));
+                    self.cache(&files.file, Some(parsed.value.render()));
                 }
-                snapshot.doc
+                parsed.value
             }
-            Err(DocumentReadError::Unreadable(err)) => self.cached_instead(&files.file, err.into())?,
+            Err(FileReadError::Unreadable(err)) => self.cached_instead(&files.file, err.into())?,
             Err(_) => ClusterRecordDocument::empty(),
         };
         Ok(file.verified(&self.read_signed(forest)?, None))

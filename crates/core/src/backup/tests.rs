@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 use forest_basics::fault::Fault;
 use forest_basics::id::{ForestId, NodeId};
 use forest_basics::reason::Reason;
-use forest_shared_file::SharedDocument as _;
+use forest_shared_file::SharedFile as _;
 use jiff::Timestamp;
 use proptest::prelude::*;
 

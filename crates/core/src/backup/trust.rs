@@ -13,7 +13,7 @@ use std::io;
 
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
-use forest_shared_file::{MAX_DOCUMENT_BYTES, SharedDocument as _};
+use forest_shared_file::{MAX_SHARED_FILE_BYTES, SharedFile as _};
 use serde_json::{Value, json};
 
 use super::{BackupId, BackupManifest, BackupRepository, BackupStorage, DigestingWriter};
@@ -213,7 +213,7 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
         manifest: &BackupManifest,
         is_trusted: &dyn Fn(&OperatorPublicKey) -> bool,
     ) -> Result<BackedUpDocument, Fault> {
-        if manifest.document.bytes > MAX_DOCUMENT_BYTES {
+        if manifest.document.bytes > MAX_SHARED_FILE_BYTES {
             return Ok(BackedUpDocument::Rejected(DocumentRejection::Unreadable));
         }
         let mut text = Vec::new();

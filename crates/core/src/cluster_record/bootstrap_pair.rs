@@ -64,7 +64,7 @@ impl ClusterRecordDocument {
 
 #[cfg(test)]
 mod tests {
-    use forest_shared_file::SharedDocument as _;
+    use forest_shared_file::SharedFile as _;
     use jiff::Timestamp;
 
     use super::*;

@@ -6,7 +6,7 @@
 //! together.
 
 use forest_basics::id::NodeId;
-use forest_shared_file::CorruptDocumentError;
+use forest_shared_file::CorruptFileError;
 use serde_json::{Map, Value, json};
 
 use super::{ClusterRecordDocument, parse_url_safe};
@@ -42,11 +42,11 @@ pub fn may_join(expected_voters: Option<usize>, others: &[ClusterJoinSlot]) -> b
     others.is_empty() || others.iter().map(|slot| slot.expected_voters).chain([expected_voters]).all(is_safe)
 }
 
-pub(super) fn parse_slots(json: &Map<String, Value>) -> Result<Vec<ClusterJoinSlot>, CorruptDocumentError> {
+pub(super) fn parse_slots(json: &Map<String, Value>) -> Result<Vec<ClusterJoinSlot>, CorruptFileError> {
     let slots = match json.get(JOIN_SLOTS_KEY) {
         None | Some(Value::Null) => return Ok(Vec::new()),
         Some(Value::Array(slots)) => slots,
-        Some(_) => return Err(CorruptDocumentError(format!("{JOIN_SLOTS_KEY} must be a list"))),
+        Some(_) => return Err(CorruptFileError(format!("{JOIN_SLOTS_KEY} must be a list"))),
     };
     let read_slot = |slot: &Value| {
         let node = parse_url_safe(slot.get("node"), "join_slots.node")?;
@@ -136,7 +136,7 @@ impl ClusterRecordDocument {
 
 #[cfg(test)]
 mod tests {
-    use forest_shared_file::SharedDocument;
+    use forest_shared_file::SharedFile;
     use jiff::Timestamp;
 
     use super::*;

@@ -4,7 +4,7 @@
 
 use forest_basics::id::NodeId;
 use forest_basics::time::rfc3339;
-use forest_shared_file::CorruptDocumentError;
+use forest_shared_file::CorruptFileError;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
@@ -45,13 +45,13 @@ impl LeavingNode {
         json!({"node": node, "since": since, "stage": stage.to_string(), "witness": witness_to_json(witness.as_ref())})
     }
 
-    pub(super) fn from_json(value: &Value) -> Result<Self, CorruptDocumentError> {
+    pub(super) fn from_json(value: &Value) -> Result<Self, CorruptFileError> {
         let stage = value.get("stage").and_then(|stage| stage.as_str()?.parse().ok());
         Ok(Self {
             node: parse_url_safe(value.get("node"), "leaving.node")?,
             since: value.get("since").and_then(Value::as_str).unwrap_or_default().to_owned(),
             stage: stage.ok_or_else(|| {
-                CorruptDocumentError("leaving.stage must be moving, stopping or stopped".to_owned())
+                CorruptFileError("leaving.stage must be moving, stopping or stopped".to_owned())
             })?,
             witness: non_null(value.get("witness")).map(parse_witness).transpose()?,
         })
@@ -147,7 +147,7 @@ impl ClusterRecordDocument {
 
 #[cfg(test)]
 mod tests {
-    use forest_shared_file::SharedDocument;
+    use forest_shared_file::SharedFile;
 
     use super::*;
 

@@ -4,7 +4,7 @@
 //! build only on that. Versions are ordered by the number of revoked keys that their writer knew, and then by their
 //! counter, so that nothing that a compromised node has written outranks what the members write after its revocation.
 
-use forest_shared_file::SharedDocument as _;
+use forest_shared_file::SharedFile as _;
 use serde_json::{Map, Value};
 
 use super::{ClusterRecordDocument, NAMED_ACCOUNTS_KEY, QuorumWitnessAssignment, join_slots};

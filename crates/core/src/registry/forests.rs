@@ -54,7 +54,7 @@ pub(super) fn touch_if_changed(before: &Registry, mut after: Registry, now: Time
 
 #[cfg(test)]
 mod tests {
-    use forest_shared_file::document::SharedDocument as _;
+    use forest_shared_file::content::SharedFile as _;
 
     use super::*;
 

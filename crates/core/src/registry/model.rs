@@ -3,7 +3,7 @@
 //! The registry is held as JSON, so unknown keys, key order and the digits of numbers are preserved. Typed views are
 //! derived on demand. The module is pure.
 
-pub(super) mod document;
+pub(super) mod shared_file;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -13,7 +13,7 @@ use forest_basics::address::NodeAddress;
 use forest_basics::id::{ForestId, MAX_ID_LEN, NodeId};
 use forest_basics::time::rfc3339;
 use forest_basics::version::NatsVersion;
-use forest_shared_file::document::{CorruptDocumentError, json_type_name};
+use forest_shared_file::content::{CorruptFileError, json_type_name};
 use jiff::Timestamp;
 use serde_json::{Map, Value};
 
@@ -223,12 +223,12 @@ pub(super) fn display_key(key: &str) -> String {
     key.chars().take(MAX_ID_LEN).flat_map(char::escape_debug).collect()
 }
 
-pub(super) fn type_mismatch(key_path: &str, expected: &str, actual: &Value) -> CorruptDocumentError {
-    CorruptDocumentError(format!("{key_path} must be {expected}, but is {}", json_type_name(actual)))
+pub(super) fn type_mismatch(key_path: &str, expected: &str, actual: &Value) -> CorruptFileError {
+    CorruptFileError(format!("{key_path} must be {expected}, but is {}", json_type_name(actual)))
 }
 
 /// Validates the structure of the registry.
-pub(super) fn validate(root: &Map<String, Value>) -> Result<(), CorruptDocumentError> {
+pub(super) fn validate(root: &Map<String, Value>) -> Result<(), CorruptFileError> {
     for (id, record) in object_entries(root, "forests", "forests")? {
         let key_path = format!("forests.{}", display_key(id));
         let record = record.as_object().ok_or_else(|| type_mismatch(&key_path, "an object", record))?;
@@ -249,12 +249,12 @@ pub(super) fn validate(root: &Map<String, Value>) -> Result<(), CorruptDocumentE
     Ok(())
 }
 
-fn validate_entry(key_path: &str, entry: &Value) -> Result<(), CorruptDocumentError> {
+fn validate_entry(key_path: &str, entry: &Value) -> Result<(), CorruptFileError> {
     let entry = entry.as_object().ok_or_else(|| type_mismatch(key_path, "an object", entry))?;
     match entry.get("id") {
         Some(Value::String(_)) => {}
         Some(other) => return Err(type_mismatch(&format!("{key_path}.id"), "a string", other)),
-        None => return Err(CorruptDocumentError(format!("{key_path} has no id"))),
+        None => return Err(CorruptFileError(format!("{key_path} has no id"))),
     }
     for key in ["ip", "forest_id", "ipv6", "ipv4", "status", "created_at"] {
         validate_string(&format!("{key_path}.{key}"), entry.get(key))?;
@@ -266,7 +266,7 @@ fn validate_entry(key_path: &str, entry: &Value) -> Result<(), CorruptDocumentEr
     Ok(())
 }
 
-fn validate_string(key_path: &str, value: Option<&Value>) -> Result<(), CorruptDocumentError> {
+fn validate_string(key_path: &str, value: Option<&Value>) -> Result<(), CorruptFileError> {
     match value {
         None | Some(Value::Null | Value::String(_)) => Ok(()),
         Some(other) => Err(type_mismatch(key_path, "a string", other)),
@@ -278,7 +278,7 @@ fn object_entries<'a>(
     map: &'a Map<String, Value>,
     key: &str,
     key_path: &str,
-) -> Result<impl Iterator<Item = (&'a String, &'a Value)>, CorruptDocumentError> {
+) -> Result<impl Iterator<Item = (&'a String, &'a Value)>, CorruptFileError> {
     let pairs = match map.get(key) {
         None | Some(Value::Null) => None,
         Some(Value::Object(pairs)) => Some(pairs),

@@ -151,7 +151,7 @@ impl Registry {
 
 #[cfg(test)]
 mod tests {
-    use forest_shared_file::document::SharedDocument as _;
+    use forest_shared_file::content::SharedFile as _;
     use serde_json::{Value, json};
 
     use super::*;

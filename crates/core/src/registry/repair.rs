@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use serde_json::{Map, Value};
 
 use super::model::{Registry, ensure_object};
-use super::revision::{DocumentRevision, REVISION_KEY};
+use super::revision::{REVISION_KEY, RegistryRevision};
 
 /// The way in which a registry lost data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,7 +54,7 @@ impl Registry {
             registry.section("forests").next().is_none()
                 && registry.section("nodes").all(|(_, list)| list.as_array().is_none_or(Vec::is_empty))
         };
-        match (DocumentRevision::from_json(self.root()), DocumentRevision::from_json(copy.root())) {
+        match (RegistryRevision::from_json(self.root()), RegistryRevision::from_json(copy.root())) {
             (Some(current), Some(cached)) if current.is_before(&cached) => Some(RegistryDataLoss::Rollback),
             (Some(_), _) => None,
             (None, _) if is_blank(self) && is_blank(copy) => None,

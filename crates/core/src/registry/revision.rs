@@ -13,12 +13,12 @@ pub(crate) const REVISION_KEY: &str = "revision";
 
 /// A shared document's revision: a lineage id, fixed at creation, and an update count.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct DocumentRevision {
+pub(crate) struct RegistryRevision {
     lineage: String,
     count: u64,
 }
 
-impl DocumentRevision {
+impl RegistryRevision {
     /// Parses the revision of a shared document, if it has a valid one.
     pub(crate) fn from_json(root: &Map<String, Value>) -> Option<Self> {
         let (lineage, count) = root.get(REVISION_KEY)?.as_str()?.rsplit_once('.')?;
@@ -34,13 +34,13 @@ impl DocumentRevision {
 /// Increments the revision of the shared document `next`, which replaces `previous`. A document restored from a newer
 /// copy keeps that copy's revision.
 pub(crate) fn increment_revision(next: &mut Map<String, Value>, previous: &Map<String, Value>) {
-    let current = DocumentRevision::from_json(previous);
-    if DocumentRevision::from_json(next) != current {
+    let current = RegistryRevision::from_json(previous);
+    if RegistryRevision::from_json(next) != current {
         return;
     }
     let revision = current.map_or_else(
-        || DocumentRevision { lineage: new_lineage(next), count: 1 },
-        |current| DocumentRevision { count: current.count.saturating_add(1), ..current },
+        || RegistryRevision { lineage: new_lineage(next), count: 1 },
+        |current| RegistryRevision { count: current.count.saturating_add(1), ..current },
     );
     next.insert(REVISION_KEY.to_owned(), format!("{}.{}", revision.lineage, revision.count).into());
 }
@@ -66,16 +66,16 @@ mod tests {
         let first = map(&json!({"a": 1}));
         let mut next = map(&json!({"a": 2}));
         increment_revision(&mut next, &first);
-        let one = DocumentRevision::from_json(&next).unwrap();
+        let one = RegistryRevision::from_json(&next).unwrap();
         assert_eq!(one.count, 1);
         let mut after = next.clone();
         increment_revision(&mut after, &next);
-        let two = DocumentRevision::from_json(&after).unwrap();
+        let two = RegistryRevision::from_json(&after).unwrap();
         assert!(one.is_before(&two) && !two.is_before(&one) && !two.is_before(&two));
         let mut copy = after.clone();
         increment_revision(&mut copy, &first);
         assert_eq!(copy, after);
-        let other = DocumentRevision { lineage: "other".to_owned(), count: 9 };
+        let other = RegistryRevision { lineage: "other".to_owned(), count: 9 };
         assert!(
             !one.is_before(&other) && !other.is_before(&two),
             "revisions of different lineages are not ordered"

@@ -3,14 +3,14 @@
 
 use forest_basics::id::ForestId;
 use forest_shared_file::remote::{FileOperation, FileReply, ShareFailure};
-use forest_shared_file::{MAX_DOCUMENT_BYTES, SharedDocumentPaths};
+use forest_shared_file::{MAX_SHARED_FILE_BYTES, SharedFilePaths};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster_record;
 use crate::signed_document::{self, SignedForestDocument};
 
 /// Maximum size in bytes of a line between two agents, which holds at most one document in Base64.
-pub const MAX_SHARE_LINE_BYTES: u64 = MAX_DOCUMENT_BYTES * 3 / 2;
+pub const MAX_SHARE_LINE_BYTES: u64 = MAX_SHARED_FILE_BYTES * 3 / 2;
 
 /// Makes the agent answer each further line as a [`ShareRequest`], until its input ends. The daemon need not run.
 #[derive(Debug, Serialize, Deserialize)]
@@ -69,7 +69,7 @@ pub enum ShareOverview {
 #[must_use]
 pub fn document_files(forest: &ForestId) -> [String; 3] {
     [
-        SharedDocumentPaths::default(),
+        SharedFilePaths::default(),
         cluster_record::document_paths(forest),
         signed_document::document_paths(forest),
     ]

@@ -1,7 +1,7 @@
 //! Predicts whether readers will accept the size of a document that has yet to be completed and signed.
 
-use forest_shared_file::CorruptDocumentError;
-use forest_shared_file::document::check_size_within;
+use forest_shared_file::CorruptFileError;
+use forest_shared_file::content::check_size_within;
 use serde_json::{Value, json};
 
 use super::{ForestDocument, UserCredentials};
@@ -16,7 +16,7 @@ impl ForestDocument {
     ///
     /// # Errors
     /// Returns the size and the limit that it exceeds.
-    pub fn check_planned_size(&self, operations: Value) -> Result<(), CorruptDocumentError> {
+    pub fn check_planned_size(&self, operations: Value) -> Result<(), CorruptFileError> {
         let mut document = self.clone();
         let placeholder = UserCredentials {
             generated_key: nkeys::KeyPair::new_user().public_key().parse().ok(),

@@ -7,8 +7,8 @@ use std::thread;
 
 use forest_core::registry::Registry;
 use forest_shared_file::{
-    DocumentUpdateOutcome, ProcessIdentity, RegistryBackend, RegistryTimeouts, RegistryUpdateQueue,
-    SharedDocument, SharedDocumentPaths, SystemClock, read, update,
+    FileUpdateOutcome, ProcessIdentity, RegistryBackend, RegistryTimeouts, RegistryUpdateQueue, SharedFile,
+    SharedFilePaths, SystemClock, read, update,
 };
 
 use crate::faulty::TestInjectedFault;
@@ -47,7 +47,7 @@ fn run_concurrent_updates(
                     &fixture.backend_with_queue(None),
                     &SystemClock,
                     &timeouts,
-                    &SharedDocumentPaths::default(),
+                    &SharedFilePaths::default(),
                 )
                 .expect("the registry is readable");
                 reads.fetch_add(1, Ordering::SeqCst);
@@ -146,6 +146,6 @@ fn update_is_reported_as_committed_if_another_writer_applied_it_just_before_it_g
         write_marker(waiter.backend(), &SystemClock, &remote_owner("waiter"), &timeouts, "node-1").unwrap()
     });
 
-    assert_eq!(outcome, DocumentUpdateOutcome::Committed { restored: None });
+    assert_eq!(outcome, FileUpdateOutcome::Committed { restored: None });
     assert!(has_marker(&fixture.registry(), "node-1"));
 }

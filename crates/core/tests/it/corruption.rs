@@ -8,9 +8,9 @@ use std::time::Duration;
 use forest_core::registry::{Registry, edit_forest};
 use forest_shared_file::testing::VirtualClock;
 use forest_shared_file::{
-    Clock, DocumentReadError, DocumentUpdateError, DocumentUpdateOptions, DocumentUpdateOutcome,
-    FsRegistryBackend, MAX_DOCUMENT_BYTES, ProcessIdentity, RegistryRestoreDetails, RegistryTimeouts,
-    SharedDocumentPaths, SystemClock, list_quarantined, read, update,
+    Clock, FileReadError, FileUpdateError, FileUpdateOptions, FileUpdateOutcome, FsRegistryBackend,
+    MAX_SHARED_FILE_BYTES, ProcessIdentity, RegistryRestoreDetails, RegistryTimeouts, SharedFilePaths,
+    SystemClock, list_quarantined, read, update,
 };
 use jiff::Timestamp;
 use serde_json::Value;
@@ -61,8 +61,8 @@ fn four_concurrent_writers_quarantine_a_corrupt_registry_file_once_and_restore_i
             )
             .unwrap()
             {
-                DocumentUpdateOutcome::Committed { restored } => usize::from(restored.is_some()),
-                DocumentUpdateOutcome::Unchanged => panic!("the update for {name} must change the registry"),
+                FileUpdateOutcome::Committed { restored } => usize::from(restored.is_some()),
+                FileUpdateOutcome::Unchanged => panic!("the update for {name} must change the registry"),
             }
         };
         let run_updater = &run_updater;
@@ -74,7 +74,7 @@ fn four_concurrent_writers_quarantine_a_corrupt_registry_file_once_and_restore_i
         let copies = fixture.quarantined_files();
         assert_eq!(copies.len(), round + 1, "{copies:?}");
         assert!(copies.iter().any(|name| fixture.read_file(name).unwrap() == corrupt), "round {round}");
-        assert_eq!(list_quarantined(&*fixture.backend(), &SharedDocumentPaths::default()).unwrap(), copies);
+        assert_eq!(list_quarantined(&*fixture.backend(), &SharedFilePaths::default()).unwrap(), copies);
     }
     let registry = fixture.registry();
     assert!(has_marker(&registry, "first"));
@@ -106,7 +106,7 @@ fn update_restores_a_missing_registry_file_from_its_last_good_copy() {
     let outcome = write_marker(&*fixture.backend(), &clock, &remote_owner("a"), &timeouts, "a").unwrap();
     assert_eq!(
         outcome,
-        DocumentUpdateOutcome::Committed { restored: Some(RegistryRestoreDetails { quarantined: None }) }
+        FileUpdateOutcome::Committed { restored: Some(RegistryRestoreDetails { quarantined: None }) }
     );
     assert!(has_marker(&fixture.registry(), "first") && has_marker(&fixture.registry(), "a"));
 }
@@ -121,12 +121,12 @@ fn corrupt_registry_without_a_good_backup_is_left_untouched_and_the_update_refus
             fixture.write_file(".registry.last-good.json", copy);
         }
         let err = write_marker(&*fixture.backend(), &clock, &remote_owner("a"), &timeouts, "a").unwrap_err();
-        assert!(matches!(err, DocumentUpdateError::NoCopy { .. }), "{err}");
+        assert!(matches!(err, FileUpdateError::NoCopy { .. }), "{err}");
         assert_eq!(err.reason().unwrap().code(), "registry_no_copy");
         assert_eq!(fixture.read_file("registry.json").unwrap(), b"[]");
-        let err = read::<Registry>(&*fixture.backend(), &clock, &timeouts, &SharedDocumentPaths::default())
+        let err = read::<Registry>(&*fixture.backend(), &clock, &timeouts, &SharedFilePaths::default())
             .unwrap_err();
-        assert!(matches!(err, DocumentReadError::Corrupt { copy: false, .. }), "{err}");
+        assert!(matches!(err, FileReadError::Corrupt { copy: false, .. }), "{err}");
     }
 }
 
@@ -152,7 +152,7 @@ fn registry_file_with_an_unknown_format_version_is_neither_read_nor_replaced() {
         let fixture = TempDirFixture::new();
         fixture.write_file("registry.json", document);
         fixture.write_file(".registry.last-good.json", copy);
-        let err = read::<Registry>(&*fixture.backend(), &clock, &timeouts, &SharedDocumentPaths::default())
+        let err = read::<Registry>(&*fixture.backend(), &clock, &timeouts, &SharedFilePaths::default())
             .unwrap_err();
         assert_eq!(err.reason().code(), "share_format", "{err}");
         let err = write_marker(&*fixture.backend(), &clock, &remote_owner("a"), &timeouts, "a").unwrap_err();
@@ -179,10 +179,10 @@ fn oversized_registry_file_is_moved_aside_and_restored_from_its_last_good_copy()
     let (clock, timeouts) = virtual_clock();
     let (fixture, _) = fixture_with_registry(&clock, &timeouts);
     let file = std::fs::File::create(fixture.dir().join("registry.json")).unwrap();
-    file.set_len(MAX_DOCUMENT_BYTES + 1).unwrap();
-    let err = read::<Registry>(&*fixture.backend(), &clock, &timeouts, &SharedDocumentPaths::default())
-        .unwrap_err();
-    let DocumentReadError::Corrupt { cause, copy: true, .. } = err else { panic!("{err}") };
+    file.set_len(MAX_SHARED_FILE_BYTES + 1).unwrap();
+    let err =
+        read::<Registry>(&*fixture.backend(), &clock, &timeouts, &SharedFilePaths::default()).unwrap_err();
+    let FileReadError::Corrupt { cause, copy: true, .. } = err else { panic!("{err}") };
     assert_eq!(cause.to_string(), "too large: 2097153 bytes exceed the limit of 2097152");
 
     let before = clock.boottime();
@@ -191,7 +191,7 @@ fn oversized_registry_file_is_moved_aside_and_restored_from_its_last_good_copy()
     assert!(has_marker(&fixture.registry(), "first") && has_marker(&fixture.registry(), "a"));
     let copies = fixture.quarantined_files();
     assert_eq!(copies.len(), 1);
-    assert_eq!(std::fs::metadata(fixture.dir().join(&copies[0])).unwrap().len(), MAX_DOCUMENT_BYTES + 1);
+    assert_eq!(std::fs::metadata(fixture.dir().join(&copies[0])).unwrap().len(), MAX_SHARED_FILE_BYTES + 1);
     assert_eq!(fixture.leftovers(), copies);
 }
 
@@ -208,7 +208,7 @@ fn registry_update_is_refused_if_the_result_would_exceed_the_read_size_limit() {
                 record.insert("bulk".to_owned(), bulk.clone());
             }))
         };
-        let options = DocumentUpdateOptions::default();
+        let options = FileUpdateOptions::default();
         let err =
             update(&*fixture.backend(), &clock, &remote_owner("a"), &timeouts, &options, change).unwrap_err();
         assert_eq!(err.reason().unwrap().code(), "registry_write");
@@ -232,9 +232,9 @@ fn non_regular_file_at_the_registry_path_is_quarantined_and_the_registry_restore
             2 => std::fs::create_dir_all(path.join("full")).unwrap(),
             _ => drop(std::os::unix::net::UnixListener::bind(&path).unwrap()),
         }
-        let err = read::<Registry>(&*fixture.backend(), &clock, &timeouts, &SharedDocumentPaths::default())
+        let err = read::<Registry>(&*fixture.backend(), &clock, &timeouts, &SharedFilePaths::default())
             .unwrap_err();
-        let DocumentReadError::Corrupt { cause, copy: true, .. } = err else { panic!("{err}") };
+        let FileReadError::Corrupt { cause, copy: true, .. } = err else { panic!("{err}") };
         assert_eq!(cause.to_string(), format!("expected a regular file, found {file_type}"));
 
         let before = clock.boottime();
@@ -294,13 +294,13 @@ fn empty_registry_file_without_a_backup_fails_reads_and_updates_with_an_is_empty
     fixture.write_file("registry.json", b" \n");
     let expected =
         format!("{} is empty and has no last good copy", fixture.dir().join("registry.json").display());
-    let options = DocumentUpdateOptions::default();
+    let options = FileUpdateOptions::default();
     let change = |registry: &Registry| Ok::<_, std::convert::Infallible>(Some(registry.clone()));
     let err =
         update(&*fixture.backend(), &clock, &remote_owner("a"), &timeouts, &options, change).unwrap_err();
     assert_eq!((err.to_string(), err.reason().unwrap().code()), (expected.clone(), "registry_missing"));
-    let err = read::<Registry>(&*fixture.backend(), &clock, &timeouts, &SharedDocumentPaths::default())
-        .unwrap_err();
+    let err =
+        read::<Registry>(&*fixture.backend(), &clock, &timeouts, &SharedFilePaths::default()).unwrap_err();
     assert_eq!((err.to_string(), err.reason().code()), (expected, "registry_missing"));
 }
 
@@ -338,7 +338,7 @@ fn briefly_corrupt_registry_file_is_not_quarantined() {
     );
     let outcome =
         write_marker(&*fixture.backend(), &repairing_clock, &remote_owner("a"), &timeouts, "a").unwrap();
-    assert_eq!(outcome, DocumentUpdateOutcome::Committed { restored: None });
+    assert_eq!(outcome, FileUpdateOutcome::Committed { restored: None });
     assert!(has_marker(&fixture.registry(), "first") && has_marker(&fixture.registry(), "a"));
     assert_eq!(fixture.leftovers(), [""; 0]);
 }
@@ -359,11 +359,11 @@ fn successful_registry_read_resets_the_wait_before_a_corrupt_file_is_quarantined
         }
         Ok::<_, std::convert::Infallible>(Some(registry.clone()))
     };
-    let options = DocumentUpdateOptions::default();
+    let options = FileUpdateOptions::default();
     let outcome =
         update(&*fixture.backend(), &repairing_clock, &remote_owner("a"), &timeouts, &options, change)
             .unwrap();
-    assert!(matches!(outcome, DocumentUpdateOutcome::Committed { restored: Some(_) }));
+    assert!(matches!(outcome, FileUpdateOutcome::Committed { restored: Some(_) }));
     assert!(clock.boottime() >= repair_time + timeouts.stale_after, "restored too early");
 }
 
@@ -373,7 +373,7 @@ fn successful_registry_read_resets_the_wait_before_a_corrupt_file_is_quarantined
 fn registry_read_is_retried_when_both_the_file_and_its_backup_are_missing() {
     let (clock, timeouts) = virtual_clock();
     let (fixture, good) = fixture_with_registry(&clock, &timeouts);
-    let files = SharedDocumentPaths::default();
+    let files = SharedFilePaths::default();
     for name in ["registry.json", ".registry.last-good.json"] {
         std::fs::remove_file(fixture.dir().join(name)).unwrap();
     }
@@ -396,9 +396,9 @@ fn missing_registry_file_error_reports_whether_a_backup_exists() {
         if !copy {
             std::fs::remove_file(fixture.dir().join(".registry.last-good.json")).unwrap();
         }
-        let err = read::<Registry>(&*fixture.backend(), &clock, &timeouts, &SharedDocumentPaths::default())
+        let err = read::<Registry>(&*fixture.backend(), &clock, &timeouts, &SharedFilePaths::default())
             .unwrap_err();
-        assert!(matches!(&err, DocumentReadError::Missing(missing) if missing.copy == copy), "{err}");
+        assert!(matches!(&err, FileReadError::Missing(missing) if missing.copy == copy), "{err}");
         let file = fixture.dir().join("registry.json");
         assert_eq!(err.to_string(), format!("{} {expected}", file.display()));
     }
@@ -408,7 +408,7 @@ fn missing_registry_file_error_reports_whether_a_backup_exists() {
 fn registry_reader_retries_half_written_files_and_classifies_persistent_errors() {
     let (clock, timeouts) = virtual_clock();
     let (fixture, good) = fixture_with_registry(&clock, &timeouts);
-    let files = SharedDocumentPaths::default();
+    let files = SharedFilePaths::default();
     fixture.write_file("registry.json", b"{");
     let repairing_clock = RegistryRepairingTestClock(
         &clock,

@@ -10,7 +10,7 @@ use forest_basics::testing::sampling;
 use forest_core::registry::Registry;
 use forest_core::testing::unique_registration;
 use forest_shared_file::testing::VirtualClock;
-use forest_shared_file::{Clock, ProcessIdentity, RegistryBackendOp, RegistryTimeouts, SharedDocument};
+use forest_shared_file::{Clock, ProcessIdentity, RegistryBackendOp, RegistryTimeouts, SharedFile};
 use jiff::Timestamp;
 
 use crate::faulty::{FaultyBackend, TestInjectedFault, is_publish_op};

@@ -2,7 +2,7 @@
 
 use forest_shared_file::testing::VirtualClock;
 use forest_shared_file::{
-    Clock, DocumentUpdateOutcome, ProcessIdentity, RegistryBackend, RegistryRestoreDetails, RegistryTimeouts,
+    Clock, FileUpdateOutcome, ProcessIdentity, RegistryBackend, RegistryRestoreDetails, RegistryTimeouts,
 };
 use jiff::Timestamp;
 
@@ -148,9 +148,7 @@ fn registry_file_left_moved_aside_by_a_crashed_writer_is_restored_immediately() 
                 write_marker(&*fixture.backend(), &clock, &remote_owner("next"), &timeouts, "next").unwrap();
             assert!(matches!(
                 outcome,
-                DocumentUpdateOutcome::Committed {
-                    restored: Some(RegistryRestoreDetails { quarantined: None })
-                }
+                FileUpdateOutcome::Committed { restored: Some(RegistryRestoreDetails { quarantined: None }) }
             ));
             assert!(
                 clock.boottime() - started_at < timeouts.stale_after / 2,

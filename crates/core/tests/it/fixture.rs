@@ -11,8 +11,8 @@ use forest_core::registry::{Registry, add_tombstone, register};
 use forest_core::testing::unique_registration;
 use forest_shared_file::remote::{FileOperation, FileReply, RemoteBackend, ShareChannel, ShareFailure};
 use forest_shared_file::{
-    Clock, DocumentUpdateError, DocumentUpdateOptions, DocumentUpdateOutcome, FsRegistryBackend,
-    ProcessIdentity, RegistryBackend, RegistryTimeouts, RegistryUpdateQueue, SharedDocument, update,
+    Clock, FileUpdateError, FileUpdateOptions, FileUpdateOutcome, FsRegistryBackend, ProcessIdentity,
+    RegistryBackend, RegistryTimeouts, RegistryUpdateQueue, SharedFile, update,
 };
 use serde_json::json;
 
@@ -150,8 +150,8 @@ pub(crate) fn dead_owner(label: &str) -> ProcessIdentity {
     ProcessIdentity { pid_start: current.pid_start + 1, ..current }
 }
 
-pub(crate) fn create_options() -> DocumentUpdateOptions {
-    DocumentUpdateOptions { create_missing: true, ..DocumentUpdateOptions::default() }
+pub(crate) fn create_options() -> FileUpdateOptions {
+    FileUpdateOptions { create_missing: true, ..FileUpdateOptions::default() }
 }
 
 /// Makes a minimal, identifiable registry update by adding a tombstone for `name`. If the name ends in an odd digit,
@@ -162,11 +162,11 @@ pub(crate) fn write_marker(
     owner: &ProcessIdentity,
     timeouts: &RegistryTimeouts,
     name: &str,
-) -> Result<DocumentUpdateOutcome, DocumentUpdateError<Infallible>> {
+) -> Result<FileUpdateOutcome, FileUpdateError<Infallible>> {
     let node = name.parse().unwrap();
     if is_entry_marker(name) {
         let registration = unique_registration(&grove(), name, clock.now());
-        let options = DocumentUpdateOptions { intent: Some(registration.to_intent()), ..create_options() };
+        let options = FileUpdateOptions { intent: Some(registration.to_intent()), ..create_options() };
         return update(backend, clock, owner, timeouts, &options, |registry: &Registry| {
             Ok(register(registry, &registration).expect("no other node conflicts").registry)
         });

@@ -11,7 +11,7 @@ use forest_core::registry::Registry;
 use forest_shared_file::testing::VirtualClock;
 use forest_shared_file::{
     Clock, DirectoryStorage, FileVersionTag, RegistryBackend, RegistryBackendError, RegistryTimeouts,
-    ReplaceFileRequest, SharedDocument,
+    ReplaceFileRequest, SharedFile,
 };
 use jiff::Timestamp;
 use proptest::prelude::*;

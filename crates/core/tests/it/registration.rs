@@ -6,7 +6,7 @@ use forest_core::registry::{
     NodeLivenessResults, NodePorts, NodeRegistration, RegistrationError, Registry, RegistryEntryAction,
     RegistryNodeEntry, add_tombstone, record_clone_address, register, remove_entry,
 };
-use forest_shared_file::SharedDocument;
+use forest_shared_file::SharedFile;
 use jiff::Timestamp;
 use proptest::prelude::*;
 use serde_json::{Value, json};

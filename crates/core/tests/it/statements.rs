@@ -12,7 +12,7 @@ use forest_core::registry::{
 };
 use forest_core::signed_document::{ForestDocument, MemberState, OperatorKey, StatementKey};
 use forest_core::testing::unique_registration;
-use forest_shared_file::SharedDocument;
+use forest_shared_file::SharedFile;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
@@ -28,7 +28,7 @@ fn grove() -> ForestId {
     "grove".parse().unwrap()
 }
 
-fn edited<D: SharedDocument>(file: &D, edit: impl FnOnce(&mut Value)) -> D {
+fn edited<D: SharedFile>(file: &D, edit: impl FnOnce(&mut Value)) -> D {
     let mut json = serde_json::from_str(&file.render()).unwrap();
     edit(&mut json);
     D::parse(json.to_string().as_bytes()).unwrap()

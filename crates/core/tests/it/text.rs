@@ -7,8 +7,8 @@ use forest_core::registry::{
 };
 use forest_shared_file::testing::VirtualClock;
 use forest_shared_file::{
-    Clock as _, DocumentUpdateOptions, DocumentUpdateOutcome, ProcessIdentity, RegistryTimeouts,
-    SharedDocumentPaths, read, update,
+    Clock as _, FileUpdateOptions, FileUpdateOutcome, ProcessIdentity, RegistryTimeouts, SharedFilePaths,
+    read, update,
 };
 use jiff::Timestamp;
 
@@ -74,7 +74,7 @@ fn hundred_node_registrations_leave_unrelated_keys_of_the_registry_file_unchange
         })
         .unwrap();
     }
-    let after = read::<Registry>(&*backend, &clock, &timeouts, &SharedDocumentPaths::default()).unwrap();
+    let after = read::<Registry>(&*backend, &clock, &timeouts, &SharedFilePaths::default()).unwrap();
     let after = String::from_utf8(after.bytes).unwrap();
     let expected = r#"--- registry.json
 +++ registry.json
@@ -121,8 +121,8 @@ fn shared_json_file_in_a_subdirectory_is_updated_and_restored_like_the_registry_
     let timeouts = RegistryTimeouts::default();
     let owner = ProcessIdentity::current("me");
     let backend = fixture.backend();
-    let options = DocumentUpdateOptions {
-        files: SharedDocumentPaths::new("secrets/grove.json"),
+    let options = FileUpdateOptions {
+        files: SharedFilePaths::new("secrets/grove.json"),
         create_missing: true,
         intent: None,
     };
@@ -136,13 +136,13 @@ fn shared_json_file_in_a_subdirectory_is_updated_and_restored_like_the_registry_
     assert_eq!(fixture.leftovers(), [""; 0]);
 
     backend.mkdir("secrets").unwrap();
-    assert_eq!(set().unwrap(), DocumentUpdateOutcome::Committed { restored: None });
-    assert_eq!(set().unwrap(), DocumentUpdateOutcome::Unchanged);
+    assert_eq!(set().unwrap(), FileUpdateOutcome::Committed { restored: None });
+    assert_eq!(set().unwrap(), FileUpdateOutcome::Unchanged);
     assert_eq!(fixture.read_file("secrets/grove.json"), fixture.read_file("secrets/.grove.last-good.json"));
     fixture.write_file("secrets/grove.json", b"");
     let copy = match set().unwrap() {
-        DocumentUpdateOutcome::Committed { restored } => restored.unwrap().quarantined.unwrap(),
-        DocumentUpdateOutcome::Unchanged => panic!("the document must be restored"),
+        FileUpdateOutcome::Committed { restored } => restored.unwrap().quarantined.unwrap(),
+        FileUpdateOutcome::Unchanged => panic!("the document must be restored"),
     };
     assert!(copy.starts_with("secrets/grove.json.corrupt-20"), "{copy}");
     assert_eq!(fixture.leftovers(), ["secrets"]);

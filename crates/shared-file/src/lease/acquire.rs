@@ -8,7 +8,7 @@ use forest_basics::time::rfc3339;
 use crate::backend::{
     BackendResult, RegistryBackend, RegistryBackendError, RegistryBackendErrorKind, ignore_not_found,
 };
-use crate::document::join;
+use crate::content::join;
 use crate::lease::{
     HeldRegistryWriteLease, LEASE_DIR, PREPARED_PREFIX, RegistryLeaseFile, RegistryLeaseHolder,
     RegistryUpdateContext, break_lease, is_abandoned, is_nonce, mark_abandoned, new_nonce, release,

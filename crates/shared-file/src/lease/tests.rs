@@ -3,7 +3,7 @@ use jiff::Timestamp;
 use super::*;
 use crate::backend::DirectoryStorage as _;
 use crate::cleanup::remove_leftovers;
-use crate::document::join;
+use crate::content::join;
 use crate::fs::FsRegistryBackend;
 use crate::lease::acquire::{RegistryLeaseAcquireError, acquire};
 use crate::testing::VirtualClock;
@@ -122,7 +122,7 @@ fn stale_registry_write_lease_is_taken_over_and_its_old_holder_can_no_longer_wri
 
     assert!(!stale_lease.is_held().unwrap());
     assert_eq!(
-        fixture.backend.stage(&stale_lease.staged_document_path(), b"x").unwrap_err().kind,
+        fixture.backend.stage(&stale_lease.staged_file_path(), b"x").unwrap_err().kind,
         RegistryBackendErrorKind::NotFound
     );
     stale_lease.release();

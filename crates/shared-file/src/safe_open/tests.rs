@@ -88,10 +88,10 @@ fn registry_file_read_rejects_files_above_the_size_limit() {
     let path = dir.path().join("file");
     let file = File::create(&path).unwrap();
     let read = || read(&fd, "file", OFlags::RDONLY);
-    file.set_len(MAX_DOCUMENT_BYTES).unwrap();
-    assert_eq!(read().unwrap().len() as u64, MAX_DOCUMENT_BYTES);
+    file.set_len(MAX_SHARED_FILE_BYTES).unwrap();
+    assert_eq!(read().unwrap().len() as u64, MAX_SHARED_FILE_BYTES);
     // A sparse file of one terabyte is rejected without being read.
-    for size in [MAX_DOCUMENT_BYTES + 1, 1 << 40] {
+    for size in [MAX_SHARED_FILE_BYTES + 1, 1 << 40] {
         file.set_len(size).unwrap();
         assert_eq!(
             FileReadRefusalReason::from_io_error(&read().unwrap_err()),

@@ -8,7 +8,7 @@ use std::time::Duration;
 use forest_core::registry::Registry;
 use forest_shared_file::{
     Clock as _, FsRegistryBackend, ProcessIdentity, RegistryBackend, RegistryTimeouts, RegistryUpdateQueue,
-    SharedDocument, SharedDocumentPaths, SystemClock, read,
+    SharedFile, SharedFilePaths, SystemClock, read,
 };
 use forest_tests::apache::{ApacheOptions, ApacheServer};
 
@@ -56,7 +56,7 @@ pub(crate) fn run_concurrent_writers(options: ApacheOptions, writers: usize, upd
         scope.spawn(|| {
             let backend = apache.backend(&fixture.registry_path());
             while !done.load(Ordering::SeqCst) {
-                read::<Registry>(&backend, &SystemClock, &timeouts, &SharedDocumentPaths::default())
+                read::<Registry>(&backend, &SystemClock, &timeouts, &SharedFilePaths::default())
                     .expect("failed to read the registry over WebDAV");
                 reads[1].fetch_add(1, Ordering::SeqCst);
                 SystemClock.sleep(READ_INTERVAL);

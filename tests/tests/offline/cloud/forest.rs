@@ -83,11 +83,11 @@ impl TempShare {
 }
 
 fn render(registry: &Registry) -> String {
-    forest_shared_file::SharedDocument::render(registry)
+    forest_shared_file::SharedFile::render(registry)
 }
 
 fn parse(text: &str) -> Registry {
-    forest_shared_file::SharedDocument::parse(text.as_bytes()).unwrap()
+    forest_shared_file::SharedFile::parse(text.as_bytes()).unwrap()
 }
 
 fn forest_id() -> ForestId {

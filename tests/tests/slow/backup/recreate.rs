@@ -4,7 +4,7 @@ use std::fs;
 
 use forest_core::backup::BackupIdentity;
 use forest_core::signed_document::OperatorKey;
-use forest_shared_file::SharedDocument as _;
+use forest_shared_file::SharedFile as _;
 use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::command::run_with_timeout;
 use forest_tests::secret_scan::files_containing;

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use forest_shared_file::SharedDocumentPaths;
+use forest_shared_file::SharedFilePaths;
 use forest_tests::signed;
 use forest_tests::wait::wait_until;
 use serde_json::{Value, json};
@@ -32,7 +32,7 @@ impl AttackedShare {
             document["revision"] = format!("{lineage}.1000000").into();
         }
         edit(&mut document);
-        for name in [&SharedDocumentPaths::new(file).last_good, file] {
+        for name in [&SharedFilePaths::new(file).last_good, file] {
             fs::write(self.0.join(name), document.to_string()).unwrap();
         }
     }

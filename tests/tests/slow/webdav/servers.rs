@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 use forest_basics::reason::Reason;
 use forest_core::registry::Registry;
 use forest_shared_file::{
-    DirectoryStorage as _, DocumentUpdateError, FsRegistryBackend, ProcessIdentity, RegistryBackend,
-    RegistryTimeouts, RegistryUpdateQueue, SharedDocument as _, SystemClock,
+    DirectoryStorage as _, FileUpdateError, FsRegistryBackend, ProcessIdentity, RegistryBackend,
+    RegistryTimeouts, RegistryUpdateQueue, SharedFile as _, SystemClock,
 };
 use forest_tests::apache::PASSWORD;
 use forest_tests::dav_servers::{WebDavImplementation, WebDavServer};
@@ -104,7 +104,7 @@ fn test_server(server_kind: WebDavImplementation) -> WebDavCompatibilityTestResu
                 replaces_atomically: inode() != before,
             }
         }
-        Err(DocumentUpdateError::Backend(err)) => {
+        Err(FileUpdateError::Backend(err)) => {
             println!("  first write: {err}: {}", err.source);
             assert_eq!(
                 reason.as_deref(),

@@ -2,7 +2,7 @@
 
 use forest_core::registry::{Registry, edit_forest};
 use forest_shared_file::{
-    DirectoryStorage as _, DocumentUpdateOptions, FsRegistryBackend, ProcessIdentity, RegistryTimeouts,
+    DirectoryStorage as _, FileUpdateOptions, FsRegistryBackend, ProcessIdentity, RegistryTimeouts,
     SystemClock, update,
 };
 use forest_tests::apache::{ApacheOptions, ApacheServer, PASSWORD};
@@ -17,7 +17,7 @@ use crate::webdav_common::cli::WebDavCliFixture;
 /// Writes a forest's record to the registry, as `plant` or a legacy tool would.
 fn record_forest(apache: &ApacheServer) {
     let backend = FsRegistryBackend::open(&apache.root(), None).unwrap();
-    let options = DocumentUpdateOptions { create_missing: true, ..DocumentUpdateOptions::default() };
+    let options = FileUpdateOptions { create_missing: true, ..FileUpdateOptions::default() };
     update(
         &backend,
         &SystemClock,

@@ -10,9 +10,9 @@ use forest_core::cluster_record::{self, ClusterRecordDocument};
 use forest_core::registry::Registry;
 use forest_core::signed_document::RECORD_DIR;
 use forest_shared_file::{
-    DirectoryStorage as _, DocumentUpdateOptions, FileReplacePrecondition, FileVersionTag, ProcessIdentity,
+    DirectoryStorage as _, FileReplacePrecondition, FileUpdateOptions, FileVersionTag, ProcessIdentity,
     RegistryBackend, RegistryBackendError, RegistryBackendErrorKind, RegistryTimeouts, ReplaceFileRequest,
-    SharedDocument as _, SharedDocumentPaths, SystemClock, read, update,
+    SharedFile as _, SharedFilePaths, SystemClock, read, update,
 };
 use forest_tests::apache::{ApacheOptions, ApacheServer, PASSWORD, USER};
 use forest_tests::wait::wait_until;
@@ -275,7 +275,7 @@ fn cluster_secrets_file_is_written_over_webdav_with_the_registry_update_protocol
     let (apache, backend) = start();
     backend.mkdir(RECORD_DIR).unwrap();
     let forest = "grove".parse().unwrap();
-    let options = DocumentUpdateOptions {
+    let options = FileUpdateOptions {
         files: cluster_record::document_paths(&forest),
         create_missing: true,
         intent: None,
@@ -289,10 +289,10 @@ fn cluster_secrets_file_is_written_over_webdav_with_the_registry_update_protocol
         })
         .unwrap();
     }
-    let snapshot = read::<ClusterRecordDocument>(&backend, &SystemClock, &timeouts, &options.files).unwrap();
-    assert_eq!(snapshot.doc.record().unwrap().founder, "grove-node-1");
+    let parsed = read::<ClusterRecordDocument>(&backend, &SystemClock, &timeouts, &options.files).unwrap();
+    assert_eq!(parsed.value.record().unwrap().founder, "grove-node-1");
     let file_count = fs::read_dir(apache.root().join("secrets")).unwrap().count();
     assert_eq!(file_count, 2, "expected the document and its last good copy");
-    assert!(read::<Registry>(&backend, &SystemClock, &timeouts, &SharedDocumentPaths::default()).is_err());
+    assert!(read::<Registry>(&backend, &SystemClock, &timeouts, &SharedFilePaths::default()).is_err());
     assert!(Registry::parse(b"{}").is_ok());
 }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use forest_core::registry::Registry;
-use forest_shared_file::SharedDocument as _;
+use forest_shared_file::SharedFile as _;
 
 use crate::build::builds_to_compare;
 use crate::print_latency_row;

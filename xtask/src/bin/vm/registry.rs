@@ -15,8 +15,8 @@ use anyhow::{Context, bail, ensure};
 use forest_basics::secret::Secret;
 use forest_core::registry::{Registry, add_tombstone};
 use forest_shared_file::{
-    Clock as _, DocumentUpdateOptions, FsRegistryBackend, ProcessIdentity, RegistryTimeouts,
-    SharedDocument as _, SystemClock, update,
+    Clock as _, FileUpdateOptions, FsRegistryBackend, ProcessIdentity, RegistryTimeouts, SharedFile as _,
+    SystemClock, update,
 };
 use forest_tests::concurrent_register::{CONCURRENT_FOREST_ID, UPDATES_FOREST_ID};
 use forest_tests::readers::{RegistryReadStats, read_once};
@@ -308,7 +308,7 @@ impl BackgroundRegistryTestWriter {
                     &SystemClock,
                     &owner,
                     &RegistryTimeouts::default(),
-                    &DocumentUpdateOptions::default(),
+                    &FileUpdateOptions::default(),
                     |registry: &Registry| {
                         Ok::<_, std::convert::Infallible>(add_tombstone(
                             registry,

@@ -1,7 +1,7 @@
 use forest_basics::testing::sampling;
 use forest_core::cluster_record::ClusterRecordDocument;
 use forest_jetstream::system::MetaGroupMember;
-use forest_shared_file::SharedDocument;
+use forest_shared_file::SharedFile;
 use jiff::Timestamp;
 use proptest::prelude::*;
 

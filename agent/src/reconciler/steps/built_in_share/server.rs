@@ -7,7 +7,7 @@ use std::time::Duration;
 use forest_basics::reason::Reason;
 use forest_core::rpc::{self, MAX_SHARE_LINE_BYTES, MoveShare, ShareCopies, ShareOverview, ShareRequest};
 use forest_core::signed_document::{ForestDocument, FormerMember};
-use forest_shared_file::SharedDocument as _;
+use forest_shared_file::SharedFile as _;
 use forest_shared_file::remote::ShareFailure;
 use futures::FutureExt as _;
 use serde_json::{Value, json};

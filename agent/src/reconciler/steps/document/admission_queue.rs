@@ -7,7 +7,7 @@ use std::time::Duration;
 use forest_basics::id::NodeId;
 use forest_core::node_key::NodePublicKey;
 use forest_core::signed_document::SignedForestDocument;
-use forest_shared_file::{CorruptDocumentError, SharedDocument};
+use forest_shared_file::{CorruptFileError, SharedFile};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
@@ -43,11 +43,11 @@ impl From<SignedForestDocument> for DocumentWithRequests {
     }
 }
 
-impl SharedDocument for DocumentWithRequests {
+impl SharedFile for DocumentWithRequests {
     /// A trial would seal and sign a document, which is the work that the queue saves.
     const TRIES_CHANGE_BEFORE_INTENT: bool = false;
 
-    fn parse(bytes: &[u8]) -> Result<Self, CorruptDocumentError> {
+    fn parse(bytes: &[u8]) -> Result<Self, CorruptFileError> {
         SignedForestDocument::parse(bytes).map(Self::from)
     }
 
@@ -67,9 +67,9 @@ impl SharedDocument for DocumentWithRequests {
         None
     }
 
-    fn with_intent(&self, intent: &[u8]) -> Result<Option<Self>, CorruptDocumentError> {
+    fn with_intent(&self, intent: &[u8]) -> Result<Option<Self>, CorruptFileError> {
         let request = serde_json::from_slice(intent)
-            .map_err(|_| CorruptDocumentError("invalid queued admission".to_owned()))?;
+            .map_err(|_| CorruptFileError("invalid queued admission".to_owned()))?;
         let mut next = self.clone();
         next.requests.push(request);
         Ok(Some(next))

@@ -4,8 +4,8 @@ use forest_basics::reason::Reason;
 use forest_core::operation_lock;
 use forest_core::signed_document::{self, DocumentRejection, RECORD_DIR, SignedForestDocument};
 use forest_shared_file::{
-    DocumentReadError, DocumentUpdateError, DocumentUpdateOptions, DocumentUpdateOutcome, ProcessIdentity,
-    RegistryBackend, RegistryBackendErrorKind, SharedDocument, SystemClock,
+    FileReadError, FileUpdateError, FileUpdateOptions, FileUpdateOutcome, ProcessIdentity, RegistryBackend,
+    RegistryBackendErrorKind, SharedFile, SystemClock,
 };
 
 use super::trust;
@@ -24,13 +24,13 @@ impl NodeRegistrar {
     ///
     /// # Errors
     /// Fails if `change` fails or the file cannot be written.
-    pub(in crate::reconciler::steps) async fn update_file<D: SharedDocument + Send + 'static>(
+    pub(in crate::reconciler::steps) async fn update_file<D: SharedFile + Send + 'static>(
         &self,
         dir: &OpenedShare,
-        options: DocumentUpdateOptions,
+        options: FileUpdateOptions,
         cached: Option<D>,
         change: impl FnMut(&D) -> Result<Option<D>, Fault> + Send + 'static,
-    ) -> Result<DocumentUpdateOutcome, Fault> {
+    ) -> Result<FileUpdateOutcome, Fault> {
         let backend = self.backend(dir)?;
         let timeouts = self.timeouts.clone();
         let owner = ProcessIdentity::current(&format!("forest-agent {}", self.settings.node));
@@ -53,7 +53,7 @@ impl NodeRegistrar {
                 change,
             )
             .map_err(|err| match err {
-                DocumentUpdateError::Change(fault) => fault,
+                FileUpdateError::Change(fault) => fault,
                 err => Fault::new(err.reason().unwrap_or(Reason::RegistryWrite), format_chain(&err)),
             })
         };
@@ -68,7 +68,7 @@ impl NodeRegistrar {
     ) -> Option<AcceptedDocument> {
         let files = signed_document::document_paths(&self.settings.forest);
         let file: SignedForestDocument =
-            forest_shared_file::read(backend, &SystemClock, &self.timeouts, &files).ok()?.doc;
+            forest_shared_file::read(backend, &SystemClock, &self.timeouts, &files).ok()?.value;
         (file != *known.document.file())
             .then(|| trust::accept(&self.settings, &known.key, Some(known), &file).ok())?
     }
@@ -86,9 +86,9 @@ impl NodeRegistrar {
             forest_shared_file::read::<SignedForestDocument>(&*backend, &SystemClock, &timeouts, &files)
         };
         match self.run_read(&path, read).await? {
-            Ok(snapshot) => Ok(Ok(snapshot.doc)),
-            Err(DocumentReadError::Missing(_)) => Ok(Err(DocumentRejection::Missing)),
-            Err(DocumentReadError::Corrupt { .. }) => Ok(Err(DocumentRejection::Unreadable)),
+            Ok(parsed) => Ok(Ok(parsed.value)),
+            Err(FileReadError::Missing(_)) => Ok(Err(DocumentRejection::Missing)),
+            Err(FileReadError::Corrupt { .. }) => Ok(Err(DocumentRejection::Unreadable)),
             Err(err) => Err(read_fault(&self.settings, &err)),
         }
     }

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use forest_basics::id::{ForestId, NodeId};
 use forest_core::cluster_record::ClusterRecordDocument;
 use forest_core::registry::Registry;
-use forest_shared_file::SharedDocument;
+use forest_shared_file::SharedFile;
 
 use crate::config::AgentSettings;
 use crate::fault::format_chain;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use forest_basics::reason::Reason;
 use forest_core::cluster_record::{ClusterRecordDocument, VerifiedClusterRecord};
 use forest_core::registry::{NodeRegistration, Registry, VerifiedRegistry};
-use forest_shared_file::{RegistryBackend, SharedDocument as _};
+use forest_shared_file::{RegistryBackend, SharedFile as _};
 use jiff::Timestamp;
 
 use super::cache::{RegistryCache, read_cached_record};
@@ -195,7 +195,7 @@ impl NodeRegistrar {
     /// Fails if the registry cannot be read, or if the node has no signed document.
     pub async fn read_verified(&self, dir: &OpenedShare) -> Result<Registry, Fault> {
         let mut verifier = self.verifier(dir).await?;
-        let file = self.read(dir).await?.file.map_err(|err| read_fault(&self.settings, &err))?.doc;
+        let file = self.read(dir).await?.file.map_err(|err| read_fault(&self.settings, &err))?.value;
         self.run_read(&self.files().file, move || verifier.verify_registry(&file).registry).await
     }
 }

@@ -8,7 +8,7 @@ use forest_basics::reason::Reason;
 use forest_core::node_key::NodePublicKey;
 use forest_core::rpc::{ShareCopies, document_files};
 use forest_core::signed_document::{self, ForestDocument, OperatorKey, RECORD_DIR, TrustedDocument};
-use forest_shared_file::SharedDocument as _;
+use forest_shared_file::SharedFile as _;
 use jiff::Timestamp;
 
 use super::{BINARIES_SECTION, admit_node, first_document, sign};

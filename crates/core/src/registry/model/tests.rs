@@ -1,8 +1,8 @@
-use forest_shared_file::document::SharedDocument as _;
+use forest_shared_file::content::SharedFile as _;
 
 use super::*;
 
-fn parse(text: &str) -> Result<Registry, CorruptDocumentError> {
+fn parse(text: &str) -> Result<Registry, CorruptFileError> {
     Registry::parse(text.as_bytes())
 }
 

@@ -1,4 +1,4 @@
-use forest_shared_file::document::SharedDocument as _;
+use forest_shared_file::content::SharedFile as _;
 use proptest::prelude::*;
 use serde_json::json;
 

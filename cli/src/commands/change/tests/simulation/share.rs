@@ -7,7 +7,7 @@ use forest_core::registry::Registry;
 use forest_core::rpc::document_files;
 use forest_core::signed_document::{RECORD_DIR, SignedForestDocument, TrustedDocument, document_paths};
 use forest_shared_file::remote::{FileContent, FileOperation, FileReply, ShareChannel, ShareFailure};
-use forest_shared_file::{RegistryBackendErrorKind, SharedDocument as _, SharedDocumentPaths};
+use forest_shared_file::{RegistryBackendErrorKind, SharedFile as _, SharedFilePaths};
 use jiff::Timestamp;
 
 use super::device::Connection;
@@ -23,7 +23,7 @@ pub(super) struct ShareDirectory {
 
 impl ShareDirectory {
     pub(super) fn registry(&self) -> Registry {
-        let bytes = self.entries.get(&SharedDocumentPaths::default().file);
+        let bytes = self.entries.get(&SharedFilePaths::default().file);
         bytes.map_or_else(Registry::empty, |bytes| Registry::parse(bytes).unwrap())
     }
 
@@ -32,7 +32,7 @@ impl ShareDirectory {
         let current = self.registry();
         let Some(next) = change(&current) else { return };
         let text = next.with_next_revision(&current).render();
-        let SharedDocumentPaths { file, last_good } = SharedDocumentPaths::default();
+        let SharedFilePaths { file, last_good } = SharedFilePaths::default();
         self.entries.extend([file, last_good].map(|path| (path, text.clone().into_bytes())));
     }
 
@@ -43,7 +43,7 @@ impl ShareDirectory {
 
     /// Removes the lease of a killed writer. The registry's own tests cover its expiry.
     pub(super) fn expire_lease(&mut self) {
-        let registry = SharedDocumentPaths::default();
+        let registry = SharedFilePaths::default();
         self.entries.retain(|path, _| {
             path.starts_with(RECORD_DIR) || [&registry.file, &registry.last_good].contains(&path)
         });

@@ -1,17 +1,17 @@
 //! Implements the shared document trait for the registry: parsing, rendering, repair and intents.
 
-use forest_shared_file::document::{CorruptDocumentError, SharedDocument, check_size};
+use forest_shared_file::content::{CorruptFileError, SharedFile, check_size};
 use serde_json::{Value, json};
 
 use crate::registry::model::{Registry, type_mismatch, validate};
 use crate::registry::register::RegistrationIntent;
-use crate::registry::revision::{DocumentRevision, increment_revision};
+use crate::registry::revision::{RegistryRevision, increment_revision};
 
-impl SharedDocument for Registry {
-    fn parse(bytes: &[u8]) -> Result<Self, CorruptDocumentError> {
+impl SharedFile for Registry {
+    fn parse(bytes: &[u8]) -> Result<Self, CorruptFileError> {
         check_size(bytes)?;
-        let value = serde_json::from_slice(bytes)
-            .map_err(|err| CorruptDocumentError(format!("invalid JSON: {err}")))?;
+        let value =
+            serde_json::from_slice(bytes).map_err(|err| CorruptFileError(format!("invalid JSON: {err}")))?;
         let Value::Object(root) = value else {
             return Err(type_mismatch("the file", "an object", &value));
         };
@@ -41,14 +41,14 @@ impl SharedDocument for Registry {
     }
 
     fn may_have_lost_keys(&self) -> bool {
-        DocumentRevision::from_json(self.root()).is_none()
+        RegistryRevision::from_json(self.root()).is_none()
     }
 
     /// Applies a registration that a waiting node has queued. A registration that fails, or needs
     /// liveness probes of conflicting nodes, is left to the node itself.
-    fn with_intent(&self, intent: &[u8]) -> Result<Option<Self>, CorruptDocumentError> {
+    fn with_intent(&self, intent: &[u8]) -> Result<Option<Self>, CorruptFileError> {
         let intent: RegistrationIntent = serde_json::from_slice(intent)
-            .map_err(|err| CorruptDocumentError(format!("invalid queued node registration: {err}")))?;
+            .map_err(|err| CorruptFileError(format!("invalid queued node registration: {err}")))?;
         Ok(intent.apply(self))
     }
 }

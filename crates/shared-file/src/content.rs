@@ -1,33 +1,32 @@
-//! The update algorithm's view of a shared file: a document that can be parsed and rendered, and the names of its
-//! files. The registry and each forest's cluster record are documents.
+//! The update algorithm's view of a shared file: content that can be parsed and rendered, and the paths of its copies.
 
 use serde_json::{Map, Value};
 
-use crate::backend::MAX_DOCUMENT_BYTES;
+use crate::backend::MAX_SHARED_FILE_BYTES;
 
-/// Maximum number of commas and opening brackets in a shared JSON document, enough for a few thousand nodes. Each may
+/// Maximum number of commas and opening brackets in a shared JSON file, enough for a few thousand nodes. Each may
 /// represent a value whose two or three bytes take a hundred times as much memory once parsed.
 const MAX_JSON_VALUES: usize = 50_000;
 
-/// A human-readable description of why a file is not a valid document. It names only keys and positions, because values
+/// A human-readable description of why a file is not a valid file. It names only keys and positions, because values
 /// may be secret.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct CorruptDocumentError(pub String);
+pub struct CorruptFileError(pub String);
 
-impl CorruptDocumentError {
-    /// Returns the error for a shared document's file that is empty.
+impl CorruptFileError {
+    /// Returns the error for a shared file that is empty.
     pub(super) fn empty() -> Self {
         Self("the file is empty".to_owned())
     }
 }
 
-/// Checks that a shared document's content is small enough to parse in little memory. Writers check it too, so that
-/// they never write a document that readers reject.
+/// Checks that a shared file's content is small enough to parse in little memory. Writers check it too, so that
+/// they never write a file that readers reject.
 ///
 /// # Errors
 /// Fails if the content has too many bytes or values.
-pub fn check_size(bytes: &[u8]) -> Result<(), CorruptDocumentError> {
+pub fn check_size(bytes: &[u8]) -> Result<(), CorruptFileError> {
     check_size_within(bytes, 100)
 }
 
@@ -35,11 +34,11 @@ pub fn check_size(bytes: &[u8]) -> Result<(), CorruptDocumentError> {
 ///
 /// # Errors
 /// Fails like [`check_size`].
-pub fn check_size_within(bytes: &[u8], percent: u8) -> Result<(), CorruptDocumentError> {
-    let max_bytes = MAX_DOCUMENT_BYTES * u64::from(percent) / 100;
+pub fn check_size_within(bytes: &[u8], percent: u8) -> Result<(), CorruptFileError> {
+    let max_bytes = MAX_SHARED_FILE_BYTES * u64::from(percent) / 100;
     let max_values = MAX_JSON_VALUES * usize::from(percent) / 100;
     if bytes.len() as u64 > max_bytes {
-        return Err(CorruptDocumentError(format!(
+        return Err(CorruptFileError(format!(
             "too large: {} bytes exceed the limit of {max_bytes}",
             bytes.len()
         )));
@@ -57,7 +56,7 @@ pub fn check_size_within(bytes: &[u8], percent: u8) -> Result<(), CorruptDocumen
         }
     }
     if value_count > max_values {
-        return Err(CorruptDocumentError(format!(
+        return Err(CorruptFileError(format!(
             "too large: {value_count} values exceed the limit of {max_values}"
         )));
     }
@@ -68,17 +67,14 @@ pub fn check_size_within(bytes: &[u8], percent: u8) -> Result<(), CorruptDocumen
 ///
 /// # Errors
 /// Fails if the content is too large, is not JSON, or is not an object.
-pub fn parse_object(bytes: &[u8]) -> Result<Map<String, Value>, CorruptDocumentError> {
+pub fn parse_object(bytes: &[u8]) -> Result<Map<String, Value>, CorruptFileError> {
     check_size(bytes)?;
     // Report only the position, so that the error never contains a value from the file.
     let value = serde_json::from_slice(bytes).map_err(|err| {
-        CorruptDocumentError(format!("invalid JSON at line {} column {}", err.line(), err.column()))
+        CorruptFileError(format!("invalid JSON at line {} column {}", err.line(), err.column()))
     })?;
     let Value::Object(json) = value else {
-        return Err(CorruptDocumentError(format!(
-            "expected a JSON object, found {}",
-            json_type_name(&value)
-        )));
+        return Err(CorruptFileError(format!("expected a JSON object, found {}", json_type_name(&value))));
     };
     Ok(json)
 }
@@ -97,59 +93,59 @@ pub fn json_type_name(value: &Value) -> &'static str {
 }
 
 /// The content of one file on the share, such as the registry.
-pub trait SharedDocument: Clone {
+pub trait SharedFile: Clone {
     /// Whether a waiting updater tries its change before it queues an intent. Otherwise its caller must have seen that the
-    /// document lacks the change.
+    /// file lacks the change.
     const TRIES_CHANGE_BEFORE_INTENT: bool = true;
 
-    /// Parses the document from a file's bytes.
+    /// Parses the file from a file's bytes.
     ///
     /// # Errors
-    /// Returns [`CorruptDocumentError`] if the bytes are not a valid document.
-    fn parse(bytes: &[u8]) -> Result<Self, CorruptDocumentError>;
+    /// Returns [`CorruptFileError`] if the bytes are not a valid file.
+    fn parse(bytes: &[u8]) -> Result<Self, CorruptFileError>;
 
-    /// Returns the complete file content of the shared document.
+    /// Returns the complete file content of the shared file.
     fn render(&self) -> String;
 
-    /// Returns the empty shared document that represents a missing file.
+    /// Returns the empty shared file that represents a missing file.
     fn empty() -> Self;
 
-    /// Returns the shared document with its revision advanced past that of `previous`, which it replaces. Revisions
+    /// Returns the shared file with its revision advanced past that of `previous`, which it replaces. Revisions
     /// identify the newer of two copies.
     #[must_use]
     fn with_next_revision(self, previous: &Self) -> Self;
 
-    /// Returns the shared document with lost data repaired from `copy`, or `None` if nothing was lost.
+    /// Returns the shared file with lost data repaired from `copy`, or `None` if nothing was lost.
     fn repaired_from(&self, copy: &Self) -> Option<Self>;
 
     /// Applies the change that a waiting updater has queued, its intent
-    /// ([`DocumentUpdateOptions::intent`](crate::DocumentUpdateOptions)). Returns `None` if nothing changes, or if only that updater
+    /// ([`FileUpdateOptions::intent`](crate::FileUpdateOptions)). Returns `None` if nothing changes, or if only that updater
     /// can apply it.
     ///
     /// # Errors
-    /// Returns [`CorruptDocumentError`] if the intent is invalid or not completely written yet.
-    fn with_intent(&self, _intent: &[u8]) -> Result<Option<Self>, CorruptDocumentError> {
-        Err(CorruptDocumentError("this kind of shared document does not support queued changes".to_owned()))
+    /// Returns [`CorruptFileError`] if the intent is invalid or not completely written yet.
+    fn with_intent(&self, _intent: &[u8]) -> Result<Option<Self>, CorruptFileError> {
+        Err(CorruptFileError("this kind of shared file does not support queued changes".to_owned()))
     }
 
-    /// Returns whether the shared document's content suggests that another program has dropped keys that it does not
+    /// Returns whether the shared file's content suggests that another program has dropped keys that it does not
     /// know.
     fn may_have_lost_keys(&self) -> bool {
         false
     }
 }
 
-/// The paths of one shared document's files, relative to the backend's directory and separated by `/`.
+/// The paths of a shared file and its copy, relative to the backend's directory and separated by `/`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SharedDocumentPaths {
-    /// The path of the shared document itself, such as `registry.json`.
+pub struct SharedFilePaths {
+    /// The path of the shared file itself, such as `registry.json`.
     pub file: String,
     /// The path of the backup copy written before each commit, such as `.registry.last-good.json`.
     pub last_good: String,
 }
 
-impl SharedDocumentPaths {
-    /// Returns the paths for the document at `file`, such as `registry.json` or `secrets/grove.json`.
+impl SharedFilePaths {
+    /// Returns the paths for the file at `file`, such as `registry.json` or `secrets/grove.json`.
     #[must_use]
     pub fn new(file: &str) -> Self {
         let (dir, name) = file.rsplit_once('/').unwrap_or(("", file));
@@ -157,18 +153,18 @@ impl SharedDocumentPaths {
         Self { file: file.to_owned(), last_good: join(dir, &format!(".{stem}.last-good.json")) }
     }
 
-    /// Returns the path prefix of quarantined copies of a corrupt document. A timestamp follows it.
+    /// Returns the path prefix of quarantined copies of a corrupt file. A timestamp follows it.
     pub(super) fn corrupt_prefix(&self) -> String {
         format!("{}.corrupt-", self.file)
     }
 
-    /// Returns the document's directory, or an empty string for the backend's own directory.
+    /// Returns the file's directory, or an empty string for the backend's own directory.
     pub(super) fn dir(&self) -> &str {
         self.file.rsplit_once('/').map_or("", |(dir, _)| dir)
     }
 }
 
-impl Default for SharedDocumentPaths {
+impl Default for SharedFilePaths {
     fn default() -> Self {
         Self::new("registry.json")
     }
@@ -196,10 +192,10 @@ mod tests {
 
     #[test]
     fn last_good_backup_of_a_shared_json_file_is_in_the_same_directory_as_the_file() {
-        let files = SharedDocumentPaths::default();
+        let files = SharedFilePaths::default();
         assert_eq!(files.last_good, ".registry.last-good.json");
         assert_eq!(files.corrupt_prefix(), "registry.json.corrupt-");
-        let files = SharedDocumentPaths::new("secrets/grove.json");
+        let files = SharedFilePaths::new("secrets/grove.json");
         assert_eq!(files.last_good, "secrets/.grove.last-good.json");
         assert_eq!(files.dir(), "secrets");
     }

@@ -79,8 +79,9 @@ lint: require-linux prerequisites ## check formatting and run clippy
 fmt: ## format the code
 	cargo fmt --all
 
-doc: require-linux prerequisites ## build the API documentation and fail on warnings
+doc: require-linux prerequisites ## build the API documentation, fail on warnings, and run its examples
 	RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --all-features --no-deps
+	cargo test --locked --workspace --doc
 
 deny: ## check dependencies for banned crates, licences, sources and (if the database is reachable) advisories
 	@tools/install.sh deny

@@ -11,6 +11,76 @@
 //!
 //! This crate must not know what a file means: it has no nodes, forests or signatures. Its calls block, and it uses
 //! neither an async runtime nor HTTP.
+//!
+//! # Example
+//!
+//! Three writers add their names to one file at the same time. An update may apply its change more than once, so the
+//! change must be idempotent.
+//!
+//! ```
+//! use std::collections::BTreeSet;
+//! use std::convert::Infallible;
+//! use std::path::Path;
+//!
+//! use forest_shared_file::{
+//!     CorruptFileError, FileUpdateError, FileUpdateOptions, FsRegistryBackend, ProcessIdentity, RegistryTimeouts,
+//!     SharedFile, SharedFilePaths, SystemClock,
+//! };
+//!
+//! #[derive(Clone)]
+//! struct Names(BTreeSet<String>);
+//!
+//! impl SharedFile for Names {
+//!     fn parse(bytes: &[u8]) -> Result<Self, CorruptFileError> {
+//!         serde_json::from_slice(bytes).map(Self).map_err(|_| CorruptFileError("not a list of names".to_owned()))
+//!     }
+//!
+//!     fn render(&self) -> String {
+//!         serde_json::json!(self.0).to_string()
+//!     }
+//!
+//!     fn empty() -> Self {
+//!         Self(BTreeSet::new())
+//!     }
+//!
+//!     // Revisions and repairs undo the damage of programs that ignore the lease. This file has no such writers.
+//!     fn with_next_revision(self, _previous: &Self) -> Self {
+//!         self
+//!     }
+//!
+//!     fn repaired_from(&self, _copy: &Self) -> Option<Self> {
+//!         None
+//!     }
+//! }
+//!
+//! fn add_name(share: &Path, name: &str) -> Result<(), FileUpdateError<Infallible>> {
+//!     let backend = FsRegistryBackend::open(share, None)?;
+//!     let owner = ProcessIdentity::current(name);
+//!     let timeouts = RegistryTimeouts::default();
+//!     let options = FileUpdateOptions { files: SharedFilePaths::new("names.json"), create_missing: true, intent: None };
+//!
+//!     forest_shared_file::update(&backend, &SystemClock, &owner, &timeouts, &options, |names: &Names| {
+//!         if names.0.contains(name) {
+//!             return Ok(None);
+//!         }
+//!
+//!         let mut names = names.clone();
+//!         names.0.insert(name.to_owned());
+//!         Ok(Some(names))
+//!     })?;
+//!     Ok(())
+//! }
+//!
+//! let share = tempfile::tempdir()?;
+//! std::thread::scope(|scope| {
+//!     for name in ["ash", "birch", "cedar"] {
+//!         scope.spawn(|| add_name(share.path(), name).expect("the update should succeed"));
+//!     }
+//! });
+//!
+//! assert_eq!(std::fs::read_to_string(share.path().join("names.json"))?, r#"["ash","birch","cedar"]"#);
+//! # Ok::<(), std::io::Error>(())
+//! ```
 
 pub mod backend;
 mod cleanup;

@@ -462,9 +462,9 @@ fn nkey_options(key: &NodeKey, account: &str, addr: SocketAddr) -> ConnectOption
 
 /// Ends the task of async-nats that calls this, which frees its socket and buffers.
 ///
-/// async-nats 0.51 keeps reconnecting after the last client has been dropped, and has no way to cancel that. It would
-/// retry forever, or send requests long after their callers gave up. tokio catches the unwinding
-/// at the task's boundary, and no panic message is printed.
+/// async-nats 0.51 to 0.53 keep reconnecting after the last client has been dropped. The task reads no commands while it
+/// reconnects, so `drain` cannot stop it either. It would retry forever, or send requests long after their callers gave
+/// up. tokio catches the unwinding at the task's boundary, and no panic message is printed.
 fn end_connection_task() -> ! {
     std::panic::resume_unwind(Box::new("the NATS client was dropped"))
 }

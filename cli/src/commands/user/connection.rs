@@ -172,7 +172,7 @@ pub(super) enum TestLogin {
 
 impl TestLogin {
     async fn log_in(&self, url: &str, tls: &ClientConfig) -> Result<(), LoginFailure> {
-        // async-nats reports a rejected certificate as an I/O error too, so a plain connection tells the two apart.
+        // async-nats reports an untrusted certificate as an I/O error too, so a plain connection tells the two apart.
         connect_tcp(url).await?;
         let options = match self {
             Self::Seed(seed) => ConnectOptions::with_nkey(seed.expose().to_owned()),

@@ -9,3 +9,4 @@ pub(crate) mod new_signer;
 pub mod operation_lock;
 pub mod registry_client;
 pub(crate) mod voters;
+mod webdav_backups;

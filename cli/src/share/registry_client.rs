@@ -30,12 +30,12 @@ use forest_shared_file::{
 use serde_json::{Map, Value};
 
 use self::signed::OperatorProfile;
+use super::webdav_backups::WebDavBackupStorage;
 use crate::config::RegistryConfig;
 use crate::error::{CliError, format_error_chain};
 use crate::host::atomic_file;
 use crate::ui::interrupt;
-use crate::webdav::backups::WebDavBackupStorage;
-use crate::webdav::{WebDavBackend, WebDavClient, dirs};
+use crate::webdav::{WebDavBackend, WebDavClient, WebDavSetupError, dirs};
 
 pub(crate) use self::cache::{UnavailableShare, is_built_in_outage};
 pub(crate) use self::signed::takeover;
@@ -61,6 +61,15 @@ pub struct RegistryClient {
     is_built_in: bool,
     /// The error of the share, if this client reads only this machine's copies.
     offline_cause: Option<CliError>,
+}
+
+impl From<WebDavSetupError> for CliError {
+    fn from(error: WebDavSetupError) -> Self {
+        match error {
+            WebDavSetupError::HttpClient(cause) => Self::http_client_setup(&cause),
+            WebDavSetupError::Runtime(cause) => Self::runtime_setup(cause),
+        }
+    }
 }
 
 impl RegistryClient {

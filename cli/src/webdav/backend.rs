@@ -147,12 +147,7 @@ impl WebDavBackend {
     }
 
     /// Reads up to `length` bytes of a file from `offset`. The result is shorter only at the end of the file.
-    pub(super) fn read_range(
-        &self,
-        path: &str,
-        offset: u64,
-        length: u64,
-    ) -> Result<Vec<u8>, RegistryBackendError> {
+    pub fn read_range(&self, path: &str, offset: u64, length: u64) -> Result<Vec<u8>, RegistryBackendError> {
         let op = RegistryBackendOp::Read;
         let url = self.location.url(path);
         let range = ("Range", format!("bytes={offset}-{}", offset + length - 1));

@@ -1,6 +1,7 @@
 //! The HTTP transport of the WebDAV backend, and its errors. [`WebDavClient`] is the real implementation, and
 //! tests wrap it to inject faults.
 
+use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -15,7 +16,6 @@ use url::Url;
 
 use super::blocking::AsyncRuntimeThread;
 use super::location::WebDavRegistryUrl;
-use crate::error::CliError;
 use crate::host::request_failure::{RequestFailure, RequestFailureKind};
 use crate::host::system_roots;
 
@@ -121,6 +121,17 @@ pub struct WebDavCredentials {
     pub password: Secret,
 }
 
+/// The reason why a client could not be created. No request has been sent.
+#[derive(Debug, thiserror::Error)]
+pub enum WebDavSetupError {
+    /// TLS could not be initialized.
+    #[error(transparent)]
+    HttpClient(reqwest::Error),
+    /// The operating system refused a thread or a file descriptor for the client's runtime.
+    #[error(transparent)]
+    Runtime(io::Error),
+}
+
 /// The production WebDAV transport: HTTP/1.1 with basic authentication, without redirects or retries.
 #[derive(Debug)]
 pub struct WebDavClient {
@@ -133,18 +144,19 @@ impl WebDavClient {
     /// Creates a WebDAV client for the server of `location`.
     ///
     /// # Errors
-    /// Returns a [`CliError`] if TLS cannot be initialized or the thread cannot be started.
-    pub fn new(location: &WebDavRegistryUrl, credentials: WebDavCredentials) -> Result<Self, CliError> {
+    /// Fails if TLS cannot be initialized or the thread cannot be started.
+    pub fn new(
+        location: &WebDavRegistryUrl,
+        credentials: WebDavCredentials,
+    ) -> Result<Self, WebDavSetupError> {
         let builder = client_builder(location)
             .connect_timeout(CONNECT_TIMEOUT)
             .timeout(REQUEST_TIMEOUT)
             .pool_idle_timeout(POOL_IDLE_TIMEOUT);
-        let client = builder.build().map_err(|err| CliError::http_client_setup(&err))?;
-        Ok(Self {
-            runtime: AsyncRuntimeThread::start().map_err(CliError::runtime_setup)?,
-            client,
-            credentials,
-        })
+        let client = builder.build().map_err(WebDavSetupError::HttpClient)?;
+
+        let runtime = AsyncRuntimeThread::start().map_err(WebDavSetupError::Runtime)?;
+        Ok(Self { runtime, client, credentials })
     }
 }
 

@@ -11,7 +11,6 @@
 //! an error or a log, and the password never appears in `Debug` output. Every request has a timeout.
 
 pub mod backend;
-pub mod backups;
 mod blocking;
 pub mod dirs;
 mod etag;
@@ -24,6 +23,7 @@ pub mod upload;
 pub use backend::WebDavBackend;
 pub use http::{
     HttpRequest, HttpResponse, HttpTransport, HttpTransportError, WebDavClient, WebDavCredentials,
+    WebDavSetupError,
 };
 pub use location::WebDavRegistryUrl;
 pub use upload::WebDavArtifactStore;

@@ -9,15 +9,15 @@ use std::time::Duration;
 
 use backon::{ExponentialBuilder, Retryable as _};
 use forest_basics::error::root_cause_message;
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use futures::stream;
 use reqwest::header::CONTENT_LENGTH;
 use reqwest::{Body, Method, StatusCode};
 use url::Url;
 
-use super::http::{REQUEST_TIMEOUT, WebDavCredentials};
+use super::http::{REQUEST_TIMEOUT, WebDavCredentials, WebDavSetupError};
 use super::location::WebDavRegistryUrl;
-use crate::error::CliError;
 
 /// Base timeout of an upload, regardless of its size.
 const BASE_UPLOAD_TIMEOUT: Duration = Duration::from_secs(120);
@@ -40,9 +40,12 @@ pub struct WebDavArtifactStore {
 
 impl WebDavArtifactStore {
     /// Creates a WebDAV upload client for the directory of `location`.
-    pub fn new(location: WebDavRegistryUrl, credentials: WebDavCredentials) -> Result<Self, CliError> {
+    pub fn new(
+        location: WebDavRegistryUrl,
+        credentials: WebDavCredentials,
+    ) -> Result<Self, WebDavSetupError> {
         let builder = super::http::client_builder(&location).connect_timeout(REQUEST_TIMEOUT);
-        let client = builder.build().map_err(|err| CliError::http_client_setup(&err))?;
+        let client = builder.build().map_err(WebDavSetupError::HttpClient)?;
         Ok(Self { location, credentials, client })
     }
 
@@ -52,7 +55,7 @@ impl WebDavArtifactStore {
     }
 
     /// Returns whether a file exists.
-    pub async fn exists(&self, path: &str) -> Result<bool, CliError> {
+    pub async fn exists(&self, path: &str) -> Result<bool, Fault> {
         let head = || async {
             let response = self.request(Method::HEAD, path).timeout(REQUEST_TIMEOUT).send().await;
             let response = response.map_err(|err| self.transport_error(path, &err))?;
@@ -68,14 +71,14 @@ impl WebDavArtifactStore {
     /// Uploads a file atomically. The callback receives the number of bytes sent so far.
     ///
     /// # Errors
-    /// Returns a [`CliError`] if the upload or the move fails. A partial file never appears under the final name.
+    /// Fails if the upload or the move fails. A partial file never appears under the final name.
     pub async fn upload(
         &self,
         dir: &str,
         name: &str,
         bytes: &Arc<Vec<u8>>,
         mut on_progress: impl FnMut(u64),
-    ) -> Result<(), CliError> {
+    ) -> Result<(), Fault> {
         let partial = format!("{dir}/{PARTIAL_UPLOAD_PREFIX}{name}.{:016x}", rand::random::<u64>());
         let mut attempts_left = 3;
         let result = loop {
@@ -96,7 +99,7 @@ impl WebDavArtifactStore {
         path: &str,
         bytes: &Arc<Vec<u8>>,
         on_progress: &mut impl FnMut(u64),
-    ) -> Result<(), CliError> {
+    ) -> Result<(), Fault> {
         let sent = Arc::new(AtomicU64::new(0));
         let length = bytes.len() as u64;
         let counter = Arc::clone(&sent);
@@ -131,7 +134,7 @@ impl WebDavArtifactStore {
 
     /// Moves an uploaded file from its temporary name to its final one. Also succeeds if another client has uploaded
     /// the same file in the meantime.
-    async fn move_into_place(&self, from: &str, to: &str) -> Result<(), CliError> {
+    async fn move_into_place(&self, from: &str, to: &str) -> Result<(), Fault> {
         let method = Method::from_bytes(b"MOVE").unwrap_or_default();
         let request = self.request(method, from).timeout(REQUEST_TIMEOUT);
         let request = request.header("Destination", self.location.url(to).as_str()).header("Overwrite", "F");
@@ -149,20 +152,20 @@ impl WebDavArtifactStore {
         self.client.request(method, self.url(path)).basic_auth(username, Some(password.expose()))
     }
 
-    fn transport_error(&self, path: &str, err: &reqwest::Error) -> CliError {
+    fn transport_error(&self, path: &str, err: &reqwest::Error) -> Fault {
         let cause = if err.source().is_none() { "no response".to_owned() } else { root_cause_message(err) };
         let cause = if err.is_timeout() { "timed out".to_owned() } else { cause };
-        CliError::with_remedy(Reason::UploadFailed, format!("request to {} failed: {cause}", self.url(path)))
+        Fault::new(Reason::UploadFailed, format!("request to {} failed: {cause}", self.url(path)))
     }
 
-    fn status_error(&self, method: &str, path: &str, status: StatusCode) -> CliError {
+    fn status_error(&self, method: &str, path: &str, status: StatusCode) -> Fault {
         let reason = match status.as_u16() {
             401 => Reason::RegistryWrongPassword,
             507 => Reason::RegistryFull,
             _ => Reason::UploadFailed,
         };
         let url = self.url(path);
-        CliError::with_remedy(reason, format!("{method} {url} failed with HTTP {status}"))
+        Fault::new(reason, format!("{method} {url} failed with HTTP {status}"))
     }
 }
 

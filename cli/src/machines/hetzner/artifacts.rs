@@ -30,7 +30,7 @@ impl StagingArea for WebDavArtifactStore {
     }
 
     async fn has(&self, artifact: &ShareArtifactRef) -> Result<bool, CliError> {
-        self.exists(&format!("{SHARE_BIN_DIR}/{}", artifact.file)).await
+        Ok(self.exists(&format!("{SHARE_BIN_DIR}/{}", artifact.file)).await?)
     }
 
     async fn put(

@@ -7,7 +7,7 @@ use backon::{BlockingRetryable as _, ExponentialBuilder};
 use forest_core::backup::{BackupStorage, RangeReader};
 use forest_shared_file::{DirectoryStorage as _, RegistryBackendError, RegistryBackendErrorKind};
 
-use super::WebDavBackend;
+use crate::webdav::WebDavBackend;
 
 /// Number of bytes per request.
 const RANGE_BYTES: u64 = 1 << 20;

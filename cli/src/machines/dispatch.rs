@@ -18,8 +18,7 @@ use super::checks::{SetupCheckArea, SetupCheckCollector};
 use super::context::{CliCommandContext, ForestAccess, OpenedForest, open_configured_registry};
 use super::hetzner;
 use super::hetzner::accounts::{ShareAccount, StorageBoxSubaccountManager};
-use super::hetzner::api::storage::StorageBoxClient;
-use super::hetzner::api::{HetznerApiCredentials, HetznerClient, credentials};
+use super::hetzner::api_clients;
 use super::hetzner::context::HetznerProvider;
 use super::hetzner::storage_box::{self, DesiredStorageBox};
 use super::local::LocalForestProvider;
@@ -86,13 +85,10 @@ pub(crate) async fn provision_share(
     cx: &CliCommandContext<'_>,
     save_password: impl Fn(&Secret) -> Result<(), CliError>,
 ) -> Result<ProvisionedShare, CliError> {
-    let timing = credentials::timing_from_env(cx.env)?;
+    let currency = api_clients::cloud(cx.env, Some(token.clone()))?.currency().await?;
+    let storage = api_clients::storage(cx.env, Some(token.clone()))?;
+
     let desired_box = DesiredStorageBox { existing_name: box_name, location };
-    let currency =
-        HetznerClient::new(HetznerApiCredentials::for_cloud_api(cx.env, Some(token.clone()))?, timing)?
-            .currency()
-            .await?;
-    let storage = StorageBoxClient::new(cx.env, Some(token.clone()))?;
     let password = saved_password
         .filter(storage_box::is_generated_password)
         .unwrap_or_else(storage_box::generate_password);

@@ -22,7 +22,7 @@ use super::api::storage::{StorageBox, StorageBoxAccessSettings, StorageBoxClient
 use super::api::subaccounts::StorageBoxSubaccount;
 use super::api::types::{CloudServer, ResourceLabels};
 use super::api::{HetznerApiError, endpoints};
-use super::labels::{ForestCloudLabels, MANAGED_BY_LABEL, to_labels};
+use super::labels::{ForestCloudLabels, MANAGED_BY_LABEL, node_label, to_labels};
 use crate::config::registry::{SmbShare, smb_source};
 use crate::webdav::WebDavRegistryUrl;
 
@@ -209,7 +209,7 @@ impl StorageBoxSubaccountManager {
         let unused = created.iter().filter(|(node, id)| !is_referenced(**id) && !is_unfinished(node));
         let unused = unused.map(|(_, id)| *id);
         let is_replaced = |account: &&StorageBoxSubaccount| {
-            created.get(account.node()).is_some_and(|id| is_referenced(*id) && *id != account.id)
+            created.get(node_label(&account.labels)).is_some_and(|id| is_referenced(*id) && *id != account.id)
         };
         let replaced = previous.iter().filter(is_replaced).map(|account| account.id);
         self.delete_accounts(unused.chain(replaced).collect()).await
@@ -223,7 +223,9 @@ impl StorageBoxSubaccountManager {
         let subaccounts = self.api.subaccounts(self.storage_box.id, &forest_labels.forest_selector()).await?;
         Ok(subaccounts
             .into_iter()
-            .filter(|account| forest_labels.matches(&account.labels) && !account.node().is_empty())
+            .filter(|account| {
+                forest_labels.matches(&account.labels) && !node_label(&account.labels).is_empty()
+            })
             .collect())
     }
 

@@ -7,7 +7,8 @@ use forest_basics::reason::Reason;
 use forest_basics::storage_box::login_retry_delay;
 use forest_basics::wait::Poller;
 
-use super::api::{HetznerApiTiming, credentials};
+use super::api::HetznerApiTiming;
+use super::api_clients;
 use crate::error::CliError;
 use crate::host::environment::EnvironmentVariables;
 use crate::ui::progress::{ProgressReporter, WaitKind};
@@ -26,7 +27,7 @@ pub(in crate::machines) async fn retry_until_active<T>(
     progress: &mut ProgressReporter,
     mut attempt: impl AsyncFnMut(&mut ProgressReporter) -> Result<T, CliError>,
 ) -> Result<T, CliError> {
-    let poll_interval = credentials::timing_from_env(env)?.poll_interval;
+    let poll_interval = api_clients::timing_from_env(env)?.poll_interval;
     let scale = poll_interval.div_duration_f64(HetznerApiTiming::default().poll_interval);
     let mut refusals = 0;
     loop {

@@ -9,7 +9,7 @@ use forest_core::spec::HetznerSpec;
 
 use super::api::HetznerClient;
 use super::api::endpoints::label_selector;
-use super::api::storage::StorageBoxClient;
+use super::api_clients;
 use super::context::{self, HetznerProvider};
 use super::labels::MANAGED_BY_LABEL;
 use super::offers::{HetznerServerCatalogue, OfferRequest, rank_offers};
@@ -143,7 +143,7 @@ async fn record_access_settings_check(checks: &mut SetupCheckCollector<'_>, fix:
     let Ok(path) = checks.find_config_file() else { return };
     let Ok(Some(storage)) = registry::load_storage_box(&path, env) else { return };
     let Ok(token) = load_api_token(&path, env) else { return };
-    let Ok(api) = StorageBoxClient::new(env, token) else { return };
+    let Ok(api) = api_clients::storage(env, token) else { return };
     match with_check_timeout(check_access_settings(&api, &storage.credentials.username, fix)).await {
         Ok(Some(disabled)) => {
             let detail = "WebDAV, SMB and external reachability are enabled".to_owned();

@@ -8,7 +8,8 @@ use forest_basics::reason::Reason;
 use super::accounts::StorageBoxSubaccountManager;
 use super::api::storage::StorageBoxClient;
 use super::api::types::CloudServer;
-use super::api::{HetznerApiCredentials, HetznerClient, HetznerErrorCode, credentials};
+use super::api::{HetznerClient, HetznerErrorCode};
+use super::api_clients;
 use crate::config::registry::{SmbShare, StorageBoxConfig, load_storage_box};
 use crate::config::{
     CliConfig, CloudMachineConfig, EngineBinarySelectionConfig, RegistryConfig, load_api_token,
@@ -95,7 +96,7 @@ impl HetznerProvider {
 
     /// Returns a client for the project's Storage Boxes.
     pub fn storage_client(&self) -> Result<StorageBoxClient, CliError> {
-        StorageBoxClient::new(&self.env, load_api_token(&self.config_path, &self.env)?)
+        api_clients::storage(&self.env, load_api_token(&self.config_path, &self.env)?)
     }
 
     /// Returns the manager of per-node Storage Box subaccounts, or `None` if the nodes must use the configured account.
@@ -118,8 +119,5 @@ impl HetznerProvider {
 /// Creates a Cloud API client with the token from the environment or from the optional configuration file at `path`.
 pub fn open_cloud_client(path: Option<&Path>, env: &EnvironmentVariables) -> Result<HetznerClient, CliError> {
     let configured = path.map(|path| load_api_token(path, env)).transpose()?.flatten();
-    HetznerClient::new(
-        HetznerApiCredentials::for_cloud_api(env, configured)?,
-        credentials::timing_from_env(env)?,
-    )
+    api_clients::cloud(env, configured)
 }

@@ -20,6 +20,11 @@ pub(super) fn is_managed(labels: &ResourceLabels) -> bool {
     labels.get(MANAGED_BY_LABEL.0).is_some_and(|owner| owner == MANAGED_BY_LABEL.1)
 }
 
+/// Returns the ID of the node for which the resource with these labels was created, or an empty string if there is none.
+pub(super) fn node_label(labels: &ResourceLabels) -> &str {
+    labels.get("node").map_or("", String::as_str)
+}
+
 /// Identifies one instance of a forest in the labels of Hetzner resources.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ForestCloudLabels {

@@ -16,6 +16,7 @@
 pub mod accounts;
 pub(super) mod activation;
 pub mod api;
+pub(super) mod api_clients;
 pub mod artifacts;
 pub(super) mod check;
 pub mod context;

@@ -18,7 +18,7 @@ use super::api::types::CloudServer;
 use super::context::HetznerProvider;
 use super::create::{CloudInitUserDataGenerator, NodeUserData};
 use super::host_key::GeneratedSshHostKey;
-use super::labels::ForestCloudLabels;
+use super::labels::{ForestCloudLabels, node_label};
 use super::node_keys::NODE_KEY_LABEL;
 use super::pending_passwords::{PendingSubaccountPasswords, SubaccountDelivery};
 use super::user_data::CloudInitDataInputs;
@@ -114,7 +114,7 @@ impl HetznerProvider {
             .list_node_accounts(forest_labels)
             .await?
             .into_iter()
-            .filter(|account| is_gone(account.node()));
+            .filter(|account| is_gone(node_label(&account.labels)));
         Ok(accounts.delete_accounts(obsolete.map(|account| account.id).collect()).await?)
     }
 
@@ -161,7 +161,7 @@ impl HetznerProvider {
         let server = self.api()?.server_by_name(node.as_str()).await?;
         let labelled = server.and_then(|server| server.labels.get(ACCOUNT_LABEL)?.parse::<u64>().ok());
         let is_old = |account: &&StorageBoxSubaccount| {
-            account.node() == node.as_str()
+            node_label(&account.labels) == node.as_str()
                 && account.id != id
                 && (account.username.as_ref() == Some(&replaced)
                     || Some(account.id) == labelled

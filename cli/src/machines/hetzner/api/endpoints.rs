@@ -14,7 +14,6 @@ use super::types::{
     CloudFirewall, CloudServer, CreateServerRequest, DatacenterLocation, FirewallRule, HetznerAction,
     HetznerPlacementGroup, HetznerServerType, HetznerSshPublicKey, OsImage, PrivateNetwork, ResourceLabels,
 };
-use crate::error::CliError;
 
 /// Items per page of a Hetzner API listing, the maximum that the API allows.
 const PER_PAGE: &str = "50";
@@ -49,7 +48,7 @@ pub fn label_selector(labels: &[(&str, &str)]) -> String {
 
 impl HetznerClient {
     /// Creates a Hetzner Cloud API client.
-    pub fn new(credentials: HetznerApiCredentials, timing: HetznerApiTiming) -> Result<Self, CliError> {
+    pub fn new(credentials: HetznerApiCredentials, timing: HetznerApiTiming) -> Result<Self, reqwest::Error> {
         Ok(Self { transport: HetznerHttpTransport::new(credentials, timing)?, actions_path: "actions" })
     }
 

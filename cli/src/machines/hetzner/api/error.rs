@@ -1,14 +1,13 @@
-//! API errors, and their mapping to reason codes and remedies.
+//! API errors, and their mapping to reason codes.
 
 use std::time::Duration;
 
 use forest_basics::reason::Reason;
+use forest_basics::sanitize;
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::error::CliError;
 use crate::host::request_failure::RequestFailure;
-use crate::sanitize;
 
 /// Message of the 422 `invalid_input` with which the API also refuses a server type that is sold out. No code
 /// distinguishes it from other invalid input.
@@ -208,18 +207,6 @@ impl HetznerApiError {
     }
 }
 
-impl From<HetznerApiError> for CliError {
-    fn from(err: HetznerApiError) -> Self {
-        let message = format!("Hetzner Cloud: {}", sanitize::line(&err.to_string()));
-        if let HetznerApiError::NoResponse { cause, .. } = &err
-            && let Some(next) = cause.next_step()
-        {
-            return Self::new(err.reason(), message).with_next(next);
-        }
-        Self::with_remedy(err.reason(), message)
-    }
-}
-
 #[derive(Deserialize)]
 struct HetznerErrorResponse {
     error: HetznerErrorDetails,
@@ -316,15 +303,12 @@ mod tests {
     }
 
     #[test]
-    fn hetzner_api_error_message_names_the_request_cause_invalid_fields_and_remedy() {
+    fn hetzner_api_error_message_names_the_request_cause_and_invalid_fields() {
         let body = r#"{"error":{"code":"invalid_input","message":"bad\ninput","details":{"fields":[{"name":"image"},{"name":"labels","messages":["too long","invalid"]}]}}}"#;
         assert_eq!(
-            CliError::from(error_from_response(422, body)).to_string(),
-            format!(
-                "Hetzner Cloud: POST https://x/v1/servers was rejected: bad input (invalid_input, \
-                 fields image; labels: too long, invalid); {}",
-                Reason::HetznerRefused.remedy()
-            )
+            error_from_response(422, body).to_string(),
+            "POST https://x/v1/servers was rejected: bad input (invalid_input, \
+             fields image; labels: too long, invalid)"
         );
     }
 }

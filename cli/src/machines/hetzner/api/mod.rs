@@ -1,10 +1,10 @@
 //! A thin client for the parts of the Hetzner Cloud API that morpheus uses.
 //!
-//! - [`credentials`] resolves the token and the endpoints.
+//! - [`credentials`] validates the token and the endpoints.
 //! - [`types`] has the request and response types, and [`endpoints`] has the requests.
 //! - [`storage`] and [`subaccounts`] cover Storage Boxes, which a different host serves.
 //! - `transport` adds the token, the limits, rate limiting and all retries to each request.
-//! - [`error`] maps failures to reason codes and remedies.
+//! - [`error`] maps failures to reason codes.
 //!
 //! Unknown values and missing fields in a response are tolerated. A request that may have taken effect is retried only
 //! if the API would reject a duplicate by its name. The token never appears in an error or in `Debug` output.

@@ -7,15 +7,14 @@ use forest_basics::secret::Secret;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::credentials::{HetznerApiCredentials, timing_from_env};
+use super::credentials::HetznerApiCredentials;
 use super::endpoints::{HetznerActionResponse, HetznerClient};
 use super::error::HetznerApiError;
+use super::timing::HetznerApiTiming;
 use super::types::{
     DeprecationNotice, HetznerAction, HetznerLocationPrice, NamedHetznerResource, ResourceLabels,
     ResourceProtection, or_default,
 };
-use crate::error::CliError;
-use crate::host::environment::EnvironmentVariables;
 
 /// A Hetzner Storage Box: hosted file storage that is accessible over SMB and WebDAV.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
@@ -86,10 +85,9 @@ pub struct StorageBoxType {
 pub struct StorageBoxClient(pub(super) HetznerClient);
 
 impl StorageBoxClient {
-    /// Creates a client for Hetzner's Storage Box API. `configured` is the token in the configuration.
-    pub fn new(env: &EnvironmentVariables, configured: Option<Secret>) -> Result<Self, CliError> {
-        let credentials = HetznerApiCredentials::for_storage_api(env, configured)?;
-        let client = HetznerClient::new(credentials, timing_from_env(env)?)?;
+    /// Creates a client for Hetzner's Storage Box API.
+    pub fn new(credentials: HetznerApiCredentials, timing: HetznerApiTiming) -> Result<Self, reqwest::Error> {
+        let client = HetznerClient::new(credentials, timing)?;
         Ok(Self(HetznerClient { actions_path: "storage_boxes/actions", ..client }))
     }
 

@@ -31,14 +31,6 @@ pub struct StorageBoxSubaccount {
     pub created: Option<Timestamp>,
 }
 
-impl StorageBoxSubaccount {
-    /// Returns the ID of the node that the Storage Box subaccount was created for, or an empty string if it is not a
-    /// node account.
-    pub fn node(&self) -> &str {
-        self.labels.get("node").map_or("", String::as_str)
-    }
-}
-
 #[derive(Deserialize)]
 struct CreateSubaccountResponse {
     subaccount: HetznerResourceId,

@@ -14,7 +14,6 @@ use super::credentials::HetznerApiCredentials;
 use super::error::{HetznerApiError, HetznerErrorCode};
 use super::rate_limit::HetznerRateLimiter;
 use super::timing::HetznerApiTiming;
-use crate::error::CliError;
 use crate::host::request_failure::RequestFailure;
 use crate::host::system_roots;
 
@@ -53,14 +52,15 @@ impl HetznerHttpTransport {
     pub(super) fn new(
         credentials: HetznerApiCredentials,
         timing: HetznerApiTiming,
-    ) -> Result<Self, CliError> {
+    ) -> Result<Self, reqwest::Error> {
         let is_plain_http = credentials.endpoint.starts_with("http:");
         let roots = if is_plain_http { TrustRoots::Empty } else { system_roots::load() };
         // The client must not follow redirects, which could leak the token to another host.
         let builder = http::client_builder(ProxyPolicy::unless_loopback(credentials.is_loopback), roots)
             .user_agent(concat!("morpheus/", env!("CARGO_PKG_VERSION")))
             .timeout(timing.request_timeout);
-        let client = builder.build().map_err(|err| CliError::http_client_setup(&err))?;
+        let client = builder.build()?;
+
         Ok(Self {
             client,
             credentials,

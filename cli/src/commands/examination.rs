@@ -17,7 +17,6 @@ use forest_core::streams::StreamHealthReport;
 use jiff::Timestamp;
 use tokio::time::timeout;
 
-use super::repair::find_drift;
 use crate::args::NodeBinaryAndMachineArgs;
 use crate::error::CliError;
 use crate::execute::logins::LoginAttempts;
@@ -25,6 +24,7 @@ use crate::machines::MachineDrift;
 use crate::machines::context::OpenedForest;
 use crate::machines::discovery::{LocatedForest, NodeWithoutAddress, OrphanedResource};
 use crate::machines::ssh::is_refused_login;
+use crate::observe::drift::find_drift;
 use crate::observe::share::{AuditedForest, ShareAudit, is_command_running};
 use crate::observe::state::{ObservedForest, is_listed_by_peers, is_working_member, reports_meta_leader};
 use crate::observe::streams::{fresh_stream_health, reported_stream_health};

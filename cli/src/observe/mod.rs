@@ -2,6 +2,7 @@
 
 pub(crate) mod backup;
 mod catch_up;
+pub(crate) mod drift;
 pub(crate) mod logs;
 pub(crate) mod lost_streams;
 pub(crate) mod majority;

@@ -12,6 +12,7 @@ use forest_core::cluster_record::NodeLeaveStage;
 use forest_core::health::{HealthCheckName, HealthReport, HealthStatus};
 use forest_core::node_key::NodePublicKey;
 use forest_core::registry::Registry;
+use forest_core::server_config::ServerConfigState;
 use forest_core::signed_document::{ForestDocument, MemberState};
 use forest_core::streams::StreamInventory;
 use forest_core::streams::declared::DeclarationPlan;
@@ -236,6 +237,11 @@ pub(crate) fn reports_meta_leader(report: &HealthReport) -> bool {
 pub(crate) fn is_working_member(report: &HealthReport) -> bool {
     report.status != HealthStatus::Fail
         && !report.checks[HealthCheckName::RegistryEntry].has_reason(Reason::NotAdmitted)
+}
+
+/// Returns whether the node has server options that only a restart can apply.
+pub(crate) fn awaits_restart(report: &HealthReport) -> bool {
+    report.server_config.is_some_and(|progress| progress.state == ServerConfigState::RestartNeeded)
 }
 
 pub(crate) fn is_engine_running(report: &HealthReport) -> bool {

@@ -6,11 +6,11 @@ use forest_basics::binary::EngineKind;
 use forest_basics::id::NodeId;
 use forest_core::health::HealthReport;
 use forest_core::jetstream_config::JetStreamSection;
-use forest_core::server_config::{ConfiguredServer, ServerConfig, ServerConfigState};
+use forest_core::server_config::{ConfiguredServer, ServerConfig};
 use forest_core::signed_document::ForestDocument;
 
 use crate::error::CliError;
-use crate::observe::state::is_engine_running;
+use crate::observe::state::{awaits_restart, is_engine_running};
 use crate::plan::settings::describe_difference;
 use crate::plan::summary::{ChangeAction, PlanSummary, PlannedChange};
 use crate::plan::{NodeChange, Operation, Planner, RollingChange, Target, encryption, journal, limits};
@@ -148,10 +148,6 @@ fn describe_secrets(document: &ForestDocument, desired: &ServerConfig, summary: 
             summary.changes.push(change(name, "its value is dropped once every node has the new options"));
         }
     }
-}
-
-pub(super) fn awaits_restart(report: &HealthReport) -> bool {
-    report.server_config.is_some_and(|progress| progress.state == ServerConfigState::RestartNeeded)
 }
 
 /// Returns the dotted keys of the spec that keep `server` from going from one configuration to another by a reload.

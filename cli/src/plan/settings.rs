@@ -13,8 +13,7 @@ use serde_json::Value;
 
 use crate::clients::supplied_certificate::is_self_signed;
 use crate::error::CliError;
-use crate::observe::state::ObservedForest;
-use crate::plan::server_config::awaits_restart;
+use crate::observe::state::{ObservedForest, awaits_restart};
 use crate::plan::summary::{ChangeAction, PlannedChange};
 use crate::plan::{Operation, Planner, SettingsChange, Target, limits};
 use crate::ui::format_node_list;

@@ -4,21 +4,11 @@
 //! the operation record too. See [`retain_trusted`].
 
 use forest_core::spec::AuthorizedKey;
-use serde::{Deserialize, Serialize};
 
 use crate::observe::state::ObservedForest;
 use crate::plan::summary::{ChangeAction, PlanSummary};
-use crate::plan::task::Task;
+use crate::plan::task::{SshKeyUpdate, Task};
 use crate::plan::{Operation, Target, journal};
-
-/// A change to the keys of the existing servers.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SshKeyUpdate {
-    /// The listed keys that a server or the provider's project may lack.
-    pub(crate) added: Vec<AuthorizedKey>,
-    /// The keys that are no longer listed. Only this record tells them from keys that morpheus has never managed.
-    pub(crate) removed: Vec<AuthorizedKey>,
-}
 
 impl Target {
     /// Makes the existing servers follow the `listed` keys of a spec file. `missing` are those that were found to be missing

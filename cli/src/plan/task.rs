@@ -6,6 +6,7 @@ use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
 use forest_core::backup::BackupId;
 use forest_core::signed_document::{ClosedPorts, OperatorPublicKey};
+use forest_core::spec::AuthorizedKey;
 use forest_core::streams::declared::RemovedDeclaration;
 use forest_core::streams::sequence_gap::SequenceGap;
 use forest_core::streams::{
@@ -15,7 +16,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::CliError;
 use crate::observe::state::node_names;
-use crate::plan::ssh_keys::SshKeyUpdate;
 use crate::plan::summary::{ChangeAction, PlannedChange};
 use crate::sanitize;
 
@@ -182,4 +182,13 @@ pub(crate) fn gap_obstacle_error(gap: &SequenceGap) -> Option<CliError> {
     );
     let next = "see \"Correct a consumer that is ahead\" in docs/guides/repair-streams.md";
     Some(CliError::new(Reason::NotSupported, sanitize::line(&message)).with_next(next))
+}
+
+/// A change to the keys of the existing servers.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SshKeyUpdate {
+    /// The listed keys that a server or the provider's project may lack.
+    pub(crate) added: Vec<AuthorizedKey>,
+    /// The keys that are no longer listed. Only this record tells them from keys that morpheus has never managed.
+    pub(crate) removed: Vec<AuthorizedKey>,
 }

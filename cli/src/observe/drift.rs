@@ -1,0 +1,54 @@
+//! Compares the machines of a forest with its members.
+
+use forest_basics::id::NodeId;
+use forest_core::rpc::ShowKey;
+use futures::future::join_all;
+
+use crate::args::NodeBinaryAndMachineArgs;
+use crate::error::CliError;
+use crate::machines::MachineDrift;
+use crate::machines::discovery::LocatedForest;
+use crate::observe::majority::DocumentReading;
+use crate::observe::state::{ObservedForest, is_working_member};
+
+/// Returns what a repair of `forest` would start, recreate and delete, and the keys of the machines that do not work.
+pub(crate) async fn find_drift(
+    forest: &LocatedForest<'_>,
+    observed: &ObservedForest,
+    binaries: &NodeBinaryAndMachineArgs,
+) -> Result<MachineDrift, CliError> {
+    let mut drift = forest.provider.machines.inspect(forest, binaries).await?;
+    if let Some(node) = forest.unknown_machines().next()
+        && !observed.reading.as_ref().is_some_and(DocumentReading::has_majority)
+    {
+        drift.leftovers.clear();
+        drift.without_store.clear();
+        drift.notes = vec![format!(
+            "no machine is deleted or created until a majority confirms the signed document, which does not know {node}"
+        )];
+    }
+
+    // Only machines with a sign of life are asked, because a login to any other would time out.
+    let ask_for_key = async |node: &NodeId| {
+        let is_suspect = match &observed.node(node).report {
+            _ if drift.stopped.contains(node) => !drift.powered_off.contains(node),
+            Some(report) => !is_working_member(report),
+            None if drift.without_store.contains(node) => false,
+            None if forest.provider.is_local() => true,
+            None => {
+                let health = forest.provider.http().health(&forest.target_or_machine(node).ok()?).await;
+                health.is_err_and(|error| error.is_unauthenticated_response())
+            }
+        };
+        if !is_suspect {
+            return None;
+        }
+        Some((node.clone(), forest.query_machine(node, ShowKey).await.ok()?))
+    };
+
+    let with_machine =
+        forest.record.present_members().filter(|node| forest.nodes.machines.contains_key(node));
+    let keys = join_all(with_machine.map(&ask_for_key)).await;
+    drift.keys = keys.into_iter().flatten().collect();
+    Ok(drift)
+}

@@ -47,9 +47,9 @@ use crate::reconciler::{
     ChildSupervisors, Reconciler, ReconcilerInbox, ReconcilerOutputs, ReloadCheck, ShutdownRequests,
     event_log, systemd,
 };
+use crate::servers::engine::downgrade_guard;
 use crate::servers::engine::nats_server::supported_version_hook;
 use crate::servers::engine::nimsforest::log_patterns;
-use crate::servers::engine::store::downgrade_guard;
 use crate::servers::engine::version::BinaryVersionCache;
 use crate::servers::engine::{EngineProperties, launch_options, staged_config};
 use crate::servers::supervisor::{

@@ -32,9 +32,9 @@ use crate::fault::{Fault, format_chain, state_dir_fault};
 use crate::host::state_file::{StateFileKind, format};
 use crate::host::{agent_binary, atomic_file};
 use crate::servers::engine::binary::{BinaryInspector, check_executable};
+use crate::servers::engine::downgrade_guard::StoreDowngradeGuard;
 use crate::servers::engine::download::{DownloadLimits, copy, fetch_http, file_path};
 use crate::servers::engine::require_configured_engine;
-use crate::servers::engine::store::downgrade_guard::StoreDowngradeGuard;
 use crate::servers::engine::version::BinaryVersionCache;
 
 /// The extension under which a replaced agent binary is kept.

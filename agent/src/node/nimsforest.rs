@@ -15,9 +15,9 @@ use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::node::nimsforest::relay::HeldMessageRelayHandle;
 use crate::node::nimsforest::role::{DesiredNimsforestRole, FailoverStatusReceiver};
-use crate::node::nimsforest::runs::NimsforestRunHistory;
+use crate::node::nimsforest::runs::{NimsforestApplicationProbeResult, NimsforestRunHistory};
 use crate::node::nimsforest::store_sync::StoreSyncStatus;
-use crate::node::{NodeHealthProbeResult, ObservedEngine, ObservedShare};
+use crate::node::{ObservedEngine, ObservedShare};
 use crate::servers::engine::EngineProperties;
 
 /// The role and the runs of NimsForest on this node. Both stay empty on a node with another engine.
@@ -42,10 +42,11 @@ impl ObservedNimsforest {
         &mut self,
         settings: &AgentSettings,
         share: &ObservedShare,
-        probe: &NodeHealthProbeResult,
+        pid: Option<u32>,
+        result: Option<NimsforestApplicationProbeResult>,
     ) -> bool {
         let now = Instant::now();
-        if let Some((pid, result)) = probe.pid.zip(probe.nimsforest_health.clone()) {
+        if let Some((pid, result)) = pid.zip(result) {
             self.runs.record_probe(pid, result, now);
         }
         self.is_ready_if_active(settings, share, now)

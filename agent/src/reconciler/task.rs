@@ -489,7 +489,9 @@ impl Reconciler {
             self.handle_engine_status();
         }
         let ObservedNodeState { share, nimsforest, .. } = &mut self.observed;
-        let is_healthy = nimsforest.merge_probe(&self.settings, share, &probe) && probe.is_engine_healthy();
+        let is_healthy =
+            nimsforest.merge_probe(&self.settings, share, probe.pid, probe.nimsforest_health.clone())
+                && probe.is_engine_healthy();
         // A leaving engine exits before its supervisor is asked to stop it, and must not be restarted in that window.
         let leaving = share.cluster_record().and_then(|record| record.leaving.as_ref());
         let is_staying = leaving.is_none_or(|leaving| leaving.node != self.settings.node.as_str());

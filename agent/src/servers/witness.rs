@@ -12,13 +12,13 @@ use crate::config::AgentSettings;
 use crate::fault::{Fault, format_chain};
 use crate::host::atomic_file::{FileError, allow_traversal};
 use crate::host::engine_dir::{if_exists, remove_path};
+use crate::servers::engine::downgrade_guard::witness_stores_dir;
 use crate::servers::engine::launch_spec::ServerLaunchSpec;
 use crate::servers::engine::nats_config::{
     NatsClusterConfig, NatsServerConfigInputs, NatsServerRole, StoreOptionsSource,
 };
 use crate::servers::engine::route_pooling::RoutePooling;
 use crate::servers::engine::server_options::NodeServerOptions;
-use crate::servers::engine::store::downgrade_guard::witness_stores_dir;
 use crate::servers::engine::tls_files::ServerTlsFiles;
 use crate::servers::engine::{EngineProperties, config_files, nats_server};
 

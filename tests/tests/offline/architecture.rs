@@ -31,7 +31,8 @@ const ENGINE_IMPLEMENTATIONS: [&str; 3] =
     ["agent/src/servers/engine/nats_server", "agent/src/servers/engine/nimsforest", "agent/src/nimsforest/"];
 
 /// Path prefixes of the agent's modules that work inside a store, even where they do not name its directory.
-const STORE_MODULES: [&str; 3] = [
+const STORE_MODULES: [&str; 4] = [
+    "agent/src/servers/engine/downgrade_guard.rs",
     "agent/src/servers/engine/store",
     "agent/src/membership/store_identity",
     "agent/src/host/service_user.rs",
@@ -63,7 +64,7 @@ const CALLS_OUTSIDE_STORES: &[(&str, &[&str])] = &[
     ("commands/preflight.rs", &["PidRecords"]),
     ("commands/uninstall.rs", &["fs::remove_dir(dir)"]),
     ("engine/nimsforest.rs", &["File::open(binary)"]),
-    ("store/downgrade_guard.rs", &["let files = fs::read_dir", "log_files", "fs::read_dir(root)"]),
+    ("engine/downgrade_guard.rs", &["let files = fs::read_dir", "log_files", "fs::read_dir(root)"]),
     ("store/options_file.rs", &["fs::read_to_string(path)"]),
     ("engine/nats_server.rs", &["fs::write(file.path()"]),
     ("service_user.rs", &["PASSWD_PATH"]),

@@ -18,8 +18,8 @@ use crate::membership::leader_transfer;
 use crate::membership::removal_marker::{RemovalMarker, removed_fault};
 use crate::nimsforest::output_leaders;
 use crate::servers::engine::EngineProperties;
+use crate::servers::engine::downgrade_guard::StoreDowngradeGuard;
 use crate::servers::engine::restart_request::{EngineRestartRequest, RestartRequestFile};
-use crate::servers::engine::store::downgrade_guard::StoreDowngradeGuard;
 use crate::servers::engine::version::{BinaryVersionCache, runs_different_binary};
 use crate::servers::ingress::drain::serves_mqtt;
 

@@ -13,7 +13,7 @@ use super::ControlOperation;
 use crate::control::protocol::{ControlRequest, RELOAD_TIMEOUT};
 use crate::fault::Fault;
 use crate::host::signals::StopOrReloadSignal;
-use crate::servers::engine::store::downgrade_guard::StoreDowngradeGuard;
+use crate::servers::engine::downgrade_guard::StoreDowngradeGuard;
 use crate::servers::engine::version::BinaryVersionCache;
 
 /// Timeout for a new agent to find its engine.

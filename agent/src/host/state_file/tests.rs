@@ -7,10 +7,10 @@ use crate::membership::join_marker::MetaGroupJoinProgress;
 use crate::membership::leave::request::NodeLeaveRequest;
 use crate::membership::removal_marker::{NodeRemovedMarkerFile, RemovalMarker};
 use crate::membership::store_identity::ExpectedStoreIdentity;
+use crate::servers::engine::downgrade_guard::StoreWriterVersions;
 use crate::servers::engine::launch_digest;
 use crate::servers::engine::nimsforest::standby::ReportedEmbeddedNatsVersion;
 use crate::servers::engine::restart_request::EngineRestartRequest;
-use crate::servers::engine::store::downgrade_guard::StoreWriterVersions;
 use crate::servers::engine::store::options::MemoryStreamDemand;
 
 /// Returns settings for `grove-node-1` that use `dir` for the state, runtime and data directories.

@@ -20,7 +20,7 @@ use forest_shared_file::remote::{FileOperation, FileReply, ShareChannel, ShareFa
 
 use self::client::HostClient;
 use self::directory::HostedDirectory;
-use super::document::{stored_document, stored_document_identity};
+use super::document_copy::{stored_document, stored_document_identity};
 use crate::agent_client::AgentEndpoint;
 use crate::config::AgentSettings;
 use crate::host::atomic_file::FileIdentity;

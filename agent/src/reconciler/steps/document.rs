@@ -9,11 +9,9 @@
 //! creates the key, restores a document that the share has lost, and maintains the document of an open forest.
 
 mod admission_queue;
-mod local_copy;
 mod open_forest;
 mod peers;
 mod share_file;
-mod trust;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -28,9 +26,10 @@ use forest_shared_file::{FileReadError, FileUpdateOptions, FileUpdateOutcome, Sh
 use self::admission_queue::DocumentWithRequests;
 use self::open_forest::OpenForestChange;
 use self::share_file::OfferedDocument;
+use super::trust::{self, rejection_fault};
 use super::{
-    NodeRegistrar, ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus, read_fault,
-    run_blocking,
+    NodeRegistrar, ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus, document_copy,
+    read_fault, run_blocking,
 };
 use crate::agent_client::{AgentEndpoint, fetch_health};
 use crate::config::AgentSettings;
@@ -40,10 +39,6 @@ use crate::host::share::OpenedShare;
 use crate::membership::removal_marker::{delete_credentials, removed_fault};
 use crate::node::{AcceptedDocument, ObservedNodeState, ObservedShare, ObservedStateUpdate};
 
-pub use local_copy::{
-    accepted_document, authorized_document, deliver_document, export_secrets, stored_document,
-};
-pub(super) use local_copy::{removal_document, stored_document_identity};
 pub use peers::fetch_documents_from_peers;
 
 /// Time for which a machine that has taken this node's id back counts as alive although it does not respond. Without it,
@@ -91,14 +86,14 @@ impl SignedDocumentStore {
     pub async fn ensure_admitted(&self, dir: &OpenedShare) -> Result<AcceptedDocument, Fault> {
         let settings = &self.registrar.settings;
         let key = node_key::load_or_create(settings)?;
-        let known = local_copy::newest(settings, &key, None);
+        let known = document_copy::newest(settings, &key, None);
         let mut comparison = self.compare(key, known, self.registrar.read_signed(dir).await?);
         if comparison.needs_signing() {
             self.change_open_forest(dir, &comparison, Vec::new()).await?;
             comparison =
                 self.compare(comparison.key, comparison.accepted, self.registrar.read_signed(dir).await?);
         }
-        local_copy::store(settings, comparison.admitted(settings)?)
+        document_copy::store(settings, comparison.admitted(settings)?)
     }
 
     /// Like [`Self::ensure_admitted`], for a node that has a tombstone. It needs a listed key to override that.
@@ -113,7 +108,7 @@ impl SignedDocumentStore {
     pub async fn preview(&self, dir: Option<&OpenedShare>) -> Result<AcceptedDocument, Fault> {
         let settings = &self.registrar.settings;
         let key = node_key::read(settings, None)?.map_or_else(node_key::generate, Ok)?;
-        let known = local_copy::newest(settings, &key, None);
+        let known = document_copy::newest(settings, &key, None);
         let (offered, registry) = match dir {
             Some(dir) => (self.registrar.read_signed(dir).await?, self.read_registry(dir).await?),
             None => (Err(DocumentRejection::Missing), Registry::empty()),
@@ -304,7 +299,7 @@ impl SignedDocumentStore {
         }
         outcome.with_persist(move || {
             let stored =
-                if accepted.is_cached { Ok(accepted) } else { local_copy::store(&settings, accepted) };
+                if accepted.is_cached { Ok(accepted) } else { document_copy::store(&settings, accepted) };
             if is_removed {
                 delete_credentials(&settings)?;
             }
@@ -412,17 +407,6 @@ fn pending(message: &str) -> ReconcileStepSyncStatus {
     ReconcileStepSyncStatus::Drifted(Fault::new(Reason::SecretsMissing, message))
 }
 
-fn rejection_fault(settings: &AgentSettings, rejection: &DocumentRejection) -> Fault {
-    let path = signed_document::document_paths(&settings.forest).file;
-    if matches!(rejection, DocumentRejection::UnknownSigner(_)) && settings.operator.keys.is_empty() {
-        let message = format!(
-            "ignoring the signed document {path}, because it is that of a planted forest, which a hand-made node cannot join"
-        );
-        return Fault::new(Reason::OperatorUnpinned, message);
-    }
-    Fault::new(rejection.reason(), format!("ignoring the signed document {path}, because {rejection}"))
-}
-
 fn not_admitted_fault(settings: &AgentSettings, accepted: &AcceptedDocument) -> Fault {
     let AgentSettings { node, forest, .. } = settings;
     match accepted.former_membership() {
@@ -452,7 +436,7 @@ impl ReconcileStep for SignedDocumentStore {
         // The local copy is read first. Otherwise it could be newer than the share's, which would look like a replay.
         let read_local = move || {
             let key = node_key::read(&settings, in_memory.as_ref().map(|known| &known.key))?;
-            Ok(key.map(|key| (local_copy::newest(&settings, &key, in_memory), key)))
+            Ok(key.map(|key| (document_copy::newest(&settings, &key, in_memory), key)))
         };
         let (known, key) = match run_blocking(read_local).await {
             Ok(Some(local)) => local,
@@ -500,7 +484,7 @@ impl ReconcileStep for SignedDocumentStore {
         let settings = Arc::clone(&self.registrar.settings);
         let in_memory = share.document.clone();
         let (known, key) =
-            run_blocking(move || Ok((local_copy::newest(&settings, &key, in_memory), key))).await?;
+            run_blocking(move || Ok((document_copy::newest(&settings, &key, in_memory), key))).await?;
         let comparison = self.compare(key, known, self.registrar.read_signed(dir).await?);
         if comparison.may_sign {
             let departed = comparison.departed_members(&self.registrar.settings, &share);

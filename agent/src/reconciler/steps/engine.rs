@@ -20,16 +20,18 @@ use crate::node::{
 use crate::reconciler::steps::{
     ReconcileDecision, ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus,
 };
+use crate::servers::engine::downgrade_guard::StoreDowngradeGuard;
 use crate::servers::engine::nimsforest::standby::EmbeddedNatsVersionResolver;
 use crate::servers::engine::restart_request::RestartRequestFile;
-use crate::servers::engine::store::downgrade_guard::StoreDowngradeGuard;
 use crate::servers::engine::store::encryption;
 use crate::servers::engine::version::BinaryVersionCache;
 use crate::servers::supervisor::ChildProcessControlRequest;
-use decide::{EngineFactToPersist, EngineProcessAction, EngineReconcileState, decide};
+use action::EngineProcessAction;
+use decide::{EngineFactToPersist, EngineReconcileState, decide};
 use desired::DesiredEngine;
 use store_options::RunningEngineStore;
 
+mod action;
 mod actual;
 mod apply;
 mod binaries;

@@ -14,18 +14,21 @@ mod blocking;
 mod built_in_share;
 mod certificates;
 mod document;
+mod document_copy;
 mod engine;
 mod firewall;
 mod ingress;
 mod leave;
 mod local_files;
 mod registry;
+mod registry_cache;
 mod secrets;
 mod server_binary;
 mod server_launch;
 mod share;
 mod step;
 mod tls_ports;
+mod trust;
 mod witness;
 
 use std::ffi::OsStr;
@@ -48,9 +51,9 @@ pub use address::NodeAddressSelectionStep;
 pub use binaries::BinaryDownloadStep;
 pub use blocking::{DiskThreadQuota, ensure_dir_creatable, run_blocking};
 pub use built_in_share::BuiltInShare;
-pub use document::{
-    SignedDocumentStore, accepted_document, authorized_document, deliver_document, export_secrets,
-    fetch_documents_from_peers, stored_document,
+pub use document::{SignedDocumentStore, fetch_documents_from_peers};
+pub use document_copy::{
+    accepted_document, authorized_document, deliver_document, export_secrets, stored_document,
 };
 pub use engine::EngineReconcileStep;
 pub use firewall::{
@@ -60,9 +63,9 @@ pub use firewall::{
 pub use ingress::IngressServerReconcileStep;
 pub use leave::NodeLeaveReconcileStep;
 pub use local_files::{DataDirReconcileStep, NodeInfoFileReconcileStep};
-pub use registry::cache::RegistryCache;
 pub use registry::queue_lock::lock_path as queue_lock_path;
 pub use registry::{NodeRegistrar, RegistryEntryReconcileStep, read_fault};
+pub use registry_cache::RegistryCache;
 pub use secrets::SecretsStore;
 pub use server_binary::AuxiliaryServerBinary;
 pub use step::{
@@ -165,7 +168,7 @@ pub fn restore_cached_secrets(settings: &AgentSettings, share: &mut ObservedShar
         share.set_document(document);
     }
     if let Some(document) = &share.document
-        && let Some(cached) = registry::cache::read_cached_record(&settings.state_dir)
+        && let Some(cached) = registry_cache::read_cached_record(&settings.state_dir)
         && let Some(VerifiedClusterRecord { record, .. }) =
             VerifiedClusterRecord::from_own_copy(&cached, document.content())
     {

@@ -1,6 +1,5 @@
 //! Step `registry`: ensures that the registry is intact and has an up-to-date entry for this node.
 
-pub(super) mod cache;
 pub(super) mod queue_lock;
 pub(super) mod verified;
 
@@ -28,7 +27,7 @@ use verified::{ShareVerifier, VerifiedShareState, no_document_fault};
 
 use super::BuiltInShare;
 use super::blocking::hung_fault;
-use super::registry::cache::{RegistryCache, read_cached_record};
+use super::registry_cache::{RegistryCache, read_cached_record};
 use crate::config::AgentSettings;
 use crate::fault::{Fault, format_chain};
 use crate::host::share::OpenedShare;
@@ -39,7 +38,7 @@ use crate::node::{
     AcceptedDocument, NodeAddresses, ObservedNodeState, ObservedShare, ObservedStateUpdate, RegistrySnapshot,
 };
 use crate::reconciler::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
-use crate::servers::engine::store::downgrade_guard;
+use crate::servers::engine::downgrade_guard;
 
 mod conflicts;
 mod duplicate_id;

@@ -16,8 +16,8 @@ use forest_shared_file::{
 use jiff::Timestamp;
 
 use super::registry::NodeRegistrar;
-use super::registry::cache::cache_record;
 use super::registry::verified::{ShareVerifier, no_document_fault};
+use super::registry_cache::cache_record;
 use crate::fault::{Fault, format_chain};
 use crate::host::share::OpenedShare;
 use crate::host::state_file::StateFileKind;

@@ -5,7 +5,7 @@
 //! The other submodules are shared:
 //!
 //! - the binary ([`binary`], [`download`], [`version`]) and the generated configuration ([`nats_config`])
-//! - the kind of store on disk ([`store`]) and the downgrade guard ([`store::downgrade_guard`])
+//! - the kind of store on disk ([`store`]) and the downgrade guard ([`downgrade_guard`])
 //! - the node's [`certificate`], and the files that servers reload ([`tls_files`], [`staged_config`])
 //! - the diagnosis of exits ([`diagnose`], [`ports`])
 //!
@@ -16,8 +16,10 @@
 
 pub mod binary;
 pub mod certificate;
+mod config_comments;
 pub mod config_files;
 pub mod diagnose;
+pub mod downgrade_guard;
 pub mod download;
 pub mod files;
 pub mod lame_duck;

@@ -31,14 +31,12 @@ use crate::servers::engine::login_option::agent_login_option;
 use crate::servers::engine::route_pooling::{NO_POOL_OPTION, RoutePooling};
 use crate::servers::engine::server_options::NodeServerOptions;
 use crate::servers::engine::store::options::JetStreamStoreOptions;
+use crate::servers::engine::store::options_file::{STORE_OPTIONS_FILE_NAME, store_option_lines};
 use crate::servers::engine::tls_files::ServerTlsFiles;
 
 pub(crate) use forest_core::server_config::quote;
 
 pub use self::permissions::IngressSubjectRules;
-
-/// Name of the file with the engine's sync policy and store limits, next to its configuration file.
-pub const STORE_OPTIONS_FILE_NAME: &str = StateFileKind::StoreOptions.name();
 
 /// The entries of `jetstream.limits` that lift the limit of 1,000 consumers per stream, which nats-server 2.15 introduced.
 ///
@@ -292,15 +290,6 @@ impl NatsClusterConfig<'_> {
             self.routes.iter().chain(self.auxiliary_routes).map(SocketAddr::to_string).chain(padding);
         block.list("routes", targets.map(|target| format!("\"nats://{target}\"")));
     }
-}
-
-/// Returns the lines of the `jetstream` block that set `options`.
-pub fn store_option_lines(options: JetStreamStoreOptions) -> [String; 3] {
-    [
-        format!("sync_interval: \"{}\"", options.sync),
-        format!("max_memory_store: {}", options.max_memory),
-        format!("max_file_store: {}", options.max_file),
-    ]
 }
 
 fn render_route_tls(block: &mut NatsConfigTextBuilder, tls: &ServerTlsFiles) {

@@ -15,20 +15,16 @@ use forest_core::server_config::{
     ConfiguredServer, InvalidServerOptions, ResolvedServerOptions, ServerConfig, StartOnlyOptions,
     mask_secrets,
 };
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
 use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::host::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
+use crate::servers::engine::config_comments::{
+    JETSTREAM_COMMENT, START_OPTIONS_COMMENT, from_comment, to_comment,
+};
 use crate::servers::engine::store::encryption;
-use crate::servers::engine::{EngineProperties, config_files, launch_options};
-
-/// Starts the comment that holds a configuration's [`StartOnlyOptions`].
-const START_OPTIONS_COMMENT: &str = "# start-only options: ";
-/// Starts the comment that holds the spec's `jetstream` section.
-const JETSTREAM_COMMENT: &str = "# jetstream section: ";
+use crate::servers::engine::{EngineProperties, launch_options};
 
 /// The options that are in effect on this node. The type has no `Debug`, because it contains secrets.
 #[derive(Clone, Default)]
@@ -118,27 +114,6 @@ impl NodeServerOptions {
         comments.extend(to_comment(START_OPTIONS_COMMENT, &options.start_only()));
         comments
     }
-}
-
-/// Returns the `jetstream` section that applies to the engine's next start.
-pub fn configured_jetstream_section(settings: &AgentSettings) -> JetStreamSection {
-    // A standby server syncs every message. `jetstream.sync` is the interval for the embedded server alone.
-    if EngineProperties::of(settings).has_standby_server {
-        return JetStreamSection::default();
-    }
-    let config = config_files::read_newest(&StateFileKind::EngineConfig.path(settings));
-    settings.engine.jetstream.or(from_comment(JETSTREAM_COMMENT, &config.unwrap_or_default()))
-}
-
-fn to_comment<T: Serialize + Default + PartialEq>(prefix: &str, value: &T) -> Option<String> {
-    if *value == T::default() {
-        return None;
-    }
-    Some(format!("{prefix}{}", serde_json::json!(value)))
-}
-
-fn from_comment<T: DeserializeOwned + Default>(prefix: &str, config: &str) -> T {
-    config.lines().find_map(|line| serde_json::from_str(line.strip_prefix(prefix)?).ok()).unwrap_or_default()
 }
 
 impl AgentStateFileContents for StartOnlyOptions {

@@ -1,6 +1,5 @@
 //! Inspects a JetStream store on disk, and moves it aside when a new one is needed. A store is never deleted.
 
-pub mod downgrade_guard;
 pub mod encryption;
 pub mod format;
 pub(super) mod log_versions;

@@ -19,8 +19,8 @@ use crate::fault::Fault;
 use crate::health::member_tls::{MemberConnectionHandler, MemberStream};
 use crate::host::share::io_worker::IoWorker;
 use crate::node::AcceptedDocument;
-use crate::reconciler::steps::document::removal_document;
-use crate::reconciler::steps::registry::cache::read_cached_record;
+use crate::reconciler::steps::document_copy::removal_document;
+use crate::reconciler::steps::registry_cache::read_cached_record;
 use crate::reconciler::steps::{RegistryCache, deliver_document};
 
 /// Maximum wait for the disk. The caller has given up by then.

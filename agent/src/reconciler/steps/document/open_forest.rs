@@ -14,9 +14,9 @@ use forest_core::signed_document::{
 use jiff::Timestamp;
 
 use super::admission_queue::AdmissionRequest;
-use super::trust::{lost_members, verify_integrity};
 use crate::config::AgentSettings;
 use crate::fault::Fault;
+use crate::reconciler::steps::trust::{lost_members, verify_integrity};
 use crate::servers::engine::open_forest_spec;
 
 /// What one node wants from the document. Its own admission is always part of that.

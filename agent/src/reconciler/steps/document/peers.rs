@@ -11,11 +11,10 @@ use forest_core::signed_document::SignedForestDocument;
 use futures::StreamExt as _;
 use tokio::sync::{Notify, watch};
 
-use super::deliver_document;
 use crate::agent_client::AgentEndpoint;
 use crate::config::AgentSettings;
 use crate::node::{NodeStatusSnapshot, ObservedNodeState, ObservedShare};
-use crate::reconciler::steps::{BuiltInShare, run_blocking};
+use crate::reconciler::steps::{BuiltInShare, deliver_document, run_blocking};
 
 /// Pause between two requests while a check suggests that the node has missed a change.
 const TROUBLED_INTERVAL: Duration = Duration::from_secs(3);

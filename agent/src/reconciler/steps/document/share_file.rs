@@ -8,12 +8,12 @@ use forest_shared_file::{
     RegistryBackendErrorKind, SharedFile, SystemClock,
 };
 
-use super::trust;
 use crate::fault::{Fault, format_chain};
 use crate::host::share::OpenedShare;
 use crate::node::AcceptedDocument;
 use crate::reconciler::steps::blocking::hung_fault;
 use crate::reconciler::steps::registry::{NodeRegistrar, read_fault};
+use crate::reconciler::steps::trust;
 
 /// The unverified document on the share, or the reason why there is none.
 pub(super) type OfferedDocument = Result<SignedForestDocument, DocumentRejection>;

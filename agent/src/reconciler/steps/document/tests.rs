@@ -11,6 +11,10 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::*;
 use crate::reconciler::steps::BuiltInShare;
+use crate::reconciler::steps::document_copy::{
+    accepted_document, authorized_document, deliver_document, export_secrets, removal_document,
+    stored_document,
+};
 
 /// A node that knows only what is on its disk, as if its agent were restarted before every call.
 struct SimulatedNode {

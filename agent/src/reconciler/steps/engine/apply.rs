@@ -7,7 +7,8 @@ use forest_core::cluster_record::ClusterRecordDocument;
 use forest_core::server_config::ConfiguredServer;
 
 use super::EngineReconcileStep;
-use super::decide::{EngineProcessAction, EngineRunOrStopRequest};
+use super::action::EngineProcessAction;
+use super::decide::EngineRunOrStopRequest;
 use super::desired::{DesiredEngine, EngineRunSpec};
 use super::store_options::RunningEngineStore;
 use crate::fault::Fault;

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use forest_basics::reason::Reason;
 use forest_basics::version::NatsVersion;
 
+use super::action::EngineProcessAction;
 use super::desired::{DesiredEngine, EngineRunSpec};
 use super::restart::PendingEngineRestart;
 use super::swap;
@@ -99,21 +100,6 @@ pub(super) struct ObservedEngineState<'a> {
     pub(super) is_restart_complete: bool,
     /// The state of the NimsForest startup, on the node that should run NimsForest.
     pub(super) swap: Option<swap::NimsforestStandbySwitchInputs<'a>>,
-}
-
-/// The action to take on the running engine process once the configuration is ready.
-#[derive(Clone)]
-pub(super) enum EngineProcessAction {
-    /// Leave the engine process running.
-    KeepRunning,
-    /// Make this server load the staged configuration.
-    Reload(u32),
-    /// Restart the engine process.
-    Restart(PendingEngineRestart),
-    /// Prepare the store through this standby server, and then replace the server with NimsForest.
-    SwitchToNimsforest(u32),
-    /// Replace this NimsForest process with the standby server, because it failed to become operational.
-    SwitchToStandby(u32, String),
 }
 
 /// A fact about the engine to persist for later runs of the agent.

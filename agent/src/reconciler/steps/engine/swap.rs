@@ -17,7 +17,7 @@ use forest_jetstream::system;
 use tokio::time::timeout;
 
 use super::EngineReconcileStep;
-use super::decide::EngineProcessAction;
+use super::action::EngineProcessAction;
 use super::desired::EngineRunSpec;
 use crate::fault::Fault;
 use crate::nimsforest::plan::single_replica_on;

@@ -10,13 +10,13 @@ use forest_core::registry::{NodeRegistration, Registry, VerifiedRegistry};
 use forest_shared_file::{RegistryBackend, SharedFile as _};
 use jiff::Timestamp;
 
-use super::cache::{RegistryCache, read_cached_record};
 use super::{NodeRegistrar, READ_TIMEOUT, read_fault};
 use crate::fault::Fault;
 use crate::host::share::OpenedShare;
 use crate::membership::join_marker::JoinMarkerFile;
 use crate::node::AcceptedDocument;
 use crate::reconciler::steps::blocking::hung_fault;
+use crate::reconciler::steps::registry_cache::{RegistryCache, read_cached_record};
 use crate::reconciler::steps::{run_blocking, stored_document};
 
 /// Time for which a forgery is still reported after it was last seen. The agents remove it at once, so the warning would

@@ -23,8 +23,8 @@ use serde::{Deserialize, Serialize};
 use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::host::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
-use crate::servers::engine::server_options::configured_jetstream_section;
-use crate::servers::engine::store;
+use crate::servers::engine::config_comments::{JETSTREAM_COMMENT, from_comment};
+use crate::servers::engine::{EngineProperties, config_files, store};
 
 const DEFAULT_FILE_LIMIT: StoreSizeLimit = StoreSizeLimit::Percent(75);
 const DEFAULT_MEMORY_LIMIT: StoreSizeLimit = StoreSizeLimit::Percent(25);
@@ -192,6 +192,16 @@ impl MemoryStreamDemand {
         }
         AgentStateFile::new(settings).write(&self)
     }
+}
+
+/// Returns the `jetstream` section that applies to the engine's next start.
+fn configured_jetstream_section(settings: &AgentSettings) -> JetStreamSection {
+    // A standby server syncs every message. `jetstream.sync` is the interval for the embedded server alone.
+    if EngineProperties::of(settings).has_standby_server {
+        return JetStreamSection::default();
+    }
+    let config = config_files::read_newest(&StateFileKind::EngineConfig.path(settings));
+    settings.engine.jetstream.or(from_comment(JETSTREAM_COMMENT, &config.unwrap_or_default()))
 }
 
 #[cfg(test)]

@@ -8,10 +8,13 @@ use std::path::{Path, PathBuf};
 
 use crate::config::AgentSettings;
 use crate::fault::Fault;
+use crate::host::state_file::StateFileKind;
 use crate::servers::engine::config_files::{is_written_for_user, write_for_user};
 use crate::servers::engine::lame_duck;
-use crate::servers::engine::nats_config::{STORE_OPTIONS_FILE_NAME, store_option_lines};
 use crate::servers::engine::store::options::JetStreamStoreOptions;
+
+/// Name of the file with the engine's sync policy and store limits, next to its configuration file.
+pub const STORE_OPTIONS_FILE_NAME: &str = StateFileKind::StoreOptions.name();
 
 const HEADER: &str = "# written by forest-agent before each start; changes are overwritten\n";
 /// The last line, whose absence shows that the file is damaged.
@@ -86,6 +89,15 @@ fn render(options: JetStreamStoreOptions) -> String {
 
 fn read_if_complete(path: &Path) -> Option<String> {
     std::fs::read_to_string(path).ok().filter(|text| text.starts_with(HEADER) && text.ends_with(FOOTER))
+}
+
+/// Returns the lines of the `jetstream` block that set `options`.
+pub fn store_option_lines(options: JetStreamStoreOptions) -> [String; 3] {
+    [
+        format!("sync_interval: \"{}\"", options.sync),
+        format!("max_memory_store: {}", options.max_memory),
+        format!("max_file_store: {}", options.max_file),
+    ]
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use forest_core::signed_document::{
 use forest_core::spec::MAX_NODES;
 use serde::{Deserialize, Serialize};
 
-use super::{rejection_fault, trust};
+use super::trust::{self, rejection_fault};
 use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::host::atomic_file::{FileIdentity, file_identity};
@@ -145,7 +145,7 @@ fn removal_file(settings: &AgentSettings, key: &NodePublicKey) -> AgentStateFile
 }
 
 /// Returns the document that removed the member with `key`, unless this node has skipped that version.
-pub(in crate::reconciler::steps) fn removal_document(
+pub(super) fn removal_document(
     settings: &AgentSettings,
     key: &NodePublicKey,
 ) -> Option<SignedForestDocument> {
@@ -200,9 +200,7 @@ pub fn stored_document(settings: &AgentSettings) -> Option<AcceptedDocument> {
 }
 
 /// Returns a value that changes whenever another document is stored.
-pub(in crate::reconciler::steps) fn stored_document_identity(
-    settings: &AgentSettings,
-) -> Option<FileIdentity> {
+pub(super) fn stored_document_identity(settings: &AgentSettings) -> Option<FileIdentity> {
     file_identity(AgentStateFile::<StoredSignedDocument>::new(settings).path())
 }
 

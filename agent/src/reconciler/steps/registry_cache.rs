@@ -20,14 +20,14 @@ use crate::reconciler::steps::run_blocking;
 const RECORD_CACHE_FILE: &str = StateFileKind::ClusterRecordCache.name();
 
 /// Returns the cached cluster record as it was signed.
-pub(in crate::reconciler::steps) fn read_cached_record(state_dir: &Path) -> Option<ClusterRecordDocument> {
+pub(super) fn read_cached_record(state_dir: &Path) -> Option<ClusterRecordDocument> {
     let cached =
         ClusterRecordDocument::parse(&std::fs::read(state_dir.join(RECORD_CACHE_FILE)).ok()?).ok()?;
     cached.record().is_some().then_some(cached)
 }
 
 /// Caches the verified cluster record. Blocks.
-pub(in crate::reconciler::steps) fn cache_record(state_dir: &Path, record: &ClusterRecordDocument) {
+pub(super) fn cache_record(state_dir: &Path, record: &ClusterRecordDocument) {
     if read_cached_record(state_dir).as_ref() != Some(record)
         && let Err(err) = write_atomic(&state_dir.join(RECORD_CACHE_FILE), record.render().as_bytes(), 0o600)
     {

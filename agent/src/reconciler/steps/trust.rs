@@ -10,12 +10,14 @@
 //! A later document has a higher counter, and a closed one also keeps every revocation.
 
 use forest_basics::id::NodeId;
+use forest_basics::reason::Reason;
 use forest_core::node_key::{NodeKey, NodePublicKey};
 use forest_core::signed_document::{
-    DocumentRejection, ForestDocument, OperatorPins, SignedForestDocument, TrustedDocument,
+    DocumentRejection, ForestDocument, OperatorPins, SignedForestDocument, TrustedDocument, document_paths,
 };
 
 use crate::config::AgentSettings;
+use crate::fault::Fault;
 use crate::node::AcceptedDocument;
 
 /// Returns what a node that follows `known` follows after it has read `file`. A file that has not changed is neither
@@ -97,4 +99,15 @@ pub(super) fn lost_members<'a>(
     let keys: Vec<_> = document.admitted_keys().chain(former_keys).collect();
     let members = other.admitted();
     members.filter(|(node, key)| document.key_of(node).is_none() && !keys.contains(key)).collect()
+}
+
+pub(super) fn rejection_fault(settings: &AgentSettings, rejection: &DocumentRejection) -> Fault {
+    let path = document_paths(&settings.forest).file;
+    if matches!(rejection, DocumentRejection::UnknownSigner(_)) && settings.operator.keys.is_empty() {
+        let message = format!(
+            "ignoring the signed document {path}, because it is that of a planted forest, which a hand-made node cannot join"
+        );
+        return Fault::new(Reason::OperatorUnpinned, message);
+    }
+    Fault::new(rejection.reason(), format!("ignoring the signed document {path}, because {rejection}"))
 }

@@ -40,6 +40,17 @@ impl NatsClient {
         )
     }
 
+    /// Returns the `STREAM.INFO` response, or `None` if the meta leader confirms that there is no such stream.
+    pub(crate) async fn stream_info_if_exists(&self, stream: &str) -> NatsResult<Option<StreamInfo>> {
+        match self.stream_info(stream).await {
+            // A server that has failed to load a stream gives the same response.
+            Err(err) if err.is(NatsApiErrorKind::StreamNotFound) => {
+                if self.stream_names().await?.iter().any(|name| name == stream) { Err(err) } else { Ok(None) }
+            }
+            result => result.map(Some),
+        }
+    }
+
     /// Deletes a stream if it exists.
     pub(crate) async fn delete_stream(&self, name: &str) -> NatsResult<()> {
         match self.stream_request("STREAM.DELETE", name, None, &Value::Null).await {

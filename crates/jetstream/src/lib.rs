@@ -20,5 +20,6 @@ pub mod quirks;
 pub mod sequence_gap;
 pub mod snapshot;
 pub mod source_position;
+mod stream_fields;
 pub mod system;
 pub mod verify;

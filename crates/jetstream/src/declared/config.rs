@@ -4,12 +4,14 @@
 //! `setConsumerConfigDefaults` in its source). The same defaults are filled in here, so that a declaration compares equal
 //! to what it has created.
 
-use forest_core::nats_monitor::{ConsumerConfig, JetStreamServerLimits, StreamConfig, StreamOrigin};
+use forest_core::nats_monitor::{ConsumerConfig, JetStreamServerLimits, StreamConfig};
 use forest_core::spec::{
-    CONSUMER_FIELDS, DeclaredStream, Field, FieldValues, IMPLIED_FLAGS, StreamKind, StreamSpec,
+    CONSUMER_FIELDS, DeclaredStream, FieldValues, IMPLIED_FLAGS, StreamKind, StreamSpec,
 };
 use forest_core::streams::replica_count::ReplicaSetting;
 use serde_json::{Value, json};
+
+use crate::stream_fields::{REPLICAS_FIELD, stream_values, without_start};
 
 const SECOND_NANOS: i64 = 1_000_000_000;
 const DEFAULT_DUPLICATE_WINDOW: i64 = 120 * SECOND_NANOS;
@@ -17,8 +19,6 @@ const DEFAULT_ACK_WAIT: i64 = 30 * SECOND_NANOS;
 const DEFAULT_PRIORITY_TIMEOUT: i64 = 120 * SECOND_NANOS;
 const DEFAULT_MAX_ACK_PENDING: i64 = 1000;
 const DEFAULT_MAX_WAITING: i64 = 512;
-/// The field that is compared with the count that the user chose, and not with the one that the mover has set.
-pub(super) const REPLICAS_FIELD: &str = "num_replicas";
 
 /// The facts about a forest and one of its accounts on which the defaults depend.
 #[derive(Debug, Clone, Copy, Default)]
@@ -184,32 +184,11 @@ impl Defaults {
     }
 }
 
-/// Returns the declarable fields of a stream's `config`, with the replica count and the limits that its user chose.
-pub(super) fn stream_values(kind: StreamKind, config: &StreamConfig) -> FieldValues {
-    let mut config = config.clone();
-    config.resume_limits();
-
-    let mut json = json!(config);
-    json[REPLICAS_FIELD] = config.replica_setting().desired_for_stream().into();
-    json["sources"] = config.sources.iter().map(|source| json!(without_start(source))).collect();
-    FieldValues::read_from(kind.fields(), &json)
-}
-
 /// Returns the same for the `config` of a consumer of `stream`.
 pub(super) fn consumer_values(config: &ConsumerConfig, stream: &StreamConfig) -> FieldValues {
     let mut json = json!(config);
     json[REPLICAS_FIELD] = config.replica_setting().desired_for_consumer(stream.num_replicas).into();
     FieldValues::read_from(CONSUMER_FIELDS, &json)
-}
-
-/// Describes each declarable field in which two configurations of a stream differ, as `max_age: 1h → 2h`.
-pub(crate) fn describe_config_differences(before: &StreamConfig, after: &StreamConfig) -> Vec<String> {
-    let values = [before, after].map(|config| stream_values(StreamKind::Stream, config));
-    let describe = |field: &Field| {
-        let [from, to] = values.each_ref().map(|values| field.format(values));
-        if from == to { None } else { Some(format!("{}: {from} → {to}", field.name)) }
-    };
-    StreamKind::Stream.fields().iter().filter_map(describe).collect()
 }
 
 /// Removes each of `values` without which `complete` gives the same result.
@@ -240,15 +219,6 @@ fn new_stream(kind: StreamKind, name: &str) -> Value {
     };
     json["name"] = kind.stream_name(name).into();
     json
-}
-
-pub(super) fn without_start(source: &StreamOrigin) -> StreamOrigin {
-    let mut source = StreamOrigin { opt_start_seq: None, opt_start_time: None, ..source.clone() };
-    // The server writes an omitted prefix as an empty one.
-    if let Some(Value::Object(external)) = &mut source.external {
-        external.retain(|_, prefix| prefix != "");
-    }
-    source
 }
 
 /// Returns `value`, or `limit` if that is positive and lower.

@@ -9,8 +9,8 @@ use forest_core::spec::ForestSpec;
 use forest_core::streams::declared::{DeclarationAction, DeclarationDrift};
 use forest_core::streams::{RESTORING_KEY, StreamInventory, StreamServerResponses};
 
-use super::config::REPLICAS_FIELD;
 use super::plan::{DeclarationSteps, ExistingStream, defaults_for, is_as_declared, plan};
+use crate::stream_fields::REPLICAS_FIELD;
 
 /// Returns the declarations of `spec` that the servers do not match. `inventory` must list all streams and consumers.
 /// Those that have no leader or are being restored are left out, because they have a problem of their own.

@@ -45,7 +45,6 @@ use crate::client::NatsClient;
 use crate::error::{NatsResult, NatsServerRequestError};
 use crate::mover::{ReplicaCountGoal, ReplicaGoal, ReplicaMover, ReplicaMoverOptions};
 use crate::observer::ClusterObserver;
-pub(crate) use config::describe_config_differences;
 pub use drift::find_drift;
 use losses::ChangedStream;
 use operation::{Operation, Operations, Phase, Request};

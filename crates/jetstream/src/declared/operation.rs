@@ -5,15 +5,15 @@
 
 use std::collections::BTreeMap;
 
-use forest_core::account::{account_of, split_qualified};
+use forest_core::account::split_qualified;
 use forest_core::nats_monitor::{ConsumerConfig, StreamConfig};
 use forest_core::spec::StreamKind;
 use forest_core::streams::declared::DeclarationAction;
-use forest_core::subjects::{subject_covers, subjects_overlap};
+use forest_core::subjects::subject_covers;
 use serde_json::{Value, json};
 
-use super::config::stream_values;
-use super::plan::{DeclarationSteps, ExistingStream, ExistingStreams, StreamStep};
+use super::plan::{DeclarationSteps, ExistingStream, ExistingStreams, StreamStep, find_holder};
+use crate::stream_fields::stream_values;
 
 /// Starts the subject of a stream that must have one, but is not to receive messages.
 const UNUSED_SUBJECT_PREFIX: &str = "_UNUSED";
@@ -204,18 +204,6 @@ impl Operations {
             }
         }
     }
-}
-
-/// Returns the first of `streams` in the account of `stream`, other than itself, whose subjects overlap with `subject`.
-pub(super) fn find_holder<'a>(
-    stream: &str,
-    subject: &str,
-    streams: impl Iterator<Item = (&'a String, &'a StreamConfig)>,
-) -> Option<&'a String> {
-    let mut others = streams.filter(|(name, _)| *name != stream && account_of(name) == account_of(stream));
-    let (name, _) =
-        others.find(|(_, config)| config.subjects.iter().any(|theirs| subjects_overlap(subject, theirs)))?;
-    Some(name)
 }
 
 fn depth_of(plan: &DeclarationSteps, step: &StreamStep, limit: usize) -> usize {

@@ -15,10 +15,10 @@ use forest_core::streams::declared::{
     DeclarationAction, DeclarationChange, DeclarationRefusal, RemovedDeclaration,
 };
 use forest_core::streams::{DataEffectKind, PlannedDataEffect, RESTORING_KEY, format_count};
-use forest_core::subjects::all_covered;
+use forest_core::subjects::{all_covered, subjects_overlap};
 
-use super::config::{Defaults, REPLICAS_FIELD, capped, consumer_values, stream_values, without_start};
-use super::operation::find_holder;
+use super::config::{Defaults, capped, consumer_values};
+use crate::stream_fields::{REPLICAS_FIELD, stream_values, without_start};
 
 /// A stream as its leader reports it.
 #[derive(Debug, Clone, Default)]
@@ -624,4 +624,16 @@ fn find_copy<'a>(origin: &str, existing: &'a ExistingStreams) -> Option<&'a Stri
 
 fn format_values(values: &FieldValues) -> String {
     format_value(&values.0.clone().into())
+}
+
+/// Returns the first of `streams` in the account of `stream`, other than itself, whose subjects overlap with `subject`.
+pub(super) fn find_holder<'a>(
+    stream: &str,
+    subject: &str,
+    streams: impl Iterator<Item = (&'a String, &'a StreamConfig)>,
+) -> Option<&'a String> {
+    let mut others = streams.filter(|(name, _)| *name != stream && account_of(name) == account_of(stream));
+    let (name, _) =
+        others.find(|(_, config)| config.subjects.iter().any(|theirs| subjects_overlap(subject, theirs)))?;
+    Some(name)
 }

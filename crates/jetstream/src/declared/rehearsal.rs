@@ -10,11 +10,11 @@ use futures::{StreamExt as _, stream};
 use serde_json::Value;
 
 use super::MAX_CONCURRENT_STREAMS;
-use super::config::REPLICAS_FIELD;
 use super::operation::{Operation, Operations, Request};
 use super::plan::{DeclarationSteps, ExistingStream, ExistingStreams};
 use crate::client::NatsClient;
 use crate::error::{NatsApiErrorKind, NatsRequestErrorCause};
+use crate::stream_fields::REPLICAS_FIELD;
 
 /// The clients of an empty server that has the accounts and the limits of a spec, by account.
 #[derive(Debug)]

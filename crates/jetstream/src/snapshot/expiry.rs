@@ -8,7 +8,7 @@ use forest_core::nats_monitor::StreamConfig;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::format::SnapshotMessage;
+use crate::snapshot::message::SnapshotMessage;
 
 /// The value of a `Nats-TTL` header.
 enum MessageTtl {

@@ -9,14 +9,19 @@
 //! directly, so its futures belong on the main thread of a command, with a runtime worker for the NATS connection.
 
 mod capture;
+mod consumer_state;
 mod error;
 mod expiry;
 mod format;
+mod message;
+mod origin_order;
 mod progress;
 mod record;
 pub mod restore;
+mod restore_marker;
 mod sources;
 mod transfer;
+mod varint;
 mod verify;
 
 use std::io::{self, Read, Write};

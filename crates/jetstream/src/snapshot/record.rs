@@ -10,8 +10,8 @@ use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::consumer_state::StoredConsumerState;
 use super::expiry::TtlHeaders;
-use super::format::consumer_state::StoredConsumerState;
 
 /// The description of one stream's snapshot. It holds configurations and counts, and no message data.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -14,8 +14,8 @@ use futures::StreamExt as _;
 use super::MAX_CONCURRENT_INFO_REQUESTS;
 use crate::client::NatsClient;
 use crate::error::NatsServerRequestError;
-use crate::snapshot::format::SnapshotMessage;
-use crate::snapshot::format::consumer_state::StoredConsumerState;
+use crate::snapshot::consumer_state::StoredConsumerState;
+use crate::snapshot::message::SnapshotMessage;
 use crate::snapshot::record::ConsumerBackupRecord;
 use forest_core::subjects::subjects_overlap;
 

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use super::{AVAILABILITY_TIMEOUT, POLL_INTERVAL};
 use crate::client::NatsClient;
 use crate::error::{NatsApiErrorKind, NatsServerRequestError};
-use crate::snapshot::format::SnapshotMessage;
+use crate::snapshot::message::SnapshotMessage;
 
 /// Limit for the messages that are requested at once, if each has the largest size that the server accepts.
 const MAX_BATCH_BYTES: usize = 16 << 20;

@@ -34,12 +34,12 @@ use serde_json::json;
 use sha2::{Digest as _, Sha256};
 
 use super::record::SnapshotFormat;
-use super::restore::adjustments::order_origins_first;
-use super::restore::marker::is_being_restored;
+use super::restore_marker::is_being_restored;
 use super::{ProgressCallback, SnapshotError, SnapshotSink, StreamBackupRecord};
 use crate::api::BOOTSTRAP_STREAM;
 use crate::client::NatsClient;
-use crate::error::{NatsApiErrorKind, NatsServerRequestError};
+use crate::error::NatsServerRequestError;
+use crate::snapshot::origin_order::order_origins_first;
 
 /// Maximum wait for a stream and its consumers to respond, which allows for a leader election.
 const AVAILABILITY_TIMEOUT: Duration = Duration::from_secs(15);
@@ -91,7 +91,7 @@ pub async fn list_backup_candidates(
     names.retain(|name| !excluded.contains(&name.as_str()) && name != BOOTSTRAP_STREAM);
 
     let requests = futures::stream::iter(names).map(async |name| {
-        let info = poller.until(|| fetch_info_if_exists(nats, &name)).await;
+        let info = poller.until(|| nats.stream_info_if_exists(&name)).await;
         (name, info.ok().flatten().unwrap_or_default())
     });
     let infos: BTreeMap<String, StreamInfo> =
@@ -199,20 +199,6 @@ async fn capture_with_retries(
     }
 }
 
-/// Returns the `STREAM.INFO` response, or `None` if the meta leader confirms that there is no such stream.
-pub(super) async fn fetch_info_if_exists(
-    nats: &NatsClient,
-    stream: &str,
-) -> Result<Option<StreamInfo>, NatsServerRequestError> {
-    match nats.stream_info(stream).await {
-        // A server that has failed to load a stream gives the same response.
-        Err(err) if err.is(NatsApiErrorKind::StreamNotFound) => {
-            if nats.stream_names().await?.iter().any(|name| name == stream) { Err(err) } else { Ok(None) }
-        }
-        result => result.map(Some),
-    }
-}
-
 /// A stream and its lasting consumers, as their leaders report them.
 struct LiveStream {
     /// The name of the stream in its account.
@@ -232,7 +218,7 @@ impl LiveStream {
         with_consumers: bool,
     ) -> Result<Option<Self>, NatsServerRequestError> {
         let subject = format!("STREAM.INFO.{name}");
-        let Some(info) = fetch_info_if_exists(nats, name).await? else { return Ok(None) };
+        let Some(info) = nats.stream_info_if_exists(name).await? else { return Ok(None) };
         let version = info.config.metadata.get("_nats.ver").and_then(|version| version.parse().ok());
         let leader_version =
             version.ok_or_else(|| nats.request_error(&subject, "the response has no server version"))?;

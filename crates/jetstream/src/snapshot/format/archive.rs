@@ -9,9 +9,9 @@
 
 use serde_json::{Value, json};
 
-use super::SnapshotMessage;
 use super::frames::{ChunkSink, ChunkSource, FrameReader, FrameWriter};
-use super::varint::{MAX_VARINT_BYTES, put_signed, put_unsigned, take_signed, take_unsigned};
+use crate::snapshot::message::SnapshotMessage;
+use crate::snapshot::varint::{MAX_VARINT_BYTES, put_signed, put_unsigned, take_signed, take_unsigned};
 use crate::snapshot::{SnapshotError, StreamBackupRecord};
 
 const MAGIC: &[u8] = b"NATSARC1";

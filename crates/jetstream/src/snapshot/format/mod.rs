@@ -1,31 +1,18 @@
 //! Reads and writes the two formats in which nats-server takes and restores snapshots. Both are S2 streams.
 
 pub(crate) mod archive;
-pub(crate) mod consumer_state;
 pub(crate) mod frames;
 pub(crate) mod store_files;
 #[cfg(test)]
 mod tests;
-mod varint;
 
 use forest_core::account::unqualified;
 
 use super::SnapshotError;
+use super::message::SnapshotMessage;
 use super::record::{SnapshotFormat, StreamBackupRecord};
 use frames::{ChunkSink, FrameWriter};
 use store_files::MessageBlockBuilder;
-
-/// A message in a snapshot.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
-pub(crate) struct SnapshotMessage<'a> {
-    pub seq: u64,
-    /// The time at which the message was stored, in nanoseconds since the Unix epoch.
-    pub time_nanos: i64,
-    pub subject: &'a [u8],
-    /// The header block as it is sent on the wire. It is empty if the message has no headers.
-    pub headers: &'a [u8],
-    pub payload: &'a [u8],
-}
 
 /// Writes a snapshot from messages in ascending order.
 pub(crate) struct SnapshotWriter<K> {

@@ -20,9 +20,9 @@ use highway::{HighwayHash as _, HighwayHasher, Key};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
-use super::SnapshotMessage;
-use super::consumer_state::StoredConsumerState;
 use super::frames::{ChunkSink, ChunkSource, FrameReader, FrameWriter};
+use crate::snapshot::consumer_state::StoredConsumerState;
+use crate::snapshot::message::SnapshotMessage;
 use crate::snapshot::{SnapshotError, StreamBackupRecord};
 
 const TAR_BLOCK_BYTES: usize = 512;

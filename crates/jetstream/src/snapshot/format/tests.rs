@@ -4,10 +4,10 @@ use forest_core::nats_monitor::ConsumerPosition;
 use forest_core::streams::StreamContents;
 use proptest::prelude::*;
 
-use super::consumer_state::{PendingDelivery, StoredConsumerState};
 use super::frames::{FrameReader, SnapshotFile};
 use super::*;
 use crate::snapshot::SnapshotSource;
+use crate::snapshot::consumer_state::{PendingDelivery, StoredConsumerState};
 use crate::snapshot::record::ConsumerBackupRecord;
 use crate::snapshot::restore::send::send_snapshot;
 

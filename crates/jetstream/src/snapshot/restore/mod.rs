@@ -8,10 +8,9 @@
 //! A stream that fails is deleted, and the finished ones stay. Running the same restore again resumes it.
 
 mod account_limits;
-pub(super) mod adjustments;
+mod adjustments;
 mod confirm;
 mod displaced;
-pub(super) mod marker;
 pub(super) mod plan;
 mod replicate;
 pub(super) mod send;
@@ -40,8 +39,8 @@ use crate::client::NatsClient;
 use crate::observer::{ClusterObserver, wait_for_outage};
 use crate::quirks::restarts_sourcing_after_restore;
 pub use crate::snapshot::record::SourceProgress;
+use crate::snapshot::restore_marker::{RESTORED_FROM_KEY, is_being_restored};
 use adjustments::RestoreTarget;
-use marker::{RESTORED_FROM_KEY, is_being_restored};
 use plan::{RestoreDestination, StreamRestoreStep, plan_backup_restore};
 use stream::{
     MAX_CONCURRENT_STREAMS, REQUEST_RETRY_TIMEOUT, StreamRestorer, read_existing_config, read_restored,

@@ -16,14 +16,14 @@ use jiff::{SignedDuration, Timestamp};
 
 use super::account_limits::AccountLimits;
 use super::adjustments::{RestoreTarget, StreamRestorePlan, plan_restores};
-use super::marker::{is_being_restored, mark_restored, restored_from};
 use super::send::select_format;
 use super::sourcing_consumers::acknowledge_sourced_messages;
 use super::space::StoreSpaceLedger;
-use crate::declared::describe_config_differences;
 use crate::mover::find_obstacle_to_growth;
 use crate::snapshot::StreamBackupRecord;
 use crate::snapshot::record::SnapshotFormat;
+use crate::snapshot::restore_marker::{is_being_restored, mark_restored, restored_from};
+use crate::stream_fields::describe_config_differences;
 
 /// Maximum number of bytes by which a message is larger in a file than in memory.
 const FILE_RECORD_EXTRA_BYTES: u64 = 18;

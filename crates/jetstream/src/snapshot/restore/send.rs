@@ -14,7 +14,8 @@ use crate::snapshot::format::frames::{
     ChunkSink, DEFAULT_FRAME_BYTES, FrameReader, FrameWriter, SnapshotFile,
 };
 use crate::snapshot::format::store_files::{self, record_bytes};
-use crate::snapshot::format::{SnapshotMessage, SnapshotWriter, archive};
+use crate::snapshot::format::{SnapshotWriter, archive};
+use crate::snapshot::message::SnapshotMessage;
 use crate::snapshot::progress::TransferMeter;
 use crate::snapshot::record::SnapshotFormat;
 use crate::snapshot::{ProgressCallback, SnapshotError, SnapshotSource, StreamBackupRecord};

@@ -10,7 +10,7 @@ use forest_core::account::{qualify_beside, unqualified};
 use forest_core::nats_monitor::{ConsumerPosition, StreamOrigin};
 
 use crate::snapshot::StreamBackupRecord;
-use crate::snapshot::format::consumer_state::StoredConsumerState;
+use crate::snapshot::consumer_state::StoredConsumerState;
 use crate::snapshot::record::ConsumerBackupRecord;
 
 /// The metadata key in which the server records the stream for which it created a consumer.

@@ -12,7 +12,6 @@ use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
 use super::confirm::{StreamFailures, check_contents, wait_for_consumers, wait_for_replicas};
-use super::marker::{mark_unfinished, restore_id, restore_subject};
 use super::plan::{StreamRestoreStep, with_replica_count};
 use super::replicate::add_replicas;
 use super::send::send_snapshot;
@@ -20,11 +19,11 @@ use crate::client::NatsClient;
 use crate::error::{NatsApiErrorKind, NatsRequestErrorCause};
 use crate::hedge::hedge_request;
 use crate::observer::ClusterObserver;
-use crate::snapshot::capture::fetch_info_if_exists;
 use crate::snapshot::expiry::ExpiryTally;
-use crate::snapshot::format::SnapshotMessage;
 use crate::snapshot::format::store_files::record_bytes;
+use crate::snapshot::message::SnapshotMessage;
 use crate::snapshot::progress::TransferMeter;
+use crate::snapshot::restore_marker::{mark_unfinished, restore_id, restore_subject};
 use crate::snapshot::transfer::SnapshotUpload;
 use crate::snapshot::{ProgressCallback, SnapshotError, SnapshotSource, StreamBackupRecord};
 
@@ -283,7 +282,7 @@ fn is_transient(error: &SnapshotError) -> bool {
 pub(super) async fn read_existing_config(nats: &NatsClient, name: &str) -> Option<StreamConfig> {
     let is_unfinished = has_restore_subject(nats, name, ANY_RESTORE).await;
     let timeout = if is_unfinished { ABANDONED_RESTORE_TIMEOUT } else { REQUEST_RETRY_TIMEOUT };
-    let read = || hedge_request(|| fetch_info_if_exists(nats, name));
+    let read = || hedge_request(|| nats.stream_info_if_exists(name));
     if let Ok(info) = Poller::new(timeout, POLL_INTERVAL).until(read).await {
         return info.map(|info| info.config);
     }

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow};
 use forest_basics::reason::Reason;
+use forest_basics::redact::Redactor;
 use forest_core::health::{AgentStep, NimsforestRole};
 use forest_core::output::{EventStatus, EventSubject};
 use forest_core::server_config::ConfiguredServer;
@@ -52,9 +53,8 @@ use crate::servers::engine::nats_server::supported_version_hook;
 use crate::servers::engine::nimsforest::log_patterns;
 use crate::servers::engine::version::BinaryVersionCache;
 use crate::servers::engine::{EngineProperties, launch_options, staged_config};
-use crate::servers::supervisor::{
-    ChildLogFilter, PreStartHook, Redactor, SupervisorFactory, SupervisorLimits,
-};
+use crate::servers::log_filter::server_log_filter;
+use crate::servers::supervisor::{ChildLogFilter, PreStartHook, SupervisorFactory, SupervisorLimits};
 use crate::servers::witness;
 
 /// Maximum size of the pool for local disk I/O, of which about half is normally started. The rest keeps the supervisors
@@ -376,7 +376,7 @@ fn build_log_filter(settings: &AgentSettings) -> ChildLogFilter {
     redactor.add_secrets(variables.iter().map(|(_, value)| value));
     let document = steps::accepted_document(settings);
     redactor.add_secrets(&document.map(|document| document.content().secret_values()).unwrap_or_default());
-    ChildLogFilter { redactor, classify: log_patterns::classify_line }
+    ChildLogFilter { redactor, classify: log_patterns::classify_line, ..server_log_filter() }
 }
 
 /// Restores what a previous run cached from the share: the registry, the cluster secrets and the marker that says that

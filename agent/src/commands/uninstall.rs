@@ -27,6 +27,7 @@ use crate::host::share::ShareMountStep;
 use crate::host::state_file::{StateFileKind, StateFileScope};
 use crate::membership::removal_marker::RemovalMarker;
 use crate::reconciler::steps::remove_firewall_rules;
+use crate::servers::log_filter::server_log_filter;
 use crate::servers::supervisor::{SupervisorFactory, SupervisorLimits};
 
 /// The files in `data_dir`. nats-server 2.12 creates `ocsp` next to its store, even if OCSP is not configured.
@@ -198,7 +199,8 @@ async fn stop_orphaned_children(
             .with_next("stop that agent and run this command again")
     })?;
     let env = environment.child_env.clone();
-    let factory = SupervisorFactory::open(&settings.state_dir, &settings.runtime_dir, env)?;
+    let factory = SupervisorFactory::open(&settings.state_dir, &settings.runtime_dir, env)?
+        .with_log_filter(server_log_filter());
     for name in ["engine", "witness", "admin-server", "ingress"] {
         factory.supervise(name, SupervisorLimits::default()).shutdown().await?;
     }

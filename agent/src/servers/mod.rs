@@ -6,6 +6,7 @@
 
 pub mod engine;
 pub mod ingress;
+pub mod log_filter;
 pub mod log_line;
 pub mod reload;
 pub mod supervisor;

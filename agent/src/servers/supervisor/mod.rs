@@ -37,7 +37,7 @@ use forest_basics::reason::Reason;
 pub use self::command::{ChildCommand, inherited_env};
 pub use self::handle::ChildProcessSupervisorHandle;
 pub use self::limits::SupervisorLimits;
-pub use self::log::{ChildLogFilter, ChildLogLineRetentionClass, Redactor, RetainedLogLine, RetainedRunLog};
+pub use self::log::{ChildLogFilter, ChildLogLineRetentionClass, RetainedLogLine, RetainedRunLog};
 pub use self::spawn::{PreStartHook, SpawnError, SpawnErrorKind};
 pub use self::status::{ChildProcessPhase, ChildProcessStatus};
 pub use request::ChildProcessControlRequest;
@@ -112,7 +112,7 @@ impl SupervisorFactory {
             log_path.clone(),
             limits.log.clone(),
             self.log_filter.clone(),
-            log::tracing_sink(name),
+            log::tracing_sink(name, self.log_filter.level),
         );
         ChildProcessSupervisorHandle::start(SupervisorDeps {
             name: name.to_owned(),

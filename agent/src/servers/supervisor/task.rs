@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use forest_basics::platform::proc::boot_id;
+use forest_basics::redact::Redactor;
 use forest_basics::time::rfc3339;
 use forest_core::health::LastEngineExit;
 use futures::future::OptionFuture;
@@ -17,7 +18,7 @@ use tokio::time::{Instant, sleep_until};
 use super::adopt::{self, AgentTaggedProcess};
 use super::command::ChildCommand;
 use super::limits::SupervisorLimits;
-use super::log::{ChildProcessLogSummary, LogTailerHandle, Redactor};
+use super::log::{ChildProcessLogSummary, LogTailerHandle};
 use super::pid_records::{ChildPidFileEntry, PidRecordStore};
 use super::process::{ChildProcess, ProcessExit};
 use super::request::{ChildProcessControlRequest, SupervisorMessage};

@@ -4,6 +4,7 @@ use std::fmt;
 
 use forest_basics::redact::Redactor;
 use serde::{Deserialize, Serialize};
+use tracing::Level;
 
 /// Maximum number of significant log lines retained per run of a child process.
 const MAX_RETAINED_LINES: usize = 32;
@@ -22,17 +23,27 @@ pub enum ChildLogLineRetentionClass {
     Ordinary,
 }
 
-/// Redaction and classification rules for log lines.
+/// Redaction and classification rules for log lines. The default forwards every line at the level `INFO`, and
+/// retains none.
 #[derive(Debug, Clone)]
 pub struct ChildLogFilter {
     pub redactor: Redactor,
     /// Classifies a log line by how long it is retained.
     pub classify: fn(&str) -> ChildLogLineRetentionClass,
+    /// Returns the level at which a line is forwarded to the agent's log.
+    pub level: fn(&str) -> Level,
+    /// Returns the kind of a routine line, or `None` for any other. Only a sample of each kind is forwarded.
+    pub routine_kind: fn(&str) -> Option<&'static str>,
 }
 
 impl Default for ChildLogFilter {
     fn default() -> Self {
-        Self { redactor: Redactor::default(), classify: |_| ChildLogLineRetentionClass::Ordinary }
+        Self {
+            redactor: Redactor::default(),
+            classify: |_| ChildLogLineRetentionClass::Ordinary,
+            level: |_| Level::INFO,
+            routine_kind: |_| None,
+        }
     }
 }
 

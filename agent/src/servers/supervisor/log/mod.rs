@@ -6,10 +6,8 @@
 
 mod file;
 mod filter;
-mod level;
 mod lines;
 mod rate_limit;
-mod routine;
 mod tailer;
 #[cfg(test)]
 mod tests;
@@ -24,7 +22,6 @@ use tracing::Level;
 pub(super) use self::file::open_or_create;
 pub use self::filter::{ChildLogFilter, ChildLogLineRetentionClass, RetainedLogLine, RetainedRunLog};
 pub(super) use self::thread::LogThread;
-pub use forest_basics::redact::Redactor;
 
 use self::thread::{LogSyncOrCloseRequest, LogTailerThreadCommand};
 use crate::host::state_file::StateFileKind;
@@ -43,11 +40,11 @@ pub(super) struct ChildProcessLogSummary {
 /// Callback that receives each line forwarded from a child process's log.
 pub(super) type LineSink = Box<dyn FnMut(&str) + Send>;
 
-/// Returns a sink that writes lines to the agent's log, each at its own level.
-pub(super) fn tracing_sink(child: &str) -> LineSink {
+/// Returns a sink that writes lines to the agent's log, each at the level that `level_of` finds.
+pub(super) fn tracing_sink(child: &str, level_of: fn(&str) -> Level) -> LineSink {
     let child = child.to_owned();
     // The level of a tracing event must be a constant.
-    Box::new(move |line| match level::line_level(line) {
+    Box::new(move |line| match level_of(line) {
         Level::ERROR => tracing::error!(target: CHILD_OUTPUT_TARGET, child, "{line}"),
         Level::WARN => tracing::warn!(target: CHILD_OUTPUT_TARGET, child, "{line}"),
         Level::INFO => tracing::info!(target: CHILD_OUTPUT_TARGET, child, "{line}"),

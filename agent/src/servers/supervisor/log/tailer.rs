@@ -11,7 +11,6 @@ use tokio::sync::watch;
 use super::file::{LogFileReadCursor, LogReadPosition};
 use super::lines::{LineSplitter, sanitize_line};
 use super::rate_limit::{LineRateLimiter, LogFloodDetector, SuppressedLogCounts};
-use super::routine::routine_message;
 use super::{
     ChildLogFilter, ChildLogLineRetentionClass, ChildProcessLogSummary, LineSink, RetainedLogLine,
     RetainedRunLog,
@@ -67,8 +66,8 @@ impl LogLineDestinations {
         let redacted = redacted.as_ref().map_or(line, String::as_bytes);
         let retained = RetainedLogLine { raw: self.shorten(line), redacted: self.shorten(redacted) };
         self.push_to_tail(retained.redacted.clone());
-        let is_news =
-            routine_message(&retained.raw).is_none_or(|kind| self.routine_lines.admits(kind, Instant::now()));
+        let routine_kind = (self.filter.routine_kind)(&retained.raw);
+        let is_news = routine_kind.is_none_or(|kind| self.routine_lines.admits(kind, Instant::now()));
         match (self.filter.classify)(&retained.raw) {
             ChildLogLineRetentionClass::Recurring => self.recurring_line = Some((retained, Instant::now())),
             class if self.run_log.accepts(class) => self.run_log.lines.push(retained),

@@ -5,6 +5,8 @@ use std::io::Write;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use forest_basics::redact::Redactor;
+
 use super::file::LogFileReadCursor;
 use super::tailer::LogTailer;
 use super::*;
@@ -42,7 +44,7 @@ impl LogFixture {
         let mut tailer = LogTailer::new(
             file,
             self.limits.clone(),
-            ChildLogFilter { classify, redactor: self.redactor.clone() },
+            ChildLogFilter { classify, redactor: self.redactor.clone(), ..ChildLogFilter::default() },
             sink,
             sender,
         );
@@ -275,7 +277,7 @@ async fn tailing_starts_once_an_unopenable_log_can_be_opened() {
     let dir = fixture.dir.path().join("later");
     std::fs::write(&dir, "a file, not a directory").unwrap();
     let limits = fixture.limits.clone();
-    let sink = tracing_sink("engine");
+    let sink = tracing_sink("engine", |_| Level::INFO);
     let log =
         LogThread::start().unwrap().tail(dir.join("engine.log"), limits, ChildLogFilter::default(), sink);
     log.drain_after_exit().await;
@@ -311,7 +313,7 @@ async fn panic_while_tailing_one_log_file_does_not_affect_tailing_the_others() {
         )
     };
     let bad = tail("bad.log", Box::new(|line| panic!("{line}")));
-    let good = tail("good.log", tracing_sink("good"));
+    let good = tail("good.log", tracing_sink("good", |_| Level::INFO));
     for (log, name) in [(&bad, "bad.log"), (&good, "good.log")] {
         log.sync().await;
         let mut child = OpenOptions::new().append(true).open(fixture.dir.path().join(name)).unwrap();

@@ -1,0 +1,16 @@
+//! Tells the supervisor, which knows no program, how to forward the servers' output to the agent's log.
+
+mod level;
+mod routine;
+
+use crate::servers::supervisor::ChildLogFilter;
+
+/// Returns a filter that forwards each line at its own level, and only a sample of the routine lines. It knows no secrets
+/// and retains no lines.
+pub fn server_log_filter() -> ChildLogFilter {
+    ChildLogFilter {
+        level: level::line_level,
+        routine_kind: routine::routine_message,
+        ..ChildLogFilter::default()
+    }
+}

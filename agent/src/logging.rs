@@ -1,7 +1,6 @@
 //! Logging setup. The agent logs to journald under systemd and to stderr otherwise.
 
 mod journal;
-pub mod repeats;
 
 use std::fs;
 use std::io::{IsTerminal, StderrLock};

@@ -37,7 +37,7 @@ use crate::cli::{CommonArgs, ForgetArgs};
 use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::host::atomic_file::create_trusted_dir;
-use crate::host::share::OpenedShare;
+use crate::host::opened_share::OpenedShare;
 use crate::membership::{rescue, stray_voters};
 use crate::reconciler::steps::{NodeRegistrar, SecretsStore};
 use crate::servers::engine::EngineProperties;

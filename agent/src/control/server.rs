@@ -16,8 +16,8 @@ use super::operations::{ControlOperation, DaemonHandles};
 use super::protocol::{ControlConnection, ControlProgress, ControlRequest, DaemonIdentity, DaemonMessage};
 use super::socket;
 use crate::fault::Fault;
+use crate::host::aligned_timer::aligned_interval;
 use crate::host::atomic_file::device_and_inode;
-use crate::poll_schedule::aligned_interval;
 
 /// Time after which a client that has sent no request is disconnected.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);

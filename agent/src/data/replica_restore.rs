@@ -25,8 +25,8 @@ use tokio::sync::{Notify, mpsc};
 use tokio::time::{sleep, timeout};
 
 use crate::data::stream_inventory::StreamInventoryGatherer;
+use crate::host::aligned_timer::aligned_interval;
 use crate::node::NodeStatusSnapshot;
-use crate::poll_schedule::aligned_interval;
 use crate::servers::engine::EngineProperties;
 
 const RESTORING_NODES: usize = 2;

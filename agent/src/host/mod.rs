@@ -6,13 +6,16 @@
 //! - [`engine_dir`] is the only way to access a directory that the [`service_user`] can write.
 
 pub mod agent_binary;
+pub mod aligned_timer;
 pub mod atomic_file;
 pub mod engine_dir;
 pub mod file_events;
 pub mod instance_id;
 pub mod load_average;
+pub mod log_repeats;
 pub mod network;
 pub mod node_key;
+pub mod opened_share;
 pub mod own_thread;
 pub mod panics;
 pub mod service_user;

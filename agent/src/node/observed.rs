@@ -13,7 +13,7 @@ use forest_core::signed_document::SignedDocumentVersion;
 use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::host::atomic_file::FileIdentity;
-use crate::host::share::OpenedShare;
+use crate::host::opened_share::OpenedShare;
 use crate::node::nimsforest::ObservedNimsforest;
 use crate::node::{
     AcceptedDocument, ClusterRecordSnapshot, NodeAddresses, NodeHealthProbeResult, ObservedChildProcess,

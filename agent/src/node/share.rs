@@ -20,7 +20,7 @@ use serde_json::{Map, Value};
 
 use crate::config::AgentSettings;
 use crate::fault::Fault;
-use crate::host::share::OpenedShare;
+use crate::host::opened_share::OpenedShare;
 use crate::node::AcceptedDocument;
 use crate::servers::engine::server_options::NodeServerOptions;
 

@@ -20,15 +20,23 @@ mod unreachable_peers;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use engine::{EngineHealthProber, EngineProbeAddresses};
 use forest_core::registry::RegisteredNode;
 use forest_jetstream::client::CachedNatsClient;
 use forest_jetstream::liveness::{LivenessProbeResult, PortProbeResult, probe_client_port};
 use forest_jetstream::monitor::{MonitoringClient, dial_address};
 use forest_jetstream::system::announce_server;
+use local_clients::{EngineClientCounter, RateMeter};
+use member_lag::MemberLagTracker;
+use peers::PeerReachabilityTracker;
+use schedule::{ClusterMembershipFingerprint, MIN_PROBE_INTERVAL, fast_probe_interval, min_probe_pause};
+use stalls::ServerStallMonitor;
 use tokio::sync::{mpsc, watch};
+use unreachable_peers::UnreachablePeerCache;
 
 use crate::config::AgentSettings;
 use crate::data::stream_inventory::{LocalServerConnections, StreamHealthReceiver, StreamInventoryGatherer};
+use crate::host::aligned_timer::{IDLE_RECHECK_INTERVAL, next_aligned_tick};
 use crate::membership::observe::{self, PeerLeaderSearch};
 use crate::membership::plan::witness_assignment_for;
 use crate::nimsforest::probe::probe_application;
@@ -37,16 +45,9 @@ use crate::node::{
     ClientCounts, EngineProbeResult, NodeHealthProbeResult, ObservedNodeState, ObservedShare,
     ProbedClusterState, ProberReport,
 };
-use crate::poll_schedule::{IDLE_RECHECK_INTERVAL, idle_poll_interval, next_aligned_tick};
+use crate::poll_schedule::idle_poll_interval;
 use crate::servers::engine::EngineProperties;
 use crate::servers::supervisor::ChildProcessStatus;
-use engine::{EngineHealthProber, EngineProbeAddresses};
-use local_clients::{EngineClientCounter, RateMeter};
-use member_lag::MemberLagTracker;
-use peers::PeerReachabilityTracker;
-use schedule::{ClusterMembershipFingerprint, MIN_PROBE_INTERVAL, fast_probe_interval, min_probe_pause};
-use stalls::ServerStallMonitor;
-use unreachable_peers::UnreachablePeerCache;
 
 /// Timeout of a single request in a health probe.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);

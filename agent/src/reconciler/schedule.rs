@@ -3,7 +3,8 @@
 
 use std::time::{Duration, Instant};
 
-use crate::poll_schedule::{IDLE_RECHECK_INTERVAL, IdlePollingTracker};
+use crate::host::aligned_timer::IDLE_RECHECK_INTERVAL;
+use crate::poll_schedule::IdlePollingTracker;
 use crate::reconciler::step_runner::ShareAccess;
 
 /// Minimum number of passes within the lifetime of a certificate, whose renewal no event announces.

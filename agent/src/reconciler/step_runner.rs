@@ -10,7 +10,7 @@ use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{FuturesUnordered, StreamExt};
 
 use crate::fault::Fault;
-use crate::logging::repeats::RepeatedLogFilter;
+use crate::host::log_repeats::RepeatedLogFilter;
 use crate::node::ObservedNodeState;
 use crate::reconciler::state_machine::{
     ReconcileAction, ReconcileEvent, ReconcileStateMachine, ReconcileStepState,

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use tokio::time::{Interval, MissedTickBehavior, interval};
 
-use crate::poll_schedule::{aligned_interval, idle_poll_interval};
+use crate::host::aligned_timer::aligned_interval;
+use crate::poll_schedule::idle_poll_interval;
 
 /// Interval at which the reconciler signals liveness and checks the disks, unless `poll_interval` is shorter.
 pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);

@@ -25,8 +25,8 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::DropGuard;
 
 use crate::health::{ConnLimits, accept_within_limits, descriptor_limit};
+use crate::host::log_repeats::RepeatedLogFilter;
 use crate::host::own_thread::spawn_on_own_thread;
-use crate::logging::repeats::RepeatedLogFilter;
 
 /// Maximum time from accepting a connection to the end of its TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -17,7 +17,7 @@ use super::{ControlOperation, STATUS_REMEDY};
 use crate::config::AgentSettings;
 use crate::control::protocol::ControlRequest;
 use crate::fault::Fault;
-use crate::host::share::OpenedShare;
+use crate::host::opened_share::OpenedShare;
 use crate::membership::leave::request::{LeaveRequestFile, NodeLeaveRequest, NodeLeaveStatus};
 use crate::membership::removal_marker::RemovalMarker;
 use crate::membership::store_identity::NodeStoreIdentityChecker;

@@ -18,7 +18,7 @@ use jiff::Timestamp;
 use super::{JobState, MAX_DUE_POLL_INTERVAL, MAX_IDLE_POLL_INTERVAL, Schedule, ScheduledJob, Scheduler};
 use crate::config::AgentSettings;
 use crate::data::backup::open_bucket_repository;
-use crate::host::share::OpenedShare;
+use crate::host::opened_share::OpenedShare;
 use crate::host::state_file::{AgentStateFile, PersistedValue};
 use crate::node::{BackupHistory, ObservedNodeState, ScheduledBackupStatus};
 

@@ -27,12 +27,3 @@ pub mod resolve;
 pub use blocking::ShareProbeResult;
 pub use dir::ShareDir;
 pub use mount::{ShareMountStep, ShareTimeouts};
-
-/// The place of the registry, as the `share` step has found it.
-#[derive(Debug)]
-pub enum OpenedShare {
-    /// A local or mounted directory.
-    Directory(ShareDir),
-    /// The built-in share, whose host is looked up for each request.
-    BuiltIn,
-}

@@ -72,9 +72,11 @@ pub fn parse_go_listen_address(text: &str) -> Option<SocketAddr> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::servers::supervisor::RetainedLogLine;
 
     fn run_log(lines: &[&str]) -> RetainedRunLog {
-        RetainedRunLog { lines: lines.iter().map(|line| (*line).into()).collect(), covers_start: true }
+        let lines = lines.iter().map(|&line| RetainedLogLine { raw: line.into(), redacted: line.into() });
+        RetainedRunLog { lines: lines.collect(), covers_start: true }
     }
 
     fn parse(lines: &[&str]) -> NimsforestStartupState {

@@ -35,7 +35,7 @@ use crate::agent_client::{AgentEndpoint, fetch_health};
 use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::host::node_key;
-use crate::host::share::OpenedShare;
+use crate::host::opened_share::OpenedShare;
 use crate::membership::removal_marker::{delete_credentials, removed_fault};
 use crate::node::{AcceptedDocument, ObservedNodeState, ObservedShare, ObservedStateUpdate};
 

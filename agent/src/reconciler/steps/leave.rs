@@ -21,7 +21,7 @@ use super::secrets::SecretsStore;
 use crate::config::AgentSettings;
 use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::fault::Fault;
-use crate::host::share::OpenedShare;
+use crate::host::opened_share::OpenedShare;
 use crate::membership::leave::evacuate::{StreamEvacuationProgress, StreamEvacuator};
 use crate::membership::leave::plan::{
     NodeLeaveAction, NodeLeaveInputs, NodeLeaveRefusal, NodeLeaveWaitReason, next_leave_action,

@@ -30,7 +30,7 @@ use super::blocking::hung_fault;
 use super::registry_cache::{RegistryCache, read_cached_record};
 use crate::config::AgentSettings;
 use crate::fault::{Fault, format_chain};
-use crate::host::share::OpenedShare;
+use crate::host::opened_share::OpenedShare;
 use crate::host::share::io_worker::IoWorker;
 use crate::membership::leave::removal_delay::NodeRemovalDelay;
 use crate::membership::removal_marker;

@@ -19,7 +19,7 @@ use super::registry::NodeRegistrar;
 use super::registry::verified::{ShareVerifier, no_document_fault};
 use super::registry_cache::cache_record;
 use crate::fault::{Fault, format_chain};
-use crate::host::share::OpenedShare;
+use crate::host::opened_share::OpenedShare;
 use crate::host::state_file::StateFileKind;
 use crate::membership::join_marker::{JoinMarkerFile, MetaGroupJoinPhase};
 use crate::membership::plan::MIN_NODES_WITHOUT_WITNESS;

@@ -9,7 +9,7 @@ use forest_shared_file::{
 };
 
 use crate::fault::{Fault, format_chain};
-use crate::host::share::OpenedShare;
+use crate::host::opened_share::OpenedShare;
 use crate::node::AcceptedDocument;
 use crate::reconciler::steps::blocking::hung_fault;
 use crate::reconciler::steps::registry::{NodeRegistrar, read_fault};

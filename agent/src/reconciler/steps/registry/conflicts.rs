@@ -14,7 +14,7 @@ use super::duplicate_id::DuplicateNodeIdDetector;
 use crate::agent_client;
 use crate::fault::Fault;
 use crate::host::instance_id;
-use crate::host::share::OpenedShare;
+use crate::host::opened_share::OpenedShare;
 use crate::node::{NodeAddresses, ObservedEngine, ObservedShare};
 
 /// Maximum number of concurrent liveness probes of nodes with conflicting registry entries.

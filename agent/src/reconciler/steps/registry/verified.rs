@@ -12,7 +12,7 @@ use jiff::Timestamp;
 
 use super::{NodeRegistrar, READ_TIMEOUT, read_fault};
 use crate::fault::Fault;
-use crate::host::share::OpenedShare;
+use crate::host::opened_share::OpenedShare;
 use crate::membership::join_marker::JoinMarkerFile;
 use crate::node::AcceptedDocument;
 use crate::reconciler::steps::blocking::hung_fault;

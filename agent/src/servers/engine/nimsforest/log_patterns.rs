@@ -192,10 +192,13 @@ mod tests {
         "2026/12/17 20:00:00 ⚠️  Failed to create AI brain: no AI API key found (set ANTHROPIC_API_KEY)";
     const RUNTIME_FAILURE_LINE: &str = "2026/12/17 20:00:01 ⚠️  Failed to start runtime forest: failed to start tree chat: context deadline exceeded";
 
+    fn warning_in(lines: &[&str]) -> Option<Fault> {
+        let lines = lines.iter().map(|&line| RetainedLogLine { raw: line.into(), redacted: line.into() });
+        find_warning(&lines.collect::<Vec<_>>())
+    }
+
     #[test]
     fn most_severe_warning_in_the_nimsforest_log_is_reported_with_its_line() {
-        let warning_in =
-            |lines: &[&str]| find_warning(&lines.iter().map(|line| (*line).into()).collect::<Vec<_>>());
         assert_eq!(warning_in(&["🌲 Starting NimsForest...", "🌲 NimsForest is fully operational!"]), None);
         let fault = warning_in(&[MISSING_KEY_LINE]).unwrap();
         assert_eq!(fault.reason, Reason::NimsforestNoKey);
@@ -229,7 +232,7 @@ mod tests {
         ] {
             let line = format!("2026/12/17 20:00:00 {message}");
             assert_ne!(classify_line(&line), ChildLogLineRetentionClass::Ordinary, "{line}");
-            let fault = find_warning(&[MISSING_KEY_LINE.into(), line.as_str().into()]).unwrap();
+            let fault = warning_in(&[MISSING_KEY_LINE, &line]).unwrap();
             assert_eq!(fault.reason, reason, "{fault}");
             assert!(fault.message.contains(message), "{fault}");
         }
@@ -237,7 +240,7 @@ mod tests {
 
     #[test]
     fn release_number_is_no_warning() {
-        assert_eq!(find_warning(&["   Version: v0.1.1.4".into()]), None);
+        assert_eq!(warning_in(&["   Version: v0.1.1.4"]), None);
     }
 
     #[test]
@@ -264,7 +267,7 @@ mod tests {
             ("[GeneralNim] Processing data from: [Nim] Error handling x", "nats: timeout", false),
         ] {
             let line = format!("2026/12/17 20:00:00 {context}: {error}");
-            let reason = find_warning(&[line.as_str().into()]).map(|fault| fault.reason);
+            let reason = warning_in(&[&line]).map(|fault| fault.reason);
 
             assert_eq!(reason == Some(Reason::NimsforestWriteLost), is_lost, "{line}");
             assert_eq!(classify_line(&line) == ChildLogLineRetentionClass::Recurring, is_lost, "{line}");

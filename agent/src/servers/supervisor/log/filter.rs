@@ -63,13 +63,6 @@ impl fmt::Debug for RetainedLogLine {
     }
 }
 
-#[cfg(test)]
-impl From<&str> for RetainedLogLine {
-    fn from(line: &str) -> Self {
-        Self { raw: line.to_owned(), redacted: line.to_owned() }
-    }
-}
-
 /// The significant log lines of one process. Only its exit discards them. No log line does, because a process may log
 /// whatever its clients send.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -15,7 +15,7 @@ use super::{
     ChildLogFilter, ChildLogLineRetentionClass, ChildProcessLogSummary, LineSink, RetainedLogLine,
     RetainedRunLog,
 };
-use crate::logging::repeats::RepeatedLogFilter;
+use crate::host::log_repeats::RepeatedLogFilter;
 use crate::servers::supervisor::limits::ChildLogLimits;
 
 /// Number of bytes that are read from the end of a flooded or newly opened log.

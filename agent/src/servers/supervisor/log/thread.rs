@@ -14,8 +14,8 @@ use tokio::sync::{oneshot, watch};
 use super::file::LogFileReadCursor;
 use super::tailer::{LogTailer, READ_CHUNK_BYTES};
 use super::{ChildLogFilter, ChildProcessLogSummary, LineSink, LogTailerHandle};
+use crate::host::aligned_timer::{IDLE_RECHECK_INTERVAL, next_aligned_tick};
 use crate::host::file_events::FileChangeSubscriber;
-use crate::poll_schedule::{IDLE_RECHECK_INTERVAL, next_aligned_tick};
 use crate::servers::supervisor::limits::ChildLogLimits;
 
 /// Bytes per poll above which a log is polled faster.

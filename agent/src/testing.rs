@@ -38,9 +38,9 @@ pub mod node {
     pub use crate::node::{EngineProbeResult, HealthCheckMeasurement};
 }
 pub mod share {
-    pub use crate::host::share::dir::ShareDir;
-    pub use crate::host::share::mounter::{KernelMounter, MountSyscalls};
-    pub use crate::host::share::resolve::HostResolver;
+    pub use crate::host::share::HostResolver;
+    pub use crate::host::share::ShareDir;
+    pub use crate::host::share::{KernelMounter, MountSyscalls};
     pub use crate::host::share::{ShareMountStep, ShareProbeResult, ShareTimeouts};
 }
 pub mod supervisor {

@@ -39,8 +39,11 @@ pub fn identity_from_metadata(meta: &fs::Metadata) -> FileIdentity {
 #[derive(Debug, thiserror::Error)]
 #[error("cannot {action} {}", path.display())]
 pub struct FileError {
+    /// A verb phrase that fits between "cannot" and the path, such as "create the directory".
     pub action: &'static str,
+    /// The file or directory on which the action failed.
     pub path: PathBuf,
+    /// The cause.
     pub source: io::Error,
 }
 
@@ -115,6 +118,9 @@ impl AtomicFile {
 }
 
 /// Writes `bytes` to `target` atomically and durably, with the permission bits `mode`.
+///
+/// # Errors
+/// Fails if the directory is missing or not writable, or for the reasons of [`AtomicFile::commit`].
 pub fn write_atomic(target: &Path, bytes: &[u8], mode: u32) -> Result<(), FileError> {
     let mut file = AtomicFile::create(target, mode)?;
     file.write(bytes)?;
@@ -122,6 +128,9 @@ pub fn write_atomic(target: &Path, bytes: &[u8], mode: u32) -> Result<(), FileEr
 }
 
 /// Writes `bytes` to `target` atomically and durably, with mode 0640 and the group id `group`.
+///
+/// # Errors
+/// Fails as [`write_atomic`] does, or if this process may not assign the group.
 pub fn write_atomic_for_group(target: &Path, bytes: &[u8], group: u32) -> Result<(), FileError> {
     let mut file = AtomicFile::create(target, 0o640)?;
     file.group = Some(group);
@@ -131,6 +140,9 @@ pub fn write_atomic_for_group(target: &Path, bytes: &[u8], group: u32) -> Result
 
 /// Writes `bytes` to `target` atomically but without syncing. This is for data that changes often and is cheap to lose.
 /// After a power cut the file may have its old contents or be empty.
+///
+/// # Errors
+/// Fails as [`write_atomic`] does.
 pub fn write_atomic_unsynced(target: &Path, bytes: &[u8], mode: u32) -> Result<(), FileError> {
     let mut file = AtomicFile::create(target, mode)?;
     file.write(bytes)?;
@@ -141,14 +153,24 @@ pub fn write_atomic_unsynced(target: &Path, bytes: &[u8], mode: u32) -> Result<(
 /// includes the file's contents.
 #[derive(Debug, thiserror::Error)]
 pub enum SecretFileError {
+    /// The file does not exist.
     #[error("is missing")]
     Missing,
+    /// The file is not text.
     #[error("is not valid UTF-8")]
     NotUtf8,
+    /// The path leads to a directory or a special file.
     #[error("is not a regular file")]
     NotRegularFile,
+    /// The group or other users have a permission on the file.
     #[error("is accessible to other users (mode {mode:04o}); run chmod 600 {}", path.display())]
-    Exposed { path: PathBuf, mode: u32 },
+    Exposed {
+        /// The file.
+        path: PathBuf,
+        /// Its permission bits.
+        mode: u32,
+    },
+    /// Opening or reading the file failed for another reason.
     #[error("cannot be read: {0}")]
     Unreadable(io::Error),
 }
@@ -183,6 +205,9 @@ pub fn read_secret_file(path: &Path, max_bytes: usize) -> Result<Secret, SecretF
 }
 
 /// Creates `path` and its parents. New directories get mode 0700.
+///
+/// # Errors
+/// Fails if a parent is not writable, or a part of the path is not a directory.
 pub fn create_private_dir(path: &Path) -> Result<(), FileError> {
     let result = fs::DirBuilder::new().recursive(true).mode(0o700).create(path);
     result.map_err(to_file_error("create the directory", path))
@@ -190,6 +215,9 @@ pub fn create_private_dir(path: &Path) -> Result<(), FileError> {
 
 /// Creates a private directory and verifies it with [`check_trusted_dir`]. This is for directories whose files the
 /// agent trusts and starts its child processes from.
+///
+/// # Errors
+/// Fails if the directory cannot be created, or another user could change it.
 pub fn create_trusted_dir(path: &Path) -> Result<(), FileError> {
     create_private_dir(path)?;
     check_trusted_dir(path)
@@ -219,6 +247,9 @@ pub fn check_trusted_dir(path: &Path) -> Result<(), FileError> {
 
 /// Adds search permission for everyone to `path`. Other users can then reach entries that they have access to, but gain
 /// no right to list the directory.
+///
+/// # Errors
+/// Fails if `path` is missing, or this process may not change its mode.
 pub fn allow_traversal(path: &Path) -> Result<(), FileError> {
     let map_error = || to_file_error("set the mode of", path);
     let mode = fs::metadata(path).map_err(map_error())?.permissions().mode() & 0o7777;
@@ -230,6 +261,9 @@ pub fn allow_traversal(path: &Path) -> Result<(), FileError> {
 
 /// Creates the parent directories of `target`, which a fresh host does not have for our binaries. New directories get
 /// mode 0755 regardless of the umask, because other users must be able to run the binaries.
+///
+/// # Errors
+/// Fails if a directory cannot be created, or its mode cannot be set.
 pub fn create_parent_dirs(target: &Path) -> Result<(), FileError> {
     let dir = containing_dir(target);
     let missing_dirs: Vec<_> =

@@ -36,7 +36,9 @@ const WRITE_TEST_BYTES: usize = 1 << 20;
 /// The numeric user and group that own a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FileOwner {
+    /// The user id.
     pub uid: u32,
+    /// The group id.
     pub gid: u32,
 }
 
@@ -81,6 +83,9 @@ pub struct EngineOwnedDir {
 }
 
 /// Converts the error for a file or directory that does not exist into `None`.
+///
+/// # Errors
+/// Returns any other error unchanged.
 pub fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(err) if matches!(err.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => Ok(None),
@@ -90,11 +95,17 @@ pub fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 
 /// Atomically and durably replaces the file `name` directly inside the top directory `dir`, with mode 0600. This is
 /// safe by path, because neither an exclusive creation nor a rename follows a link.
+///
+/// # Errors
+/// Fails as [`atomic_file::write_atomic`] does.
 pub fn replace_file(dir: &Path, name: &str, bytes: &[u8]) -> Result<(), FileError> {
     atomic_file::write_atomic(&dir.join(name), bytes, 0o600)
 }
 
 /// Deletes the file or directory tree at `path`, whose parent must be trusted or a top directory.
+///
+/// # Errors
+/// Fails if `path` is missing, does not end in a UTF-8 name, or cannot be deleted completely.
 pub fn remove_path(path: &Path) -> io::Result<()> {
     let name = path.file_name().and_then(|name| name.to_str()).ok_or(Errno::INVAL)?;
     EngineOwnedDir::open(path.parent().ok_or(Errno::INVAL)?)?.remove(name)
@@ -102,6 +113,9 @@ pub fn remove_path(path: &Path) -> io::Result<()> {
 
 impl EngineOwnedDir {
     /// Opens the top directory at `path`, which comes from the configuration and may therefore contain links.
+    ///
+    /// # Errors
+    /// Fails if `path` is not a readable directory.
     pub fn open(path: &Path) -> io::Result<Self> {
         let fd = rustix::fs::open(path, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
         Ok(Self { fd, path: path.to_owned(), depth: 0 })
@@ -113,11 +127,18 @@ impl EngineOwnedDir {
         &self.path
     }
 
+    /// Returns the owner of the directory itself.
+    ///
+    /// # Errors
+    /// Fails if the file system reports an I/O error.
     pub fn owner(&self) -> io::Result<FileOwner> {
         Ok(FileOwner::of(&rustix::fs::fstat(&self.fd)?))
     }
 
     /// Opens the directory at the relative `path`. A link on the way is an error, and never counts as missing.
+    ///
+    /// # Errors
+    /// Fails if a part of `path` is missing, is `..` or is not a directory, or if the directory is nested too deeply.
     pub fn subdir(&self, path: &str) -> io::Result<Self> {
         let (name, rest) = path.split_once('/').unwrap_or((path, ""));
         let dir = self.open_child(name.as_ref())?;
@@ -148,11 +169,17 @@ impl EngineOwnedDir {
     }
 
     /// Returns the names of the directory's entries, in no particular order.
+    ///
+    /// # Errors
+    /// Fails if the directory cannot be read, or its names exceed the default [`ListingBudget`].
     pub fn list(&self) -> io::Result<Vec<String>> {
         self.list_within(&mut ListingBudget::default())
     }
 
-    /// Like [`Self::list`], but charges the names to `budget` and fails if that is used up.
+    /// Like [`Self::list`], but charges the names to `budget`.
+    ///
+    /// # Errors
+    /// Fails if the directory cannot be read, or the budget is used up.
     pub fn list_within(&self, budget: &mut ListingBudget) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for name in self.entries()? {
@@ -180,11 +207,17 @@ impl EngineOwnedDir {
     }
 
     /// Returns the size in bytes of the entry `name` itself, even if it is a link.
+    ///
+    /// # Errors
+    /// Fails if the entry is missing.
     pub fn size_of(&self, name: &str) -> io::Result<u64> {
         Ok(self.stat(name)?.st_size.unsigned_abs())
     }
 
     /// Opens the regular file at the relative `path` for reading.
+    ///
+    /// # Errors
+    /// Fails if the file is missing, or is a symbolic link, a special file or a hard link to another user's file.
     pub fn open_file(&self, path: &str) -> io::Result<File> {
         if let Some((parent, name)) = path.rsplit_once('/') {
             return self.subdir(parent)?.open_file(name);
@@ -198,7 +231,10 @@ impl EngineOwnedDir {
         Ok(file)
     }
 
-    /// Reads the regular file at the relative `path`. Fails without reading it if it is larger than 8 MiB.
+    /// Reads the regular file at the relative `path`.
+    ///
+    /// # Errors
+    /// Fails as [`Self::open_file`] does, and without reading the file if it is larger than 8 MiB.
     pub fn read(&self, path: &str) -> io::Result<Vec<u8>> {
         let file = self.open_file(path)?;
         let size = file.metadata()?.len();
@@ -211,18 +247,27 @@ impl EngineOwnedDir {
         Ok(bytes)
     }
 
-    /// Creates the file `name` with mode 0600, and opens it for writing. It must not exist yet.
+    /// Creates the file `name` with mode 0600, and opens it for writing.
+    ///
+    /// # Errors
+    /// Fails if the name exists, or the directory is not writable.
     pub fn create_file(&self, name: &str) -> io::Result<File> {
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL;
         safe_open::open(&self.fd, name, flags, Mode::RUSR | Mode::WUSR)
     }
 
     /// Renames the entry `name` to `new_name`.
+    ///
+    /// # Errors
+    /// Returns the error of `renameat(2)`.
     pub fn rename(&self, name: &str, new_name: &str) -> io::Result<()> {
         Ok(rustix::fs::renameat(&self.fd, name, &self.fd, new_name)?)
     }
 
     /// Deletes the entry `name`, and everything in it if it is a directory, whatever its size, depth and names are.
+    ///
+    /// # Errors
+    /// Fails if the entry is missing or cannot be deleted. A part of its contents may be gone by then.
     pub fn remove(&self, name: &str) -> io::Result<()> {
         if self.file_type(name)? != FileType::Directory {
             return Ok(rustix::fs::unlinkat(&self.fd, name, AtFlags::empty())?);
@@ -262,12 +307,15 @@ impl EngineOwnedDir {
     }
 
     /// Changes the owner of the directory itself.
-    pub fn chown(&self, owner: FileOwner) -> io::Result<()> {
+    pub(crate) fn chown(&self, owner: FileOwner) -> io::Result<()> {
         chown_if_different(&self.fd, owner)
     }
 
     /// Changes the owner of the directory and of all directories and regular files in it. A file with several links
     /// changes its owner only if it belongs to the user `previous_uid`, because it may be someone else's file.
+    ///
+    /// # Errors
+    /// Fails if an owner cannot be changed, or the tree is too deep. The directory itself then keeps its owner.
     pub fn chown_tree(&self, owner: FileOwner, previous_uid: u32) -> io::Result<()> {
         for name in self.entries()? {
             let name = name?;
@@ -289,8 +337,10 @@ impl EngineOwnedDir {
         self.chown(owner)
     }
 
-    /// Returns a hash of the names, sizes and change times of everything below the directory. Fails once the names have
-    /// used up `budget`, or if an entry disappears meanwhile.
+    /// Returns a hash of the names, sizes and change times of everything below the directory.
+    ///
+    /// # Errors
+    /// Fails once the names have used up `budget`, or if an entry disappears meanwhile.
     pub fn fingerprint(&self, budget: &mut ListingBudget) -> io::Result<u64> {
         let mut hasher = DefaultHasher::new();
         for name in self.list_within(budget)? {
@@ -304,16 +354,25 @@ impl EngineOwnedDir {
     }
 
     /// Makes the directory's entries durable.
+    ///
+    /// # Errors
+    /// Fails if the file system reports an I/O error.
     pub fn sync(&self) -> io::Result<()> {
         Ok(rustix::fs::fsync(&self.fd)?)
     }
 
     /// Makes all files on the directory's file system durable.
+    ///
+    /// # Errors
+    /// Fails if the file system reports an I/O error.
     pub fn sync_file_system(&self) -> io::Result<()> {
         Ok(rustix::fs::syncfs(&self.fd)?)
     }
 
     /// Writes and syncs 1 MiB in the top directory `dir`, leaving no file behind.
+    ///
+    /// # Errors
+    /// Fails if the directory is not writable, or its file system is full or reports an I/O error.
     pub fn test_write(dir: &Path) -> io::Result<()> {
         let mut file = tempfile::tempfile_in(dir)?;
         file.write_all(&vec![1; WRITE_TEST_BYTES])?;
@@ -321,6 +380,9 @@ impl EngineOwnedDir {
     }
 
     /// Allocates `bytes` in the top directory `dir` to a file without a name. Closing the file frees them.
+    ///
+    /// # Errors
+    /// Fails if the directory is not writable, or its file system lacks the space or `fallocate(2)`.
     pub fn reserve_space(dir: &Path, bytes: u64) -> io::Result<File> {
         let file = tempfile::tempfile_in(dir)?;
         rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, bytes)?;

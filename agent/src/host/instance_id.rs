@@ -12,6 +12,9 @@ use crate::host::state_file::StateFileKind;
 
 /// Returns the instance id stored in `state_dir` (16 hexadecimal digits). If there is no valid id, creates one durably
 /// with mode 0600 if `may_create` is set, and returns `None` otherwise.
+///
+/// # Errors
+/// Fails if the file exists but cannot be read, or if a new id cannot be written.
 pub fn load_or_create(state_dir: &Path, may_create: bool) -> Result<Option<String>, FileError> {
     let path = state_dir.join(StateFileKind::InstanceId.name());
     match std::fs::read_to_string(&path) {

@@ -19,6 +19,9 @@ where
 }
 
 /// Runs `task` with its own thread, timers and sockets until the returned guard is dropped.
+///
+/// # Errors
+/// Fails if the thread or its runtime cannot be created.
 pub fn spawn_on_own_thread(
     name: &str,
     task: impl Future<Output = ()> + Send + 'static,

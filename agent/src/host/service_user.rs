@@ -23,9 +23,13 @@ pub const PASSWD_PATH: &str = "/etc/passwd";
 /// A local user account, as listed in `/etc/passwd`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServiceUser {
+    /// The login name.
     pub name: String,
+    /// The user id.
     pub uid: u32,
+    /// The id of the primary group.
     pub gid: u32,
+    /// The home directory.
     pub home: PathBuf,
 }
 
@@ -106,7 +110,10 @@ impl ServiceUser {
     }
 }
 
-/// Returns the text of `/etc/passwd`, or fails with `engine_user`.
+/// Returns the text of `/etc/passwd`.
+///
+/// # Errors
+/// Fails with `engine_user` if the file cannot be read.
 pub fn read_passwd() -> Result<String, Fault> {
     let bytes = std::fs::read(PASSWD_PATH)
         .map_err(|err| Fault::new(Reason::EngineUser, format!("cannot read {PASSWD_PATH}: {err}")))?;

@@ -43,6 +43,9 @@ pub struct BlockedSignals {
 impl BlockedSignals {
     /// Blocks SIGTERM, SIGINT and SIGHUP in this thread and in all threads that it starts later. Call this before
     /// starting any thread.
+    ///
+    /// # Errors
+    /// Fails if the signal mask cannot be changed.
     pub fn block() -> io::Result<Self> {
         let mask = handled_signals();
         mask.thread_block()?;
@@ -51,6 +54,9 @@ impl BlockedSignals {
 
     /// Spawns a task that forwards signals as requests. SIGTERM and SIGINT request a stop, and SIGHUP requests a
     /// reload.
+    ///
+    /// # Errors
+    /// Fails if the signal queue cannot be opened, or a handler cannot be installed.
     #[expect(
         deprecated,
         reason = "the replacement API is unsafe, which this workspace forbids; SignalFd meets its contract"
@@ -109,6 +115,9 @@ fn handled_signals() -> SigSet {
 
 /// Runs `start` with the agent's blocked signals unblocked in this thread only, so that the child process it spawns
 /// does not inherit the mask.
+///
+/// # Errors
+/// Fails if the signal mask cannot be changed or restored.
 pub fn with_signals_unblocked<T>(start: impl FnOnce() -> T) -> io::Result<T> {
     let previous_mask = handled_signals().thread_swap_mask(SigmaskHow::SIG_UNBLOCK)?;
     let result = start();

@@ -21,7 +21,7 @@ use forest_shared_file::safe_open;
 
 use crate::config::AgentSettings;
 use crate::fault::Fault;
-use crate::host::share::dir::{ShareDir, ShareDirError};
+use crate::host::share::{ShareDir, ShareDirError};
 
 /// Opens the repository to which the backups of this node's forest go: that in the bucket of `backup.to`, or else that on
 /// the share.

@@ -24,57 +24,57 @@ use forest_basics::address::NodeAddress;
 /// Snapshot of the host's network configuration.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HostNetwork {
-    pub links: Vec<NetworkInterface>,
+    pub(crate) links: Vec<NetworkInterface>,
     /// Addresses of all interfaces, in the kernel's order.
-    pub addresses: Vec<InterfaceAddress>,
+    pub(crate) addresses: Vec<InterfaceAddress>,
     /// Routes to the internet: at most one for IPv6 and one for IPv4.
-    pub uplinks: Vec<KernelRouteLookupResult>,
+    pub(crate) uplinks: Vec<KernelRouteLookupResult>,
     /// Source addresses that the kernel would currently use to reach the peers.
-    pub peer_sources: BTreeSet<NodeAddress>,
+    pub(crate) peer_sources: BTreeSet<NodeAddress>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct NetworkInterface {
-    pub index: u32,
-    pub name: String,
+pub(crate) struct NetworkInterface {
+    pub(crate) index: u32,
+    pub(crate) name: String,
     /// Interface kind, such as `bridge`, `veth` or `wireguard`. `None` means physical or emulated hardware.
-    pub kind: Option<String>,
+    pub(crate) kind: Option<String>,
     /// Whether this is a loopback interface such as `lo`.
-    pub loopback: bool,
+    pub(crate) loopback: bool,
     /// Whether the interface is administratively up.
-    pub up: bool,
+    pub(crate) up: bool,
     /// Whether the interface has carrier.
-    pub carrier: bool,
+    pub(crate) carrier: bool,
     /// Index of the bridge or bond that this interface is a port of.
-    pub master: Option<u32>,
+    pub(crate) master: Option<u32>,
     /// Index of the peer or parent interface, if that is in the same network namespace.
-    pub peer: Option<u32>,
+    pub(crate) peer: Option<u32>,
 }
 
 /// An address assigned to an interface.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct InterfaceAddress {
-    pub address: NodeAddress,
-    pub link: u32,
+pub(crate) struct InterfaceAddress {
+    pub(crate) address: NodeAddress,
+    pub(crate) link: u32,
     /// Creation time of the IP address, on a kernel clock.
-    pub created_at: u32,
+    pub(crate) created_at: u32,
     /// Whether this is a short-lived IPv6 privacy address (RFC 8981).
-    pub temporary: bool,
+    pub(crate) temporary: bool,
     /// Whether the address is deprecated, so that new connections should not use it.
-    pub deprecated: bool,
+    pub(crate) deprecated: bool,
     /// Whether duplicate address detection is still running.
-    pub tentative: bool,
+    pub(crate) tentative: bool,
     /// Whether duplicate address detection found another host with this address.
-    pub duplicate: bool,
+    pub(crate) duplicate: bool,
 }
 
 /// The result of a route lookup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct KernelRouteLookupResult {
+pub(crate) struct KernelRouteLookupResult {
     /// Index of the outgoing interface.
-    pub link: u32,
+    pub(crate) link: u32,
     /// Source address of outgoing packets.
-    pub source: NodeAddress,
+    pub(crate) source: NodeAddress,
 }
 
 impl HostNetwork {

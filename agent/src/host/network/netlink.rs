@@ -60,6 +60,9 @@ pub fn query_network(peers: impl IntoIterator<Item = IpAddr>) -> io::Result<Host
 }
 
 /// Returns the addresses of the host's interfaces, in the kernel's order.
+///
+/// # Errors
+/// Fails if the netlink socket cannot be opened, or the kernel does not answer the request.
 pub fn list_addresses() -> io::Result<Vec<IpAddr>> {
     let messages = NetlinkSocket::open()?.dump(libc::RTM_GETADDR, &[0; 8])?;
     Ok(messages.iter().filter_map(|message| Some(parse_address(message)?.address.ip())).collect())

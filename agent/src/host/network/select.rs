@@ -14,6 +14,7 @@ const MAX_LISTED_ADDRESSES: usize = 8;
 /// The address selected for the node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SelectedNodeAddress {
+    /// The address that the node advertises.
     pub address: NodeAddress,
     /// Human-readable reason why this address was selected and the others were not.
     pub explanation: String,
@@ -36,7 +37,7 @@ pub(super) struct AddressSelectionRank {
 ///
 /// # Errors
 /// Fails if no address is usable. The error lists the rejected addresses.
-pub fn select_best(network: &HostNetwork) -> Result<SelectedNodeAddress, NoUsableAddress> {
+pub(super) fn select_best(network: &HostNetwork) -> Result<SelectedNodeAddress, NoUsableAddress> {
     let ranks = network.addresses.iter().filter_map(|assigned| rank_address(network, assigned).ok());
     let rank = ranks.min().ok_or_else(|| NoUsableAddress(describe_others(network, None)))?;
     let last_resort_note = if rank.is_last_resort { ", as a last resort" } else { "" };

@@ -97,7 +97,9 @@ fn current_mount(mounter: &dyn MountSyscalls, mountpoint: &Path) -> Result<Optio
 /// Result of a successful probe of the mounted share.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShareProbeResult {
+    /// The mount that responded.
     pub mount: MountinfoEntry,
+    /// The time that the probe took.
     pub latency: Duration,
 }
 

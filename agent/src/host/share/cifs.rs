@@ -25,6 +25,7 @@ const MAX_MOUNT_DATA_BYTES: usize = 4096;
 pub struct CifsMountArgs {
     /// The mount source, as `//host/share/directory`.
     pub source: String,
+    /// The mountpoint.
     pub target: PathBuf,
     /// Generic mount flags, as opposed to CIFS options.
     pub flags: MountFlags,
@@ -37,7 +38,7 @@ impl CifsMountArgs {
     ///
     /// # Errors
     /// Fails with `share_mount_failed` if the options are too long for `mount(2)` or contain a NUL byte.
-    pub fn new(share: &ShareSettings, address: SocketAddr, password: &Secret) -> Result<Self, Fault> {
+    pub(super) fn new(share: &ShareSettings, address: SocketAddr, password: &Secret) -> Result<Self, Fault> {
         let (flags, options) = split_options(&share.options);
         let data = build_mount_data(share, address, password.expose(), &options);
         let fault = |problem: &str| {
@@ -54,18 +55,18 @@ impl CifsMountArgs {
     }
 
     /// Returns the data argument of `mount(2)`: options, user name and password. It must be passed only to the kernel.
-    pub fn expose_data(&self) -> &CStr {
+    pub(super) fn expose_data(&self) -> &CStr {
         CStr::from_bytes_with_nul(self.data.expose().as_bytes()).unwrap_or_default()
     }
 }
 
 /// Returns `//host/share/directory`, the form that the kernel expects and mountinfo shows.
-pub fn mount_source(share: &ShareSettings) -> String {
+pub(super) fn mount_source(share: &ShareSettings) -> String {
     format!("//{}/{}", share.host, share.path)
 }
 
 /// Returns the TCP port of the share's server.
-pub fn smb_port(share: &ShareSettings) -> u16 {
+pub(super) fn smb_port(share: &ShareSettings) -> u16 {
     let (_, options) = split_options(&share.options);
     let configured = options.iter().rev().find_map(|option| option.strip_prefix("port="));
     configured.and_then(|port| port.parse().ok()).unwrap_or(SMB_PORT)

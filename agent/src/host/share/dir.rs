@@ -25,18 +25,24 @@ const OPEN_DIR_FLAGS: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFl
 pub enum ShareDirError {
     /// Nothing is mounted at the path, or another mount hides it.
     #[error("nothing is mounted at {path}")]
-    NotMounted { path: PathBuf },
+    NotMounted {
+        /// The mountpoint.
+        path: PathBuf,
+    },
     /// A system call failed.
     #[error("failed to {operation} {path}")]
     Io {
         /// The operation that failed, such as "open".
         operation: &'static str,
+        /// The path on which it failed.
         path: PathBuf,
+        /// The kernel's error.
         source: Errno,
     },
 }
 
 impl ShareDirError {
+    /// Converts the error into a fault whose reason code follows from the kernel's error.
     pub fn into_fault(self) -> Fault {
         let Self::Io { source, .. } = self else {
             return Fault::new(Reason::ShareNotMounted, self.to_string());
@@ -72,7 +78,7 @@ impl ShareDir {
     ///
     /// # Errors
     /// Fails if that mount is no longer there or the directory cannot be opened.
-    pub fn open_mount(mountpoint: &Path, mount: &MountinfoEntry) -> Result<Self, ShareDirError> {
+    pub(super) fn open_mount(mountpoint: &Path, mount: &MountinfoEntry) -> Result<Self, ShareDirError> {
         let fd = rustix::fs::openat(CWD, mountpoint, OPEN_DIR_FLAGS, Mode::empty())
             .map_err(|source| io_error("open", mountpoint, source))?;
         // The mount id is local to the kernel, so this does not contact the share's server.
@@ -88,6 +94,9 @@ impl ShareDir {
     }
 
     /// Opens the local directory `path`. Creates it and its parents with mode 0700 if they are missing.
+    ///
+    /// # Errors
+    /// Fails if the directory cannot be created or opened.
     pub fn open_local(path: &Path) -> Result<Self, ShareDirError> {
         create(path)?;
         let fd = rustix::fs::openat(CWD, path, OPEN_DIR_FLAGS, Mode::empty())
@@ -115,6 +124,9 @@ impl ShareDir {
     }
 
     /// Checks that the file system responds, with a `statfs` and one directory read.
+    ///
+    /// # Errors
+    /// Returns the kernel's error for the call that failed.
     pub fn probe(&self) -> Result<(), ShareDirError> {
         rustix::fs::fstatfs(&self.fd).map_err(|source| io_error("statfs", &self.path, source))?;
         let list_error = |source| io_error("list", &self.path, source);
@@ -140,7 +152,7 @@ impl From<ShareDir> for OwnedFd {
 ///
 /// # Errors
 /// Fails if there is none or `/proc` cannot be read.
-pub fn mount_at(mountpoint: &Path) -> Result<MountinfoEntry, ShareDirError> {
+pub(super) fn mount_at(mountpoint: &Path) -> Result<MountinfoEntry, ShareDirError> {
     let table = "/proc/self/mountinfo";
     let text = fs::read(table).map_err(|err| io_error("read", Path::new(table), to_errno(&err)))?;
     let mounts = mountinfo::parse(&text);
@@ -150,7 +162,7 @@ pub fn mount_at(mountpoint: &Path) -> Result<MountinfoEntry, ShareDirError> {
 }
 
 /// Creates `path` with mode 0700 if it is missing.
-pub fn create(path: &Path) -> Result<(), ShareDirError> {
+pub(super) fn create(path: &Path) -> Result<(), ShareDirError> {
     create_private_dir(path).map_err(|err| io_error(err.action, path, to_errno(&err.source)))
 }
 

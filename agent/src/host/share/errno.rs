@@ -21,7 +21,7 @@ use crate::fault::Fault;
 /// - `EOPNOTSUPP`: `seal` was requested, but the server does not support encryption.
 ///
 /// `EPERM` comes from the kernel itself, before anything is sent.
-pub fn mount_fault(share: &ShareSettings, address: SocketAddr, errno: Errno) -> Fault {
+pub(super) fn mount_fault(share: &ShareSettings, address: SocketAddr, errno: Errno) -> Fault {
     let source = cifs::mount_source(share);
     let mountpoint = share.mountpoint.display();
     let attempt = format!("mount {source} at {mountpoint} from {address} as user {}", share.username);
@@ -69,7 +69,7 @@ pub fn mount_fault(share: &ShareSettings, address: SocketAddr, errno: Errno) -> 
 }
 
 /// Returns whether `errno` from a mounted share means that remounting may help.
-pub fn is_dead(errno: Errno) -> bool {
+pub(super) fn is_dead(errno: Errno) -> bool {
     matches!(
         errno,
         Errno::IO
@@ -85,7 +85,7 @@ pub fn is_dead(errno: Errno) -> bool {
 }
 
 /// Returns the fault for an existing `mount` whose probe failed with `errno`.
-pub fn probe_fault(mount: &MountinfoEntry, errno: Errno) -> Fault {
+pub(super) fn probe_fault(mount: &MountinfoEntry, errno: Errno) -> Fault {
     let reason = match errno {
         Errno::ACCESS | Errno::PERM => Reason::SharePermission,
         _ => Reason::ShareDead,
@@ -101,7 +101,7 @@ pub fn probe_fault(mount: &MountinfoEntry, errno: Errno) -> Fault {
 }
 
 /// Returns the `errno(3)` name of an error, or its number if it has no name.
-pub fn name(errno: Errno) -> String {
+pub(super) fn name(errno: Errno) -> String {
     match nix::errno::Errno::from_raw(errno.raw_os_error()) {
         nix::errno::Errno::UnknownErrno => format!("errno {}", errno.raw_os_error()),
         known => format!("{known:?}"),

@@ -24,15 +24,28 @@ use tokio::time::{Instant, timeout, timeout_at};
 pub enum IoWorkerError {
     /// This caller's I/O job, or one ahead of it, has not finished in time.
     #[error("{description} has been blocked for {:.1?}", since.elapsed())]
-    Hung { description: String, since: Instant },
+    Hung {
+        /// Description of the I/O job that blocks the worker.
+        description: String,
+        /// The time since which it has been blocked.
+        since: Instant,
+    },
+    /// The I/O job panicked.
     #[error("{description} panicked: {message}")]
     Panicked {
         /// Description of the I/O job, for error messages.
         description: String,
+        /// The message of the panic.
         message: String,
     },
+    /// The worker's thread could not be started.
     #[error("failed to start I/O worker thread {worker}")]
-    SpawnFailed { worker: String, source: io::Error },
+    SpawnFailed {
+        /// The name of the worker.
+        worker: String,
+        /// The cause.
+        source: io::Error,
+    },
 }
 
 type BlockingJob = Box<dyn FnOnce() + Send>;

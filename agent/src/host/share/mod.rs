@@ -13,17 +13,20 @@
 //! ```
 
 mod blocking;
-pub mod cifs;
-pub mod dir;
-pub mod errno;
+mod cifs;
+mod dir;
+mod errno;
 pub mod io_worker;
 mod mount;
 pub mod mount_helper;
-pub mod mounter;
+mod mounter;
 pub mod mountinfo;
-pub mod password;
-pub mod resolve;
+mod password;
+mod resolve;
 
 pub use blocking::ShareProbeResult;
-pub use dir::ShareDir;
+pub use cifs::CifsMountArgs;
+pub use dir::{ShareDir, ShareDirError};
 pub use mount::{ShareMountStep, ShareTimeouts};
+pub use mounter::{KernelMounter, MountSyscalls};
+pub use resolve::HostResolver;

@@ -28,7 +28,9 @@ use crate::fault::{Fault, format_chain};
 pub struct ShareTimeouts {
     /// Timeout for probing or opening the mounted share.
     pub probe: Duration,
+    /// Timeout for resolving the server's name.
     pub resolve: Duration,
+    /// Timeout for connecting to one of the server's addresses.
     pub connect: Duration,
     /// Timeout for one `mount(2)`. A slower call is not lost, because the next check finds its mount.
     pub mount: Duration,
@@ -58,6 +60,7 @@ pub struct ShareMountStep {
 }
 
 impl ShareMountStep {
+    /// Creates the step with the kernel's mounts, the system's resolver and the default timeouts. It does no I/O.
     pub fn new(share: ShareSettings) -> Self {
         Self::with_deps(share, Arc::new(KernelMounter), Arc::new(SystemResolver), ShareTimeouts::default())
     }
@@ -167,7 +170,7 @@ impl ShareMountStep {
     /// reachable. Then checks the share again. Any other mount is left alone.
     ///
     /// # Errors
-    /// Each kind of failure has its own reason code (see [`errno::mount_fault`]).
+    /// Each kind of failure has its own reason code (see `errno::mount_fault`).
     pub async fn apply(&self) -> Result<ShareProbeResult, Fault> {
         let dead_mount = match self.observe_mount().await? {
             ShareMountState::Alive(probe) => return Ok(probe),

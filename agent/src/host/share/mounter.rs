@@ -20,15 +20,27 @@ pub trait MountSyscalls: Send + Sync {
     fn mount_at(&self, mountpoint: &Path) -> Result<MountinfoEntry, ShareDirError>;
 
     /// Checks that `mount`, which was observed at `mountpoint`, responds.
+    ///
+    /// # Errors
+    /// Fails if that mount is no longer there, or returns an error.
     fn probe(&self, mountpoint: &Path, mount: &MountinfoEntry) -> Result<(), ShareDirError>;
 
     /// Creates the mountpoint directory if it is missing.
+    ///
+    /// # Errors
+    /// Fails if the directory cannot be created.
     fn create_mountpoint(&self, mountpoint: &Path) -> Result<(), ShareDirError>;
 
     /// Calls `mount(2)`.
+    ///
+    /// # Errors
+    /// Returns the kernel's error.
     fn mount(&self, request: &CifsMountArgs) -> Result<(), Errno>;
 
     /// Unmounts lazily with `umount2(2)`, which does not wait for a dead server.
+    ///
+    /// # Errors
+    /// Returns the kernel's error.
     fn detach(&self, mountpoint: &Path) -> Result<(), Errno>;
 
     /// Returns whether the kernel has cifs loaded or available as a module. Returns `true` if that cannot be

@@ -11,6 +11,7 @@ pub struct MountinfoEntry {
     pub id: u64,
     /// Id of the parent mount.
     pub parent: u64,
+    /// The canonical path at which the file system is mounted.
     pub mountpoint: PathBuf,
     /// File system type, such as `cifs`.
     pub fstype: String,

@@ -16,7 +16,7 @@ const MAX_PASSWORD_BYTES: usize = 512;
 /// # Errors
 /// Fails with `share_password_file` if the file is missing, unreadable, readable by others, empty, too long or not one
 /// line of text. The message says how to fix it.
-pub fn read(path: &Path) -> Result<Secret, Fault> {
+pub(super) fn read(path: &Path) -> Result<Secret, Fault> {
     let fault = |problem: &str| {
         let message = format!("the share's password file {} {problem}", path.display());
         Fault::new(Reason::SharePasswordFile, message)

@@ -22,7 +22,7 @@ pub trait HostResolver: Send + Sync {
 
 /// The system resolver: `/etc/hosts`, DNS or whatever `nsswitch.conf` configures.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct SystemResolver;
+pub(super) struct SystemResolver;
 
 impl HostResolver for SystemResolver {
     fn resolve(&self, host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
@@ -36,7 +36,7 @@ impl HostResolver for SystemResolver {
 ///
 /// # Errors
 /// Fails with `share_name_not_resolved` if the lookup fails, times out or returns no address.
-pub async fn resolve_host(
+pub(super) async fn resolve_host(
     worker: &IoWorker,
     resolver: Arc<dyn HostResolver>,
     host: &str,

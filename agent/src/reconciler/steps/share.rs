@@ -13,9 +13,8 @@ use super::blocking::{ensure_dir_creatable, hung_fault, run_blocking};
 use super::registry::READ_TIMEOUT;
 use crate::fault::{Fault, format_chain};
 use crate::host::opened_share::OpenedShare;
-use crate::host::share::dir::ShareDirError;
 use crate::host::share::io_worker::IoWorker;
-use crate::host::share::{ShareDir, ShareMountStep, mount_helper};
+use crate::host::share::{ShareDir, ShareDirError, ShareMountStep, mount_helper};
 use crate::node::{ObservedNodeState, ObservedStateUpdate};
 use crate::reconciler::steps::{
     BuiltInShare, NodeRegistrar, ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus,

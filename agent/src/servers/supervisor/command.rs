@@ -18,6 +18,7 @@ const INHERITED_ENV_VARS: [&str; 4] = ["PATH", "HOME", "TZ", "LANG"];
 /// may be secrets.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ChildCommand {
+    /// The path of the program.
     pub binary: PathBuf,
     /// Arguments, without the program name. They never contain a secret.
     pub args: Vec<OsString>,
@@ -51,16 +52,19 @@ impl ChildCommand {
         }
     }
 
+    /// Appends arguments.
     pub fn args<A: Into<OsString>>(mut self, args: impl IntoIterator<Item = A>) -> Self {
         self.args.extend(args.into_iter().map(Into::into));
         self
     }
 
+    /// Adds an environment variable.
     pub fn env(mut self, name: impl Into<OsString>, value: impl Into<OsString>) -> Self {
         self.env.push((name.into(), value.into()));
         self
     }
 
+    /// Sets the working directory.
     pub fn cwd(mut self, cwd: impl Into<PathBuf>) -> Self {
         self.cwd = cwd.into();
         self
@@ -89,7 +93,7 @@ impl ChildCommand {
     }
 
     /// Transfers ownership of the store to the account to run as, and returns that account. Blocks while it does so.
-    pub fn chown_store_to_user(&self) -> Result<Option<ServiceUser>, Fault> {
+    pub(super) fn chown_store_to_user(&self) -> Result<Option<ServiceUser>, Fault> {
         let user = self.service_user()?;
         if let (Some(user), Some(store_dir)) = (&user, &self.store_dir) {
             user.chown_store(store_dir)?;

@@ -25,13 +25,14 @@ pub struct SupervisorLimits {
     pub sigterm_warn_after: Duration,
     /// Maximum time that a shutdown waits for a killed child process to exit.
     pub kill_timeout: Duration,
+    /// Limits of the child process's log.
     pub log: ChildLogLimits,
 }
 
 impl SupervisorLimits {
     /// Returns the backoff for a child process that exits after being healthy for [`SupervisorLimits::stable_after`].
     /// It is just long enough to determine the cause of the exit.
-    pub fn backoff_after_stable_run(&self) -> Duration {
+    pub(super) fn backoff_after_stable_run(&self) -> Duration {
         self.backoff_initial / 20
     }
 }

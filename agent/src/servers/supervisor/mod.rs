@@ -36,7 +36,7 @@ use forest_basics::reason::Reason;
 
 pub use self::command::{ChildCommand, inherited_env};
 pub use self::handle::ChildProcessSupervisorHandle;
-pub use self::limits::SupervisorLimits;
+pub use self::limits::{ChildLogLimits, SupervisorLimits};
 pub use self::log::{ChildLogFilter, ChildLogLineRetentionClass, RetainedLogLine, RetainedRunLog};
 pub use self::request::ChildProcessControlRequest;
 pub use self::spawn::{PreStartHook, SpawnError, SpawnErrorKind};

@@ -4,10 +4,12 @@ use tokio::sync::oneshot;
 
 use super::command::ChildCommand;
 
+/// What a supervisor should do with its child process.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ChildProcessControlRequest {
     /// Keep the child process running with this command. A running child is not restarted when the command changes.
     Run(ChildCommand),
+    /// Stop the child process, and do not start it again.
     Stop {
         /// Human-readable reason for stopping the child process.
         reason: String,
@@ -29,6 +31,7 @@ pub enum ChildProcessControlRequest {
     RunOnce {
         /// Pid of the child process to stop so that the one-off command can run.
         replace_pid: u32,
+        /// The one-off command.
         command: ChildCommand,
         /// Human-readable reason for running the one-off command.
         reason: String,

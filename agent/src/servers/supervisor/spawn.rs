@@ -28,8 +28,10 @@ use crate::host::signals::with_signals_unblocked;
 /// removed when the agent stops.
 const HOME_ENV_VARS: [&str; 2] = ["HOME", "TMPDIR"];
 
+/// The reason why a command did not start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SpawnErrorKind {
+    /// The binary does not exist.
     Missing,
     /// The binary has no execute permission.
     NotExecutable,
@@ -43,6 +45,7 @@ pub enum SpawnErrorKind {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct SpawnError {
+    /// The reason, for callers that act on it.
     pub kind: SpawnErrorKind,
     /// Human-readable message that names the file and the cause.
     pub message: String,
@@ -71,6 +74,7 @@ pub struct PreStartHook(Arc<PreStartFn>);
 type PreStartFn = dyn Fn(&ChildCommand) -> Result<(), Fault> + Send + Sync;
 
 impl PreStartHook {
+    /// Creates a hook that refuses the start if `hook` returns a fault.
     pub fn new(hook: impl Fn(&ChildCommand) -> Result<(), Fault> + Send + Sync + 'static) -> Self {
         Self(Arc::new(hook))
     }

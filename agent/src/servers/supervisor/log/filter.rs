@@ -20,6 +20,7 @@ pub enum ChildLogLineRetentionClass {
     Warning,
     /// The log line reports a problem that may end by itself. The latest such line is retained for a limited time.
     Recurring,
+    /// The log line is kept only while it is among the last lines.
     Ordinary,
 }
 
@@ -27,6 +28,7 @@ pub enum ChildLogLineRetentionClass {
 /// retains none.
 #[derive(Debug, Clone)]
 pub struct ChildLogFilter {
+    /// Removes secrets from each line before it is shown or forwarded.
     pub redactor: Redactor,
     /// Classifies a log line by how long it is retained.
     pub classify: fn(&str) -> ChildLogLineRetentionClass,

@@ -213,6 +213,9 @@ install_packages() {
 
 main() {
     parse_arguments "$@"
+    case $release_url in
+        @*) fail "this is only the template of a release's install script; to install from a checkout, run: make install" ;;
+    esac
     detect_platform
     if [ "$system" = linux ]; then
         binaries=${binaries:-forest-agent morpheus}

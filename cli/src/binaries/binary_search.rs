@@ -110,7 +110,11 @@ pub(crate) async fn search_local_binary(
     let option = role.cli_option();
     let spec_key = if matches!(role, NodeBinaryKind::Engine(_)) { " (engine.binary in a spec)" } else { "" };
 
-    let next = format!("put a current release in PATH, or pass its path with {option}{spec_key}");
+    let installation = match role {
+        NodeBinaryKind::Agent => "run `make install` in a checkout",
+        _ => "put a current release in PATH",
+    };
+    let next = format!("{installation}, or pass its path with {option}{spec_key}");
     Err(not_found.with_next(next))
 }
 
@@ -124,8 +128,8 @@ fn missing_binary_error(name: &str, architecture: &str, rejected: &[String]) -> 
              spec)"
         ),
         _ => format!(
-            "install a release of morpheus, which includes it, or build it for Linux (see docs/guides/install.md) and put \
-             it next to morpheus as {name}-{architecture}, or pass its path with --agent-binary"
+            "run `make install` in a checkout on Linux for {architecture}, and copy its {name} next to morpheus as \
+             {name}-{architecture} or pass it with --agent-binary; docs/guides/install.md shows how to cross-compile it"
         ),
     };
     let reason = if rejected.is_empty() { Reason::BinaryMissing } else { Reason::BinaryArchitecture };

@@ -124,8 +124,8 @@ impl<'a> SetupCheckCollector<'a> {
 
         if found.is_empty() {
             let detail = "this machine has no forest-agent for Linux, so it can operate forests but not plant or \
-                          recreate one; install a release of morpheus, which includes the agent, or put forest-agent-x86_64 or \
-                          forest-agent-aarch64 next to morpheus (see docs/guides/install.md)";
+                          recreate one; run `make install` in a checkout on Linux, and copy its forest-agent next to \
+                          morpheus (see docs/guides/install.md)";
             self.warn("config", "forest-agent", detail.to_owned());
         } else {
             self.record("config", "forest-agent", Ok(found.join(", ")));

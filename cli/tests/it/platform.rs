@@ -64,7 +64,7 @@ fn config_check_warns_that_a_machine_without_a_linux_agent_cannot_plant() {
 
     let missing = check_agent();
     assert_eq!(missing["status"], "warn");
-    for expected in ["can operate forests but not plant or recreate one", "install a release"] {
+    for expected in ["can operate forests but not plant or recreate one", "run `make install`"] {
         assert!(missing["detail"].as_str().unwrap().contains(expected), "{missing}");
     }
 

@@ -137,6 +137,16 @@ fn install_script_refuses_what_does_not_run_on_the_device() {
 }
 
 #[test]
+fn install_script_of_a_checkout_advises_a_build_from_source() {
+    let device = SimulatedDevice::new(LINUX);
+    let template = crate::repository::root().join("packaging/install.sh");
+
+    let output = run_command(device.shell().arg(template)).assert_exit_code(1);
+
+    assert!(output.stderr.contains("run: make install"), "{output:?}");
+}
+
+#[test]
 fn install_script_rejects_a_changed_archive_with_either_checksum_command() {
     let release = release_for(&[LINUX_TARGET, "aarch64-apple-darwin"]);
     let script = release.write_install_script("");

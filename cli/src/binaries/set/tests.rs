@@ -230,7 +230,7 @@ fn agent_of_a_release_is_chosen_by_the_architecture_of_the_nodes() {
     write_executable(&prefix, "bin/forest-agent", X86);
     let env = EnvironmentVariables::from([("PATH", bin.to_str().unwrap())]);
     let err = search_binary("forest-agent", "aarch64", &env).unwrap_err();
-    assert!(err.next_step().unwrap().contains("install a release of morpheus"), "{err}");
+    assert!(err.next_step().unwrap().contains("in a checkout on Linux for aarch64"), "{err}");
 
     for (architecture, machine) in [("aarch64", ARM), ("x86_64", X86)] {
         let bundled =

@@ -6,6 +6,8 @@
 #   tools/dist.sh TARGET...
 #
 #   DIST_URL       the URL of the directory in which the files will be published, for the install script
+#   DIST_EMAIL     the maintainer's address in the Debian packages
+#   DIST_HOMEPAGE  the project's URL in the Debian packages
 #   DIST_HOST_DIR  a directory with forest-agent, morpheus and xtask (feature `manual`) for this machine, which generate
 #                  the completions and man pages (default: they are built)
 set -eu

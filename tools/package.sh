@@ -7,6 +7,8 @@
 #   BUILD_DIR      contains BINARY, for x86-64 or arm64
 #   AGENTS_DIR     contains the agents that morpheus copies to nodes, as forest-agent-ARCHITECTURE
 #   DIST_HOST_DIR  an environment variable: the directory with BINARY and xtask for this machine (default: BUILD_DIR)
+#   DIST_EMAIL     an optional environment variable: the maintainer's address
+#   DIST_HOMEPAGE  an optional environment variable: the project's URL
 set -eu
 [ $# = 4 ] || [ $# = 5 ] || { sed -n 's/^#   //p' "$0" >&2; exit 2; }
 cd "$(dirname "$0")/.."
@@ -20,7 +22,7 @@ case $(readelf --file-header "$build_dir/$binary") in
 esac
 # dpkg sorts 1.0.0~rc.1 before 1.0.0. The file name keeps the hyphen, because GitHub renames files that have a tilde.
 debian_version=$(echo "$version" | tr - '~')
-maintainer='The forest-agent authors <noreply@example.org>'
+maintainer="The forest-agent authors <${DIST_EMAIL:-noreply@example.org}>"
 : "${SOURCE_DATE_EPOCH:=$(git log -1 --format=%ct)}"
 export SOURCE_DATE_EPOCH
 staging=$(mktemp -d)
@@ -65,6 +67,7 @@ Architecture: $architecture
 Maintainer: $maintainer
 Installed-Size: $(du -sk "$root/usr" | cut -f 1)
 END
+[ -z "${DIST_HOMEPAGE:-}" ] || echo "Homepage: $DIST_HOMEPAGE" >>"$root/DEBIAN/control"
 # The released binaries are static and need no library. `forest-agent install` cannot install nftables while dpkg is
 # running it.
 [ "$binary" != forest-agent ] || echo 'Depends: debconf, nftables' >>"$root/DEBIAN/control"

@@ -12,6 +12,10 @@ permissions:
 concurrency:
   group: release-${{ github.ref }}
 
+# The source does not name its repository, so a fork or a renamed repository publishes without an edit.
+env:
+  REPOSITORY_URL: ${{ github.server_url }}/${{ github.repository }}
+
 # No job restores a cache, so that nothing from another run can end up in a release.
 jobs:
   build:
@@ -34,7 +38,7 @@ jobs:
           persist-credentials: false
       - name: Check the tag against Cargo.toml and the changelog
         if: github.event_name == 'push'
-        run: tools/release-notes.sh "$GITHUB_REF_NAME"
+        run: tools/release-notes.sh "$GITHUB_REF_NAME" "$REPOSITORY_URL"
       - name: Install the toolchain of rust-toolchain.toml
         run: rustup toolchain install && rustup target add "$RELEASE_TARGET"
       - run: tools/dist-build.sh "$RELEASE_TARGET"
@@ -72,7 +76,9 @@ jobs:
       - name: Package every target that was built
         run: basename --multiple target/* | xargs tools/dist.sh
         env:
-          DIST_URL: ${{ github.event_name == 'push' && format('{0}/{1}/releases/download/{2}', github.server_url, github.repository, github.ref_name) || '' }}
+          DIST_EMAIL: ${{ github.repository_owner }}@users.noreply.github.com
+          DIST_HOMEPAGE: ${{ env.REPOSITORY_URL }}
+          DIST_URL: ${{ github.event_name == 'push' && format('{0}/releases/download/{1}', env.REPOSITORY_URL, github.ref_name) || '' }}
       - uses: actions/upload-artifact@v4
         with:
           name: dist
@@ -125,12 +131,14 @@ jobs:
         with:
           name: dist
           path: dist
+      # In a private repository, this action fails without GitHub Enterprise Cloud.
       - uses: actions/attest-build-provenance@v3
+        if: ${{ !github.event.repository.private }}
         with:
           subject-path: dist/*
       - name: Create the release
         run: |
-          tools/release-notes.sh "$GITHUB_REF_NAME" >notes.md
+          tools/release-notes.sh "$GITHUB_REF_NAME" "$REPOSITORY_URL" >notes.md
           gh release create "$GITHUB_REF_NAME" dist/* --verify-tag --title "$GITHUB_REF_NAME" --notes-file notes.md \
             --prerelease="$IS_PRERELEASE"
         env:

@@ -13,5 +13,6 @@ mod engine_kind;
 mod formats;
 mod hetzner;
 mod install_script;
+mod release_notes;
 mod repository;
 mod suggested_commands;

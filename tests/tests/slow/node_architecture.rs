@@ -6,12 +6,16 @@ use std::env::consts::ARCH;
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
-use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary, wait_for_output};
-use forest_tests::cloud::{CapturedCommandOutput, CloudServerSimulationMode};
+use forest_tests::cloud::cli_host::{
+    OperatorMachineFixture, run_command, stripped_agent_binary, wait_for_output,
+};
+use forest_tests::cloud::{CapturedCommandOutput, CloudServerSimulationMode, SimulatedCloud};
 use forest_tests::command::RunningCommand;
 use forest_tests::executables::{built_binary, copy_executable};
 use forest_tests::nats::{self, OLDEST_SUPPORTED_VERSION};
+use forest_tests::release::ReleaseFixture;
 use forest_tests::wait::wait_until;
 
 use crate::common::cloud::{cloud_with_backing, healthy_cloud};
@@ -22,35 +26,73 @@ const ELF_MACHINE_OFFSET: usize = 18;
 /// Each architecture with its ELF machine number and a Hetzner server type.
 const ARCHITECTURES: [(&str, u8, &str); 2] = [("x86_64", 62, "cx23"), ("aarch64", 183, "cax11")];
 
-/// morpheus with the layout of a release, and with nats-servers in its cache of downloads.
+/// Returns the contents of the local binary `source` as a build for each architecture.
+fn builds_by_architecture(source: &Path) -> [(&'static str, Vec<u8>); 2] {
+    ARCHITECTURES.map(|(architecture, machine, _)| {
+        let mut contents = fs::read(source).unwrap();
+        if architecture != ARCH {
+            // Without segments and sections, not even an emulator starts the file.
+            contents.truncate(64);
+            contents[ELF_MACHINE_OFFSET] = machine;
+            contents[32..48].fill(0);
+        }
+        (architecture, contents)
+    })
+}
+
+/// Builds this machine's release archive from the programs under test.
+fn build_release() -> ReleaseFixture {
+    let target = format!("{ARCH}-unknown-linux-musl");
+    let morpheus = fs::read(built_binary("morpheus")).unwrap();
+    let builds = builds_by_architecture(&stripped_agent_binary());
+    let agents = builds.each_ref().map(|(architecture, contents)| (*architecture, contents.as_slice()));
+    ReleaseFixture::build(&[target.as_str()], &morpheus, &agents)
+}
+
+/// morpheus as the install script of a release leaves it, and with nats-servers in its cache of downloads.
 struct InstalledRelease {
     home: PathBuf,
 }
 
 impl InstalledRelease {
-    fn new(home: &Path) -> Self {
-        for dir in ["release/bin", "release/lib/morpheus", ".cache/morpheus"] {
-            fs::create_dir_all(home.join(dir)).unwrap();
+    /// Installs a release from the files next to its install script.
+    fn from_files(home: &Path) -> Self {
+        let release = build_release();
+        Self::install(home, Command::new("sh").arg(release.write_install_script("")))
+    }
+
+    /// Publishes a release on the cloud's web server, and installs it from there as the release notes describe.
+    fn from_server(cloud: &SimulatedCloud, cli: &OperatorMachineFixture) -> Self {
+        let release = build_release();
+        for name in dir_entry_names(&release.dir()) {
+            cloud.storage.publish_release(&name, &fs::read(release.dir().join(&name)).unwrap());
         }
-        copy_executable(&built_binary("morpheus"), &home.join("release/bin/morpheus"));
+        let script = release.write_install_script(&cloud.storage.url("releases"));
+        let script_url = cloud.storage.publish_release("install.sh", &fs::read(script).unwrap());
+
+        run_command(cli.command_with_binary(Path::new("curl"), &["-fsSLO"]).arg(script_url))
+            .assert_exit_code(0);
+        Self::install(cli.home.path(), &mut cli.command_with_binary(Path::new("sh"), &["install.sh"]))
+    }
+
+    fn install(home: &Path, install_script: &mut Command) -> Self {
+        run_command(install_script.arg("--prefix").arg(home.join("release"))).assert_exit_code(0);
         symlink("release/bin/morpheus", home.join("morpheus")).unwrap();
-        for (dir, name, source) in [
-            ("release/lib/morpheus", "forest-agent".to_owned(), stripped_agent_binary()),
-            (".cache/morpheus", format!("nats-server-{}", nats::NEWEST_VERSION), nats::server()),
-            (".cache/morpheus", format!("nats-server-{OLDEST_SUPPORTED_VERSION}"), nats::oldest_supported()),
-        ] {
-            for (suffix, machine, _) in ARCHITECTURES {
-                let path = home.join(dir).join(format!("{name}-{suffix}"));
+
+        let cache = home.join(".cache/morpheus");
+        fs::create_dir_all(&cache).unwrap();
+        for (version, source) in
+            [(nats::NEWEST_VERSION, nats::server()), (OLDEST_SUPPORTED_VERSION, nats::oldest_supported())]
+        {
+            for (architecture, contents) in builds_by_architecture(&source) {
+                let path = cache.join(format!("nats-server-{version}-{architecture}"));
                 copy_executable(&source, &path);
-                if suffix != ARCH {
-                    // Without segments and sections, not even an emulator starts the file.
-                    let mut header = fs::read(&source).unwrap()[..64].to_vec();
-                    header[ELF_MACHINE_OFFSET] = machine;
-                    header[32..48].fill(0);
-                    fs::write(path, header).unwrap();
+                if architecture != ARCH {
+                    fs::write(path, contents).unwrap();
                 }
             }
         }
+
         Self { home: home.to_owned() }
     }
 
@@ -99,7 +141,7 @@ fn cloud_forest_gets_the_binaries_for_its_server_type_and_keeps_its_architecture
     {
         let (cloud, cli) = healthy_cloud();
         cloud.api.project().capacity.clear();
-        let release = InstalledRelease::new(cli.home.path());
+        let release = InstalledRelease::from_files(cli.home.path());
         let run =
             |line: &str| run_command(cli.command_with_binary(&release.morpheus(), &[]).args(line.split(' ')));
 
@@ -123,7 +165,7 @@ fn cloud_forest_gets_the_binaries_for_its_server_type_and_keeps_its_architecture
 #[ignore = "slow: make test-slow"]
 fn cloud_forest_is_applied_upgraded_and_replaced_with_the_binaries_of_a_release() {
     let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
-    let release = InstalledRelease::new(cli.home.path());
+    let release = InstalledRelease::from_server(&cloud, &cli);
     let run = |line: &str| {
         run_command(cli.command_with_binary(&release.morpheus(), &[]).args(line.split(' ')))
             .assert_exit_code(0)
@@ -134,11 +176,14 @@ fn cloud_forest_is_applied_upgraded_and_replaced_with_the_binaries_of_a_release(
     run("apply -f spec.yaml --yes");
     cloud.grant_ssh_access(&cli);
 
-    let agent = release.upgrade(run);
     let bin = cloud.share_dir().join("bin");
-    assert!(
+    let is_on_share = |agent: &[u8]| {
         dir_entry_names(&bin).iter().any(|file| fs::read(bin.join(file)).is_ok_and(|bytes| bytes == agent))
-    );
+    };
+    assert!(is_on_share(&fs::read(release.agent_path()).unwrap()));
+
+    let newer_agent = release.upgrade(run);
+    assert!(is_on_share(&newer_agent));
 
     let args = ["node", "replace", "grove", "grove-node-1", "--yes"];
     let replace = RunningCommand::new(&mut cli.command_with_binary(&release.morpheus(), &args));
@@ -152,7 +197,7 @@ fn cloud_forest_is_applied_upgraded_and_replaced_with_the_binaries_of_a_release(
 #[ignore = "slow: make test-slow"]
 fn ssh_forest_is_applied_upgraded_and_grown_with_the_binaries_of_a_release() {
     let machines = machines_with_share(2);
-    let release = InstalledRelease::new(machines.home.path());
+    let release = InstalledRelease::from_files(machines.home.path());
     let run = |line: &str| {
         run_command(machines.command(release.morpheus().to_str().unwrap()).args(line.split(' ')))
             .assert_exit_code(0)

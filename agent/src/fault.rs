@@ -1,9 +1,8 @@
-//! The error type of steps and health checks: a stable reason code and a message.
+//! The fault that commands report when they cannot access the agent's own files.
 
 use std::io;
 
-pub use forest_basics::error::format_chain;
-pub use forest_basics::fault::Fault;
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 
 /// Returns the fault for one of the agent's own files. It suggests sudo if `cause` is a denied access.

@@ -5,7 +5,6 @@ pub fn command_line() -> clap::Command {
     <crate::cli::AgentCli as clap::CommandFactory>::command()
 }
 
-pub use crate::fault::Fault;
 pub use crate::reconciler::steps::queue_lock_path;
 
 pub mod engine {

@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 use std::sync::Arc;
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::size::format_bytes;
 use forest_core::backup::{BackupId, BackupManifest, PendingBackup, StoragePermissions, WritableRepository};
@@ -29,7 +30,6 @@ use crate::data::backup::{
     data, interrupted_fault, open_bucket_repository, open_share_repository, open_target,
 };
 use crate::data::schedule::record_manual_backup;
-use crate::fault::Fault;
 use crate::host::node_key;
 use crate::reconciler::steps;
 

@@ -5,6 +5,8 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use comfy_table::{Cell, Color};
+use forest_basics::error::format_chain;
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::sanitize;
 use forest_core::health::{
@@ -17,7 +19,6 @@ use super::output::{print_json, print_sanitized, should_use_colour, styled_table
 use super::{CommandResult, ProcessEnv, block_on, daemon_report, preflight};
 use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
-use crate::fault::{Fault, format_chain};
 use crate::node::{ObservedNodeState, RegistrySnapshot};
 use crate::reconciler::steps::{self, ErasedReconcileStep, ReconcileStepSyncStatus, RegistryCache};
 use crate::servers::engine::downgrade_guard::StoreDowngradeGuard;

@@ -4,12 +4,12 @@
 use std::path::Path;
 use std::process::ExitCode;
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::output::CheckStateOutput;
 
 use super::output::{print, print_json};
 use super::{AgentCliCommandError, CommandResult};
-use crate::fault::Fault;
 use crate::host::state_file::format;
 
 pub(super) fn perform(state_dir: &Path) -> Result<CheckStateOutput, AgentCliCommandError> {

@@ -5,6 +5,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use forest_basics::fault::Fault;
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
 use forest_core::output::{ClientListOutput, ConnectedClient};
@@ -19,7 +20,6 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{AgentCliCommandError, block_on};
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::reconciler::steps;
 use crate::servers::ingress::INGRESS_NAME_PREFIX;
 

@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::anyhow;
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::data_guard::DataGuard;
 use forest_core::streams::{DataSafetyReport, InventoryCompleteness, ServerOperation, StreamInventory};
@@ -16,7 +17,6 @@ use super::AgentCliCommandError;
 use super::output::{print, print_diagnostic, print_json, print_plan};
 use crate::agent_client::{self, AgentEndpoint};
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::reconciler::steps::{RegistryCache, accepted_document};
 
 /// Number of other agents that are asked for the inventory if the local one cannot list all streams.

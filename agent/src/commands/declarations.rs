@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::Arc;
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::nats_monitor::JetStreamServerLimits;
 use forest_core::rpc::{ApplyDeclarations, ExportDeclarations, PlanDeclarations};
@@ -22,7 +23,6 @@ use super::{AgentCliCommandError, block_on, connect};
 use crate::agent_client::{AgentClusterObserver, local_address};
 use crate::config::AgentSettings;
 use crate::data::backup::temp_server::{TempNatsServer, TempServerOptions};
-use crate::fault::Fault;
 use crate::host::engine_dir::EngineOwnedDir;
 use crate::servers::engine::EngineProperties;
 

@@ -11,6 +11,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forest_basics::fault::Fault;
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
@@ -35,7 +36,6 @@ use super::{AgentCliCommandError, CommandResult, ProcessEnv, block_on, daemon_re
 use crate::agent_client::{self, AgentClusterObserver};
 use crate::cli::{CommonArgs, ForgetArgs};
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::host::atomic_file::create_trusted_dir;
 use crate::host::opened_share::OpenedShare;
 use crate::membership::{rescue, stray_voters};

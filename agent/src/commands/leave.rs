@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use forest_basics::error::ReportedError;
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
 use forest_core::output::{LeaveOutcome, LeaveOutput};
@@ -18,7 +19,6 @@ use super::{AgentCliCommandError, CommandResult, block_on, call_daemon, daemon_r
 use crate::cli::{CommonArgs, DataSafetyArgs};
 use crate::config::AgentSettings;
 use crate::control::{ControlRequest, already_left};
-use crate::fault::Fault;
 use crate::membership::leave::request::{LeaveRequestFile, NodeLeaveRequest, NodeLeaveStatus};
 
 /// Interval at which the leave request is read, to notice the end of the evacuation.

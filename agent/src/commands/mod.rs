@@ -43,22 +43,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap_complete::Shell;
-use forest_basics::error::ReportedError;
+use forest_basics::error::{ReportedError, format_chain};
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::health::HealthReport;
 use forest_core::output::{CompletionsOutput, ErrorOutput};
 use forest_core::rpc::{AgentRequest, Promote};
 use forest_jetstream::client::NatsClient;
 use forest_shared_file::RegistryTimeouts;
-use output::{print_diagnostic, print_json};
 use serde::de::DeserializeOwned;
-use suggestions::AgentSuggestionContext;
 use tokio_util::sync::CancellationToken;
 
+use self::output::{print_diagnostic, print_json};
+use self::suggestions::AgentSuggestionContext;
 use crate::cli::{AgentCli, AgentCliSubcommand, BackupSubcommand};
 use crate::config::{AgentSettings, ConfigError};
 use crate::control::{self, ControlRequest};
-use crate::fault::{Fault, format_chain, state_dir_fault};
+use crate::fault::state_dir_fault;
 use crate::host::service_user::{INGRESS_USER_NAME, SERVICE_USER_NAME};
 use crate::host::state_file::format;
 use crate::logging::LoggingEnvVars;

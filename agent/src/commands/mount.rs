@@ -8,13 +8,13 @@ use std::os::unix::net::UnixListener;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::{AgentCliCommandError, CommandResult, ProcessEnv, block_on};
 use crate::cli::CommonArgs;
 use crate::config::{AgentSettings, ShareSettings};
-use crate::fault::Fault;
 use crate::host::share::{ShareMountStep, mount_helper};
 use crate::logging;
 

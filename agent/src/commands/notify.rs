@@ -1,10 +1,10 @@
 //! Sends a test message and a heartbeat from this node, for `morpheus notify`.
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 
 use super::{AgentCliCommandError, block_on};
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::health::notifier::webhook;
 use crate::reconciler::steps;
 

@@ -4,10 +4,11 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
+use forest_basics::error::format_chain;
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 
 use crate::config::AgentSettings;
-use crate::fault::{Fault, format_chain};
 use crate::host::atomic_file;
 use crate::host::state_file::{StateFileKind, format};
 use crate::membership::plan::ClusterJoinWaitReason;

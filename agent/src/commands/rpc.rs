@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::rpc::{self, AgentRequest, AnyAgentRequest, RpcMessage};
 use forest_core::signed_document::{SignedDocumentVersion, SignedForestDocument};
@@ -23,7 +24,6 @@ use super::{
 use crate::config::AgentSettings;
 use crate::control::ControlRequest;
 use crate::data::backup::caller::RpcCaller;
-use crate::fault::Fault;
 use crate::host::node_key;
 use crate::reconciler::steps;
 

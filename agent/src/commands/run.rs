@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow};
+use forest_basics::error::format_chain;
 use forest_basics::reason::Reason;
 use forest_basics::redact::Redactor;
 use forest_core::health::{AgentStep, NimsforestRole};
@@ -22,7 +23,7 @@ use super::{AgentCliCommandError, CommandResult, ProcessEnv};
 use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
 use crate::control::{self, DaemonHandles};
-use crate::fault::{format_chain, state_dir_fault};
+use crate::fault::state_dir_fault;
 use crate::host::agent_binary;
 use crate::host::atomic_file::{allow_traversal, create_trusted_dir};
 use crate::host::panics::{reload_after_panic, watch_panics};
@@ -48,11 +49,10 @@ use crate::reconciler::{
     ChildSupervisors, Reconciler, ReconcilerInbox, ReconcilerOutputs, ReloadCheck, ShutdownRequests,
     event_log, systemd,
 };
-use crate::servers::engine::downgrade_guard;
 use crate::servers::engine::nats_server::supported_version_hook;
 use crate::servers::engine::nimsforest::log_patterns;
 use crate::servers::engine::version::BinaryVersionCache;
-use crate::servers::engine::{EngineProperties, launch_options, staged_config};
+use crate::servers::engine::{EngineProperties, downgrade_guard, launch_options, staged_config};
 use crate::servers::log_filter::server_log_filter;
 use crate::servers::supervisor::{ChildLogFilter, PreStartHook, SupervisorFactory, SupervisorLimits};
 use crate::servers::witness;

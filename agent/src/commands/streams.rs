@@ -3,6 +3,7 @@
 
 use std::process::ExitCode;
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::streams::{
     AssignedStreams, InventoryCompleteness, InventoryStream, StreamHistory, StreamInventory,
@@ -14,7 +15,6 @@ use super::{AgentCliCommandError, CommandResult, block_on};
 use crate::agent_client;
 use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::host::state_file::AgentStateFile;
 use crate::reconciler::steps::accepted_document;
 

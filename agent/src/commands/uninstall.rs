@@ -8,6 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 
+use forest_basics::error::format_chain;
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::output::UninstallOutput;
 use forest_shared_file::SingleInstanceLock;
@@ -20,7 +22,6 @@ use super::output::{print, print_diagnostic, print_json};
 use super::{AgentCliCommandError, CommandResult, ProcessEnv, block_on};
 use crate::cli::CommonArgs;
 use crate::config::{AgentSettings, ConfigError};
-use crate::fault::{Fault, format_chain};
 use crate::firewall::tools::SystemFirewallTools;
 use crate::host::engine_dir::{EngineOwnedDir, remove_path};
 use crate::host::share::ShareMountStep;

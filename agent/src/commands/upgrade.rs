@@ -9,6 +9,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use forest_basics::binary::redact_url;
+use forest_basics::error::format_chain;
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
 use forest_core::health::HealthReport;
@@ -28,7 +30,7 @@ use super::{
 use crate::cli::{CommonArgs, UpgradeArgs};
 use crate::config::{AgentSettings, BinaryDownloadUrlAndDigest};
 use crate::control::ControlRequest;
-use crate::fault::{Fault, format_chain, state_dir_fault};
+use crate::fault::state_dir_fault;
 use crate::host::state_file::{StateFileKind, format};
 use crate::host::{agent_binary, atomic_file};
 use crate::servers::engine::binary::{BinaryInspector, check_executable};

@@ -4,6 +4,7 @@
 use std::process::ExitCode;
 use std::sync::Arc;
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::rpc::VerifyStreams;
 use forest_core::streams::selects_nimsforest_stream;
@@ -17,7 +18,6 @@ use crate::agent_client::{AgentClusterObserver, fetch_identity, local_address};
 use crate::cli::{CommonArgs, VerifyArgs};
 use crate::config::AgentSettings;
 use crate::data::schedule::record_manual_verification;
-use crate::fault::Fault;
 use crate::reconciler::steps;
 use crate::servers::engine::EngineProperties;
 

@@ -4,6 +4,7 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
 use forest_shared_file::SingleInstanceLock;
@@ -16,7 +17,6 @@ use super::protocol::{
 };
 use super::socket;
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::host::state_file::StateFileKind;
 
 /// Maximum wait for a running daemon to respond. It may be executing a newer binary, or its machine may be busy.

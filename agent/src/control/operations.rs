@@ -17,6 +17,7 @@ mod upgrade;
 
 use std::sync::Arc;
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::health::HealthReport;
 use forest_core::rpc::{AgentRequest, AnyAgentRequest};
@@ -29,7 +30,6 @@ use super::protocol::{ControlProgress, ControlRequest};
 use crate::agent_client::ForestHealthSource;
 use crate::config::AgentSettings;
 use crate::data::stream_inventory::StreamInventoryGatherer;
-use crate::fault::Fault;
 use crate::health::full_report;
 use crate::host::signals::StopOrReloadSignal;
 use crate::membership::planned_restart::PlannedRestartCoordinator;

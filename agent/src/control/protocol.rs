@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use forest_basics::binary::Sha256;
+use forest_basics::fault::Fault;
 use forest_basics::reason::{Reason, ReceivedReasonCode};
 use forest_core::health::HealthReport;
 use forest_core::rpc::{self, AgentRequest, AnyAgentRequest, RestartOptions};
@@ -19,7 +20,6 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::net::UnixStream;
 
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::reconciler::steps;
 
 /// Timeout for the daemon to exec its successor, which includes the minute that it allows for the version check. The

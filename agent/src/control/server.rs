@@ -5,6 +5,7 @@ use std::convert::Infallible;
 use std::io;
 use std::time::Duration;
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
 use tokio::net::{UnixListener, UnixStream};
@@ -15,7 +16,6 @@ use tokio::time::timeout;
 use super::operations::{ControlOperation, DaemonHandles};
 use super::protocol::{ControlConnection, ControlProgress, ControlRequest, DaemonIdentity, DaemonMessage};
 use super::socket;
-use crate::fault::Fault;
 use crate::host::aligned_timer::aligned_interval;
 use crate::host::atomic_file::device_and_inode;
 

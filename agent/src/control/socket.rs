@@ -10,12 +10,12 @@ use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use rustix::fs::{Mode, OFlags};
 use tokio::net::{UnixListener, UnixSocket, UnixStream};
 
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::host::state_file::StateFileKind;
 
 /// Maximum number of connections that wait to be accepted.

@@ -7,6 +7,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forest_basics::fault::Fault;
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
 use forest_basics::testing::{parse_losslessly, read_sample};
@@ -26,7 +27,6 @@ use super::*;
 use crate::agent_client::{ForestHealthSource, NodeHealth};
 use crate::config::AgentSettings;
 use crate::data::stream_inventory::StreamInventoryGatherer;
-use crate::fault::Fault;
 use crate::health::test_snapshot;
 use crate::host::signals::StopOrReloadSignal;
 use crate::membership::gate::NodeGate;

@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::nats_monitor::Jsz;
 use forest_core::streams::format_name_list;
@@ -13,7 +14,6 @@ use forest_jetstream::mover::{ReplicaCountGoal, ReplicaGoal, ReplicaMoverOptions
 use serde_json::json;
 
 use crate::data::stream_inventory::StreamInventoryGatherer;
-use crate::fault::Fault;
 
 /// Lists the streams on the server `name` through the system account. One of another account is `ACCOUNT/STREAM`.
 pub async fn list_replicas_on(

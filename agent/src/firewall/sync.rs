@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 
 use super::policy::FirewallPolicy;
 use super::table::{self, NftTable, TABLE_FAMILY};
 use super::tools::FirewallSystemOperations;
 use super::{conflicts, ufw};
-use crate::fault::Fault;
 
 /// The state of ufw. The default is that of a machine without it.
 #[derive(Default)]

@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
+use forest_basics::error::format_chain;
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
-
-use crate::fault::{Fault, format_chain};
 
 /// Timeout for one command. nft normally finishes within milliseconds, and ufw within half a second.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(15);

@@ -1,6 +1,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use forest_basics::fault::Fault;
 use forest_core::ca::{RootCa, SuppliedCertificate};
 use forest_core::health::{AgentStep, CertificateReport};
 use forest_core::node_key::NodeKey;
@@ -8,7 +9,6 @@ use forest_core::signed_document::{ForestDocument, OperatorKey};
 use forest_core::spec::ForestSpec;
 
 use super::*;
-use crate::fault::Fault;
 use crate::health::report_cache::HealthReportCache;
 use crate::node::{
     AgentEventLog, AgentInstanceInfo, CheckResults, ClusterStatusSnapshot, EngineStatusSnapshot,

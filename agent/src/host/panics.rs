@@ -8,6 +8,7 @@ use std::backtrace::{Backtrace, BacktraceStatus};
 use std::sync::Arc;
 use std::time::Duration;
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_shared_file::{Clock, SystemClock};
 use serde::{Deserialize, Serialize};
@@ -17,7 +18,6 @@ use tokio::task::spawn_blocking;
 use super::signals::StopOrReloadSignal;
 use super::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 
 /// Delay of the reload after a first panic. It is short enough for NimsForest's leader lease to outlast it.
 const INITIAL_RELOAD_DELAY: Duration = Duration::from_secs(1);

@@ -5,9 +5,9 @@ use std::fs::Metadata;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 
-use crate::fault::Fault;
 use crate::host::engine_dir::{EngineOwnedDir, FileOwner};
 
 /// Name of the service user that `install` creates.

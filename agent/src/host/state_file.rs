@@ -6,6 +6,8 @@ use std::io;
 use std::marker::PhantomData;
 use std::path::{Path, PathBuf};
 
+use forest_basics::error::format_chain;
+use forest_basics::fault::Fault;
 use forest_basics::id::{ForestId, NodeId};
 use forest_basics::reason::Reason;
 use serde::Serialize;
@@ -13,7 +15,6 @@ use serde::de::DeserializeOwned;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use crate::config::AgentSettings;
-use crate::fault::{Fault, format_chain};
 use crate::host::atomic_file::write_atomic;
 
 pub mod format;

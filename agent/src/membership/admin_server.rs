@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forest_basics::address::NodeAddress;
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
 use forest_core::node_key::NodeKey;
@@ -17,7 +18,6 @@ use forest_jetstream::error::NatsResult;
 use futures::future::BoxFuture;
 
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::host::state_file::StateFileKind;
 use crate::node::{ChildProcessName, DesiredRunSender};
 use crate::servers::engine::launch_spec::ServerLaunchSpec;

@@ -17,6 +17,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
 use forest_core::meta_voters::MetaVoters;
@@ -27,7 +28,6 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::host::state_file::StateFileKind;
 use crate::membership::stale_raft_logs::RaftLogsAtStart;
 use crate::node::ObservedNodeState;

@@ -10,6 +10,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
 use forest_core::health::{GateState, HealthCheckName};
@@ -27,7 +28,6 @@ use tokio::task::spawn_blocking;
 use crate::agent_client::ForestHealthSource;
 use crate::config::AgentSettings;
 use crate::data::stream_inventory::StreamInventoryGatherer;
-use crate::fault::Fault;
 use crate::host::state_file::AgentStateFile;
 use crate::node::{GateFailure, GateRecord, PendingGate};
 use crate::servers::engine::nimsforest::stream_names::HOLDER_MANAGED_STREAMS;

@@ -5,12 +5,12 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use forest_basics::address::NodeAddress;
+use forest_basics::fault::Fault;
 use forest_core::cluster_record::SharedClusterRecord;
 use forest_core::registry::RegisteredNode;
 use jiff::Timestamp;
 
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::membership::join_marker::JoinMarkerFile;
 use crate::membership::plan::{
     LocalQuorumWitnessState, MembershipPlan, MembershipPlanInputs, QuorumWitnessPlan, plan_membership,

@@ -7,9 +7,9 @@
 //!
 //! The marker also holds the bootstrap id, which identifies a store left by a previous forest with the same name.
 
+use forest_basics::fault::Fault;
 use serde::{Deserialize, Serialize};
 
-use crate::fault::Fault;
 use crate::host::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
 
 /// This node's progress towards meta group membership.

@@ -21,6 +21,7 @@
 
 use std::collections::BTreeSet;
 
+use forest_basics::fault::Fault;
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
 use forest_core::cluster_record::{
@@ -29,7 +30,6 @@ use forest_core::cluster_record::{
 use forest_core::meta_voters::MetaVoters;
 use forest_jetstream::system::MetaGroup;
 
-use crate::fault::Fault;
 use crate::membership::join_marker::{MetaGroupJoinPhase, MetaGroupJoinProgress};
 use crate::servers::engine::store::JetStreamStoreContentKind;
 

@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
 use forest_core::cluster_record::NodeLeaveStage;
@@ -28,7 +29,6 @@ use forest_jetstream::source_position::SourcePinOutcome;
 
 use super::gate::{NodeGate, behind_fault};
 use crate::data::stream_inventory::StreamInventoryGatherer;
-use crate::fault::Fault;
 use crate::timeouts::OPERATION_REQUEST_TIMEOUT;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(400);

@@ -3,11 +3,11 @@
 
 use std::path::PathBuf;
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use serde::{Deserialize, Serialize};
 
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::host::engine_dir::remove_path;
 use crate::host::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
 

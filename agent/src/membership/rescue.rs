@@ -5,6 +5,8 @@
 
 use std::time::Duration;
 
+use forest_basics::error::format_chain;
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
 use forest_core::meta_voters::MetaVoters;
@@ -16,7 +18,6 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use crate::config::AgentSettings;
-use crate::fault::{Fault, format_chain};
 use crate::servers::engine::EngineProperties;
 use crate::timeouts::OPERATION_REQUEST_TIMEOUT;
 

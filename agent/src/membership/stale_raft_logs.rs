@@ -11,11 +11,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::nats_monitor::Jsz;
 use forest_jetstream::monitor::MonitoringClient;
 
-use crate::fault::Fault;
 use crate::servers::engine::store;
 
 /// The Raft logs of streams that were in a store when its server started. A later log is never stale, although it

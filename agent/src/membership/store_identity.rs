@@ -11,6 +11,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use forest_basics::error::format_chain;
+use forest_basics::fault::Fault;
 use forest_basics::id::{ForestId, NodeId};
 use forest_basics::reason::Reason;
 use forest_jetstream::quirks::needs_client_gate;
@@ -18,10 +20,9 @@ use forest_jetstream::system::peer_id;
 use forest_shared_file::safe_open::FileReadRefusalReason;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use verify::{NodeStoreIdentityEvidence, verify_store};
 
+use self::verify::{NodeStoreIdentityEvidence, verify_store};
 use crate::config::AgentSettings;
-use crate::fault::{Fault, format_chain};
 use crate::host::atomic_file::device_and_inode;
 use crate::host::engine_dir::{self, EngineOwnedDir, if_exists};
 use crate::host::share::mountinfo;

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use forest_basics::fault::Fault;
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
@@ -15,7 +16,6 @@ use forest_jetstream::system;
 
 use super::rescue::{fetch_meta_group, system_client};
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::servers::engine::EngineProperties;
 use crate::timeouts::OPERATION_REQUEST_TIMEOUT;
 

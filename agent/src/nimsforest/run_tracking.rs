@@ -3,7 +3,8 @@
 
 use std::time::Instant;
 
-use crate::fault::Fault;
+use forest_basics::fault::Fault;
+
 use crate::node::ObservedEngine;
 use crate::node::nimsforest::runs::NimsforestRunHistory;
 use crate::node::nimsforest::startup::NimsforestStartupState;

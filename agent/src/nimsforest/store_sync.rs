@@ -9,11 +9,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use tokio::sync::watch;
 
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::host::engine_dir::{EngineOwnedDir, ListingBudget, if_exists};
 use crate::host::own_thread::run_on_own_thread;
 use crate::node::ObservedNodeState;

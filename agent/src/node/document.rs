@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
+use forest_basics::fault::Fault;
 use forest_basics::id::NodeId;
 use forest_core::health::AdmissionPolicy;
 use forest_core::node_key::NodeKey;
 use forest_core::signed_document::{DocumentSummary, ForestDocument, FormerMember, TrustedDocument};
 
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 
 /// The newest signed document that this node has accepted, whether or not it lists the node. Cloning is cheap.
 #[derive(Debug, Clone)]

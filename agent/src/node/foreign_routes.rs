@@ -6,13 +6,13 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::nats_monitor::RoutezEntry;
 use forest_core::signed_document::SignedDocumentVersion;
 use forest_core::streams::format_name_list;
 
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::node::{ObservedNetwork, ObservedShare};
 
 /// Time for which a route to an unknown server is tolerated. A new node may connect before this one has read its entry.

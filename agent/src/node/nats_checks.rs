@@ -1,5 +1,6 @@
 //! Computes the `nats:server` and `nats:jetstream` checks from a probe of the engine. This module does no I/O.
 
+use forest_basics::fault::Fault;
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
 use forest_basics::size::format_bytes;
@@ -10,7 +11,6 @@ use forest_jetstream::client::PubSubRoundTripResult;
 use forest_jetstream::error::{NatsResult, NatsServerRequestError};
 use forest_jetstream::liveness::{LivenessProbeResult, PortProbeResult};
 
-use crate::fault::Fault;
 use crate::node::HealthCheckMeasurement;
 
 /// What a check that passes reports.

@@ -3,11 +3,10 @@
 use std::sync::Arc;
 
 use forest_basics::address::NodeAddress;
+use forest_basics::fault::Fault;
 use forest_basics::secret::Secret;
 use forest_core::health::{CertificateReport, IngressServerReport, LocalUsersReport};
 use forest_core::signed_document::SignedDocumentVersion;
-
-use crate::fault::Fault;
 
 /// How peers and clients reach this node.
 #[derive(Debug, Clone, Default)]

@@ -9,10 +9,10 @@ pub mod store_sync;
 use std::net::SocketAddr;
 use std::time::Instant;
 
+use forest_basics::fault::Fault;
 use tokio::sync::watch;
 
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::node::nimsforest::relay::HeldMessageRelayHandle;
 use crate::node::nimsforest::role::{DesiredNimsforestRole, FailoverStatusReceiver};
 use crate::node::nimsforest::runs::{NimsforestApplicationProbeResult, NimsforestRunHistory};

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forest_basics::address::NodeAddress;
+use forest_basics::fault::Fault;
 use forest_basics::secret::Secret;
 use forest_core::health::{CertificateReport, IngressServerReport, LocalUsersReport};
 use forest_core::server_config::{ServerConfigProgress, ServerConfigState};
 use forest_core::signed_document::SignedDocumentVersion;
 
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::host::atomic_file::FileIdentity;
 use crate::host::opened_share::OpenedShare;
 use crate::node::nimsforest::ObservedNimsforest;

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use forest_basics::fault::Fault;
 use forest_basics::secret::Secret;
 use forest_core::account::DEFAULT_ACCOUNT;
 use forest_core::cluster_record::{ClusterJoinSlot, ClusterRecordDocument, SharedClusterRecord};
@@ -19,7 +20,6 @@ use forest_jetstream::client::AccountLogins;
 use serde_json::{Map, Value};
 
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::host::opened_share::OpenedShare;
 use crate::node::AcceptedDocument;
 use crate::servers::engine::server_options::NodeServerOptions;

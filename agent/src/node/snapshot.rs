@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use forest_basics::binary::Sha256;
 use forest_basics::clock_skew::ClockSkew;
+use forest_basics::fault::Fault;
 use forest_basics::id::{ForestId, NodeId};
 use forest_basics::reason::Reason;
 use forest_core::health::{
@@ -20,7 +21,6 @@ use forest_core::spec::ForestSpec;
 use jiff::Timestamp;
 use tokio::sync::watch;
 
-use crate::fault::Fault;
 use crate::node::{
     AcceptedDocument, AgentEventLog, CpuHistory, ObservedNetwork, PendingGate, ReconcileStatsByStep,
     ScheduledBackupStatus,

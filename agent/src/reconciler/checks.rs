@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::cluster_record::QuorumWitnessAssignment;
 use forest_core::health::{HealthCheckName, HealthStatus, ReconcileStepName};
 use forest_core::meta_voters::MetaVoters;
 
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::membership::removal_marker;
 use crate::node::nats_checks::{NatsHealthCheckResult, check_jetstream, check_server};
 use crate::node::{

@@ -3,9 +3,8 @@
 
 use std::time::{Duration, Instant};
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
-
-use crate::fault::Fault;
 
 /// Time for which the diagnosed cause of an engine crash stays valid without another exit. It exceeds the delay between
 /// restarts in a crash loop.

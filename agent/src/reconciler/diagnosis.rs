@@ -2,10 +2,10 @@
 
 use std::time::Instant;
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use tokio::task::JoinSet;
 
-use crate::fault::Fault;
 use crate::reconciler::crash_cause::LastEngineCrashCause;
 use crate::servers::engine::diagnose::{EngineExitEvidence, explain_exit, find_address_in_use};
 use crate::servers::engine::{Engine, ports};

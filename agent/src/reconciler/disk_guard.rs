@@ -20,13 +20,13 @@ use std::fs::File;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::size::format_bytes;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use super::server_monitor::SUFFICIENT_SPACE_THRESHOLD;
 use super::watchdog::FreeDiskSpaceLevel;
-use crate::fault::Fault;
 use crate::host::engine_dir::EngineOwnedDir;
 
 /// Space that is set aside for a start on a full disk. A server can neither vote nor purge a stream without writing, and

@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use forest_basics::error::format_chain;
 use forest_core::output::AgentEventLogEntry;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::fault::format_chain;
 use crate::host::atomic_file::write_atomic_unsynced;
 use crate::host::state_file::StateFileKind;
 use crate::node::{AgentEventLog, NodeStatusSnapshot};

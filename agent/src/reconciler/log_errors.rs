@@ -3,9 +3,9 @@
 
 use std::time::{Duration, Instant};
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 
-use crate::fault::Fault;
 use crate::servers::engine::Engine;
 use crate::servers::engine::diagnose::find_store_errors;
 use crate::servers::log_line::has_message;

@@ -20,20 +20,22 @@ mod unreachable_peers;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use engine::{EngineHealthProber, EngineProbeAddresses};
 use forest_core::registry::RegisteredNode;
 use forest_jetstream::client::CachedNatsClient;
 use forest_jetstream::liveness::{LivenessProbeResult, PortProbeResult, probe_client_port};
 use forest_jetstream::monitor::{MonitoringClient, dial_address};
 use forest_jetstream::system::announce_server;
-use local_clients::{EngineClientCounter, RateMeter};
-use member_lag::MemberLagTracker;
-use peers::PeerReachabilityTracker;
-use schedule::{ClusterMembershipFingerprint, MIN_PROBE_INTERVAL, fast_probe_interval, min_probe_pause};
-use stalls::ServerStallMonitor;
 use tokio::sync::{mpsc, watch};
-use unreachable_peers::UnreachablePeerCache;
 
+use self::engine::{EngineHealthProber, EngineProbeAddresses};
+use self::local_clients::{EngineClientCounter, RateMeter};
+use self::member_lag::MemberLagTracker;
+use self::peers::PeerReachabilityTracker;
+use self::schedule::{
+    ClusterMembershipFingerprint, MIN_PROBE_INTERVAL, fast_probe_interval, min_probe_pause,
+};
+use self::stalls::ServerStallMonitor;
+use self::unreachable_peers::UnreachablePeerCache;
 use crate::config::AgentSettings;
 use crate::data::stream_inventory::{LocalServerConnections, StreamHealthReceiver, StreamInventoryGatherer};
 use crate::host::aligned_timer::{IDLE_RECHECK_INTERVAL, next_aligned_tick};

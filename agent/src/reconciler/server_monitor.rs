@@ -7,6 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::time::round_to_seconds;
 use forest_core::health::LowDiskReport;
@@ -14,7 +15,6 @@ use jiff::Timestamp;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::host::atomic_file::device_and_inode;
 use crate::node::{NodeHealthProbeResult, ObservedChildProcess};
 use crate::reconciler::children::ChildStatusReceivers;

@@ -17,11 +17,11 @@
 
 use std::time::{Duration, Instant};
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::storage_box::login_retry_delay;
 use forest_core::health::ReconcileStepName;
 
-use crate::fault::Fault;
 use crate::reconciler::steps::{ReconcileStepSyncStatus, dependencies_of};
 
 /// Maximum delay between retries of a failing reconcile step, unless the share refused the login.

@@ -4,12 +4,12 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::health::ReconcileStepName;
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{FuturesUnordered, StreamExt};
 
-use crate::fault::Fault;
 use crate::host::log_repeats::RepeatedLogFilter;
 use crate::node::ObservedNodeState;
 use crate::reconciler::state_machine::{

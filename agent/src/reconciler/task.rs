@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::health::{AgentStep, ReconcileStepName};
 use forest_core::output::EventSubject;
@@ -11,7 +12,6 @@ use futures::FutureExt;
 use tokio::sync::{Notify, mpsc};
 
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::host::panics::PanicReceiver;
 use crate::host::signals::StopOrReloadSignal;
 use crate::nimsforest::run_tracking::track_runs;

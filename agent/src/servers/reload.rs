@@ -9,6 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forest_basics::fault::Fault;
 use forest_basics::platform::proc;
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
@@ -18,7 +19,6 @@ use rustix::process::Signal;
 use tokio::sync::{Mutex, MutexGuard};
 
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::servers::engine::config_files::{self, write_for_user};
 use crate::servers::engine::launch_spec::ServerLaunchSpec;
 use crate::servers::engine::log_cursor::LogCursor;

@@ -4,12 +4,13 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use forest_basics::address::NodeAddress;
+use forest_basics::error::format_chain;
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::node_key::NodeKey;
 use forest_core::server_config::ConfiguredServer;
 
 use crate::config::AgentSettings;
-use crate::fault::{Fault, format_chain};
 use crate::host::atomic_file::{FileError, allow_traversal};
 use crate::host::engine_dir::{if_exists, remove_path};
 use crate::servers::engine::downgrade_guard::witness_stores_dir;

@@ -4,13 +4,13 @@
 
 use std::time::Duration;
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::diagnosis::describe_cause;
 use forest_core::health::HealthReport;
 use tokio::time::Instant;
 
 use super::ControlOperation;
-use crate::fault::Fault;
 
 impl ControlOperation {
     /// Lets the engine run on a full disk, and waits until its server responds. A running engine is not restarted.

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::cluster_record::NodeLeaveStage;
 use forest_core::health::{HealthCheckName, ReconcileStepName};
@@ -9,7 +10,6 @@ use forest_core::health::{HealthCheckName, ReconcileStepName};
 use super::{ControlOperation, STATUS_REMEDY};
 use crate::config::AgentSettings;
 use crate::control::protocol::ControlRequest;
-use crate::fault::Fault;
 use crate::membership::leave::request::{LeaveRequestFile, NodeLeaveRequest, NodeLeaveStatus};
 use crate::membership::removal_marker::RemovalMarker;
 use crate::servers::engine::store::{self, JetStreamStoreContentKind};

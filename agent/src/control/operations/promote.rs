@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::health::{HealthCheckName, HealthReport, HealthStatus, NimsforestRole};
 use forest_core::output::PromoteOutput;
@@ -14,7 +15,6 @@ use tokio::time::Instant;
 
 use super::{ControlOperation, STATUS_REMEDY};
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::nimsforest::lease::stream::{LeaderLeaseStreamClient, NimsforestSwitchoverRequest};
 use crate::nimsforest::plan::MIN_NODES_FOR_FAILOVER;
 use crate::nimsforest::stream_status::StreamStatus;

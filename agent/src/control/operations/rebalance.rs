@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
 use forest_core::rpc::Rebalance;
@@ -14,7 +15,6 @@ use forest_jetstream::observer::wait_for_outage;
 
 use super::ControlOperation;
 use crate::data::stream_inventory::StreamInventoryGatherer;
-use crate::fault::Fault;
 use crate::servers::engine::EngineProperties;
 use crate::servers::engine::nimsforest::stream_names::HOLDER_MANAGED_STREAMS;
 

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::health::HealthCheckName;
 use forest_core::output::{RejoinOutcome, RejoinOutput};
@@ -16,7 +17,6 @@ use tokio::time::Instant;
 use super::{ControlOperation, STATUS_REMEDY};
 use crate::config::AgentSettings;
 use crate::control::protocol::ControlRequest;
-use crate::fault::Fault;
 use crate::host::opened_share::OpenedShare;
 use crate::membership::leave::request::{LeaveRequestFile, NodeLeaveRequest, NodeLeaveStatus};
 use crate::membership::removal_marker::RemovalMarker;

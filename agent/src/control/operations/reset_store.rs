@@ -3,6 +3,8 @@
 
 use std::time::Duration;
 
+use forest_basics::error::format_chain;
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
 use forest_core::health::HealthReport;
@@ -14,7 +16,6 @@ use tokio::time::Instant;
 use super::ControlOperation;
 use crate::config::AgentSettings;
 use crate::control::protocol::EmptyStoreAccepted;
-use crate::fault::{Fault, format_chain};
 use crate::membership::store_identity::NodeStoreIdentityChecker;
 use crate::timeouts::OPERATION_REQUEST_TIMEOUT;
 

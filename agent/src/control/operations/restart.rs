@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::health::{HealthCheckName, HealthReport, HealthStatus, NimsforestRole};
 use forest_core::rpc::RestartOptions;
@@ -13,7 +14,6 @@ use tokio::time::Instant;
 
 use super::{ControlOperation, STATUS_REMEDY};
 use crate::control::protocol::ControlRequest;
-use crate::fault::Fault;
 use crate::membership::leader_transfer;
 use crate::membership::removal_marker::{RemovalMarker, removed_fault};
 use crate::nimsforest::output_leaders;

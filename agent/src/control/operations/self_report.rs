@@ -1,10 +1,10 @@
 //! `SelfReport`: the document that this node's servers have loaded, their routes, and the voters that they see.
 
+use forest_basics::fault::Fault;
 use forest_core::output::SelfReportOutput;
 
 use super::ControlOperation;
 use super::leave::is_store_empty;
-use crate::fault::Fault;
 use crate::servers::engine::EngineProperties;
 
 impl ControlOperation {

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use forest_basics::binary::Sha256;
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::health::{HealthCheckName, HealthReport, NimsforestRole};
 use forest_core::rpc::RestartOptions;
@@ -11,7 +12,6 @@ use tokio::time::Instant;
 
 use super::ControlOperation;
 use crate::control::protocol::{ControlRequest, RELOAD_TIMEOUT};
-use crate::fault::Fault;
 use crate::host::signals::StopOrReloadSignal;
 use crate::servers::engine::downgrade_guard::StoreDowngradeGuard;
 use crate::servers::engine::version::BinaryVersionCache;

@@ -5,13 +5,13 @@ use std::io::{self, Read, Write};
 use std::sync::mpsc::{self, Receiver, Sender, SyncSender};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::rpc::{self, AnyAgentRequest, RpcFileWriter, RpcMessage};
 use serde::de::IgnoredAny;
 use tokio_util::sync::CancellationToken;
 
 use super::pipeline::BackgroundReader;
-use crate::fault::Fault;
 
 const MAX_QUEUED_CHUNKS: usize = 4;
 

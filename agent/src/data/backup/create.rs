@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
 use forest_core::backup::{
@@ -22,7 +23,6 @@ use tokio_util::sync::CancellationToken;
 use super::sink::{EncryptedSnapshotSink, FileCreator, SnapshotTarget, write_whole_file};
 use super::{data, interrupted_fault, open_target};
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::servers::engine::nimsforest::stream_names::{HELD, HUMUS, LEASE_STREAM, RIVER, SOIL};
 
 /// Maximum time that an operator's backup waits for another one, such as a scheduled one that has little to copy.

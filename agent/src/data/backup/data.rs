@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::streams::restore::SnapshotVerification;
 use forest_jetstream::client::{AccountLogins, NatsClient};
@@ -14,7 +15,6 @@ use forest_jetstream::snapshot::{self, ProgressCallback, SnapshotSource, StreamB
 use super::temp_server::{TempNatsServer, TempServerOptions};
 use crate::agent_client::{AgentClusterObserver, local_address};
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The only account of the server on which a backup is verified.

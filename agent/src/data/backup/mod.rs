@@ -12,6 +12,7 @@ pub mod temp_server;
 use std::path::Path;
 use std::sync::Arc;
 
+use forest_basics::fault::Fault;
 use forest_basics::http::TrustRoots;
 use forest_basics::id::ForestId;
 use forest_basics::reason::Reason;
@@ -20,7 +21,6 @@ use forest_core::signed_document::ForestDocument;
 use forest_shared_file::safe_open;
 
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::host::share::{ShareDir, ShareDirError};
 
 /// Opens the repository to which the backups of this node's forest go: that in the bucket of `backup.to`, or else that on

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::thread::{self, JoinHandle};
 
+use forest_basics::fault::Fault;
 use forest_basics::id::ForestId;
 use forest_core::backup::{
     BackedUpStream, BackupId, BackupIdentity, BackupRecipient, DigestingWriter, EncryptingWriter, FileDigest,
@@ -12,7 +13,6 @@ use forest_core::backup::{
 use forest_jetstream::snapshot::{CapturedRanges, SnapshotSink, StreamBackupRecord};
 
 use super::pipeline::BackgroundWriter;
-use crate::fault::Fault;
 
 /// Creates or empties the file at a path of the repository. Flushing the writer completes the file.
 pub(super) type FileCreator<'a> = &'a (dyn Fn(&str) -> Result<Box<dyn Write + Send>, Fault> + Sync);

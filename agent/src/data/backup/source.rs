@@ -5,13 +5,13 @@ use std::io::{self, BufReader, Cursor, Read};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::thread;
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::backup::{BackupIdentity, FileDigest, SnapshotFileKind, decrypt_reader, map_concurrently};
 use forest_core::rpc::UnlockedSnapshot;
 use forest_jetstream::snapshot::{SnapshotSource, StreamBackupRecord};
 
 use super::pipeline::BackgroundReader;
-use crate::fault::Fault;
 
 /// Maximum size of a stream's record, which grows with its consumers.
 const MAX_RECORD_BYTES: u64 = 256 << 20;

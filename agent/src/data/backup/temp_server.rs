@@ -11,6 +11,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
 use forest_basics::wait::Poller;
@@ -20,7 +21,6 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use tempfile::TempDir;
 
-use crate::fault::Fault;
 use crate::host::engine_dir::{EngineOwnedDir, FileOwner};
 use crate::servers::engine::nats_config::UNLIMITED_CONSUMERS;
 use crate::servers::engine::nats_server::spawn_fault;

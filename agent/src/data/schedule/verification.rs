@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::health::{HealthReport, ScheduledVerificationReport};
 use forest_core::spec::VerifySpec;
@@ -14,7 +15,6 @@ use serde::{Deserialize, Serialize};
 
 use super::{JobState, MAX_DUE_POLL_INTERVAL, Schedule, ScheduledJob, Scheduler};
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::host::state_file::{AgentStateFile, AgentStateFileContents, PersistedValue, StateFileKind};
 use crate::node::ObservedNodeState;
 

@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use forest_basics::fault::Fault;
 use forest_basics::secret::Secret;
 use forest_core::health::{HealthReport, NotificationReport};
 use forest_core::spec::NotifyUrls;
@@ -27,7 +28,6 @@ use self::ledger::{NotificationLedger, ProblemSightings};
 use self::round::NotifierRound;
 use crate::agent_client::{AgentEndpoint, fetch_health};
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::health::forest_state::{forest_state, is_watching};
 use crate::health::full_report;
 use crate::host::state_file::{AgentStateFile, PersistedValue};

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use forest_basics::error::root_cause_message;
+use forest_basics::fault::Fault;
 use forest_basics::http::{self, ProxyPolicy, TrustRoots};
 use forest_basics::id::ForestId;
 use forest_basics::reason::Reason;
@@ -15,7 +16,6 @@ use tokio::time::timeout;
 use url::Url;
 
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -4,6 +4,8 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use forest_basics::error::format_chain;
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use rustix::io::Errno;
 
@@ -13,7 +15,6 @@ use super::errno;
 use super::mounter::MountSyscalls;
 use super::mountinfo::MountinfoEntry;
 use crate::config::ShareSettings;
-use crate::fault::{Fault, format_chain};
 
 pub(super) enum ShareMountState {
     Absent,

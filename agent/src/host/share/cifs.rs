@@ -8,12 +8,12 @@ use std::ffi::CStr;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
 use rustix::mount::MountFlags;
 
 use crate::config::ShareSettings;
-use crate::fault::Fault;
 
 /// Default SMB port, used unless the options contain `port=`.
 const SMB_PORT: u16 = 445;

@@ -2,13 +2,13 @@
 
 use std::net::SocketAddr;
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use rustix::io::Errno;
 
 use super::cifs;
 use super::mountinfo::MountinfoEntry;
 use crate::config::ShareSettings;
-use crate::fault::Fault;
 
 /// Returns the fault for a `mount(2)` of `share` from `address` that failed with `errno`.
 ///

@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::anyhow;
+use forest_basics::error::format_chain;
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
 use rustix::io::Errno;
@@ -21,7 +23,6 @@ use super::mountinfo::MountinfoEntry;
 use super::resolve::{self, HostResolver, SystemResolver};
 use super::{errno, password};
 use crate::config::ShareSettings;
-use crate::fault::{Fault, format_chain};
 
 /// Timeouts for probing, resolving and mounting the share.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -6,13 +6,12 @@ use std::io::Write;
 use std::path::Path;
 use std::time::Duration;
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::{Reason, ReceivedReasonCode};
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncReadExt;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
-
-use crate::fault::Fault;
 
 /// Timeout of a request to the mount helper. It exceeds the helper's own timeouts, even for a server with several
 /// addresses.

@@ -2,10 +2,10 @@
 
 use std::path::Path;
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
 
-use crate::fault::Fault;
 use crate::host::atomic_file::{SecretFileError, read_secret_file};
 
 /// Maximum password length that cifs accepts, in bytes.

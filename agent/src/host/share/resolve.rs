@@ -5,11 +5,12 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::Duration;
 
+use forest_basics::error::format_chain;
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::storage_box;
 
 use super::io_worker::IoWorker;
-use crate::fault::{Fault, format_chain};
 
 /// A name resolver. Calls may block.
 pub trait HostResolver: Send + Sync {

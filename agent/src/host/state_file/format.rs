@@ -12,10 +12,11 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use serde_json::{Value, json};
 
-use crate::fault::{Fault, state_dir_fault};
+use crate::fault::state_dir_fault;
 use crate::host::atomic_file::{FileError, write_atomic};
 use crate::host::state_file::StateFileKind;
 

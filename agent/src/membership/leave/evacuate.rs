@@ -13,6 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
 use forest_core::streams::{
@@ -29,7 +30,6 @@ use forest_jetstream::system;
 use super::assess;
 use crate::config::AgentSettings;
 use crate::data::stream_inventory::StreamInventoryGatherer;
-use crate::fault::Fault;
 use crate::membership::leave::request::{LeaveRequestFile, NodeLeaveRequest};
 use crate::membership::plan::MIN_NODES_WITHOUT_WITNESS;
 use crate::node::{ObservedClusterMember, SystemAccountEndpoint};

@@ -5,10 +5,10 @@
 
 use std::sync::{Mutex, PoisonError};
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::ReceivedReasonCode;
 use serde::{Deserialize, Serialize};
 
-use crate::fault::Fault;
 use crate::host::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
 
 /// The status of an operator's request that this node leave the forest.

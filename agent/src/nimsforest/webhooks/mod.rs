@@ -16,6 +16,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
 use forest_core::health::NimsforestRole;
@@ -23,7 +24,6 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use super::proxy::ProxyPortReleaseHandle;
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::health;
 use crate::node::nimsforest::startup::parse_go_listen_address;
 use crate::node::{NodeStatusSnapshot, ObservedNodeState};

@@ -3,11 +3,11 @@
 
 use std::time::{Duration, Instant};
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::health::{LastEngineExit, NimsforestStartResult};
 use forest_jetstream::error::NatsServerRequestError;
 
-use crate::fault::Fault;
 use crate::node::nimsforest::startup::NimsforestStartupState;
 
 /// Time for which a NimsForest process must be healthy before earlier failures are forgotten.

@@ -2,10 +2,9 @@
 
 use std::time::{Duration, Instant};
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use tokio::sync::watch;
-
-use crate::fault::Fault;
 
 /// The duration from which a sync counts as slow.
 const SLOW_SYNC_THRESHOLD: Duration = Duration::from_secs(5);

@@ -3,11 +3,11 @@
 
 use std::time::{Duration, Instant};
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::health::ReconcileStepName;
 
 use super::{HealthCheckInputs, failed_step_fault};
-use crate::fault::Fault;
 use crate::node::nimsforest::ObservedNimsforest;
 use crate::node::{HealthCheckMeasurement, HealthCheckResult};
 

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use HealthCheckName::{EngineProcess, NatsJetstream, NatsServer, PeersReachable, RegistryEntry};
+use forest_basics::fault::Fault;
 use forest_core::cluster_record::NodeLeaveStage;
 use forest_core::health::{HealthStatus, LastEngineExit};
 
 use super::*;
-use crate::fault::Fault;
 use crate::node::{HealthCheckMeasurement, HealthCheckResult, PeerReachabilityResult};
 use crate::servers::supervisor::ChildProcessPhase;
 

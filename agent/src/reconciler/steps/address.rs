@@ -6,11 +6,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use forest_basics::address::NodeAddress;
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::registry::Registry;
 
 use crate::config::{AgentSettings, NodeAddressSetting};
-use crate::fault::Fault;
 use crate::host::network::select::SelectedNodeAddress;
 use crate::host::network::source_addresses::source_addresses;
 use crate::host::network::sticky::StickyAddressSelector;

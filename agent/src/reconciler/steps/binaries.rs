@@ -5,12 +5,13 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use forest_basics::error::format_chain;
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_shared_file::safe_open::open_configured;
 
 use super::blocking::run_blocking;
 use crate::config::{AgentSettings, BinaryDownloadUrlAndDigest};
-use crate::fault::{Fault, format_chain};
 use crate::host::atomic_file::{FileIdentity, file_identity};
 use crate::host::share::io_worker::IoWorker;
 use crate::node::{ObservedNodeState, ObservedStateUpdate};

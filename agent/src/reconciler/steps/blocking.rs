@@ -4,12 +4,13 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use forest_basics::error::format_chain;
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use rustix::fs::Access;
 use tokio::sync::{Mutex, oneshot};
 use tokio::task::spawn_blocking;
 
-use crate::fault::{Fault, format_chain};
 use crate::host::share::io_worker::IoWorkerError;
 
 tokio::task_local! {

@@ -7,6 +7,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::registry::MAX_SOURCE_ADDRESSES;
 use forest_core::server_config::ConfiguredServer;
@@ -15,7 +16,6 @@ use jiff::Timestamp;
 
 use super::blocking::run_blocking;
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::host::state_file::AgentStateFile;
 use crate::node::{NodeAddresses, ObservedNodeState, ObservedShare, ObservedStateUpdate};
 use crate::reconciler::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};

@@ -16,6 +16,7 @@ mod share_file;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use forest_basics::fault::Fault;
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
 use forest_core::node_key::{NodeKey, NodePublicKey};
@@ -33,7 +34,6 @@ use super::{
 };
 use crate::agent_client::{AgentEndpoint, fetch_health};
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::host::node_key;
 use crate::host::opened_share::OpenedShare;
 use crate::membership::removal_marker::{delete_credentials, removed_fault};

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
 use forest_core::node_key::{NodeKey, NodePublicKey};
@@ -17,7 +18,6 @@ use serde::{Deserialize, Serialize};
 
 use super::trust::{self, rejection_fault};
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::host::atomic_file::{FileIdentity, file_identity};
 use crate::host::node_key;
 use crate::host::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};

@@ -5,12 +5,17 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use forest_basics::fault::Fault;
+
+use self::action::EngineProcessAction;
+use self::decide::{EngineFactToPersist, EngineReconcileState, decide};
+use self::desired::DesiredEngine;
+use self::store_options::RunningEngineStore;
 use super::blocking::run_blocking;
 use super::registry::NodeRegistrar;
 use super::secrets::SecretsStore;
 use super::server_binary::AuxiliaryServerBinary;
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::membership::join_marker::JoinMarkerFile;
 use crate::membership::planned_restart::PlannedRestartCoordinator;
 use crate::nimsforest::output_leaders;
@@ -26,10 +31,6 @@ use crate::servers::engine::restart_request::RestartRequestFile;
 use crate::servers::engine::store::encryption;
 use crate::servers::engine::version::BinaryVersionCache;
 use crate::servers::supervisor::ChildProcessControlRequest;
-use action::EngineProcessAction;
-use decide::{EngineFactToPersist, EngineReconcileState, decide};
-use desired::DesiredEngine;
-use store_options::RunningEngineStore;
 
 mod action;
 mod actual;

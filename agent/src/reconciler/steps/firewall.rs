@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use forest_basics::address::NodeAddress;
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::firewall::local_users::LocalUserPolicy;
 use crate::firewall::policy::FirewallPolicy;
 use crate::firewall::sync::NftablesAndUfwRuleManager;

@@ -9,6 +9,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use forest_basics::fault::Fault;
 use forest_basics::http::pinned_tls_config;
 use forest_basics::reason::Reason;
 use forest_core::cluster_record::NodeLeaveStage;
@@ -29,7 +30,6 @@ use super::registry::NodeRegistrar;
 use super::server_binary::AuxiliaryServerBinary;
 use super::server_launch::{AuxiliaryServerControl, validate_and_stage};
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::host::state_file::StateFileKind;
 use crate::membership::inputs::route_addresses;
 use crate::membership::route_mesh::RouteMesh;

@@ -3,6 +3,7 @@
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
+use forest_basics::fault::Fault;
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
 use forest_core::cluster_record::{ClusterRecordDocument, NodeLeaveStage, SharedClusterRecord};
@@ -20,7 +21,6 @@ use super::registry::NodeRegistrar;
 use super::secrets::SecretsStore;
 use crate::config::AgentSettings;
 use crate::data::stream_inventory::StreamInventoryGatherer;
-use crate::fault::Fault;
 use crate::host::opened_share::OpenedShare;
 use crate::membership::leave::evacuate::{StreamEvacuationProgress, StreamEvacuator};
 use crate::membership::leave::plan::{

@@ -3,13 +3,14 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use forest_basics::error::format_chain;
+use forest_basics::fault::Fault;
 use forest_basics::id::{ForestId, NodeId};
 use forest_basics::reason::Reason;
 use forest_core::node_info::{self, NodeInfoFileError};
 
 use super::blocking::{ensure_dir_creatable, run_blocking};
 use crate::config::AgentSettings;
-use crate::fault::{Fault, format_chain};
 use crate::host::atomic_file::{create_parent_dirs, create_private_dir, write_atomic};
 use crate::membership::store_identity::{NodeStoreIdentityChecker, StoreIdentityFiles};
 use crate::node::ObservedNodeState;

@@ -8,7 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use duplicate_id::DuplicateNodeIdDetector;
+use forest_basics::error::format_chain;
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::cluster_record::{self, ClusterRecordDocument};
 use forest_core::registry::{
@@ -23,13 +24,13 @@ use forest_shared_file::{
 };
 use jiff::Timestamp;
 use serde_json::Value;
-use verified::{ShareVerifier, VerifiedShareState, no_document_fault};
 
+use self::duplicate_id::DuplicateNodeIdDetector;
+use self::verified::{ShareVerifier, VerifiedShareState, no_document_fault};
 use super::BuiltInShare;
 use super::blocking::hung_fault;
 use super::registry_cache::{RegistryCache, read_cached_record};
 use crate::config::AgentSettings;
-use crate::fault::{Fault, format_chain};
 use crate::host::opened_share::OpenedShare;
 use crate::host::share::io_worker::IoWorker;
 use crate::membership::leave::removal_delay::NodeRemovalDelay;

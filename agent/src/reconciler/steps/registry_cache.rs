@@ -4,13 +4,13 @@
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use forest_basics::error::format_chain;
 use forest_basics::id::{ForestId, NodeId};
 use forest_core::cluster_record::ClusterRecordDocument;
 use forest_core::registry::Registry;
 use forest_shared_file::SharedFile;
 
 use crate::config::AgentSettings;
-use crate::fault::format_chain;
 use crate::host::atomic_file::{create_parent_dirs, write_atomic};
 use crate::host::state_file::StateFileKind;
 use crate::membership::removal_marker::RemovalMarker;

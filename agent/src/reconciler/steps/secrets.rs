@@ -4,6 +4,8 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use forest_basics::error::format_chain;
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
 use forest_core::account::DEFAULT_ACCOUNT;
@@ -18,7 +20,6 @@ use jiff::Timestamp;
 use super::registry::NodeRegistrar;
 use super::registry::verified::{ShareVerifier, no_document_fault};
 use super::registry_cache::cache_record;
-use crate::fault::{Fault, format_chain};
 use crate::host::opened_share::OpenedShare;
 use crate::host::state_file::StateFileKind;
 use crate::membership::join_marker::{JoinMarkerFile, MetaGroupJoinPhase};

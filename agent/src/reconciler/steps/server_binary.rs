@@ -3,12 +3,12 @@
 
 use std::path::PathBuf;
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 
 use super::binaries::BinaryDownloadStep;
 use super::blocking::run_blocking;
 use crate::config::{AgentSettings, BinaryPathAndDownloadSource};
-use crate::fault::Fault;
 use crate::node::ObservedShare;
 use crate::reconciler::steps::{ReconcileStep, ReconcileStepSyncStatus};
 

@@ -2,9 +2,10 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use forest_basics::fault::Fault;
+
 use super::blocking::run_blocking;
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::node::{ChildProcessName, DesiredRunSender, ObservedShare};
 use crate::servers::engine::launch_spec::ServerLaunchSpec;
 use crate::servers::engine::nats_server;

@@ -5,13 +5,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use forest_basics::error::format_chain;
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_shared_file::RegistryBackendErrorKind;
 use rustix::io::Errno;
 
 use super::blocking::{ensure_dir_creatable, hung_fault, run_blocking};
 use super::registry::READ_TIMEOUT;
-use crate::fault::{Fault, format_chain};
 use crate::host::opened_share::OpenedShare;
 use crate::host::share::io_worker::IoWorker;
 use crate::host::share::{ShareDir, ShareDirError, ShareMountStep, mount_helper};

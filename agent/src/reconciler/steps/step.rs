@@ -1,10 +1,10 @@
 //! The interface of a reconcile step: a name, a check and an apply.
 
+use forest_basics::fault::Fault;
 use forest_core::health::ReconcileStepName;
 use futures::future::{BoxFuture, FutureExt};
 
 use super::blocking::run_blocking;
-use crate::fault::Fault;
 use crate::node::{ObservedNodeState, ObservedStateUpdate};
 
 /// Returns the reconcile steps that must be in sync before `step` is checked.

@@ -8,6 +8,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
 use forest_core::spec::{NimsforestHttpPorts, PortSpec};
@@ -16,7 +17,6 @@ use tokio::net::TcpSocket;
 
 use super::blocking::run_blocking;
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::health;
 use crate::node::{ObservedNetwork, ObservedNodeState, ObservedShare, ObservedStateUpdate, SecretsSnapshot};
 use crate::reconciler::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};

@@ -9,6 +9,7 @@
 //!
 //! A later document has a higher counter, and a closed one also keeps every revocation.
 
+use forest_basics::fault::Fault;
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
 use forest_core::node_key::{NodeKey, NodePublicKey};
@@ -17,7 +18,6 @@ use forest_core::signed_document::{
 };
 
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::node::AcceptedDocument;
 
 /// Returns what a node that follows `known` follows after it has read `file`. A file that has not changed is neither

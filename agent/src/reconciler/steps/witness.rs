@@ -5,9 +5,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use decide::{
-    ObservedQuorumWitnessState, QuorumWitnessAction, QuorumWitnessLaunchFacts, decide, decide_absent,
-};
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::cluster_record::{ClusterRecordDocument, QuorumWitnessAssignment};
 use forest_core::server_config::ConfiguredServer;
@@ -15,6 +13,9 @@ use forest_jetstream::client::CachedNatsClient;
 use forest_jetstream::peer_remove::PeerRemover;
 use tokio::sync::Mutex as AsyncMutex;
 
+use self::decide::{
+    ObservedQuorumWitnessState, QuorumWitnessAction, QuorumWitnessLaunchFacts, decide, decide_absent,
+};
 use super::blocking::run_blocking;
 use super::registry::NodeRegistrar;
 use super::secrets::SecretsStore;
@@ -23,7 +24,6 @@ use super::server_launch::{AuxiliaryServerControl, validate_and_stage};
 use crate::config::AgentSettings;
 use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::data::witness_replicas;
-use crate::fault::Fault;
 use crate::membership::admin_server::TempSystemAccountServerLauncher;
 use crate::membership::inputs::MembershipPlanWithInputs;
 use crate::membership::plan::QuorumWitnessPlan;

@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use forest_basics::binary::Sha256;
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use rustix::fs::Access;
 
-use crate::fault::Fault;
 use crate::host::atomic_file::{FileIdentity, identity_from_metadata};
 
 /// Checks that the file at `path` can run on this host. The error calls it `name`.

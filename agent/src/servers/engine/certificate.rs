@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use forest_basics::binary::Sha256;
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::time::rfc3339;
 use forest_core::ca::{RootCa, ValidityPeriod, common_server_name};
@@ -14,7 +15,6 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::host::state_file::{AgentStateFileContents, StateFileKind};
 
 /// The names under which peers and clients may reach the node.

@@ -4,11 +4,12 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
+use forest_basics::error::format_chain;
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::server_config::ConfiguredServer;
 
 use crate::config::AgentSettings;
-use crate::fault::{Fault, format_chain};
 use crate::host::atomic_file::create_private_dir;
 use crate::host::service_user::ServiceUser;
 use crate::host::state_file::StateFileKind;

@@ -6,11 +6,12 @@
 use std::path::Path;
 use std::{fs, io};
 
+use forest_basics::error::format_chain;
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::engine_files::EngineFiles;
 
 use crate::config::AgentSettings;
-use crate::fault::{Fault, format_chain};
 use crate::host::atomic_file::allow_traversal;
 use crate::host::engine_dir::if_exists;
 use crate::host::state_file::StateFileKind;

@@ -2,10 +2,10 @@
 //! process is first seen, so that a later agent can detect that `agent.yaml` no longer matches the running engine.
 
 use forest_basics::binary::Sha256;
+use forest_basics::fault::Fault;
 use serde::{Deserialize, Serialize};
 
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::host::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
 use crate::servers::engine::EngineProperties;
 use crate::servers::supervisor::ChildCommand;

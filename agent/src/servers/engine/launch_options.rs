@@ -4,12 +4,12 @@
 use std::collections::BTreeMap;
 
 use forest_basics::env_var;
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
 use forest_core::engine_files::EngineFiles;
 
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::host::atomic_file::read_secret_file;
 use crate::host::state_file::StateFileKind;
 use crate::servers::engine::EngineProperties;

@@ -44,20 +44,20 @@ pub mod version;
 use std::fmt;
 use std::path::Path;
 
-use diagnose::EngineLogDiagnosisRule;
 use forest_basics::address::NodeAddress;
 use forest_basics::binary::EngineKind;
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::version::NatsVersion;
 use forest_core::registry::RegisteredNode;
 use forest_core::spec::ForestSpec;
-use launch_spec::ServerLaunchSpec;
 
+use self::diagnose::EngineLogDiagnosisRule;
+use self::launch_spec::ServerLaunchSpec;
+use self::version::BinaryVersionCache;
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::servers::supervisor::RetainedLogLine;
 pub use properties::EngineProperties;
-use version::BinaryVersionCache;
 
 /// Returns the engine that agent.yaml selects. The process that runs at a given moment may be its standby server
 /// instead; see [`Engine::identify_process`].

@@ -10,6 +10,8 @@ use std::time::Duration;
 
 use forest_basics::address::NodeAddress;
 use forest_basics::binary::EngineKind;
+use forest_basics::error::format_chain;
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::version::NatsVersion;
 use forest_core::registry::RegisteredNode;
@@ -18,7 +20,6 @@ use tokio::process::Command as Process;
 use tokio::time::timeout;
 
 use crate::config::AgentSettings;
-use crate::fault::{Fault, format_chain};
 use crate::host::service_user::ServiceUser;
 use crate::servers::engine::diagnose::{self, EngineLogDiagnosisRule};
 use crate::servers::engine::launch_spec::ServerLaunchSpec;

@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use forest_basics::address::NodeAddress;
 use forest_basics::binary::EngineKind;
+use forest_basics::fault::Fault;
 use forest_basics::id::{ForestId, NodeId};
 use forest_basics::reason::Reason;
 use forest_basics::version::NatsVersion;
@@ -27,7 +28,6 @@ use forest_core::registry::RegisteredNode;
 use serde_json::{Value, json};
 
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::host::network::netlink;
 use crate::host::state_file::StateFileKind;
 use crate::servers::engine::diagnose::{self, EngineLogDiagnosisRule};

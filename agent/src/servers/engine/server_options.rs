@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
 use forest_core::jetstream_config::JetStreamSection;
@@ -18,7 +19,6 @@ use forest_core::server_config::{
 use serde_json::{Map, Value};
 
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::host::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
 use crate::servers::engine::config_comments::{
     JETSTREAM_COMMENT, START_OPTIONS_COMMENT, from_comment, to_comment,

@@ -10,12 +10,12 @@
 use std::fs;
 use std::path::Path;
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::server_config::ConfiguredServer;
 
 use super::config_files::{config_path, staged_path};
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::host::engine_dir::if_exists;
 use crate::servers::engine::server_options::LoadedServerOptionsFile;
 use crate::servers::engine::tls_files::ServerTlsFiles;

@@ -11,9 +11,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 
-use crate::fault::Fault;
 use crate::host::engine_dir::{EngineOwnedDir, ListingBudget, if_exists};
 
 /// Subdirectory that a nats-server creates in its `store_dir`.

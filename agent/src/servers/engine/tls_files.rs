@@ -14,6 +14,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use forest_basics::binary::Sha256;
+use forest_basics::fault::Fault;
 use forest_basics::secret::Secret;
 use forest_core::account::SYSTEM_ACCOUNT;
 use forest_core::node_key::{NodeKey, NodePublicKey};
@@ -21,7 +22,6 @@ use forest_core::server_config::ConfiguredServer;
 use serde::{Deserialize, Serialize};
 
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::host::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
 use crate::servers::engine::EngineProperties;
 use crate::servers::engine::config_files::{self, is_written_for_user, write_for_user};

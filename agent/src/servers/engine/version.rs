@@ -6,9 +6,9 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use forest_basics::fault::Fault;
 use forest_basics::version::NatsVersion;
 
-use crate::fault::Fault;
 use crate::host::atomic_file::{FileIdentity, file_identity};
 use crate::servers::engine::Engine;
 

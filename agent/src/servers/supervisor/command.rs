@@ -5,10 +5,10 @@ use std::fmt;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use forest_basics::fault::Fault;
 use forest_basics::secret::Secret;
 use sha2::{Digest, Sha256};
 
-use crate::fault::Fault;
 use crate::host::service_user::ServiceUser;
 
 /// The only variables that child processes inherit from the agent's environment.

@@ -3,6 +3,7 @@
 //! The child outlives its supervisor unless [`ChildProcessSupervisorHandle::shutdown`] is called. If the agent is killed, the child
 //! keeps running and the next agent adopts it.
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -10,7 +11,6 @@ use super::limits::SupervisorLimits;
 use super::request::{ChildProcessControlRequest, SupervisorMessage};
 use super::status::ChildProcessStatus;
 use super::task::{SupervisorDeps, SupervisorTask};
-use crate::fault::Fault;
 
 /// Handle of one child process's supervisor. Dropping it ends supervision and leaves the child running.
 #[derive(Debug)]

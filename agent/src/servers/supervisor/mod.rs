@@ -42,11 +42,13 @@ pub use self::request::ChildProcessControlRequest;
 pub use self::spawn::{PreStartHook, SpawnError, SpawnErrorKind};
 pub use self::status::{ChildProcessPhase, ChildProcessStatus};
 
+use forest_basics::error::format_chain;
+use forest_basics::fault::Fault;
+
 use self::log::LogThread;
 use self::pid_records::PidRecordStore;
 use self::spawn::ProcessSpawner;
 use self::task::SupervisorDeps;
-use crate::fault::{Fault, format_chain};
 use crate::host::atomic_file::{FileError, create_private_dir};
 use crate::host::state_file::StateFileKind;
 

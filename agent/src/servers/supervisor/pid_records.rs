@@ -74,7 +74,7 @@ impl PidRecordStore {
             None => children.remove(name),
         };
         if let Err(err) = self.write(&children) {
-            let err = crate::fault::format_chain(&err);
+            let err = forest_basics::error::format_chain(&err);
             tracing::warn!(child = name, err, "failed to update children.json");
         }
     }

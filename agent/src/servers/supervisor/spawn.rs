@@ -12,6 +12,7 @@ use std::path::PathBuf;
 use std::process::Stdio;
 use std::sync::{Arc, mpsc};
 
+use forest_basics::fault::Fault;
 use forest_basics::platform::proc::{boot_id, stat};
 use forest_basics::reason::Reason;
 use rustix::io::Errno;
@@ -20,7 +21,6 @@ use tokio::sync::oneshot;
 use super::command::ChildCommand;
 use super::pid_records::{ChildPidFileEntry, PidRecordStore, PidWithStartTime};
 use super::{env_marker, log, process, spawn_lock};
-use crate::fault::Fault;
 use crate::host::service_user::ServiceUser;
 use crate::host::signals::with_signals_unblocked;
 

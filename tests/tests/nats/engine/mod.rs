@@ -9,11 +9,11 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use forest_agent::testing::Fault;
 use forest_agent::testing::engine::{
     Engine, EngineExitEvidence, EngineHealthProber, EngineProbeAddresses, explain_exit,
 };
 use forest_agent::testing::node::EngineProbeResult;
+use forest_basics::fault::Fault;
 use forest_basics::wait::Poller;
 use forest_tests::child_guard::{ChildGuard, EXIT_TIMEOUT};
 

@@ -4,6 +4,8 @@ use std::ops::RangeBounds;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use forest_basics::error::format_chain;
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::rpc::document_files;
 use forest_core::signed_document::RECORD_DIR;
@@ -11,7 +13,6 @@ use forest_shared_file::remote::{FileOperation, FileReply, ShareFailure};
 use forest_shared_file::{FsRegistryBackend, RegistryBackendErrorKind};
 
 use crate::config::AgentSettings;
-use crate::fault::{Fault, format_chain};
 use crate::host::atomic_file::{self, file_identity};
 use crate::host::state_file::StateFileKind;
 use crate::node::AcceptedDocument;

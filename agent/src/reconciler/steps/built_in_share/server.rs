@@ -4,6 +4,7 @@ use std::io::{self, BufRead, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::rpc::{self, MAX_SHARE_LINE_BYTES, MoveShare, ShareCopies, ShareOverview, ShareRequest};
 use forest_core::signed_document::{ForestDocument, FormerMember};
@@ -15,7 +16,6 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 
 use super::BuiltInShare;
 use super::directory::{self, HostedDirectory};
-use crate::fault::Fault;
 use crate::health::member_tls::{MemberConnectionHandler, MemberStream};
 use crate::host::share::io_worker::IoWorker;
 use crate::node::AcceptedDocument;

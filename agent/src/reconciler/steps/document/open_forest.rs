@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use forest_basics::fault::Fault;
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
 use forest_core::ca::RootCa;
@@ -15,7 +16,6 @@ use jiff::Timestamp;
 
 use super::admission_queue::AdmissionRequest;
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::reconciler::steps::trust::{lost_members, verify_integrity};
 use crate::servers::engine::open_forest_spec;
 

@@ -1,5 +1,7 @@
 //! Reads and writes the documents on the share.
 
+use forest_basics::error::format_chain;
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::operation_lock;
 use forest_core::signed_document::{self, DocumentRejection, RECORD_DIR, SignedForestDocument};
@@ -8,7 +10,6 @@ use forest_shared_file::{
     RegistryBackendErrorKind, SharedFile, SystemClock,
 };
 
-use crate::fault::{Fault, format_chain};
 use crate::host::opened_share::OpenedShare;
 use crate::node::AcceptedDocument;
 use crate::reconciler::steps::blocking::hung_fault;

@@ -3,13 +3,13 @@
 use std::path::Path;
 use std::time::Instant;
 
+use forest_basics::fault::Fault;
 use forest_jetstream::quirks::needs_client_gate;
 
 use super::EngineReconcileStep;
 use super::decide::{EngineReconcileInputs, LaunchOptionsMatch, ObservedEngineState};
 use super::desired::{DesiredEngine, EngineRunSpec, NatsServerBinary, desired_engine};
 use super::server_options::engine_restart_fault;
-use crate::fault::Fault;
 use crate::node::ObservedClusterMember;
 use crate::servers::engine::files;
 use crate::servers::engine::launch_digest::EngineLaunchConfigHash;

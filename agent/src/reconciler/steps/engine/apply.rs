@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::cluster_record::ClusterRecordDocument;
 use forest_core::server_config::ConfiguredServer;
@@ -11,7 +12,6 @@ use super::action::EngineProcessAction;
 use super::decide::EngineRunOrStopRequest;
 use super::desired::{DesiredEngine, EngineRunSpec};
 use super::store_options::RunningEngineStore;
-use crate::fault::Fault;
 use crate::host::state_file::StateFileKind;
 use crate::membership::client_gate::ClientAdmissionGate;
 use crate::membership::join_marker::JoinMarkerFile;

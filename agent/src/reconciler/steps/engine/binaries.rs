@@ -3,12 +3,12 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::version::NatsVersion;
 
 use super::EngineReconcileStep;
 use super::desired::EngineRunSpec;
-use crate::fault::Fault;
 use crate::node::ObservedClusterMember;
 
 /// Maximum wait for a running NimsForest to report its embedded server version.

@@ -5,6 +5,7 @@
 
 use std::time::{Duration, Instant};
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::version::NatsVersion;
 
@@ -12,7 +13,6 @@ use super::action::EngineProcessAction;
 use super::desired::{DesiredEngine, EngineRunSpec};
 use super::restart::PendingEngineRestart;
 use super::swap;
-use crate::fault::Fault;
 use crate::membership::join_marker::MetaGroupJoinPhase;
 use crate::membership::restart_order;
 use crate::node::ObservedChildProcess;

@@ -4,13 +4,13 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use forest_basics::address::NodeAddress;
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::cluster_record::{NodeLeaveStage, SharedClusterRecord};
 use forest_core::node_key::NodeKey;
 use forest_core::server_config::ConfiguredServer;
 
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::host::state_file::StateFileKind;
 use crate::membership::inputs::MembershipPlanWithInputs;
 use crate::membership::join_marker::MetaGroupJoinPhase;

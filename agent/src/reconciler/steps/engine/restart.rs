@@ -4,6 +4,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
 use forest_core::cluster_record::ClusterRecordDocument;
@@ -14,7 +15,6 @@ use jiff::Timestamp;
 
 use super::EngineReconcileStep;
 use super::server_options::witness_restart_fault;
-use crate::fault::Fault;
 use crate::host::engine_dir::EngineOwnedDir;
 use crate::host::service_user::ServiceUser;
 use crate::host::state_file::StateFileKind;

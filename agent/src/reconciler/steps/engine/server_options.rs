@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::server_config::ServerConfigState;
 
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::reconciler::steps::ReconcileStepSyncStatus;
 use crate::servers::engine::config_files;
 use crate::servers::engine::launch_spec::ServerLaunchSpec;

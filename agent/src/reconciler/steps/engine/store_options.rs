@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use jiff::Timestamp;
 
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::node::ObservedClusterMember;
 use crate::servers::engine::store::options::ReportedJetStreamStore;
 use crate::servers::engine::store::options_file::StoreOptionsFile;

@@ -7,6 +7,7 @@
 
 use std::time::{Duration, Instant};
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
 use forest_core::streams::format_name_list;
@@ -19,7 +20,6 @@ use tokio::time::timeout;
 use super::EngineReconcileStep;
 use super::action::EngineProcessAction;
 use super::desired::EngineRunSpec;
-use crate::fault::Fault;
 use crate::nimsforest::plan::single_replica_on;
 use crate::nimsforest::{holding, streams};
 use crate::node::nimsforest::role::DesiredNimsforestRole;

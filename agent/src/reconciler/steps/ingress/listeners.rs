@@ -4,13 +4,13 @@
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 
+use forest_basics::fault::Fault;
 use forest_core::server_config::ConfiguredServer;
 use forest_core::signed_document::ExternalClientSettings;
 use forest_core::spec::ClientProtocol;
 
 use super::ingress_fault;
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::node::ObservedShare;
 use crate::servers::engine::config_files;
 use crate::servers::engine::ports::{self, PortOwner};
@@ -73,8 +73,7 @@ pub(super) fn blocked_port_fault((protocol, port): (ClientProtocol, u16)) -> Fau
 
 #[cfg(test)]
 mod tests {
-    use forest_core::signed_document::ExternalNatsUser;
-    use forest_core::signed_document::UserCredentials;
+    use forest_core::signed_document::{ExternalNatsUser, UserCredentials};
     use forest_core::spec::UserSpec;
 
     use super::*;

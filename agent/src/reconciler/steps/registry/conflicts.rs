@@ -4,6 +4,7 @@ use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::output::AgentIdentity;
 use forest_core::registry::{self, NodeLivenessResults, RegistryNodeEntry};
@@ -12,7 +13,6 @@ use futures::StreamExt;
 use super::NodeRegistrar;
 use super::duplicate_id::DuplicateNodeIdDetector;
 use crate::agent_client;
-use crate::fault::Fault;
 use crate::host::instance_id;
 use crate::host::opened_share::OpenedShare;
 use crate::node::{NodeAddresses, ObservedEngine, ObservedShare};

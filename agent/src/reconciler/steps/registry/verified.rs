@@ -4,6 +4,7 @@
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::cluster_record::{ClusterRecordDocument, VerifiedClusterRecord};
 use forest_core::registry::{NodeRegistration, Registry, VerifiedRegistry};
@@ -11,7 +12,6 @@ use forest_shared_file::{RegistryBackend, SharedFile as _};
 use jiff::Timestamp;
 
 use super::{NodeRegistrar, READ_TIMEOUT, read_fault};
-use crate::fault::Fault;
 use crate::host::opened_share::OpenedShare;
 use crate::membership::join_marker::JoinMarkerFile;
 use crate::node::AcceptedDocument;

@@ -1,10 +1,10 @@
 //! Decides the next action for the witness from the membership plan and the local state. Pure.
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::cluster_record::QuorumWitnessAssignment;
 use forest_core::streams::format_name_list;
 
-use crate::fault::Fault;
 use crate::membership::plan::QuorumWitnessPlan;
 use crate::node::ObservedChildProcess;
 use crate::reconciler::steps::ReconcileDecision;

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::cluster_record::SharedClusterRecord;
 use forest_jetstream::client::NatsClient;
@@ -14,7 +15,6 @@ use tokio::time::timeout;
 
 use super::QuorumWitnessReconcileStep;
 use super::decide::WitnessStepDownOrRemoval;
-use crate::fault::Fault;
 use crate::membership::admin_server::AdminServerClusterJoinInputs;
 use crate::membership::inputs::MembershipPlanWithInputs;
 use crate::membership::plan::{can_remove_witness, remaining_nodes};

@@ -5,10 +5,10 @@
 
 use std::net::IpAddr;
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::health::LastEngineExit;
 
-use crate::fault::Fault;
 use crate::servers::engine::Engine;
 use crate::servers::engine::ports::PortOwner;
 use crate::servers::log_line::has_message;

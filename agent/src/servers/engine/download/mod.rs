@@ -8,6 +8,8 @@ use std::time::Duration;
 use anyhow::anyhow;
 use bytes::Bytes;
 use forest_basics::binary::{Sha256Hasher, redact_url};
+use forest_basics::error::format_chain;
+use forest_basics::fault::Fault;
 use forest_basics::http::{self, ProxyPolicy, TrustRoots};
 use forest_basics::reason::Reason;
 use reqwest::{Client, Response, StatusCode, redirect};
@@ -15,7 +17,6 @@ use tokio::sync::mpsc;
 use url::Url;
 
 use crate::config::BinaryDownloadUrlAndDigest;
-use crate::fault::{Fault, format_chain};
 use crate::host::atomic_file::{self, AtomicFile, FileError};
 
 /// Size limit and timeouts of a download.

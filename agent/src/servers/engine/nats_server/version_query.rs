@@ -2,11 +2,10 @@
 
 use std::path::Path;
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::version::NatsVersion;
 use forest_basics::version_command::{VersionCommandError, read_version_line};
-
-use crate::fault::Fault;
 
 pub(super) fn query_version(binary: &Path) -> Result<Option<NatsVersion>, Fault> {
     match read_version_line(binary) {

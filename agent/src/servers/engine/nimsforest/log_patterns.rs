@@ -1,8 +1,8 @@
 //! Recognizes the lines in NimsForest's log that explain a failure or apply for the whole run. This module does no I/O.
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 
-use crate::fault::Fault;
 use crate::servers::engine::diagnose::{EngineLogDiagnosisRule, quote_log_line, substring_rule};
 use crate::servers::log_line::has_message;
 use crate::servers::supervisor::{ChildLogLineRetentionClass, RetainedLogLine};

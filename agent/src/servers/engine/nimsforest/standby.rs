@@ -8,12 +8,12 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::version::NatsVersion;
 use serde::{Deserialize, Serialize};
 
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::host::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
 use crate::servers::engine::nats_server::NatsServerEngine;
 use crate::servers::engine::nimsforest::NimsforestEngine;

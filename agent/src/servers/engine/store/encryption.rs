@@ -3,12 +3,12 @@
 //! A clustered server that first gets a key leaves most of its messages unencrypted. It exits if that key is later removed or
 //! replaced, even with `prev_key` (see `findings/nats-server-cannot-rotate-the-key-of-a-cluster.sh`).
 
+use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use serde::{Deserialize, Serialize};
 
 use super::{META_GROUP_SUBDIR, STORE_SUBDIR, open_subdir, streams_by_account};
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::host::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
 
 /// The digest of the key and cipher with which a server has opened the store.

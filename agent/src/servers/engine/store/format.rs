@@ -4,11 +4,11 @@
 use std::io::{ErrorKind, Read as _};
 use std::path::Path;
 
+use forest_basics::fault::Fault;
 use forest_basics::version::NatsVersion;
 use forest_core::account::qualify;
 use serde_json::Value;
 
-use crate::fault::Fault;
 use crate::host::engine_dir::{EngineOwnedDir, ListingBudget};
 use crate::servers::engine::store;
 

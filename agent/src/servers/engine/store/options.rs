@@ -15,13 +15,13 @@
 
 use std::time::Duration;
 
+use forest_basics::fault::Fault;
 use forest_basics::size::format_bytes;
 use forest_core::jetstream_config::{JetStreamSection, JetStreamSyncPolicy, StoreSizeLimit};
 use forest_core::nats_monitor::Jsz;
 use serde::{Deserialize, Serialize};
 
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::host::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
 use crate::servers::engine::config_comments::{JETSTREAM_COMMENT, from_comment};
 use crate::servers::engine::{EngineProperties, config_files, store};

@@ -6,8 +6,9 @@
 
 use std::path::{Path, PathBuf};
 
+use forest_basics::fault::Fault;
+
 use crate::config::AgentSettings;
-use crate::fault::Fault;
 use crate::host::state_file::StateFileKind;
 use crate::servers::engine::config_files::{is_written_for_user, write_for_user};
 use crate::servers::engine::lame_duck;

@@ -3,12 +3,13 @@
 use std::net::IpAddr;
 use std::time::Instant;
 
+use forest_basics::engine_exit::LastEngineExit;
 use forest_basics::reason::{Reason, ReceivedReasonCode};
 use forest_basics::time::rfc3339;
 use forest_core::health::{
     EngineCrashReport, EngineProcessStatusReport, HealthCheckName, HealthChecks, HealthReport, HealthStatus,
-    InformationalHealthNotice, LastEngineExit, NimsforestRole, PeerConnectivityReport,
-    ReportedHealthCheckResult, RunningBinaries,
+    InformationalHealthNotice, NimsforestRole, PeerConnectivityReport, ReportedHealthCheckResult,
+    RunningBinaries,
 };
 use forest_core::streams::StreamProblem;
 use forest_core::suggested_command::fill_placeholder;

@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 
 use forest_basics::binary::Sha256;
 use forest_basics::clock_skew::ClockSkew;
+use forest_basics::engine_exit::LastEngineExit;
 use forest_basics::fault::Fault;
 use forest_basics::id::{ForestId, NodeId};
 use forest_basics::reason::Reason;
 use forest_core::health::{
-    AgentStep, EngineLoad, HealthCheckName, HealthStatus, JetStreamUsageReport, LastEngineExit,
-    MachineBootReport, NimsforestRole, NimsforestStartResult, NotificationReport, PerHealthCheck,
-    ScheduledVerificationReport,
+    AgentStep, EngineLoad, HealthCheckName, HealthStatus, JetStreamUsageReport, MachineBootReport,
+    NimsforestRole, NimsforestStartResult, NotificationReport, PerHealthCheck, ScheduledVerificationReport,
 };
 use forest_core::server_config::ServerConfigProgress;
 use forest_core::signed_document::{OperatorPublicKey, SignedDocumentVersion};

@@ -14,6 +14,7 @@ pub mod binary;
 pub mod binary_location;
 pub mod build;
 pub mod clock_skew;
+pub mod engine_exit;
 pub mod env_var;
 pub mod error;
 pub mod fault;

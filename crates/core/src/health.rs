@@ -17,6 +17,7 @@ use std::fmt;
 use std::ops::{Index, IndexMut};
 
 use forest_basics::binary::EngineKind;
+use forest_basics::engine_exit::LastEngineExit;
 use forest_basics::id::{ForestId, NodeId};
 use forest_basics::reason::{Reason, ReceivedReasonCode};
 use forest_basics::time::Rfc3339Schema;
@@ -291,18 +292,6 @@ pub struct EngineLoad {
     /// those that wait for a disk, and can exceed 100.
     #[schemars(range(min = 0))]
     pub load_average_percent: Option<f64>,
-}
-
-/// The engine's most recent exit. For a process that an earlier agent started, only the time may be known.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct LastEngineExit {
-    /// The exit code.
-    pub code: Option<i32>,
-    /// The signal that terminated the process.
-    pub signal: Option<i32>,
-    /// Time of the engine's exit, RFC 3339.
-    #[schemars(with = "Rfc3339Schema")]
-    pub time: String,
 }
 
 /// The health checks, in the order of the report.

@@ -3,9 +3,10 @@
 
 use std::time::{Duration, Instant};
 
+use forest_basics::engine_exit::LastEngineExit;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
-use forest_core::health::{LastEngineExit, NimsforestStartResult};
+use forest_core::health::NimsforestStartResult;
 use forest_jetstream::error::NatsServerRequestError;
 
 use crate::node::nimsforest::startup::NimsforestStartupState;

@@ -4,8 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use forest_basics::engine_exit::LastEngineExit;
 use forest_basics::reason::Reason;
-use forest_core::health::{HealthCheckName, HealthStatus, LastEngineExit, ReconcileStepName};
+use forest_core::health::{HealthCheckName, HealthStatus, ReconcileStepName};
 use forest_core::output::{EventStatus, EventSubject};
 
 use super::activity::ForestActivityTracker;

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use HealthCheckName::{EngineProcess, NatsJetstream, NatsServer, PeersReachable, RegistryEntry};
+use forest_basics::engine_exit::LastEngineExit;
 use forest_basics::fault::Fault;
 use forest_core::cluster_record::NodeLeaveStage;
-use forest_core::health::{HealthStatus, LastEngineExit};
+use forest_core::health::HealthStatus;
 
 use super::*;
 use crate::node::{HealthCheckMeasurement, HealthCheckResult, PeerReachabilityResult};

@@ -1,6 +1,6 @@
 //! The status that a supervisor publishes for its child.
 
-use forest_core::health::LastEngineExit;
+use forest_basics::engine_exit::LastEngineExit;
 
 use super::log::RetainedRunLog;
 use super::spawn::SpawnError;

@@ -6,10 +6,10 @@
 
 use std::sync::Arc;
 
+use forest_basics::engine_exit::LastEngineExit;
 use forest_basics::platform::proc::boot_id;
 use forest_basics::redact::Redactor;
 use forest_basics::time::rfc3339;
-use forest_core::health::LastEngineExit;
 use futures::future::OptionFuture;
 use jiff::Timestamp;
 use tokio::sync::{mpsc, oneshot, watch};

@@ -1,10 +1,11 @@
 //! The last crash of a node's engine, which stays in the health report after the engine has recovered.
 
+use forest_basics::engine_exit::LastEngineExit;
 use forest_basics::time::format_duration;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{EngineProcessStatusReport, LastEngineExit};
+use super::EngineProcessStatusReport;
 
 /// Age up to which a crash is pointed out. The agent forgets it sooner if it is restarted.
 const RECENT_CRASH_SECONDS: u64 = 24 * 60 * 60;

@@ -263,7 +263,7 @@ async fn wait_until_consumer_unbound(client: &NatsClient) -> NatsResult<()> {
 
 #[cfg(test)]
 mod tests {
-    use forest_core::health::LastEngineExit;
+    use forest_basics::engine_exit::LastEngineExit;
 
     use super::*;
     use crate::node::nimsforest::startup::NimsforestStartupState;

@@ -5,9 +5,9 @@
 
 use std::net::IpAddr;
 
+use forest_basics::engine_exit::LastEngineExit;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
-use forest_core::health::LastEngineExit;
 
 use crate::servers::engine::Engine;
 use crate::servers::engine::ports::PortOwner;
